@@ -19,12 +19,12 @@ use nydus_rafs::{BlobId, Chunk, Verified as VerifiedChunk};
 
 use super::chunk_map::{Record, overlapping};
 use super::claim::{Claim, Claims};
-use super::directory::Shared;
 use super::file::{CacheFile, MODIFIED, Written};
 use super::identity::{Identity, Scope};
-use super::layout::{BLOCK, Layout, same_bytes};
+use super::layout::{BLOCK, ChunkLayout, same_bytes};
 use super::memory::Key;
 use super::ranges;
+use super::shared::Shared;
 use super::state::{ChunkState, Slot, millis};
 use super::unread::Unread;
 pub(crate) use removal::Verified;
@@ -43,7 +43,7 @@ pub(super) struct BlobCache {
     lent: OnceLock<Arc<CacheFile>>,
     last_reopen: Mutex<Option<Instant>>,
     claims: Arc<Claims>,
-    layouts: Mutex<Vec<Weak<Layout>>>,
+    layouts: Mutex<Vec<Weak<ChunkLayout>>>,
     /// Shared while a chunk is written and committed, exclusive while chunks are invalidated or evicted.
     commit_lock: RwLock<()>,
     /// A read is discarded if this changes while it runs.
@@ -110,18 +110,17 @@ impl Published {
 impl BlobCache {
     /// Has no file until [`Self::attach`].
     pub(super) fn new(blob: BlobId, plain_size: u64, shared: Arc<Shared>) -> Self {
-        let (file, lent, last_reopen, claims, layouts, commit_lock, invalidations) = Default::default();
         Self {
             blob,
             plain_size,
             shared,
-            file,
-            lent,
-            last_reopen,
-            claims,
-            layouts,
-            commit_lock,
-            invalidations,
+            file: RwLock::default(),
+            lent: OnceLock::new(),
+            last_reopen: Mutex::default(),
+            claims: Arc::default(),
+            layouts: Mutex::default(),
+            commit_lock: RwLock::default(),
+            invalidations: AtomicU64::new(0),
         }
     }
 
@@ -151,23 +150,27 @@ impl BlobCache {
 
     pub(super) fn touch<'s>(&self, slots: impl IntoIterator<Item = &'s Slot>) {
         let now = millis(SystemTime::now());
-        slots.into_iter().for_each(|slot| slot.touch(now));
-        read_lock(&self.file).iter().for_each(|file| file.touch(now));
+        for slot in slots {
+            slot.touch(now);
+        }
+        if let Some(file) = &*read_lock(&self.file) {
+            file.touch(now);
+        }
     }
 
-    fn lock_layouts(&self) -> (MutexGuard<'_, Vec<Weak<Layout>>>, Vec<Arc<Layout>>) {
+    fn lock_layouts(&self) -> (MutexGuard<'_, Vec<Weak<ChunkLayout>>>, Vec<Arc<ChunkLayout>>) {
         let mut layouts = lock(&self.layouts);
         layouts.retain(|layout| layout.strong_count() > 0);
         let open = layouts.iter().filter_map(Weak::upgrade).collect();
         (layouts, open)
     }
 
-    pub(super) fn layouts(&self) -> Vec<Arc<Layout>> {
+    pub(super) fn layouts(&self) -> Vec<Arc<ChunkLayout>> {
         self.lock_layouts().1
     }
 
     /// Runs `work` on the layouts, while no chunk is written and no image is added.
-    pub(super) fn exclusively<T>(&self, work: impl FnOnce(&[Arc<Layout>]) -> T) -> T {
+    pub(super) fn exclusively<T>(&self, work: impl FnOnce(&[Arc<ChunkLayout>]) -> T) -> T {
         let _exclusive = write_lock(&self.commit_lock);
         let (_locked, layouts) = self.lock_layouts();
         work(&layouts)
@@ -199,7 +202,8 @@ impl BlobCache {
         }
         match private::create_dir(dir).and_then(|()| CacheFile::open(dir, &self.blob, self.plain_size, Duration::ZERO))
         {
-            Ok(file) => file.into_iter().for_each(|file| self.attach(file)),
+            Ok(Some(file)) => self.attach(file),
+            Ok(None) => {}
             Err(error) => tracing::debug!(blob = %self.blob, %error, "still cannot open cache file"),
         }
         *last = self.file().is_none().then(Instant::now);
@@ -210,7 +214,7 @@ impl BlobCache {
     }
 
     /// Returns the layout for an image's chunks, which are sorted and do not overlap.
-    pub(super) fn adopt(&self, chunks: &[Chunk], scope: Scope) -> Result<Arc<Layout>, Conflict> {
+    pub(super) fn adopt(&self, chunks: &[Chunk], scope: Scope) -> Result<Arc<ChunkLayout>, Conflict> {
         let (mut layouts, open) = self.lock_layouts();
         if let Some(same) = open
             .iter()
@@ -218,6 +222,8 @@ impl BlobCache {
         {
             return Ok(same.clone());
         }
+
+        // A chunk that an open image has too shares its slot. The others get their state from the chunk map.
         let mut slots: Vec<Option<Arc<Slot>>> = vec![None; chunks.len()];
         for layout in &open {
             share(layout, chunks, scope, &mut slots)?;
@@ -233,11 +239,9 @@ impl BlobCache {
             })
             .collect();
         self.load_states(new.into_iter())?;
-        let layout = Arc::new(Layout::new(
-            chunks.to_vec(),
-            slots.into_iter().flatten().collect(),
-            scope,
-        ));
+
+        let slots = slots.into_iter().flatten().collect();
+        let layout = Arc::new(ChunkLayout::new(chunks.to_vec(), slots, scope));
         layouts.push(Arc::downgrade(&layout));
         Ok(layout)
     }
@@ -275,9 +279,9 @@ impl BlobCache {
                     Conflict
                 })?;
         }
-        found
-            .into_iter()
-            .for_each(|(slot, state)| self.claims.mark_found(slot, state));
+        for (slot, state) in found {
+            self.claims.mark_found(slot, state);
+        }
         Ok(())
     }
 
@@ -315,6 +319,7 @@ impl BlobCache {
         (bytes, published)
     }
 
+    /// Serves a chunk from the memory fallback, and tries again to write it. Returns the claim if it is not there.
     pub(super) fn restore(&self, claim: Claim) -> Result<Bytes, Claim> {
         let Some((bytes, is_checked)) = self.shared.memory.get(&self.key(claim.chunk(), claim.identity())) else {
             return Err(claim);
@@ -353,10 +358,13 @@ impl BlobCache {
         self.admits() && self.plain_size <= self.capacity() && !self.shared.history.has_evicted(&self.blob)
     }
 
+    /// Writes adjacent chunks to the cache file and commits them. If that fails, the memory fallback gets them.
     fn store(&self, run: Vec<Published>) -> Stored {
         let plain = ranges::span(run.iter().map(|chunk| chunk.claim.chunk().plain.clone()));
         let size = plain.end.next_multiple_of(BLOCK) - plain.start / BLOCK * BLOCK;
         let parts: Vec<&[u8]> = run.iter().map(|chunk| &chunk.bytes[..]).collect();
+
+        // The second attempt follows the invalidation of a modified file, or the replacement of an exported one.
         for _ in 0..2 {
             let Some(_room) = self.shared.room.reserve(size) else {
                 break;
@@ -390,20 +398,24 @@ impl BlobCache {
                 }
             }
         }
-        for Published {
+
+        for chunk in run {
+            self.store_in_memory(chunk);
+        }
+        Stored::Memory
+    }
+
+    fn store_in_memory(&self, chunk: Published) {
+        let Published {
             claim,
             bytes,
             is_checked,
             is_bulk,
-        } in run
-        {
-            // It may be a part of a response, and would keep all of that.
-            let own = if is_bulk { Bytes::copy_from_slice(&bytes) } else { bytes };
-            self.shared
-                .memory
-                .put(self.key(claim.chunk(), claim.identity()), (own, is_checked));
-        }
-        Stored::Memory
+        } = chunk;
+        // A bulk chunk may be a slice of a response, and would keep the whole response in memory.
+        let own = if is_bulk { Bytes::copy_from_slice(&bytes) } else { bytes };
+        let key = self.key(claim.chunk(), claim.identity());
+        self.shared.memory.put(key, (own, is_checked));
     }
 
     pub(super) fn unread(&self) -> &Unread {
@@ -439,17 +451,17 @@ impl BlobCache {
 
     /// Gives cached chunks the state that `lose` returns, pinned or not, and then lets `change` alter the file. Running
     /// reads are repeated.
-    fn reset(&self, layouts: &[Arc<Layout>], lose: impl Fn(&Chunk) -> Option<ChunkState>, change: impl FnOnce()) {
+    fn reset(&self, layouts: &[Arc<ChunkLayout>], lose: impl Fn(&Chunk) -> Option<ChunkState>, change: impl FnOnce()) {
         for (chunk, slot) in layouts
             .iter()
             .flat_map(|layout| layout.chunks().iter().zip(layout.slots()))
         {
-            lose(chunk)
-                .into_iter()
-                .for_each(|state| self.claims.mark_lost(slot, state));
+            if let Some(state) = lose(chunk) {
+                self.claims.mark_lost(slot, state);
+            }
         }
-        // The first for reads that saw a chunk ready, the second for verifications that read the file before the
-        // change.
+        // The first increment discards reads that saw a chunk ready. The second one discards verifications that read
+        // the file before the change.
         self.invalidations.fetch_add(1, Ordering::SeqCst);
         change();
         self.invalidations.fetch_add(1, Ordering::SeqCst);
@@ -468,6 +480,7 @@ impl BlobCache {
         is_intact
     }
 
+    /// Makes an unverified chunk ready if the file has the right bytes. Otherwise returns the claim, for a fetch.
     pub(super) fn revalidate(&self, mut claim: Claim) -> Result<Bytes, Claim> {
         let invalidations = self.invalidations();
         let (Some(file), Some(bytes)) = (self.file(), self.read_verified(claim.chunk())) else {
@@ -515,7 +528,11 @@ impl BlobCache {
     pub(super) fn seal(&self) {
         let Some(file) = self.file() else { return };
         if let Err(error) = file.seal() {
-            tracing::warn!(blob = %self.blob, %error, "cannot sync cache file; its chunks are verified again on next use");
+            tracing::warn!(
+                blob = %self.blob,
+                %error,
+                "cannot sync cache file; its chunks are verified again on next use"
+            );
             // After a failed sync the kernel may drop dirty pages and return the old contents.
             self.invalidate("sync failed");
         }
@@ -530,7 +547,12 @@ impl Drop for BlobCache {
 }
 
 /// Reuses the slots of the chunks that `layout` has too.
-fn share(layout: &Layout, chunks: &[Chunk], scope: Scope, slots: &mut [Option<Arc<Slot>>]) -> Result<(), Conflict> {
+fn share(
+    layout: &ChunkLayout,
+    chunks: &[Chunk],
+    scope: Scope,
+    slots: &mut [Option<Arc<Slot>>],
+) -> Result<(), Conflict> {
     let mut at = 0;
     for (chunk, slot) in chunks.iter().zip(slots) {
         while at < layout.chunks().len() && layout.chunk(at).plain.end <= chunk.plain.start {

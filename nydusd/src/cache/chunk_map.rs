@@ -228,31 +228,7 @@ impl ChunkMap {
             .mode(0o600)
             .custom_flags(libc::O_NOFOLLOW | libc::O_CLOEXEC)
             .open(path)?;
-        let mut len = file.metadata()?.len();
-        let mut head = [0; HEADER];
-        let read = read_full(&file, &mut head, 0)?;
-        let foreign = read >= 8 && head[..8] != MAGIC;
-        let other_version = !foreign && read >= 12 && u32_at(&head, 8) != VERSION;
-        // A new data file invalidates the records of its predecessor.
-        let fresh = data.metadata()?.len() == 0;
-        if fresh || foreign || other_version || (len.saturating_sub(HEADER as u64)) / RECORD as u64 > MAX_RECORDS {
-            file.set_len(0)?;
-            (len, head) = (0, [0; HEADER]);
-        }
-        let header = Header::parse(blob, &head);
-        if header.is_none() {
-            // Without a header, the next open would discard the records as foreign.
-            let none = Header {
-                from: 0,
-                to: 0,
-                seal: UNIX_EPOCH,
-                inode: 0,
-                size: 0,
-                plain_size: 0,
-            };
-            file.write_all_at(&none.bytes(blob), 0)?;
-            len = len.max(HEADER as u64);
-        }
+        let (header, len) = Self::prepare(&file, blob, data)?;
         let map = Self {
             file,
             blob: blob.clone(),
@@ -261,6 +237,8 @@ impl ChunkMap {
             trusted_from: AtomicU32::new(1),
             sealing: Mutex::new(()),
         };
+
+        // The new session gets a higher number than any in the map.
         let sealed = header.as_ref().map_or(0, |header| header.to);
         let mut newest = sealed;
         let mut records = 0;
@@ -282,17 +260,57 @@ impl ChunkMap {
         };
         map.session.store(session, Ordering::Relaxed);
         map.trusted_from.store(trusted_from, Ordering::Relaxed);
+
         if records > COMPACT_THRESHOLD {
-            let live: HashSet<u64> = map.records()?.values().map(|record| record.at).collect();
-            if live.len() as u64 * 2 < records
-                && let Err(error) = map
-                    .retain(|record| live.contains(&record.at))
-                    .and_then(|()| map.compact(live.len() as u64))
-            {
-                tracing::debug!(path = %path.display(), %error, "cannot compact chunk map");
-            }
+            map.compact_if_mostly_stale(path, records)?;
         }
         Ok(map)
+    }
+
+    /// Empties a map that cannot describe `data`, and writes a header if there is no valid one. Returns the header
+    /// that was found, and the new length.
+    fn prepare(file: &File, blob: &BlobId, data: &File) -> io::Result<(Option<Header>, u64)> {
+        let mut len = file.metadata()?.len();
+        let mut head = [0; HEADER];
+        let read = read_full(file, &mut head, 0)?;
+        let foreign = read >= 8 && head[..8] != MAGIC;
+        let other_version = !foreign && read >= 12 && u32_at(&head, 8) != VERSION;
+        // A new data file invalidates the records of its predecessor.
+        let fresh = data.metadata()?.len() == 0;
+        if fresh || foreign || other_version || (len.saturating_sub(HEADER as u64)) / RECORD as u64 > MAX_RECORDS {
+            file.set_len(0)?;
+            len = 0;
+            head = [0; HEADER];
+        }
+
+        let header = Header::parse(blob, &head);
+        if header.is_none() {
+            // Without a header, the next open would discard the records as foreign.
+            let none = Header {
+                from: 0,
+                to: 0,
+                seal: UNIX_EPOCH,
+                inode: 0,
+                size: 0,
+                plain_size: 0,
+            };
+            file.write_all_at(&none.bytes(blob), 0)?;
+            len = len.max(HEADER as u64);
+        }
+        Ok((header, len))
+    }
+
+    /// Rewrites the map if less than half of its `records` are live.
+    fn compact_if_mostly_stale(&self, path: &Path, records: u64) -> io::Result<()> {
+        let live: HashSet<u64> = self.records()?.values().map(|record| record.at).collect();
+        if live.len() as u64 * 2 < records
+            && let Err(error) = self
+                .retain(|record| live.contains(&record.at))
+                .and_then(|()| self.compact(live.len() as u64))
+        {
+            tracing::debug!(path = %path.display(), %error, "cannot compact chunk map");
+        }
+        Ok(())
     }
 
     pub(super) fn file(&self) -> &File {

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::identity::Identity;
-use super::layout::Layout;
+use super::layout::ChunkLayout;
 use super::state::{ChunkState, Slot};
 
 /// Tells a prefetch that a reader waits for one of the chunks that it has claimed, so that the prefetch hurries or
@@ -143,7 +143,7 @@ impl Claims {
         lock(&self.entries)
     }
 
-    pub(super) fn claim(self: &Arc<Self>, layout: &Arc<Layout>, at: usize, signal: &DemandSignal) -> ClaimResult {
+    pub(super) fn claim(self: &Arc<Self>, layout: &Arc<ChunkLayout>, at: usize, signal: &DemandSignal) -> ClaimResult {
         let slot = layout.slot(at);
         // Most chunks are cached already, so this first check avoids the lock. It is repeated under the lock.
         if slot.state() == ChunkState::Ready {
@@ -168,7 +168,7 @@ impl Claims {
     /// nothing.
     ///
     /// Returns `None` if the chunk is ready or is being stored.
-    pub(super) fn take_over(self: &Arc<Self>, layout: &Arc<Layout>, at: usize) -> Option<Claim> {
+    pub(super) fn take_over(self: &Arc<Self>, layout: &Arc<ChunkLayout>, at: usize) -> Option<Claim> {
         let mut entries = self.lock();
         if layout.slot(at).state() == ChunkState::Ready {
             return None;
@@ -187,7 +187,7 @@ impl Claims {
     fn grant(
         self: &Arc<Self>,
         entry: &mut Entry,
-        layout: &Arc<Layout>,
+        layout: &Arc<ChunkLayout>,
         at: usize,
         signal: DemandSignal,
         final_state: ChunkState,
@@ -206,7 +206,7 @@ impl Claims {
 
     /// Returns a handle that waits for a chunk's bytes without claiming the chunk. Returns `None` if the chunk is
     /// cached and ready to be read.
-    pub(super) fn expect(&self, layout: &Layout, at: usize) -> Option<ExpectedChunk> {
+    pub(super) fn expect(&self, layout: &ChunkLayout, at: usize) -> Option<ExpectedChunk> {
         let mut entries = self.lock();
         if layout.slot(at).state() == ChunkState::Ready {
             return None;
@@ -261,7 +261,7 @@ impl Claims {
 #[must_use = "dropping a claim releases the chunk"]
 pub(crate) struct Claim {
     claims: Arc<Claims>,
-    layout: Arc<Layout>,
+    layout: Arc<ChunkLayout>,
     at: usize,
     holder: Arc<()>,
     final_state: ChunkState,
@@ -351,7 +351,7 @@ mod tests {
 
     use super::*;
 
-    fn layout(states: &[ChunkState]) -> Arc<Layout> {
+    fn layout(states: &[ChunkState]) -> Arc<ChunkLayout> {
         let chunk = |at: usize| Chunk {
             index: ChunkIndex(u32::try_from(at).unwrap()),
             plain: at as u64 * 4096..at as u64 * 4096 + 4096,
@@ -364,7 +364,7 @@ mod tests {
             crc32: None,
         };
         let slots = states.iter().map(|&state| Arc::new(Slot::new(state))).collect();
-        Arc::new(Layout::new(
+        Arc::new(ChunkLayout::new(
             (0..states.len()).map(chunk).collect(),
             slots,
             crate::cache::Scope::of(""),

@@ -1,9 +1,16 @@
 //! A cache directory, and the blobs that this process has open in it.
 
+pub(super) mod donors;
+pub(super) mod eviction;
+mod evictor;
+mod inventory;
+mod maintenance;
+mod peers;
+pub(super) mod usage;
+
 use std::collections::HashMap;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
@@ -14,18 +21,17 @@ use nydus_host::{input, private};
 use nydus_rafs::{Algorithm, BlobId, BlobInfo, ChunkTable};
 
 use super::blob::BlobCache;
-use super::donors::Donors;
-use super::eviction::{Checks, Images};
-use super::file::{self, CacheFile};
+use super::export_lock::is_exported_at;
+use super::file::{self, CacheFile, allocated};
 use super::history::History;
 use super::identity::Scope;
-use super::inventory::{Entry, allocated};
-use super::memory::MemoryFallback;
-use super::room::Room;
-use super::unread::Unread;
-use super::usage::Usage;
+use super::shared::Shared;
 use super::view::CachedBlob;
-use super::{evictor, layout, memory};
+use super::{layout, memory};
+use donors::Donors;
+use eviction::{Checks, Images};
+use inventory::{Entry, Inventory};
+use usage::Usage;
 
 /// Time for a killed process to release its lock on a cache file.
 const LOCK_WAIT: Duration = Duration::from_millis(500);
@@ -54,28 +60,14 @@ pub enum CacheError {
     InUse(BlobId),
 }
 
-/// What the blobs of a directory have in common.
-#[derive(Debug, Default)]
-pub(super) struct Shared {
-    /// `None`: caching is off, and only the memory fallback holds chunks.
-    pub(super) path: Option<PathBuf>,
-    pub(super) verify: bool,
-    pub(super) memory: MemoryFallback,
-    pub(super) unread: Unread,
-    /// The running writes that bypass the page cache.
-    pub(super) bulk_writes: AtomicUsize,
-    pub(super) room: Room,
-    pub(super) history: History,
-    /// Those of the loaded images.
-    pub(super) donors: Mutex<Vec<Weak<Donors>>>,
-}
-
 #[derive(Debug)]
 pub(crate) struct CacheDir {
-    pub(super) shared: Arc<Shared>,
+    shared: Arc<Shared>,
     jobs: Jobs,
     /// Images whose chunk tables conflict have separate caches for one blob.
     blobs: Mutex<HashMap<BlobId, Vec<Weak<BlobCache>>>>,
+    /// The donors of the loaded images.
+    donors: Mutex<Vec<Weak<Donors>>>,
     /// Set when the evictor starts.
     images: OnceLock<Box<dyn Images>>,
     /// Locked during an eviction.
@@ -113,6 +105,7 @@ impl CacheDir {
             }),
             jobs,
             blobs: Mutex::default(),
+            donors: Mutex::default(),
             images: OnceLock::new(),
             checks: Mutex::default(),
             lock_wait: Mutex::new(LOCK_WAIT),
@@ -209,15 +202,30 @@ impl CacheDir {
             .map_or(0, |file| allocated(&file))
     }
 
+    /// Fails if the exported files take more than half of what the cache can hold. Blocks.
+    pub(crate) fn check_exported_share(&self) -> io::Result<()> {
+        let dir = self.path().ok_or(io::ErrorKind::NotFound)?;
+        let entries = Inventory::of(dir)?
+            .entries
+            .into_iter()
+            .filter(|(name, _)| is_exported_at(&dir.join(name)));
+        if entries.map(|(_, entry)| entry.used).sum::<u64>() > self.shared.room.capacity() / 2 {
+            return Err(io::Error::other(
+                "images on EROFS would take more than half of the cache: raise its limits, or free some space",
+            ));
+        }
+        Ok(())
+    }
+
     pub(crate) fn history(&self) -> &History {
         &self.shared.history
     }
 
-    pub(super) fn images(&self) -> Option<&dyn Images> {
+    fn images(&self) -> Option<&dyn Images> {
         self.images.get().map(|images| &**images)
     }
 
-    pub(super) fn checks(&self) -> MutexGuard<'_, Checks> {
+    fn checks(&self) -> MutexGuard<'_, Checks> {
         lock(&self.checks)
     }
 
@@ -245,6 +253,8 @@ impl CacheDir {
             !caches.is_empty()
         });
         let caches = blobs.entry(info.id.clone()).or_default();
+
+        // The image shares the first open cache whose chunks do not conflict with its own.
         let view = |cache: Arc<BlobCache>| {
             cache
                 .adopt(&chunks, scope)
@@ -252,17 +262,14 @@ impl CacheDir {
                 .map(|layout| CachedBlob { cache, layout })
         };
         if let Some(shared) = caches.iter().filter_map(Weak::upgrade).find_map(view) {
-            if let Some(file) = shared
-                .cache
-                .file()
-                .is_none()
-                .then(|| self.open_file(&info.id, size, false))
-                .flatten()
+            if shared.cache.file().is_none()
+                && let Some(file) = self.open_file(&info.id, size, false)
             {
                 shared.cache.attach(file);
             }
             return Ok(shared);
         }
+
         if !caches.is_empty() {
             tracing::warn!(blob = %info.id,
                 "conflicting chunk tables or unusable cache for this blob; using a separate cache file");
@@ -277,7 +284,7 @@ impl CacheDir {
     }
 
     /// Opens the existing file of a blob that no image has open. An image that is opened meanwhile shares the result.
-    pub(super) fn borrow(&self, stem: &str) -> io::Result<Arc<BlobCache>> {
+    fn borrow(&self, stem: &str) -> io::Result<Arc<BlobCache>> {
         let blob: BlobId = stem.parse().map_err(io::Error::other)?;
         let mut blobs = self.blobs();
         let file = CacheFile::open_existing(self.path().ok_or(io::ErrorKind::NotFound)?, &blob, 0)?;
@@ -288,7 +295,7 @@ impl CacheDir {
     }
 
     /// Deletes files that no process has open.
-    pub(super) fn remove(&self, entry: &Entry) -> io::Result<()> {
+    fn remove(&self, entry: &Entry) -> io::Result<()> {
         // An image that is opened meanwhile must not find the file locked.
         let _blobs = self.blobs();
         let files = Usage {
@@ -296,15 +303,12 @@ impl CacheDir {
             bytes: entry.used,
             files: entry.files.clone(),
         };
-        files
-            .remove()
-            .map_err(io::Error::other)?
-            .then_some(())
-            .ok_or_else(file::locked)
+        let is_removed = files.remove().map_err(io::Error::other)?;
+        if is_removed { Ok(()) } else { Err(file::locked()) }
     }
 
     /// Returns the open blobs by the names of their data files.
-    pub(super) fn open_files(&self) -> HashMap<String, Arc<BlobCache>> {
+    fn open_files(&self) -> HashMap<String, Arc<BlobCache>> {
         let open: Vec<Arc<BlobCache>> = self.blobs().values().flatten().filter_map(Weak::upgrade).collect();
         let named = |cache: Arc<BlobCache>| Some((cache.file()?.path().file_name()?.to_str()?.to_owned(), cache));
         open.into_iter().filter_map(named).collect()
@@ -324,15 +328,28 @@ impl CacheDir {
             Ok(Some(file)) => {
                 if is_first && !file.is_first() {
                     *lock_wait = Duration::ZERO;
-                    tracing::info!(%blob, path = %file.path().display(), "cache file locked by another process; using a separate cache file");
+                    tracing::info!(
+                        %blob,
+                        path = %file.path().display(),
+                        "cache file locked by another process; using a separate cache file"
+                    );
                 }
                 return Some(file);
             }
             Ok(None) => {
-                tracing::warn!(%blob, dir = %dir.display(), "too many cache files for this blob; caching is disabled for it");
+                tracing::warn!(
+                    %blob,
+                    dir = %dir.display(),
+                    "too many cache files for this blob; caching is disabled for it"
+                );
             }
             Err(error) => {
-                tracing::warn!(%blob, dir = %dir.display(), %error, "cannot open cache file; caching is disabled for this blob");
+                tracing::warn!(
+                    %blob,
+                    dir = %dir.display(),
+                    %error,
+                    "cannot open cache file; caching is disabled for this blob"
+                );
             }
         }
         None
@@ -374,7 +391,9 @@ impl CacheDir {
     /// Ends the evictor, and syncs and seals all open blobs, so that the next process need not verify them. Blocks.
     pub(crate) fn close(&self) {
         self.shared.room.close();
-        self.open_files().values().for_each(|cache| cache.close());
+        for cache in self.open_files().values() {
+            cache.close();
+        }
     }
 }
 

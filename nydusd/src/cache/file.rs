@@ -32,9 +32,8 @@ use nydus_rafs::{Algorithm, BlobId, Chunk};
 use xattr::FileExt as _;
 
 use super::chunk_map::{ChunkMap, Record};
-use super::export::is_exported;
+use super::export_lock::is_exported;
 use super::identity::Identity;
-use super::inventory::allocated;
 use super::layout::MAX_PLAIN;
 use super::state::millis;
 
@@ -171,6 +170,11 @@ pub(super) fn locked() -> io::Error {
 fn owner() -> [u8; 32] {
     let arguments: Vec<_> = std::env::args_os().skip(1).map(OsString::into_encoded_bytes).collect();
     Algorithm::Blake3.digest(&arguments.join(&0)).0
+}
+
+/// Returns the bytes that a file takes on disk, without its holes.
+pub(super) fn allocated(file: &Metadata) -> u64 {
+    file.blocks() * 512
 }
 
 impl CacheFile {

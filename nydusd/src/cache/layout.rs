@@ -20,7 +20,7 @@ pub(crate) const BLOCK: u64 = 4096;
 
 /// Chunks by plain offset, and their slots.
 #[derive(Debug)]
-pub(crate) struct Layout {
+pub(crate) struct ChunkLayout {
     chunks: Box<[Chunk]>,
     slots: Box<[Arc<Slot>]>,
     scope: Scope,
@@ -74,7 +74,7 @@ pub(super) fn same_bytes(a: &Chunk, b: &Chunk) -> bool {
         }
 }
 
-impl Layout {
+impl ChunkLayout {
     pub(super) fn new(chunks: Vec<Chunk>, slots: Vec<Arc<Slot>>, scope: Scope) -> Self {
         debug_assert_eq!(chunks.len(), slots.len());
         let is_in_stored_order = chunks.is_sorted_by_key(|chunk| chunk.stored.end);

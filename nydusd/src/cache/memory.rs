@@ -77,7 +77,11 @@ impl MemoryFallback {
         if entries.last_warning.is_none_or(|last| now - last >= WARN_INTERVAL) {
             entries.last_warning = Some(now);
             drop(entries);
-            tracing::warn!(%blob, %error, "cannot write cache file; serving reads without the cache: check the disk and its free space");
+            tracing::warn!(
+                %blob,
+                %error,
+                "cannot write cache file; serving reads without the cache: check the disk and its free space"
+            );
         }
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use nydus_host::uncached;
 
 use super::blob::BlobCache;
-use super::layout::{BLOCK, Layout};
+use super::layout::{BLOCK, ChunkLayout};
 
 /// Verified plain bytes in memory, by chunk position. A read takes them in preference to the cache file.
 pub(crate) type ChunkBytes = HashMap<usize, Bytes>;
@@ -17,17 +17,19 @@ pub(crate) type ChunkBytes = HashMap<usize, Bytes>;
 #[derive(Debug)]
 pub(crate) struct Pin<'b> {
     cache: &'b BlobCache,
-    layout: &'b Layout,
+    layout: &'b ChunkLayout,
     plain: Range<u64>,
     chunks: Range<usize>,
     invalidations: u64,
 }
 
 impl<'b> Pin<'b> {
-    pub(super) fn new(cache: &'b BlobCache, layout: &'b Layout, plain: Range<u64>) -> Self {
+    pub(super) fn new(cache: &'b BlobCache, layout: &'b ChunkLayout, plain: Range<u64>) -> Self {
         let chunks = layout.covering(&plain);
         let slots = layout.slots()[chunks.clone()].iter();
-        slots.clone().for_each(|slot| slot.pin());
+        for slot in slots.clone() {
+            slot.pin();
+        }
         cache.touch(slots.map(|slot| &**slot));
         Self {
             cache,
@@ -79,9 +81,9 @@ impl<'b> Pin<'b> {
             ),
             Err((at, error)) => (vec![at], error),
         };
-        failed
-            .iter()
-            .for_each(|&at| self.cache.mark_unreadable(self.layout.slot(at), &error));
+        for &at in failed.iter() {
+            self.cache.mark_unreadable(self.layout.slot(at), &error);
+        }
         failed.is_empty()
     }
 
@@ -166,7 +168,9 @@ impl<'b> Pin<'b> {
 
 impl Drop for Pin<'_> {
     fn drop(&mut self) {
-        self.layout.slots()[self.chunks()].iter().for_each(|slot| slot.unpin());
+        for slot in self.layout.slots()[self.chunks()].iter() {
+            slot.unpin();
+        }
     }
 }
 

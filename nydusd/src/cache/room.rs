@@ -1,8 +1,8 @@
 //! Admission of writes to a cache directory.
 //!
-//! A writer spends *credit*, which the [evictor](super::evictor) grants in small portions after it has measured the
-//! directory. The cache therefore never exceeds its budget, and a write costs no system call for that. A writer without
-//! credit waits briefly, and then leaves its chunk uncached.
+//! A writer spends *credit*, which the evictor grants in small portions after it has measured the directory. The cache
+//! therefore never exceeds its budget, and a write costs no system call for that. A writer without credit waits
+//! briefly, and then leaves its chunk uncached.
 
 use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -102,7 +102,9 @@ impl Room {
     pub(super) fn set_limits(&self, limits: Limits, disk: Disk) {
         let mut state = self.state();
         if state.limits.replace(limits) != Some(limits) {
-            (state.credit, state.disk, state.is_stuck) = (0, disk, false);
+            state.credit = 0;
+            state.disk = disk;
+            state.is_stuck = false;
             self.request(&mut state, Request::default());
         }
     }
@@ -114,7 +116,8 @@ impl Room {
 
     /// Returns `None` if there is no room. May block.
     pub(super) fn reserve(&self, bytes: u64) -> Option<Reservation<'_>> {
-        let (mut state, began) = (self.state(), Instant::now());
+        let mut state = self.state();
+        let began = Instant::now();
         let Some(limits) = state.limits else {
             return Some(Reservation(self, 0));
         };
@@ -303,9 +306,11 @@ impl Room {
         let mut state = self.state();
         let unmeasured = state.admitted - measured.written;
         let plan = plan(state.limits.unwrap_or(Limits::NONE), measured, unmeasured, request);
-        (state.disk, state.used, state.in_use) =
-            (measured.disk, measured.used + unmeasured, measured.in_use + unmeasured);
-        (state.credit, state.low_credit) = (plan.credit, (plan.credit + plan.missing) / 2);
+        state.disk = measured.disk;
+        state.used = measured.used + unmeasured;
+        state.in_use = measured.in_use + unmeasured;
+        state.credit = plan.credit;
+        state.low_credit = (plan.credit + plan.missing) / 2;
         state.is_stuck &= plan.credit < request.write.max(1);
         self.granted.notify_all();
         plan

@@ -10,7 +10,7 @@ use nydus_rafs::{Chunk, Verified};
 use super::blob::{BlobCache, Fill, Stored};
 use super::claim::{Claim, ClaimResult, DemandSignal, ExpectedChunk};
 use super::file::{self, CacheFile};
-use super::layout::Layout;
+use super::layout::ChunkLayout;
 use super::pin::Pin;
 use super::ranges;
 use super::state::ChunkState;
@@ -20,7 +20,7 @@ use super::state::ChunkState;
 #[derive(Debug, Clone)]
 pub(crate) struct CachedBlob {
     pub(super) cache: Arc<BlobCache>,
-    pub(crate) layout: Arc<Layout>,
+    pub(crate) layout: Arc<ChunkLayout>,
 }
 
 /// Keeps the cache files of a blob open and locked, without a chunk table.

@@ -14,7 +14,7 @@ use super::BlobCache;
 use crate::cache::chunk_map::Record;
 use crate::cache::donations::Donations;
 use crate::cache::file::CacheFile;
-use crate::cache::layout::{BLOCK, Layout};
+use crate::cache::layout::{BLOCK, ChunkLayout};
 use crate::cache::ranges;
 use crate::cache::state::ChunkState;
 
@@ -31,7 +31,7 @@ impl BlobCache {
     /// bytes.
     pub(in crate::cache) fn evict(
         &self,
-        chunks: &[(Arc<Layout>, usize)],
+        chunks: &[(Arc<ChunkLayout>, usize)],
         unlisted: u64,
         donations: &Donations,
     ) -> io::Result<u64> {
@@ -59,23 +59,20 @@ impl BlobCache {
     fn punch(
         &self,
         file: &CacheFile,
-        layouts: &[Arc<Layout>],
+        layouts: &[Arc<ChunkLayout>],
         absent: Vec<Range<u64>>,
         unlisted: u64,
         donations: &Donations,
     ) -> io::Result<u64> {
         let before = file.allocated()?;
         let mut gone = ranges::merge(absent);
-        let slots = layouts
-            .iter()
-            .flat_map(|layout| layout.chunks().iter().zip(layout.slots()));
-        let listed = slots
-            .filter(|(_, slot)| slot.state() != ChunkState::Absent)
-            .map(|(chunk, _)| chunk.plain.clone());
-        let mut kept = ranges::merge(listed.collect());
+        let mut kept = present_ranges(layouts);
+
+        // The records go before the bytes, so that a crash leaves no record of a hole.
         if let Some(map) = file.map() {
             let mut records: Vec<Record> = map.records()?.into_values().collect();
             records.retain(|record| !ranges::overlaps(&gone, &record.plain));
+            // Among unlisted chunks of equal need, the last one recorded goes first.
             records.sort_by_cached_key(|record| (donations.need(record.plain.start), std::cmp::Reverse(record.at)));
             let mut left = unlisted;
             records.retain(|record| {
@@ -97,19 +94,10 @@ impl BlobCache {
         }
         let gone = ranges::merge(gone);
         self.shared.history.note_eviction(&self.blob, &gone);
-        let starts = [0]
-            .into_iter()
-            .chain(kept.iter().map(|plain| plain.end.next_multiple_of(BLOCK)));
-        let ends = kept
-            .iter()
-            .map(|plain| plain.start / BLOCK * BLOCK)
-            .chain([file.len()?.next_multiple_of(BLOCK)]);
+
+        let end = file.len()?.next_multiple_of(BLOCK);
         // Bytes without a record, as a crash leaves them, go with the unlisted ones.
-        for hole in starts
-            .zip(ends)
-            .map(|(start, end)| start..end)
-            .filter(|hole| !hole.is_empty())
-        {
+        for hole in blocks_between(&kept, end) {
             if unlisted > 0 || ranges::overlaps(&gone, &hole) {
                 file.punch(hole)?;
             }
@@ -140,7 +128,7 @@ impl BlobCache {
             return Ok(verified);
         }
         let is_exported = self.exclusively(|layouts| {
-            // Some may just have been evicted.
+            // A suspect may have been evicted during the first pass, so it is checked again while writers wait.
             let is_corrupt =
                 |record: &Record| suspects.contains_key(&record.plain.start) && file.holds(record) == Some(false);
             let corrupt: Vec<_> = map
@@ -169,7 +157,11 @@ impl BlobCache {
 
     /// Leaves an exported file that would have to change to its mounts. The next write creates a new one.
     pub(super) fn abandon(&self, file: &CacheFile) {
-        tracing::warn!(blob = %self.blob, "an EROFS mount has a cache file with corrupt or conflicting chunks; starting a new file: recreate its containers");
+        tracing::warn!(
+            blob = %self.blob,
+            "an EROFS mount has a cache file with corrupt or conflicting chunks; starting a new file: recreate \
+             its containers"
+        );
         file.unlink();
         self.release_if_deleted();
     }
@@ -200,4 +192,26 @@ impl BlobCache {
         self.exclusively(|layouts| self.reset(layouts, |_| Some(ChunkState::Absent), || self.set_file(None)));
         true
     }
+}
+
+/// Returns the merged plain ranges of the chunks that are not absent.
+fn present_ranges(layouts: &[Arc<ChunkLayout>]) -> Vec<Range<u64>> {
+    let present = layouts
+        .iter()
+        .flat_map(|layout| layout.chunks().iter().zip(layout.slots()))
+        .filter(|(_, slot)| slot.state() != ChunkState::Absent)
+        .map(|(chunk, _)| chunk.plain.clone());
+    ranges::merge(present.collect())
+}
+
+/// Returns the runs of whole blocks below `end` that none of the sorted ranges in `kept` touches.
+fn blocks_between(kept: &[Range<u64>], end: u64) -> impl Iterator<Item = Range<u64>> {
+    let after_kept = kept.iter().map(|plain| plain.end.next_multiple_of(BLOCK));
+    let before_kept = kept.iter().map(|plain| plain.start / BLOCK * BLOCK);
+    let starts = std::iter::once(0).chain(after_kept);
+    let ends = before_kept.chain([end]);
+    starts
+        .zip(ends)
+        .map(|(start, end)| start..end)
+        .filter(|hole| !hole.is_empty())
 }

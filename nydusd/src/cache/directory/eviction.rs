@@ -19,16 +19,16 @@ use std::time::{Duration, Instant, SystemTime};
 use nydus_rafs::BlobId;
 use serde::{Deserialize, Serialize};
 
-use super::blob::BlobCache;
-use super::directory::CacheDir;
-use super::donations::{Donations, Need};
+use super::CacheDir;
 use super::donors::Donors;
 use super::inventory::{Entry, Inventory};
-use super::layout::{BLOCK, Layout};
 use super::peers::Peer;
-use super::provenance::REUSED;
-use super::state::{ChunkState, Event, millis};
-use super::{export, file};
+use crate::cache::blob::BlobCache;
+use crate::cache::donations::{Donations, Need};
+use crate::cache::layout::{BLOCK, ChunkLayout};
+use crate::cache::provenance::REUSED;
+use crate::cache::state::{ChunkState, Event, millis};
+use crate::cache::{export_lock, file};
 
 /// How long the result of a check of a source counts.
 const CHECK_TTL: Duration = Duration::from_secs(5);
@@ -92,7 +92,7 @@ pub(super) struct Candidate {
     pub(super) rank: Rank,
     pub(super) bytes: u64,
     holding: usize,
-    chunk: Option<(Arc<Layout>, usize)>,
+    chunk: Option<(Arc<ChunkLayout>, usize)>,
     /// No unlisted byte of the file has a higher rank.
     is_last: bool,
 }
@@ -126,7 +126,7 @@ impl Holdings {
             let blob = mounted.map(|(id, _)| id.clone());
             let in_use = mounted.is_some_and(|(_, in_use)| *in_use);
             let path = dir.path().unwrap_or(Path::new("")).join(&name);
-            let is_exported = export::is_exported_at(&path);
+            let is_exported = export_lock::is_exported_at(&path);
             let in_use = is_exported || (in_use && !is_stray);
             let mut donations = donations.remove(&path).filter(|_| !in_use).unwrap_or_default();
             // After the copy has ended too, or the first reads of the new version would evict the rest of it, and spare
@@ -207,7 +207,7 @@ impl Holdings {
                 .iter()
                 .any(|candidate| fails(candidate, checks))
             {
-                // At once, because each failure may take seconds.
+                // All other sources are checked in one go, because each failure may take seconds.
                 self.check(dir, checks, &candidates);
                 let failures = self
                     .0
@@ -217,6 +217,8 @@ impl Holdings {
                 candidates.retain(|candidate| force || !fails(candidate, checks));
                 candidates.sort_by_cached_key(|candidate| fails(candidate, checks));
             }
+
+            // Among the oldest, unused data goes first, then data with a working source, mirrored data before other.
             let oldest = window(&candidates);
             candidates[..oldest]
                 .sort_by_cached_key(|it| (it.rank.in_use, fails(it, checks), !self.is_mirrored(it, checks)));
@@ -262,6 +264,7 @@ impl Holdings {
             .is_some_and(|held| held.start <= stored.start)
     }
 
+    /// Evicts `chosen` file by file. Unlisted bytes go only as far as it takes to free `left` bytes in all.
     fn execute(&self, dir: &CacheDir, chosen: Vec<Candidate>, mut left: u64, outcome: &mut Outcome) {
         let mut files: BTreeMap<usize, (Vec<_>, u64)> = BTreeMap::new();
         for Candidate {
@@ -287,7 +290,9 @@ impl Holdings {
                     outcome.freed += freed;
                     outcome.in_use += if holding.in_use { freed } else { 0 };
                 }
-                Err(error) => drop(outcome.kept.insert(holding.entry.stem.clone(), error.to_string())),
+                Err(error) => {
+                    outcome.kept.insert(holding.entry.stem.clone(), error.to_string());
+                }
             }
         }
     }
@@ -307,99 +312,122 @@ impl Holding {
         self.availability(checks).filter(|_| self.in_use)?.failure.as_ref()
     }
 
+    /// Adds this file's candidates. `holding` is its index in [`Holdings`].
     fn list(&self, holding: usize, candidates: &mut Vec<Candidate>) {
-        // Not so recent that `keep_free` would spare it.
+        // Awaited chunks rank as just read, but not so recently that `keep_free` would spare them.
         let just_read = millis(SystemTime::now() - 2 * GRACE);
-        let mut push = |need, last_read: u64, bytes, chunk, is_last| {
-            let last_read = match need {
+        let rank = |need: Need, last_read: u64| Rank {
+            in_use: self.in_use,
+            last_read: match need {
                 Need::Copied => 0,
                 Need::None => last_read,
                 Need::Awaited => just_read.max(last_read + 1),
-            };
+            },
+        };
+        match &self.open {
+            Some(cache) => self.list_open(cache, holding, rank, candidates),
+            None => self.list_closed(holding, rank, candidates),
+        }
+    }
+
+    /// Adds one candidate for each [`Need`] that a new version has of the file's bytes.
+    fn list_closed(&self, holding: usize, rank: impl Fn(Need, u64) -> Rank, candidates: &mut Vec<Candidate>) {
+        let divided = self.donations.divide(&self.path, &self.entry.stem, self.entry.used);
+        let mut parts = divided.unwrap_or_else(|error| {
+            tracing::debug!(file = self.name, %error, "cannot tell which chunks of a donor were copied");
+            [(Need::None, self.entry.used)].into()
+        });
+        while let Some((need, bytes)) = parts.pop_first() {
             candidates.push(Candidate {
-                rank: Rank {
-                    in_use: self.in_use,
-                    last_read,
-                },
+                rank: rank(need, self.entry.last_read),
                 bytes,
                 holding,
-                chunk,
-                is_last,
+                chunk: None,
+                is_last: parts.is_empty(),
             });
-        };
-        let Some(cache) = &self.open else {
-            let mut parts = self
-                .donations
-                .divide(&self.path, &self.entry.stem, self.entry.used)
-                .unwrap_or_else(|error| {
-                    tracing::debug!(file = self.name, %error, "cannot tell which chunks of a donor were copied");
-                    [(Need::None, self.entry.used)].into()
-                });
-            while let Some((need, bytes)) = parts.pop_first() {
-                push(need, self.entry.last_read, bytes, None, parts.is_empty());
-            }
-            return;
-        };
+        }
+    }
+
+    /// Adds one candidate for each evictable chunk of the loaded images, and one for the rest of the file.
+    fn list_open(
+        &self,
+        cache: &BlobCache,
+        holding: usize,
+        rank: impl Fn(Need, u64) -> Rank,
+        candidates: &mut Vec<Candidate>,
+    ) {
         let layouts = cache.layouts();
         let (opened, latest) = cache.read_times();
         let mut seen = HashSet::new();
         let mut listed = 0;
         for layout in &layouts {
             for (at, (chunk, slot)) in layout.chunks().iter().zip(layout.slots()).enumerate() {
-                if slot.state() != ChunkState::Absent && (layouts.len() == 1 || seen.insert(chunk.plain.start)) {
-                    let bytes = chunk.plain.end.next_multiple_of(BLOCK) - chunk.plain.start.next_multiple_of(BLOCK);
-                    listed += bytes;
-                    if slot.is_evictable() {
-                        let is_unread = slot.has(Event::Completed) && !slot.has(Event::Read);
-                        // A copy must not go together with its original.
-                        let is_oldest = is_unread && !self.donations.is_recipient;
-                        let last_read = if is_oldest {
-                            0
-                        } else {
-                            slot.last_read().unwrap_or(opened)
-                        };
-                        push(
-                            self.donations.need(chunk.plain.start),
-                            last_read,
-                            bytes,
-                            Some((layout.clone(), at)),
-                            false,
-                        );
-                    }
+                // A chunk that several images share counts once.
+                let counts =
+                    slot.state() != ChunkState::Absent && (layouts.len() == 1 || seen.insert(chunk.plain.start));
+                if !counts {
+                    continue;
                 }
+                let bytes = chunk.plain.end.next_multiple_of(BLOCK) - chunk.plain.start.next_multiple_of(BLOCK);
+                listed += bytes;
+                if !slot.is_evictable() {
+                    continue;
+                }
+
+                let is_unread = slot.has(Event::Completed) && !slot.has(Event::Read);
+                // A copy must not go together with its original.
+                let is_oldest = is_unread && !self.donations.is_recipient;
+                let last_read = if is_oldest {
+                    0
+                } else {
+                    slot.last_read().unwrap_or(opened)
+                };
+                candidates.push(Candidate {
+                    rank: rank(self.donations.need(chunk.plain.start), last_read),
+                    bytes,
+                    holding,
+                    chunk: Some((layout.clone(), at)),
+                    is_last: false,
+                });
             }
         }
-        // The file system's index of the extents is allocated too.
+
+        // The file system's index of the extents is allocated too, so a small rest is not taken for data.
         let unlisted = self.entry.data.saturating_sub(listed);
         if unlisted > listed / 64 + listed.min(4 * BLOCK) {
-            push(
-                Need::None,
-                if layouts.is_empty() { latest } else { opened },
-                unlisted,
-                None,
-                true,
-            );
+            let last_read = if layouts.is_empty() { latest } else { opened };
+            candidates.push(Candidate {
+                rank: rank(Need::None, last_read),
+                bytes: unlisted,
+                holding,
+                chunk: None,
+                is_last: true,
+            });
         }
     }
 
     /// Returns the freed bytes.
-    fn evict(&self, dir: &CacheDir, chunks: &[(Arc<Layout>, usize)], unlisted: u64) -> io::Result<u64> {
+    fn evict(&self, dir: &CacheDir, chunks: &[(Arc<ChunkLayout>, usize)], unlisted: u64) -> io::Result<u64> {
         let is_divisible = !self.goes_whole && self.entry.data > 0 && self.name.ends_with(file::DATA);
         let cache = match &self.open {
             Some(cache) => cache.clone(),
             None if is_divisible => dir.borrow(&self.entry.stem)?,
             None => return dir.remove(&self.entry).map(|()| self.entry.used),
         };
-        let evicted = (!self.goes_whole)
-            .then(|| cache.evict(chunks, unlisted, &self.donations))
-            .transpose();
-        // A file system may lack hole punching, or need space to erase a record.
-        let evicted = evicted.inspect_err(
-            |error| tracing::warn!(file = self.name, %error, "cannot evict chunks; deleting the whole cache file"),
-        );
-        let Ok(Some(freed)) = evicted else {
-            return cache.delete(&self.entry.files).map(|()| self.entry.used);
+        let delete_whole = || cache.delete(&self.entry.files).map(|()| self.entry.used);
+        if self.goes_whole {
+            return delete_whole();
+        }
+        let freed = match cache.evict(chunks, unlisted, &self.donations) {
+            Ok(freed) => freed,
+            // A file system may lack hole punching, or need space to erase a record.
+            Err(error) => {
+                tracing::warn!(file = self.name, %error, "cannot evict chunks; deleting the whole cache file");
+                return delete_whole();
+            }
         };
+
+        // A borrowed cache holds the file's lock, which the removal needs.
         drop(cache);
         let is_empty = self.open.is_none() && unlisted == u64::MAX;
         Ok(if is_empty && dir.remove(&self.entry).is_ok() {

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::fs::Metadata;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::provenance::{DONOR, REUSED};
-use super::state::millis;
 use super::usage::is_digest;
+use crate::cache::file::allocated;
+use crate::cache::provenance::{DONOR, REUSED};
+use crate::cache::state::millis;
 
 /// Subdirectories that count, but are not evicted.
 const SUBDIRECTORIES: [&str; 2] = ["profiles", super::peers::DIRECTORY];
@@ -72,10 +72,6 @@ impl Inventory {
         }
         Ok(inventory)
     }
-}
-
-pub(super) fn allocated(file: &Metadata) -> u64 {
-    file.blocks() * 512
 }
 
 /// Skips files that are deleted meanwhile.

@@ -6,11 +6,12 @@ use std::path::Path;
 
 use nydus_host::space::Disk;
 
-use super::blob::Verified;
-use super::directory::CacheDir;
+use super::CacheDir;
 use super::eviction::{Holding, Holdings};
 use super::inventory::Inventory;
-use super::{evictor, file, peers};
+use super::{evictor, peers};
+use crate::cache::blob::Verified;
+use crate::cache::file;
 
 /// The contents of a cache directory.
 #[derive(Debug, Default)]

@@ -20,11 +20,11 @@ use nydus_host::{input, uncached};
 use nydus_rafs::profile::{self, ChunkKey};
 use nydus_rafs::{Chunk, Verified};
 
-use super::directory::CacheDir;
-use super::donations::{Donations, Need};
-use super::identity::Scope;
-use super::provenance::{DONOR, Provenance};
-use super::{chunk_map, file};
+use super::CacheDir;
+use crate::cache::donations::{Donations, Need};
+use crate::cache::identity::Scope;
+use crate::cache::provenance::{DONOR, Provenance};
+use crate::cache::{chunk_map, file};
 
 /// Begins the name of a symbolic link to another cache directory, whose blobs are donors too.
 pub const SIBLING: &str = "sibling-";
@@ -138,7 +138,7 @@ impl Donors {
     /// Lets the eviction in `dir` follow the copy, for as long as the result lives.
     pub(crate) fn announced(self, dir: &CacheDir) -> Arc<Self> {
         let donors = Arc::new(self);
-        let mut all = lock(&dir.shared.donors);
+        let mut all = lock(&dir.donors);
         all.retain(|other| other.strong_count() > 0);
         all.push(Arc::downgrade(&donors));
         donors
@@ -146,9 +146,11 @@ impl Donors {
 
     /// Returns the state of all copies in `dir`, by data file.
     pub(super) fn donations(dir: &CacheDir) -> HashMap<PathBuf, Donations> {
-        let loaded = Vec::from_iter(lock(&dir.shared.donors).iter().filter_map(Weak::upgrade));
+        let loaded = Vec::from_iter(lock(&dir.donors).iter().filter_map(Weak::upgrade));
         let mut all = HashMap::new();
-        loaded.iter().for_each(|donors| donors.report(&mut all));
+        for donors in &loaded {
+            donors.report(&mut all);
+        }
         all
     }
 

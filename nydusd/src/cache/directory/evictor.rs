@@ -13,13 +13,14 @@ use std::time::{Duration, Instant, SystemTime};
 use nydus_control::jobs::Job;
 use nydus_host::space::{Disk, Size};
 
-use super::directory::{CacheDir, Shared};
+use super::CacheDir;
 use super::eviction::{Candidate, GRACE, Holding, Holdings, Outcome, Rank};
-use super::file;
 use super::inventory::Inventory;
 use super::peers::{self, Member, Peer, Status};
-use super::room::{Measurement, Plan, Request};
-use super::state::millis;
+use crate::cache::file;
+use crate::cache::room::{Measurement, Plan, Request};
+use crate::cache::shared::Shared;
+use crate::cache::state::millis;
 
 const TICK: Duration = Duration::from_secs(1);
 /// The tick for ten seconds after another daemon has asked, and the pause after a round that fell short.
@@ -92,6 +93,19 @@ struct Survey {
     peers: Vec<Peer>,
 }
 
+/// Returns the bytes that no image in use has, in this daemon and the others.
+fn unused_bytes(holdings: &Holdings, peers: &[Peer]) -> u64 {
+    let own_unused = holdings
+        .0
+        .iter()
+        .filter(|holding| !holding.in_use)
+        .map(|holding| holding.entry.used);
+    let others_unused = steps(peers)
+        .filter(|(rank, ..)| !rank.in_use)
+        .map(|(_, bytes, _)| bytes);
+    own_unused.chain(others_unused).sum()
+}
+
 /// Starts the thread, which ends when the directory is closed or dropped.
 pub(super) fn spawn(dir: &Arc<CacheDir>, path: &Path) -> io::Result<()> {
     let evictor = Evictor {
@@ -152,7 +166,11 @@ impl Evictor {
             .filter(|cache| cache.release_if_deleted())
             .count();
         if deleted > 0 {
-            tracing::warn!(dir = %self.path.display(), files = deleted, "cache files were deleted; their chunks are fetched again");
+            tracing::warn!(
+                dir = %self.path.display(),
+                files = deleted,
+                "cache files were deleted; their chunks are fetched again"
+            );
             dir.shared.room.wake();
         }
         // Other daemons can use the credit.
@@ -239,6 +257,7 @@ impl Evictor {
             .as_ref()
             .and_then(|_| log_sharing_error(peers::list(&self.path, self.member.as_ref())));
         let peers = peers.unwrap_or_default();
+
         let written = room.written();
         let disk = disk_of(&self.path);
         let inventory = Inventory::of(&self.path).unwrap_or_else(|error| {
@@ -250,23 +269,16 @@ impl Evictor {
         });
         let used = inventory.used;
         let holdings = Holdings::new(dir, inventory, &peers);
-        let own_unused = holdings
-            .0
-            .iter()
-            .filter(|holding| !holding.in_use)
-            .map(|holding| holding.entry.used);
-        let others_unused = steps(&peers)
-            .filter(|(rank, ..)| !rank.in_use)
-            .map(|(_, bytes, _)| bytes);
         let credits = peers.iter().map(|peer| peer.status.credit).filter(|credit| *credit > 0);
         let measured = Measurement {
             written,
             disk,
             used,
-            in_use: used.saturating_sub(own_unused.chain(others_unused).sum()),
+            in_use: used.saturating_sub(unused_bytes(&holdings, &peers)),
             promised: credits.clone().sum(),
             writers: credits.count() as u64,
         };
+
         let plan = room.settle(measured, request);
         self.has_peers = !peers.is_empty();
         if lock.is_some() {
@@ -276,10 +288,11 @@ impl Evictor {
                 files: holdings.claimed(),
                 evictable,
             }));
-            peers
-                .iter()
-                .filter(|peer| peer.status.evictable.is_none() && self.member.is_some())
-                .for_each(Peer::wake);
+            for peer in &peers {
+                if peer.status.evictable.is_none() && self.member.is_some() {
+                    peer.wake();
+                }
+            }
         }
         if plan.unused == 0 && !disk.is_below(limits.keep_free) && limits.quota.is_none_or(|quota| used < quota / 2) {
             // One eviction can take a small cache below half, so that alone is no end of the pressure.
@@ -305,20 +318,18 @@ impl Evictor {
     }
 
     /// Evicts this daemon's part of the excess, and asks the others for theirs. Returns the freed bytes.
-    fn evict(
-        &mut self,
-        dir: &CacheDir,
-        Survey {
+    fn evict(&mut self, dir: &CacheDir, survey: Survey, request: Request) -> u64 {
+        let Survey {
             measured,
             plan,
             holdings,
             peers,
-        }: Survey,
-        request: Request,
-    ) -> u64 {
+        } = survey;
         let disk = measured.disk;
         let limits = dir.shared.room.limits();
         let recent = millis(SystemTime::now() - GRACE);
+
+        // Daemons that have just met the limits wait for each other's status, or each would evict the whole excess.
         let is_unknown = |holding: &Holding| holding.open.is_none() && file::is_locked(&self.path.join(&holding.name));
         if self.joined.is_some_and(|at| at.elapsed() < JOIN_DELAY)
             && (peers.iter().any(|peer| peer.status.evictable.is_none()) || holdings.0.iter().any(is_unknown))
@@ -326,12 +337,17 @@ impl Evictor {
             self.waiting_since = Some(Instant::now());
             return 0;
         }
+
         let mut candidates = holdings.candidates(|holding| plan.any > 0 || !holding.in_use);
         let trusts_peers = self.waiting_since.is_none_or(|since| since.elapsed() < PEER_TIMEOUT);
         let (own, asked) = divide(plan, recent, &candidates, if trusts_peers { &peers } else { &[] });
         if !asked.is_empty() {
-            asked.into_iter().for_each(|peer| peers[peer].wake());
-            self.waiting_since = self.waiting_since.or((plan.any > 0).then(Instant::now));
+            for peer in asked {
+                peers[peer].wake();
+            }
+            if plan.any > 0 {
+                self.waiting_since.get_or_insert_with(Instant::now);
+            }
         }
         if own > plan.any {
             candidates.retain(|candidate| !candidate.rank.in_use);
@@ -341,6 +357,7 @@ impl Evictor {
             mut in_use,
             kept,
         } = holdings.evict(dir, &mut dir.checks(), candidates, own, false);
+
         // Data without a source is lost to its containers, so only as much goes as it takes to make the disk usable.
         let forced = own
             .min(disk.shortfall())
@@ -356,8 +373,10 @@ impl Evictor {
                     true,
                 )
                 .freed;
-            (freed, in_use) = (freed + lost, in_use + lost);
+            freed += lost;
+            in_use += lost;
         }
+
         tracing::debug!(dir = %self.path.display(), freed, in_use, used = measured.used, ?plan, "evicted");
         let sizes = format!(
             "the cache has {}, and {} of {} are free",

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use nydus_rafs::BlobId;
 
-use super::directory::CacheError;
-use super::file;
+use super::CacheError;
+use crate::cache::file;
 
 /// The cache files of one blob.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
 use super::eviction::Rank;
-use super::file::is_named;
+use crate::cache::file::is_named;
 
 pub(super) const DIRECTORY: &str = "daemons";
 /// A stopped process may hold the directory's lock.
