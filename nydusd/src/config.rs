@@ -477,7 +477,11 @@ fn hide_secrets(value: &mut Value) {
                 }
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(hide_secrets),
+        Value::Array(items) => {
+            for item in items {
+                hide_secrets(item);
+            }
+        }
         _ => {}
     }
 }

@@ -66,7 +66,9 @@ pub enum DaemonError {
     /// Another image uses the cache directory with a different verification setting.
     #[error(
         "RAFS failed to handle request, Failed to configure device: cache directory {} is in use with chunk \
-         verification switched {}: give this image another work_dir", dir.display(), if *verified { "on" } else { "off" }
+         verification switched {}: give this image another work_dir",
+        dir.display(),
+        if *verified { "on" } else { "off" }
     )]
     Verification {
         /// The directory.
@@ -295,7 +297,11 @@ impl Daemon {
         }
         self.end_link(ending);
         let stores: Vec<Store> = self.stores().values().cloned().collect();
-        let closing = tokio::task::spawn_blocking(move || stores.iter().for_each(Store::close));
+        let closing = tokio::task::spawn_blocking(move || {
+            for store in &stores {
+                store.close();
+            }
+        });
         if tokio::time::timeout(SYNC_TIMEOUT, closing).await.is_err() {
             tracing::warn!("cache sync timed out; its chunks are verified again at the next start");
         }

@@ -23,6 +23,6 @@ pub(crate) use fetcher::{Fetcher, MIN_WORTH};
 pub(crate) use queue::{FetchPriority, MAX_REQUESTS, Permit, Waiting};
 pub(crate) use request::{ChunkRef, ChunkRequest, coalesce, merge};
 pub(crate) use reuse::Reuse;
-pub(crate) use source::Source;
+pub(crate) use source::ChunkSource;
 pub use table::{FetchTable, Table};
 pub(crate) use transfer::{FetchContext, blocking};

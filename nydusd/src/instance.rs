@@ -148,6 +148,7 @@ impl Instance {
                 (file, summary, Some(bootstrap))
             }
         };
+
         let deadline = spec.config.request_deadline();
         let has_snapshotter = renewal.is_some();
         // All images of a node have the same bucket, and each falls back on its own repository. So they share no
@@ -161,6 +162,7 @@ impl Instance {
         };
         let route =
             Route::to(&spec.config.backend, options).map_err(|error| InstanceError::Backend(Box::new(error)))?;
+
         let reading = Options {
             deadline: spec.config.request_deadline(),
             amplify: spec.config.rafs.batch_size,
@@ -170,6 +172,7 @@ impl Instance {
         store.context.own_scope = has_fallback.then(|| cache::Scope::of(&spec.source.to_string_lossy()));
         let repository = route.repository().filter(|_| store.context.dir.path().is_some());
         store.context.reuse = repository.map(|name| Arc::new(Reuse::new(cache::Scope::of(&name), has_snapshotter)));
+
         let stop = CancellationToken::new();
         let load = |bootstrap| Loaded::open(bootstrap, &spec.source, &store, &route, stop.child_token());
         let residency = Residency::new(file, bootstrap.map(load).transpose()?);

@@ -24,7 +24,8 @@ pub(crate) fn require_descriptors(blobs: usize) -> std::io::Result<()> {
         return Ok(());
     }
     Err(std::io::Error::other(format!(
-        "the image has {blobs} blobs, which need a limit of {needed} open files, and it is {limit}: raise it (ulimit -n, LimitNOFILE=)"
+        "the image has {blobs} blobs, which need a limit of {needed} open files, and it is {limit}: raise it \
+         (ulimit -n, LimitNOFILE=)"
     )))
 }
 

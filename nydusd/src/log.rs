@@ -101,7 +101,11 @@ pub fn init(level: &str, file: Option<&Path>, rotation: u64) -> io::Result<Level
     if let Some(path) = file.map(with_extension) {
         private::tighten(&path);
         match rotated(&path) {
-            Ok(old) => old.iter().for_each(|path| private::tighten(path)),
+            Ok(old) => {
+                for path in &old {
+                    private::tighten(path);
+                }
+            }
             Err(error) => tracing::warn!(path = %path.display(), %error, "cannot list rotated logs"),
         }
     }

@@ -1,6 +1,6 @@
 //! `nydusd`: parses the command line and runs a daemon.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
@@ -87,9 +87,9 @@ fn open_log(global: &cli::Global, role: &Role) -> anyhow::Result<log::LevelContr
         (Some(file), Role::Successor) => crashed::restore_parent_dir(file)
             .and_then(|()| open(Some(file)))
             .or_else(|error| {
-                open(None).inspect(
-                    |_| tracing::warn!(file = %file.display(), %error, "cannot open the log file; logging to stderr"),
-                )
+                let control = open(None)?;
+                tracing::warn!(file = %file.display(), %error, "cannot open the log file; logging to stderr");
+                Ok(control)
             }),
         (file, _) => open(file),
     };
@@ -99,18 +99,12 @@ fn open_log(global: &cli::Global, role: &Role) -> anyhow::Result<log::LevelContr
     })
 }
 
+/// Mounts or takes over, opens the API, and serves until the daemon ends.
 async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> anyhow::Result<()> {
     let global = &invocation.global;
     let fuse = &invocation.fuse;
-    if fuse.shared_dir.is_some() {
-        bail!("--shared-dir is not supported: this daemon serves images (use --bootstrap)");
-    }
-    if fuse.writable {
-        bail!("--writable is not supported: images are read-only (put overlayfs above the mount)");
-    }
-    if fuse.dedup_db.is_some() {
-        tracing::warn!("--dedup-db is ignored: blobs are shared by their digests in the cache directory");
-    }
+    check_unsupported(invocation)?;
+
     let inherited = match role {
         Role::Successor => Some(Inherited::receive().context("could not take over from the previous nydusd")?),
         _ => None,
@@ -125,17 +119,9 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
     let mountpoint = if wait_for_takeover || inherited.is_some() {
         invocation.mountpoint.clone()
     } else {
-        let mountpoint = invocation.mountpoint.canonicalize();
-        let mountpoint =
-            mountpoint.with_context(|| format!("could not use mountpoint {}", invocation.mountpoint.display()))?;
-        if !mountpoint.is_dir() {
-            bail!(
-                "could not use mountpoint {}: it is not a directory",
-                mountpoint.display()
-            );
-        }
-        mountpoint
+        resolve_mountpoint(invocation)?
     };
+
     let single = fuse.bootstrap.is_some() && fuse.virtual_mountpoint == "/";
     let daemon = Daemon::new(
         Settings {
@@ -158,27 +144,9 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
         let apisock = global.apisock.clone();
         tokio::task::spawn_blocking(move || inherited.take_over(&daemon, apisock.as_deref())).await??;
     } else if !wait_for_takeover {
-        if let Some((spec, extensions)) = initial_image(invocation)? {
-            let daemon = daemon.clone();
-            let mounted = tokio::task::spawn_blocking(move || daemon.mount_with(spec, extensions)).await?;
-            mounted.with_context(|| match &global.config {
-                Some(path) => format!("could not mount the image with configuration {}", path.display()),
-                None => "could not mount the image".to_owned(),
-            })?;
-        }
-        daemon.run()?;
-        if matches!(role, Role::First) || global.supervisor.is_some() {
-            let daemon = daemon.clone();
-            let apisock = global.apisock.clone();
-            let started = tokio::task::spawn_blocking(move || daemon.start_holder(apisock.as_deref())).await?;
-            if let Err(error) = started {
-                tracing::warn!(%error, "cannot start nydus-holder; failover is disabled");
-            }
-        }
-        let tuned = daemon.clone();
-        // Before the API reports the mount: it cannot be unmounted during the `stat`.
-        tokio::task::spawn_blocking(move || tuned.tune()).await?;
+        mount_afresh(&daemon, invocation, role).await?;
     }
+
     let api = match &global.apisock {
         Some(path) if matches!(role, Role::Successor) => {
             let api = crashed::restore_parent_dir(path)
@@ -194,6 +162,7 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
         daemon.confirm_takeover();
     }
     tracing::info!(state = %daemon.info(false).state, mountpoint = %invocation.mountpoint.display(), "nydusd is ready");
+
     let watched = daemon.clone();
     let signals = tokio::spawn(async move {
         loop {
@@ -212,6 +181,62 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
     if let Some(api) = api {
         api.close().await;
     }
+    Ok(())
+}
+
+/// Refuses the options of upstream's nydusd that this one cannot honour, and warns of one that it ignores.
+fn check_unsupported(invocation: &Invocation) -> anyhow::Result<()> {
+    let fuse = &invocation.fuse;
+    if fuse.shared_dir.is_some() {
+        bail!("--shared-dir is not supported: this daemon serves images (use --bootstrap)");
+    }
+    if fuse.writable {
+        bail!("--writable is not supported: images are read-only (put overlayfs above the mount)");
+    }
+    if fuse.dedup_db.is_some() {
+        tracing::warn!("--dedup-db is ignored: blobs are shared by their digests in the cache directory");
+    }
+    Ok(())
+}
+
+fn resolve_mountpoint(invocation: &Invocation) -> anyhow::Result<PathBuf> {
+    let mountpoint = invocation.mountpoint.canonicalize();
+    let mountpoint =
+        mountpoint.with_context(|| format!("could not use mountpoint {}", invocation.mountpoint.display()))?;
+    if !mountpoint.is_dir() {
+        bail!(
+            "could not use mountpoint {}: it is not a directory",
+            mountpoint.display()
+        );
+    }
+    Ok(mountpoint)
+}
+
+/// Starts a new FUSE session, with the command line's image if there is one, and the holder for its failover.
+async fn mount_afresh(daemon: &Daemon, invocation: &Invocation, role: &Role) -> anyhow::Result<()> {
+    let global = &invocation.global;
+    if let Some((spec, extensions)) = initial_image(invocation)? {
+        let daemon = daemon.clone();
+        let mounted = tokio::task::spawn_blocking(move || daemon.mount_with(spec, extensions)).await?;
+        mounted.with_context(|| match &global.config {
+            Some(path) => format!("could not mount the image with configuration {}", path.display()),
+            None => "could not mount the image".to_owned(),
+        })?;
+    }
+    daemon.run()?;
+
+    if matches!(role, Role::First) || global.supervisor.is_some() {
+        let daemon = daemon.clone();
+        let apisock = global.apisock.clone();
+        let started = tokio::task::spawn_blocking(move || daemon.start_holder(apisock.as_deref())).await?;
+        if let Err(error) = started {
+            tracing::warn!(%error, "cannot start nydus-holder; failover is disabled");
+        }
+    }
+
+    let tuned = daemon.clone();
+    // This comes before the API reports the mount, which cannot be unmounted during the `stat`.
+    tokio::task::spawn_blocking(move || tuned.tune()).await?;
     Ok(())
 }
 

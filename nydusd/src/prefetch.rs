@@ -137,7 +137,9 @@ impl Prefetcher {
 
     /// Called for every read.
     pub(crate) fn on_read(&self, cached: &CachedBlob, chunks: Range<usize>) {
-        chunks.clone().for_each(|at| cached.layout.slot(at).note(Event::Read));
+        for at in chunks.clone() {
+            cached.layout.slot(at).note(Event::Read);
+        }
         self.recorder.note(cached.chunks(chunks));
     }
 

@@ -102,12 +102,13 @@ impl BlobReader {
     /// Fetches the chunk table if needed, and checks that it covers `plain`.
     pub(crate) async fn cached(&self, plain: &Range<u64>) -> Result<&CachedBlob, ReadError> {
         let cached = self.fetcher.cached().await?;
-        cached.layout.outside(plain).map_or(Ok(cached), |plain| {
-            Err(ReadError::Outside {
+        if let Some(plain) = cached.layout.outside(plain) {
+            return Err(ReadError::Outside {
                 blob: self.id().clone(),
                 plain,
-            })
-        })
+            });
+        }
+        Ok(cached)
     }
 
     /// Counts a hit or miss, reports it to the prefetcher, and returns the chunks that were not ready.
@@ -118,11 +119,8 @@ impl BlobReader {
             .clone()
             .filter(|&at| cached.state(at) != ChunkState::Ready)
             .count();
-        match missing {
-            0 => self.counters().whole_hits.add(1),
-            some if some < chunks.len() => self.counters().partial_hits.add(1),
-            _ => {}
-        }
+        self.count_hit(missing, chunks.len());
+
         // If a hit in memory counted, each would move the read-ahead window by one chunk, with a request of its own.
         let is_cached =
             |at| cached.unwritten(at).is_some() || cached.state(at) == ChunkState::Ready || cached.is_in_memory(at);
@@ -142,6 +140,15 @@ impl BlobReader {
         fetched
     }
 
+    fn count_hit(&self, missing: usize, total: usize) {
+        if missing == 0 {
+            self.counters().whole_hits.add(1);
+        } else if missing < total {
+            self.counters().partial_hits.add(1);
+        }
+    }
+
+    /// Runs and counts a read. Its deadline moves on for as long as the recovery of a lost blob makes progress.
     pub(crate) async fn within_deadline<T>(
         &self,
         plain: &Range<u64>,
@@ -167,6 +174,9 @@ impl BlobReader {
             result = read => result,
             () = expired => Err(ReadError::Deadline { blob: self.id().clone(), plain: plain.clone(), after: deadline }),
         };
-        result.inspect_err(|_| self.counters().failed_reads.add(1))
+        if result.is_err() {
+            self.counters().failed_reads.add(1);
+        }
+        result
     }
 }

@@ -366,8 +366,8 @@ async fn read_body(body: Body) -> Result<Bytes, ApiError> {
     read.map_err(|_| ApiError::bad_request(format!("Body(\"truncated, or more than {MAX_BODY_SIZE} bytes\")")))
 }
 
-/// Runs `work` on a blocking thread.
-async fn blocking<T: Send + 'static>(
+/// Runs `work` on a blocking thread, and waits for it up to [`OPERATION_TIMEOUT`].
+async fn run_with_timeout<T: Send + 'static>(
     daemon: &Daemon,
     work: impl FnOnce(&Daemon) -> Result<T, DaemonError> + Send + 'static,
 ) -> Result<Result<T, DaemonError>, ApiError> {
@@ -404,20 +404,24 @@ async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
             .set_log_level(&level)
             .map(no_content)
             .map_err(|_| ApiError::internal("Configure(ResponsePayloadType)")),
-        Call::Start => event("Configure", blocking(&daemon, Daemon::start).await?),
+        Call::Start => event("Configure", run_with_timeout(&daemon, Daemon::start).await?),
         Call::Exit => {
             daemon.end(Ending::Leave);
             Ok(Reply::NoContent)
         }
-        Call::SendFd => event("Upgrade", blocking(&daemon, Daemon::send_fd).await?),
-        Call::TakeOver => event("Upgrade", blocking(&daemon, Daemon::take_over).await?),
+        Call::SendFd => event("Upgrade", run_with_timeout(&daemon, Daemon::send_fd).await?),
+        Call::TakeOver => event("Upgrade", run_with_timeout(&daemon, Daemon::take_over).await?),
         Call::Events => Reply::json(&daemon.events().snapshot()),
         Call::Failures => Reply::json(&daemon.events().failures()),
         Call::Jobs => Reply::json(&daemon.jobs().report()),
         Call::Backend(mountpoint) => metrics::superblock(&daemon, &mountpoint),
-        Call::Mount(at, request) => mounted(blocking(&daemon, move |it| it.mount_request(&at, &request)).await?),
-        Call::Remount(at, request) => mounted(blocking(&daemon, move |it| it.remount_request(&at, &request)).await?),
-        Call::Umount(at) => mounted(blocking(&daemon, move |it| it.umount(&at)).await?),
+        Call::Mount(at, request) => {
+            mounted(run_with_timeout(&daemon, move |it| it.mount_request(&at, &request)).await?)
+        }
+        Call::Remount(at, request) => {
+            mounted(run_with_timeout(&daemon, move |it| it.remount_request(&at, &request)).await?)
+        }
+        Call::Umount(at) => mounted(run_with_timeout(&daemon, move |it| it.umount(&at)).await?),
         Call::FsMetrics(id) => metrics::filesystem(&daemon, id.as_deref()),
         Call::FilesMetrics { id, latest } => metrics::files(&daemon, id.as_deref(), latest),
         Call::Pattern(id) => metrics::pattern(&daemon, id.as_deref()),
@@ -445,7 +449,7 @@ async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
                 daemon.change_cache(&change);
                 Ok(())
             };
-            event("Configure", blocking(&daemon, change).await?)
+            event("Configure", run_with_timeout(&daemon, change).await?)
         }
         Call::PruneCache(prune) => on_cache(move || daemon.prune_cache(&prune)).await,
         Call::VerifyCache(verify) => on_cache(move || daemon.verify_cache(&verify)).await,

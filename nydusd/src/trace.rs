@@ -176,12 +176,17 @@ impl Trace {
             events.push(json!({
                 "name": name, "cat": group, "ph": "X", "pid": 1, "tid": lane,
                 "ts": micros(span.from.saturating_duration_since(began)), "dur": micros(span.to - span.from),
-                "args": {"blob": span.blob.as_str(), "chunks": format!("{}-{}", span.chunks.start, span.chunks.end.saturating_sub(1))},
+                "args": {
+                    "blob": span.blob.as_str(),
+                    "chunks": format!("{}-{}", span.chunks.start, span.chunks.end.saturating_sub(1)),
+                },
             }));
         };
         let mut waits: Vec<&Span> = log.waits.iter().collect();
         waits.sort_by_key(|span| span.from);
-        waits.iter().for_each(|span| event("read", "reader", span));
+        for span in &waits {
+            event("read", "reader", span);
+        }
         let mut work: Vec<&(Activity, bool, Span)> = log.work.iter().collect();
         work.sort_by_key(|(_, _, span)| span.from);
         for (activity, demanded, span) in &work {

@@ -93,6 +93,7 @@ fn validate(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Par
     }
     let names = KeyNames::of(dialect);
     let missing = |key: &str| ConfigError::key(key, "is missing: a mount needs it");
+
     let section = given.backend.ok_or_else(|| missing("backend"))?;
     let at = match dialect {
         Dialect::V1 => "device.backend.config".to_owned(),
@@ -106,19 +107,19 @@ fn validate(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Par
         .unwrap_or(&empty);
     let backend = backend(&section.kind, names.backend, table, &at, &mut ignored)?;
     let known = ["localdisk", "localfs", "oss", "s3", "registry", "http-proxy"];
-    ignored.extend(
-        section
-            .tables
-            .keys()
-            .filter(|key| !known.contains(&key.as_str()))
-            .map(|key| format!("backend.{key}")),
-    );
+    for key in section.tables.keys() {
+        if !known.contains(&key.as_str()) {
+            ignored.push(format!("backend.{key}"));
+        }
+    }
+
     let cache = given.cache.ok_or_else(|| missing("cache"))?;
     let kind = cache_kind(&cache.kind, names.cache)?;
     let rafs = given.rafs.ok_or_else(|| missing("rafs"))?;
     if given.overlay.is_some_and(|overlay| !overlay.is_null()) {
         ignored.push("overlay".to_owned());
     }
+
     // Upstream prefetches only if both tables are enabled, with the settings of `rafs.prefetch`.
     let enabled = cache.prefetch.as_ref().is_none_or(|table| table.enable);
     let prefetch = match rafs.prefetch {
@@ -138,6 +139,7 @@ fn validate(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Par
             names.prefetch_keys,
         )?,
     };
+
     let config = Config {
         dialect,
         id: given.id,

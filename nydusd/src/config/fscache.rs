@@ -49,7 +49,9 @@ pub(super) fn convert(document: &Value) -> Result<Value, ConfigError> {
     if let Some(Value::Object(cache)) = converted.pointer_mut("/device/cache/config") {
         cache.retain(|key, value| key != "work_dir" || value != "");
     }
-    rest.into_iter().for_each(|(key, value)| converted[key] = value);
+    for (key, value) in rest {
+        converted[key] = value;
+    }
     Ok(converted)
 }
 

@@ -54,9 +54,9 @@ impl Images for Mounted {
     fn blobs(&self) -> HashMap<BlobId, bool> {
         let mut blobs = HashMap::new();
         for image in self.all() {
-            image
-                .blob_sizes()
-                .for_each(|(blob, _)| *blobs.entry(blob.clone()).or_default() |= is_in_use(&image));
+            for (blob, _) in image.blob_sizes() {
+                *blobs.entry(blob.clone()).or_default() |= is_in_use(&image);
+            }
         }
         blobs
     }
@@ -65,10 +65,9 @@ impl Images for Mounted {
         let mut routes: HashMap<BlobId, Vec<_>> = blobs.into_iter().map(|blob| (blob, Vec::new())).collect();
         for image in self.all() {
             for (blob, _) in image.blob_sizes() {
-                routes
-                    .get_mut(blob)
-                    .into_iter()
-                    .for_each(|it| it.push((image.route().clone(), is_in_use(&image))));
+                if let Some(users) = routes.get_mut(blob) {
+                    users.push((image.route().clone(), is_in_use(&image)));
+                }
             }
         }
         let Some(daemon) = self.daemon.upgrade() else {
@@ -161,21 +160,19 @@ impl Daemon {
             self.set_cache_limits(limits, None);
         }
         for (mountpoint, seconds) in &change.complete_after {
-            self.0
-                .namespace
-                .get(mountpoint)
-                .into_iter()
-                .for_each(|image| image.set_complete_after(*seconds));
+            if let Some(image) = self.0.namespace.get(mountpoint) {
+                image.set_complete_after(*seconds);
+            }
         }
         for (mountpoint, containers) in &change.containers {
-            self.0
-                .namespace
-                .get(mountpoint)
-                .into_iter()
-                .for_each(|image| image.set_containers(*containers));
+            if let Some(image) = self.0.namespace.get(mountpoint) {
+                image.set_containers(*containers);
+            }
         }
         self.0.namespace.save();
-        self.directories().values().for_each(|dir| dir.review());
+        for dir in self.directories().values() {
+            dir.review();
+        }
     }
 
     /// Blocks. Without `contents` it has only limits, counters and `complete`, and no directory is read.
@@ -198,7 +195,9 @@ impl Daemon {
                 .iter()
                 .map(|image| (image.mountpoint().to_owned(), image.is_complete()))
                 .collect();
-            images.retain(|_| contents);
+            if !contents {
+                images.clear();
+            }
             let contents = if contents {
                 dir.contents().map_err(within(&path))?
             } else {

@@ -65,14 +65,18 @@ impl Daemon {
     pub fn umount(&self, mountpoint: &str) -> Result<(), DaemonError> {
         let _guard = self.lock_mountpoint(mountpoint)?;
         let (instance, changed) = self.0.namespace.remove(mountpoint)?;
-        instance.as_deref().inspect(|instance| instance.stop());
+        if let Some(instance) = instance.as_deref() {
+            instance.stop();
+        }
         let mounted_as = instance.as_deref().map_or(mountpoint, Instance::mountpoint);
         lock(&self.0.dynamic).remove(mounted_as);
         lock(&self.0.responses).remove(mounted_as);
         self.0.events.forget(mounted_as);
         self.invalidate(&changed);
         // Its data is no longer in use, which leaves room for prefetch.
-        self.directories().values().for_each(|dir| dir.review());
+        for dir in self.directories().values() {
+            dir.review();
+        }
         tracing::info!(mountpoint, "unmounted");
         Ok(())
     }

@@ -90,7 +90,11 @@ impl Daemon {
                 let (instance, complete) = match self.open_best_effort(image) {
                     Ok((instance, complete)) => (Some(instance), complete),
                     Err(error) => {
-                        tracing::error!(mount = image.mount().0, %error, "cannot reopen image after failover; its reads fail until a retry succeeds");
+                        tracing::error!(
+                            mount = image.mount().0,
+                            %error,
+                            "cannot reopen image after failover; its reads fail until a retry succeeds"
+                        );
                         (None, false)
                     }
                 };
@@ -175,7 +179,9 @@ impl Daemon {
         self.enforce_cache_limits();
         tracing::info!(mountpoint = instance.mountpoint(), complete, "image reopened");
         instance.resume(&self.0.runtime);
-        old.instance.replace(instance).inspect(|replaced| replaced.stop());
+        if let Some(replaced) = old.instance.replace(instance) {
+            replaced.stop();
+        }
         Ok(!complete)
     }
 

@@ -65,22 +65,21 @@ impl Daemon {
             mountpoint: mountpoint.clone(),
             source,
         };
+
         let memory = inherited.memory.try_clone().map_err(failed)?;
         let (requests, unanswered) = Requests::inherit(memory, inherited.by_fault).map_err(failed)?;
         let document = requests.document().map_err(failed)?;
         let mut saved: Saved = serde_json::from_slice(&document).map_err(|error| failed(error.into()))?;
-        *lock(&self.0.dynamic) = std::mem::take(&mut saved.values);
-        lock(&self.0.certificates).contents = std::mem::take(&mut saved.certificates);
-        *lock(&self.0.responses) = std::mem::take(&mut saved.responses);
-        *lock(&self.0.cache_limits) = std::mem::take(&mut saved.cache_limits);
+        self.restore_settings(&mut saved);
+
         let reopened = self.reopen(&saved.images);
         let mounts: HashMap<_, _> = reopened
             .iter()
             .filter_map(|image| Some((image.mount(), image.instance.clone()?)))
             .collect();
-        mounts
-            .values()
-            .for_each(|instance| self.apply_runtime_settings(instance));
+        for instance in mounts.values() {
+            self.apply_runtime_settings(instance);
+        }
         if inherited.extended {
             requests.extend();
         }
@@ -90,6 +89,7 @@ impl Daemon {
         options.mode = saved.mode;
         saved.restore(&self.0.namespace, mounts);
         self.enforce_cache_limits();
+
         let device = inherited.device.try_clone().map_err(failed)?;
         let namespace = self.0.namespace.clone();
         let runtime = self.0.runtime.clone();
@@ -118,13 +118,24 @@ impl Daemon {
         if let Err(error) = self.retry_in_background(reopened) {
             tracing::error!(%error, "cannot retry the images that were not reopened");
         }
+
         // Some of these may be invalidated already.
         let mut changed = self.0.namespace.stale_names();
         // The kernel caches the root's mode, which an earlier release reported as 0755. With a supervisor it must stay
         // cached, because the supervisor stats the mount of a dead nydusd.
-        changed.extend(starts.then(Changed::root));
+        if starts {
+            changed.push(Changed::root());
+        }
         self.invalidate(&changed);
         Ok(())
+    }
+
+    /// Takes over what the previous nydusd had learned at run time.
+    fn restore_settings(&self, saved: &mut Saved) {
+        *lock(&self.0.dynamic) = std::mem::take(&mut saved.values);
+        lock(&self.0.certificates).contents = std::mem::take(&mut saved.certificates);
+        *lock(&self.0.responses) = std::mem::take(&mut saved.responses);
+        *lock(&self.0.cache_limits) = std::mem::take(&mut saved.cache_limits);
     }
 
     /// Reports to the holder that this daemon serves, its API included.
@@ -226,10 +237,9 @@ impl Daemon {
     /// Applies the runtime settings to a reopened image.
     pub(super) fn apply_runtime_settings(&self, instance: &Instance) {
         let values = lock(&self.0.dynamic).get(instance.mountpoint()).cloned();
-        values
-            .iter()
-            .flatten()
-            .for_each(|(key, value)| instance.change(key, value));
+        for (key, value) in values.iter().flatten() {
+            instance.change(key, value);
+        }
     }
 
     /// Saves each change of the mounts for a successor, before the kernel can see it.
@@ -248,7 +258,7 @@ impl Daemon {
                 .map(|image| image.description().config.request_deadline().as_millis())
                 .max();
             requests.raise_deadline(slowest.and_then(|limit| u64::try_from(limit).ok()).unwrap_or(0) + GRACE_MS);
-            let (values, mode) = (lock(&daemon.dynamic).clone(), mode);
+            let values = lock(&daemon.dynamic).clone();
             let certificates = lock(&daemon.certificates).contents.clone();
             let responses = lock(&daemon.responses).clone();
             let written = Saved::of(table, mode, pending, values, certificates, responses)

@@ -153,6 +153,7 @@ impl Holder {
         let Ok([device, memory, process, program]) = <[OwnedFd; 4]>::try_from(descriptors) else {
             return Err(protocol_error("too few file descriptors received from nydusd"));
         };
+
         let memory = File::from(memory);
         let mut holder = Self {
             observer: Observer::new(memory.try_clone()?)?,
@@ -177,16 +178,17 @@ impl Holder {
             next: Instant::now(),
             backoff: BACKOFF.0,
         };
+
         let outdated = replaces.map(Pid::from_raw);
         if let Some(outdated) = outdated {
             // Two holders would start two successors. If the old one is stopped while nydusd is alive, it has started
             // none.
             kill(outdated, Signal::SIGSTOP)?;
-            if poll(
+            let has_exited = poll(
                 &mut [PollFd::new(process.as_fd(), PollFlags::POLLIN)],
                 PollTimeout::ZERO,
-            ) != Ok(0)
-            {
+            ) != Ok(0);
+            if has_exited {
                 kill(outdated, Signal::SIGCONT)?;
                 return Err(protocol_error(
                     "nydusd exited while its holder was replaced; keeping the previous holder",
@@ -194,7 +196,10 @@ impl Holder {
             }
         }
         holder.listen();
-        outdated.map(|outdated| kill(outdated, Signal::SIGKILL)).transpose()?;
+        if let Some(outdated) = outdated {
+            kill(outdated, Signal::SIGKILL)?;
+        }
+
         // If nydusd has died meanwhile, the main loop handles that.
         if let Err(error) = send(&socket, &FromHolder::Held, &[]) {
             tracing::debug!(%error, "nydusd has already exited");
@@ -310,7 +315,8 @@ impl Holder {
             Some(ToHolder::Serving) if server.replaced => {}
             Some(ToHolder::Serving) => {
                 server.serving = true;
-                (self.failing_since, self.fallback) = (None, None);
+                self.failing_since = None;
+                self.fallback = None;
                 tracing::info!(pid = server.pid.as_raw(), after = ?server.since.elapsed(), "new nydusd is serving");
             }
             Some(ToHolder::Hold { .. }) => tracing::warn!("duplicate handover from nydusd ignored"),
@@ -319,6 +325,7 @@ impl Holder {
         Ok(Next::Hold)
     }
 
+    /// Reaps a nydusd that has exited, logs why, and decides when its successor starts.
     fn on_exit(&mut self) {
         let Some(server) = self.server.take() else { return };
         // The exit status is available only for the holder's own children.
@@ -349,8 +356,10 @@ impl Holder {
             return;
         }
         if server.replaced {
-            return tracing::info!(pid = server.pid.as_raw(), "nydusd stopped for an upgrade");
-        } else if server.serving {
+            tracing::info!(pid = server.pid.as_raw(), "nydusd stopped for an upgrade");
+            return;
+        }
+        if server.serving {
             self.takeover = Takeover::Failover;
             tracing::warn!(
                 pid = server.pid.as_raw(),
@@ -367,11 +376,14 @@ impl Holder {
             self.failing_since.get_or_insert(server.since);
             self.roll_back();
         }
+
+        // Only a failed takeover delays the next start. A nydusd that has served for a while resets that delay.
         if server.serving && lived > BACKOFF.1 {
             self.backoff = BACKOFF.0;
             self.next = Instant::now();
         } else {
-            self.next = Instant::now() + if server.serving { Duration::ZERO } else { self.backoff };
+            let delay = if server.serving { Duration::ZERO } else { self.backoff };
+            self.next = Instant::now() + delay;
             // Backoff does not help against an external kill.
             if !matches!(died, Ok(WaitStatus::Signaled(_, Signal::SIGKILL, _))) {
                 self.backoff = (self.backoff * 2).min(BACKOFF.1);
@@ -383,7 +395,8 @@ impl Holder {
     fn roll_back(&mut self) {
         if let Some(fallback) = self.fallback.take() {
             tracing::error!("nydusd upgrade failed; rolling back");
-            (self.program, self.takeover) = (fallback, Takeover::Rollback);
+            self.program = fallback;
+            self.takeover = Takeover::Rollback;
         }
     }
 
@@ -554,7 +567,8 @@ impl Holder {
         (self.takeover, self.failing_since, self.next, self.backoff) =
             (Takeover::Upgrade, None, Instant::now(), BACKOFF.0);
         if let Some(server) = &mut self.server {
-            (server.replaced, server.serving) = (true, false);
+            server.replaced = true;
+            server.serving = false;
             match kill(server.pid, Signal::SIGKILL) {
                 Ok(()) | Err(nix::errno::Errno::ESRCH) => {}
                 Err(error) => return Err(error.into()),

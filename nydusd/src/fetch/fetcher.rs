@@ -17,7 +17,7 @@ use super::intake::Intake;
 use super::queue::{FetchPriority, FetchQueue, Permit, SMALL_REQUEST};
 use super::recovery::Recovery;
 use super::reuse::BlobReuse;
-use super::source::Source;
+use super::source::ChunkSource;
 use super::table::Table;
 use super::transfer::{FetchContext, Transfer, blocking};
 use crate::cache::{
@@ -56,7 +56,7 @@ pub(crate) struct Fetcher {
     this: Weak<Self>,
     pub(crate) info: BlobInfo,
     pub(crate) context: FetchContext,
-    pub(crate) source: Arc<dyn Source>,
+    pub(crate) source: Arc<dyn ChunkSource>,
     pub(crate) queue: Arc<FetchQueue>,
     pub(super) recovery: Arc<Recovery>,
     reuse: Option<Arc<BlobReuse>>,
@@ -76,7 +76,7 @@ impl Fetcher {
         context: FetchContext,
         info: &BlobInfo,
         table: Table,
-        source: Arc<dyn Source>,
+        source: Arc<dyn ChunkSource>,
     ) -> Result<Arc<Self>, CacheError> {
         let (table, cached) = match table {
             // The layout has the chunks from now on.
@@ -211,6 +211,8 @@ impl Fetcher {
         }
     }
 
+    /// Fetches the chunks that it can claim, and waits for those in flight. If the fetch of another caller fails, the
+    /// next round claims its chunks.
     async fn fetch_from_blob(
         self: &Arc<Self>,
         cached: &CachedBlob,
@@ -228,7 +230,9 @@ impl Fetcher {
                 match cached.claim(at, &signal) {
                     ClaimResult::Ready => {}
                     ClaimResult::Claimed(claim) => match cached.restore(claim) {
-                        Ok(bytes) => drop(fetched.insert(at, bytes)),
+                        Ok(bytes) => {
+                            fetched.insert(at, bytes);
+                        }
                         Err(claim) => claims.push(claim),
                     },
                     ClaimResult::Inflight(chunk) => inflight.push((at, chunk)),
@@ -240,13 +244,15 @@ impl Fetcher {
             if !inflight.is_empty() {
                 self.context.counters.joined.add(1);
             }
-            // Concurrently: another reader may wait for these claims while this one waits for its claims.
+
+            // Both run at once: another reader may wait for these claims while this one waits for its claims.
             let (own, joined) =
                 try_join(self.fetch_claimed(cached, claims), async { Ok(join(inflight).await) }).await?;
             fetched.extend(own.into_iter().chain(joined));
         }
     }
 
+    /// Fills claims from the cheapest place: unverified bytes in the cache file, then donors, then the source.
     async fn fetch_claimed(self: &Arc<Self>, cached: &CachedBlob, claims: Vec<Claim>) -> Result<ChunkBytes, ReadError> {
         let (valid, missing) = self.revalidate(cached, claims);
         let (reused, missing) = self.take_from_donors(cached, missing, None);
@@ -260,12 +266,12 @@ impl Fetcher {
     /// Also claims the chunks that arrive in the same bytes of a gzip layer or a batch. Each would fetch those again.
     fn with_rest_of_segments(&self, cached: &CachedBlob, mut claims: Vec<Claim>, signal: &DemandSignal) -> Vec<Claim> {
         let mut segment = 0..0;
-        for at in Vec::from_iter(
-            claims
-                .iter()
-                .filter(|claim| claim.chunk().container.is_some())
-                .map(Claim::at),
-        ) {
+        let in_segments: Vec<usize> = claims
+            .iter()
+            .filter(|claim| claim.chunk().container.is_some())
+            .map(Claim::at)
+            .collect();
+        for at in in_segments {
             if segment.contains(&at) {
                 continue;
             }
@@ -339,32 +345,11 @@ impl Fetcher {
     ) -> Result<(), ReadError> {
         let cached = self.cached().await?;
         let priority = mirror_priority(permit.as_ref());
-        self.copy_from_donors(
-            &group,
-            permit.as_ref().map_or(FetchPriority::Bulk, |permit| permit.class),
-        )
-        .await;
+        let class = permit.as_ref().map_or(FetchPriority::Bulk, |permit| permit.class);
+        self.copy_from_donors(&group, class).await;
+
         let signal = DemandSignal::new(priority.clone());
-        let claim = |at| {
-            if let ClaimResult::Claimed(claim) = cached.claim(at, &signal) {
-                Some(claim)
-            } else {
-                None
-            }
-        };
-        let mut claims: Vec<Claim> = group
-            .into_iter()
-            .filter(|&at| !cached.is_in_memory(at))
-            .filter_map(claim)
-            .collect();
-        if claims.iter().any(Claim::is_unverified) {
-            let fetcher = self.clone();
-            let cached = cached.clone();
-            claims = blocking(move || fetcher.revalidate(&cached, claims).1)
-                .await
-                .unwrap_or_default();
-        }
-        let claims = self.with_rest_of_segments(cached, claims, &signal);
+        let claims = self.claim_for_prefetch(cached, group, &signal).await;
         let span = cached.span(claims.iter().map(Claim::at));
         let deadline = self.context.deadline;
         // Readers may have fetched chunks in its middle while the request was queued.
@@ -378,6 +363,8 @@ impl Fetcher {
                 None => try_join_all(transfers).await,
             }
         };
+
+        // A reader that joins this prefetch raises the signal, and takes the chunks over if they are slow to come.
         let takeover = async {
             signal.raised().await;
             match permit.as_ref().filter(|permit| permit.is_bulk()) {
@@ -399,6 +386,31 @@ impl Fetcher {
                 Err(ReadError::Deadline { blob: self.id().clone(), plain: span, after: deadline })
             }
         }
+    }
+
+    /// Claims the chunks of `group` that must be fetched, and those that arrive with them.
+    async fn claim_for_prefetch(
+        self: &Arc<Self>,
+        cached: &CachedBlob,
+        group: Vec<usize>,
+        signal: &DemandSignal,
+    ) -> Vec<Claim> {
+        let mut claims = Vec::new();
+        for at in group {
+            if !cached.is_in_memory(at)
+                && let ClaimResult::Claimed(claim) = cached.claim(at, signal)
+            {
+                claims.push(claim);
+            }
+        }
+        if claims.iter().any(Claim::is_unverified) {
+            let fetcher = self.clone();
+            let cached = cached.clone();
+            claims = blocking(move || fetcher.revalidate(&cached, claims).1)
+                .await
+                .unwrap_or_default();
+        }
+        self.with_rest_of_segments(cached, claims, signal)
     }
 
     /// Returns whether a donor is known to have a chunk. Never waits.
@@ -497,7 +509,7 @@ impl Fetcher {
         }
     }
 
-    /// A prefetch has a `signal`.
+    /// Fetches adjacent claimed chunks with one request. Only a prefetch has a `signal`.
     async fn transfer(
         self: &Arc<Self>,
         cached: &CachedBlob,
@@ -514,11 +526,9 @@ impl Fetcher {
         let source = &*self.source;
         let priority = mirror_priority(permit);
         let plain = claims.iter().map(|claim| claim.chunk().plain_len()).sum();
-        let fill = self.fill(
-            permit.map(|permit| permit.class),
-            plain,
-            cached.span_len(claims.iter().map(Claim::at)),
-        );
+        let stored = cached.span_len(claims.iter().map(Claim::at));
+        let fill = self.fill(permit.map(|permit| permit.class), plain, stored);
+
         let write_behind = &|intake| self.write_behind(intake);
         let transfer = Transfer {
             context,
@@ -565,7 +575,9 @@ impl Fetcher {
             self.context.counters.checked_chunks.add(1);
             let at = claim.at();
             match cached.revalidate(claim) {
-                Ok(bytes) => drop(valid.insert(at, bytes)),
+                Ok(bytes) => {
+                    valid.insert(at, bytes);
+                }
                 Err(claim) => {
                     self.context.counters.stale_chunks.add(1);
                     missing.push(claim);
@@ -592,7 +604,8 @@ impl Fetcher {
             for group in cached.missing_groups(cached.all(), WHOLE_BLOB_REQUEST) {
                 if let Err(error) = fetcher.prefetch_group(group, None).await {
                     tracing::debug!(blob = %fetcher.id(), %error, "cannot fetch the whole blob");
-                    return fetcher.fetches_whole.store(false, Ordering::Relaxed);
+                    fetcher.fetches_whole.store(false, Ordering::Relaxed);
+                    return;
                 }
             }
         });
@@ -621,7 +634,9 @@ fn mirror_priority(permit: Option<&Permit>) -> Priority {
 
 /// Waits for the fetches of other callers, and omits those that failed.
 async fn join(inflight: Vec<(usize, InflightChunk)>) -> ChunkBytes {
-    inflight.iter().for_each(|(_, chunk)| chunk.raise());
+    for (_, chunk) in &inflight {
+        chunk.raise();
+    }
     let mut fetched = ChunkBytes::new();
     for (at, chunk) in inflight {
         fetched.extend(chunk.wait().await.map(|bytes| (at, bytes)));

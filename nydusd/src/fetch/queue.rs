@@ -329,13 +329,15 @@ impl FetchQueue {
             .first_key_value()
             .is_some_and(|((class, _), _)| *class < FetchPriority::Bulk)
         {
-            std::mem::take(&mut state.bulk).values().for_each(Priority::raise);
+            for priority in std::mem::take(&mut state.bulk).values() {
+                priority.raise();
+            }
         }
         drop(state);
         // Outside the lock: dropping the permit of a cancelled request takes it.
-        admitted
-            .into_iter()
-            .for_each(|(sender, permit)| drop(sender.send(permit)));
+        for (sender, permit) in admitted {
+            drop(sender.send(permit));
+        }
     }
 }
 

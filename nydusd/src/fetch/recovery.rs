@@ -186,6 +186,7 @@ impl Fetcher {
         // Any layer of the original image may be the one from which the blob was converted. The closest in size is the
         // likeliest, and is read first.
         sources.sort_by_key(|source| source.layer.size.abs_diff(self.info.stored_size));
+
         let mut expected = Vec::new();
         for at in chunks {
             let Some(chunk) = cached.expect(at) else { continue };
@@ -199,6 +200,7 @@ impl Fetcher {
             }
         }
         self.recovery.new_reader.notify_one();
+
         let all_arrived = async {
             for (_, chunk) in &mut expected {
                 chunk.wait().await;
@@ -220,10 +222,13 @@ impl Fetcher {
             () = all_arrived => {}
             () = passes => {}
         }
+
         let mut recovered = ChunkBytes::new();
         for (at, chunk) in expected {
             match chunk.bytes() {
-                Some(bytes) => drop(recovered.insert(at, bytes)),
+                Some(bytes) => {
+                    recovered.insert(at, bytes);
+                }
                 // A chunk becomes ready without a claim when the cache file that holds it is opened again.
                 None if cached.state(at) == ChunkState::Ready => {}
                 None => return None,
@@ -282,7 +287,12 @@ impl Pass {
                 Ok(Outcome::Done) => return,
                 Ok(Outcome::SomeChunks | Outcome::NoChunks) => {}
                 Err(error) => {
-                    tracing::warn!(blob = %self.info.id, layer = source.layer.blob, error = text::report(&error), "cannot read an equivalent layer");
+                    tracing::warn!(
+                        blob = %self.info.id,
+                        layer = source.layer.blob,
+                        error = text::report(&error),
+                        "cannot read an equivalent layer"
+                    );
                 }
             }
         }
@@ -295,7 +305,12 @@ impl Pass {
         if lock(&self.recovery.useless).contains_key(&key) {
             return Ok(Outcome::NoChunks);
         }
-        tracing::info!(blob = %self.info.id, %layer, source = route.place(), "reading an equivalent layer in place of a lost blob");
+        tracing::info!(
+            blob = %self.info.id,
+            %layer,
+            source = route.place(),
+            "reading an equivalent layer in place of a lost blob"
+        );
         let download = Download::start(route, layer, source.layer.size, self.recovery.clone());
         let pass = self.clone();
         let Some(outcome) = blocking(move || pass.scan(download)).await else {
@@ -339,7 +354,11 @@ impl Pass {
                 // The layer itself is damaged, so another download would fail at the same byte. It is treated as if it
                 // ended here.
                 Err(error) => {
-                    tracing::warn!(blob = %self.info.id, error = text::report(&error), "an equivalent layer is damaged");
+                    tracing::warn!(
+                        blob = %self.info.id,
+                        error = text::report(&error),
+                        "an equivalent layer is damaged"
+                    );
                     return Ok(outcome);
                 }
             };

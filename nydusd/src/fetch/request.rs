@@ -60,7 +60,8 @@ impl ChunkRequest {
         let gap = stored.saturating_sub(self.stored + next.stored);
         let fits = stored == self.stored || (stored <= size && gap <= self.blob.queue.max_gap());
         if fits {
-            (self.chunks.end, self.stored) = (end, stored);
+            self.chunks.end = end;
+            self.stored = stored;
         }
         fits
     }

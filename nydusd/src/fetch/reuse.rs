@@ -9,7 +9,7 @@ use nydus_host::uncached;
 use nydus_rafs::{BlobId, Chunk};
 use tokio::sync::{Mutex, OnceCell, watch};
 
-use super::source::Source;
+use super::source::ChunkSource;
 use super::transfer::{FetchContext, blocking};
 use crate::cache::{CachedBlob, ChunkBytes, Claim, Donors, Fill, Provenance, Scope};
 
@@ -65,7 +65,7 @@ pub(crate) struct BlobReuse {
     pub(crate) image: Arc<Reuse>,
     blob: BlobId,
     context: FetchContext,
-    source: Arc<dyn Source>,
+    source: Arc<dyn ChunkSource>,
     provenance: Provenance,
     /// The first answer to whether the repository has the blob.
     is_served: OnceCell<bool>,
@@ -76,7 +76,7 @@ pub(crate) struct BlobReuse {
 
 impl BlobReuse {
     /// `None` if the image has no repository or no cache directory.
-    pub(super) fn new(context: &FetchContext, blob: &BlobId, source: &Arc<dyn Source>) -> Option<Self> {
+    pub(super) fn new(context: &FetchContext, blob: &BlobId, source: &Arc<dyn ChunkSource>) -> Option<Self> {
         Some(Self {
             image: context.reuse.clone()?,
             blob: blob.clone(),

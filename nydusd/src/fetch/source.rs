@@ -17,7 +17,7 @@ use crate::cache::Scope;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves the stored bytes of blobs.
-pub(crate) trait Source: Debug + Send + Sync {
+pub(crate) trait ChunkSource: Debug + Send + Sync {
     /// Sources with the same host share a fetch queue.
     fn host(&self) -> String;
 
@@ -69,7 +69,7 @@ pub(crate) trait Source: Debug + Send + Sync {
     }
 }
 
-impl Source for Route {
+impl ChunkSource for Route {
     fn host(&self) -> String {
         self.host().map_or_else(|| self.place(), str::to_owned)
     }

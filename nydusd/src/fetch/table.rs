@@ -125,7 +125,11 @@ impl Loader {
         tokio::task::spawn_blocking(move || {
             let _job = job;
             if let Err(error) = self.dir.save_table(&self.info.id, self.scope, &stored) {
-                tracing::warn!(blob = %self.info.id, %error, "cannot cache the chunk table; it is fetched again after a restart");
+                tracing::warn!(
+                    blob = %self.info.id,
+                    %error,
+                    "cannot cache the chunk table; it is fetched again after a restart"
+                );
             }
         });
         Ok(table)

@@ -23,7 +23,7 @@ use super::error::ReadError;
 use super::intake::{Decoded, Intake, MAX_SHARED};
 use super::queue::{FetchPriority, FetchQueues, Permit};
 use super::reuse::Reuse;
-use super::source::Source;
+use super::source::ChunkSource;
 use super::stream::{Arrived, ChunkStream};
 use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, DemandSignal, Fill, Scope, WriteBatch};
 use crate::trace::TRACE;
@@ -64,14 +64,14 @@ impl FetchContext {
         self.runtime.spawn_blocking(self.dir.jobs().track_blocking(work));
     }
 
-    pub(super) fn scope(&self, source: &dyn Source) -> Scope {
+    pub(super) fn scope(&self, source: &dyn ChunkSource) -> Scope {
         self.own_scope.unwrap_or_else(|| source.scope())
     }
 }
 
 pub(super) struct Transfer<'t> {
     pub(super) context: &'t FetchContext,
-    pub(super) source: &'t dyn Source,
+    pub(super) source: &'t dyn ChunkSource,
     pub(super) blob: &'t BlobId,
     pub(super) cached: &'t CachedBlob,
     pub(super) urgency: Urgency,
@@ -93,12 +93,16 @@ impl Transfer<'_> {
         on_ignored_range: impl FnOnce(),
     ) -> Result<ChunkBytes, ReadError> {
         let positions = claims.iter().map(Claim::at);
-        let chunks = positions.clone().min().unwrap_or(0)..positions.clone().max().map_or(0, |last| last + 1);
+        let first = positions.clone().min().unwrap_or(0);
+        let end = positions.clone().max().map_or(0, |last| last + 1);
+        let chunks = first..end;
         let span = self.cached.span(positions);
-        // A chunk that is released early is a copy.
+
+        // Releasing a chunk before the response is complete costs a copy, which a small bulk response avoids.
         let is_bulk = self.permit.is_some_and(Permit::is_bulk);
         let releases_early = self.context.dir.verifies() && !(is_bulk && span.end - span.start <= MAX_SHARED);
         let (stream, mut early) = ChunkStream::new(claims, span.start, releases_early, self.permit);
+
         let request = async {
             let progress = |bytes: &[u8]| stream.progress(bytes);
             let read = self.source.read(
@@ -124,6 +128,7 @@ impl Transfer<'_> {
             (fetched, retry)
         };
         let ((served, rest), (mut fetched, mut claims)) = futures::future::join(request, decode).await;
+
         let served = served?;
         claims.extend(rest);
         if served.ignores_ranges {
@@ -132,13 +137,20 @@ impl Transfer<'_> {
         let (valid, invalid) = self.decode_and_store(claims, span.start, served.bytes).await;
         fetched.extend(valid);
         for (claim, error) in invalid {
-            tracing::warn!(blob = %self.blob, chunk = claim.chunk().index.0, stored = ?claim.chunk().stored, source = %served.source, %error,
-                "chunk digest mismatch; refetching without mirrors");
+            tracing::warn!(
+                blob = %self.blob,
+                chunk = claim.chunk().index.0,
+                stored = ?claim.chunk().stored,
+                source = %served.source,
+                %error,
+                "chunk digest mismatch; refetching without mirrors"
+            );
             fetched.extend(self.refetch(claim).await?);
         }
         Ok(fetched)
     }
 
+    /// Fetches a chunk that has failed verification once more, without mirrors.
     async fn refetch(&self, claim: Claim) -> Result<ChunkBytes, ReadError> {
         self.context.counters.corrupt_chunks.add(1);
         let at = claim.at();
@@ -159,8 +171,15 @@ impl Transfer<'_> {
             return Ok(valid);
         };
         self.context.counters.corrupt_chunks.add(1);
-        tracing::error!(blob = %self.blob, chunk = chunk.index.0, stored = ?chunk.stored, plain = ?chunk.plain,
-            source = %served.source, error = %source, "repeated chunk digest mismatch: the blob is corrupt, push the image again");
+        tracing::error!(
+            blob = %self.blob,
+            chunk = chunk.index.0,
+            stored = ?chunk.stored,
+            plain = ?chunk.plain,
+            source = %served.source,
+            error = %source,
+            "repeated chunk digest mismatch: the blob is corrupt, push the image again"
+        );
         Err(ReadError::Corrupt {
             blob: self.blob.clone(),
             chunk: chunk.index,
@@ -181,19 +200,12 @@ impl Transfer<'_> {
         let result = if TRACE.is_on() {
             let steps = Steps::default();
             let result = steps.of(read).await;
-            for (step, from, to) in steps.take() {
-                TRACE.record_work(
-                    step.into(),
-                    self.urgency == Urgency::Demand,
-                    self.blob,
-                    chunks.clone(),
-                    (from, to),
-                );
-            }
+            self.trace(&steps, &chunks);
             result
         } else {
             read.await
         };
+
         let (requests, bytes) = match self.urgency {
             Urgency::Demand => (&counters.demand_requests, &counters.demand_bytes),
             Urgency::Prefetch => (&counters.prefetch_requests, &counters.prefetch_bytes),
@@ -214,6 +226,13 @@ impl Transfer<'_> {
                 .add(u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX));
         }
         Ok(served)
+    }
+
+    fn trace(&self, steps: &Steps, chunks: &Range<usize>) {
+        let is_demand = self.urgency == Urgency::Demand;
+        for (step, from, to) in steps.take() {
+            TRACE.record_work(step.into(), is_demand, self.blob, chunks.clone(), (from, to));
+        }
     }
 
     /// `stored` begins at offset `start` of the blob. A reader decodes on its own thread, a prefetch on a blocking

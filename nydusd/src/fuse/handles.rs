@@ -40,7 +40,11 @@ impl Handles {
         let deadline = Instant::now() + OPEN_TIMEOUT;
         let opened = lock(&self.opener).open(&path, deadline);
         let opened = opened.inspect_err(|error| {
-            tracing::debug!(?path, %error, "cannot resolve a file handle; a copy of the file gets another inode number");
+            tracing::debug!(
+                ?path,
+                %error,
+                "cannot resolve a file handle; a copy of the file gets another inode number"
+            );
         });
         opened.is_ok_and(|number| number == table.number(node))
     }

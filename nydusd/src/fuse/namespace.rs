@@ -454,7 +454,9 @@ impl Namespace {
             if !table.is_served_by(mount, old) {
                 return Err(TreeError::Missing);
             }
-            old.inspect(|old| instance.succeed(old));
+            if let Some(old) = old {
+                instance.succeed(old);
+            }
             table.lost.remove(&mount);
             Ok((table.mounts.insert(mount, instance), Vec::new()))
         });

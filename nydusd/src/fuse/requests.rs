@@ -6,10 +6,11 @@
 //!
 //! | layout | slots | connection |
 //! | --- | --- | --- |
-//! | 1 | 1,024. A server of layout 2 adds more, and its holder vacates them before it starts a server of layout 1 | no file handles |
+//! | 1 | 1,024 | no file handles |
 //! | 2 | up to 131,071 | file handles and generations, which a server of layout 1 would get wrong |
 //!
-//! A connection keeps the layout of the server that mounted it.
+//! A connection keeps the layout of the server that mounted it. A server of layout 2 adds slots to layout 1, and its
+//! holder vacates them before it starts a server of layout 1.
 //!
 //! The kernel cannot fault in a page for a process that is being killed, and the request would be lost. So a slot's
 //! page is touched before the read, and a reply is written from resident memory. A request is never modified in its

@@ -122,7 +122,10 @@ impl Session {
             .name("fuse_watcher".to_owned())
             .spawn(move || watched.watch())
         {
-            tracing::error!(%error, "cannot start the thread that watches reads; killed readers wait until their deadline");
+            tracing::error!(
+                %error,
+                "cannot start the thread that watches reads; killed readers wait until their deadline"
+            );
         }
         for _ in 0..shared.options.threads.max(1) {
             shared.spawn();

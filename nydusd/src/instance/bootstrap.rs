@@ -98,7 +98,8 @@ impl BootstrapFile {
         }
         let (file, _) = input::open(&self.path).map_err(unread(&self.path))?;
         let (bootstrap, version) = self.verify(&file)?;
-        (self.open, self.verified) = (Some(file), Some(version));
+        self.open = Some(file);
+        self.verified = Some(version);
         Ok(bootstrap)
     }
 

@@ -179,10 +179,9 @@ impl Instance {
         completion::run(&blobs, self.spec.config.rafs.prefetch.bandwidth_limit).await?;
         // A power cut or a kill then costs no verification.
         blocking(move || {
-            blobs
-                .iter()
-                .filter_map(|blob| blob.try_cached())
-                .for_each(|cached| cached.seal())
+            for cached in blobs.iter().filter_map(|blob| blob.try_cached()) {
+                cached.seal();
+            }
         })
         .await;
         Ok(())

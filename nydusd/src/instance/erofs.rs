@@ -73,7 +73,9 @@ impl Instance {
                 "a file has bytes without a chunk digest: convert the image again",
             ));
         }
-        blobs.iter().for_each(|blob| blob.seal());
+        for blob in blobs.iter() {
+            blob.seal();
+        }
         let _alone = lock(&EXPORTING);
         let files = blobs
             .iter()

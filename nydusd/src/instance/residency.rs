@@ -96,7 +96,12 @@ impl Residency {
         // The kernel gets only an error number.
         let loaded = Arc::new(opened.inspect_err(|error| {
             if !failed_before {
-                tracing::error!(mountpoint, %error, "cannot load an idle image again; its reads fail until the bootstrap is restored or the image is pulled again");
+                tracing::error!(
+                    mountpoint,
+                    %error,
+                    "cannot load an idle image again; its reads fail until the bootstrap is restored or the \
+                     image is pulled again"
+                );
             }
         })?);
         loader.timer.reloaded(Instant::now());
@@ -115,7 +120,9 @@ impl Residency {
         };
         let is_shared = read_lock(&self.loaded).as_ref().map(is_shared);
         let is_idle = is_shared.is_some_and(|is_shared| self.is_idle(&mut loader, is_shared, usage, now));
-        self.peek().filter(|_| is_idle).inspect(|loaded| last_look(loaded));
+        if let Some(loaded) = self.peek().filter(|_| is_idle) {
+            last_look(&loaded);
+        }
         let unloads = is_idle && self.unload(mountpoint, &mut loader, usage, now);
         // A snapshotter that reports containers keeps the file until the unmount.
         if usage.containers == Some(0) && (unloads || is_shared.is_none()) {

@@ -31,7 +31,8 @@ impl IdleTimer {
 
     /// Restarts the timer after a failed attempt to unload.
     pub(super) fn postpone(&mut self, now: Instant) {
-        (self.last_use, self.timeout) = (now, MAX_PERIOD);
+        self.last_use = now;
+        self.timeout = MAX_PERIOD;
     }
 
     /// Restarts the timer after a load. The first one is usually a start, and no sign of a period.

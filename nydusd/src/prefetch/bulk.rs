@@ -29,7 +29,9 @@ pub(crate) async fn run(ranges: Vec<BlobRange>, config: Prefetch, stop: Cancella
     let Some(FetchContext { counters, dir, .. }) = ranges.first().map(|range| range.blob.context.clone()) else {
         return;
     };
-    let (dir, room, full) = (&dir, &AtomicU64::new(dir.spare_room()), &CancellationToken::new());
+    let dir = &dir;
+    let room = &AtomicU64::new(dir.spare_room());
+    let full = &CancellationToken::new();
     let max = config.batch_size.clamp(MIN_MERGING, MAX_MERGING);
     let limiter = &tokio::sync::Mutex::new(RateLimiter::new(config.bandwidth_limit));
     let failures = &Failures::default();

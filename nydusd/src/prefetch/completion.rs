@@ -44,6 +44,7 @@ pub(crate) enum Incomplete {
     Read(#[from] ReadError),
 }
 
+/// Fetches all missing chunks of an image, blob by blob, for as long as the cache has room for them.
 /// `rate` is in bytes per second; 0 is unlimited.
 pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64) -> Result<(), Incomplete> {
     let Some(dir) = blobs.first().map(|blob| &blob.context.dir) else {
@@ -76,9 +77,9 @@ pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64) -> Result<(), Incompl
         // The plain bytes of the running requests, which the disk does not show yet.
         let mut unwritten = 0;
         loop {
-            while let Some(group) = groups
-                .peek()
-                .filter(|_| (running.len() as u64) < window.size() / REQUEST)
+            // Each turn fills the window with requests, and then waits for one of them.
+            while let Some(group) = groups.peek()
+                && (running.len() as u64) < window.size() / REQUEST
             {
                 let chunks = span(group);
                 let bytes = absent_bytes(cached, chunks.clone());
@@ -108,6 +109,7 @@ pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64) -> Result<(), Incompl
             }
         }
     }
+
     // Readers may be fetching the last chunks.
     let lacks = all
         .iter()

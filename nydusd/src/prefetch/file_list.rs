@@ -52,12 +52,9 @@ pub(super) fn optimized(image: &Image) -> Result<Ranks, FormatError> {
         .zip(image.bootstrap.blobs())
         .filter(|(_, info)| info.has(features::PREFETCH_BLOB))
     {
-        image
-            .bootstrap
-            .chunks(index)?
-            .all()
-            .iter()
-            .for_each(|chunk| append(&mut ranks, chunk));
+        for chunk in image.bootstrap.chunks(index)?.all().iter() {
+            append(&mut ranks, chunk);
+        }
     }
     Ok(ranks)
 }

@@ -104,7 +104,10 @@ pub(super) fn read_attached(path: &Path) -> Vec<Run> {
     };
     let runs = if found.is_file() { read(path) } else { Vec::new() };
     if runs.is_empty() {
-        tracing::warn!(path = %path.display(), "the image's startup profile is invalid; `nydusify profile` replaces it");
+        tracing::warn!(
+            path = %path.display(),
+            "the image's startup profile is invalid; `nydusify profile` replaces it"
+        );
     }
     runs
 }

@@ -75,7 +75,11 @@ impl ReadAhead {
         let sequential = cached.span_len([origin, read.start]);
         let is_long = sequential >= LONG_READ;
         let is_expected = forecast.missed(cached.chunks(read.clone()));
-        if let Some(readers) = self.large_files.as_ref().filter(|_| !self.blob.fetches_whole()) {
+
+        // A reader that streams a large file is left to `large_files`.
+        if let Some(readers) = &self.large_files
+            && !self.blob.fetches_whole()
+        {
             if readers.follow(&self.blob, cached, &read, waits) {
                 return None;
             }
@@ -94,6 +98,8 @@ impl ReadAhead {
                 }
             }
         }
+
+        // The further a reader has come in sequence, the further read-ahead may reach.
         let mut priority = if forecast.is_poor() {
             FetchPriority::Unexpected
         } else {
@@ -112,6 +118,7 @@ impl ReadAhead {
                 priority = FetchPriority::Unexpected;
             }
         }
+
         let waiting = (waits && !is_long).then(|| self.blob.queue.wait());
         let guesses = waits && !is_expected && forecast.may_guess() && !self.blob.fetches_whole();
         let unrequested = read.clone().find(|&at| guesses && cached.is_missing(at));
@@ -119,7 +126,7 @@ impl ReadAhead {
         let mut deferred = (!is_expected && !has_neighbours).then_some(Plan { read, reach, priority });
         // The rest of a file is likely enough to share the reader's round trip. Other neighbours must not compete with
         // its bytes.
-        if let Some(plan) = deferred.take_if(|_| follows_files) {
+        if follows_files && let Some(plan) = deferred.take() {
             self.start(plan);
         }
         Some(Miss {

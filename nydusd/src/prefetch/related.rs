@@ -204,11 +204,15 @@ impl Follower<'_> {
             }
             followed = tokio::select! {
                 Some(access) = opened.recv() => self.on_access(access, seen, &steps),
-                Some(files) = steps.next() => files.and_then(|files| files.into_iter().try_for_each(|file| self.follow(file, seen, &steps))),
+                Some(files) = steps.next() => files.and_then(|files| {
+                    files.into_iter().try_for_each(|file| self.follow(file, seen, &steps))
+                }),
             };
         }
     }
 
+    /// Starts the prefetch that an access suggests: the files that an opened one needs, or all of a file that is read
+    /// at many scattered places.
     fn on_access<'f>(
         &'f self,
         access: Access,
@@ -235,33 +239,29 @@ impl Follower<'_> {
                     && self.image.worth() > MIN_WORTH
                     && !seen.files.contains(&file)
                     && !self.catalog.table.contains(&file)
-                    && *seen
-                        .libraries
-                        .entry(directory)
-                        .and_modify(|count| *count += 1)
-                        .or_insert(1)
-                        == SCAN
                 {
-                    steps.push(Box::pin(self.headers_in(directory)));
+                    let opened = seen.libraries.entry(directory).or_insert(0);
+                    *opened += 1;
+                    if *opened == SCAN {
+                        steps.push(Box::pin(self.headers_in(directory)));
+                    }
                 }
                 self.follow(file, seen, steps)?;
             }
             Access::Missed(_, offset) if attr.size > 2 * chunk_size && (is_code || attr.size <= WHOLE_DATA) => {
                 let misses = seen.misses.entry(file).or_insert_with(|| Some(HashSet::new()));
-                misses
-                    .iter_mut()
-                    .for_each(|chunks| _ = chunks.insert(offset / chunk_size));
-                // Read-ahead serves a reader in sequence.
+                if let Some(chunks) = misses {
+                    chunks.insert(offset / chunk_size);
+                }
+                // Only jumps count, because read-ahead serves a reader in sequence.
                 let jumps = |chunks: &HashSet<u64>| {
                     chunks
                         .iter()
                         .filter(|at| **at > 0 && !chunks.contains(&(*at - 1)))
                         .count() as u64
                 };
-                if misses
-                    .take_if(|chunks| jumps(chunks) >= (attr.size / chunk_size / DENSITY).max(2))
-                    .is_some()
-                {
+                let enough = (attr.size / chunk_size / DENSITY).max(2);
+                if misses.take_if(|chunks| jumps(chunks) >= enough).is_some() {
                     let ranges = self.image.ranges(file, 0..attr.size)?;
                     steps.push(Box::pin(async move {
                         Ok(self.fetcher.fetch(&ranges, Relation::Code).await.map(|()| Vec::new())?)
@@ -351,7 +351,13 @@ impl Follower<'_> {
         helpers.sort_unstable();
         let mut left = HELPERS;
         let mut ranges = Vec::new();
-        helpers.retain(|(size, _)| *size <= LAUNCHER && left.checked_sub(*size).inspect(|rest| left = *rest).is_some());
+        helpers.retain(|(size, _)| {
+            let fits = *size <= LAUNCHER && *size <= left;
+            if fits {
+                left -= *size;
+            }
+            fits
+        });
         for (size, helper) in &helpers {
             ranges.extend(self.image.ranges(*helper, 0..*size)?);
         }

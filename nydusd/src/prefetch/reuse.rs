@@ -40,17 +40,17 @@ pub(crate) fn scan(bootstrap: &Bootstrap<Vec<u8>>, blobs: &[Arc<Fetcher>]) {
             };
             match blob.try_cached() {
                 Some(cached) => {
-                    cached
-                        .all()
-                        .for_each(|at| add(cached.layout.chunk(at), cached.state(at) != ChunkState::Ready));
+                    for at in cached.all() {
+                        add(cached.layout.chunk(at), cached.state(at) != ChunkState::Ready);
+                    }
                 }
                 // The load has read them without an error.
-                None => bootstrap
-                    .chunks(index)
-                    .unwrap_or_default()
-                    .all()
-                    .iter()
-                    .for_each(|chunk| add(chunk, true)),
+                None => {
+                    let table = bootstrap.chunks(index).unwrap_or_default();
+                    for chunk in table.all() {
+                        add(chunk, true);
+                    }
+                }
             }
             wanted
                 .files

@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 
 use super::BlobReader;
 use crate::cache::{CacheDir, CacheError};
-use crate::fetch::{Counters, FetchContext, Fetcher, Source, Table};
+use crate::fetch::{ChunkSource, Counters, FetchContext, Fetcher, Table};
 use crate::prefetch::Prefetcher;
 
 const UNVERIFIED: &str =
@@ -151,7 +151,7 @@ impl Store {
         &self,
         info: &BlobInfo,
         table: Table,
-        source: Arc<dyn Source>,
+        source: Arc<dyn ChunkSource>,
     ) -> Result<Arc<BlobReader>, CacheError> {
         let fetcher = Fetcher::open(self.context.clone(), info, table, source)?;
         let readahead = self.prefetcher.readahead(&fetcher);

@@ -84,10 +84,9 @@ pub(super) fn backend(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiErr
     let mut by_size = [0; 8];
     for (sizes, bound) in counters.latency_sizes.iter().zip(LATENCY_BOUNDS) {
         // Only buckets are recorded, so each request counts with its bucket's upper bound.
-        by_size
-            .iter_mut()
-            .zip(sizes)
-            .for_each(|(sum, count)| *sum += count * bound);
+        for (sum, count) in by_size.iter_mut().zip(sizes) {
+            *sum += count * bound;
+        }
     }
     Reply::json(&BackendMetrics {
         backend_type: instance.route().kind().to_owned(),

@@ -27,14 +27,15 @@ use survey::{Severity, Survey};
 const BLOBS_PER_REQUEST: usize = 190;
 
 pub(super) const AFTER_HELP: &str = "\
-The snapshotter, its daemons and the mirror are found through their configuration files. With --sock, only that nydusd is used, and the \
-mirror only if it is named.
+The snapshotter, its daemons and the mirror are found through their configuration files. With --sock, only that \
+nydusd is used, and the mirror only if it is named.
 
-IMAGE is a name (nginx, nginx:1.27, registry.example/app:1), a digest of an image or blob or its first 6 digits or more, or an ID from \
-`cache ls`. It may also be the URL of a model, a package, a file or an upload, or the end of one that `cache ls` shows.
+IMAGE is a name (nginx, nginx:1.27, registry.example/app:1), a digest of an image or blob or its first 6 digits or \
+more, or an ID from `cache ls`. It may also be the URL of a model, a package, a file or an upload, or the end of one \
+that `cache ls` shows.
 
-Exit status: 0 on success; 1 if a daemon failed, data was corrupt or could not be checked, or data could not be freed; 2 for invalid \
-arguments.";
+Exit status: 0 on success; 1 if a daemon failed, data was corrupt or could not be checked, or data could not be \
+freed; 2 for invalid arguments.";
 
 #[derive(Debug, Args)]
 pub(super) struct Options {

@@ -94,6 +94,8 @@ pub(super) async fn run(
             .try_for_each(|file| check_title(&file.path))
             .map_err(anyhow::Error::msg)?;
     }
+
+    // A wrong --digest fails before the download if the listing states a hash, and otherwise after it.
     let stated = listing.files.first().and_then(|file| file.sha256.clone());
     let mismatch =
         |found: &str, wanted: Digest| format!("{} has sha256:{found}, and --digest is sha256:{wanted}", listing.url);
@@ -103,16 +105,15 @@ pub(super) async fn run(
             "{} is a directory, and --digest is the hash of one file; name a commit or digest in the URL",
             listing.url
         );
-        stated.iter().try_for_each(|stated| {
-            if *stated == wanted.to_string() {
-                Ok(())
-            } else {
-                bail!(mismatch(stated, wanted))
-            }
-        })?;
+        if let Some(stated) = &stated
+            && *stated != wanted.to_string()
+        {
+            bail!(mismatch(stated, wanted));
+        }
     }
     let staging = Staging::open(output, &listing)?;
 
+    // The download resumes with what an earlier run has left in the staging directory.
     let present = listing
         .files
         .iter()
@@ -132,6 +133,7 @@ pub(super) async fn run(
     };
     let total = listing.files.iter().map(|file| file.size).sum();
     let before = download.status().await.unwrap_or_default();
+
     let get = async |file: &File| {
         download
             .file(file)
@@ -153,13 +155,17 @@ pub(super) async fn run(
         staging.discard()?;
     }
     fetched?;
-    if let (Some(wanted), None) = (digest, stated) {
+
+    if let Some(wanted) = digest
+        && stated.is_none()
+    {
         let found = sha256(&staging.path(&listing.files[0].path))?;
         if found != wanted {
             staging.discard()?;
             bail!(mismatch(&found.to_string(), wanted));
         }
     }
+
     let from_peers = download.share(before).await;
     let received = download.received.get();
     let files = listing.files.len() as u64;
@@ -236,7 +242,8 @@ impl Download<'_> {
             let mut from = out.metadata()?.len();
             if std::mem::take(&mut starts_over) || file.from_start || from > file.size {
                 self.present.set(self.present.get().saturating_sub(from.min(file.size)));
-                (from, ()) = (0, out.set_len(0)?);
+                from = 0;
+                out.set_len(0)?;
             }
             if let Err(error) = self.append(file, from, &mut out).await {
                 retries.after(error, out.metadata()?.len()).await?;
@@ -267,9 +274,9 @@ impl Download<'_> {
         while let Some(bytes) = mirror::next(&mut body).await? {
             out.write_all(&bytes)
                 .with_context(|| format!("could not write beside {}", self.staging.target.display()))?;
-            [&self.present, &self.received]
-                .iter()
-                .for_each(|bytes_so_far| bytes_so_far.set(bytes_so_far.get() + bytes.len() as u64));
+            for counter in [&self.present, &self.received] {
+                counter.set(counter.get() + bytes.len() as u64);
+            }
         }
         ensure!(
             out.metadata()?.len() == file.size,

@@ -61,8 +61,8 @@ pub(super) async fn make(mirror: &Mirror, url: String, filter: &Filter) -> anyho
             .as_deref()
             .unwrap_or("raise its `quota`, or free some space");
         progress::say(&format!(
-            "warning: the files have {}, and the mirror has room for {}, beside its pins and nydusd's copy. They may be \
-             downloaded again for each mount; {remedy}",
+            "warning: the files have {}, and the mirror has room for {}, beside its pins and nydusd's copy. \
+             They may be downloaded again for each mount; {remedy}",
             Size(value.files.iter().map(|file| file.size).sum()),
             Size(room)
         ));

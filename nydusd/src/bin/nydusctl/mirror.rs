@@ -40,10 +40,12 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 pub(super) const URLS: &str = "\
-URL is hf://ORG/MODEL[@REVISION[--WORD]][/PATH], https://…, s3://BUCKET/KEY, oci://REGISTRY/REPOSITORY:TAG, or a name that `put` has printed. \
-Its hub, server or registry must be configured in nydus-p2p.toml. --WORD keeps only the weight files with WORD in their path.
+URL is hf://ORG/MODEL[@REVISION[--WORD]][/PATH], https://…, s3://BUCKET/KEY, oci://REGISTRY/REPOSITORY:TAG, or a name \
+that `put` has printed. Its hub, server or registry must be configured in nydus-p2p.toml. --WORD keeps only the \
+weight files with WORD in their path.
 
-Without --credential-file, every URL of a hub uses HF_TOKEN, s3:// the AWS key, profile or role of this command, and oci:// Docker's config.json.";
+Without --credential-file, every URL of a hub uses HF_TOKEN, s3:// the AWS key, profile or role of this command, and \
+oci:// Docker's config.json.";
 
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Places")]
@@ -149,10 +151,9 @@ impl Login {
 
 /// Prints what a result leaves out, and returns the result.
 pub(super) fn warn_of<T>(WithOmissions { value, omissions }: WithOmissions<T>) -> T {
-    omissions
-        .warnings
-        .iter()
-        .for_each(|warning| progress::say(&format!("warning: {}", escape(warning))));
+    for warning in &omissions.warnings {
+        progress::say(&format!("warning: {}", escape(warning)));
+    }
     value
 }
 
@@ -184,7 +185,10 @@ pub(super) fn end_of(ttl: &str) -> Result<u64, String> {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
-    #[error("cannot reach the mirror at {}: {source}; is nydus-p2p running (see --mirror-dir), and are you root?", socket.display())]
+    #[error(
+        "cannot reach the mirror at {}: {source}; is nydus-p2p running (see --mirror-dir), and are you root?",
+        socket.display()
+    )]
     Connect { socket: PathBuf, source: io::Error },
     #[error("the mirror's response broke off ({0}); see the log of nydus-p2p")]
     Broken(String),

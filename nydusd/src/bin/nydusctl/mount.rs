@@ -42,7 +42,13 @@ pub(super) struct Options {
     #[arg(short, long, required_unless_present = "url", help_heading = "In a running daemon")]
     mountpoint: Option<String>,
     /// Kind of filesystem
-    #[arg(short = 't', long = "type", value_parser = ["rafs", "passthrough_fs"], required_unless_present = "url", help_heading = "In a running daemon")]
+    #[arg(
+        short = 't',
+        long = "type",
+        value_parser = ["rafs", "passthrough_fs"],
+        required_unless_present = "url",
+        help_heading = "In a running daemon"
+    )]
     kind: Option<String>,
     #[command(flatten)]
     place: Place,

@@ -19,11 +19,12 @@ use crate::mirror::{self, Failure, Login, Place};
 use crate::progress::{self, INTERVALS, percent};
 
 pub(super) const AFTER_HELP: &str = "\
-IMAGE is a name as containerd has it. URL is hf://ORG/MODEL[@REVISION][/PATH], https://… or s3://BUCKET/KEY. The registry, hub or server \
-must be configured in nydus-p2p.toml.
+IMAGE is a name as containerd has it. URL is hf://ORG/MODEL[@REVISION][/PATH], https://… or s3://BUCKET/KEY. The \
+registry, hub or server must be configured in nydus-p2p.toml.
 
-This node reads the origin, and the others take from peers, so the credential stays here. Without --credential-file, an image uses \
-Docker's config.json or else kubelet's credential providers, hf:// HF_TOKEN, and s3:// the AWS key, profile or role of this command.
+This node reads the origin, and the others take from peers, so the credential stays here. Without --credential-file, \
+an image uses Docker's config.json or else kubelet's credential providers, hf:// HF_TOKEN, and s3:// the AWS key, \
+profile or role of this command.
 
 Exit status: 0 if all wanted nodes hold all of it; else 1. Repeat the command to continue.";
 

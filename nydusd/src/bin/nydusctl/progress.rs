@@ -52,7 +52,8 @@ impl Meter {
         } else {
             line + "\n"
         });
-        (self.last, self.is_shown) = ((Instant::now(), Some(done)), true);
+        self.last = (Instant::now(), Some(done));
+        self.is_shown = true;
     }
 }
 

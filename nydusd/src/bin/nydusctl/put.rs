@@ -33,7 +33,12 @@ pub(super) struct Options {
     /// A file or a directory; symbolic links are followed
     path: PathBuf,
     /// How long the cluster keeps it, such as 30m or 7d
-    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = |ttl: &str| mirror::end_of(ttl).map(|_| ttl.to_owned()))]
+    #[arg(
+        long,
+        value_name = "TIME",
+        default_value = "24h",
+        value_parser = |ttl: &str| mirror::end_of(ttl).map(|_| ttl.to_owned())
+    )]
     ttl: String,
     /// Nodes that hold it, this one included
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=16))]
@@ -63,12 +68,9 @@ pub(super) async fn run(
         .unwrap_or("files")
         .to_owned();
     let is_file = !real.is_dir();
-    walk(
-        &path,
-        if is_file { name.clone() } else { String::new() },
-        &mut Vec::new(),
-        &mut found,
-    )?;
+    let prefix = if is_file { name.clone() } else { String::new() };
+    walk(&path, prefix, &mut Vec::new(), &mut found)?;
+
     let total = found.iter().map(|(file, _)| file.size).sum();
     let mut done = 0;
     let mut meter = Meter::new("hashed");
@@ -77,13 +79,11 @@ pub(super) async fn run(
             done += bytes;
             meter.show(done, total, None);
         });
-        file.sha256 = Some(
-            hashed
-                .with_context(|| format!("could not read {}", path.display()))?
-                .to_string(),
-        );
+        let digest = hashed.with_context(|| format!("could not read {}", path.display()))?;
+        file.sha256 = Some(digest.to_string());
     }
     drop(meter);
+
     let by_hash = found
         .iter()
         .filter_map(|(file, path)| Some((file.sha256.clone()?, (path.clone(), file.size))))
@@ -97,6 +97,7 @@ pub(super) async fn run(
         expires,
         replicas,
     };
+
     let mut retries = Retries::new();
     let held = Cell::new(None);
     let item = loop {
@@ -118,6 +119,7 @@ pub(super) async fn run(
             },
         }
     };
+
     let summary =
         json!({"url": item.url, "files": put.files.len(), "size": total, "replicas": replicas, "expires": expires});
     terminal::output(&if raw { terminal::json(&summary) } else { item.url })

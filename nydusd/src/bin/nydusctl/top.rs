@@ -110,7 +110,11 @@ pub(super) async fn run(Options { once, places }: Options, sock: Option<PathBuf>
         });
         let images: Vec<_> = images.collect();
         let all = json!({
-            "cluster": now.cluster, "unshared": now.unshared, "images": images, "failures": now.failures, "notes": now.notes,
+            "cluster": now.cluster,
+            "unshared": now.unshared,
+            "images": images,
+            "failures": now.failures,
+            "notes": now.notes,
         });
         terminal::output(&if raw {
             terminal::json(&all)
@@ -212,21 +216,33 @@ fn draw(sample: &Sample, earlier: Option<&Cluster>, most: usize) -> String {
 }
 
 fn draw_cluster(cluster: &Cluster, earlier: Option<&Cluster>, reads_fail: bool, most: usize) -> String {
+    let problems = cluster
+        .problems
+        .iter()
+        .map(|problem| [node_name(cluster, problem.node), problem.text.clone()]);
+    [
+        draw_headline(cluster, reads_fail),
+        section(["NODE", "PROBLEM"], problems, 0..0, most),
+        draw_transfers(cluster, most),
+        draw_items(cluster, most),
+        draw_nodes(cluster, earlier, most),
+    ]
+    .concat()
+}
+
+fn node_name(cluster: &Cluster, node: usize) -> String {
+    cluster
+        .nodes
+        .get(node)
+        .map(|node| node.name.clone())
+        .unwrap_or_default()
+}
+
+/// Says whether the cluster is healthy, how much it has served, and from where.
+fn draw_headline(cluster: &Cluster, reads_fail: bool) -> String {
     let Cluster {
-        nodes,
-        problems,
-        traffic:
-            Traffic {
-                served,
-                cache,
-                peers,
-                origin,
-                ..
-            },
-        saved,
-        ..
+        nodes, problems, saved, ..
     } = cluster;
-    let name = |node: usize| nodes.get(node).map(|node| node.name.clone()).unwrap_or_default();
     let up = nodes
         .iter()
         .filter(|node| matches!(node.state, NodeState::Ready | NodeState::Older))
@@ -241,15 +257,24 @@ fn draw_cluster(cluster: &Cluster, earlier: Option<&Cluster>, reads_fail: bool, 
     } else {
         String::new()
     };
+
+    let Traffic {
+        served,
+        cache,
+        peers,
+        origin,
+        ..
+    } = &cluster.traffic;
     let share = percent(*saved, *served);
     let [served, cache, peers, origin, saved] = [served, cache, peers, origin, saved].map(|bytes| Size(*bytes));
-    let head = format!(
-        "{verdict}: {up} of {} up{unasked}\nServed {served}, saved {saved} ({share} %)\nFrom cache {cache}, peers {peers}, origin {origin}",
+    format!(
+        "{verdict}: {up} of {} up{unasked}\nServed {served}, saved {saved} ({share} %)\nFrom cache {cache}, \
+         peers {peers}, origin {origin}",
         count(nodes.len() as u64, "node")
-    );
-    let problems = problems
-        .iter()
-        .map(|problem| [name(problem.node), problem.text.clone()]);
+    )
+}
+
+fn draw_transfers(cluster: &Cluster, most: usize) -> String {
     let transfers = cluster.transfers.iter().map(|it| {
         let held = if it.size > 0 {
             format!("{} %", percent(it.held, it.size))
@@ -259,13 +284,18 @@ fn draw_cluster(cluster: &Cluster, earlier: Option<&Cluster>, reads_fail: bool, 
         let from = if it.reads_origin { "origin" } else { "peers" };
         let priority = if it.is_prefetch { "prefetch" } else { "demand" };
         [
-            name(it.node),
+            node_name(cluster, it.node),
             held,
             from.into(),
             priority.into(),
             it.name.clone().unwrap_or_default(),
         ]
     });
+    section(["NODE", "HELD", "FROM", "PRIORITY", "TRANSFER"], transfers, 1..2, most)
+}
+
+/// Shows how many nodes hold each item, whole or in part.
+fn draw_items(cluster: &Cluster, most: usize) -> String {
     let items = cluster.items.iter().map(|item| {
         let whole = item.held.iter().filter(|(_, bytes)| *bytes >= item.size).count();
         let here = item
@@ -283,6 +313,16 @@ fn draw_cluster(cluster: &Cluster, earlier: Option<&Cluster>, reads_fail: bool, 
             item.name.clone().unwrap_or_default(),
         ]
     });
+    section(
+        ["SIZE", "WHOLE ON", "IN PART", "HERE", "IMAGE, MODEL OR FILE"],
+        items,
+        0..4,
+        most,
+    )
+}
+
+/// Shows each node's traffic. A node has a rate only if it was ready in the `earlier` sample.
+fn draw_nodes(cluster: &Cluster, earlier: Option<&Cluster>, most: usize) -> String {
     let received = |node: &Node| node.traffic.peers.saturating_add(node.traffic.origin);
     let rate = |node: &Node| {
         let before = earlier?
@@ -294,7 +334,8 @@ fn draw_cluster(cluster: &Cluster, earlier: Option<&Cluster>, reads_fail: bool, 
             Duration::from_millis(cluster.time.saturating_sub(earlier?.time)),
         ))
     };
-    let rows = nodes.iter().map(|node| {
+
+    let rows = cluster.nodes.iter().map(|node| {
         let Traffic {
             peers, origin, sent, ..
         } = node.traffic;
@@ -318,22 +359,10 @@ fn draw_cluster(cluster: &Cluster, earlier: Option<&Cluster>, reads_fail: bool, 
             node.zone.clone(),
         ]
     });
-    [
-        head,
-        section(["NODE", "PROBLEM"], problems, 0..0, most),
-        section(["NODE", "HELD", "FROM", "PRIORITY", "TRANSFER"], transfers, 1..2, most),
-        section(
-            ["SIZE", "WHOLE ON", "IN PART", "HERE", "IMAGE, MODEL OR FILE"],
-            items,
-            0..4,
-            most,
-        ),
-        section(
-            ["NODE", "STATE", "CACHE", "RECEIVING", "PEERS", "ORIGIN", "SENT", "ZONE"],
-            rows,
-            2..7,
-            most,
-        ),
-    ]
-    .concat()
+    section(
+        ["NODE", "STATE", "CACHE", "RECEIVING", "PEERS", "ORIGIN", "SENT", "ZONE"],
+        rows,
+        2..7,
+        most,
+    )
 }

@@ -42,19 +42,7 @@ impl Filesystem {
         match &result {
             Ok(0) => {}
             Ok(bytes) => instance.counters().read(ino, *bytes as u64, began.elapsed()),
-            Err(error) => {
-                let mountpoint = instance.mountpoint();
-                let offset = read.offset;
-                let size = read.size;
-                instance
-                    .events()
-                    .push_failure(mountpoint, error.cause(), error.to_string());
-                if error.is_logged() {
-                    tracing::debug!(mountpoint, ino = ino.0, offset, size, %error, "read failed");
-                } else {
-                    tracing::error!(mountpoint, ino = ino.0, offset, size, %error, "read failed");
-                }
-            }
+            Err(error) => report_failure(&instance, ino, read, error),
         }
         Some(result)
     }
@@ -84,6 +72,7 @@ impl Filesystem {
             .max()
     }
 
+    /// Copies a range of a file into `buffer`. Asks `may_wait` at the first miss, and returns `None` if it refuses.
     fn copy(
         &self,
         instance: &Instance,
@@ -104,9 +93,8 @@ impl Filesystem {
             let part = buffer.get_mut(filled..end).ok_or(FsError::Range)?;
             if !blob.try_read(part, plain.start) {
                 let deadline = instance.description().config.request_deadline();
-                if may_wait
-                    .take()
-                    .is_some_and(|may_wait| !may_wait(deadline, are_local(&runs)))
+                if let Some(may_wait) = may_wait.take()
+                    && !may_wait(deadline, are_local(&runs))
                 {
                     return Ok(None);
                 }
@@ -118,6 +106,21 @@ impl Filesystem {
             filled = end;
         }
         Ok(Some(filled))
+    }
+}
+
+/// Adds a failed read to the events, and logs it.
+fn report_failure(instance: &Instance, ino: Ino, read: &Read, error: &FsError) {
+    let mountpoint = instance.mountpoint();
+    let offset = read.offset;
+    let size = read.size;
+    instance
+        .events()
+        .push_failure(mountpoint, error.cause(), error.to_string());
+    if error.is_logged() {
+        tracing::debug!(mountpoint, ino = ino.0, offset, size, %error, "read failed");
+    } else {
+        tracing::error!(mountpoint, ino = ino.0, offset, size, %error, "read failed");
     }
 }
 

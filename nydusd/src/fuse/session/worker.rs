@@ -166,7 +166,9 @@ impl Worker {
                 own = None;
             }
         }
-        own.inspect(|slot| shared.slots.remove(slot));
+        if let Some(slot) = own {
+            shared.slots.remove(&slot);
+        }
         let quiet = shared.threads.fetch_sub(1, Ordering::Relaxed) <= shared.options.threads + 2 * SPARE_THREADS;
         if quiet && shared.needs_trim.swap(false, Ordering::Relaxed) {
             nydus_host::heap::trim();

@@ -72,7 +72,13 @@ impl RelatedFetcher {
         }
         let (offered, wanted) = reuse::split(wanted).await;
         let mut room = wanted.first().map_or(0, |(blob, _)| blob.context.dir.max_ahead());
-        let fits = |request: &ChunkRequest| room.checked_sub(request.stored).inspect(|left| room = *left).is_some();
+        let fits = |request: &ChunkRequest| {
+            let has_room = request.stored <= room;
+            if has_room {
+                room -= request.stored;
+            }
+            has_room
+        };
         let requests = coalesce(merge(&wanted, GAP))
             .into_iter()
             .take_while(fits)

@@ -134,7 +134,9 @@ impl Index {
             .modules
             .iter_mut()
             .filter(|((_, language), _)| !matches!(language, Language::Other(_)));
-        compiled.for_each(|(_, modules)| modules.reverse());
+        for (_, modules) in compiled {
+            modules.reverse();
+        }
         Ok(index)
     }
 

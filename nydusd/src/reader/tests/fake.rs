@@ -14,7 +14,7 @@ use nydus_registry::{Avoid, Priority, Served, SourceError, Urgency};
 use tokio::sync::Semaphore;
 
 use crate::cache::Scope;
-use crate::fetch::Source;
+use crate::fetch::ChunkSource;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
@@ -54,7 +54,7 @@ pub(super) struct Fake {
     pub(super) inflight: AtomicU64,
 }
 
-impl Source for Fake {
+impl ChunkSource for Fake {
     fn host(&self) -> String {
         String::new()
     }

@@ -119,7 +119,9 @@ pub(super) async fn remove(survey: &Survey, mirror: Option<Mirror>, typed: &str)
         .items
         .iter()
         .filter(|item| (item.pinned || item.replica) && !released.urls.contains(&item.url));
-    kept.for_each(|item| selection.blobs.retain(|blob| !item.blobs.contains(blob)));
+    for item in kept {
+        selection.blobs.retain(|blob| !item.blobs.contains(blob));
+    }
     let mut outcome = prune::run_after(survey, &Goal::Image(selection), released.freed).await;
     let removed = released.urls.iter().map(|url| format!("removed {url}"));
     let missed = unreached.iter().map(|node| {

@@ -6,7 +6,7 @@ use std::time::UNIX_EPOCH;
 use nydus_control::socket::collections::Item;
 use nydus_host::space::{Limits, Size};
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::Outcome;
 use super::short_id;
@@ -86,6 +86,7 @@ fn refuted(survey: &Survey) -> Option<String> {
     })
 }
 
+/// Builds the tables of images, items and caches, and the same as JSON.
 fn list(survey: &Survey, now: u64) -> Outcome {
     let all: BTreeSet<&String> = survey.caches.iter().flat_map(|cache| cache.blobs.keys()).collect();
     let owned: BTreeSet<&String> = survey
@@ -104,23 +105,7 @@ fn list(survey: &Survey, now: u64) -> Outcome {
     others.sort_by_key(|(_, cached)| std::cmp::Reverse(cached.nydusd.unwrap_or(0) + cached.mirror.unwrap_or(0)));
     let total = Cached::of(survey, all.iter().copied());
 
-    let row = |id: &str, name: &str, size: String, cached: &Cached, [containers, complete, reused]: [String; 3]| {
-        let last_read = cached
-            .last_read
-            .map_or_else(|| "-".into(), |time| ago(now.saturating_sub(time)));
-        [
-            id.into(),
-            name.into(),
-            size,
-            bytes(cached.nydusd),
-            bytes(cached.mirror),
-            last_read,
-            containers,
-            complete,
-            reused,
-        ]
-    };
-    let blobs_row = |name: &str, cached: &Cached| row("", name, String::new(), cached, Default::default());
+    let blobs_row = |name: &str, cached: &Cached| row("", name, String::new(), cached, Default::default(), now);
     let mut rows = vec![
         [
             "ID",
@@ -135,6 +120,82 @@ fn list(survey: &Survey, now: u64) -> Outcome {
         ]
         .map(String::from),
     ];
+    let images = list_images(survey, now, &mut rows);
+
+    let mut sources = Vec::new();
+    for (name, blobs) in &survey.sources {
+        let cached = Cached::of(survey, blobs);
+        let unnamed: Vec<&String> = blobs.iter().filter(|blob| !named.contains(blob)).collect();
+        if !unnamed.is_empty() {
+            let name = format!("source {name} ({})", count(unnamed.len() as u64, "file"));
+            rows.push(blobs_row(&name, &Cached::of(survey, unnamed)));
+        }
+        sources.push(json!({ "name": name, "mirror": cached.mirror, "last_read": cached.last_read, "blobs": blobs }));
+    }
+
+    let owner = if survey.hidden_images {
+        "no known image"
+    } else {
+        "no image"
+    };
+    let (shown, rest) = others.split_at(others.len().min(MAX_BLOB_ROWS));
+    rows.extend(
+        shown
+            .iter()
+            .map(|(id, cached)| blobs_row(&format!("blob {} ({owner})", short_id(id)), cached)),
+    );
+    if !rest.is_empty() {
+        let name = format!("{} ({owner})", count(rest.len() as u64, "more blob"));
+        rows.push(blobs_row(&name, &Cached::of(survey, rest.iter().map(|(id, _)| *id))));
+    }
+    let mut last = blobs_row("total (shared blobs once)", &total);
+    last[5].clear();
+    rows.push(last);
+
+    let mut caches = vec![["CACHE", "USED", "QUOTA", "KEEP FREE", "MIN FREE", "DISK FREE", "PATH"].map(String::from)];
+    caches.extend(survey.caches.iter().map(cache_row));
+    let mut item_rows = vec![["URL", "SIZE", "NYDUSD", "MIRROR", "LAST READ", "KEPT"].map(String::from)];
+    let items = list_items(survey, now, &mut item_rows);
+    let item_table = if items.is_empty() {
+        String::new()
+    } else {
+        table(&item_rows, 1..5) + "\n\n"
+    };
+
+    let blob = |(id, cached): &(&String, Cached)| {
+        json!({
+            "id": id,
+            "nydusd": cached.nydusd,
+            "mirror": cached.mirror,
+            "last_read": cached.last_read,
+        })
+    };
+    let cache = |cache: &Cache| {
+        json!({
+            "cache": cache.kind,
+            "path": cache.path.to_string_lossy(),
+            "used": cache.used,
+            "limits": cache.limits,
+            "disk": cache.disk,
+        })
+    };
+    let json = json!({
+        "images": images,
+        "items": items,
+        "sources": sources,
+        "other_blobs": others.iter().map(blob).collect::<Vec<_>>(),
+        "total": total,
+        "caches": survey.caches.iter().map(cache).collect::<Vec<_>>(),
+    });
+    Outcome {
+        text: format!("{}\n\n{item_table}{}", table(&rows, 2..), table(&caches, 1..6)),
+        json,
+        failure: refuted(survey),
+    }
+}
+
+/// Adds the rows of all images, with one more for each further name, and returns their JSON.
+fn list_images(survey: &Survey, now: u64, rows: &mut Vec<[String; 9]>) -> Vec<Value> {
     let mut images = Vec::new();
     for image in &survey.images {
         // CRI adds a name with the digest to each tag.
@@ -162,47 +223,29 @@ fn list(survey: &Survey, now: u64) -> Outcome {
             bytes(image.size),
             &cached,
             [containers, complete, bytes(image.reused)],
+            now,
         ));
         rows.extend(names.map(|name| ["", name, "", "", "", "", "", "", ""].map(String::from)));
         images.push(json!({
-            "id": image.id, "names": image.names, "digests": image.digests, "size": image.size,
-            "nydusd": cached.nydusd, "mirror": cached.mirror, "last_read": cached.last_read,
-            "complete": image.complete, "containers": image.containers, "snapshots": image.snapshots, "blobs": image.blobs,
+            "id": image.id,
+            "names": image.names,
+            "digests": image.digests,
+            "size": image.size,
+            "nydusd": cached.nydusd,
+            "mirror": cached.mirror,
+            "last_read": cached.last_read,
+            "complete": image.complete,
+            "containers": image.containers,
+            "snapshots": image.snapshots,
+            "blobs": image.blobs,
             "reused": image.reused,
         }));
     }
-    let mut sources = Vec::new();
-    for (name, blobs) in &survey.sources {
-        let cached = Cached::of(survey, blobs);
-        let unnamed: Vec<&String> = blobs.iter().filter(|blob| !named.contains(blob)).collect();
-        if !unnamed.is_empty() {
-            let name = format!("source {name} ({})", count(unnamed.len() as u64, "file"));
-            rows.push(blobs_row(&name, &Cached::of(survey, unnamed)));
-        }
-        sources.push(json!({ "name": name, "mirror": cached.mirror, "last_read": cached.last_read, "blobs": blobs }));
-    }
-    let owner = if survey.hidden_images {
-        "no known image"
-    } else {
-        "no image"
-    };
-    let (shown, rest) = others.split_at(others.len().min(MAX_BLOB_ROWS));
-    rows.extend(
-        shown
-            .iter()
-            .map(|(id, cached)| blobs_row(&format!("blob {} ({owner})", short_id(id)), cached)),
-    );
-    if !rest.is_empty() {
-        let name = format!("{} ({owner})", count(rest.len() as u64, "more blob"));
-        rows.push(blobs_row(&name, &Cached::of(survey, rest.iter().map(|(id, _)| *id))));
-    }
-    let mut last = blobs_row("total (shared blobs once)", &total);
-    last[5].clear();
-    rows.push(last);
+    images
+}
 
-    let mut caches = vec![["CACHE", "USED", "QUOTA", "KEEP FREE", "MIN FREE", "DISK FREE", "PATH"].map(String::from)];
-    caches.extend(survey.caches.iter().map(cache_row));
-    let mut item_rows = vec![["URL", "SIZE", "NYDUSD", "MIRROR", "LAST READ", "KEPT"].map(String::from)];
+/// Adds the rows of all items, and returns their JSON. Unpinned files of servers share one row if there are many.
+fn list_items(survey: &Survey, now: u64, rows: &mut Vec<[String; 6]>) -> Vec<Value> {
     let mut items = Vec::new();
     let is_loose = |item: &&Item| item.url.starts_with("http") && !item.pinned;
     let loose: Vec<&Item> = survey.items.iter().filter(is_loose).collect();
@@ -215,7 +258,7 @@ fn list(survey: &Survey, now: u64) -> Outcome {
         } = Cached::of(survey, &item.blobs);
         let read = last_read.map_or_else(|| "-".into(), |time| ago(now.saturating_sub(time)));
         if !(folds && is_loose(&item)) {
-            item_rows.push([
+            rows.push([
                 item.url.clone(),
                 bytes(Some(item.size)),
                 bytes(nydusd),
@@ -225,14 +268,16 @@ fn list(survey: &Survey, now: u64) -> Outcome {
             ]);
         }
         let mut json = json!(item);
-        (json["nydusd"], json["mirror"], json["last_read"]) = (json!(nydusd), json!(mirror), json!(last_read));
+        json["nydusd"] = json!(nydusd);
+        json["mirror"] = json!(mirror);
+        json["last_read"] = json!(last_read);
         items.push(json);
     }
     if folds {
         let Cached { nydusd, mirror, .. } = Cached::of(survey, loose.iter().flat_map(|item| &item.blobs));
         let name = format!("{} files of servers (see --raw)", loose.len());
         let size = loose.iter().map(|item| item.size).sum();
-        item_rows.push([
+        rows.push([
             name,
             bytes(Some(size)),
             bytes(nydusd),
@@ -241,40 +286,31 @@ fn list(survey: &Survey, now: u64) -> Outcome {
             "-".into(),
         ]);
     }
-    let item_table = if items.is_empty() {
-        String::new()
-    } else {
-        table(&item_rows, 1..5) + "\n\n"
-    };
-    let blob = |(
-        id,
-        Cached {
-            nydusd,
-            mirror,
-            last_read,
-        },
-    ): &(&String, Cached)| json!({"id": id, "nydusd": nydusd, "mirror": mirror, "last_read": last_read});
-    let cache = |Cache {
-                     kind,
-                     path,
-                     used,
-                     limits,
-                     disk,
-                     ..
-                 }: &Cache| json!({"cache": kind, "path": path.to_string_lossy(), "used": used, "limits": limits, "disk": disk});
-    let json = json!({
-        "images": images,
-        "items": items,
-        "sources": sources,
-        "other_blobs": others.iter().map(blob).collect::<Vec<_>>(),
-        "total": total,
-        "caches": survey.caches.iter().map(cache).collect::<Vec<_>>(),
-    });
-    Outcome {
-        text: format!("{}\n\n{item_table}{}", table(&rows, 2..), table(&caches, 1..6)),
-        json,
-        failure: refuted(survey),
-    }
+    items
+}
+
+fn row(
+    id: &str,
+    name: &str,
+    size: String,
+    cached: &Cached,
+    [containers, complete, reused]: [String; 3],
+    now: u64,
+) -> [String; 9] {
+    let last_read = cached
+        .last_read
+        .map_or_else(|| "-".into(), |time| ago(now.saturating_sub(time)));
+    [
+        id.into(),
+        name.into(),
+        size,
+        bytes(cached.nydusd),
+        bytes(cached.mirror),
+        last_read,
+        containers,
+        complete,
+        reused,
+    ]
 }
 
 fn cache_row(

@@ -109,7 +109,9 @@ pub(super) async fn run_after(survey: &Survey, goal: &Goal, by_mirror: u64) -> O
     }
     let size = matches!(goal, Goal::Size(_)).then_some(size);
     if size.is_some_and(|size| all.iter().map(Progress::used).sum::<u64>() <= size) {
-        all.iter_mut().for_each(|progress| progress.kept.clear());
+        for progress in all.iter_mut() {
+            progress.kept.clear();
+        }
     }
     report(&all, &shared, size)
 }
@@ -266,7 +268,9 @@ const MAX_LISTED: usize = 10;
 
 fn report(all: &[Progress<'_>], shared: &BTreeMap<String, String>, size: Option<u64>) -> Outcome {
     let mut users: BTreeMap<&String, u64> = BTreeMap::new();
-    shared.values().for_each(|image| *users.entry(image).or_default() += 1);
+    for image in shared.values() {
+        *users.entry(image).or_default() += 1;
+    }
     let mut lines: Vec<String> = users
         .iter()
         .map(|(image, blobs)| format!("kept {} that {image} uses", count(*blobs, "blob")))
@@ -281,8 +285,9 @@ fn report(all: &[Progress<'_>], shared: &BTreeMap<String, String>, size: Option<
     } in all
     {
         let mut by_reason: BTreeMap<&String, Vec<&String>> = BTreeMap::new();
-        kept.iter()
-            .for_each(|(blob, reason)| by_reason.entry(reason).or_default().push(blob));
+        for (blob, reason) in kept {
+            by_reason.entry(reason).or_default().push(blob);
+        }
         for (reason, blobs) in by_reason {
             lines.extend(
                 blobs
@@ -290,7 +295,9 @@ fn report(all: &[Progress<'_>], shared: &BTreeMap<String, String>, size: Option<
                     .take(MAX_LISTED)
                     .map(|blob| format!("{kind}: kept blob {}: {reason}", short_id(blob))),
             );
-            lines.extend((blobs.len() > MAX_LISTED).then(|| format!("{kind}: and {} more", blobs.len() - MAX_LISTED)));
+            if blobs.len() > MAX_LISTED {
+                lines.push(format!("{kind}: and {} more", blobs.len() - MAX_LISTED));
+            }
         }
         lines.extend(errors.iter().map(|error| format!("{kind}: not pruned: {error}")));
         lines.push(format!(
@@ -306,10 +313,8 @@ fn report(all: &[Progress<'_>], shared: &BTreeMap<String, String>, size: Option<
     if all.is_empty() {
         lines.push("nothing is cached".to_owned());
     }
-    let (freed, used): (u64, u64) = (
-        all.iter().map(|it| it.freed).sum(),
-        all.iter().map(Progress::used).sum(),
-    );
+    let freed: u64 = all.iter().map(|it| it.freed).sum();
+    let used: u64 = all.iter().map(Progress::used).sum();
     let is_done = all
         .iter()
         .all(|progress| progress.kept.is_empty() && progress.errors.is_empty());

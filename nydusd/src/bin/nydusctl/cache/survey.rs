@@ -292,9 +292,9 @@ impl Survey {
 
     /// Prints what could not be asked.
     pub(crate) fn print_notes(&self) {
-        self.notes
-            .iter()
-            .for_each(|note| super::terminal::note(&format!("Note: {}", note.text)));
+        for note in &self.notes {
+            super::terminal::note(&format!("Note: {}", note.text));
+        }
     }
 
     /// Whether there is a note of at least this severity.
@@ -397,10 +397,9 @@ impl Survey {
             let (severity, text) = match answer.map_err(Silence::from) {
                 Ok(report) => {
                     self.answered += 1;
-                    report
-                        .directories
-                        .into_iter()
-                        .for_each(|directory| self.add(&socket, single, directory, &report.reused));
+                    for directory in report.directories {
+                        self.add(&socket, single, directory, &report.reused);
+                    }
                     self.daemons.push(socket);
                     continue;
                 }
@@ -545,7 +544,8 @@ impl Survey {
                 sources,
                 items,
             }) => {
-                (self.sources, self.items) = (sources, items);
+                self.sources = sources;
+                self.items = items;
                 let report = |blob: socket::CachedBlob| BlobReport {
                     used: blob.used,
                     last_read: blob.last_read,

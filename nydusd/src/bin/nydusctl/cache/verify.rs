@@ -34,29 +34,28 @@ pub(super) async fn run(survey: &Survey, selection: Option<&Selection>) -> Outco
             blob, corrupt, error, ..
         } in files.values()
         {
-            let images = survey.images.iter().filter(|image| image.blobs.contains(blob));
-            let of = || {
-                images
-                    .clone()
-                    .take(1)
-                    .map(|image| format!(" of {}", image.title()))
-                    .collect::<String>()
+            let of_image = || {
+                let image = survey.images.iter().find(|image| image.blobs.contains(blob));
+                image.map(|image| format!(" of {}", image.title())).unwrap_or_default()
             };
             if *corrupt > 0 {
                 lines.push(format!(
                     "{kind}: blob {}{}: {} corrupt",
                     short_id(blob),
-                    of(),
+                    of_image(),
                     count(*corrupt, unit)
                 ));
             }
-            lines.extend(
-                error
-                    .iter()
-                    .map(|error| format!("{kind}: blob {}{}: not checked: {error}", short_id(blob), of())),
-            );
+            if let Some(error) = error {
+                lines.push(format!(
+                    "{kind}: blob {}{}: not checked: {error}",
+                    short_id(blob),
+                    of_image()
+                ));
+            }
         }
         lines.extend(errors.iter().map(|error| format!("{kind}: not checked: {error}")));
+
         let sum = |field: fn(&Verification) -> u64| files.values().map(field).sum::<u64>();
         let chunks = sum(|file| file.chunks);
         let bytes = sum(|file| file.bytes);
@@ -73,6 +72,7 @@ pub(super) async fn run(survey: &Survey, selection: Option<&Selection>) -> Outco
             "files": files, "errors": errors,
         }));
     }
+
     let failures = [
         any_corrupt.then_some("corrupt data was found and dropped; it is fetched again when it is read"),
         unchecked.then_some("not everything could be checked"),
@@ -112,9 +112,11 @@ async fn verify(cache: &Cache, blobs: &[&String]) -> (Files, Vec<String>) {
             .collect();
         for part in own.chunks(BLOBS_PER_REQUEST) {
             match request(cache.kind, &server.client, part.to_vec()).await {
-                Ok(results) => results
-                    .into_iter()
-                    .for_each(|(name, result)| merge(&mut files, name, result)),
+                Ok(results) => {
+                    for (name, result) in results {
+                        merge(&mut files, name, result);
+                    }
+                }
                 Err(error) => {
                     errors.push(error.to_string());
                     break;

@@ -37,10 +37,8 @@ fn target_of(output: Option<PathBuf>, listing: &Listing) -> anyhow::Result<PathB
         }
         Some(path) => path,
     };
-    let (target, shown) = (
-        target.canonicalize().or_else(|_| std::path::absolute(&target))?,
-        target.display(),
-    );
+    let shown = target.display();
+    let target = target.canonicalize().or_else(|_| std::path::absolute(&target))?;
     let Ok(found) = fs::symlink_metadata(&target) else {
         return Ok(target);
     };

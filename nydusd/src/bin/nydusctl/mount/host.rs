@@ -194,9 +194,9 @@ fn configure(
     fits_twice: bool,
 ) -> anyhow::Result<String> {
     let reference: Reference = image.reference.parse()?;
-    ["auth", "registry_token", "proxy"]
-        .iter()
-        .for_each(|key| template.remove_backend(key));
+    for key in ["auth", "registry_token", "proxy"] {
+        template.remove_backend(key);
+    }
     template.set_backend("host", reference.host());
     template.set_backend("repo", reference.repository());
     // The cache of this mount ends with it, so the mirror keeps the data for the next one if it can.
@@ -301,7 +301,8 @@ pub(crate) async fn umount(dir: &Path, work_dir: &Path) -> anyhow::Result<()> {
     while is_running() || is_served(&state).await {
         if begun.elapsed() > STOP_TIMEOUT {
             terminal::note(
-                "Note: a container or another mount still has the files; nydusd ends with it, and the next mount frees its cache",
+                "Note: a container or another mount still has the files; nydusd ends with it, and the next \
+                 mount frees its cache",
             );
             return Ok(());
         }
