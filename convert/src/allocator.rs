@@ -2,7 +2,8 @@
 
 #![expect(unsafe_code, reason = "the allocator is asked through the C library")]
 
-pub use crate::compat::allocator::*;
+#[deprecated]
+pub use self::{limit_malloc_arenas as be_modest, trim_heap as give_back};
 
 /// By default each thread has an arena, and each arena retains buffers of every size. Threads still cache a few small
 /// blocks.

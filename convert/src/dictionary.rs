@@ -5,7 +5,8 @@ use std::collections::HashMap;
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{BlobInfo, Bootstrap, Chunk, Digest, FormatError};
 
-pub use crate::compat::dictionary::*;
+#[deprecated]
+pub use self::{DictionaryBlob as KnownBlob, DictionaryBuilder as Gathering, SharedBlobs as Common};
 use crate::recipe::Recipe;
 
 mod generate;
@@ -88,7 +89,10 @@ impl Dictionary {
                 continue;
             }
             if info.algorithm != recipe.algorithm {
-                tracing::warn!(blob = %info.id, "the chunk dictionary uses another digest algorithm; no chunks are shared");
+                tracing::warn!(
+                    blob = %info.id,
+                    "the chunk dictionary uses another digest algorithm; no chunks are shared"
+                );
             }
             let chunks = image.chunks(u16::try_from(index).unwrap_or(u16::MAX))?.all().to_vec();
             self.push(DictionaryBlob {

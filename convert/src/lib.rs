@@ -7,9 +7,11 @@
 
 pub mod allocator;
 pub mod bootstrap;
+mod bundle;
 pub mod chunk_size;
 mod compat;
 pub mod dictionary;
+mod gzip;
 mod hashing;
 pub mod image;
 pub mod layer;
@@ -21,6 +23,7 @@ pub(crate) mod path;
 pub mod prefetch;
 mod priority;
 mod recipe;
+mod spool;
 pub mod tar;
 mod tree;
 pub mod verify;

@@ -6,36 +6,25 @@ pub mod chunkdict;
 pub mod commit;
 pub mod convert;
 pub mod copy;
-pub mod dictionary;
-pub mod fetch;
 pub mod index;
-pub mod layout;
-pub mod location;
 pub mod mount;
 pub mod optimize;
 pub mod profile;
-pub mod progress;
-pub mod reverse;
-pub mod store;
 
-mod artifact;
-mod assembly;
-mod base;
-mod blob_file;
-pub(crate) mod bundle;
-mod cache;
-mod conversion;
-mod download;
-mod draft;
-mod files;
-mod gzip;
-mod layer;
-mod lost_profile;
-mod marker;
-mod push;
-mod readback;
-mod referrers;
-mod retry;
-mod spool;
+mod source;
+mod transfer;
 
-pub use crate::compat::nydusify::*;
+pub use self::convert::{dictionary, reverse};
+pub use self::transfer::{fetch, layout, location, progress, store};
+
+/// The former path of [`crate::nydusify::dictionary`].
+#[deprecated = "use `nydusify::dictionary`"]
+pub mod known {
+    pub use crate::nydusify::dictionary::{ChunkDict as Known, ChunkDictRef as Named};
+}
+
+/// The former path of [`crate::nydusify::location`].
+#[deprecated = "use `nydusify::location`"]
+pub mod place {
+    pub use crate::nydusify::location::{Location as Place, LocationError as PlaceError};
+}

@@ -18,9 +18,11 @@ use crate::layer::{Layer, Whiteouts};
 use crate::pack::BodyDigest;
 use crate::path::{OPAQUE, PathError, WHITEOUT};
 use crate::tree::{count_names, nodes};
-use crate::verify::Contents;
 
 mod implied;
+
+/// The content digest of each regular file, indexed by node.
+pub type Contents<'b> = Vec<Option<&'b [u8; 16]>>;
 
 /// The tree of an image, with the origin of each regular file's bytes.
 #[derive(Debug)]
@@ -47,7 +49,8 @@ impl Merged {
 /// An implied directory that cannot be resolved in a lower layer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "layer {layer} (counted from 0) needs the directory `{path}` without listing it, and it cannot be looked up in layer {below}"
+    "layer {layer} (counted from 0) needs the directory `{path}` without listing it, and it cannot be looked \
+     up in layer {below}"
 )]
 pub struct MergeError {
     /// The upper layer.
@@ -98,7 +101,8 @@ pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
         let Stat { mtime, mtime_nsec, .. } = tree.node(Tree::ROOT).stat;
         if (mtime, mtime_nsec) != (0, 0) {
             let stat = &mut merged.tree.node_mut(Tree::ROOT).stat;
-            (stat.mtime, stat.mtime_nsec) = (mtime, mtime_nsec);
+            stat.mtime = mtime;
+            stat.mtime_nsec = mtime_nsec;
         }
         let names = count_names(&tree);
         for node in tree.nodes_mut() {
@@ -111,10 +115,9 @@ pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
                 .filter(|&(_, names)| names > 1)
                 .map(|(id, names)| (NodeId(offset + id), names)),
         );
-        bodies
-            .iter_mut()
-            .filter(|id| **id != Tree::ROOT)
-            .for_each(|id| id.0 += offset);
+        for id in bodies.iter_mut().filter(|id| **id != Tree::ROOT) {
+            id.0 += offset;
+        }
         merged.bodies.push(bodies);
         Merger {
             tree: &mut merged.tree,
@@ -229,7 +232,8 @@ impl Merger<'_> {
                     let stat = std::mem::take(stat);
                     let xattrs = std::mem::take(xattrs);
                     let node = self.tree.node_mut(existing);
-                    (node.stat, node.xattrs) = (stat, xattrs);
+                    node.stat = stat;
+                    node.xattrs = xattrs;
                     self.apply(id, existing, false);
                     continue;
                 }

@@ -5,4 +5,5 @@ pub mod patterns;
 pub mod predict;
 pub(crate) mod profile;
 
-pub use crate::compat::prefetch::*;
+#[deprecated = "use `prefetch::patterns`"]
+pub use self::patterns::{directory, read};

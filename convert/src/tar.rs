@@ -293,6 +293,7 @@ impl<R: Read> Archive<R> {
         }
     }
 
+    /// Builds the entry of a header. GNU long names override PAX records, which override the header's fields.
     fn entry(
         &mut self,
         block: &Block,
@@ -310,23 +311,8 @@ impl<R: Read> Archive<R> {
         if let Some(name) = long_link {
             link = name;
         }
-        let kind = match block.type_flag() {
-            0 if path.ends_with(b"/") => EntryKind::Directory,
-            0 | b'0' | b'7' | b'S' => EntryKind::Regular,
-            b'1' => EntryKind::HardLink,
-            b'2' => EntryKind::Symlink,
-            b'3' => EntryKind::CharDevice,
-            b'4' => EntryKind::BlockDevice,
-            b'5' => EntryKind::Directory,
-            b'6' => EntryKind::Fifo,
-            other => {
-                return Err(TarError::Kind {
-                    name: String::from_utf8_lossy(&path).into_owned(),
-                    at,
-                    kind: char::from(other),
-                });
-            }
-        };
+
+        let kind = Self::entry_kind(block, &path, at)?;
         let (mtime, mtime_nsec) = match records.mtime {
             Some(time) => time,
             None => (block.mtime().map_err(bad)?, 0),
@@ -336,37 +322,18 @@ impl<R: Read> Archive<R> {
         } else {
             (0, 0)
         };
+
         let mut size = 0;
         self.body = None;
         if kind == EntryKind::Regular {
-            let stored = match records.size {
-                Some(size) => size,
-                None => block.size().map_err(bad)?,
-            };
-            self.stored_left = stored;
-            self.padding = stored.wrapping_neg() % BLOCK as u64;
-            let body = if block.type_flag() == b'S' {
-                let map = self.old_sparse_map(block, at)?;
-                Expander::sparse(map, stored)
-            } else if records.is_sparse_1_0() {
-                let before = self.input.at;
-                let map = self.sparse_1_0_map(&records, at)?;
-                self.stored_left = stored
-                    .checked_sub(self.input.at - before)
-                    .ok_or_else(|| bad("its sparse map is longer than the entry".to_owned()))?;
-                Expander::sparse(map, self.stored_left)
-            } else if let Some(map) = records.sparse_map().map_err(bad)? {
-                Expander::sparse(map, stored)
-            } else {
-                Ok(Expander::whole(stored))
-            }
-            .map_err(bad)?;
+            let body = self.begin_body(block, &records, at)?;
             size = body.size();
             if let Some(name) = records.sparse_name.take() {
                 path = name;
             }
             self.body = Some(body);
         }
+
         Ok(Entry {
             path,
             kind,
@@ -386,6 +353,54 @@ impl<R: Read> Archive<R> {
             flag: block.type_flag(),
             at,
         })
+    }
+
+    fn entry_kind(block: &Block, path: &[u8], at: u64) -> Result<EntryKind, TarError> {
+        Ok(match block.type_flag() {
+            0 if path.ends_with(b"/") => EntryKind::Directory,
+            0 | b'0' | b'7' | b'S' => EntryKind::Regular,
+            b'1' => EntryKind::HardLink,
+            b'2' => EntryKind::Symlink,
+            b'3' => EntryKind::CharDevice,
+            b'4' => EntryKind::BlockDevice,
+            b'5' => EntryKind::Directory,
+            b'6' => EntryKind::Fifo,
+            other => {
+                return Err(TarError::Kind {
+                    name: String::from_utf8_lossy(path).into_owned(),
+                    at,
+                    kind: char::from(other),
+                });
+            }
+        })
+    }
+
+    /// Prepares to read the body of a regular file, which is stored whole or in one of GNU's sparse formats.
+    fn begin_body(&mut self, block: &Block, records: &Records, at: u64) -> Result<Expander, TarError> {
+        let bad = |why: String| TarError::Header { at, why };
+        let stored = match records.size {
+            Some(size) => size,
+            None => block.size().map_err(bad)?,
+        };
+        self.stored_left = stored;
+        self.padding = stored.wrapping_neg() % BLOCK as u64;
+
+        let body = if block.type_flag() == b'S' {
+            let map = self.old_sparse_map(block, at)?;
+            Expander::sparse(map, stored)
+        } else if records.is_sparse_1_0() {
+            let before = self.input.at;
+            let map = self.sparse_1_0_map(records, at)?;
+            self.stored_left = stored
+                .checked_sub(self.input.at - before)
+                .ok_or_else(|| bad("its sparse map is longer than the entry".to_owned()))?;
+            Expander::sparse(map, self.stored_left)
+        } else if let Some(map) = records.sparse_map().map_err(bad)? {
+            Expander::sparse(map, stored)
+        } else {
+            Ok(Expander::whole(stored))
+        };
+        body.map_err(bad)
     }
 
     /// Reads the map of an old GNU sparse file from its header and continuation blocks.

@@ -13,15 +13,17 @@ use std::sync::Arc;
 
 use nydus_rafs::blob::table::BlobTable;
 use nydus_rafs::verified::{ChunkError, Decoder};
-use nydus_rafs::{Algorithm, BlobInfo, Bootstrap, Chunk, ChunkTable, Digest, Extent, FormatError, Ino, Kind};
+use nydus_rafs::{Algorithm, Attr, BlobInfo, Bootstrap, Chunk, ChunkTable, Digest, Extent, FormatError, Ino, Kind};
 
-pub use crate::compat::verify::*;
+#[deprecated]
+pub use self::{CompareMode as Rigour, VerifiedBlob as Sound};
+pub use crate::overlay::Contents;
 use crate::pack::{BodyDigest, fold};
 
 mod inventory;
 mod lists;
 
-pub use inventory::{Contents, Inventory};
+pub use inventory::Inventory;
 use inventory::{Entry, Payload, Records};
 pub(crate) use lists::compare_lists;
 
@@ -284,7 +286,39 @@ fn differs(path: &[u8], what: &'static str, found: impl ToString, wanted: impl T
     }
 }
 
+/// Compares mode, owner and device number, and unless `lenient`, the modification time.
+fn compare_attributes(
+    attr: &Attr,
+    wanted: &Entry<'_>,
+    rdev: u32,
+    lenient: bool,
+    path: &[u8],
+) -> Result<(), VerifyError> {
+    let mode = |permissions| format!("{permissions:04o}");
+    let uid = attr.uid.unwrap_or(0);
+    let gid = attr.gid.unwrap_or(0);
+    if attr.permissions != wanted.permissions {
+        return Err(differs(path, "mode", mode(attr.permissions), mode(wanted.permissions)));
+    }
+    if uid != wanted.uid {
+        return Err(differs(path, "owner", uid, wanted.uid));
+    }
+    if gid != wanted.gid {
+        return Err(differs(path, "group", gid, wanted.gid));
+    }
+    if attr.rdev != rdev {
+        return Err(differs(path, "device number", attr.rdev, rdev));
+    }
+    if !lenient && (attr.mtime, attr.mtime_nsec) != (wanted.mtime, wanted.mtime_nsec) {
+        let found = time(attr.mtime, attr.mtime_nsec);
+        let wanted = time(wanted.mtime, wanted.mtime_nsec);
+        return Err(differs(path, "modification time", found, wanted));
+    }
+    Ok(())
+}
+
 impl<B: AsRef<[u8]>> Comparison<'_, B> {
+    /// Compares the inode `ino` with the source's entry: its type, its attributes, and then what it holds.
     fn entry(&mut self, ino: Ino, wanted: &Entry<'_>, path: &mut Vec<u8>) -> Result<(), VerifyError> {
         self.entries += 1;
         let metadata = |source| VerifyError::Metadata {
@@ -304,42 +338,13 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
         if attr.kind != kind {
             return Err(differs(path, "type", format!("{:?}", attr.kind), format!("{kind:?}")));
         }
+
         let lenient = self.mode == CompareMode::Established;
         if !(lenient && path.is_empty()) {
-            let mode = |permissions| format!("{permissions:04o}");
-            let ids = (attr.uid.unwrap_or(0), attr.gid.unwrap_or(0));
-            if attr.permissions != wanted.permissions {
-                return Err(differs(path, "mode", mode(attr.permissions), mode(wanted.permissions)));
-            }
-            if ids.0 != wanted.uid {
-                return Err(differs(path, "owner", ids.0, wanted.uid));
-            }
-            if ids.1 != wanted.gid {
-                return Err(differs(path, "group", ids.1, wanted.gid));
-            }
-            if attr.rdev != rdev {
-                return Err(differs(path, "device number", attr.rdev, rdev));
-            }
-            if !lenient && (attr.mtime, attr.mtime_nsec) != (wanted.mtime, wanted.mtime_nsec) {
-                let found = time(attr.mtime, attr.mtime_nsec);
-                let wanted = time(wanted.mtime, wanted.mtime_nsec);
-                return Err(differs(path, "modification time", found, wanted));
-            }
-            let mut found = self.image.xattrs(ino).map_err(metadata)?;
-            found.sort_unstable();
-            let found: Vec<_> = found
-                .iter()
-                .map(|(name, value)| (name.as_bytes(), &value[..]))
-                .collect();
-            if found != wanted.xattrs {
-                return Err(differs(
-                    path,
-                    "extended attributes",
-                    format_xattrs(&found),
-                    format_xattrs(&wanted.xattrs),
-                ));
-            }
+            compare_attributes(&attr, wanted, rdev, lenient, path)?;
+            self.xattrs(ino, wanted, path)?;
         }
+
         match wanted.what {
             Payload::Directory(entries) => self.directory(ino, entries, path),
             Payload::Symlink(target) => {
@@ -375,6 +380,28 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
             }
             _ => Ok(()),
         }
+    }
+
+    fn xattrs(&self, ino: Ino, wanted: &Entry<'_>, path: &[u8]) -> Result<(), VerifyError> {
+        let metadata = |source| VerifyError::Metadata {
+            path: text(path),
+            source,
+        };
+        let mut found = self.image.xattrs(ino).map_err(metadata)?;
+        found.sort_unstable();
+        let found: Vec<_> = found
+            .iter()
+            .map(|(name, value)| (name.as_bytes(), &value[..]))
+            .collect();
+        if found != wanted.xattrs {
+            return Err(differs(
+                path,
+                "extended attributes",
+                format_xattrs(&found),
+                format_xattrs(&wanted.xattrs),
+            ));
+        }
+        Ok(())
     }
 
     fn directory(&mut self, ino: Ino, mut left: u64, path: &mut Vec<u8>) -> Result<(), VerifyError> {

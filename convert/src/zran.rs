@@ -177,7 +177,8 @@ impl<R: Read> Indexer<R> {
     pub(crate) fn end_chunk(&mut self) -> (Codec, std::ops::Range<u64>) {
         let (stored, plain) = self.chunk.take().expect("a chunk was begun");
         let open = self.open.as_mut().expect("a point was opened for the chunk");
-        (open.stored_end, open.plain_end) = (self.at, self.plain_at);
+        open.stored_end = self.at;
+        open.plain_end = self.plain_at;
         // Points are closed long before 4 GiB, and there are fewer than chunks.
         let context = self.points.len() as u32;
         let offset = (plain - open.from.plain) as u32;
@@ -215,7 +216,8 @@ impl<R: Read> Indexer<R> {
             self.stored.resize(INPUT_SIZE, 0);
             let len = self.input.read(&mut self.stored)?;
             self.stored.truncate(len);
-            (self.used, self.ended) = (0, len == 0);
+            self.used = 0;
+            self.ended = len == 0;
         }
         Ok(!self.ended)
     }

@@ -1,5 +1,8 @@
 //! The error messages of both programs for invalid flags and files.
 
+#[path = "flags/layers.rs"]
+mod layers;
+
 use std::process::{Command, Output};
 
 fn run(program: &str, line: &str) -> Output {

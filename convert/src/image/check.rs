@@ -86,7 +86,8 @@ fn line(index: usize, blob: &BlobInfo, chunk_size: u32) -> String {
         .map(|(_, name)| name)
         .collect();
     format!(
-        "\t {index}: {}, compressed size {}, uncompressed size {}, chunk size: {chunk_size}, chunk count: {}, features: {}",
+        "\t {index}: {}, compressed size {}, uncompressed size {}, chunk size: {chunk_size}, chunk \
+         count: {}, features: {}",
         blob.id,
         blob.stored_size,
         blob.plain_size,

@@ -91,7 +91,10 @@ fn plan(blobs: &[Candidate], limits: Limits) -> Vec<Action> {
             _ => Action::Keep,
         });
         let size = if underused { blob.used } else { blob.size };
-        if let (Some(kind), true) = (blob.kind, blob.used > 0 && size < limits.compact_blob_size) {
+        if let Some(kind) = blob.kind
+            && blob.used > 0
+            && size < limits.compact_blob_size
+        {
             small.push((kind, size, index));
         }
     }
@@ -143,8 +146,11 @@ pub fn compact(
         .flat_map(Bootstrap::blobs)
         .map(|blob| &blob.id)
         .collect();
+
     let mut used = HashSet::new();
-    rewriter.each_chunk(|chunk| _ = used.insert(chunk));
+    rewriter.each_chunk(|chunk| {
+        used.insert(chunk);
+    });
     let mut candidates = Vec::new();
     let mut chunks = Vec::new();
     for (number, info) in (0..).zip(image.blobs()) {
@@ -156,19 +162,11 @@ pub fn compact(
             })
         };
         let own: Vec<Chunk> = table.all().iter().filter(is_used).cloned().collect();
-        let used = own.iter().map(|chunk| chunk.stored.end - chunk.stored.start).sum();
-        let fixed = info.features & IMMUTABLE != 0 || shared.contains(&info.id);
-        let kind = (!fixed).then_some((info.compressor.code(), info.algorithm.code()));
-        // The chunk table does not count as data.
-        let size = info.table.as_ref().map_or(info.stored_size, |table| table.stored.start);
-        candidates.push(Candidate {
-            used,
-            size: size.max(used),
-            kind,
-        });
+        candidates.push(candidate(info, &own, shared.contains(&info.id)));
         chunks.push(own);
     }
     trace.took("load_tree_from_bootstrap", start.elapsed());
+
     let actions = plan(&candidates, request.limits);
     if actions.iter().all(|&action| action == Action::Keep) {
         return Ok(None);
@@ -207,6 +205,8 @@ pub fn compact(
                 .collect(),
             Action::Drop | Action::Into(_) => continue,
         };
+
+        // The used chunks of all members are copied into one new blob.
         let chunks = || {
             members
                 .iter()
@@ -234,6 +234,7 @@ pub fn compact(
         }
         blobs.push(copy.finish()?);
     }
+
     rewriter.remap(|from| moves.get(&from).copied())?;
     let entries: Vec<Blob<'_>> = blobs
         .iter()
@@ -245,6 +246,7 @@ pub fn compact(
     let output = BootstrapFile::Named(request.output);
     let path = output.persist(&mut rewriter.write(&output.spool_dir(), &entries)?)?;
     trace.took("compact", writing.elapsed());
+
     let ids: Vec<BlobId> = blobs.into_iter().map(|(info, _)| info.id).collect();
     Ok(Some(Report::new(
         Some(&path),
@@ -253,6 +255,23 @@ pub fn compact(
         rewriter.recipe.compressor,
         trace,
     )))
+}
+
+/// Describes a blob for [`plan`]. One that is shared with the chunk dictionary must not be rewritten.
+fn candidate(info: &BlobInfo, used_chunks: &[Chunk], is_shared: bool) -> Candidate {
+    let used = used_chunks
+        .iter()
+        .map(|chunk| chunk.stored.end - chunk.stored.start)
+        .sum();
+    let fixed = info.features & IMMUTABLE != 0 || is_shared;
+    let kind = (!fixed).then_some((info.compressor.code(), info.algorithm.code()));
+    // The chunk table does not count as data.
+    let size = info.table.as_ref().map_or(info.stored_size, |table| table.stored.start);
+    Candidate {
+        used,
+        size: size.max(used),
+        kind,
+    }
 }
 
 #[cfg(test)]

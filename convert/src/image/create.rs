@@ -15,9 +15,10 @@ pub use super::output::{BlobTarget, BootstrapTarget};
 use super::output::{BootstrapFile, Output, open_blob, persist_blob, temp_dir_for};
 use super::report::{Report, Trace};
 use super::{cache, open};
-use crate::bootstrap::{self, Blob, Style};
-pub use crate::compat::output::*;
+use crate::bootstrap::{self, Blob, SpooledBootstrap, Style};
 use crate::dictionary::Dictionary;
+#[deprecated]
+pub use crate::image::output::{BlobTarget as BlobPlace, BootstrapTarget as BootstrapPlace};
 use crate::layer::stream::{self, LayerCompression};
 use crate::layer::{Layer, Rules, Whiteouts, directory, estargz, reference};
 use crate::overlay;
@@ -130,12 +131,11 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
     let mut trace = Trace::default();
     let mut dictionary = Dictionary::default();
     let below = request.parent.as_deref().map(open).transpose()?;
+
+    // An eStargz layer is already cut into chunks, so its table of contents decides the chunk size.
     let (toc, request) = match request.source {
         Source::Toc { chunk_size, .. } => {
-            let context = || format!("reading the table of contents {}", request.path.display());
-            let json = input::read_named(&request.path, nydus_rafs::estargz::MAX_PLAIN).with_context(context)?;
-            let toc = estargz::Toc::parse(&json).with_context(context)?;
-            drop(json);
+            let toc = read_toc(&request.path)?;
             let wanted = chunk_size.or_else(|| below.as_ref().map(Bootstrap::chunk_size));
             let recipe = Recipe {
                 chunk_size: toc.chunk_size(wanted)?,
@@ -151,6 +151,7 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
         }
         _ => (None, request),
     };
+
     let parent = match (&request.parent, &below) {
         (Some(path), Some(image)) => Some(parent(path, image, &mut dictionary, request.recipe)?),
         _ => None,
@@ -162,6 +163,7 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
         dictionary.add(&image, request.recipe).with_context(context)?;
     }
     let dictionary = Arc::new(dictionary);
+
     let (out, blob_dir) = open_blob(&request.blob)?;
     let lowest = parent.is_none();
     let Packed {
@@ -176,19 +178,7 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
                 (true, true) => Rules::Lowest,
                 (true, false) => Rules::Upper,
             };
-            let id = request
-                .blob_id
-                .clone()
-                .context("--blob-id is needed: the name of the layer")?;
-            let raw = toc
-                .layer(rules, id, data_size)
-                .with_context(|| format!("reading {}", request.path.display()))?;
-            Packed {
-                layer: raw.layer,
-                sealed: None,
-                info: raw.info,
-                chunks: raw.chunks,
-            }
+            layer_of_toc(request, toc, rules, data_size)?
         }
         _ => read(request, &dictionary, lowest, BufWriter::with_capacity(256 << 10, out))?,
     };
@@ -204,19 +194,8 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
         info: info.clone(),
         chunks: &chunks,
     });
-    let mut blobs = Vec::new();
-    for number in used {
-        blobs.push(match number.checked_sub(1) {
-            None => own.clone().context("a file refers to a blob without data")?,
-            Some(known) => {
-                let known = &dictionary.blobs()[usize::from(known)];
-                Blob {
-                    info: known.info.clone(),
-                    chunks: &known.chunks,
-                }
-            }
-        });
-    }
+    let blobs = blob_table(used, own.as_ref(), &dictionary)?;
+
     patterns::warn_of_unmatched(&request.prefetch, &tree);
     let prefetch = if request.prefetch_policy == PrefetchPolicy::Table {
         &request.prefetch[..]
@@ -245,16 +224,16 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
             .map_err(io::IntoInnerError::into_error)
             .context("writing the blob")?;
         // An inlined bootstrap has a placeholder for the ID of the blob, or of the object with the chunk table.
-        let name = if request.source == Source::Reference || inline || info.is_none() {
-            builder_id.into()
-        } else {
-            info.as_ref().map_or_else(|| builder_id.into(), |info| info.id.clone())
+        let name: BlobId = match &info {
+            Some(info) if request.source != Source::Reference && !inline => info.id.clone(),
+            _ => builder_id.into(),
         };
         for id in &mut ids {
             if id.as_str() == BlobInfo::PLACEHOLDER {
                 *id = BlobId::clone(&name);
             }
         }
+
         if let (BlobTarget::Cache(dir), Output::Named(file)) = (&request.blob, &out) {
             if let Some(info) = &info {
                 let layer = (request.source == Source::Reference)
@@ -266,13 +245,9 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
             persist_blob(out, blob_dir, &name, size > 0)?;
         }
     }
-    let file = match (&request.bootstrap, &request.blob) {
-        (BootstrapTarget::Inline, _) => None,
-        (BootstrapTarget::File(path), _) => Some(BootstrapFile::Named(path)),
-        (BootstrapTarget::Directory, BlobTarget::Directory(dir)) => Some(BootstrapFile::In(dir)),
-        (BootstrapTarget::Directory, _) => bail!("the bootstrap needs --bootstrap or --blob-dir"),
-    };
-    let bootstrap_path = file.map(|file| file.persist(&mut boot)).transpose()?;
+
+    let bootstrap_path = persist_bootstrap(request, &mut boot)?;
+
     trace.took("total_build", start.elapsed());
     let size: u64 = chunks.iter().map(|chunk| chunk.plain.end - chunk.plain.start).sum();
     trace.registered_events.insert("blob_uncompressed_size", size.into());
@@ -283,6 +258,58 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
         request.recipe.compressor,
         trace,
     ))
+}
+
+fn read_toc(path: &Path) -> anyhow::Result<estargz::Toc> {
+    let context = || format!("reading the table of contents {}", path.display());
+    let json = input::read_named(path, nydus_rafs::estargz::MAX_PLAIN).with_context(context)?;
+    estargz::Toc::parse(&json).with_context(context)
+}
+
+/// Builds the tree of an eStargz layer. Its data stays in the layer, so no blob is written.
+fn layer_of_toc<W>(request: &Request, toc: estargz::Toc, rules: Rules, data_size: u64) -> anyhow::Result<Packed<W>> {
+    let id = request
+        .blob_id
+        .clone()
+        .context("--blob-id is needed: the name of the layer")?;
+    let raw = toc
+        .layer(rules, id, data_size)
+        .with_context(|| format!("reading {}", request.path.display()))?;
+    Ok(Packed {
+        layer: raw.layer,
+        sealed: None,
+        info: raw.info,
+        chunks: raw.chunks,
+    })
+}
+
+/// Looks up the blobs in use. Number 0 is the layer's `own` blob, and those of the dictionary follow.
+fn blob_table<'b>(used: Vec<u16>, own: Option<&Blob<'b>>, dictionary: &'b Dictionary) -> anyhow::Result<Vec<Blob<'b>>> {
+    let mut blobs = Vec::new();
+    for number in used {
+        blobs.push(match number.checked_sub(1) {
+            None => own.cloned().context("a file refers to a blob without data")?,
+            Some(known) => {
+                let known = &dictionary.blobs()[usize::from(known)];
+                Blob {
+                    info: known.info.clone(),
+                    chunks: &known.chunks,
+                }
+            }
+        });
+    }
+    Ok(blobs)
+}
+
+/// Writes the bootstrap to its file and returns the path, unless it is inlined in the blob.
+fn persist_bootstrap(request: &Request, boot: &mut SpooledBootstrap) -> anyhow::Result<Option<PathBuf>> {
+    let file = match (&request.bootstrap, &request.blob) {
+        (BootstrapTarget::Inline, _) => None,
+        (BootstrapTarget::File(path), _) => Some(BootstrapFile::Named(path)),
+        (BootstrapTarget::Directory, BlobTarget::Directory(dir)) => Some(BootstrapFile::In(dir)),
+        (BootstrapTarget::Directory, _) => bail!("the bootstrap needs --bootstrap or --blob-dir"),
+    };
+    file.map(|file| file.persist(boot)).transpose()
 }
 
 /// Loads the lower image and adds its blobs to the dictionary.
@@ -299,7 +326,10 @@ fn parent(
     layer.whiteouts = Whiteouts::None;
     for id in nodes(&layer.tree) {
         if let NodeKind::Regular { chunks, .. } = &mut layer.tree.node_mut(id).kind {
-            chunks.iter_mut().for_each(|chunk| chunk.blob += 1);
+            // Number 0 is a layer's own blob, and the parent's blobs are in the dictionary.
+            for chunk in chunks.iter_mut() {
+                chunk.blob += 1;
+            }
         }
     }
     Ok(Parent {
@@ -327,13 +357,17 @@ fn merge_with_parent(
         let order = bootstrap::number_blobs(&mut layer.tree, &canonical, &[]);
         return Ok((layer.tree, order));
     };
+
+    // The root keeps the attributes that it has in the parent, unless the new layer lists it.
     let root = layer.tree.node(Tree::ROOT);
     let listed = (!root.implied).then(|| (root.stat.clone(), root.xattrs.clone()));
     let below = parent.layer.tree.node(Tree::ROOT);
     let (stat, xattrs) = listed.unwrap_or_else(|| (below.stat.clone(), below.xattrs.clone()));
     let mut tree = overlay::merge(vec![parent.layer, layer])?.tree;
     let root = tree.node_mut(Tree::ROOT);
-    (root.stat, root.xattrs) = (stat, xattrs);
+    root.stat = stat;
+    root.xattrs = xattrs;
+
     // Blobs 0 and 1 belong to the two layers, 1 being the new blob; the dictionary's follow.
     let canonical: Vec<u16> = (0..known + 2).collect();
     let first: Vec<u16> = (2..).take(parent.blobs).collect();
@@ -341,6 +375,7 @@ fn merge_with_parent(
     Ok((tree, order.into_iter().map(|number| number - 1).collect()))
 }
 
+/// Reads the source into a tree, and writes its blob, if it gets one, to `out`.
 fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool, out: W) -> anyhow::Result<Packed<W>> {
     let path = &request.path;
     let chunk_size = request.recipe.chunk_size;
@@ -395,6 +430,7 @@ fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool,
                         .with_context(|| format!("unpacking {}", path.display()))?
                 }
             };
+
             let mut sealed = blob.seal().context("writing the blob")?;
             let id = request.blob_id.clone().unwrap_or_else(|| sealed.builder_id().into());
             let info = sealed.info().cloned().map(|info| match request.bootstrap {

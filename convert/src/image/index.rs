@@ -21,8 +21,8 @@ use nydus_host::{private, text};
 use nydus_rafs::{Bootstrap, Digest};
 use serde::Serialize;
 
+use crate::bundle;
 use crate::hashing::Hashing;
-use crate::nydusify::bundle;
 pub use check::check;
 use format::Index;
 pub(crate) use merged::Merged;

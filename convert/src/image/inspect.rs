@@ -12,7 +12,8 @@ use nydus_host::input::MAX_LIST;
 use nydus_rafs::{Bootstrap, FormatError, Ino, Kind, NodeId, NodeKind, Tree};
 use serde_json::{Value, json};
 
-pub use crate::compat::inspect::*;
+#[deprecated]
+pub use self::InspectError as Unclear;
 
 /// The list of commands.
 pub const HELP: &str = "

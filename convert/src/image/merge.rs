@@ -80,6 +80,8 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
         images.push(open(path)?);
     }
     let parent = request.parent.as_deref().map(open).transpose()?;
+
+    // The lowest image decides the settings, and all layers must be compatible with them.
     let (recipe, flags) = parent
         .iter()
         .chain(&images)
@@ -90,16 +92,8 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
         let (own, own_flags) = settings(image);
         check_compatible(recipe, flags, own, own_flags)?;
     }
-    let mut dictionary = Dictionary::default();
-    if let (Some(path), Some(image)) = (&request.parent, &parent) {
-        dictionary
-            .add(image, recipe)
-            .with_context(|| format!("using {} as parent", path.display()))?;
-    }
-    if let Some(path) = &request.dictionary {
-        let context = || format!("using {} as a chunk dictionary", path.display());
-        dictionary.add(&open(path)?, recipe).with_context(context)?;
-    }
+
+    let dictionary = load_dictionary(request, parent.as_ref(), recipe)?;
     let mut parts = Vec::new();
     if let Some(image) = &parent {
         parts.push(load_layer(image, image.blobs(), &dictionary)?);
@@ -120,6 +114,8 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
     let mut by_id: HashMap<BlobId, u16> = HashMap::new();
     let known = dictionary.blobs().iter().map(|blob| (None, Some(blob.clone())));
     let parts = parts.into_iter().map(|part| (Some(part.layer), part.blob));
+
+    // A blob that occurs several times gets the number of its first occurrence.
     for (index, (layer, blob)) in parts.chain(known).enumerate() {
         let index = u16::try_from(index).context("at most 65,535 layers can be merged")?;
         canonical.push(
@@ -129,6 +125,7 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
         layers.extend(layer);
         blobs.push(blob);
     }
+
     let mut merged = overlay::merge(layers)?;
     let mut used = Vec::new();
     for index in bootstrap::number_blobs(&mut merged.tree, &canonical, &[]) {
@@ -145,6 +142,7 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
             chunks: &blob.chunks,
         })
         .collect();
+
     let style = Style {
         repeatable: !flags.has(Flags::EXPLICIT_IDS),
         tarfs: flags.has(Flags::TARFS),
@@ -162,8 +160,28 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
     )?;
     let path = output.persist(&mut boot)?;
     trace.took("dump_bootstrap", writing.elapsed());
+
     let ids: Vec<BlobId> = used.into_iter().map(|blob| blob.info.id).collect();
     Ok(Report::new(Some(&path), &ids, recipe.version, recipe.compressor, trace))
+}
+
+/// Collects the blobs that layers may refer to besides their own: those of the parent and of the chunk dictionary.
+fn load_dictionary(
+    request: &Request,
+    parent: Option<&Bootstrap<Vec<u8>>>,
+    recipe: Recipe,
+) -> anyhow::Result<Dictionary> {
+    let mut dictionary = Dictionary::default();
+    if let (Some(path), Some(image)) = (&request.parent, parent) {
+        dictionary
+            .add(image, recipe)
+            .with_context(|| format!("using {} as parent", path.display()))?;
+    }
+    if let Some(path) = &request.dictionary {
+        let context = || format!("using {} as a chunk dictionary", path.display());
+        dictionary.add(&open(path)?, recipe).with_context(context)?;
+    }
+    Ok(dictionary)
 }
 
 /// Loads a layer from its bootstrap, with blobs numbered as in [`Dictionary`].
@@ -177,7 +195,8 @@ fn load_layer(image: &Bootstrap<Vec<u8>>, infos: &[BlobInfo], dictionary: &Dicti
         if known.is_none() {
             if blob.is_some() {
                 bail!(
-                    "it refers to {} blobs, and more than one of them is in no chunk dictionary: give --chunk-dict the bootstrap that it was built with",
+                    "it refers to {} blobs, and more than one of them is in no chunk dictionary: give --chunk-dict \
+                     the bootstrap that it was built with",
                     infos.len()
                 );
             }

@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use nydus_rafs::BlobId;
 
+#[deprecated]
+pub use self::{BlobTarget as BlobPlace, BootstrapTarget as BootstrapPlace};
 use crate::bootstrap::SpooledBootstrap;
-pub use crate::compat::output::*;
 
 /// The destination of a bootstrap.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,7 +102,10 @@ pub(super) fn open_blob(target: &BlobTarget) -> anyhow::Result<(Output, Option<&
 }
 
 pub(super) fn persist_blob(out: Output, dir: Option<&Path>, id: &BlobId, wrote: bool) -> anyhow::Result<()> {
-    if let (Output::Unnamed(file), Some(dir), true) = (out, dir, wrote) {
+    if let Output::Unnamed(file) = out
+        && let Some(dir) = dir
+        && wrote
+    {
         let path = dir.join(id.as_str());
         file.persist(&path)
             .map_err(|error| error.error)

@@ -59,7 +59,9 @@ impl Rewriter {
     pub(super) fn each_chunk(&self, mut visit: impl FnMut(ChunkRef)) {
         for id in nodes(&self.tree) {
             if let NodeKind::Regular { chunks, .. } = &self.tree.node(id).kind {
-                chunks.iter().copied().for_each(&mut visit);
+                for &chunk in chunks.iter() {
+                    visit(chunk);
+                }
             }
         }
     }
@@ -74,7 +76,10 @@ impl Rewriter {
                         chunk: ChunkIndex(number),
                     } = *chunk;
                     *chunk = map(*chunk).with_context(|| {
-                        format!("a file refers to chunk {number} of blob number {blob}, which is missing from the chunk table")
+                        format!(
+                            "a file refers to chunk {number} of blob number {blob}, which is missing \
+                             from the chunk table"
+                        )
                     })?;
                 }
             }

@@ -68,7 +68,8 @@ pub fn stat(base: &[PathBuf], target: Option<&Path>) -> anyhow::Result<Statistic
             .with_context(context)?;
     }
     if let Some(path) = target {
-        (statistics.dedup_enabled, statistics.target_enabled) = (true, true);
+        statistics.dedup_enabled = true;
+        statistics.target_enabled = true;
         let image = open(path)?;
         statistics
             .target_image

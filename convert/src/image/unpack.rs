@@ -116,7 +116,8 @@ impl<W: Write> Unpacker<'_, W> {
         };
         let target: OsString;
         if let Some(first) = &first {
-            (header.kind, header.link) = (b'1', first.as_os_str().as_bytes());
+            header.kind = b'1';
+            header.link = first.as_os_str().as_bytes();
             header.name = &name;
             return Ok(header.write(&mut self.out)?);
         }
@@ -125,10 +126,14 @@ impl<W: Write> Unpacker<'_, W> {
                 name.push(b'/');
                 header.kind = b'5';
             }
-            Kind::Regular => (header.kind, header.size) = (b'0', attr.size),
+            Kind::Regular => {
+                header.kind = b'0';
+                header.size = attr.size;
+            }
             Kind::Symlink => {
                 target = image.readlink(attr.ino)?;
-                (header.kind, header.link) = (b'2', target.as_bytes());
+                header.kind = b'2';
+                header.link = target.as_bytes();
             }
             Kind::CharDevice | Kind::BlockDevice => {
                 header.kind = if attr.kind == Kind::CharDevice { b'3' } else { b'4' };

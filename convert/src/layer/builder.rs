@@ -180,6 +180,7 @@ impl LayerBuilder {
         self.create(dir, base, entry, body)
     }
 
+    /// Creates `entry` under the name `base` in `dir`. It replaces what has that name, unless both are directories.
     fn create(&mut self, dir: NodeId, base: OsString, entry: Entry, body: Option<BodyId>) -> Result<(), EntryError> {
         if self.rules != Rules::Alone && matches!(entry.flag, b'7' | b'S') {
             return Err(EntryError::Kind(char::from(entry.flag)));
@@ -194,31 +195,20 @@ impl LayerBuilder {
                 mtime,
             });
         }
+
         let existing = self.children(dir).get(base.as_os_str()).copied();
         if entry.kind == EntryKind::Directory
             && let Some(id) = existing
             && let NodeKind::Directory(_) = self.layer.tree.node(id).kind
         {
-            let next = NodeId(self.layer.tree.len());
-            if let Some(implied @ Implied::All) = self.layer.implied.get_mut(&id) {
-                *implied = Implied::Xattrs { since: next };
-            }
-            self.layer.history.record_xattrs(id, &xattrs);
-            let node = self.layer.tree.node_mut(id);
-            if !node.xattrs.contains_key(OsStr::new(acl::DEFAULT)) && xattrs.contains_key(OsStr::new(acl::DEFAULT)) {
-                self.layer.history.record_default_acl(id, next);
-            }
-            node.implied = false;
-            node.xattrs.extend(xattrs);
-            if self.rules != Rules::Alone {
-                acl::set_permissions(&mut node.xattrs, stat.permissions);
-            }
-            node.stat = stat;
+            self.update_directory(id, stat, xattrs);
             return Ok(());
         }
+
         // The old entry is removed first, so a hard link to itself finds no target.
         self.children_mut(dir).remove(base.as_os_str());
         self.children_mut(dir).remove(path::whiteout_of(&base).as_os_str());
+
         let number = device_number(entry.device);
         let kind = match entry.kind {
             EntryKind::Directory => NodeKind::Directory(BTreeMap::new()),
@@ -243,23 +233,12 @@ impl LayerBuilder {
                     }
                     None => self.layer.tree.add(overlay_whiteout()),
                 };
-                self.layer.history.record_xattrs(id, &xattrs);
-                let node = self.layer.tree.node_mut(id);
-                let symlink = matches!(node.kind, NodeKind::Symlink(_));
-                node.stat = Stat {
-                    permissions: if symlink { 0o777 } else { stat.permissions },
-                    ..stat
-                };
-                // Every header causes a `chown`, which clears file capabilities.
-                node.xattrs.remove(OsStr::new("security.capability"));
-                node.xattrs.extend(xattrs);
-                if self.rules != Rules::Alone {
-                    acl::set_permissions(&mut node.xattrs, node.stat.permissions);
-                }
+                self.update_link_target(id, stat, xattrs);
                 self.children_mut(dir).insert(base.into(), id);
                 return Ok(());
             }
         };
+
         self.layer.history.record_xattrs(NodeId(self.layer.tree.len()), &xattrs);
         let xattrs = match entry.kind {
             EntryKind::Symlink => xattrs,
@@ -284,6 +263,42 @@ impl LayerBuilder {
         }
         self.children_mut(dir).insert(base.into(), id);
         Ok(())
+    }
+
+    /// Applies the header of a directory that exists already, which keeps its children.
+    fn update_directory(&mut self, id: NodeId, stat: Stat, xattrs: BTreeMap<OsString, Vec<u8>>) {
+        let next = NodeId(self.layer.tree.len());
+        if let Some(implied @ Implied::All) = self.layer.implied.get_mut(&id) {
+            *implied = Implied::Xattrs { since: next };
+        }
+        self.layer.history.record_xattrs(id, &xattrs);
+        let node = self.layer.tree.node_mut(id);
+        if !node.xattrs.contains_key(OsStr::new(acl::DEFAULT)) && xattrs.contains_key(OsStr::new(acl::DEFAULT)) {
+            self.layer.history.record_default_acl(id, next);
+        }
+        node.implied = false;
+        node.xattrs.extend(xattrs);
+        if self.rules != Rules::Alone {
+            acl::set_permissions(&mut node.xattrs, stat.permissions);
+        }
+        node.stat = stat;
+    }
+
+    /// Applies the header of a hard link to the inode that it shares with its target.
+    fn update_link_target(&mut self, id: NodeId, stat: Stat, xattrs: BTreeMap<OsString, Vec<u8>>) {
+        self.layer.history.record_xattrs(id, &xattrs);
+        let node = self.layer.tree.node_mut(id);
+        let symlink = matches!(node.kind, NodeKind::Symlink(_));
+        node.stat = Stat {
+            permissions: if symlink { 0o777 } else { stat.permissions },
+            ..stat
+        };
+        // Every header causes a `chown`, which clears file capabilities.
+        node.xattrs.remove(OsStr::new("security.capability"));
+        node.xattrs.extend(xattrs);
+        if self.rules != Rules::Alone {
+            acl::set_permissions(&mut node.xattrs, node.stat.permissions);
+        }
     }
 
     /// Returns the target of a hard link and its directory, or `None` for a whiteout, which the link duplicates.
@@ -477,7 +492,11 @@ impl LayerBuilder {
             if known || trusted && self.rules == Rules::Alone {
                 kept.insert(name.clone(), value.clone());
             } else if !trusted {
-                tracing::warn!(entry = entry.name(), xattr = %name.display(), "extended attribute ignored: not supported on Linux");
+                tracing::warn!(
+                    entry = entry.name(),
+                    xattr = %name.display(),
+                    "extended attribute ignored: not supported on Linux"
+                );
             }
         }
         Ok(kept)

@@ -93,7 +93,8 @@ pub fn pack<W: Write>(
         source,
     })?;
     let node = scanner.tree.node_mut(Tree::ROOT);
-    (node.xattrs, node.implied) = (xattrs.into(), false);
+    node.xattrs = xattrs.into();
+    node.implied = false;
     scanner.directory(Tree::ROOT, root)?;
     let Scanner { tree, paths, .. } = scanner;
     let mut layer = Layer {
@@ -124,12 +125,14 @@ pub fn pack<W: Write>(
         let body = packer.begin(size);
         layer.bodies.push(id);
         push(&mut packer, body, &paths[&id], size, chunk_size)?;
-        packer.placed().for_each(|(body, chunk)| layer.place_chunk(body, chunk));
+        for (body, chunk) in packer.placed() {
+            layer.place_chunk(body, chunk);
+        }
     }
     let Packed { bodies, placed, blob } = packer.finish()?;
-    placed
-        .into_iter()
-        .for_each(|(body, chunk)| layer.place_chunk(body, chunk));
+    for (body, chunk) in placed {
+        layer.place_chunk(body, chunk);
+    }
     Ok((layer, bodies, blob))
 }
 

@@ -4,8 +4,9 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 
 use nydus_rafs::blob::write::BlobWriter;
 
+#[deprecated]
+pub use self::LayerCompression as Packing;
 use super::{Layer, LayerBuilder, LayerError, Rules};
-pub use crate::compat::stream::*;
 pub use crate::hashing::Hashing;
 use crate::pack::{BodyDigest, PackError, Packed, Packer};
 use crate::tar::{Archive, Entry, TarError};
@@ -95,7 +96,9 @@ impl<'p, W: Write> LayerPacker<'p, W> {
             let mut chunk = packer.buffer(usize::try_from(len).expect("at most 16 MiB"));
             read(&mut chunk)?;
             packer.push(body, chunk)?;
-            packer.placed().for_each(|placed| builder.place_chunk(placed));
+            for placed in packer.placed() {
+                builder.place_chunk(placed);
+            }
         }
         Ok(())
     }
@@ -103,7 +106,9 @@ impl<'p, W: Write> LayerPacker<'p, W> {
     /// Returns the tree, the digests of the file contents, and the blob.
     pub(crate) fn finish(mut self) -> Result<(Layer, Vec<BodyDigest>, BlobWriter<W>), StreamError> {
         let Packed { bodies, placed, blob } = self.packer.finish()?;
-        placed.into_iter().for_each(|placed| self.builder.place_chunk(placed));
+        for placed in placed {
+            self.builder.place_chunk(placed);
+        }
         Ok((self.builder.finish()?, bodies, blob))
     }
 }

@@ -11,10 +11,10 @@ use nydus_rafs::blob::write::Form;
 use nydus_rafs::{BlobId, Bootstrap, Tree};
 use nydus_registry::store::Bucket;
 
-use super::base;
-use super::layer::BuildContext;
-use super::progress::Progress;
-use super::store::Store;
+use super::source::base;
+use super::source::layer::BuildContext;
+use super::transfer::progress::Progress;
+use super::transfer::store::Store;
 use crate::dictionary::Dictionary;
 use crate::hashing::Hashing;
 use crate::image::compact::{self, Limits};

@@ -13,12 +13,15 @@ use nydus_rafs::Bootstrap;
 use nydus_registry::registry::Reference;
 use nydus_registry::store::Bucket;
 
-use super::fetch::{self, FetchedManifest, PlatformFilter, diff_ids};
-use super::layer::{BuildContext, Input};
-use super::location::Location;
-use super::progress::Progress;
-use super::store::Blobs;
-use super::{artifact, copy, files, readback};
+use super::copy;
+use super::source::artifact;
+use super::source::files;
+use super::source::layer::{BuildContext, Input};
+use super::transfer::fetch::{self, FetchedManifest, PlatformFilter, diff_ids};
+use super::transfer::location::Location;
+use super::transfer::progress::Progress;
+use super::transfer::readback;
+use super::transfer::store::Blobs;
 use crate::oci::{Descriptor, Index, names};
 use crate::recipe::Recipe;
 use crate::verify::{CompareMode, compare_lists};
@@ -186,7 +189,8 @@ async fn bootstrap(
         let digest = format!("sha256:{}", blob.id);
         if matches!(blobs, Blobs::Beside(_)) && !listed.contains(&digest.as_str()) {
             bail!(
-                "the bootstrap refers to blob {digest}, and the manifest does not name it; if it is in an object store, add --target-backend-type"
+                "the bootstrap refers to blob {digest}, and the manifest does not name it; if it is in an object \
+                 store, add --target-backend-type"
             );
         }
         blobs

@@ -9,14 +9,14 @@ use nydus_registry::registry::Reference;
 use nydus_registry::store::Bucket;
 use serde_json::json;
 
-use super::bundle::{self, Member};
-use super::draft::Draft;
-use super::fetch::{self, PlatformFilter, bootstrap_layer};
-use super::location::Location;
-use super::progress::Progress;
-use super::push::Destination;
-use super::readback;
-use super::store::Blobs;
+use super::transfer::draft::Draft;
+use super::transfer::fetch::{self, PlatformFilter, bootstrap_layer};
+use super::transfer::location::Location;
+use super::transfer::progress::Progress;
+use super::transfer::push::Destination;
+use super::transfer::readback;
+use super::transfer::store::Blobs;
+use crate::bundle::{self, Member};
 use crate::dictionary::DictionaryBuilder;
 use crate::image::report;
 use crate::oci::{Annotations, Descriptor, names};
@@ -50,6 +50,7 @@ pub async fn generate_in(request: &Request, store: Option<&Bucket>, progress: &P
     if request.target.digest().is_some() {
         bail!("the target {} names a digest; name a tag", request.target);
     }
+
     let mut builder = DictionaryBuilder::default();
     let mut template = None;
     // The location of each blob.
@@ -84,6 +85,7 @@ pub async fn generate_in(request: &Request, store: Option<&Bucket>, progress: &P
             }
         }
     }
+
     let (mut config, media_type) = template.context("a dictionary needs at least one image")?;
     let shared = builder.choose()?;
     if shared.blobs.is_empty() {
@@ -96,32 +98,23 @@ pub async fn generate_in(request: &Request, store: Option<&Bucket>, progress: &P
         let location = *locations
             .get(&blob.info.id)
             .context("blob not found in any source image")?;
+
+        // A blob in an object store stays there, so it only has to exist.
         if store.is_some() {
             Blobs::of(location, store).size(&digest).await?;
             continue;
         }
-        let size = location
-            .size(&digest)
-            .await
-            .with_context(|| format!("blob {digest} is not in {location}"))?;
-        let layer = Descriptor::blob(&digest, size);
-        let bar = progress.layer(&digest, size);
-        bar.set_status("copying");
-        let to = Destination::new(request.destination.clone(), request.target.clone(), location);
-        let sent = to.copy_blob(location, &layer, &request.work_dir).await;
-        bar.end(if sent.with_context(|| format!("copying blob {digest}"))? {
-            "copied"
-        } else {
-            "was there"
-        });
+        let layer = copy_blob(request, location, &digest, progress).await?;
         layers.push(layer);
     }
+
     let version = shared.recipe.version;
     let bundle = tokio::task::spawn_blocking({
         let work_dir = request.work_dir.clone();
         move || bundle::pack_in(&work_dir, vec![Member::bootstrap(&mut shared.write(&work_dir, &[])?)?])
     });
     let bundle = bundle.await.context("the task that writes the bootstrap failed")??;
+
     // Keeps only the first image's platform: a dictionary is never run.
     config = json!({ "architecture": config["architecture"], "os": config["os"], "config": {} });
     let docker = media_type == names::DOCKER_MANIFEST;
@@ -141,4 +134,25 @@ pub async fn generate_in(request: &Request, store: Option<&Bucket>, progress: &P
     let (descriptor, bytes) = draft.manifest(kinds, None, annotations)?;
     destination.tag(&descriptor.media_type, &bytes).await?;
     Ok(descriptor.digest)
+}
+
+/// Copies a blob from `location` to the target, and returns it as a layer.
+async fn copy_blob(
+    request: &Request,
+    location: &Location,
+    digest: &str,
+    progress: &Progress,
+) -> anyhow::Result<Descriptor> {
+    let size = location
+        .size(digest)
+        .await
+        .with_context(|| format!("blob {digest} is not in {location}"))?;
+    let layer = Descriptor::blob(digest, size);
+    let bar = progress.layer(digest, size);
+    bar.set_status("copying");
+    let to = Destination::new(request.destination.clone(), request.target.clone(), location);
+    let sent = to.copy_blob(location, &layer, &request.work_dir).await;
+    let sent = sent.with_context(|| format!("copying blob {digest}"))?;
+    bar.end(if sent { "copied" } else { "was there" });
+    Ok(layer)
 }

@@ -4,6 +4,8 @@
 //! that references an original layer is copied together with it. An index of which all platforms are wanted is copied
 //! byte for byte, with all its entries.
 
+mod attachments;
+
 use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
@@ -14,15 +16,16 @@ use nydus_registry::registry::{Manifest as Document, Reference};
 use nydus_registry::signed_index::ARTIFACT_TYPE;
 use nydus_registry::store::Bucket;
 
-use super::draft::join;
-use super::fetch::{self, FetchedManifest, PlatformFilter};
-use super::layout::LayoutError;
-use super::location::{Location, LocationError};
-use super::progress::Progress;
-use super::push::Destination;
-use super::readback;
-use super::referrers::{Copier, Repository};
-use super::store::Blobs;
+use self::attachments::Copier;
+use super::transfer::draft::join;
+use super::transfer::fetch::{self, FetchedManifest, PlatformFilter};
+use super::transfer::layout::LayoutError;
+use super::transfer::location::{Location, LocationError};
+use super::transfer::progress::Progress;
+use super::transfer::push::Destination;
+use super::transfer::readback;
+use super::transfer::referrers::Repository;
+use super::transfer::store::Blobs;
 use crate::oci::{Descriptor, Index, names};
 
 /// On an attestation in an index, as BuildKit writes it: the digest of the image that it describes.
@@ -393,9 +396,9 @@ pub(super) async fn data_layers(
                     .await
                     .context("a blob is missing; if it is in an object store, name that")?;
                 let mut layer = Descriptor::blob(digest, size);
-                layer
-                    .annotations
-                    .extend((*digest != data).then(|| (names::ANNOTATION_REF.to_owned(), data.clone())));
+                if *digest != data {
+                    layer.annotations.insert(names::ANNOTATION_REF.to_owned(), data.clone());
+                }
                 layers.push(layer);
             }
         }

@@ -22,13 +22,13 @@ use serde_json::Value;
 
 pub use self::artifact::Tagging;
 use self::artifact::{Artifact, Earlier};
-use super::download;
-use super::fetch::{self, FetchedManifest, PlatformFilter};
-use super::location::Location;
-use super::progress::{LayerBar, Progress};
-use super::push::Destination;
-use super::referrers::Repository;
-use super::store::Blobs;
+use super::transfer::download;
+use super::transfer::fetch::{self, FetchedManifest, PlatformFilter};
+use super::transfer::location::Location;
+use super::transfer::progress::{LayerBar, Progress};
+use super::transfer::push::Destination;
+use super::transfer::referrers::Repository;
+use super::transfer::store::Blobs;
 use crate::image::index::published::{Pass, needs_recompression};
 use crate::image::index::{Merged, Source};
 use crate::oci::{Descriptor, Index, Platform, names};
@@ -612,7 +612,8 @@ impl Run<'_> {
                 .diff_id;
             ensure!(
                 sha256(stated)? == diff_id,
-                "{listed} has the diff ID sha256:{diff_id}, and the image claims {stated}; nothing was signed, so build the image again"
+                "{listed} has the diff ID sha256:{diff_id}, and the image claims {stated}; nothing was signed, so \
+                 build the image again"
             );
             sources.push(Source {
                 layer,

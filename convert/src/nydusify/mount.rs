@@ -10,9 +10,9 @@ use nydus_registry::registry::{Client, Reference};
 use nydus_registry::store::Bucket;
 use serde_json::{Value, json};
 
-use super::fetch::{self, PlatformFilter, bootstrap_layer};
-use super::location::Location;
-use super::readback;
+use super::transfer::fetch::{self, PlatformFilter, bootstrap_layer};
+use super::transfer::location::Location;
+use super::transfer::readback;
 
 /// The time that nydusd has to exit after SIGTERM.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -18,10 +18,10 @@ use nydus_registry::registry::Reference;
 use nydus_registry::signed_index::SigningKey;
 use serde_json::Value;
 
-use super::fetch::{self, FetchedManifest, PlatformFilter};
 use super::index;
-use super::location::Location;
-use super::progress::Progress;
+use super::transfer::fetch::{self, FetchedManifest, PlatformFilter};
+use super::transfer::location::Location;
+use super::transfer::progress::Progress;
 use crate::image::index::BOOTSTRAP;
 use crate::oci::{Index, Platform};
 use crate::prefetch::file_list::PrefetchFile;

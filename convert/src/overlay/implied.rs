@@ -24,18 +24,7 @@ pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Resu
     // The state of directories before the layer listed them.
     let mut before = BTreeMap::new();
     for ImpliedDir { id, parent, how, parts } in dirs {
-        let mut found = Lookup::Missing;
-        for (at, lower) in below.iter().enumerate().rev() {
-            found = lookup(lower, &parts).map_err(|source| MergeError {
-                layer: number,
-                path: parts.iter().map(|part| format!("/{}", part.display())).collect(),
-                below: at,
-                source,
-            })?;
-            if !matches!(found, Lookup::Missing) {
-                break;
-            }
-        }
+        let found = lookup_below(below, &parts, number)?;
         // The parent's state when this directory was created, unless it already inherited from that state then.
         let above = match layer.implied.get(&parent) {
             Some(Implied::All) => Some(layer.tree.node(parent)),
@@ -52,10 +41,11 @@ pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Resu
             }
             (_, above) => above.map(implied_dir),
         };
-        let default = |node: &Node| node.xattrs.get(OsStr::new(acl::DEFAULT)).cloned();
+
+        let default_acl = |node: &Node| node.xattrs.get(OsStr::new(acl::DEFAULT)).cloned();
         let default = match created {
             Some(created) => {
-                let default = default(&created);
+                let default = default_acl(&created);
                 let explicit_acl = layer.history.has_explicit_acl(id);
                 let explicit_mtime = layer.history.has_explicit_mtime(id);
                 let node = layer.tree.node_mut(id);
@@ -65,14 +55,12 @@ pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Resu
                     } else {
                         created.stat.clone()
                     };
-                    (node.stat, node.xattrs) = (
-                        Stat {
-                            mtime,
-                            mtime_nsec,
-                            ..created.stat
-                        },
-                        created.xattrs,
-                    );
+                    node.stat = Stat {
+                        mtime,
+                        mtime_nsec,
+                        ..created.stat
+                    };
+                    node.xattrs = created.xattrs;
                 } else {
                     for (name, value) in created
                         .xattrs
@@ -87,13 +75,29 @@ pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Resu
                 default
             }
             None if layer.history.has_late_default_acl(id) => None,
-            None => default(layer.tree.node(id)),
+            None => default_acl(layer.tree.node(id)),
         };
         if let Some(default) = default {
             propagate_acl(layer, id, &default);
         }
     }
     Ok(())
+}
+
+/// Looks a directory of layer `number` up in the layers `below`. The highest one in which it is not missing decides.
+fn lookup_below(below: &[Layer], parts: &Parts, number: usize) -> Result<Lookup, MergeError> {
+    for (at, lower) in below.iter().enumerate().rev() {
+        let found = lookup(lower, parts).map_err(|source| MergeError {
+            layer: number,
+            path: parts.iter().map(|part| format!("/{}", part.display())).collect(),
+            below: at,
+            source,
+        })?;
+        if !matches!(found, Lookup::Missing) {
+            return Ok(found);
+        }
+    }
+    Ok(Lookup::Missing)
 }
 
 /// Recursively applies an inherited default ACL to the nodes that the layer created in `dir`.

@@ -33,7 +33,10 @@ pub fn read(input: impl BufRead) -> io::Result<Vec<PathBuf>> {
             continue;
         }
         if !line.starts_with(b"/") {
-            tracing::warn!(pattern = %OsString::from_vec(line.to_vec()).display(), "prefetch pattern skipped: not an absolute path");
+            tracing::warn!(
+                pattern = %OsString::from_vec(line.to_vec()).display(),
+                "prefetch pattern skipped: not an absolute path"
+            );
             continue;
         }
         let parts = crate::path::clean(line);

@@ -50,7 +50,10 @@ fn resolve(image: &Bootstrap<Vec<u8>>, path: &Path) -> Result<Option<PathBuf>, F
         let above = directories[directories.len() - 1];
         match name.as_bytes() {
             b"." => {}
-            b"/" => (resolved, directories) = ("/".into(), vec![image.root()]),
+            b"/" => {
+                resolved = "/".into();
+                directories = vec![image.root()];
+            }
             b".." => directories.truncate(directories.len() - usize::from(resolved.pop())),
             _ if image.attr(above)?.kind != Kind::Directory || links > MAX_LINKS => return Ok(None),
             _ => {

@@ -14,14 +14,12 @@ use nydus_rafs::{NodeId, NodeKind, Tree};
 use serde::{Deserialize, Serialize};
 use tempfile::{SpooledTempFile, spooled_tempfile_in};
 
+use crate::overlay::Contents;
 use crate::pack::BodyDigest;
 use crate::tree::count_names;
 
 /// Up to this many bytes are kept in memory.
 const MAX_IN_MEMORY: usize = 1 << 20;
-
-/// The content digest of each regular file, indexed by node.
-pub type Contents<'b> = Vec<Option<&'b [u8; 16]>>;
 
 /// The entries of a source.
 #[derive(Debug)]

@@ -76,7 +76,12 @@ pub(crate) struct Create {
     #[arg(short = 't', long = "type", alias = "source-type", default_value = "dir-rafs")]
     kind: Kind,
     /// File for the bootstrap
-    #[arg(short = 'B', long, required_unless_present_any = ["blob_dir", "blob_inline_meta", "blob_cache_dir"], conflicts_with = "blob_inline_meta")]
+    #[arg(
+        short = 'B',
+        long,
+        required_unless_present_any = ["blob_dir", "blob_inline_meta", "blob_cache_dir"],
+        conflicts_with = "blob_inline_meta"
+    )]
     bootstrap: Option<PathBuf>,
     /// Directory for the blob, and for the bootstrap if it has no file
     #[arg(short = 'D', long)]

@@ -31,7 +31,13 @@ struct Cli {
     #[arg(short = 'L', long, global = true)]
     log_file: Option<PathBuf>,
     /// Log level
-    #[arg(short = 'l', long, global = true, default_value = "info", value_parser = ["trace", "debug", "info", "warn", "error"])]
+    #[arg(
+        short = 'l',
+        long,
+        global = true,
+        default_value = "info",
+        value_parser = ["trace", "debug", "info", "warn", "error"]
+    )]
     log_level: String,
     /// Print version
     #[arg(short = 'V', long)]

@@ -66,7 +66,10 @@ pub(crate) async fn run(flags: &Check, progress: &Progress) -> anyhow::Result<()
         .with_context(|| format!("checking {}", flags.target))?
     {
         Verdict::Plain => {
-            tracing::info!(image = %flags.target, "not a Nydus image; its layers are intact, and --source would compare them");
+            tracing::info!(
+                image = %flags.target,
+                "not a Nydus image; its layers are intact, and --source would compare them"
+            );
         }
         Verdict::Sound => {
             tracing::info!(image = %flags.target, "verified image: manifest and bootstrap");

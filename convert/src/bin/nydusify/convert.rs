@@ -104,7 +104,13 @@ pub(crate) struct Convert {
     #[arg(long, env = "OCI_REF")]
     oci_ref: bool,
     /// Convert a RAFS image to a plain one
-    #[arg(long, env = "REVERSE", conflicts_with_all = ["oci_ref", "merge_platform", "with_referrer", "chunk_dict", "build_cache", "build_cache_tag"])]
+    #[arg(
+        long,
+        env = "REVERSE",
+        conflicts_with_all = [
+            "oci_ref", "merge_platform", "with_referrer", "chunk_dict", "build_cache", "build_cache_tag"
+        ]
+    )]
     reverse: bool,
     #[command(flatten)]
     cache: CacheFlags,
@@ -132,7 +138,12 @@ struct CacheFlags {
     #[arg(long, env = "BUILD_CACHE_INSECURE")]
     build_cache_insecure: bool,
     /// Number of layers that the build cache keeps
-    #[arg(long, env = "BUILD_CACHE_MAX_RECORDS", default_value_t = 200, value_parser = clap::value_parser!(u8).range(1..=200))]
+    #[arg(
+        long,
+        env = "BUILD_CACHE_MAX_RECORDS",
+        default_value_t = 200,
+        value_parser = clap::value_parser!(u8).range(1..=200)
+    )]
     build_cache_max_records: u8,
 }
 
@@ -224,6 +235,7 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
     if flags.reverse && store.is_some() && source_store.is_none() {
         bail!("a plain image has no blobs for --backend-type; name the source's store with --source-backend-type");
     }
+
     let source: Reference = flags.source.parse().context("--source")?;
     let target = target(flags, &source)?;
     let prefetch = match (&flags.prefetch_dir, flags.prefetch_patterns) {
@@ -232,6 +244,7 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
         (None, false) => Vec::new(),
     };
     flags.ignored.warn();
+
     let report = flags
         .output_json
         .as_deref()
@@ -239,6 +252,7 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
         .transpose()
         .context("--output-json")?;
     let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
+
     let plain_http = flags.plain_http;
     let from = Endpoint {
         name: source.clone(),
@@ -259,26 +273,7 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
         target,
         wanted: flags.platforms.wanted(),
         recipe: flags.recipe()?,
-        dictionary: match &flags.chunk_dict {
-            None => None,
-            Some(named @ ChunkDictRef::File(_)) => Some(ChunkDict {
-                named: named.clone(),
-                place: None,
-            }),
-            Some(named @ ChunkDictRef::Image(name)) => {
-                let endpoint = Endpoint {
-                    name: name.clone(),
-                    archive: None,
-                    insecure: flags.chunk_dict_insecure,
-                    plain_http,
-                };
-                let location = endpoint.source(&work_dir.path).await.context("--chunk-dict")?;
-                Some(ChunkDict {
-                    named: named.clone(),
-                    place: Some(location),
-                })
-            }
-        },
+        dictionary: chunk_dict(flags, &work_dir).await?,
         refer: flags.oci_ref,
         work_dir: work_dir.path.clone(),
         merge_platform: flags.merge_platform,
@@ -287,6 +282,7 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
         prefetch,
         verify: !flags.no_verify,
     };
+
     let mut metrics = Metrics::default();
     let options = Options {
         cache: flags.cache.cache(&to).await.context("--build-cache")?,
@@ -297,12 +293,42 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
         true => reverse(&request, options.source_store.as_ref(), progress, &mut metrics).await,
         false => convert::convert_with(&request, &options, progress, &mut metrics).await,
     };
+
+    // The error of the conversion takes precedence over one in saving its report.
     let saved = report
         .map(|report| report.save(outcome.is_ok().then_some(&metrics)))
         .transpose();
     let outcome = outcome.map_err(|error| with_auth_hint(error, &[&from, &to]));
     let digest = outcome.with_context(|| format!("converting {} to {}", request.source, request.target))?;
     saved.context("--output-json")?;
+    log_result(&request, &digest, &metrics);
+    Ok(())
+}
+
+/// Returns the dictionary of `--chunk-dict`, with its location if it is an image.
+async fn chunk_dict(flags: &Convert, work_dir: &WorkDir) -> anyhow::Result<Option<ChunkDict>> {
+    let Some(named) = &flags.chunk_dict else {
+        return Ok(None);
+    };
+    let place = match named {
+        ChunkDictRef::File(_) => None,
+        ChunkDictRef::Image(name) => {
+            let endpoint = Endpoint {
+                name: name.clone(),
+                archive: None,
+                insecure: flags.chunk_dict_insecure,
+                plain_http: flags.plain_http,
+            };
+            Some(endpoint.source(&work_dir.path).await.context("--chunk-dict")?)
+        }
+    };
+    Ok(Some(ChunkDict {
+        named: named.clone(),
+        place,
+    }))
+}
+
+fn log_result(request: &Request, digest: &str, metrics: &Metrics) {
     tracing::info!(
         target_image = %request.target,
         digest,
@@ -312,7 +338,6 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
         verify_cpu_s = %format_args!("{:.3}", Duration::from_nanos(metrics.verify_cpu).as_secs_f32()),
         "converted"
     );
-    Ok(())
 }
 
 impl Convert {

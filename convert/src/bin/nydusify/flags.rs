@@ -76,7 +76,8 @@ macro_rules! backend_flags {
     ($name:ident, $prefix:literal, $blobs:literal) => {
         #[derive(Debug, Args)]
         pub(crate) struct $name {
-            #[arg(id = concat!($prefix, "-type"), long = concat!($prefix, "-type"), env = "BACKEND_TYPE", value_name = "TYPE")]
+            #[arg(id = concat!($prefix, "-type"), long = concat!($prefix, "-type"))]
+            #[arg(env = "BACKEND_TYPE", value_name = "TYPE")]
             #[arg(value_parser = ["s3", "oss", "localfs"], help = concat!("Type of the object store for ", $blobs))]
             pub(crate) kind: Option<String>,
             /// Settings of that store, as JSON
@@ -92,9 +93,13 @@ macro_rules! backend_flags {
         impl $name {
             /// Returns the JSON, if there is any.
             pub(crate) fn settings(&self) -> anyhow::Result<Option<String>> {
-                let Some(path) = &self.file else { return Ok(self.config.clone()) };
+                let Some(path) = &self.file else {
+                    return Ok(self.config.clone());
+                };
                 let text = input::read_text(path, input::MAX_CONFIG);
-                Ok(Some(text.with_context(|| format!("--{}-config-file {}", $prefix, path.display()))?))
+                Ok(Some(text.with_context(|| {
+                    format!("--{}-config-file {}", $prefix, path.display())
+                })?))
             }
 
             /// Returns the store, if the flags name one.

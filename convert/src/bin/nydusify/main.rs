@@ -42,7 +42,13 @@ struct Cli {
     #[arg(long, env = "LOG_FILE")]
     log_file: Option<PathBuf>,
     /// Timeout in seconds for the first byte of a blob; raise it for registries that proxy or scan blobs
-    #[arg(long, env = "BLOB_TIMEOUT", default_value_t = 180, global = true, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(
+        long,
+        env = "BLOB_TIMEOUT",
+        default_value_t = 180,
+        global = true,
+        value_parser = clap::value_parser!(u64).range(1..=3600)
+    )]
     blob_timeout: u64,
     /// Folder with CAs (*.crt) and client certificates (*.cert, *.key) for the registries; default
     /// /etc/docker/certs.d/HOST

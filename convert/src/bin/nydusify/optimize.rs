@@ -23,7 +23,12 @@ pub(crate) struct Optimize {
     #[command(flatten)]
     insecure: Insecure,
     /// Optimization policy
-    #[arg(long, env = "OPTIMIZE_POLICY", default_value = "separated-blob-with-prefetch-files", value_parser = ["separated-blob-with-prefetch-files"])]
+    #[arg(
+        long,
+        env = "OPTIMIZE_POLICY",
+        default_value = "separated-blob-with-prefetch-files",
+        value_parser = ["separated-blob-with-prefetch-files"]
+    )]
     policy: String,
     /// Files or byte ranges that are read at startup: JSON, or one path per line
     #[arg(long, env = "PREFETCH_FILES")]

@@ -198,7 +198,8 @@ impl Index {
         if let Some(holder) = &self.holder {
             file.write_all(&postcard::to_allocvec(holder)?)?;
         }
-        Ok(file.finish().map(drop)?)
+        file.finish()?;
+        Ok(())
     }
 
     pub(super) fn layer(&self) -> Digest {
@@ -239,44 +240,16 @@ impl Index {
             holder,
         } = self;
         let Holder { digest: blob, size } = holder.unwrap_or(Holder { digest: layer, size });
-        let mut builder = LayerBuilder::new(rules);
-        let mut bodies = (0..).map(BodyId);
-        for Step {
-            globals,
-            entry,
-            chunks: numbers,
-        } in steps
-        {
-            builder.apply_globals(globals)?;
-            let Some(entry) = entry else { continue };
-            let body = LayerBuilder::wants_body(&entry).then(|| bodies.next()).flatten();
-            let lengths = numbers
-                .iter()
-                .map(|number| chunks.get(*number as usize).map(|chunk| u64::from(chunk.0)));
-            let starts = (0..body.map_or(0, |_| entry.size)).step_by(CHUNK_SIZE as usize);
-            let expected = starts.map(|start| Some((entry.size - start).min(CHUNK_SIZE.into())));
-            ensure!(
-                lengths.eq(expected),
-                "the chunks of `{}` do not add up to its size",
-                entry.name()
-            );
-            builder.add(entry, body)?;
-            for (body, number) in body.into_iter().cycle().zip(numbers) {
-                builder.place_chunk((
-                    body,
-                    ChunkRef {
-                        blob: 0,
-                        chunk: ChunkIndex(number),
-                    },
-                ));
-            }
-        }
+        let builder = Self::replay(steps, rules, |number| chunks.get(number as usize).map(|chunk| chunk.0))?;
+
         let is_inside = |at: u64, length: u32| at.checked_add(length.into()).is_some_and(|end| end <= size);
         let fits = places.len() == chunks.len()
             && chunks.iter().all(|chunk| (1..=CHUNK_SIZE).contains(&chunk.0))
             && places.iter().all(|place| is_inside(place.stored_at, place.stored_size))
             && points.iter().all(|point| is_inside(point.stored_at, point.stored_size));
         ensure!(fits, "its index has a chunk outside the layer");
+
+        // The plain chunks follow each other, each from the start of a page.
         let mut plain_size = 0;
         let chunk = |(index, ((length, digest, crc32), place)): (u32, ((u32, _, _), Place))| {
             let plain = plain_size..plain_size + u64::from(length);
@@ -300,25 +273,17 @@ impl Index {
                 crc32,
             }
         };
-        let point = |SeekPoint {
-                         stored_at,
-                         stored_size,
-                         plain_at,
-                         plain_size,
-                         byte,
-                         bits,
-                         window,
-                     }| {
-            let stored = stored_at..stored_at + u64::from(stored_size);
+        let point = |point: SeekPoint| {
             Arc::new(Container::Point(Point {
-                stored,
-                plain_at,
-                plain_size,
-                dictionary: window,
-                byte,
-                bits,
+                stored: point.stored_at..point.stored_at + u64::from(point.stored_size),
+                plain_at: point.plain_at,
+                plain_size: point.plain_size,
+                dictionary: point.window,
+                byte: point.byte,
+                bits: point.bits,
             }))
         };
+
         let reference = Reference {
             id: Digest(blob).into(),
             stored_size: size,
@@ -332,5 +297,46 @@ impl Index {
             points: points.into_iter().map(point).collect(),
         };
         Ok((builder.finish()?, reference))
+    }
+
+    /// Applies the recorded tar entries to a new tree, and checks that the chunks of each file add up to its size.
+    fn replay(
+        steps: Vec<Step>,
+        rules: Rules,
+        chunk_length: impl Fn(u32) -> Option<u32>,
+    ) -> anyhow::Result<LayerBuilder> {
+        let mut builder = LayerBuilder::new(rules);
+        let mut bodies = (0..).map(BodyId);
+        for Step {
+            globals,
+            entry,
+            chunks: numbers,
+        } in steps
+        {
+            builder.apply_globals(globals)?;
+            let Some(entry) = entry else { continue };
+            let body = LayerBuilder::wants_body(&entry).then(|| bodies.next()).flatten();
+
+            let lengths = numbers.iter().map(|number| chunk_length(*number).map(u64::from));
+            let starts = (0..body.map_or(0, |_| entry.size)).step_by(CHUNK_SIZE as usize);
+            let expected = starts.map(|start| Some((entry.size - start).min(CHUNK_SIZE.into())));
+            ensure!(
+                lengths.eq(expected),
+                "the chunks of `{}` do not add up to its size",
+                entry.name()
+            );
+
+            builder.add(entry, body)?;
+            for (body, number) in body.into_iter().cycle().zip(numbers) {
+                builder.place_chunk((
+                    body,
+                    ChunkRef {
+                        blob: 0,
+                        chunk: ChunkIndex(number),
+                    },
+                ));
+            }
+        }
+        Ok(builder)
     }
 }

@@ -91,7 +91,8 @@ pub(super) fn write(
     };
     let dir = File::open(&upper.dir).with_context(|| format!("opening {}", upper.dir.display()))?;
     walk.children(&dir, Path::new("/"))?;
-    (walk.overlay, walk.skipped) = (None, excluded);
+    walk.overlay = None;
+    walk.skipped = excluded;
     for path in included {
         let root = root.context("--with-path needs a running container: start it, or remove the flag")?;
         walk.whole(root, path)
@@ -232,14 +233,17 @@ impl<W: Write> Walk<'_, W> {
         let key = (metadata.dev(), metadata.ino());
         let target;
         if let Some(first) = self.links.get(&key).filter(|_| !kind.is_dir()) {
-            (header.kind, header.link) = (b'1', relative(first));
+            header.kind = b'1';
+            header.link = relative(first);
         } else if kind.is_dir() {
             header.kind = b'5';
         } else if kind.is_symlink() {
             target = fs::read_link(at)?;
-            (header.kind, header.link) = (b'2', target.as_os_str().as_bytes());
+            header.kind = b'2';
+            header.link = target.as_os_str().as_bytes();
         } else if kind.is_file() {
-            (header.kind, header.size) = (b'0', metadata.len());
+            header.kind = b'0';
+            header.size = metadata.len();
         } else if kind.is_fifo() {
             header.kind = b'6';
         } else {

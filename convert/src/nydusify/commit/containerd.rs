@@ -97,7 +97,10 @@ impl Container {
             .find_map(|option| option.strip_prefix("upperdir="))
             .map(PathBuf::from);
         let dir = dir.with_context(|| {
-            format!("the snapshotter {snapshotter} gives container {id} no writable overlay; run it with the snapshotter nydus")
+            format!(
+                "the snapshotter {snapshotter} gives container {id} no writable overlay; run it with \
+                 the snapshotter nydus"
+            )
         })?;
         let upper = Upper {
             dir,

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use nydus_registry::signed_index::{self, ARTIFACT_TYPE, Candidates, PublicKey};
 use serde_json::Value;
 
-use crate::nydusify::location::LocationError;
-use crate::nydusify::push::{Destination, Referral};
-use crate::nydusify::referrers::Repository;
-use crate::nydusify::retry::{MAX_ATTEMPTS, retry_delay};
+use crate::nydusify::transfer::location::LocationError;
+use crate::nydusify::transfer::push::{Destination, Referral};
+use crate::nydusify::transfer::referrers::Repository;
+use crate::nydusify::transfer::retry::{MAX_ATTEMPTS, retry_delay};
 use crate::oci::{Descriptor, names};
 
 /// When the artifact gets a tag.
@@ -118,9 +118,9 @@ impl Artifact<'_> {
         match self.attach_or_warn(bytes).await {
             Some(Referral::Unconfirmed) => {
                 tracing::warn!(
-                    "the registry has not confirmed the artifact as a referrer, which is Quay's habit. Quay lists it within a minute, \
-                     but never frees an image whose artifact came without a tag. Use `nydusify index --always-tag` for images that \
-                     you will delete, or if nodes do not find the artifact"
+                    "the registry has not confirmed the artifact as a referrer, which is Quay's habit. Quay lists it \
+                     within a minute, but never frees an image whose artifact came without a tag. Use `nydusify index \
+                     --always-tag` for images that you will delete, or if nodes do not find the artifact"
                 );
                 Ok(None)
             }
@@ -139,7 +139,8 @@ impl Artifact<'_> {
             }
             Err(error) => {
                 tracing::warn!(
-                    "the artifact is found only by its tag, so put its key first in `index_keys`; a copy or preheat leaves it out: {error:#}"
+                    "the artifact is found only by its tag, so put its key first in `index_keys`; a copy or preheat \
+                     leaves it out: {error:#}"
                 );
                 None
             }
@@ -156,8 +157,8 @@ impl Artifact<'_> {
         if tagged.is_none() {
             tracing::warn!(
                 tag,
-                "the artifact has added a tag; exempt tags that begin with `sha256-` from retention rules, or a rule that keeps \
-                 the newest tags prunes releases in their place"
+                "the artifact has added a tag; exempt tags that begin with `sha256-` from retention rules, or a rule \
+                 that keeps the newest tags prunes releases in their place"
             );
         }
         Ok(tag)
@@ -209,8 +210,8 @@ impl Artifact<'_> {
         let name = &self.destination.name;
         let separator = if target.contains(':') { '@' } else { ':' };
         format!(
-            "the registry's policy refuses to send the artifact, so nodes unpack the image; if the policy demands signatures, \
-             sign {}/{}{separator}{target} too, with cosign or notation",
+            "the registry's policy refuses to send the artifact, so nodes unpack the image; if the policy demands \
+             signatures, sign {}/{}{separator}{target} too, with cosign or notation",
             name.registry(),
             name.repository()
         )

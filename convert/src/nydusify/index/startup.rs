@@ -14,7 +14,7 @@ use nydus_rafs::{BlobId, BlobInfo};
 use tokio::sync::mpsc;
 
 use crate::image::index::Merged;
-use crate::nydusify::store::Blobs;
+use crate::nydusify::transfer::store::Blobs;
 use crate::prefetch::predict::Command;
 
 /// Bytes of a request. A start reads hundreds of small files that lie close together.

@@ -369,8 +369,8 @@ impl Running<'_> {
         let status = self.runtime.wait().await.context("waiting for the container")?;
         ensure!(
             status.success(),
-            "the container has failed ({status}): see its output above. If it cannot run on this machine, run it on a node, \
-             and use --from-node or --from-file"
+            "the container has failed ({status}): see its output above. If it cannot run on this machine, run it on \
+             a node, and use --from-node or --from-file"
         );
         match awaited {
             Some(text) => bail!("the container has exited without printing {text:?}"),

@@ -13,12 +13,12 @@ use nydus_registry::signed_index::{REVISION, revision};
 use serde_json::Value;
 
 use super::Request;
-use crate::nydusify::bundle::{self, Member};
-use crate::nydusify::fetch::{self, FetchedManifest};
-use crate::nydusify::location::Location;
-use crate::nydusify::push::Destination;
-use crate::nydusify::readback;
-use crate::nydusify::retry::MAX_ATTEMPTS;
+use crate::bundle::{self, Member};
+use crate::nydusify::transfer::fetch::{self, FetchedManifest};
+use crate::nydusify::transfer::location::Location;
+use crate::nydusify::transfer::push::Destination;
+use crate::nydusify::transfer::readback;
+use crate::nydusify::transfer::retry::MAX_ATTEMPTS;
 use crate::oci::Descriptor;
 
 /// Registries have no compare-and-swap. Another run that has read the image index before this one wrote it has
@@ -156,10 +156,9 @@ fn with_entry(bytes: &Bytes, old: &Descriptor, new: &Descriptor) -> anyhow::Resu
     if old == new || !lists(old) {
         return Ok(lists(new).then(|| bytes.clone()));
     }
-    entries
-        .iter_mut()
-        .filter(|entry| entry["digest"] == old.digest)
-        .for_each(|entry| point_at(entry, new));
+    for entry in entries.iter_mut().filter(|entry| entry["digest"] == old.digest) {
+        point_at(entry, new);
+    }
     Ok(Some(index.to_string().into()))
 }
 

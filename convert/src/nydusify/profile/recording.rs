@@ -16,8 +16,8 @@ use tokio::time::Instant;
 use super::bundle::Bundle;
 use super::container::Container;
 use crate::image::index::BOOTSTRAP;
-use crate::nydusify::location::Location;
 use crate::nydusify::mount::backend;
+use crate::nydusify::transfer::location::Location;
 use crate::prefetch::file_list::PrefetchFile;
 
 /// A start that neither exits nor announces itself is over after this time without a read.
@@ -82,8 +82,14 @@ impl Recording {
         tokio::select! {
             ready = running.until_ready() => ready?,
             idle = until_idle(api, pause) => match (idle?, awaited) {
-                ((), Some(text)) => bail!("the container has read nothing for {} s, and has not printed {text:?}", pause.as_secs()),
-                ((), None) => tracing::info!("the container has read nothing for {} s, so its start is over", pause.as_secs()),
+                ((), Some(text)) => bail!(
+                    "the container has read nothing for {} s, and has not printed {text:?}",
+                    pause.as_secs()
+                ),
+                ((), None) => tracing::info!(
+                    "the container has read nothing for {} s, so its start is over",
+                    pause.as_secs()
+                ),
             },
             () = tokio::time::sleep(MAX_DURATION) => {
                 bail!("the container has not become ready within {} minutes", MAX_DURATION.as_secs() / 60)
@@ -178,7 +184,8 @@ async fn until_idle(api: &Client, pause: Duration) -> anyhow::Result<()> {
             .context("asking nydusd for its reads")?
             .is_empty();
         if now != read || is_waiting {
-            (read, since) = (now, Instant::now());
+            read = now;
+            since = Instant::now();
         }
     }
     Ok(())

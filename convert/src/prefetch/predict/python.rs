@@ -196,7 +196,8 @@ pub(super) fn imports(text: &[u8], directory: &Path) -> Vec<Reference> {
     let text = String::from_utf8_lossy(text);
     let module = |name: &str| {
         let plain = name.trim_start_matches('.');
-        let (name, level) = (plain.to_owned(), name.len() - plain.len());
+        let level = name.len() - plain.len();
+        let name = plain.to_owned();
         Reference::Module {
             name,
             level,

@@ -1,0 +1,237 @@
+//! Merges converted layers and packs the image's bootstrap layer.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use nydus_rafs::blob::format::features;
+use nydus_rafs::blob::table::BlobTable;
+use nydus_rafs::{BlobInfo, ChunkTable, Digest, Tree};
+
+use crate::allocator;
+use crate::bootstrap::{self, Blob, SpooledBootstrap, Style};
+use crate::bundle::{self, Member};
+use crate::dictionary::Dictionary;
+use crate::nydusify::source::base::Base;
+use crate::nydusify::source::layer::ConvertedLayer;
+use crate::nydusify::transfer::blob_file::BlobFile;
+use crate::overlay;
+use crate::prefetch::{patterns, predict};
+use crate::recipe::Recipe;
+use crate::spool::Spool;
+use crate::verify::Inventory;
+
+/// A blob of the image, which several layers may share.
+struct ImageBlob {
+    info: BlobInfo,
+    chunks: Arc<ChunkTable>,
+    /// The blob of a converted layer; `None` for a dictionary blob.
+    built: Option<BlobFile>,
+}
+
+/// The result of [`merge`].
+#[derive(Debug)]
+pub(crate) struct Merge {
+    pub(crate) bundle: bundle::Bundle<Arc<File>>,
+    /// The blobs of the dictionary that the image uses.
+    pub(crate) known: Vec<BlobInfo>,
+    /// The source's file list, if the image is to be verified.
+    pub(crate) source: Option<Inventory>,
+}
+
+/// The source of the prefetch table.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Prefetch<'p> {
+    Paths(&'p [PathBuf]),
+    /// The files that this command reads at startup.
+    Startup(&'p predict::Command),
+}
+
+/// Merges the layers and writes the bootstrap layer to `out`. The blobs of `base` are those of `dictionary`.
+pub(crate) fn merge(
+    (base, built): (Option<Base>, Vec<ConvertedLayer>),
+    dictionary: &Dictionary,
+    recipe: Recipe,
+    prefetch: Prefetch<'_>,
+    work_dir: &Path,
+    out: Spool,
+    verify: bool,
+) -> anyhow::Result<Merge> {
+    let mut layers = Vec::new();
+    let mut bodies = Vec::new();
+    let mut blobs: Vec<Option<ImageBlob>> = Vec::new();
+    let mut by_digest: HashMap<Digest, u16> = HashMap::new();
+    // The blob number of each layer: two layers may produce the same blob.
+    let mut blob_of = Vec::new();
+    let mut inherited = Vec::new();
+
+    // The base is the lowest layer. It has no blob of its own, because its blobs are in the dictionary.
+    if let Some(Base { files, members, .. }) = base {
+        layers.push(files.0);
+        bodies.push(files.1);
+        blob_of.push(0);
+        blobs.push(None);
+        inherited = members;
+    }
+
+    for built in built {
+        let ConvertedLayer {
+            layer,
+            bodies: layer_bodies,
+            info,
+            chunks,
+            file,
+            digest,
+            ..
+        } = built;
+        layers.push(layer);
+        bodies.push(layer_bodies);
+        let index = u16::try_from(blob_of.len()).context("an image has at most 65,535 layers")?;
+        blob_of.push(*by_digest.entry(digest).or_insert(index));
+        blobs.push(info.map(|info| ImageBlob {
+            info: with_final_digest(info, digest),
+            chunks,
+            built: Some(file),
+        }));
+    }
+
+    for known in dictionary.blobs() {
+        blob_of.push(u16::try_from(blob_of.len()).context("an image has at most 65,535 blobs")?);
+        blobs.push(Some(ImageBlob {
+            info: known.info.clone(),
+            chunks: Arc::new(ChunkTable::new(known.chunks.clone())),
+            built: None,
+        }));
+    }
+
+    let mut merged = overlay::merge(layers)?;
+    let order = bootstrap::number_blobs(&mut merged.tree, &blob_of, &[]);
+    let mut used = Vec::new();
+    for index in order {
+        used.push(
+            blobs[usize::from(index)]
+                .take()
+                .context("a file refers to a layer without data")?,
+        );
+    }
+    let entries: Vec<Blob<'_>> = used
+        .iter()
+        .map(|blob| Blob {
+            info: blob.info.clone(),
+            chunks: blob.chunks.all(),
+        })
+        .collect();
+
+    let predicted;
+    let prefetch = match prefetch {
+        Prefetch::Paths(paths) => {
+            patterns::warn_of_unmatched(paths, &merged.tree);
+            paths
+        }
+        Prefetch::Startup(command) => {
+            predicted = predict_startup(&merged.tree, &used, &entries, recipe, command)?;
+            &predicted
+        }
+    };
+
+    let style = Style {
+        merged: true,
+        ..Style::default()
+    };
+    let mut boot = bootstrap::write(work_dir, &merged.tree, &entries, recipe, prefetch, style)?;
+    let source = match verify {
+        true => Some(
+            Inventory::write(work_dir, &merged.tree, &merged.contents(&bodies))
+                .with_context(|| format!("writing to the work directory {}", work_dir.display()))?,
+        ),
+        false => None,
+    };
+
+    drop((merged, bodies));
+    allocator::trim_heap(boot.len());
+    let bundle = pack_bootstrap_layer(&mut boot, &used, inherited, out, work_dir)?;
+
+    let (known, built): (Vec<_>, Vec<_>) = used.into_iter().partition(|blob| blob.built.is_none());
+    // Closing a large unnamed file takes milliseconds, so it is done off the critical path.
+    tokio::task::spawn_blocking(move || drop(built));
+    let known = known.into_iter().map(|blob| blob.info).collect();
+    Ok(Merge { bundle, known, source })
+}
+
+/// Predicts the files that `command` reads at its start. Only the data of blobs that were built here can be read.
+fn predict_startup(
+    tree: &Tree,
+    used: &[ImageBlob],
+    entries: &[Blob<'_>],
+    recipe: Recipe,
+    command: &predict::Command,
+) -> anyhow::Result<Vec<PathBuf>> {
+    let mut read = |number: usize, range: Range<u64>| {
+        let ImageBlob { info, built, .. } = &used[number];
+        built
+            .as_ref()
+            .filter(|_| !info.has(features::SEPARATE))
+            .map(|file| file.read(range))
+            .transpose()
+    };
+    predict::from_blobs(tree, entries, recipe.chunk_size, command, &mut read)
+}
+
+/// Packs the bootstrap, the chunk tables of the new blobs, and the files `inherited` from the base's bootstrap layer.
+fn pack_bootstrap_layer(
+    boot: &mut SpooledBootstrap,
+    used: &[ImageBlob],
+    inherited: Vec<(String, Vec<u8>)>,
+    out: Spool,
+    work_dir: &Path,
+) -> anyhow::Result<bundle::Bundle<Arc<File>>> {
+    let mut members = vec![Member::bootstrap(boot)?];
+    for blob in used {
+        if blob.info.table.is_some()
+            && let Some(file) = &blob.built
+        {
+            let (name, bytes) = table_file(&blob.info, file)?;
+            members.push(Member::new(name, bytes));
+        }
+    }
+    members.extend(inherited.into_iter().map(|(name, bytes)| Member::new(name, bytes)));
+    bundle::pack_into(out, members).with_context(|| {
+        format!(
+            "packing the bootstrap layer in the work directory {}",
+            work_dir.display()
+        )
+    })
+}
+
+/// Records a blob's digest: as its ID, or as its meta digest if the ID is that of a referenced layer.
+pub(crate) fn with_final_digest(info: BlobInfo, digest: Digest) -> BlobInfo {
+    let info = match info.has(features::SEPARATE) {
+        true => BlobInfo {
+            meta_digest: digest,
+            ..info
+        },
+        false => BlobInfo {
+            id: digest.into(),
+            ..info
+        },
+    };
+    let id = info.id.clone();
+    bootstrap::with_id(info, id)
+}
+
+/// Reads a blob's chunk table from `object`, and returns its file name and contents for the bootstrap layer.
+pub(crate) fn table_file(info: &BlobInfo, object: &BlobFile) -> anyhow::Result<(String, Vec<u8>)> {
+    let range = info
+        .table
+        .as_ref()
+        .context("a blob without a chunk table")?
+        .with_header();
+    let stored = object.read(range).context("reading a chunk table back")?;
+    Ok((
+        format!("image/{}", BlobTable::file_name(&info.table_object())),
+        BlobTable::to_file(info, &stored)?,
+    ))
+}

@@ -1,0 +1,98 @@
+//! Reads what is attached to an image in a registry.
+
+use std::cmp::Reverse;
+
+use anyhow::{Context as _, bail};
+use nydus_registry::image::Manifest;
+use nydus_registry::registry::{Client, Manifest as Document};
+use nydus_registry::signed_index::{self, ARTIFACT_TYPE, ImageIndex};
+
+use super::location::Location;
+use super::retry::with_retry;
+use crate::oci::Descriptor;
+
+/// Signed indexes of one image that are searched for a startup profile.
+const MAX_SEARCHED: usize = 8;
+
+/// A location that can have referrers.
+#[derive(Clone, Copy)]
+pub(crate) struct Repository<'r> {
+    client: &'r Client,
+    name: &'r str,
+}
+
+impl<'r> Repository<'r> {
+    pub(crate) fn of(location: &'r Location) -> anyhow::Result<Self> {
+        let Location::Repository { client, name } = location else {
+            bail!("{location} is a file, and referrers are read and written only in registries");
+        };
+        Ok(Self { client, name })
+    }
+
+    pub(crate) async fn referrers(self, subject: &str, kind: Option<&str>) -> anyhow::Result<ImageIndex> {
+        with_retry("listing referrers", async || {
+            Ok(self.client.referrers(self.name, subject, kind).await?)
+        })
+        .await
+    }
+
+    pub(crate) async fn has_referrers_api(self, subject: &str) -> anyhow::Result<bool> {
+        with_retry("listing referrers", async || {
+            Ok(self.client.has_referrers_api(self.name, subject).await?)
+        })
+        .await
+    }
+
+    /// Returns the blob of the latest startup profile among the signed indexes of `subject`, whichever key has signed
+    /// it.
+    pub(crate) async fn startup_profile(self, subject: &str) -> anyhow::Result<Option<Descriptor>> {
+        let listed = self.referrers(subject, Some(ARTIFACT_TYPE)).await?;
+        let mut candidates = Vec::new();
+        for entry in listed.manifests() {
+            let annotations = entry.annotations().clone().unwrap_or_default();
+            let revision = signed_index::revision(annotations.get(signed_index::REVISION).map(String::as_str));
+            // Not every registry lists annotations.
+            if revision > 0 || !annotations.contains_key(signed_index::KEY) {
+                candidates.push((Reverse(revision), entry.digest().to_string()));
+            }
+        }
+        candidates.sort();
+        for (_, digest) in candidates.iter().take(MAX_SEARCHED) {
+            let Some(document) = self.manifest(digest).await? else {
+                continue;
+            };
+            let artifact: Manifest =
+                serde_json::from_slice(&document.bytes).with_context(|| format!("reading {digest}"))?;
+            // Of its layers, only the profile has a revision.
+            if let Some(layer) = artifact
+                .layers
+                .iter()
+                .find(|layer| layer.annotation(signed_index::REVISION).is_some())
+            {
+                return Ok(Some(Descriptor::new(
+                    &layer.media_type,
+                    &layer.digest,
+                    layer.size.unwrap_or_default(),
+                )));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Asks with HEAD, which registries do not count as a pull.
+    pub(crate) async fn has_manifest(self, target: &str) -> anyhow::Result<bool> {
+        let ask = async || Ok(self.client.has_manifest(self.name, target).await?.is_some());
+        with_retry("looking for a manifest", ask).await
+    }
+
+    /// None if there is no such tag or digest.
+    pub(crate) async fn manifest(self, target: &str) -> anyhow::Result<Option<Document>> {
+        with_retry("reading a manifest", async || {
+            match self.client.manifest(self.name, target).await {
+                Err(error) if error.status().is_some_and(|status| status == 404) => Ok(None),
+                found => Ok(Some(found?)),
+            }
+        })
+        .await
+    }
+}
