@@ -78,6 +78,7 @@ pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
         let (below, rest) = layers.split_at_mut(at);
         implied::inherit(below, &mut rest[0], at)?;
     }
+
     let mut links = HashMap::new();
     let count = layers.len();
     let mut layers = layers.into_iter();
@@ -98,12 +99,16 @@ pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
             mut bodies,
             ..
         } = layer;
+
+        // The root gets the time of the highest layer that has one for it.
         let Stat { mtime, mtime_nsec, .. } = tree.node(Tree::ROOT).stat;
         if (mtime, mtime_nsec) != (0, 0) {
             let stat = &mut merged.tree.node_mut(Tree::ROOT).stat;
             stat.mtime = mtime;
             stat.mtime_nsec = mtime_nsec;
         }
+
+        // The layer's nodes move into the merged tree, which shifts their IDs by `offset`.
         let names = count_names(&tree);
         for node in tree.nodes_mut() {
             prepare_node(node, index, count);
@@ -125,6 +130,8 @@ pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
         }
         .apply(NodeId(offset), Tree::ROOT, true);
     }
+
+    // A hard link that an upper layer hides still counts in the link count of its file.
     let names = count_names(&merged.tree);
     for (id, links) in links {
         // A merged image, as the lowest layer, may have hidden some already.

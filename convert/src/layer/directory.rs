@@ -64,39 +64,7 @@ pub fn pack<W: Write>(
     chunk_size: u32,
     mut packer: Packer<'_, W>,
 ) -> Result<(Layer, Vec<BodyDigest>, BlobWriter<W>), DirectoryError> {
-    let metadata = fs::metadata(root).map_err(|source| DirectoryError::Read {
-        path: root.to_owned(),
-        source,
-    })?;
-    if !metadata.is_dir() {
-        let source = io::Error::from(io::ErrorKind::NotADirectory);
-        return Err(DirectoryError::Read {
-            path: root.to_owned(),
-            source,
-        });
-    }
-    // The root's mtime only tells when the directory was created, so it is dropped.
-    let stat = Stat {
-        mtime: 0,
-        mtime_nsec: 0,
-        ..stat_of(&metadata)
-    };
-    let mut scanner = Scanner {
-        tree: Tree::new(stat),
-        whiteouts,
-        lowest,
-        hard_links: HashMap::new(),
-        paths: HashMap::new(),
-    };
-    let xattrs = xattrs_of(root).map_err(|source| DirectoryError::Read {
-        path: root.to_owned(),
-        source,
-    })?;
-    let node = scanner.tree.node_mut(Tree::ROOT);
-    node.xattrs = xattrs.into();
-    node.implied = false;
-    scanner.directory(Tree::ROOT, root)?;
-    let Scanner { tree, paths, .. } = scanner;
+    let Scanner { tree, paths, .. } = scan(root, whiteouts, lowest)?;
     let mut layer = Layer {
         tree,
         whiteouts,
@@ -104,6 +72,8 @@ pub fn pack<W: Write>(
         bodies: Vec::new(),
         history: History::default(),
     };
+
+    // The files to prefetch come first in the blob.
     let mut first = Vec::new();
     for id in layer.tree.prefetch(order.prefetch.iter().map(PathBuf::as_path)) {
         files(&layer.tree, id, &mut first);
@@ -111,6 +81,8 @@ pub fn pack<W: Write>(
     let mut rest = Vec::new();
     files(&layer.tree, Tree::ROOT, &mut rest);
     let mark = first.len();
+
+    // A file is listed again if it is prefetched or has hard links, but it is packed only once.
     let mut packed = vec![false; layer.tree.len()];
     for (position, id) in first.into_iter().chain(rest).enumerate() {
         if order.read_ahead && position == mark && mark > 0 {
@@ -129,11 +101,45 @@ pub fn pack<W: Write>(
             layer.place_chunk(body, chunk);
         }
     }
+
     let Packed { bodies, placed, blob } = packer.finish()?;
     for (body, chunk) in placed {
         layer.place_chunk(body, chunk);
     }
     Ok((layer, bodies, blob))
+}
+
+/// Reads the metadata of everything in the directory `root`.
+fn scan(root: &Path, whiteouts: Whiteouts, lowest: bool) -> Result<Scanner, DirectoryError> {
+    let unreadable = |source| DirectoryError::Read {
+        path: root.to_owned(),
+        source,
+    };
+    let metadata = fs::metadata(root).map_err(unreadable)?;
+    if !metadata.is_dir() {
+        let source = io::Error::from(io::ErrorKind::NotADirectory);
+        return Err(unreadable(source));
+    }
+
+    // The root's mtime only tells when the directory was created, so it is dropped.
+    let stat = Stat {
+        mtime: 0,
+        mtime_nsec: 0,
+        ..stat_of(&metadata)
+    };
+    let mut scanner = Scanner {
+        tree: Tree::new(stat),
+        whiteouts,
+        lowest,
+        hard_links: HashMap::new(),
+        paths: HashMap::new(),
+    };
+    let xattrs = xattrs_of(root).map_err(unreadable)?;
+    let node = scanner.tree.node_mut(Tree::ROOT);
+    node.xattrs = xattrs.into();
+    node.implied = false;
+    scanner.directory(Tree::ROOT, root)?;
+    Ok(scanner)
 }
 
 /// Lists the files at and below `id`, each directory's files before its subdirectories.

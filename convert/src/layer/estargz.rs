@@ -288,6 +288,7 @@ impl Toc {
                 .copied()
                 .unwrap_or(data_size)
         };
+
         let mut builder = LayerBuilder::new(rules);
         let mut chunks = Vec::new();
         let mut bodies = 0;
@@ -305,6 +306,8 @@ impl Toc {
                     let why = format!("has a chunk at bytes {stored:?} of a layer with {data_size}");
                     return Err(EstargzError::Entry { name, number, why });
                 }
+
+                // Chunks with the same digest share one entry of the chunk table.
                 let index = match by_digest.get(&part.digest) {
                     Some(&index) => index,
                     None if chunks.len() >= MAX_CHUNKS => return Err(EstargzError::TooMany),
@@ -334,6 +337,7 @@ impl Toc {
                 builder.place_chunk((body, ChunkRef { blob: 0, chunk: index }));
             }
         }
+
         let layer = builder.finish()?;
         let info = (!chunks.is_empty()).then(|| BlobInfo {
             stored_size: data_size,

@@ -72,6 +72,7 @@ pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress)
         .await
         .with_context(|| format!("reading {}", request.target))?;
     save_documents(&request.place, &found, index.as_ref(), &request.work_dir.join("target")).await?;
+
     // Of an original and its Nydus image in one index, the Nydus image is meant.
     let platform = |found: &FetchedManifest| found.descriptor.platform.as_ref().map(ToString::to_string);
     let has_twin = |one| {
@@ -87,6 +88,7 @@ pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress)
     if let Some(omitted) = copy::omissions(index.as_ref(), &checked) {
         tracing::warn!("not checked in the target's index: {omitted}");
     }
+
     let mut verdict = Verdict::Plain;
     let mut source_index = None;
     let mut compared = Vec::new();
@@ -117,6 +119,7 @@ pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress)
             (_, verdict) => verdict,
         };
     }
+
     if let Some(omitted) = copy::omissions(source_index.as_ref(), &compared) {
         tracing::warn!("not compared in the source's image index: {omitted}");
     }

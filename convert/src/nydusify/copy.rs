@@ -128,6 +128,8 @@ async fn copy_image(
     let root = fetch::document(origin, source.target())
         .await
         .with_context(|| format!("reading {source}"))?;
+
+    // If no platform is left out and no blob comes from a store, the root is copied as it is and keeps its digest.
     let (media_type, bytes) = if store.is_none() && (request.wanted == PlatformFilter::All || !root.is_index()) {
         contents(origin, &destination, &root, work_dir, progress).await?;
         (root.media_type.clone(), root.bytes.clone())

@@ -199,7 +199,6 @@ fn recipe(flags: &Create, source: Source) -> anyhow::Result<Recipe> {
         recipe.compressor = Compressor::None;
     }
     let packed = matches!(source, Source::Directory(_) | Source::Tar);
-    let toc = matches!(source, Source::Toc { .. });
     if !packed {
         // The original layer determines these. As in upstream, `--compressor` and `--digester` are accepted and
         // ignored.
@@ -210,6 +209,15 @@ fn recipe(flags: &Create, source: Source) -> anyhow::Result<Recipe> {
         };
         recipe.algorithm = Algorithm::Sha256;
     }
+
+    reject_conflicts(flags, source, recipe)?;
+    Ok(recipe)
+}
+
+/// Fails at the first combination of flags that cannot be built.
+fn reject_conflicts(flags: &Create, source: Source, recipe: Recipe) -> anyhow::Result<()> {
+    let packed = matches!(source, Source::Directory(_) | Source::Tar);
+    let toc = matches!(source, Source::Toc { .. });
     let conflicts = [
         (
             !packed && !toc && recipe.version == Version::V5,
@@ -270,7 +278,7 @@ fn recipe(flags: &Create, source: Source) -> anyhow::Result<Recipe> {
     ];
     match conflicts.into_iter().find(|&(is_set, _)| is_set) {
         Some((_, why)) => bail!("{why}"),
-        None => Ok(recipe),
+        None => Ok(()),
     }
 }
 
@@ -310,31 +318,10 @@ pub(crate) fn run(flags: Create) -> anyhow::Result<()> {
         ("--blob-offset", flags.blob_offset != "0"),
         ("--attributes", flags.attributes.is_some()),
     ])?;
-    if flags.blob_cache_dir.is_some()
-        && matches!(
-            flags.kind,
-            Kind::TarTarfs | Kind::EstargztocRef | Kind::StargzIndex | Kind::EstargzRafs | Kind::EstargzRef
-        )
-    {
-        // Callers match upstream's wording of this error.
-        bail!(
-            "conversion type `{}` conflicts with `--blob-cache-dir`",
-            flags.kind.name()
-        );
-    }
-    let source = match flags.kind {
-        Kind::Directory | Kind::DirRafs => Source::Directory(match flags.whiteout_spec {
-            WhiteoutSpec::Oci => Whiteouts::Oci,
-            WhiteoutSpec::Overlayfs => Whiteouts::Overlayfs,
-            WhiteoutSpec::None => Whiteouts::None,
-        }),
-        Kind::TarRafs | Kind::TargzRafs | Kind::EstargzRafs => Source::Tar,
-        Kind::TargzRef | Kind::EstargzRef => Source::Reference,
-        Kind::TarTarfs => Source::RawTar,
-        Kind::EstargztocRef | Kind::StargzIndex => toc(&flags)?,
-    };
+    let source = source_type(&flags)?;
     let recipe = recipe(&flags, source)?;
     let prefetch = patterns(flags.prefetch_policy)?;
+
     let bootstrap = match (flags.bootstrap, flags.blob_inline_meta) {
         (_, true) => BootstrapTarget::Inline,
         (Some(path), false) => BootstrapTarget::File(path),
@@ -361,6 +348,7 @@ pub(crate) fn run(flags: Create) -> anyhow::Result<()> {
         )),
         _ => bail!("--backend-type uploads the blob from --blob-dir: use that flag, and a --type that ends in -rafs"),
     };
+
     let request = create::Request {
         source,
         path: flags.source,
@@ -379,6 +367,7 @@ pub(crate) fn run(flags: Create) -> anyhow::Result<()> {
         parent: flags.parent_bootstrap,
         dictionary: dictionary(flags.chunk_dict)?,
     };
+
     let report = create::create(&request)?;
     if let Some((store, dir)) = upload {
         let runtime = tokio::runtime::Runtime::new().context("starting the runtime")?;
@@ -387,4 +376,32 @@ pub(crate) fn run(flags: Create) -> anyhow::Result<()> {
     report.save(flags.output_json.as_ref())?;
     log_report(&report);
     Ok(())
+}
+
+/// Returns the type of source that `--type` names.
+fn source_type(flags: &Create) -> anyhow::Result<Source> {
+    if flags.blob_cache_dir.is_some()
+        && matches!(
+            flags.kind,
+            Kind::TarTarfs | Kind::EstargztocRef | Kind::StargzIndex | Kind::EstargzRafs | Kind::EstargzRef
+        )
+    {
+        // Callers match upstream's wording of this error.
+        bail!(
+            "conversion type `{}` conflicts with `--blob-cache-dir`",
+            flags.kind.name()
+        );
+    }
+    let source = match flags.kind {
+        Kind::Directory | Kind::DirRafs => Source::Directory(match flags.whiteout_spec {
+            WhiteoutSpec::Oci => Whiteouts::Oci,
+            WhiteoutSpec::Overlayfs => Whiteouts::Overlayfs,
+            WhiteoutSpec::None => Whiteouts::None,
+        }),
+        Kind::TarRafs | Kind::TargzRafs | Kind::EstargzRafs => Source::Tar,
+        Kind::TargzRef | Kind::EstargzRef => Source::Reference,
+        Kind::TarTarfs => Source::RawTar,
+        Kind::EstargztocRef | Kind::StargzIndex => toc(flags)?,
+    };
+    Ok(source)
 }

@@ -48,39 +48,20 @@ impl Container {
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
         ensure!(is_valid, "`{id}` is not the ID of a container; check --container");
+
         let client = Client::connect(socket, namespace).await?;
-        let filters = vec![format!("id~=\"^{id}\"")];
-        let Containers { all: mut found } = client
-            .call("containers.v1.Containers/List", Filters { filters })
-            .await?;
-        let is_exact = found.iter().any(|record| record.id == id);
-        found.retain(|record| {
-            if is_exact {
-                record.id == id
-            } else {
-                record.id.starts_with(id)
-            }
-        });
         let messages::Container {
             id,
             image,
             snapshotter,
             snapshot: key,
             ..
-        } = match <[_; 1]>::try_from(found) {
-            Ok([record]) => record,
-            Err(none) if none.is_empty() => {
-                bail!("containerd's namespace `{namespace}` has no container {id}; Kubernetes uses --namespace k8s.io")
-            }
-            Err(several) => bail!(
-                "the IDs of {} containers begin with {id}; give more of it",
-                several.len()
-            ),
-        };
+        } = Self::only_match(&client, namespace, id).await?;
         ensure!(
             !key.is_empty(),
             "container {id} has no snapshot in containerd; commit it with the program that created it"
         );
+
         let key = SnapshotKey {
             snapshotter: snapshotter.clone(),
             key,
@@ -90,6 +71,8 @@ impl Container {
         if labels.contains_key("containerd.io/snapshot/uidmapping") {
             bail!("container {id} has a user namespace, whose owners are not those of an image; run it without one");
         }
+
+        // The container's changes are in the upper directory of its overlay.
         let Mounts { all: mounts } = client.call("snapshots.v1.Snapshots/Mounts", key).await?;
         let mut options = mounts.iter().flat_map(|mount| &mount.options);
         let dir = options
@@ -106,6 +89,7 @@ impl Container {
             dir,
             userxattr: options.any(|option| option == "userxattr"),
         };
+
         let Images { all: records } = client
             .call("images.v1.Images/Get", named(&image))
             .await
@@ -121,6 +105,32 @@ impl Container {
             parent,
             upper,
         })
+    }
+
+    /// Returns the record of the container `id`, or else of the only one whose ID begins with it.
+    async fn only_match(client: &Client, namespace: &str, id: &str) -> anyhow::Result<messages::Container> {
+        let filters = vec![format!("id~=\"^{id}\"")];
+        let Containers { all: mut found } = client
+            .call("containers.v1.Containers/List", Filters { filters })
+            .await?;
+        let is_exact = found.iter().any(|record| record.id == id);
+        found.retain(|record| {
+            if is_exact {
+                record.id == id
+            } else {
+                record.id.starts_with(id)
+            }
+        });
+        match <[_; 1]>::try_from(found) {
+            Ok([record]) => Ok(record),
+            Err(none) if none.is_empty() => {
+                bail!("containerd's namespace `{namespace}` has no container {id}; Kubernetes uses --namespace k8s.io")
+            }
+            Err(several) => bail!(
+                "the IDs of {} containers begin with {id}; give more of it",
+                several.len()
+            ),
+        }
     }
 
     /// Returns the name of its image.

@@ -66,6 +66,8 @@ pub(super) async fn replace(
         destination.put(&new.digest, &new.media_type, &bytes).await?;
         destination.refer(new.clone(), &bytes).await?;
     }
+
+    // This yields the document to tag in place of `current`, or `None` if that does not refer to the image.
     let replaced = |current: &Document| match current.is_index() {
         true => with_entry(&current.bytes, &old, &new),
         false => Ok([&old.digest, &new.digest]
@@ -83,6 +85,7 @@ pub(super) async fn replace(
         destination.put(tag, &top.media_type, &wanted).await?;
         return Ok(Descriptor::of("", &wanted).digest);
     }
+
     // A recording takes minutes, in which a pipeline may have pushed the next version, or the profile of another
     // platform.
     for _ in 0..MAX_ATTEMPTS {

@@ -71,26 +71,8 @@ pub(crate) async fn select(
         return Ok((vec![FetchedManifest::of(document)?], None));
     }
     let mut index = parse_index(&document.bytes)?;
-    for _ in 0..MAX_DEPTH {
-        let Some(at) = index.manifests.iter().position(Descriptor::is_index) else {
-            break;
-        };
-        // Replaces a nested index with its entries.
-        let inner = index.manifests.remove(at);
-        let digest = inner.digest.as_str();
-        let document = with_retry("reading a nested index", async || location.manifest(digest).await).await?;
-        if !document.is_index() {
-            bail!("{digest} is a manifest, and the source's image index calls it an index: one of the two is damaged");
-        }
-        let listed = parse_index(&document.bytes)?.manifests;
-        index.manifests.splice(at..at, listed);
-    }
-    if let Some(left) = index.manifests.iter().find(|entry| entry.is_index()) {
-        bail!(
-            "the source's image index has more than {MAX_DEPTH} nested indexes, including {}",
-            left.digest
-        );
-    }
+    flatten(location, &mut index).await?;
+
     let mut guessed = Vec::new();
     // Single-image indexes, and those of simple tools, may omit the platform.
     for entry in index
@@ -107,24 +89,13 @@ pub(crate) async fn select(
         // containerd prefers an entry that states its platform.
         offered.manifests.sort_by_key(|entry| guessed.contains(&entry.digest));
     }
+
     let chosen = wanted.choose(&offered, nydus)?;
     let mut found = Vec::new();
     for descriptor in chosen {
-        let digest = descriptor.digest.as_str();
-        let document = with_retry("reading a manifest of the index", async || {
-            location.manifest(digest).await
-        })
-        .await?;
-        if document.is_index() {
-            bail!("{digest} is an index, and the source's image index calls it a manifest: one of the two is damaged");
-        }
-        let manifest = parse(&document.media_type, &document.bytes)?;
-        found.push(FetchedManifest {
-            descriptor,
-            manifest,
-            bytes: document.bytes,
-        });
+        found.push(listed_manifest(location, descriptor).await?);
     }
+
     // Other tools list their artifacts beside the images, and with the same platforms.
     if found.iter().any(|found| has_image_config(&found.manifest)) {
         found.retain(|found| {
@@ -136,8 +107,64 @@ pub(crate) async fn select(
     Ok((found, Some(index)))
 }
 
+/// Replaces each nested index with its entries.
+async fn flatten(location: &Location, index: &mut Index) -> anyhow::Result<()> {
+    for _ in 0..MAX_DEPTH {
+        let Some(at) = index.manifests.iter().position(Descriptor::is_index) else {
+            break;
+        };
+        let inner = index.manifests.remove(at);
+        let digest = inner.digest.as_str();
+        let document = with_retry("reading a nested index", async || location.manifest(digest).await).await?;
+        if !document.is_index() {
+            bail!("{digest} is a manifest, and the source's image index calls it an index: one of the two is damaged");
+        }
+        let listed = parse_index(&document.bytes)?.manifests;
+        index.manifests.splice(at..at, listed);
+    }
+    if let Some(left) = index.manifests.iter().find(|entry| entry.is_index()) {
+        bail!(
+            "the source's image index has more than {MAX_DEPTH} nested indexes, including {}",
+            left.digest
+        );
+    }
+    Ok(())
+}
+
+/// Fetches the manifest that an entry of an index names.
+async fn listed_manifest(location: &Location, descriptor: Descriptor) -> anyhow::Result<FetchedManifest> {
+    let digest = descriptor.digest.as_str();
+    let document = with_retry("reading a manifest of the index", async || {
+        location.manifest(digest).await
+    })
+    .await?;
+    if document.is_index() {
+        bail!("{digest} is an index, and the source's image index calls it a manifest: one of the two is damaged");
+    }
+    let manifest = parse(&document.media_type, &document.bytes)?;
+    Ok(FetchedManifest {
+        descriptor,
+        manifest,
+        bytes: document.bytes,
+    })
+}
+
 fn has_image_config(manifest: &Manifest) -> bool {
     [names::OCI_CONFIG, names::DOCKER_CONFIG].contains(&manifest.config.media_type.as_str())
+}
+
+/// Returns whether an entry of an index is an image with a platform. A Nydus image counts only with `nydus`.
+fn is_image_entry(entry: &Descriptor, nydus: bool) -> bool {
+    let attestation = entry.annotations.contains_key("vnd.docker.reference.type")
+        || entry.platform.as_ref().is_some_and(|platform| platform.os == "unknown");
+    let is_nydus = entry.artifact_type.as_deref() == Some("application/vnd.nydus.image.manifest.v1+json")
+        || entry.platform.as_ref().is_some_and(|platform| {
+            platform
+                .os_features
+                .iter()
+                .any(|feature| feature == "nydus.remoteimage.v1")
+        });
+    !attestation && (nydus || !is_nydus) && entry.platform.is_some()
 }
 
 /// Returns the platform from an image's configuration; `None` if the entry is not an image.
@@ -221,20 +248,7 @@ impl PlatformFilter {
     }
 
     pub(crate) fn choose(&self, index: &Index, nydus: bool) -> anyhow::Result<Vec<Descriptor>> {
-        let images = || {
-            index.manifests.iter().filter(|entry| {
-                let attestation = entry.annotations.contains_key("vnd.docker.reference.type")
-                    || entry.platform.as_ref().is_some_and(|platform| platform.os == "unknown");
-                let is_nydus = entry.artifact_type.as_deref() == Some("application/vnd.nydus.image.manifest.v1+json")
-                    || entry.platform.as_ref().is_some_and(|platform| {
-                        platform
-                            .os_features
-                            .iter()
-                            .any(|feature| feature == "nydus.remoteimage.v1")
-                    });
-                !attestation && (nydus || !is_nydus) && entry.platform.is_some()
-            })
-        };
+        let images = || index.manifests.iter().filter(|entry| is_image_entry(entry, nydus));
         let offered = || {
             let all: Vec<_> = images()
                 .filter_map(|entry| entry.platform.as_ref())
@@ -246,6 +260,7 @@ impl PlatformFilter {
                 all.join(", ")
             }
         };
+
         // A model needs no platform. Next to an image it is an attachment, as signatures are.
         let is_model = |entry: &&Descriptor| entry.artifact_type.as_deref() == Some(names::MODEL_MANIFEST);
         if images().next().is_none()
@@ -256,6 +271,7 @@ impl PlatformFilter {
                 ..model.clone()
             }]);
         }
+
         match self {
             Self::All => {
                 let all: Vec<_> = images().cloned().collect();

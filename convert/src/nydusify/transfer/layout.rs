@@ -356,26 +356,8 @@ impl Layout {
             what: "`index.json` or `manifest.json`, so it is not an OCI layout".into(),
         })?;
         let images: Vec<DockerSaveEntry> = self.document("manifest.json", &span)?;
-        let whole = name.to_string();
-        let tags = |image: &DockerSaveEntry| image.repo_tags.clone().unwrap_or_default();
-        let named = images
-            .iter()
-            .find(|image| tags(image).iter().any(|tag| whole.ends_with(tag.as_str())));
-        let image = match (named, images.as_slice()) {
-            (Some(image), _) | (None, [image]) => image,
-            (None, []) => {
-                return Err(LayoutError::Missing {
-                    path: self.path.clone(),
-                    what: "any image".into(),
-                });
-            }
-            (None, all) => {
-                return Err(LayoutError::Several {
-                    path: self.path.clone(),
-                    names: all.iter().flat_map(tags).collect(),
-                });
-            }
-        };
+        let image = self.choose_legacy_image(&images, name)?;
+
         let config = self.member(&image.config)?.read(0, MAX_DOCUMENT)?;
         let parsed: serde_json::Value =
             text::from_json(&config).map_err(|error| self.invalid(&image.config, error.to_string()))?;
@@ -393,6 +375,7 @@ impl Layout {
             );
             return Err(self.invalid("manifest.json", why));
         }
+
         let digest = |bytes: &[u8]| format!("sha256:{}", Algorithm::Sha256.digest(bytes));
         let config_digest = digest(&config);
         let mut layers = Vec::new();
@@ -430,6 +413,35 @@ impl Layout {
         })
     }
 
+    /// Returns the image that has the tag `name`, or else the only one.
+    fn choose_legacy_image<'i>(
+        &self,
+        images: &'i [DockerSaveEntry],
+        name: &Reference,
+    ) -> Result<&'i DockerSaveEntry, LayoutError> {
+        let whole = name.to_string();
+        let tags = |image: &DockerSaveEntry| image.repo_tags.clone().unwrap_or_default();
+        let named = images
+            .iter()
+            .find(|image| tags(image).iter().any(|tag| whole.ends_with(tag.as_str())));
+        let image = match (named, images) {
+            (Some(image), _) | (None, [image]) => image,
+            (None, []) => {
+                return Err(LayoutError::Missing {
+                    path: self.path.clone(),
+                    what: "any image".into(),
+                });
+            }
+            (None, all) => {
+                return Err(LayoutError::Several {
+                    path: self.path.clone(),
+                    names: all.iter().flat_map(tags).collect(),
+                });
+            }
+        };
+        Ok(image)
+    }
+
     /// Reads a manifest or index by digest, or that of the selected image for a tag.
     pub(crate) fn manifest(&self, target: &str) -> Result<Manifest, LayoutError> {
         let by_digest = target.contains(':');
@@ -458,6 +470,58 @@ impl Layout {
 
 /// Indexes the members of an archive.
 fn members(path: &Path, work_dir: &Path) -> Result<Members, LayoutError> {
+    let (file, tar) = open_tar(path, work_dir)?;
+    let mut archive = Archive::new(BufReader::with_capacity(256 << 10, tar));
+    let mut members = Members {
+        file,
+        spans: HashMap::new(),
+        aliases: HashMap::new(),
+    };
+    let name = |parts: &[u8]| {
+        let parts = crate::path::clean(parts);
+        parts
+            .iter()
+            .map(|part| part.to_string_lossy())
+            .collect::<Vec<_>>()
+            .join("/")
+    };
+    let read = |source| LayoutError::Archive {
+        path: path.to_owned(),
+        source,
+    };
+
+    let mut listed = 0;
+    while let Some(entry) = archive.next_entry().map_err(read)? {
+        listed += (entry.path.len() + entry.link.len()).next_multiple_of(BLOCK).max(BLOCK);
+        if listed > MAX_LISTING {
+            let why = format!("its headers are larger than the limit of {MAX_LISTING} bytes");
+            return Err(LayoutError::Document {
+                path: path.to_owned(),
+                what: "the list of files".into(),
+                why,
+            });
+        }
+        let at = archive.position();
+        match entry.kind {
+            EntryKind::Regular => {
+                members.spans.insert(name(&entry.path), at..at + entry.size);
+            }
+            EntryKind::HardLink => {
+                members.aliases.insert(name(&entry.path), name(&entry.link));
+            }
+            EntryKind::Symlink => {
+                let beside = [entry.path.as_slice(), b"/../", entry.link.as_slice()].concat();
+                members.aliases.insert(name(&entry.path), name(&beside));
+            }
+            _ => {}
+        }
+    }
+    Ok(members)
+}
+
+/// Returns the file of the uncompressed tar, and a reader of it. A compressed archive has no random access, so the
+/// reader copies what it decompresses into a file of the work directory.
+fn open_tar(path: &Path, work_dir: &Path) -> Result<(Arc<File>, Box<dyn io::Read>), LayoutError> {
     let failed = |what: &'static str| {
         move |source| LayoutError::File {
             what,
@@ -485,47 +549,7 @@ fn members(path: &Path, work_dir: &Path) -> Result<Members, LayoutError> {
             .map_err(failed("opening"))?;
         (Arc::clone(&plain), Box::new(TeeReader { input, plain }))
     };
-    let mut archive = Archive::new(BufReader::with_capacity(256 << 10, tar));
-    let mut members = Members {
-        file,
-        spans: HashMap::new(),
-        aliases: HashMap::new(),
-    };
-    let name = |parts: &[u8]| {
-        let parts = crate::path::clean(parts);
-        parts
-            .iter()
-            .map(|part| part.to_string_lossy())
-            .collect::<Vec<_>>()
-            .join("/")
-    };
-    let read = |source| LayoutError::Archive {
-        path: path.to_owned(),
-        source,
-    };
-    let mut listed = 0;
-    while let Some(entry) = archive.next_entry().map_err(read)? {
-        listed += (entry.path.len() + entry.link.len()).next_multiple_of(BLOCK).max(BLOCK);
-        if listed > MAX_LISTING {
-            let why = format!("its headers are larger than the limit of {MAX_LISTING} bytes");
-            return Err(LayoutError::Document {
-                path: path.to_owned(),
-                what: "the list of files".into(),
-                why,
-            });
-        }
-        let at = archive.position();
-        match entry.kind {
-            EntryKind::Regular => drop(members.spans.insert(name(&entry.path), at..at + entry.size)),
-            EntryKind::HardLink => drop(members.aliases.insert(name(&entry.path), name(&entry.link))),
-            EntryKind::Symlink => {
-                let beside = [entry.path.as_slice(), b"/../", entry.link.as_slice()].concat();
-                members.aliases.insert(name(&entry.path), name(&beside));
-            }
-            _ => {}
-        }
-    }
-    Ok(members)
+    Ok((file, tar))
 }
 
 /// Copies a decompressed archive to a file as it is read, so that decompression stops where the tar ends or is invalid.

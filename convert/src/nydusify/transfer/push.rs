@@ -316,6 +316,8 @@ impl Destination {
                 Err(error) => tracing::info!(digest, %error, "registry lost the upload session; restarting the upload"),
             }
         }
+
+        // No new upload is needed if the target has the blob, or can mount it from another repository.
         let upload = match session {
             Some(upload) => upload,
             None => {
@@ -332,6 +334,7 @@ impl Destination {
                 })
             }
         };
+
         if strategy == Strategy::Monolithic {
             upload
                 .finish_with(digest, size, stream_range(Arc::clone(file), 0..size))
