@@ -231,6 +231,7 @@ impl Bound {
             socket,
             gossip,
         } = self;
+
         let port = listener
             .local_addr()
             .map_or(config.listen.port(), |address| address.port());
@@ -240,7 +241,7 @@ impl Bound {
             .then(|| Mdns::start(identity.peer(), address, config.listen, keys.clone()))
             .transpose();
         let mdns = mdns.unwrap_or_else(|error| {
-            // Not fatal: mDNS only provides hints.
+            // The node runs without it, because mDNS only provides hints.
             tracing::warn!(%error, "could not start mDNS discovery; see swarm.mdns, and list members in swarm.seeds");
             None
         });
@@ -248,6 +249,7 @@ impl Bound {
         if addressing != Addressing::Fixed {
             address.set_ip(addressing.guess());
         }
+
         let mut me = Member::new(
             identity.peer(),
             address,
@@ -265,6 +267,7 @@ impl Bound {
             opener,
             capacity: config.most_members,
         });
+
         let linker = Linker {
             identity: identity.clone(),
             keys,
@@ -273,6 +276,7 @@ impl Bound {
         let pool = Pool::new(linker.clone());
         let receiver = handler.clone();
         let gossip = gossip.start(members.clone(), move |from, text| receiver.gossiped(from, text));
+
         let problems = Problems::default();
         let forming = Forming::begin();
         let formed = forming.formed.clone();
@@ -289,6 +293,7 @@ impl Bound {
             rng: rand::make_rng(),
             history: History::default(),
         };
+
         let quit = CancellationToken::new();
         let server = Arc::new(Server {
             linker,
@@ -301,6 +306,7 @@ impl Bound {
         });
         let serving = tokio::spawn(server.run(listener, quit.clone()));
         let joining = tokio::spawn(joining.run());
+
         let started = Instant::now();
         let serving = Mutex::new(Some(serving));
         Ok(Node {

@@ -178,6 +178,20 @@ impl Config {
             );
             return Err(("swarm.zone", reason));
         }
+        self.check_counts()?;
+        self.check_durations()?;
+        self.check_rates()?;
+        self.check_timeout_order()?;
+        for seed in &self.seeds {
+            let is_invalid = |byte: u8| !byte.is_ascii_graphic() || matches!(byte, b'/' | b'@' | b'?' | b'#' | b',');
+            if seed.is_empty() || seed.bytes().any(is_invalid) {
+                return Err(("swarm.seeds", format!("`{seed}` is not host[:port]")));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_counts(&self) -> Result<(), (&'static str, String)> {
         for (key, count, max) in [
             ("swarm.gossip_members", self.gossip_members, 1_000_000),
             ("swarm.window", self.window, 1024),
@@ -201,6 +215,10 @@ impl Config {
             );
             return Err(("swarm.most_members", reason));
         }
+        Ok(())
+    }
+
+    fn check_durations(&self) -> Result<(), (&'static str, String)> {
         for (key, duration, min, max) in [
             ("swarm.hedge", self.hedge, 1, 600),
             ("swarm.peer_timeout", self.peer_timeout, 50, 600),
@@ -219,6 +237,10 @@ impl Config {
                 return Err((key, format!("{duration:?} is out of range; give {min}ms to {max}s")));
             }
         }
+        Ok(())
+    }
+
+    fn check_rates(&self) -> Result<(), (&'static str, String)> {
         for (key, rate) in [
             ("swarm.upload_rate", self.upload_rate),
             ("swarm.download_rate", self.download_rate),
@@ -229,6 +251,10 @@ impl Config {
                 return Err((key, reason));
             }
         }
+        Ok(())
+    }
+
+    fn check_timeout_order(&self) -> Result<(), (&'static str, String)> {
         // Waiters and leases get a keepalive every `keepalive_interval`; a shorter timeout would drop healthy peers.
         for (key, duration, than, shorter) in [
             ("swarm.peer_timeout", self.peer_timeout, "swarm.hedge", self.hedge),
@@ -247,12 +273,6 @@ impl Config {
         ] {
             if duration <= shorter {
                 return Err((key, format!("{duration:?} is not longer than {than} ({shorter:?})")));
-            }
-        }
-        for seed in &self.seeds {
-            let is_invalid = |byte: u8| !byte.is_ascii_graphic() || matches!(byte, b'/' | b'@' | b'?' | b'#' | b',');
-            if seed.is_empty() || seed.bytes().any(is_invalid) {
-                return Err(("swarm.seeds", format!("`{seed}` is not host[:port]")));
             }
         }
         Ok(())

@@ -100,10 +100,9 @@ pub(super) async fn exchange_lists(members: Members) {
             let me = members.own().peer();
             let table = members.table();
             let others = table.iter().filter(|member| member.peer() != me);
-            others
-                .sample(&mut rand::make_rng::<StdRng>(), FANOUT)
-                .into_iter()
-                .for_each(|member| members.try_announce(member.clone()));
+            for member in others.sample(&mut rand::make_rng::<StdRng>(), FANOUT) {
+                members.try_announce(member.clone());
+            }
         }
     }
 }

@@ -186,35 +186,7 @@ impl Bound {
         dual_stack: bool,
     ) -> Result<Self, GossipError> {
         let failed = |error: &dyn std::fmt::Display| GossipError(error.to_string());
-        let pair = Keypair::ed25519_from_bytes(*identity.seed()).map_err(|error| failed(&error))?;
-        let config = configuration()?;
-        let transport = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true))
-            .upgrade(Version::V1Lazy)
-            .authenticate(noise::Config::new(&pair).map_err(|error| failed(&error))?)
-            .multiplex(yamux::Config::default())
-            .boxed();
-        let limits = ConnectionLimits::default()
-            .with_max_established_incoming(Some(CONNECTIONS.count()))
-            .with_max_established_per_peer(Some(MAX_PER_MEMBER));
-        let limits = connection_limits::Behaviour::new(limits);
-        // The builder gives each handshake 10 s.
-        let mut mesh: Mesh = SwarmBuilder::with_existing_identity(pair)
-            .with_tokio()
-            .with_other_transport(|_| HandshakeLimit {
-                transport,
-                slots: Slots::new("swarm.gossip_listen", HANDSHAKES),
-            })
-            .map_err(|error| failed(&error))?
-            .with_behaviour(|pair| {
-                let gossip = gossipsub::Behaviour::new(MessageAuthenticity::Signed(pair.clone()), config)?;
-                Ok(MeshBehaviour {
-                    allowed: allow_block_list::Behaviour::default(),
-                    limits,
-                    gossip,
-                })
-            })
-            .map_err(|error| failed(&error))?
-            .build();
+        let mut mesh = new_mesh(identity)?;
         let topics = Topics::of(zone, large);
         for topic in [&topics.all, &topics.zone] {
             mesh.behaviour_mut()
@@ -222,6 +194,7 @@ impl Bound {
                 .subscribe(topic)
                 .map_err(|error| failed(&error))?;
         }
+
         mesh.listen_on(address(listen)).map_err(|error| failed(&error))?;
         let mut port = listen.port();
         // Only a port that the OS chooses is waited for: the event needs an interface with an address.
@@ -237,6 +210,7 @@ impl Bound {
                 _ => {}
             }
         }
+
         // libp2p's IPv6 listeners accept no IPv4.
         if dual_stack && listen.ip().is_unspecified() {
             let other = if listen.is_ipv6() {
@@ -284,6 +258,41 @@ impl Bound {
             end,
         }
     }
+}
+
+/// Builds the libp2p stack: gossipsub over TCP, Noise and yamux, with limits on connections and handshakes.
+fn new_mesh(identity: &Identity) -> Result<Mesh, GossipError> {
+    let failed = |error: &dyn std::fmt::Display| GossipError(error.to_string());
+    let pair = Keypair::ed25519_from_bytes(*identity.seed()).map_err(|error| failed(&error))?;
+    let config = configuration()?;
+    let transport = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true))
+        .upgrade(Version::V1Lazy)
+        .authenticate(noise::Config::new(&pair).map_err(|error| failed(&error))?)
+        .multiplex(yamux::Config::default())
+        .boxed();
+    let limits = ConnectionLimits::default()
+        .with_max_established_incoming(Some(CONNECTIONS.count()))
+        .with_max_established_per_peer(Some(MAX_PER_MEMBER));
+    let limits = connection_limits::Behaviour::new(limits);
+    // The builder gives each handshake 10 s.
+    let mesh: Mesh = SwarmBuilder::with_existing_identity(pair)
+        .with_tokio()
+        .with_other_transport(|_| HandshakeLimit {
+            transport,
+            slots: Slots::new("swarm.gossip_listen", HANDSHAKES),
+        })
+        .map_err(|error| failed(&error))?
+        .with_behaviour(|pair| {
+            let gossip = gossipsub::Behaviour::new(MessageAuthenticity::Signed(pair.clone()), config)?;
+            Ok(MeshBehaviour {
+                allowed: allow_block_list::Behaviour::default(),
+                limits,
+                gossip,
+            })
+        })
+        .map_err(|error| failed(&error))?
+        .build();
+    Ok(mesh)
 }
 
 fn address(at: SocketAddr) -> Multiaddr {
@@ -402,10 +411,9 @@ impl Task {
         let now = Instant::now();
         for member in neighbours(&table, &self.me, self.topics.large) {
             let Some(peer) = peer_id(member.peer()) else { continue };
-            self.dialled
-                .values_mut()
-                .filter(|link| link.peer == peer)
-                .for_each(|link| link.wanted = now);
+            for link in self.dialled.values_mut().filter(|link| link.peer == peer) {
+                link.wanted = now;
+            }
             let at = SocketAddr::new(member.address.ip(), member.gossip);
             // From the listener's port, two nodes that dial each other at once would share one TCP connection.
             let dial = DialOpts::peer_id(peer)
@@ -462,26 +470,7 @@ impl Task {
                 message_id,
                 message,
             })) => {
-                let author = message
-                    .source
-                    .and_then(|id| self.members.get(&id).map(|peer| (*peer, id)));
-                let acceptance = match author {
-                    Some((peer, id)) => {
-                        let now = Instant::now();
-                        let too_soon = self
-                            .last_message
-                            .insert(id, now)
-                            .is_some_and(|before| now - before < MIN_INTERVAL);
-                        if too_soon {
-                            MessageAcceptance::Ignore
-                        } else {
-                            on_message(peer, &message.data);
-                            MessageAcceptance::Accept
-                        }
-                    }
-                    // A message may arrive before its author is in the member list.
-                    None => MessageAcceptance::Ignore,
-                };
+                let acceptance = self.deliver(&message, on_message);
                 let gossip = &mut self.mesh.behaviour_mut().gossip;
                 let _ = gossip.report_message_validation_result(&message_id, &propagation_source, acceptance);
             }
@@ -494,7 +483,8 @@ impl Task {
                 if peer_id.is_some_and(|id| self.record_rejection(id)) && self.rejection_log.now() {
                     tracing::warn!(
                         from = %send_back_addr, peer = ?peer_id,
-                        "gossip connection from a non-member refused; if it belongs to this cluster, put our key into its swarm.cluster_key_file, else block its access to swarm.gossip_listen"
+                        "gossip connection from a non-member refused; if it belongs to this cluster, put our key \
+                         into its swarm.cluster_key_file, else block its access to swarm.gossip_listen"
                     );
                 } else {
                     tracing::debug!(from = %send_back_addr, %error, "incoming gossip connection failed");
@@ -506,7 +496,11 @@ impl Task {
                 error,
             } => {
                 self.dialled.remove(&connection_id);
-                tracing::debug!(peer = ?peer_id, %error, "gossip peer unreachable; check that the port of swarm.gossip_listen is open");
+                tracing::debug!(
+                    peer = ?peer_id,
+                    %error,
+                    "gossip peer unreachable; check that the port of swarm.gossip_listen is open"
+                );
             }
             SwarmEvent::ConnectionEstablished { .. } => self.publish_links(),
             SwarmEvent::ConnectionClosed { connection_id, .. } => {
@@ -515,6 +509,24 @@ impl Task {
             }
             _ => {}
         }
+    }
+
+    /// Hands a message to `on_message`, unless its author is unknown or sends too often.
+    fn deliver(&mut self, message: &gossipsub::Message, on_message: &impl Fn(Peer, &[u8])) -> MessageAcceptance {
+        let author = message
+            .source
+            .and_then(|id| self.members.get(&id).map(|peer| (*peer, id)));
+        // A message may arrive before its author is in the member list.
+        let Some((peer, id)) = author else {
+            return MessageAcceptance::Ignore;
+        };
+        let now = Instant::now();
+        let before = self.last_message.insert(id, now);
+        if before.is_some_and(|before| now - before < MIN_INTERVAL) {
+            return MessageAcceptance::Ignore;
+        }
+        on_message(peer, &message.data);
+        MessageAcceptance::Accept
     }
 }
 

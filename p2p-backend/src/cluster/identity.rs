@@ -113,17 +113,17 @@ impl Identity {
             Some(found) => found,
             None => {
                 let seed = random::<32>()?;
-                (
-                    IdentityFile {
-                        secret: hex::encode(seed),
-                        boot: 0,
-                        cache: String::new(),
-                        generation: 0,
-                    },
-                    seed,
-                )
+                let file = IdentityFile {
+                    secret: hex::encode(seed),
+                    boot: 0,
+                    cache: String::new(),
+                    generation: 0,
+                };
+                (file, seed)
             }
         };
+
+        // Another cache id than the recorded one begins a new generation.
         let cache = data_dir.join("blobs/id");
         let id = match input::read_text(&cache, input::MAX_CONFIG) {
             Ok(id) => id.trim().to_owned(),
@@ -136,6 +136,7 @@ impl Identity {
             stored.generation += 1;
             stored.cache = id;
         }
+
         let identity = Self {
             boot: stored.boot.wrapping_add(1).into(),
             generation: stored.generation,
@@ -148,7 +149,11 @@ impl Identity {
         };
         match identity.save() {
             Err(IdentityError::Io { path, source }) if private::is_full(&source) => {
-                tracing::warn!(path = %path.display(), error = %source, "disk full: the node identity is saved when there is room; free some space");
+                tracing::warn!(
+                    path = %path.display(),
+                    error = %source,
+                    "disk full: the node identity is saved when there is room; free some space"
+                );
             }
             saved => saved?,
         }
@@ -188,7 +193,8 @@ impl Identity {
     #[cfg(feature = "mirror")]
     pub(crate) fn save_again(&self) -> Result<(), IdentityError> {
         if let Some(storage) = &mut *lock(&self.storage) {
-            (storage.new_cache, storage.file.boot) = (true, self.boot().wrapping_sub(1));
+            storage.new_cache = true;
+            storage.file.boot = self.boot().wrapping_sub(1);
         }
         self.save()
     }

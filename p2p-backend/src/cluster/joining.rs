@@ -90,7 +90,9 @@ enum JoinError {
     #[error("{}", ProofError::SamePeer(*.0))]
     DuplicateId(Peer),
     #[error(
-        "dial-back failed: a member cannot reach us at {address}, so this node serves no peers: {by} reports: {reason}; open the port of swarm.listen for TCP and UDP, or set swarm.advertise to an address that others reach"
+        "dial-back failed: a member cannot reach us at {address}, so this node serves no peers: {by} reports: \
+         {reason}; open the port of swarm.listen for TCP and UDP, or set swarm.advertise to an address that others \
+         reach"
     )]
     DialBack {
         address: SocketAddr,
@@ -98,7 +100,8 @@ enum JoinError {
         reason: String,
     },
     #[error(
-        "no answer over UDP from {peer}, although TCP works, so this node serves no peers; open the port of swarm.listen ({address}) for UDP on both nodes"
+        "no answer over UDP from {peer}, although TCP works, so this node serves no peers; open the port of \
+         swarm.listen ({address}) for UDP on both nodes"
     )]
     NoUdp { address: SocketAddr, peer: SocketAddr },
 }
@@ -206,6 +209,7 @@ impl Joining {
                 Err(_) => break,
             }
         }
+
         if self.is_confirmed() {
             self.history.unreachable = 0;
             self.problems.clear(Subject::Seeds);
@@ -265,7 +269,8 @@ impl Joining {
         self.history.unresolved = failures.len();
         if let Some(address) = foreign.filter(|_| addresses.is_empty()) {
             failures.push(format!(
-                "seed {address} has an IPv6 address, but this node listens on IPv4 only; set swarm.listen to \"[::]:{}\"",
+                "seed {address} has an IPv6 address, but this node listens on IPv4 only; set swarm.listen to \
+                 \"[::]:{}\"",
                 self.members.own().address.port()
             ));
         }
@@ -485,9 +490,11 @@ impl Joining {
         let Some(by) = others.first().filter(|_| !works).map(|member| member.address) else {
             return true;
         };
+
         match self.request(by, REACH_GOSSIP, address.to_string()).await {
             Ok(_) => {
-                (self.history.gossip_confirmed, self.history.gossip_unreachable) = (Some(address), 0);
+                self.history.gossip_confirmed = Some(address);
+                self.history.gossip_unreachable = 0;
                 self.members.set_gossip_port(address.port()).await;
                 if self.problems.clear(Subject::Gossip) {
                     tracing::info!(%address, "gossip port reachable again");
@@ -498,23 +505,29 @@ impl Joining {
                 status: StatusCode::FAILED_DEPENDENCY,
                 text,
             }) => {
-                self.history.gossip_confirmed = None;
-                self.history.gossip_unreachable += 1;
-                if self.history.gossip_unreachable >= 2 {
-                    let text = format!(
-                        "gossip port unreachable: {by} cannot connect to {address}: {text}; `swarm forget` may miss this node: open the port of swarm.gossip_listen for TCP"
-                    );
-                    self.members.set_gossip_port(0).await;
-                    if self.problems.set(Subject::Gossip, &text) {
-                        tracing::warn!("{text}");
-                    }
-                }
+                self.note_gossip_unreachable(by, address, &text).await;
                 false
             }
             Err(error) => {
                 tracing::debug!(%by, %error, "gossip port not checked");
                 // Members of the first release do not know the request.
                 matches!(error, RequestError::Status { .. })
+            }
+        }
+    }
+
+    /// Withdraws the gossip port and reports the problem from the second failed check on.
+    async fn note_gossip_unreachable(&mut self, by: SocketAddr, address: SocketAddr, text: &str) {
+        self.history.gossip_confirmed = None;
+        self.history.gossip_unreachable += 1;
+        if self.history.gossip_unreachable >= 2 {
+            let text = format!(
+                "gossip port unreachable: {by} cannot connect to {address}: {text}; `swarm forget` may miss \
+                              this node: open the port of swarm.gossip_listen for TCP"
+            );
+            self.members.set_gossip_port(0).await;
+            if self.problems.set(Subject::Gossip, &text) {
+                tracing::warn!("{text}");
             }
         }
     }

@@ -17,7 +17,10 @@ const MAX_KEYS: usize = 2;
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     /// The file cannot be read.
-    #[error("swarm.cluster_key_file {}: {source}; make one with `openssl rand -hex 32` and copy it to every node", path.display())]
+    #[error(
+        "swarm.cluster_key_file {}: {source}; make one with `openssl rand -hex 32` and copy it to every node",
+        path.display()
+    )]
     Io {
         /// The file.
         path: PathBuf,
@@ -25,7 +28,11 @@ pub enum KeyError {
         source: std::io::Error,
     },
     /// The file is malformed.
-    #[error("swarm.cluster_key_file {}: {reason}; give one or two lines of 64 hex digits, as `openssl rand -hex 32` prints them", path.display())]
+    #[error(
+        "swarm.cluster_key_file {}: {reason}; give one or two lines of 64 hex digits, as `openssl rand -hex 32` \
+         prints them",
+        path.display()
+    )]
     Form {
         /// The file.
         path: PathBuf,
@@ -33,7 +40,10 @@ pub enum KeyError {
         reason: String,
     },
     /// The file is world-readable.
-    #[error("swarm.cluster_key_file {} has mode {mode:03o}, so every user may read it; run chmod 600 on it", path.display())]
+    #[error(
+        "swarm.cluster_key_file {} has mode {mode:03o}, so every user may read it; run chmod 600 on it",
+        path.display()
+    )]
     Readable {
         /// The file.
         path: PathBuf,

@@ -114,6 +114,7 @@ impl Linker {
             .map_err(LinkError::Connect)?;
         on_step();
         stream.set_nodelay(true).map_err(LinkError::Connect)?;
+
         let Some(tls) = &self.tls else {
             let plain = Channel {
                 peer: None,
@@ -125,6 +126,7 @@ impl Linker {
                 stream: Box::new(stream),
             });
         };
+
         let name = ServerName::from(address.ip());
         let stream = BufReader::with_capacity(PIECE_READ_BUFFER, stream);
         let handshake = TlsConnector::from(tls.client.clone()).connect(name, stream);

@@ -15,7 +15,7 @@ use super::address::canonical;
 use super::contact::Contact;
 use super::member::{Member, Standing, Table};
 use super::peer::Peer;
-use task::{Command, Source, Task};
+use task::{Command, Learned, Task};
 pub(super) use task::{Start, config};
 
 /// Maximum size of an encoded member list: about 20,000 members.
@@ -85,7 +85,7 @@ impl Members {
         let list = read_list(list)?;
         let found = list.iter().filter(|member| member.state() != foca::State::Down);
         let found = found.map(|member| member.id().clone()).collect();
-        let _ = self.commands.send(Command::Apply(list, Source::Indirect)).await;
+        let _ = self.commands.send(Command::Apply(list, Learned::Indirect)).await;
         Some(found)
     }
 
@@ -94,7 +94,7 @@ impl Members {
         if let Some(list) = read_list(list)
             && matches!(&list[..], [only] if only.id().peer() == peer)
         {
-            let _ = self.commands.send(Command::Apply(list, Source::Direct)).await;
+            let _ = self.commands.send(Command::Apply(list, Learned::Direct)).await;
         }
     }
 
@@ -110,8 +110,13 @@ impl Members {
 
     /// Updates this node's standing and address.
     pub(super) async fn change(&self, standing: Standing, address: Option<SocketAddr>) {
-        self.edit(move |me| (me.standing, me.address) = (standing, address.unwrap_or(me.address)))
-            .await;
+        self.edit(move |me| {
+            me.standing = standing;
+            if let Some(address) = address {
+                me.address = address;
+            }
+        })
+        .await;
     }
 
     /// Updates the gossip port in this node's record; zero is none.

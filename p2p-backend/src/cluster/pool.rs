@@ -206,19 +206,9 @@ impl Pool {
         request: Request<Full<Bytes>>,
         on_step: OnStep<'_>,
     ) -> Result<Answer, RequestError> {
-        let permits = {
-            let mut slots = self.slots();
-            let slot = slots.entry(peer).or_default();
-            match request.uri().path() {
-                PIECE_REQUEST => slot.requests.clone(),
-                OFFER => slot.offers.clone(),
-                DOCUMENT | KEEP | LOCATE | SUMMARY => slot.documents.clone(),
-                PREHEAT => slot.preheats.clone(),
-                DEMAND => slot.demands.clone(),
-                _ => slot.reports.clone(),
-            }
-        };
+        let permits = self.permits_for(peer, request.uri().path());
         let permit = permits.acquire_owned().await.expect("the semaphore is never closed");
+
         let pooled = || {
             let mut slots = self.slots();
             let idle = &mut slots.get_mut(&peer)?.idle;
@@ -236,6 +226,7 @@ impl Pool {
                 return self.answer(peer, sender, permit, answer).await;
             }
         }
+
         let started = Instant::now();
         // Boxed to keep the future small: most requests reuse a connection.
         let link = Box::pin(self.linker.connect_with(address, Some(peer), on_step)).await?;
@@ -243,6 +234,20 @@ impl Pool {
         let mut sender = self.start_http(link).await?;
         let answer = sender.send_request(request).await?;
         self.answer(peer, sender, permit, answer).await
+    }
+
+    /// Returns the semaphore that limits the requests of this kind to a peer.
+    fn permits_for(&self, peer: Peer, path: &str) -> Arc<Semaphore> {
+        let mut slots = self.slots();
+        let slot = slots.entry(peer).or_default();
+        match path {
+            PIECE_REQUEST => slot.requests.clone(),
+            OFFER => slot.offers.clone(),
+            DOCUMENT | KEEP | LOCATE | SUMMARY => slot.documents.clone(),
+            PREHEAT => slot.preheats.clone(),
+            DEMAND => slot.demands.clone(),
+            _ => slot.reports.clone(),
+        }
     }
 
     /// Sends a request to an address with an unknown peer id, and returns that id too. The connection is not pooled.
@@ -267,7 +272,9 @@ impl Pool {
             if let Err(error) = connection.await {
                 tracing::trace!(%error, "peer connection lost");
             }
-            pool.upgrade().inspect(|pool| pool.closed(link.peer));
+            if let Some(pool) = pool.upgrade() {
+                pool.closed(link.peer);
+            }
         });
         Ok(sender)
     }

@@ -46,7 +46,8 @@ pub enum ProofError {
     Silent,
     /// The remote end uses another protocol.
     #[error(
-        "protocol mismatch: not a compatible nydus-p2p; check the address, and that `swarm.tls` is the same on both nodes"
+        "protocol mismatch: not a compatible nydus-p2p; check the address, and that `swarm.tls` is the same on both \
+         nodes"
     )]
     Stranger,
     /// The peer uses another protocol version.
@@ -54,7 +55,8 @@ pub enum ProofError {
     Version(u8),
     /// Another cluster, or a key that was not rotated.
     #[error(
-        "cluster key mismatch: ours has fingerprint {ours}, theirs {theirs}; put the same key into both nodes' swarm.cluster_key_file"
+        "cluster key mismatch: ours has fingerprint {ours}, theirs {theirs}; put the same key into both nodes' \
+         swarm.cluster_key_file"
     )]
     WrongKey {
         /// The fingerprint of this node's key.
@@ -75,7 +77,8 @@ pub enum ProofError {
     },
     /// Another process has this node's peer id.
     #[error(
-        "duplicate peer id {0}: a data directory was copied; stop one of the two nodes, remove `identity` from its data_dir and start it again"
+        "duplicate peer id {0}: a data directory was copied; stop one of the two nodes, remove `identity` from its \
+         data_dir and start it again"
     )]
     SamePeer(Peer),
     /// The process dialled itself: seeds and cached peers may include any of its addresses.
@@ -255,12 +258,14 @@ pub(super) async fn connect(
                 found: theirs.peer,
             });
         }
+
         let (ours, _guard) = Hello::ours(identity)?;
         let transcript = Transcript::new(&theirs, &ours, &channel.exported);
         let mut message = ours.bytes();
         transcript.prove("client", identity, keys.own(), &channel, &mut message);
         stream.write_all(&message).await?;
         stream.flush().await?;
+
         let status = stream.read_u8().await?;
         let proof = Proof::read(stream).await?;
         if status == Status::WrongKey as u8 {

@@ -15,6 +15,12 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use super::attestation::SignedAttestation;
 use super::peer::{Peer, Signature};
 
+// The first byte of a record states its kind.
+const MESSAGE: u8 = 1;
+const PIECE: u8 = 2;
+const ATTESTATION: u8 = 3;
+const INTRODUCTION: u8 = 4;
+
 /// Maximum message size; the longest is a have-map of the largest object.
 const MAX_MESSAGE: usize = 1 << 20;
 const PIECE_BYTES: u32 = 1 << 20;
@@ -65,17 +71,21 @@ impl Record {
         let mut to = BytesMut::new();
         match self {
             Self::Message(text) | Self::Introduction(text) => {
-                to.extend([if matches!(self, Self::Message(_)) { 1 } else { 4 }]);
+                to.extend([if matches!(self, Self::Message(_)) {
+                    MESSAGE
+                } else {
+                    INTRODUCTION
+                }]);
                 to.extend(u32::try_from(text.len()).unwrap_or(u32::MAX).to_le_bytes());
                 to.extend(text);
             }
             Self::Piece { piece, offset, length } => {
-                to.extend([2]);
+                to.extend([PIECE]);
                 to.extend([piece, offset, length].iter().flat_map(|number| number.to_le_bytes()));
             }
             Self::Bytes(bytes) => return bytes.clone(),
             Self::Attestation { piece, signed } => {
-                to.extend([3]);
+                to.extend([ATTESTATION]);
                 to.extend(piece.to_le_bytes());
                 to.extend(signed.by.0);
                 to.extend(signed.sum);
@@ -117,39 +127,42 @@ impl Records {
             self.left -= take as u32;
             return Ok(Some(Record::Bytes(self.part.split_to(take))));
         }
+
         let Some(kind) = self.buffer.first().or(self.part.first()).copied() else {
             return Ok(None);
         };
         let head = match kind {
-            1 | 4 => 5,
-            2 => 13,
-            3 => 5 + 128,
+            MESSAGE | INTRODUCTION => 5,
+            PIECE => 13,
+            ATTESTATION => 5 + 128,
             other => return Err(RecordError::Kind(other)),
         };
         if !self.gather(head) {
             return Ok(None);
         }
+
         let number = |at: usize| {
             let bytes = self.buffer[at..at + 4].try_into().expect("a head was gathered");
             u32::from_le_bytes(bytes)
         };
         let record = match kind {
-            1 | 4 => {
+            MESSAGE | INTRODUCTION => {
                 let length = number(1);
-                if length as usize > if kind == 1 { MAX_MESSAGE } else { MAX_INTRODUCTION } {
+                let limit = if kind == MESSAGE { MAX_MESSAGE } else { MAX_INTRODUCTION };
+                if length as usize > limit {
                     return Err(RecordError::Length(length));
                 }
                 if !self.gather(head + length as usize) {
                     return Ok(None);
                 }
                 let text = self.buffer.split().freeze().slice(head..);
-                if kind == 1 {
+                if kind == MESSAGE {
                     Record::Message(text)
                 } else {
                     Record::Introduction(text)
                 }
             }
-            2 => {
+            PIECE => {
                 let piece = number(1);
                 let offset = number(5);
                 let length = number(9);

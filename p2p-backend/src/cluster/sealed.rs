@@ -26,6 +26,11 @@ use super::key::{ClusterKey, ClusterKeys, Fingerprint};
 use super::peer::Peer;
 
 const VERSION: u8 = 1;
+// These are the offsets of the fields in the header.
+const PEER_AT: usize = 5;
+const BOOT_AT: usize = 37;
+const SALT_AT: usize = 41;
+const NUMBER_AT: usize = 49;
 const HEADER: usize = 57;
 /// Bytes that sealing adds.
 pub(super) const OVERHEAD: usize = HEADER + 16;
@@ -198,18 +203,20 @@ impl Opener {
         }
         if self
             .own
-            .is_some_and(|own| packet[..37] == own[..37] && packet[41..49] == own[41..])
+            .is_some_and(|own| packet[..BOOT_AT] == own[..BOOT_AT] && packet[SALT_AT..NUMBER_AT] == own[SALT_AT..])
         {
             return Err(Dropped::Own);
         }
+
         let (header, body) = packet.split_at_mut(HEADER);
-        let fingerprint = Fingerprint(header[1..5].try_into().expect("four bytes"));
+        let fingerprint = Fingerprint(header[1..PEER_AT].try_into().expect("four bytes"));
         let key = self.keys.find(fingerprint).ok_or(Dropped::WrongKey(fingerprint))?;
-        let peer = Peer(header[5..37].try_into().expect("32 bytes"));
-        let boot = u32::from_be_bytes(header[37..41].try_into().expect("four bytes"));
-        let number = u64::from_be_bytes(header[49..].try_into().expect("eight bytes"));
+        let peer = Peer(header[PEER_AT..BOOT_AT].try_into().expect("32 bytes"));
+        let boot = u32::from_be_bytes(header[BOOT_AT..SALT_AT].try_into().expect("four bytes"));
+        let number = u64::from_be_bytes(header[NUMBER_AT..].try_into().expect("eight bytes"));
+
         let known = self.senders.get_mut(&peer);
-        let same_boot = |sender: &Sender| sender.prefix == header[..49];
+        let same_boot = |sender: &Sender| sender.prefix == header[..NUMBER_AT];
         match known {
             Some(sender) if same_boot(sender) => {
                 if !sender.is_new(number) {
@@ -227,12 +234,14 @@ impl Opener {
             known => {
                 // The same boot and salt under the other cluster key counts as newer.
                 let later = known.as_ref().filter(|sender| {
-                    sender.boot > boot || (sender.boot == boot && sender.prefix[41..49] != header[41..49])
+                    sender.boot > boot
+                        || (sender.boot == boot && sender.prefix[SALT_AT..NUMBER_AT] != header[SALT_AT..NUMBER_AT])
                 });
                 let ahead = later.map(|sender| sender.boot.max(boot.saturating_add(1)));
                 if known.is_none() && self.senders.len() >= MAX_SENDERS {
                     return Err(Dropped::Replayed);
                 }
+
                 let key = sender_key(key, header);
                 let text = key.open_in_place(nonce(number), Aad::from(&*header), body);
                 let text = text.map_err(|_| Dropped::Forged)?;
@@ -242,7 +251,8 @@ impl Opener {
                 if let Some(ahead) = ahead {
                     return Err(Dropped::EarlierBoot { ahead });
                 }
-                let prefix = header[..49].try_into().expect("49 bytes");
+
+                let prefix = header[..NUMBER_AT].try_into().expect("49 bytes");
                 self.senders.insert(
                     peer,
                     Sender {

@@ -197,6 +197,7 @@ impl Server {
         lock(&self.failure_log)
     }
 
+    /// Authenticates an incoming connection and, within the limits on connections, answers its requests.
     async fn serve(
         self: Arc<Self>,
         stream: TcpStream,
@@ -207,7 +208,10 @@ impl Server {
     ) {
         let Some(handshake) = ConnectionSlot::acquire(&self.handshakes, from.ip(), MAX_PER_ADDRESS) else {
             if self.failure_log().per_address.now() {
-                tracing::warn!(%from, "limit of {MAX_PER_ADDRESS} unauthenticated connections per address reached, refusing more");
+                tracing::warn!(
+                    %from,
+                    "limit of {MAX_PER_ADDRESS} unauthenticated connections per address reached, refusing more"
+                );
             }
             return;
         };
@@ -222,6 +226,7 @@ impl Server {
             Err(error) => return self.failure_log().record(from, &error),
         };
         drop((handshake, waiting));
+
         let limit = CONNECTIONS.count() as usize;
         let is_crowded = permits.available_permits() < limit / 2;
         let Ok(_permit) = permits.try_acquire_owned() else {
@@ -237,18 +242,13 @@ impl Server {
             }
             return;
         };
+
         let answering = self.clone();
         let service = service_fn(move |request| {
             let server = answering.clone();
             async move { Ok::<_, Infallible>(server.answer(peer, from.ip(), request).await) }
         });
-        let mut builder = http1::Builder::new();
-        builder
-            .timer(TokioTimer::new())
-            .header_read_timeout(IDLE_TIMEOUT)
-            .max_buf_size(64 << 10);
-        // Idle connections must not use up the limit: a refused peer marks this node unreachable.
-        builder.keep_alive(!is_crowded);
+        let builder = http_builder(is_crowded);
         let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(link.stream), service));
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
@@ -337,6 +337,17 @@ impl Server {
             Err(reason) => status(StatusCode::FAILED_DEPENDENCY, &reason),
         }
     }
+}
+
+fn http_builder(is_crowded: bool) -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(IDLE_TIMEOUT)
+        .max_buf_size(64 << 10);
+    // Idle connections must not use up the limit: a refused peer marks this node unreachable.
+    builder.keep_alive(!is_crowded);
+    builder
 }
 
 fn status(status: StatusCode, text: &str) -> Response<Reply> {

@@ -38,7 +38,7 @@ type Swim = Foca<Member, PostcardCodec, StdRng, foca::NoCustomBroadcast>;
 
 /// Where a member record came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Source {
+pub(super) enum Learned {
     /// Reported by another member.
     Indirect,
     /// Sent by the authenticated peer itself.
@@ -46,7 +46,7 @@ pub(super) enum Source {
 }
 
 pub(super) enum Command {
-    Apply(Vec<foca::Member<Member>>, Source),
+    Apply(Vec<foca::Member<Member>>, Learned),
     Announce(Member),
     Change(Box<dyn FnOnce(&mut Member) + Send>, oneshot::Sender<()>),
     List(oneshot::Sender<Bytes>),
@@ -224,7 +224,10 @@ impl Task {
         }
         let lost = alone || self.tracker.has_lost_contact();
         let heard = self.tracker.has_heard();
-        self.update_contact(|contact| (contact.answered, contact.heard) = (contact.answered && !lost, heard));
+        self.update_contact(|contact| {
+            contact.answered &= !lost;
+            contact.heard = heard;
+        });
         if alone {
             self.tracker.reset();
         }
@@ -270,7 +273,7 @@ impl Task {
             Command::Apply(list, source) => {
                 let list = self.admit(list, source);
                 // The cluster knows a joining node's first list; rebroadcasting it would fill packets for minutes.
-                let broadcast = source == Source::Direct || self.foca.num_members() > 0;
+                let broadcast = source == Learned::Direct || self.foca.num_members() > 0;
                 let outcome = self.foca.apply_many(list.into_iter(), broadcast, &mut self.runtime);
                 log_error(outcome, "member list");
             }
@@ -322,13 +325,15 @@ impl Task {
             Err(Dropped::WrongKey(theirs)) if self.wrong_key.now() => {
                 tracing::warn!(
                     %from, %theirs,
-                    "cluster key mismatch; put the same key into both nodes' swarm.cluster_key_file, or block that node from this port"
+                    "cluster key mismatch; put the same key into both nodes' swarm.cluster_key_file, or block that \
+                     node from this port"
                 );
             }
             Err(Dropped::DuplicateId) if self.duplicate_id.now() => {
                 tracing::error!(
                     %from, peer = %self.foca.identity().peer(),
-                    "duplicate peer id: a data directory was copied; stop one of the two nodes, remove `identity` from its data_dir and start it again"
+                    "duplicate peer id: a data directory was copied; stop one of the two nodes, remove `identity` \
+                     from its data_dir and start it again"
                 );
             }
             Err(dropped) => tracing::trace!(%from, %dropped, "membership packet dropped"),
@@ -356,24 +361,26 @@ impl Task {
         }
         self.last_sender = Some(src);
         self.update_contact(|contact| {
-            (contact.heard, contact.highest_boot) = (true, contact.highest_boot.max(later_boot));
+            contact.heard = true;
+            contact.highest_boot = contact.highest_boot.max(later_boot);
             if answer {
-                (contact.answered, contact.caller) = (true, None);
+                contact.answered = true;
+                contact.caller = None;
             }
         });
     }
 
     /// Returns the remaining capacity for records from `source`.
-    fn room(&self, source: Source) -> usize {
+    fn room(&self, source: Learned) -> usize {
         let capacity = match source {
-            Source::Indirect => self.capacity - self.capacity / 4,
-            Source::Direct => self.capacity,
+            Learned::Indirect => self.capacity - self.capacity / 4,
+            Learned::Direct => self.capacity,
         };
         capacity.saturating_sub(self.foca.iter_membership_state().len())
     }
 
     /// Filters out new members that exceed the capacity.
-    fn admit(&mut self, mut list: Vec<foca::Member<Member>>, source: Source) -> Vec<foca::Member<Member>> {
+    fn admit(&mut self, mut list: Vec<foca::Member<Member>>, source: Learned) -> Vec<foca::Member<Member>> {
         let mut room = self.room(source);
         if list.len() <= room {
             return list;
@@ -390,7 +397,8 @@ impl Task {
         if list.len() < before && self.full.now() {
             tracing::warn!(
                 most = self.capacity,
-                "member list full, new members rejected; raise swarm.most_members if the cluster is this large, else a node is forging members: replace the cluster key"
+                "member list full, new members rejected; raise swarm.most_members if the cluster is this large, else \
+                 a node is forging members: replace the cluster key"
             );
         }
         list
@@ -398,7 +406,7 @@ impl Task {
 
     /// If the packet's members might exceed the capacity, foca gets only its header and then the admitted members.
     fn handle_payload(&mut self, text: &[u8]) -> Result<(), foca::Error> {
-        if text.len() / size_of::<Peer>() <= self.room(Source::Indirect) {
+        if text.len() / size_of::<Peer>() <= self.room(Learned::Indirect) {
             return self.foca.handle_data(text, &mut self.runtime);
         }
         let malformed = |error| foca::Error::Decode(Box::new(error));
@@ -413,7 +421,7 @@ impl Task {
         }
         let from = header.src.peer();
         if self
-            .admit(vec![foca::Member::alive(header.src)], Source::Indirect)
+            .admit(vec![foca::Member::alive(header.src)], Learned::Indirect)
             .is_empty()
         {
             return Ok(());
@@ -421,7 +429,7 @@ impl Task {
         self.foca.handle_data(head, &mut self.runtime)?;
         // Ignore updates from members that are down.
         if self.foca.iter_members().any(|member| member.id().peer() == from) {
-            let named = self.admit(named, Source::Indirect);
+            let named = self.admit(named, Learned::Indirect);
             self.foca.apply_many(named.into_iter(), true, &mut self.runtime)?;
         }
         Ok(())
