@@ -148,129 +148,145 @@ impl Metrics {
     pub(crate) fn new() -> Self {
         let mut registry = Registry::with_prefix("nydus_p2p");
         let mut made = Self::default();
+        made.register_traffic(&mut registry);
+        made.register_cache(&mut registry);
+        made.register_decisions(&mut registry);
+        made.register_sources(&mut registry);
+        made.registry = registry;
+        made.start_at_zero();
+        made
+    }
+
+    fn register_traffic(&self, registry: &mut Registry) {
         registry.register(
             "requests",
             "Requests answered, by kind and status",
-            made.requests.clone(),
+            self.requests.clone(),
         );
         registry.register_with_unit(
             "served",
             "Bytes of bodies sent to callers",
             Unit::Bytes,
-            made.served.clone(),
+            self.served.clone(),
         );
         registry.register_with_unit(
             "source",
             "Bytes by where they came from: cache (read from our disk), peer, mirror and registry (received)",
             Unit::Bytes,
-            made.bytes.clone(),
+            self.bytes.clone(),
         );
         registry.register(
             "upstream_requests",
             "Requests sent upstream",
-            made.upstream_requests.clone(),
+            self.upstream_requests.clone(),
         );
         registry.register(
             "upstream_errors",
             "Requests upstream that failed or broke",
-            made.upstream_errors.clone(),
+            self.upstream_errors.clone(),
         );
-        registry.register("joins", "Times a caller joined a piece in flight", made.joins.clone());
+        registry.register("joins", "Times a caller joined a piece in flight", self.joins.clone());
+    }
+
+    fn register_cache(&self, registry: &mut Registry) {
         registry.register(
             "evictions",
             "Blobs whose last piece was evicted",
-            made.evictions.clone(),
+            self.evictions.clone(),
         );
-        registry.register_with_unit("evicted", "Bytes of evicted pieces", Unit::Bytes, made.evicted.clone());
+        registry.register_with_unit("evicted", "Bytes of evicted pieces", Unit::Bytes, self.evicted.clone());
         let help = "Bytes of pieces that were fetched again after their eviction";
-        registry.register_with_unit("refetched", help, Unit::Bytes, made.refetched.clone());
+        registry.register_with_unit("refetched", help, Unit::Bytes, self.refetched.clone());
         let help = "Bytes that data_dir takes on the disk, which the limits apply to";
-        registry.register_with_unit("disk_allocated", help, Unit::Bytes, made.allocated.clone());
-        registry.register("blobs", "Blobs of which something is cached", made.blobs.clone());
+        registry.register_with_unit("disk_allocated", help, Unit::Bytes, self.allocated.clone());
+        registry.register("blobs", "Blobs of which something is cached", self.blobs.clone());
         registry.register(
             "finished_blobs",
             "Blobs that are complete and matched their sha256",
-            made.finished.clone(),
+            self.finished.clone(),
         );
         for name in ["digest_mismatch_blobs", "refuted_blobs"] {
             registry.register(
                 name,
                 "Complete blobs dropped after a digest mismatch",
-                made.digest_mismatches.clone(),
+                self.digest_mismatches.clone(),
             );
         }
         for name in ["uncached_pieces", "unkept_pieces"] {
             registry.register(
                 name,
                 "Pieces served but not cached: no space, or a disk error",
-                made.uncached.clone(),
+                self.uncached.clone(),
             );
         }
         registry.register(
             "unreadable_images",
             "Images that recently gave a container of this node an I/O error",
-            made.unreadable.clone(),
+            self.unreadable.clone(),
         );
         registry.register(
             "incomplete_pieces",
             "Pieces in memory of which only ranges were read so far",
-            made.incomplete.clone(),
+            self.incomplete.clone(),
         );
         registry.register_with_unit(
             "disk_usage",
             "Bytes of cached pieces",
             Unit::Bytes,
-            made.disk_usage.clone(),
+            self.disk_usage.clone(),
         );
         let help = "Bytes of cached pieces that are read from nydusd's cache, and take no space here";
-        registry.register_with_unit("offloaded", help, Unit::Bytes, made.offloaded.clone());
-        registry.register("auth_checks", "Authorization checks, by result", made.checks.clone());
+        registry.register_with_unit("offloaded", help, Unit::Bytes, self.offloaded.clone());
+    }
+
+    fn register_decisions(&self, registry: &mut Registry) {
+        registry.register("auth_checks", "Authorization checks, by result", self.checks.clone());
         registry.register(
             "swarm_members",
             "Ready members, this node included",
-            made.members.clone(),
+            self.members.clone(),
         );
         registry.register(
             "swarm_slow_peers",
             "Members that this node passes over",
-            made.slow_peers.clone(),
+            self.slow_peers.clone(),
         );
         let help = "How long callers waited for the check of their access, and for each piece that was not cached";
-        registry.register_with_unit("reader_wait", help, Unit::Seconds, made.waits.family.clone());
+        registry.register_with_unit("reader_wait", help, Unit::Seconds, self.waits.family.clone());
         registry.register(
             "swarm_decisions",
             "Scheduler incidents, by event",
-            made.decisions.clone(),
+            self.decisions.clone(),
         );
         registry.register(
             "registry_pieces",
             "Pieces that registries began to send, by cause",
-            made.registry_pieces.clone(),
+            self.registry_pieces.clone(),
         );
-        registry.register("swarm_quarantines", "Peers put in quarantine", made.quarantines.clone());
-        registry.register_with_unit("swarm_sent", "Bytes sent to peers", Unit::Bytes, made.to_peers.clone());
+        registry.register("swarm_quarantines", "Peers put in quarantine", self.quarantines.clone());
+        registry.register_with_unit("swarm_sent", "Bytes sent to peers", Unit::Bytes, self.to_peers.clone());
         registry.register(
             "bypassed_repositories",
             "Repositories whose callers were told to bring a token and did not come back: they read past the mirror",
-            made.bypasses.clone(),
+            self.bypasses.clone(),
         );
         let help = "Tags that were answered with their last known digest, because their registry was down";
-        registry.register("stale_tags", help, made.stale_tags.clone());
+        registry.register("stale_tags", help, self.stale_tags.clone());
+    }
+
+    fn register_sources(&self, registry: &mut Registry) {
         registry.register_with_unit(
             "sources_fetched",
             "Bytes received from each source",
             Unit::Bytes,
-            made.fetched.clone(),
+            self.fetched.clone(),
         );
         let help = "Bytes of each source's files sent to callers";
-        registry.register_with_unit("sources_served", help, Unit::Bytes, made.served_by_source.clone());
+        registry.register_with_unit("sources_served", help, Unit::Bytes, self.served_by_source.clone());
         let help = "Documents of each source by where they came from: source, cache, stale, peer; or failed";
-        registry.register("sources_documents", help, made.documents.clone());
+        registry.register("sources_documents", help, self.documents.clone());
         let help = "Downloads from each source that were passed through uncached, by the reason";
-        registry.register("sources_uncached", help, made.uncached_downloads.clone());
-        made.registry = registry;
-        made.start_at_zero();
-        made
+        registry.register("sources_uncached", help, self.uncached_downloads.clone());
     }
 
     /// Prometheus sees no increase in the first sample of a series.

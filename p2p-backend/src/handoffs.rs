@@ -57,17 +57,17 @@ pub(crate) struct Handoffs {
     reader: Arc<Reader>,
     ledger: Arc<Ledger>,
     puts: Arc<Puts>,
-    /// The bytes of all [`Claim`]s.
+    /// The bytes of all [`QuotaShare`]s.
     claimed: AtomicU64,
 }
 
 /// The part of the quota that a running upload has taken.
-struct Claim {
+struct QuotaShare {
     handoffs: Arc<Handoffs>,
     bytes: u64,
 }
 
-impl Claim {
+impl QuotaShare {
     /// Handoffs may take half of the room for pins and uploads.
     fn grow_to(&mut self, size: u64) -> Result<(), Error> {
         let Handoffs {
@@ -107,7 +107,7 @@ impl Claim {
     }
 }
 
-impl Drop for Claim {
+impl Drop for QuotaShare {
     fn drop(&mut self) {
         self.handoffs.claimed.fetch_sub(self.bytes, Ordering::SeqCst);
     }
@@ -202,7 +202,7 @@ impl Handoffs {
         }
     }
 
-    async fn receive(&self, body: Body, claim: &mut Claim) -> Result<Incoming, Error> {
+    async fn receive(&self, body: Body, claim: &mut QuotaShare) -> Result<Incoming, Error> {
         claim.grow_to(body.size_hint().lower())?;
         let store = self.store.clone();
         let mut incoming = self.tasks.blocking(move || Incoming::create(store)).await?;
@@ -229,7 +229,7 @@ impl Handoffs {
 
     /// Returns the name of the file once it is on this node's disk.
     async fn put(self: &Arc<Self>, config: &HandoffConfig, body: Body) -> Result<String, Error> {
-        let mut claim = Claim {
+        let mut claim = QuotaShare {
             handoffs: self.clone(),
             bytes: 0,
         };
@@ -269,7 +269,9 @@ impl Handoffs {
         let url = self.puts.finish_put(&upload.id, &Progress::default()).await?.url;
         self.ledger
             .change(url.clone(), |record| {
-                record.iter_mut().for_each(|record| record.is_handoff = true)
+                if let Some(record) = record {
+                    record.is_handoff = true;
+                }
             })
             .await?;
         Ok(url.trim_start_matches("put://").to_owned())

@@ -159,10 +159,11 @@ async fn feed_watchdog() {
 }
 
 async fn serve(config: Config, extra: ExtraConfig) -> anyhow::Result<()> {
-    // Before the cache is opened, which may take longer than the watchdog waits.
+    // This starts before the cache is opened, which may take longer than the watchdog waits.
     tokio::spawn(feed_watchdog());
     let mut term = signal(SignalKind::terminate())?;
     let mut int = signal(SignalKind::interrupt())?;
+
     let registries: Vec<String> = config.registries.iter().map(|registry| registry.name.clone()).collect();
     let mirrors: Vec<String> = config.mirrors.iter().map(|mirror| mirror.url.to_string()).collect();
     let data_dir = config.data_dir.display().to_string();
@@ -188,6 +189,7 @@ async fn serve(config: Config, extra: ExtraConfig) -> anyhow::Result<()> {
         mirrors = mirrors.join(","),
         "nydus-p2p is ready"
     );
+
     let quit = CancellationToken::new();
     let mut running = tokio::spawn(mirror.run(quit.clone()));
     let name = tokio::select! {

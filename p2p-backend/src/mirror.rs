@@ -41,6 +41,7 @@ use crate::counters::Metrics;
 use crate::handoffs::Handoffs;
 use crate::orders::Order;
 use crate::origin::Listener;
+use crate::proxy::Proxy;
 use crate::proxy::listener::StallGuard;
 use crate::proxy::request::RequestParser;
 use crate::serve::range;
@@ -108,7 +109,8 @@ pub enum MirrorError {
     Node(#[from] NodeError),
     /// The control socket cannot be opened.
     #[error(
-        "cannot listen on the operator's socket control.sock in data_dir: {0}; check the directory's owner, its disk, and that its path is shorter than 90 bytes"
+        "cannot listen on the operator's socket control.sock in data_dir: {0}; check the directory's owner, its \
+         disk, and that its path is shorter than 90 bytes"
     )]
     Control(std::io::Error),
     /// The random source cannot be read.
@@ -190,6 +192,7 @@ impl Mirror {
             source: std::io::Error::other(join),
         });
         let store = store??;
+
         let mut secret = [0; 32];
         let mut id = [0; 8];
         let mut random = std::fs::File::open("/dev/urandom").map_err(MirrorError::Random)?;
@@ -207,15 +210,8 @@ impl Mirror {
 
         let identity = swarm.as_ref().map(|bound| bound.identity().clone());
 
-        let parser = RequestParser {
-            registries: settings
-                .registries
-                .iter()
-                .map(|registry| registry.name.clone())
-                .collect(),
-            default_registry: Some(settings.default_registry.clone()).filter(|name| !name.is_empty()),
-            id,
-        };
+        let parser = request_parser(&settings, id);
+
         let auth_file = AuthCacheFile::new(&settings.data_dir);
         let saved = auth_file.clone();
         let saved = tokio::task::spawn_blocking(move || saved.read(SystemTime::now()))
@@ -231,6 +227,7 @@ impl Mirror {
         services
             .driver
             .auth_cache(|cache, now| cache.restore(services.keys, &grants, now));
+
         let pod_listener = match settings.pod_listen {
             Some(address) => Some(listen("pod_listen", address).await?),
             None => None,
@@ -244,6 +241,7 @@ impl Mirror {
             listen: listeners[0].local_addr().unwrap_or(settings.listen),
             data_dir: settings.data_dir.clone(),
         };
+
         let features = Features::open(&services, &settings, parser, health.listen).await;
         let TimeLimits { drain, stall, .. } = settings.timeouts;
         let rules = settings.proxy.rules.clone();
@@ -300,8 +298,11 @@ impl Mirror {
         let driver = &services.driver;
         let in_cluster = self.swarm.is_some();
         let quit = quit.child_token();
-        self.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        for warning in self.warnings.iter() {
+            tracing::warn!("{warning}");
+        }
         nydus_host::private::check_dir(&self.health.data_dir);
+
         let node = self.swarm.and_then(|bound| {
             let failed = |error| tracing::error!(%error, "could not start the swarm; this node runs without peers");
             let routes = self.features.peer_routes(services);
@@ -311,6 +312,7 @@ impl Mirror {
                 .ok()
         });
         driver.start(node).await;
+
         let Services { peers, documents, .. } = services.clone();
         services.tasks.spawn(async move {
             jobs::idle(peers.await_joining(JOIN_LIMIT)).await;
@@ -322,32 +324,15 @@ impl Mirror {
         let front = self.front;
         self.features.start(&services.tasks);
         let control = tokio::spawn(self.control.run(services.clone(), self.features.clone()));
+
         let [mirror, healthy, numbers] = self.listeners;
-        let server = front.proxy.clone();
-        let measured = services.clone();
+        let proxy = front.proxy.clone();
         let answers = front.routes(Listener::Node);
         let pods = self
             .pod_listener
             .map(|listener| (listener, front.routes(Listener::Pods)));
-        let health = self.health.clone();
-        let health = Router::new().route(
-            "/healthy",
-            get(move |RawQuery(query)| {
-                let health = health.clone();
-                async move { health.answer(query.as_deref()).await }
-            }),
-        );
-        let metrics = Router::new().route(
-            "/metrics",
-            get(move || async move {
-                server.count_bypasses();
-                measured.driver.update_metrics();
-                let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-                ([(CONTENT_TYPE, kind)], measured.metrics.text())
-            }),
-        );
-        let tracker = services.tasks.jobs().clone();
-        let metrics = metrics.route(jobs::ROUTE, get(async move || Json(tracker.report())));
+        let health = health_routes(self.health.clone());
+        let metrics = metrics_routes(services, proxy);
         let metrics = metrics.merge(status::page::routes(
             self.features.status.clone(),
             self.shows_private_names,
@@ -357,6 +342,7 @@ impl Mirror {
         } else {
             metrics
         };
+
         let mut serving = JoinSet::new();
         let listeners = [(mirror, answers), (healthy, health), (numbers, metrics)]
             .into_iter()
@@ -370,6 +356,7 @@ impl Mirror {
                 }
             });
         }
+
         let keeping = async {
             loop {
                 tokio::time::sleep(SAVE_INTERVAL).await;
@@ -384,19 +371,61 @@ impl Mirror {
                 quit.cancel();
             }
         }
+
         control.abort();
         // Its socket must be gone before another mirror can take the directory.
         drop(control.await);
-        // One deadline for the whole shutdown, because the service manager has one too.
+        // The whole shutdown has one deadline, because the service manager has one too.
         let end = tokio::time::Instant::now() + self.drain;
         driver.leave(end).await;
         let drained = async { while serving.join_next().await.is_some() {} };
         if tokio::time::timeout_at(end, drained).await.is_err() {
-            tracing::warn!(after = ?self.drain, "drain timeout: aborting the open requests; raise timeouts.drain to let them finish");
+            tracing::warn!(
+                after = ?self.drain,
+                "drain timeout: aborting the open requests; raise timeouts.drain to let them finish"
+            );
             serving.shutdown().await;
         }
         services.close(end).await;
         save_grants(driver, services.keys, self.auth_file.clone()).await;
+    }
+}
+
+fn health_routes(health: Health) -> Router {
+    Router::new().route(
+        "/healthy",
+        get(move |RawQuery(query)| {
+            let health = health.clone();
+            async move { health.answer(query.as_deref()).await }
+        }),
+    )
+}
+
+/// Serves the metrics and the report of background jobs.
+fn metrics_routes(services: &Services, proxy: Arc<Proxy>) -> Router {
+    let measured = services.clone();
+    let metrics = Router::new().route(
+        "/metrics",
+        get(move || async move {
+            proxy.count_bypasses();
+            measured.driver.update_metrics();
+            let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+            ([(CONTENT_TYPE, kind)], measured.metrics.text())
+        }),
+    );
+    let tracker = services.tasks.jobs().clone();
+    metrics.route(jobs::ROUTE, get(async move || Json(tracker.report())))
+}
+
+fn request_parser(settings: &Settings, id: String) -> RequestParser {
+    RequestParser {
+        registries: settings
+            .registries
+            .iter()
+            .map(|registry| registry.name.clone())
+            .collect(),
+        default_registry: Some(settings.default_registry.clone()).filter(|name| !name.is_empty()),
+        id,
     }
 }
 
@@ -428,7 +457,10 @@ async fn infer_deliveries(services: &Services, data_dir: &Path) -> Vec<Digest> {
         Ok(_) => crate::sources::migration::infer_deliveries(&own),
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Vec::new(),
         Err(error) => {
-            tracing::warn!(%error, "could not upgrade data_dir, so cached models may not open in an outage; check its disk");
+            tracing::warn!(
+                %error,
+                "could not upgrade data_dir, so cached models may not open in an outage; check its disk"
+            );
             Vec::new()
         }
     };

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 
 use crate::cache::store::Store;
 use crate::collections::address::{Address, Addresses};
-use crate::collections::ledger::{Claim, Ledger};
+use crate::collections::ledger::{Ledger, PeerSums};
 use crate::collections::lister::Lister;
 use crate::collections::listing::{Listing, Shape};
 use crate::collections::reading::Reader;
@@ -142,24 +142,12 @@ impl Models {
         wanted: Option<&Digest>,
         progress: &Progress,
     ) -> Result<Image, Error> {
-        listing.require_files()?;
-        if listing.address.image_repository().is_none() {
-            return Err(Error::Invalid(format!(
-                "{} cannot be an image; name a whole model, an artifact or an upload, and choose among a model's files with --include",
-                listing.address
-            )));
-        }
-        let files = listing.distinct().filter(|file| file.size > 0).count();
-        if files > MAX_BLOBS {
-            return Err(Error::Invalid(format!(
-                "{} has {files} different files, and an image takes {MAX_BLOBS}; copy it with `nydusctl get`, or pack it with nydusify",
-                listing.address
-            )));
-        }
+        check_fits_image(listing)?;
         // A manifest or a tree can name any blob, and the sums of a blob open it in nydusd's cache.
         if let Address::Artifact { .. } | Address::Hub { .. } = listing.address {
             Box::pin(self.reader.admit_all(listing, caller)).await?;
         }
+
         let image = match self.known_sums(listing).await {
             Some(sums) => self.build(listing, sums).await?,
             None => match self.image_of_peers(listing, caller, wanted).await {
@@ -170,13 +158,14 @@ impl Models {
                 }
             },
         };
+
         let parts: Vec<Digest> = image.parts().map(|part| part.digest).collect();
         self.revisions.note_image(&listing.address, &parts).await;
         match wanted.filter(|wanted| image.part(wanted).is_none()) {
             None => Ok(image),
             Some(wanted) => Err(Error::Missing(format!(
-                "sha256:{wanted} is no image that this cluster knows, and {} is sha256:{}; pull its commit as a tag once, or use the name \
-                 that `nydusctl image` prints",
+                "sha256:{wanted} is no image that this cluster knows, and {} is sha256:{}; pull its commit as a tag \
+                 once, or use the name that `nydusctl image` prints",
                 listing.address, image.index.digest
             ))),
         }
@@ -202,6 +191,7 @@ impl Models {
         self.documents.keep(key_of(id), &document, None).await;
     }
 
+    /// Builds the image from the checksums of a peer, if it has the part `wanted`, or else if their signer is trusted.
     async fn image_of_peers(
         self: &Arc<Self>,
         listing: &Arc<Listing>,
@@ -210,19 +200,19 @@ impl Models {
     ) -> Option<Image> {
         let id = listing.id();
         let url = listing.url();
-        let theirs = if wanted.is_some() || self.trusts_sums {
-            self.documents.hint_of_peers(key_of(&id)).await?
-        } else {
+        if wanted.is_none() && !self.trusts_sums {
             return None;
-        };
+        }
+        let theirs = self.documents.hint_of_peers(key_of(&id)).await?;
         let image = self.build(listing, theirs.body.clone()).await.ok()?;
         if let Some(wanted) = wanted {
             return image.part(wanted).is_some().then_some(image);
         }
+
         let signer = self
             .peers
             .trusted_signer(&id, &theirs.body, &hex::decode(theirs.header(SIGNATURE)?).ok()?)?;
-        let claim = Claim {
+        let claim = PeerSums {
             signer: signer.0,
             layer: image.layer.digest.to_string(),
             is_refuted: false,
@@ -235,14 +225,18 @@ impl Models {
         {
             return None;
         }
+
         // Without a record a restart would forget the proof.
         let noted = self
             .ledger
-            .update(listing, move |record| _ = record.claims.insert(claim))
+            .update(listing, move |record| {
+                record.claims.insert(claim);
+            })
             .await;
-        noted
-            .inspect_err(|error| tracing::debug!(url, %error, "a peer's checksums are not used"))
-            .ok()?;
+        if let Err(error) = noted {
+            tracing::debug!(url, %error, "a peer's checksums are not used");
+            return None;
+        }
         lock(&self.callers).insert(url, caller.clone());
         Some(image)
     }
@@ -273,6 +267,7 @@ impl Models {
             outcome: watch::Sender::new(None),
         });
         running.insert(id, proof.clone());
+
         let own = self.clone();
         let task = proof.clone();
         let listing = listing.clone();
@@ -284,13 +279,21 @@ impl Models {
                     tokio::time::sleep(left).await;
                 }
             };
-            tracing::info!(url = listing.url(), size = listing.size(), "reading the files of an image");
+            tracing::info!(
+                url = listing.url(),
+                size = listing.size(),
+                "reading the files of an image"
+            );
             if let Some(room) = own.lacking_room(&listing).filter(|_| !is_awaited) {
                 tracing::warn!(
-                    url = listing.url(), size = %Size(listing.size()), room = %Size(room), remedy = own.room_remedy(&listing),
+                    url = listing.url(),
+                    size = %Size(listing.size()),
+                    room = %Size(room),
+                    remedy = own.room_remedy(&listing),
                     "the files of an image do not fit into the cache, and may be downloaded twice"
                 );
             }
+
             let outcome = tokio::select! {
                 outcome = own.reader.prove(&listing, &caller, urgency, &task.progress) => outcome,
                 () = abandoned() => Err(Error::Unavailable("no pull waits for it any more".into())),
@@ -303,12 +306,14 @@ impl Models {
                 }
                 Err(error) => tracing::warn!(url = listing.url(), %error, "could not read the files of an image"),
             }
+
             let is_kept = outcome.is_ok() && !own.documents.disk().has(&key_of(&id));
             // A caller that starts over after a failure must not find this proof again.
             if !is_kept {
                 lock(&own.running).remove(&id);
             }
-            task.outcome.send_replace(Some(outcome.map_err(|error| error.about(&listing.address))));
+            task.outcome
+                .send_replace(Some(outcome.map_err(|error| error.about(&listing.address))));
             if is_kept {
                 idle(abandoned()).await;
                 lock(&own.running).remove(&id);
@@ -372,14 +377,13 @@ impl Models {
             .filter(|claim| !claim.is_refuted && claim.layer != layer)
         {
             let signer = Peer(claim.signer);
-            listing
-                .distinct()
-                .take(1)
-                .for_each(|file| self.driver.distrust(signer, file.object));
+            if let Some(file) = listing.distinct().next() {
+                self.driver.distrust(signer, file.object);
+            }
             tracing::error!(
                 url, %signer, layer = claim.layer,
-                "a peer has signed false checksums, and containers of this image may have read wrong bytes; `nydusctl cache ls` names them: \
-                 stop them, and remove the image"
+                "a peer has signed false checksums, and containers of this image may have read wrong bytes; \
+                 `nydusctl cache ls` names them: stop them, and remove the image"
             );
         }
         let judged = self.ledger.update(listing, move |record| {
@@ -387,7 +391,7 @@ impl Models {
                 .into_iter()
                 .filter(|claim| claim.layer != layer);
             record.claims = claims
-                .map(|claim| Claim {
+                .map(|claim| PeerSums {
                     is_refuted: true,
                     ..claim
                 })
@@ -416,8 +420,9 @@ impl Models {
         }
         if name.len() > MAX_NAME {
             return Err(Error::Invalid(format!(
-                "this selection needs a name of {} characters, and that of an image has at most {MAX_NAME}; choose whole folders or \
-                 files that follow each other, append `--WORD` to the revision, or copy the files with `nydusctl get`",
+                "this selection needs a name of {} characters, and that of an image has at most {MAX_NAME}; choose \
+                 whole folders or files that follow each other, append `--WORD` to the revision, or copy the files \
+                 with `nydusctl get`",
                 name.len()
             )));
         }
@@ -485,4 +490,25 @@ impl Models {
             ))
         })
     }
+}
+
+/// Fails if no image can be made of a listing.
+fn check_fits_image(listing: &Listing) -> Result<(), Error> {
+    listing.require_files()?;
+    if listing.address.image_repository().is_none() {
+        return Err(Error::Invalid(format!(
+            "{} cannot be an image; name a whole model, an artifact or an upload, and choose among a model's \
+                      files with --include",
+            listing.address
+        )));
+    }
+    let files = listing.distinct().filter(|file| file.size > 0).count();
+    if files > MAX_BLOBS {
+        return Err(Error::Invalid(format!(
+            "{} has {files} different files, and an image takes {MAX_BLOBS}; copy it with `nydusctl get`, or \
+                      pack it with nydusify",
+            listing.address
+        )));
+    }
+    Ok(())
 }

@@ -110,12 +110,15 @@ impl Table {
     fn note(&mut self, key: Key, rank: Rank, text: &str, blobs: impl IntoIterator<Item = (Digest, u64)>) -> &mut Name {
         let name = self.names.entry(key).or_insert_with(|| Name { key, ..Name::default() });
         if name.text.is_empty() || (rank == Rank::Full && name.text != text && name.text != shortened(text)) {
-            (name.text, name.rank, self.is_changed) = (shortened(text), rank, true);
+            name.text = shortened(text);
+            name.rank = rank;
+            self.is_changed = true;
         }
         name.used = seconds_since_1970();
         for (digest, size) in blobs {
             if name.blobs.len() < MAX_BLOBS / 2 && name.blobs.insert(self::key(&[&digest.0]), size).is_none() {
-                (self.blobs, self.is_changed) = (self.blobs + 1, true);
+                self.blobs += 1;
+                self.is_changed = true;
             }
         }
         while self.names.len() > MAX_NAMES || self.blobs > MAX_BLOBS {
@@ -174,9 +177,9 @@ impl Names {
         let tag = tag.map(str::to_owned).or_else(|| table.tags.get(&key).cloned());
         if let Some(tag) = &tag {
             let children = manifest.manifests.iter().filter_map(Descriptor::sha256);
-            children
-                .take(MAX_NAMES)
-                .for_each(|child| table.note_tag(origin, &child, tag));
+            for child in children.take(MAX_NAMES) {
+                table.note_tag(origin, &child, tag);
+            }
         }
         let (rank, text) = match tag {
             _ if manifest.layers.is_empty() => return None,

@@ -237,6 +237,7 @@ impl Worker {
         if let Some(snapshot) = snapshot {
             self.catch_up(&snapshot).await;
         }
+
         let take = |part: Part| {
             let own = self.clone();
             let context = part.pieces.is_some().then(|| admit(part.clone()));
@@ -244,14 +245,11 @@ impl Worker {
                 match context {
                     Some(context) if unless_held => own.take_unheld(&part, context.await?).await,
                     Some(context) => {
-                        own.take(
-                            &part,
-                            FetchContext {
-                                is_bulk: true,
-                                ..context.await?
-                            },
-                        )
-                        .await
+                        let context = FetchContext {
+                            is_bulk: true,
+                            ..context.await?
+                        };
+                        own.take(&part, context).await
                     }
                     None => own.confirm(&part).await,
                 }
@@ -310,7 +308,9 @@ impl Worker {
         let pieces = part.pieces.clone().unwrap_or_default();
         let limit = self.upstreams.whole_blob();
         // What is cached already must not make room for the rest.
-        pieces.clone().for_each(|piece| pin.touch(piece));
+        for piece in pieces.clone() {
+            pin.touch(piece);
+        }
         match tokio::time::timeout(
             limit * 2,
             self.driver

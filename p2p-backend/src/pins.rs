@@ -91,14 +91,19 @@ impl Pins {
                 .change(record.url.clone(), |record| *record = Some(scoped))
                 .await
             {
-                tracing::warn!(url = record.url, %error, "could not update a record; if it is that of a pin, repeat the pin");
+                tracing::warn!(
+                    url = record.url,
+                    %error,
+                    "could not update a record; if it is that of a pin, repeat the pin"
+                );
             }
         }
     }
 
     /// Returns the cached and the kept items, and the blobs of each source. Blocks.
     pub(crate) fn items(&self) -> (Vec<Item>, BTreeMap<String, BTreeSet<String>>) {
-        let (store, mut by_source) = (&self.store, BTreeMap::<String, BTreeSet<String>>::new());
+        let store = &self.store;
+        let mut by_source = BTreeMap::<String, BTreeSet<String>>::new();
         let is_listed = |record: &&Arc<Record>| {
             record.keeps() || !record.claims.is_empty() || record.digests().any(|(blob, _)| store.has(&blob))
         };
@@ -113,6 +118,7 @@ impl Pins {
             .filter(|item| !item.url.starts_with("oci:"))
             .flat_map(|item| item.blobs.clone())
             .collect();
+
         for document in self.documents.disk().files() {
             let Some(blob) = self
                 .scopes
@@ -126,6 +132,7 @@ impl Pins {
                 .entry(document.head.source.clone())
                 .or_default()
                 .insert(blob.clone());
+
             let Some(mut address) = document
                 .header(LOCATOR)
                 .and_then(|locator| self.addresses.of_locator(&document.head.source, locator))
@@ -140,11 +147,9 @@ impl Pins {
                 let item = items
                     .entry(url.clone())
                     .or_insert_with(|| Item { url, ..Item::default() });
-                item.size += if item.blobs.insert(blob) {
-                    document.head.size.unwrap_or(0)
-                } else {
-                    0
-                };
+                if item.blobs.insert(blob) {
+                    item.size += document.head.size.unwrap_or(0);
+                }
             }
         }
         (items.into_values().collect(), by_source)
@@ -199,6 +204,7 @@ impl Pins {
                 unreached,
             });
         }
+
         let own = self.clone();
         let (mut items, _) = self.tasks.blocking(move || own.items()).await;
         // The cache knows commits and digests, so a URL without a revision names them all.
@@ -230,9 +236,14 @@ impl Pins {
                 "{url} is not {state} on this node; see `nydusctl cache ls`"
             )));
         }
+
         for item in &items {
             self.ledger
-                .change(item.url.clone(), |record| record.iter_mut().for_each(unpin))
+                .change(item.url.clone(), |record| {
+                    if let Some(record) = record {
+                        unpin(record);
+                    }
+                })
                 .await?;
         }
         let blobs = items
@@ -258,14 +269,16 @@ impl Pins {
             return Ok(());
         }
         let changed = self.ledger.change(record.url.clone(), move |record| {
-            record
-                .iter_mut()
-                .filter(|record| is_over(record.pinned_until))
-                .for_each(unpin);
-            record
-                .iter_mut()
-                .filter(|record| is_over(record.expires))
-                .for_each(|record| record.replica = None);
+            if let Some(record) = record.as_mut()
+                && is_over(record.pinned_until)
+            {
+                unpin(record);
+            }
+            if let Some(record) = record.as_mut()
+                && is_over(record.expires)
+            {
+                record.replica = None;
+            }
             record.take_if(|record| is_over(record.expires) && !record.keeps());
         });
         let changed = changed.await;
@@ -335,11 +348,17 @@ impl Pins {
             record.documents.extend(documents.iter().map(ToString::to_string));
         };
         self.ledger
-            .change(url.to_owned(), |record| record.iter_mut().for_each(note))
+            .change(url.to_owned(), move |record| {
+                if let Some(record) = record {
+                    note(record);
+                }
+            })
             .await
     }
 }
 
 fn unpin(record: &mut Record) {
-    (record.pinned_until, record.aliases, record.documents) = Default::default();
+    record.pinned_until = None;
+    record.aliases.clear();
+    record.documents.clear();
 }

@@ -171,37 +171,11 @@ impl Preheater {
         };
         let ((named, caller), loan) = self.providers.with_loan(&asked.url, caller, resolve).await?;
         let listing = self.lister.with_signed_indexes(&named, &caller).await;
-        if let Address::Put { .. } = listing.address {
-            return Err(Error::Invalid(
-                "a put stays only on its replicas; repeat it with `--replicas`".into(),
-            ));
-        }
-        // The first order refuses what exceeds the whole cache. It cannot tell the pins of this listing from others.
-        let room = self.store.room_for(&listing.blobs());
-        if room < listing.size() && self.store.can_keep(listing.size()) {
-            return Err(Error::NoRoom(format!(
-                "{}: no room for {} on this node, whose pins and uploads leave {}; {}, or use `nydusctl cache unpin`",
-                listing.address,
-                Size(listing.size()),
-                Size(room),
-                self.store.remedy(listing.size())
-            )));
-        }
-        for file in listing.distinct() {
-            if let Origin::Source { name, locator } = Origin::parse(&file.origin) {
-                self.catalog.note_name(name, locator, file.object, file.size);
-            }
-        }
-        if let Address::Artifact {
-            registry,
-            repository,
-            revision,
-        } = &listing.address
-        {
-            self.naming.publish_if_public(registry, repository, revision);
-        }
+        self.check_keepable(&listing)?;
+        self.note_names(&listing);
         self.peers.await_joining(JOINING).await;
         self.lister.prepare_for_outage(&listing, &caller).await?;
+
         let (own, mut others) = self.peers.members();
         let is_in_zone = |zone: &str| asked.zone.as_deref().is_none_or(|wanted| wanted == zone);
         let mut counts = is_in_zone(own.as_ref().map_or("", |own| &own.zone));
@@ -216,9 +190,10 @@ impl Preheater {
                 "no node is in the zone {zone:?}; the cluster has {zones:?}"
             )));
         }
-        // In an order that a repetition finds again, and that differs between collections.
+        // A repeated preheat finds the same order of nodes, and another collection gets another order.
         let id = listing.id();
         others.sort_by_cached_key(|member| *blake3::keyed_hash(&member.peer().0, &id.0).as_bytes());
+
         let wanted = asked
             .nodes
             .map_or(others.len() + usize::from(counts), |nodes| nodes.get() as usize);
@@ -256,6 +231,7 @@ impl Preheater {
             never = run.pause.watch(|known| self.worker.watch_demand(known)) => match never {},
         };
         read.map_err(|why| Error::Unavailable(format!("{}: this node could not read it: {why}", listing.address)))?;
+
         let mut report = lock(report).clone();
         if listing.shape == (Shape::Layers { bootstrap: None }) {
             report.plain_blobs = named
@@ -267,6 +243,44 @@ impl Preheater {
         let url = &report.url;
         tracing::info!(url, size = report.size, complete, wanted, "preheat ended");
         Ok(report)
+    }
+
+    /// Refuses a put, and a listing for which the pins and uploads of this node leave no room.
+    fn check_keepable(&self, listing: &Listing) -> Result<(), Error> {
+        if let Address::Put { .. } = listing.address {
+            return Err(Error::Invalid(
+                "a put stays only on its replicas; repeat it with `--replicas`".into(),
+            ));
+        }
+        // The first order refuses what exceeds the whole cache. It cannot tell the pins of this listing from others.
+        let room = self.store.room_for(&listing.blobs());
+        if room < listing.size() && self.store.can_keep(listing.size()) {
+            return Err(Error::NoRoom(format!(
+                "{}: no room for {} on this node, whose pins and uploads leave {}; {}, or use `nydusctl cache unpin`",
+                listing.address,
+                Size(listing.size()),
+                Size(room),
+                self.store.remedy(listing.size())
+            )));
+        }
+        Ok(())
+    }
+
+    /// Records the names of the files of sources, and publishes that of a public artifact.
+    fn note_names(&self, listing: &Listing) {
+        for file in listing.distinct() {
+            if let Origin::Source { name, locator } = Origin::parse(&file.origin) {
+                self.catalog.note_name(name, locator, file.object, file.size);
+            }
+        }
+        if let Address::Artifact {
+            registry,
+            repository,
+            revision,
+        } = &listing.address
+        {
+            self.naming.publish_if_public(registry, repository, revision);
+        }
     }
 }
 
@@ -296,6 +310,7 @@ impl Run<'_> {
         let confirmations = (0..all).find(|at| !fetches(at)).unwrap_or(all);
         let mut state = State::Complete;
         let mut in_flight = IN_FLIGHT;
+        // The first order runs alone, then those that fetch, and last those that confirm.
         let mut phases = VecDeque::from([0..1, 1..confirmations, confirmations..all]);
         let mut may_repeat = true;
         while let Some(phase) = phases.pop_front().filter(|_| state == State::Complete) {
@@ -303,12 +318,12 @@ impl Run<'_> {
                 let work = || persist(move || attempt(at));
                 // After a pause the hash of a confirmation would start over.
                 let can_pause = (1..confirmations).contains(&at);
-                if can_pause {
+                let outcome = if can_pause {
                     self.pause.around(work).await
                 } else {
                     work().await
-                }
-                .map(|()| at)
+                };
+                outcome.map(|()| at)
             };
             let mut waiting = phase.map(carry_out);
             let mut running = FuturesOrdered::new();
@@ -323,6 +338,7 @@ impl Run<'_> {
                     None => break,
                 }
             }
+
             // A file that has not matched its hash is dropped, and the origin may send it right the second time.
             if phases.is_empty() && state != State::Complete && std::mem::take(&mut may_repeat) {
                 state = State::Complete;
@@ -336,7 +352,7 @@ impl Run<'_> {
 
     async fn read(&self, listing: &Listing, caller: &Caller, loan: &Loan) -> Result<(), String> {
         let own = self.preheater;
-        // For each part again, because tokens expire.
+        // Each part is admitted anew, because tokens expire.
         let admit = |part: Part| async move {
             let file = listing.find(part.object()).ok_or("a file has left the listing")?;
             own.reader
@@ -351,6 +367,7 @@ impl Run<'_> {
             }
             outcome.map_err(State::Failed)
         };
+
         let begin = Instant::now();
         let mut window = Window::new(BOUNDS);
         let done = |at: usize| {
@@ -371,9 +388,12 @@ impl Run<'_> {
                 IN_FLIGHT
             }
         };
+
         let state = tokio::select! {
             state = self.follow(0, attempt, done) => state,
-            why = self.await_outage(listing, caller, loan) => State::Failed(format!("{why}; repeat the command when its origin is back")),
+            why = self.await_outage(listing, caller, loan) => {
+                State::Failed(format!("{why}; repeat the command when its origin is back"))
+            }
         };
         match state {
             State::Failed(why) => {
@@ -428,7 +448,11 @@ impl Run<'_> {
             let mut read = self.read.subscribe();
             let has_failed = async move { read.wait_for(Option::is_none).await.is_ok() };
             tokio::select! {
-                state = self.follow(node, |at| self.send(node, &member, at), |_| IN_FLIGHT) => if state == State::Complete { return },
+                state = self.follow(node, |at| self.send(node, &member, at), |_| IN_FLIGHT) => {
+                    if state == State::Complete {
+                        return;
+                    }
+                }
                 _ = has_failed => return,
                 never = self.pause.watch(|known| self.watch_demand(&member, known)) => match never {},
             }

@@ -255,55 +255,58 @@ impl Proxy {
             .cloned()
             .filter(|_| request.version >= Version::HTTP_2);
         let uri = path.map_or_else(|| request.uri.clone(), Uri::from);
-        match self.parser.read(&request.method, &uri, &request.headers) {
-            Err(refused) => ("refused", Err(refused.into()), None),
-            Ok(mut parsed) => {
-                // Without its token, the caller is challenged anew.
-                if request
-                    .headers
-                    .get(CHALLENGER)
-                    .is_some_and(|named| Some(named) != self.challenger(&parsed).as_ref())
-                {
-                    parsed.authorization = None;
-                }
-                let registry = parsed.registry.as_deref().unwrap_or_default();
-                parsed.authorization = self
-                    .upstreams
-                    .meant_for(registry, parsed.authorization.as_ref())
-                    .cloned();
-                let kind = match parsed.target {
-                    Target::Ping => "ping",
-                    Target::Blob { .. } => "blob",
-                    Target::Manifest { .. } | Target::Tag { .. } => "manifest",
-                    Target::Other { .. } | Target::Profile { .. } => "other",
+        let mut parsed = match self.parser.read(&request.method, &uri, &request.headers) {
+            Ok(parsed) => parsed,
+            Err(refused) => return ("refused", Err(refused.into()), None),
+        };
+        self.drop_foreign_token(request, &mut parsed);
+
+        let kind = match parsed.target {
+            Target::Ping => "ping",
+            Target::Blob { .. } => "blob",
+            Target::Manifest { .. } | Target::Tag { .. } => "manifest",
+            Target::Other { .. } | Target::Profile { .. } => "other",
+        };
+        let outcome = match self.requests.clone().try_acquire_owned() {
+            Ok(permit) => {
+                let body = (request.method == Method::PUT).then_some(body);
+                let answer = self.execute(&parsed, &request.headers, body, permit).await;
+                let answer = match answer {
+                    Ok(answer) => Ok(answer),
+                    Err(failure) => self.recover(&parsed, failure).await,
                 };
-                let outcome = match self.requests.clone().try_acquire_owned() {
-                    Ok(permit) => {
-                        let body = (request.method == Method::PUT).then_some(body);
-                        let answer = self.execute(&parsed, &request.headers, body, permit).await;
-                        let answer = match answer {
-                            Ok(answer) => Ok(answer),
-                            Err(failure) => self.recover(&parsed, failure).await,
-                        };
-                        answer.and_then(|answer| apply_preconditions(&request.headers, answer))
-                    }
-                    Err(_) => Err(Failure::Overloaded),
-                };
-                self.watch_for_tokens(&parsed, outcome.as_ref().err());
-                self.note_pull(&parsed, &outcome);
-                outcome
-                    .iter()
-                    .for_each(|answer| self.naming.note_names(&parsed, answer.headers()));
-                let is_challenge = outcome
-                    .as_ref()
-                    .is_err_and(|failure| failure.status() == StatusCode::UNAUTHORIZED);
-                (
-                    kind,
-                    outcome,
-                    if is_challenge { self.challenger(&parsed) } else { None },
-                )
+                answer.and_then(|answer| apply_preconditions(&request.headers, answer))
             }
+            Err(_) => Err(Failure::Overloaded),
+        };
+
+        self.watch_for_tokens(&parsed, outcome.as_ref().err());
+        self.note_pull(&parsed, &outcome);
+        if let Ok(answer) = &outcome {
+            self.naming.note_names(&parsed, answer.headers());
         }
+        let is_challenge = outcome
+            .as_ref()
+            .is_err_and(|failure| failure.status() == StatusCode::UNAUTHORIZED);
+        let challenger = if is_challenge { self.challenger(&parsed) } else { None };
+        (kind, outcome, challenger)
+    }
+
+    /// Removes an authorization that is meant for another host.
+    fn drop_foreign_token(&self, request: &Parts, parsed: &mut ParsedRequest) {
+        // Without its token, the caller is challenged anew.
+        if request
+            .headers
+            .get(CHALLENGER)
+            .is_some_and(|named| Some(named) != self.challenger(parsed).as_ref())
+        {
+            parsed.authorization = None;
+        }
+        let registry = parsed.registry.as_deref().unwrap_or_default();
+        parsed.authorization = self
+            .upstreams
+            .meant_for(registry, parsed.authorization.as_ref())
+            .cloned();
     }
 
     /// Turns an outage into what the mirror has learned before it, where that helps the caller.
@@ -384,6 +387,7 @@ impl Proxy {
             .inc_by(lock(&self.challenged).expire(Instant::now()));
     }
 
+    /// Hands a parsed request to the component that serves its target.
     async fn execute(
         self: &Arc<Self>,
         parsed: &ParsedRequest,
@@ -399,6 +403,7 @@ impl Proxy {
         let Some(registry) = parsed.registry.as_deref() else {
             return Ok(ping());
         };
+
         let content = |repo, digest: &Digest, kind| {
             let origin = Origin::Registry { registry, repo }.to_string();
             let access = self.scopes.access(&origin, Object(*digest)).by(caller);
@@ -430,6 +435,7 @@ impl Proxy {
                 has_own_way: parsed.has_own_way(),
             }
         };
+
         match &parsed.target {
             Target::Ping => self.forward(parsed, registry, "", "/v2/", headers, permit).await,
             Target::Other { repo, path } => self.forward(parsed, registry, repo, path, headers, permit).await,
@@ -472,6 +478,7 @@ impl Proxy {
             ..relayed(parsed)
         };
         let upstream = self.upstreams.send(Upstream::Registry, &call).await?;
+
         let mut answer = Response::new(Body::empty());
         *answer.status_mut() = upstream.status;
         let version = HeaderName::from_static("docker-distribution-api-version");
@@ -486,6 +493,7 @@ impl Proxy {
             version,
         ];
         copy_headers(&upstream.headers, names, &mut answer);
+
         if !parsed.head {
             let rest = stream::try_unfold((self.clone(), upstream, permit), async |mut state| {
                 let next = state.0.upstreams.next(&mut state.1).await;

@@ -75,6 +75,47 @@ impl Puts {
 
     /// Makes room for files, and returns those that are still needed. It may be repeated.
     pub(crate) async fn begin_put(&self, put: api::Put) -> Result<api::Upload, Error> {
+        self.check_terms(&put)?;
+        let address = PutId {
+            hash: [0; 20],
+            size: 0,
+            expires: 0,
+        }
+        .address();
+        let listing = Listing::new(
+            address,
+            &put.name,
+            Shape::Directory,
+            files_of(&put.name, put.is_file, &put.files)?,
+        )?;
+        let _reservation = self.ledger.reserve(listing.blobs()).await?;
+
+        let mut missing = BTreeMap::new();
+        for file in listing.distinct() {
+            let pin = self.writer.pin_of(file).await?;
+            if !self.driver.checker().is_whole(&pin).await {
+                missing.extend(
+                    file.sha256
+                        .map(|sha256| (sha256.to_string(), pin.next_absent(0).unwrap_or(0) * PIECE)),
+                );
+            }
+        }
+
+        let id = blake3::hash(&serde_json::to_vec(&put).map_err(std::io::Error::from)?).to_hex()[..32].to_owned();
+        lock(&self.uploads).insert(
+            id.clone(),
+            Arc::new(Upload {
+                put,
+                listing,
+                _reservation,
+                active: Instant::now().into(),
+            }),
+        );
+        Ok(api::Upload { id, missing })
+    }
+
+    /// Validates the expiry and the number of replicas.
+    fn check_terms(&self, put: &api::Put) -> Result<(), Error> {
         if put.expires <= seconds_since_1970() || u32::try_from(put.expires).is_err() {
             return Err(Error::Invalid(
                 "its end is in the past, or after the year 2105; give another --ttl".into(),
@@ -89,40 +130,7 @@ impl Puts {
                 put.replicas
             )));
         }
-        let address = PutId {
-            hash: [0; 20],
-            size: 0,
-            expires: 0,
-        }
-        .address();
-        let listing = Listing::new(
-            address,
-            &put.name,
-            Shape::Directory,
-            files_of(&put.name, put.is_file, &put.files)?,
-        )?;
-        let _reservation = self.ledger.reserve(listing.blobs()).await?;
-        let mut missing = BTreeMap::new();
-        for file in listing.distinct() {
-            let pin = self.writer.pin_of(file).await?;
-            if !self.driver.checker().is_whole(&pin).await {
-                missing.extend(
-                    file.sha256
-                        .map(|sha256| (sha256.to_string(), pin.next_absent(0).unwrap_or(0) * PIECE)),
-                );
-            }
-        }
-        let id = blake3::hash(&serde_json::to_vec(&put).map_err(std::io::Error::from)?).to_hex()[..32].to_owned();
-        lock(&self.uploads).insert(
-            id.clone(),
-            Arc::new(Upload {
-                put,
-                listing,
-                _reservation,
-                active: Instant::now().into(),
-            }),
-        );
-        Ok(api::Upload { id, missing })
+        Ok(())
     }
 
     fn upload(&self, id: &str) -> Result<Arc<Upload>, Error> {
@@ -173,6 +181,7 @@ impl Puts {
                     .map(|sha256| (sha256.to_string(), hex::encode(of_file.concat()))),
             );
         }
+
         let files = upload
             .listing
             .describe()?
@@ -197,6 +206,7 @@ impl Puts {
             index.push(b'\n');
             put = name_of(&index, expires)?;
         }
+
         let finished = async {
             let _index = self
                 .ledger
@@ -211,6 +221,7 @@ impl Puts {
             self.ledger.item(&listing.url())
         };
         let finished = finished.await;
+
         lock(&self.uploads).remove(id);
         if finished.is_err() {
             let blobs = upload

@@ -174,6 +174,7 @@ impl Settings {
             error: Box::new(error),
         };
         let file: Self = from_toml(text).map_err(malformed)?;
+
         let whole_blob = file.timeouts.whole_blob;
         if whole_blob < Duration::from_secs(1) || whole_blob > Duration::from_secs(3600) {
             let reason = format!("{whole_blob:?} is out of range; give 1s to 60m");
@@ -187,23 +188,11 @@ impl Settings {
             key: "min_free".into(),
             reason,
         })?;
-        let is_name = |name: &str| {
-            name.bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
-        };
-        if let Some(wrong) = file.allowed_hosts.iter().find(|name| name.is_empty() || !is_name(name)) {
-            let reason = format!(
-                "{:?} is no host name; write it without scheme, port and wildcard",
-                without_userinfo(wrong)
-            );
-            return Err(ConfigError::Value {
-                key: "allowed_hosts".into(),
-                reason,
-            });
-        }
+        file.check_allowed_hosts()?;
         source::check(&file.sources)?;
         file.proxy.check()?;
         file.handoff.iter().try_for_each(HandoffConfig::check)?;
+
         let with_url = file
             .registries
             .iter()
@@ -219,6 +208,24 @@ impl Settings {
             swarm_keys,
             ..file
         })
+    }
+
+    fn check_allowed_hosts(&self) -> Result<(), ConfigError> {
+        let is_name = |name: &str| {
+            name.bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
+        };
+        if let Some(wrong) = self.allowed_hosts.iter().find(|name| name.is_empty() || !is_name(name)) {
+            let reason = format!(
+                "{:?} is no host name; write it without scheme, port and wildcard",
+                without_userinfo(wrong)
+            );
+            return Err(ConfigError::Value {
+                key: "allowed_hosts".into(),
+                reason,
+            });
+        }
+        Ok(())
     }
 
     /// Returns the windows that the file names, or that a program has changed.

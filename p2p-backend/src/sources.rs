@@ -162,7 +162,8 @@ impl Sources {
         let mut request = Request::new(&parts, rest, endpoint.source.client.lends(listener))?;
         let is_shared = proxied.as_ref().is_none_or(|proxied| proxied.is_shared);
         if let Some(Proxied { query, filter, .. }) = proxied {
-            (request.query, request.credential.filter) = (query, filter);
+            request.query = query;
+            request.credential.filter = filter;
         }
         match kind {
             Kind::HuggingFace => Box::pin(hub::answer(endpoint, &request, body, permit)).await,
@@ -191,5 +192,7 @@ pub(crate) fn read_documents(bytes: &[u8]) {
     }
     hub::read_tree(bytes);
     read_page(bytes);
-    crate::cache::document::Document::decode(&bytes.to_vec().into()).inspect(|document| drop(document.row("a")));
+    if let Some(document) = crate::cache::document::Document::decode(&bytes.to_vec().into()) {
+        drop(document.row("a"));
+    }
 }

@@ -159,7 +159,7 @@ impl Status {
     async fn collect(self: &Arc<Self>, earlier: &[Node]) -> Collected {
         let time = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         let (own, mut others) = self.peers.members();
-        // In a large cluster, the nearest.
+        // In a large cluster, only the nearest members are asked.
         others.sort_by_key(|member| (Some(&member.zone) != own.as_ref().map(|own| &own.zone), member.address));
         let unasked = others.len().saturating_sub(MAX_ASKED);
         others.truncate(MAX_ASKED);
@@ -172,6 +172,7 @@ impl Status {
                 .take(MAX_ASKED)
                 .map(|member| down(member, vanished.into())),
         );
+
         // A node that has stopped answering keeps its name.
         for other in others.iter_mut().filter(|other| other.node.state == NodeState::Down) {
             let known = earlier.iter().find(|node| node.address == other.node.address);
@@ -185,6 +186,7 @@ impl Status {
                 summary,
             },
         );
+
         let join = move || {
             let cluster = |shows_private| Cluster {
                 time,
@@ -192,9 +194,9 @@ impl Status {
                 ..join::join(&others, shows_private)
             };
             let mut unshared = Unshared::default();
-            others
-                .iter()
-                .for_each(|other| registries::merge(&mut unshared, &other.summary.unshared));
+            for other in others.iter() {
+                registries::merge(&mut unshared, &other.summary.unshared);
+            }
             Collected {
                 full: cluster(true),
                 public: cluster(false),
@@ -256,14 +258,8 @@ impl Status {
     /// Blocks: it visits every cached blob.
     fn sum_up(&self) -> Summary {
         let metrics = &self.metrics;
-        let bytes = |source| metrics.bytes.get_or_create(&SourceLabel { source }).get();
-        let traffic = Traffic {
-            served: metrics.served.get(),
-            cache: bytes("cache"),
-            peers: bytes("peer"),
-            origin: bytes("registry") + bytes("mirror"),
-            sent: metrics.to_peers.get(),
-        };
+        let traffic = self.traffic();
+
         let failures = lock(&self.failures);
         let mut problems = Vec::from_iter(failures.problem());
         let unreadable = failures.images().into_iter().take(MAX_UNREADABLE).collect();
@@ -276,7 +272,10 @@ impl Status {
         );
         problems.extend(lock(&self.symptoms).observe(metrics));
         problems.extend(self.upstreams.links().problems());
-        problems.extend(self.driver.has_slow_route().then(|| SLOW_ROUTE.to_owned()));
+        if self.driver.has_slow_route() {
+            problems.push(SLOW_ROUTE.to_owned());
+        }
+
         let mut blobs = Inspector::of(&self.store).list();
         blobs.sort_unstable_by_key(|(_, blob, _)| std::cmp::Reverse(blob.cached));
         let fetching =
@@ -306,6 +305,18 @@ impl Status {
                 .map(|(digest, blob, _)| (key(&[&digest.0]), blob.cached))
                 .collect(),
             fetching: fetching.collect(),
+        }
+    }
+
+    fn traffic(&self) -> Traffic {
+        let metrics = &self.metrics;
+        let bytes = |source| metrics.bytes.get_or_create(&SourceLabel { source }).get();
+        Traffic {
+            served: metrics.served.get(),
+            cache: bytes("cache"),
+            peers: bytes("peer"),
+            origin: bytes("registry") + bytes("mirror"),
+            sent: metrics.to_peers.get(),
         }
     }
 }

@@ -54,7 +54,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cache::attestations::Attestations;
 use crate::cache::inflight::{FetchGroup, InflightPiece};
 use crate::cache::narrow;
-use crate::cache::pieces::{Claim, PieceLookup, PieceSource};
+use crate::cache::pieces::{PieceClaim, PieceLookup, PieceSource};
 use crate::cache::store::{Loss, Pin, Store};
 use crate::cluster::identity::Identity;
 use crate::cluster::{Node, SignedAttestation};
@@ -166,11 +166,12 @@ impl Driver {
         if let Some(node) = node {
             let own = self.clone();
             let restore = move || {
-                own.store.all().iter().for_each(|pin| own.advertise(pin));
-                own.tombstones
-                    .read(SystemTime::now())
-                    .into_iter()
-                    .for_each(|(object, lasts)| own.eraser().add_tombstone(object, lasts));
+                for pin in own.store.all().iter() {
+                    own.advertise(pin);
+                }
+                for (object, lasts) in own.tombstones.read(SystemTime::now()) {
+                    own.eraser().add_tombstone(object, lasts);
+                }
             };
             if let Err(error) = tokio::task::spawn_blocking(restore).await {
                 tracing::error!(%error, "cache not advertised; peers fetch its blobs elsewhere");
@@ -243,7 +244,9 @@ impl Driver {
             let mut commands = state.scheduler.step(self.now(), event);
             // Requests to peers last, so that they do not delay one to the registry.
             commands.sort_by_key(|command| matches!(command, Command::Request { .. }));
-            commands.into_iter().for_each(|command| own.execute(state, command));
+            for command in commands {
+                own.execute(state, command);
+            }
         }
         // Deadlines mostly move further away; one early wake-up costs less than following them.
         let wake = state.scheduler.wake();
@@ -256,9 +259,9 @@ impl Driver {
     /// Reports what is no [`Event`], and carries out the commands.
     fn tell(self: &Arc<Self>, report: impl FnOnce(&mut Scheduler, Time) -> Vec<Command>) {
         let state = &mut *self.state();
-        report(&mut state.scheduler, self.now())
-            .into_iter()
-            .for_each(|command| self.execute(state, command));
+        for command in report(&mut state.scheduler, self.now()) {
+            self.execute(state, command);
+        }
         self.feed_all(state, []);
     }
 
@@ -284,30 +287,26 @@ impl Driver {
         match command {
             Command::Request { outgoing, to, request } => self.requester().request(state, outgoing, to, request),
             Command::Cancel { outgoing } => {
-                state
-                    .peer_requests
-                    .remove(&outgoing)
-                    .into_iter()
-                    .for_each(|open| open.cancel());
+                if let Some(open) = state.peer_requests.remove(&outgoing) {
+                    open.cancel();
+                }
             }
             Command::Reject { outgoing, piece } => drop(state.take_arrived(outgoing, piece)),
             Command::Read(request) => registry_reads::read(self, state, request),
             Command::StopRead { reading } => {
-                state
-                    .reads
-                    .remove(&reading)
-                    .into_iter()
-                    .for_each(|read| read.task.abort());
+                if let Some(read) = state.reads.remove(&reading) {
+                    read.task.abort();
+                }
                 state.release(Owner::Read(reading));
             }
             Command::Attest { object, piece, sum } => self.attest(&object.0, piece, sum),
             Command::Keep { from, object, piece } => self.storer().keep(state, from, object, piece),
             Command::Drop { object, pieces } => self.discard(state, &object.0, &pieces),
-            Command::Verify { object } => self
-                .store
-                .held(&object.0)
-                .iter()
-                .for_each(|pin| self.checker().verify(pin)),
+            Command::Verify { object } => {
+                if let Some(pin) = self.store.held(&object.0) {
+                    self.checker().verify(&pin);
+                }
+            }
             Command::Trust { object, pieces } => self.note_proof(state, object.0, &pieces),
             Command::Unlink { object } => {
                 self.eraser().unlink(object.0);
@@ -347,7 +346,13 @@ impl Driver {
             } => {
                 self.metrics.quarantines.inc();
                 let digest = format!("sha256:{}", object.0);
-                tracing::warn!(%peer, ?misbehavior, %digest, piece, "peer quarantined for `swarm.quarantine`; check that node");
+                tracing::warn!(
+                    %peer,
+                    ?misbehavior,
+                    %digest,
+                    piece,
+                    "peer quarantined for `swarm.quarantine`; check that node"
+                );
             }
             Command::Count(incident) => self.metrics.count_incident(incident),
         }
@@ -357,10 +362,9 @@ impl Driver {
     pub(crate) fn update_metrics(&self) {
         self.store.report();
         self.upstreams.report();
-        self.state()
-            .scheduler
-            .registry_pieces()
-            .for_each(|(cause, total)| self.metrics.set_registry_pieces(cause, total));
+        for (cause, total) in self.state().scheduler.registry_pieces() {
+            self.metrics.set_registry_pieces(cause, total);
+        }
         self.metrics.slow_peers.set(self.slow_peers().len() as i64);
         self.metrics.incomplete.set(self.backfill.pending() as i64);
     }
@@ -435,7 +439,9 @@ impl Driver {
         let commands = state
             .scheduler
             .claim_size(self.now(), from, object, cached.unwrap_or(size));
-        commands.into_iter().for_each(|command| self.execute(state, command));
+        for command in commands {
+            self.execute(state, command);
+        }
         self.feed_all(state, []);
         cached.or(state.scheduler.known_size(&object))
     }
@@ -515,6 +521,7 @@ impl Driver {
         if claims.is_empty() {
             return Held::new();
         }
+
         reader.pieces.end = reader.pieces.start + claims.len() as u32;
         let pieces = reader.pieces.clone();
         let object = context.access.object;
@@ -524,14 +531,15 @@ impl Driver {
         } else if context.verifies && context.urgency == Urgency::Demand && !context.whole {
             state.windows.start_waits(self.now());
         }
-        state.piece_budget.add(context, claims.iter().map(Claim::inflight));
-        // Before the commands: the task that is spawned last runs first.
+        state.piece_budget.add(context, claims.iter().map(PieceClaim::inflight));
+        // This comes before the commands, because the task that is spawned last runs first.
         self.unwant_when_left(id, claims.iter().map(|claim| claim.inflight().clone()).collect());
         for (piece, claim) in pieces.clone().zip(claims) {
             state
                 .inflight
                 .insert((object.0, piece), Entry::new(claim, Owner::Reader(id)));
         }
+
         // An absent piece is lost, whatever the scheduler recorded; but one that a reader rejected keeps its
         // attestation as evidence.
         let lost = pieces
@@ -640,10 +648,9 @@ impl Driver {
     }
 
     fn forget_proof(&self, state: &mut DriverState, digest: &Digest, piece: u32) {
-        state
-            .proved
-            .entry(*digest)
-            .and_modify(|proved| _ = proved.remove(piece));
+        state.proved.entry(*digest).and_modify(|proved| {
+            proved.remove(piece);
+        });
         self.proofs_changed.notify_waiters();
     }
 
@@ -697,7 +704,9 @@ impl Driver {
                     .is_none_or(|pin| matches!(pin.look(*piece), PieceLookup::Absent))
             };
             let lost: Vec<u32> = pieces.into_iter().filter(is_absent).filter_map(narrow).collect();
-            lost.iter().for_each(|piece| self.attestations.forget(&digest, *piece));
+            for piece in lost.iter() {
+                self.attestations.forget(&digest, *piece);
+            }
             self.feed_all(&mut state, lost.iter().map(|&piece| Event::Lost { object, piece }));
             if pin.is_none() {
                 self.attestations.forget_blob(&digest);
@@ -717,7 +726,11 @@ impl Driver {
         self.checker().await_refutation(&digest).await;
         if self.store.is_asleep(&digest) {
             let own = self.clone();
-            let wake = move || own.store.wake(&digest, true).iter().for_each(|pin| own.advertise(pin));
+            let wake = move || {
+                if let Some(pin) = own.store.wake(&digest, true) {
+                    own.advertise(&pin);
+                }
+            };
             // It fails only when the runtime shuts down.
             drop(self.tasks.spawn_blocking(wake).await);
         }
@@ -728,10 +741,9 @@ impl Driver {
         let retained = self.store.retained();
         let recent = self.store.recent_asleep();
         for digest in retained.keys().chain(&recent).take_while(|_| !self.tasks.is_stopping()) {
-            self.store
-                .wake(digest, false)
-                .iter()
-                .for_each(|pin| self.advertise(pin));
+            if let Some(pin) = &self.store.wake(digest, false) {
+                self.advertise(pin);
+            }
         }
     }
 }

@@ -215,6 +215,7 @@ impl Upstreams {
         let part = blob
             .zip(call.range.clone())
             .map(|(digest, range)| (format!("{} {digest}", link.name), range));
+        // An earlier response that has ignored its range may bring these bytes too.
         if let Some((name, range)) = &part
             && let Some(whole) = self
                 .spools
@@ -229,6 +230,7 @@ impl Upstreams {
         {
             return partial(part.size, part.left.clone(), Payload::Streamed(part.into()), call);
         }
+
         let registry = self.registry(via, link);
         let remote: &dyn Remote = match self.sources.get(call.registry).filter(|_| via == Upstream::Registry) {
             Some(source) => source,
@@ -244,11 +246,13 @@ impl Upstreams {
         if call.whole && via == Upstream::Registry {
             link.allow_for_pauses(&mut body);
         }
+
         let is_check = call.authorizes && part.is_some() && remote.authorizes_by_reads();
         if is_check && consent::is_whole(status, &headers) && no_blob(&headers).is_none() {
             let consent = consent::Consent::of_whole(call.path, &headers, &mut body).await;
             consent.map_err(|error| self.failed(via, link, call.path, UpstreamError::of(&link.name, error)))?;
         }
+
         let body = Payload::Wire(body);
         let registry = call.registry.to_owned();
         let path = call.path.to_owned();
@@ -340,6 +344,7 @@ impl Upstreams {
         let Payload::Wire(mut body) = answer.body else {
             return Ok(answer);
         };
+
         let counter = self.received(answer.via, link);
         let (whole, is_new) = match self.spools.begin(name, size, size.or(call.size)) {
             Ok(spool) => spool,
@@ -366,6 +371,7 @@ impl Upstreams {
             drop(body);
             return self.part_of(whole, range, call).await;
         }
+
         tracing::debug!(
             upstream = link.name,
             path = call.path,

@@ -14,7 +14,7 @@ use sync::atomic::{AtomicUsize, Ordering};
 
 use inflight::{End, FetchGroup, Step};
 use origin::error::UpstreamError;
-use pieces::{Claim, PIECE, PieceLookup, PieceSource, Sum, Table};
+use pieces::{PIECE, PieceClaim, PieceLookup, PieceSource, Sum, Table};
 
 #[path = "../src/cache/inflight.rs"]
 #[expect(dead_code, reason = "what the table does not need is not tried here")]
@@ -59,7 +59,7 @@ fn fixture() -> Arc<Fixture> {
 }
 
 impl Fixture {
-    fn claim(&self, within: Range<u64>) -> Vec<Claim> {
+    fn claim(&self, within: Range<u64>) -> Vec<PieceClaim> {
         let (claims, subscriptions) = self.table.claim(within, &FetchGroup::new([0; 32], true));
         assert_eq!(claims.len(), subscriptions.len());
         for claim in &claims {
@@ -82,7 +82,7 @@ impl Fixture {
     }
 
     /// Ends a claim as a fetch does, with bytes that have `sum` or in another way.
-    fn end(&self, claim: Claim, sum: Option<Sum>) {
+    fn end(&self, claim: PieceClaim, sum: Option<Sum>) {
         let piece = claim.piece();
         claim.inflight().push(vec![0; 10].into());
         if let Some(sum) = sum {

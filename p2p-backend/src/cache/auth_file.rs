@@ -43,7 +43,11 @@ impl AuthCacheFile {
             Ok(bytes) => decode(&bytes, now),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
-                tracing::warn!(path = %self.path.display(), %error, "could not read the authorization cache; callers are checked with the registry again");
+                tracing::warn!(
+                    path = %self.path.display(),
+                    %error,
+                    "could not read the authorization cache; callers are checked with the registry again"
+                );
                 None
             }
         }

@@ -9,13 +9,11 @@
 //! The first pass over a large blob bypasses the page cache, because its caller keeps the bytes. A piece that is read
 //! again is in demand, and stays there.
 //!
-//! A piece that nydusd has in its cache byte for byte is offloaded: it is not written, or its blocks are freed, and it
-//! is read from there. It stays ready, with its sum and its attestation, and is compared with the sum at every read. It
-//! becomes absent when nydusd no longer has it. For a blob of containerd's content store, the snapshotter is in
-//! nydusd's place. `<digest>.offload` holds the [`Saved`] state as postcard; without it such pieces fail their
-//! checksums. For a scoped blob its sha256 follows.
+//! A piece that nydusd has in its cache may be read from there: [`Offload`] has the state and the decisions.
 
-use std::collections::{BTreeSet, HashMap};
+mod offload;
+
+use std::collections::HashMap;
 use std::io;
 use std::ops::{Deref, Range};
 use std::os::unix::fs::FileExt as _;
@@ -28,7 +26,6 @@ use nydus_host::sync::{lock, read_lock, write_lock};
 use nydus_host::{input, private, uncached};
 use nydus_rafs::Digest;
 use nydus_scheduler::Object;
-use serde::{Deserialize, Serialize};
 
 use super::buffers;
 use super::files::{BlobDir, BlobFiles, Stamp, is_small, lacks_descriptors};
@@ -36,7 +33,8 @@ use super::hash::WholeHash;
 use super::index::Summary;
 use super::inflight::{FetchGroup, InflightPiece};
 use super::map::Map;
-use super::pieces::{Claim, PIECE, PieceSource, Sum, Table};
+use super::pieces::{PIECE, PieceClaim, PieceSource, Sum, Table};
+use offload::{DaemonPoll, Offload};
 
 /// From this size on a blob bypasses the page cache, and may be offloaded.
 const LARGE: u64 = 32 << 20;
@@ -52,60 +50,6 @@ pub(crate) enum Access {
     Bulk,
     /// The piece is read as with `Bulk`, and is compared with its checksum even if it has matched before.
     Check,
-}
-
-/// A blob is offloaded when neither a caller nor a peer has read it for this long. nydusd is asked about it at the same
-/// interval.
-const QUIET: Stamp = 20_000_000;
-/// On a disk that is short of room, nydusd is asked this often about a blob that is not quiet.
-const EARLY_PAUSE: Stamp = 250_000;
-/// nydusd counts as gone after this many unanswered requests in a row, which take longer than a restart or a boot.
-const MAX_FAILURES: u32 = 15;
-/// A failed read from nydusd drops this many pieces for each one that was dropped since the last successful read.
-const MISS_GROWTH: usize = 15;
-
-const _: () = assert!(PIECE == nydus_control::offload::PIECE);
-
-#[derive(Debug, Default)]
-struct Offload {
-    saved: Saved,
-    /// The digest by which nydusd, containerd and the operator know a scoped blob. The cache stores such a blob under
-    /// another name.
-    sha256: Option<Digest>,
-    /// Whether this state has changed since it was written to `<digest>.offload`.
-    is_dirty: bool,
-    /// The version of nydusd's last list of its cached data. It is `None` if the blob has gained pieces since.
-    version: Option<u64>,
-    asked: Stamp,
-    failures: u32,
-    /// The pieces that were given up since nydusd last supplied one.
-    missed: usize,
-    /// Those of them of which the scheduler has not been told.
-    unreported: BTreeSet<u64>,
-}
-
-#[derive(Debug, Default, Serialize, Deserialize)]
-struct Saved {
-    daemon: Option<Name>,
-    pieces: BTreeSet<u64>,
-}
-
-impl Offload {
-    /// Treats a new piece as offloaded to `daemon`. Returns false if another nydusd has become the blob's reader.
-    fn add(&mut self, piece: u64, daemon: Name) -> bool {
-        if self.saved.daemon != Some(daemon) {
-            return false;
-        }
-        self.is_dirty |= self.saved.pieces.insert(piece);
-        self.version = None;
-        true
-    }
-
-    /// Stops treating a piece as offloaded, because it has become absent or was written to this cache.
-    fn forget(&mut self, piece: u64) {
-        self.is_dirty |= self.saved.pieces.remove(&piece);
-        self.version = None;
-    }
 }
 
 /// A blob in the cache.
@@ -209,13 +153,12 @@ impl Blob {
     /// Loads a blob with blocking I/O, and adds it to the totals of `dir`. Returns `None` if its files are
     /// inconsistent.
     pub(super) fn reopen(dir: &Arc<BlobDir>, digest: Digest, found: Summary) -> Option<Self> {
-        let map = Map::parse(
-            &digest,
-            &input::read(&dir.file(&digest, "pieces"), input::MAX_STATE).ok()?,
-        )?;
+        let bytes = input::read(&dir.file(&digest, "pieces"), input::MAX_STATE).ok()?;
+        let map = Map::parse(&digest, &bytes)?;
         if found.size != map.size || map.sums.iter().all(Option::is_none) {
             return None;
         }
+
         let blob = Self::with(dir, digest, &map, Some(found.allocated), found.last_read);
         blob.load_offload();
         if found.allocated < blob.on_disk()
@@ -223,6 +166,7 @@ impl Blob {
         {
             tracing::debug!(blob = %digest, %error, "could not look for offloaded pieces");
         }
+
         let stored = blob.on_disk();
         dir.cached.fetch_add(blob.stored(), Ordering::Relaxed);
         dir.allocated.fetch_add(found.allocated, Ordering::Relaxed);
@@ -332,9 +276,9 @@ impl Blob {
     /// Records a use of `piece`.
     pub(crate) fn touch(&self, piece: u64) {
         let now = self.files.dir.now();
-        self.usage
-            .get(piece as usize)
-            .inspect(|usage| usage.read_at.store(now, Ordering::Relaxed));
+        if let Some(usage) = self.usage.get(piece as usize) {
+            usage.read_at.store(now, Ordering::Relaxed);
+        }
         self.files.last_read.store(now, Ordering::Relaxed);
     }
 
@@ -362,10 +306,10 @@ impl Blob {
     /// that fails.
     pub(super) fn commit(
         &self,
-        claim: Claim,
+        claim: PieceClaim,
         source: PieceSource,
         also: impl FnOnce(),
-    ) -> Result<(), (Claim, io::Error)> {
+    ) -> Result<(), (PieceClaim, io::Error)> {
         let piece = claim.piece();
         let sum = claim.inflight().sum();
         let writing = read_lock(&self.writing);
@@ -387,11 +331,11 @@ impl Blob {
     /// Like [`Self::commit`] without the bytes, which `daemon` has.
     pub(super) fn commit_offloaded(
         &self,
-        claim: Claim,
+        claim: PieceClaim,
         source: PieceSource,
         daemon: Name,
         also: impl FnOnce(),
-    ) -> Result<(), Claim> {
+    ) -> Result<(), PieceClaim> {
         let piece = claim.piece();
         let sum = claim.inflight().sum();
         let _writing = read_lock(&self.writing);
@@ -403,7 +347,7 @@ impl Blob {
             return Err(claim);
         }
         // With the daemon's name on the disk, the later pieces can be recovered after a kill.
-        let is_first = lock(&self.offload).saved.pieces.len() == 1;
+        let is_first = lock(&self.offload).pieces().len() == 1;
         if is_first && let Err(error) = self.write_offload() {
             tracing::debug!(blob = %self.digest, %error, "could not save the offload state; it is tried again");
         }
@@ -491,6 +435,7 @@ impl Blob {
         let Some(proving) = self.begin_proof() else {
             return Verdict::NotNow;
         };
+
         let mut same = Some(self.pieces() > 0 || hash.update(&[]));
         let access = if self.is_large() {
             Access::Bulk
@@ -508,14 +453,20 @@ impl Blob {
                 break;
             }
         }
+
         let seal = |sums: &[Option<Sum>]| {
             if let Err(error) = self.write_map(|map| Map::seal(map, sums)) {
-                tracing::debug!(blob = %self.digest, %error, "could not record the verification; it is repeated after a restart");
+                tracing::debug!(
+                    blob = %self.digest,
+                    %error,
+                    "could not record the verification; it is repeated after a restart"
+                );
             }
         };
         let Some(sources) = self.end_proof(proving, same, seal) else {
             return Verdict::NotNow;
         };
+
         if same == Some(true) {
             self.registry_only.store(false, Ordering::Relaxed);
             return Verdict::Proved(sources);
@@ -585,7 +536,9 @@ impl Blob {
     pub(crate) fn read_cached(&self, piece: u64, within: &Range<u64>, access: Access) -> Option<Bytes> {
         let punches = self.punches.load(Ordering::SeqCst);
         let (sum, checked) = self.ready(piece)?;
-        if let Some(whole) = self.is_large().then(|| self.files.dir.recent.get(&sum)).flatten() {
+        if self.is_large()
+            && let Some(whole) = self.files.dir.recent.get(&sum)
+        {
             return Some(part(&whole, self.extent(piece).start, within));
         }
         let files = self
@@ -612,11 +565,20 @@ impl Blob {
                 tracing::warn!(blob = %self.digest, piece, "checksum mismatch in a cached piece; it is fetched again");
             }
             Err(error) if lacks_descriptors(&error) => {
-                tracing::warn!(blob = %self.digest, %error, "could not open a cached blob; raise the limit of open files");
+                tracing::warn!(
+                    blob = %self.digest,
+                    %error,
+                    "could not open a cached blob; raise the limit of open files"
+                );
                 return None;
             }
             Err(error) if self.is_offloaded(piece) => {
-                tracing::debug!(blob = %self.digest, piece, %error, "nydusd did not supply a piece; it is fetched again");
+                tracing::debug!(
+                    blob = %self.digest,
+                    piece,
+                    %error,
+                    "nydusd did not supply a piece; it is fetched again"
+                );
                 self.give_up_offloaded(piece);
                 return None;
             }
@@ -625,7 +587,12 @@ impl Blob {
             // A deleted file is not logged here, because the store reports all deleted files in one message.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
-                tracing::warn!(blob = %self.digest, piece, %error, "could not read a cached piece; it is fetched again");
+                tracing::warn!(
+                    blob = %self.digest,
+                    piece,
+                    %error,
+                    "could not read a cached piece; it is fetched again"
+                );
             }
         }
         self.drop_piece(piece);
@@ -634,10 +601,10 @@ impl Blob {
 
     /// Returns whether a piece can be read and matches its sum; none if it is not on this cache's disk. Blocks.
     pub(super) fn is_sound(&self, piece: u64) -> io::Result<Option<bool>> {
-        match (!self.is_offloaded(piece))
-            .then(|| self.read_checked(piece, &self.extent(piece), Access::Check))
-            .flatten()
-        {
+        if self.is_offloaded(piece) {
+            return Ok(None);
+        }
+        match self.read_checked(piece, &self.extent(piece), Access::Check) {
             Some(Err(error)) if lacks_descriptors(&error) => Err(error),
             read => Ok(read.map(|read| matches!(read, Ok(Some(_))))),
         }
@@ -655,6 +622,7 @@ impl Blob {
             } else {
                 self.extent(piece)
             };
+
             let read = if is_offloaded {
                 self.read_offloaded(piece, sum)
             } else {
@@ -663,9 +631,13 @@ impl Blob {
             if self.punches.load(Ordering::SeqCst) != punches {
                 continue;
             }
+
             return Some(read.map(|bytes| {
                 if !checked {
-                    (*blake3::hash(&bytes).as_bytes() == sum).then(|| self.checked(piece, &sum))?;
+                    if *blake3::hash(&bytes).as_bytes() != sum {
+                        return None;
+                    }
+                    self.checked(piece, &sum);
                 }
                 if range == *within {
                     return Some(bytes);
@@ -688,27 +660,25 @@ impl Blob {
 
     /// Records which nydusd reads the blob. An earlier one stays recorded if pieces are offloaded to it.
     pub(crate) fn note_daemon(&self, name: Name) {
-        let offload = &mut *lock(&self.offload);
-        if self.is_large() && offload.saved.pieces.is_empty() {
-            offload.is_dirty |= offload.saved.daemon.replace(name) != Some(name);
+        if self.is_large() {
+            lock(&self.offload).note_daemon(name);
         }
     }
 
     /// Records the digest by which a caller has asked for the blob.
     pub(crate) fn note_stated(&self, digest: Digest) {
         if digest != self.digest {
-            let offload = &mut *lock(&self.offload);
-            offload.is_dirty |= offload.sha256.replace(digest).is_none() && !self.is_small();
+            lock(&self.offload).note_sha256(digest, self.is_small());
         }
     }
 
     /// Returns the digest by which callers have asked for the blob, or else the blob's name in the cache.
     pub(crate) fn stated(&self) -> Digest {
-        lock(&self.offload).sha256.unwrap_or(self.digest)
+        lock(&self.offload).sha256().unwrap_or(self.digest)
     }
 
     pub(crate) fn daemon(&self) -> Option<Name> {
-        lock(&self.offload).saved.daemon
+        lock(&self.offload).daemon()
     }
 
     pub(crate) fn has_daemon(&self) -> bool {
@@ -716,31 +686,29 @@ impl Blob {
     }
 
     pub(super) fn is_offloaded(&self, piece: u64) -> bool {
-        lock(&self.offload).saved.pieces.contains(&piece)
+        lock(&self.offload).pieces().contains(&piece)
     }
 
     pub(super) fn offloaded(&self) -> Vec<u64> {
-        lock(&self.offload).saved.pieces.iter().copied().collect()
+        lock(&self.offload).pieces().iter().copied().collect()
     }
 
     pub(super) fn offloaded_bytes(&self) -> u64 {
-        let pieces = &lock(&self.offload).saved.pieces;
+        let offload = lock(&self.offload);
+        let pieces = offload.pieces();
         let last = self.pieces().saturating_sub(1);
-        pieces.len() as u64 * PIECE
-            - if pieces.contains(&last) {
-                PIECE - self.length(last)
-            } else {
-                0
-            }
+        let beyond_end = if pieces.contains(&last) {
+            PIECE - self.length(last)
+        } else {
+            0
+        };
+        pieces.len() as u64 * PIECE - beyond_end
     }
 
     fn load_offload(&self) {
         let bytes = input::read(&self.files.dir.file(&self.digest, "offload"), input::MAX_STATE);
-        if let Ok((mut saved, rest)) = postcard::take_from_bytes::<Saved>(&bytes.unwrap_or_default()) {
-            saved.pieces.retain(|piece| self.ready(*piece).is_some());
-            let offload = &mut *lock(&self.offload);
-            offload.saved = saved;
-            offload.sha256 = rest.try_into().ok().map(Digest);
+        if let Some(saved) = Offload::decode(&bytes.unwrap_or_default(), |piece| self.ready(piece).is_some()) {
+            *lock(&self.offload) = saved;
         }
     }
 
@@ -752,30 +720,22 @@ impl Blob {
             sum,
         };
         let bytes = buffers::filled(self.length(piece) as usize, |bytes| daemon.ask_into(&request, bytes))?;
-        lock(&self.offload).missed = 0;
+        lock(&self.offload).note_hit();
         Ok(bytes)
     }
 
-    /// Drops an offloaded piece and, after several misses in a row, ever more of the next ones. Otherwise a reader
-    /// would wait for nydusd and then for the origin at each piece. Dropping all at once would lose the blob to one
-    /// hiccup.
+    /// Drops an offloaded piece and, after several misses in a row, ever more of the next ones.
     fn give_up_offloaded(&self, first: u64) {
-        let mut offload = lock(&self.offload);
-        let count = offload.missed.saturating_mul(MISS_GROWTH).max(1);
-        let pieces: Vec<u64> = offload.saved.pieces.range(first..).take(count).copied().collect();
-        offload.missed += pieces.len();
-        drop(offload);
+        let pieces = lock(&self.offload).note_miss(first);
         for piece in &pieces {
             self.drop_piece(*piece);
         }
-        lock(&self.offload).unreported.extend(pieces);
+        lock(&self.offload).note_given_up(pieces);
     }
 
     /// Returns the offloaded pieces that were given up since the last call.
     pub(super) fn take_given_up(&self) -> Vec<u64> {
-        std::mem::take(&mut lock(&self.offload).unreported)
-            .into_iter()
-            .collect()
+        lock(&self.offload).take_given_up()
     }
 
     /// Takes the recorded pieces without data as offloaded: the process was killed before it saved that.
@@ -794,20 +754,12 @@ impl Blob {
     /// absent. It uses blocking I/O.
     pub(super) fn follow_daemon(&self, now: Stamp, gone: impl Fn(&[u64])) {
         let blob = self.stated().to_string();
-        let is_quiet = self.summary().last_read + QUIET <= now;
-        let mut offload = lock(&self.offload);
-        let due = offload
-            .saved
-            .daemon
-            .filter(|_| is_quiet && offload.asked + QUIET <= now);
-        let request = Request::List {
-            blob,
-            unless_version: offload.version,
+        let last_read = self.summary().last_read;
+        let poll = lock(&self.offload).poll_if_quiet(blob, last_read, now);
+        let outcome = match poll {
+            Some(poll) => self.apply(ask_for_listing(&poll), gone),
+            None => Ok(()),
         };
-        offload.asked = if due.is_some() { now } else { offload.asked };
-        drop(offload);
-        let listing = due.map(|daemon| Ok(serde_json::from_slice::<Listing>(&daemon.ask(&request)?)?));
-        let outcome = listing.map_or(Ok(()), |listing| self.apply(listing, gone));
         if let Err(error) = outcome.and(self.save_offload()) {
             tracing::debug!(blob = %self.digest, %error, "could not offload pieces to nydusd");
         }
@@ -817,23 +769,10 @@ impl Blob {
     pub(super) fn offload_early(&self, now: Stamp, gone: impl Fn(&[u64])) {
         let blob = self.stated().to_string();
         let last_read = self.summary().last_read;
-        let mut offload = lock(&self.offload);
-        // Writes wait meanwhile, so a daemon that has failed to answer is left to `follow_daemon`.
-        let is_due = offload.failures == 0 && offload.asked + EARLY_PAUSE <= now && now < last_read + QUIET;
-        let Some(daemon) = offload.saved.daemon.filter(|_| is_due) else {
-            return;
-        };
-        let request = Request::List {
-            blob,
-            unless_version: offload.version,
-        };
-        offload.asked = now;
-        drop(offload);
-        let listing = daemon
-            .ask(&request)
-            .and_then(|answer| Ok(serde_json::from_slice::<Listing>(&answer)?));
+        let poll = lock(&self.offload).poll_early(blob, last_read, now);
+        let Some(poll) = poll else { return };
         // The pieces would otherwise be evicted, so it does not matter whether nydusd may evict them too.
-        let listing = listing.map(|listing| Listing {
+        let listing = ask_for_listing(&poll).map(|listing| Listing {
             evicts: false,
             ..listing
         });
@@ -842,24 +781,13 @@ impl Blob {
         }
     }
 
+    /// Drops the offloaded pieces that the daemon has lost, and offloads those that it has unless it may evict them.
     fn apply(&self, listing: io::Result<Listing>, gone: impl Fn(&[u64])) -> io::Result<()> {
-        let mut offload = lock(&self.offload);
-        offload.failures = if listing.is_ok() { 0 } else { offload.failures + 1 };
         let Listing {
             version,
             pieces,
             evicts,
-        } = match listing {
-            Err(_) if offload.failures >= MAX_FAILURES => {
-                (offload.saved.daemon, offload.failures, offload.is_dirty) = (None, 0, true);
-                Listing {
-                    pieces: Some(Vec::new()),
-                    ..Listing::default()
-                }
-            }
-            listing => listing?,
-        };
-        drop(offload);
+        } = lock(&self.offload).end_poll(listing)?;
         let Some(pieces) = pieces else { return Ok(()) };
         let lost: Vec<u64> = self
             .offloaded()
@@ -872,7 +800,7 @@ impl Blob {
         if !evicts {
             self.offload_pieces(&pieces)?;
         }
-        lock(&self.offload).version = Some(version);
+        lock(&self.offload).note_applied(version);
         Ok(())
     }
 
@@ -886,29 +814,22 @@ impl Blob {
         let mut freed = Vec::new();
         for (piece, sum) in (0..self.pieces()).zip(sums) {
             match self.ready(piece) {
-                Some((own, _)) => freed.extend((own == *sum && !self.is_offloaded(piece)).then_some(piece)),
+                Some((own, _)) if own == *sum && !self.is_offloaded(piece) => freed.push(piece),
+                Some(_) => {}
                 None => claims.extend(self.claim(piece..piece + 1, &group).0.pop().map(|claim| (claim, *sum))),
             }
         }
-        let mut offload = lock(&self.offload);
-        offload.saved.pieces.extend(
-            freed
-                .iter()
-                .copied()
-                .chain(claims.iter().map(|(claim, _)| claim.piece())),
-        );
-        offload.is_dirty |= offload.saved.daemon.replace(daemon) != Some(daemon) || freed.len() + claims.len() > 0;
-        (offload.version, offload.failures) = (None, 0);
-        drop(offload);
+        let claimed = claims.iter().map(|(claim, _)| claim.piece());
+        lock(&self.offload).adopt(daemon, freed.iter().copied().chain(claimed));
+
         // Without the records the pieces are absent after a restart, and are adopted again.
         let mut written = self.write_offload();
         for (claim, sum) in claims {
-            written = written.and_then(|()| {
-                files
-                    .map
-                    .iter()
-                    .try_for_each(|map| Map::record(map, claim.piece(), Some(&sum)))
-            });
+            if written.is_ok()
+                && let Some(map) = &files.map
+            {
+                written = Map::record(map, claim.piece(), Some(&sum));
+            }
             self.files
                 .dir
                 .cached
@@ -928,14 +849,15 @@ impl Blob {
         if new.is_empty() {
             return Ok(());
         }
-        let mut offload = lock(&self.offload);
-        offload.saved.pieces.extend(&new);
-        offload.is_dirty = true;
-        drop(offload);
+        lock(&self.offload).extend(new.iter().copied());
         let freed = self.write_offload().and_then(|()| self.free_blocks(&new));
         drop(alone);
         self.files.measure(self.on_disk());
-        tracing::info!(blob = %self.digest, bytes = new.len() as u64 * PIECE, "pieces offloaded: nydusd's cache has them");
+        tracing::info!(
+            blob = %self.digest,
+            bytes = new.len() as u64 * PIECE,
+            "pieces offloaded: nydusd's cache has them"
+        );
         freed
     }
 
@@ -946,15 +868,13 @@ impl Blob {
     }
 
     fn write_offload(&self) -> io::Result<()> {
-        let mut offload = lock(&self.offload);
-        if !std::mem::take(&mut offload.is_dirty) {
-            return Ok(());
-        }
-        let mut bytes = postcard::to_allocvec(&offload.saved).expect("numbers can be encoded");
-        bytes.extend(offload.sha256.iter().flat_map(|sha256| sha256.0));
-        drop(offload);
+        let unsaved = lock(&self.offload).take_unsaved();
+        let Some(bytes) = unsaved else { return Ok(()) };
         let written = private::write(&self.files.dir.file(&self.digest, "offload"), bytes);
-        written.inspect_err(|_| lock(&self.offload).is_dirty = true)
+        if written.is_err() {
+            lock(&self.offload).mark_unsaved();
+        }
+        written
     }
 
     /// Frees the disk space of pieces. A read that runs at the same time notices that, and starts again.
@@ -964,6 +884,11 @@ impl Blob {
         let mut runs = pieces.chunk_by(|piece, next| piece + 1 == *next);
         runs.try_for_each(|run| files.punch(run[0]..run[run.len() - 1] + 1))
     }
+}
+
+fn ask_for_listing(poll: &DaemonPoll) -> io::Result<Listing> {
+    let answer = poll.daemon.ask(&poll.request)?;
+    Ok(serde_json::from_slice(&answer)?)
 }
 
 fn contains(sorted: &[Range<u64>], piece: u64) -> bool {

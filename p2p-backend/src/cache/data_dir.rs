@@ -42,9 +42,9 @@ pub(super) struct DataDir {
 impl DataDir {
     pub(super) fn new(path: &Path) -> Self {
         // Earlier releases created these with the umask's mode.
-        STATE_FILES[..4]
-            .iter()
-            .for_each(|name| private::tighten(&path.join(name)));
+        for name in STATE_FILES[..4].iter() {
+            private::tighten(&path.join(name));
+        }
         Self {
             path: path.to_owned(),
             lock: Mutex::default(),

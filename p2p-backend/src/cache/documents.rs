@@ -87,15 +87,15 @@ impl DocumentStore {
                 .metadata()
                 .and_then(|metadata| metadata.modified())
                 .map_or(0, stamp);
-            key.inspect(|key| {
+            if let Some(key) = &key {
                 self.record(
                     key,
                     Some(Entry {
                         allocated: allocated(&found.path()).max(BLOCK),
                         used,
                     }),
-                )
-            });
+                );
+            }
         }
     }
 
@@ -195,7 +195,11 @@ impl DocumentStore {
             && let Err(error) = std::fs::remove_file(self.path(key))
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(path = %self.path(key).display(), %error, "could not remove a cache file; check the disk of data_dir");
+            tracing::warn!(
+                path = %self.path(key).display(),
+                %error,
+                "could not remove a cache file; check the disk of data_dir"
+            );
         }
         self.record(key, None);
     }

@@ -129,7 +129,11 @@ impl BlobDir {
             if let Err(error) = std::fs::remove_file(&path)
                 && error.kind() != io::ErrorKind::NotFound
             {
-                tracing::warn!(path = %path.display(), %error, "could not remove a cache file; check the disk of data_dir");
+                tracing::warn!(
+                    path = %path.display(),
+                    %error,
+                    "could not remove a cache file; check the disk of data_dir"
+                );
             }
         }
     }

@@ -162,9 +162,13 @@ impl InflightPiece {
         let mut flow = self.flow();
         let keeps = |at: usize| prefix.get(at).is_some_and(|new| *new == flow.segments[at].1);
         flow.was_rewritten |= !(0..flow.segments.len()).all(keeps);
-        (flow.segments, flow.got, flow.sum) = Default::default();
+        flow.segments = Vec::new();
+        flow.got = 0;
+        flow.sum = None;
         drop(flow);
-        prefix.iter().for_each(|bytes| self.push(bytes.clone()));
+        for bytes in prefix.iter() {
+            self.push(bytes.clone());
+        }
     }
 
     /// Whether readers may have got bytes that were replaced.
@@ -178,7 +182,9 @@ impl InflightPiece {
         let fits = whole.len() as u64 == self.length && self.flow().segments.iter().all(agrees);
         if fits {
             let mut flow = self.flow();
-            (flow.segments, flow.got, flow.sum) = (vec![(0, whole.clone())], self.length, Some(sum));
+            flow.segments = vec![(0, whole.clone())];
+            flow.got = self.length;
+            flow.sum = Some(sum);
             drop(flow);
             self.changed.send_replace(());
         }

@@ -1,7 +1,7 @@
 //! The piece table of a blob: which pieces are cached and which are in flight.
 //!
 //! A piece is 1 MiB of the blob as stored, the last one shorter. It is absent, being filled by the holder of its
-//! [`Claim`], or ready in the data file. A dropped claim makes it absent again and wakes its waiters.
+//! [`PieceClaim`], or ready in the data file. A dropped claim makes it absent again and wakes its waiters.
 //!
 //! `sync` is the standard library's; `tests/interleavings.rs` compiles this file with one that explores thread
 //! interleavings.
@@ -186,7 +186,7 @@ impl Table {
         self: &Arc<Self>,
         within: Range<u64>,
         launch: &Arc<FetchGroup>,
-    ) -> (Vec<Claim>, Vec<PieceSubscription>) {
+    ) -> (Vec<PieceClaim>, Vec<PieceSubscription>) {
         let mut state = self.state();
         let mut claims = Vec::new();
         let mut subscriptions = Vec::new();
@@ -197,7 +197,7 @@ impl Table {
             let inflight = Arc::new(InflightPiece::new(self.length(piece), launch.clone()));
             *place = Piece::Inflight(inflight.clone());
             subscriptions.push(PieceSubscription::new(&inflight));
-            claims.push(Claim {
+            claims.push(PieceClaim {
                 table: self.clone(),
                 piece,
                 inflight: Some(inflight),
@@ -344,14 +344,14 @@ fn slot(piece: u64) -> usize {
 /// The exclusive obligation to fill one piece.
 #[derive(Debug)]
 #[must_use = "dropping a claim releases the piece"]
-pub(crate) struct Claim {
+pub(crate) struct PieceClaim {
     table: Arc<Table>,
     piece: u64,
     /// Taken when the claim ends.
     inflight: Option<Arc<InflightPiece>>,
 }
 
-impl Claim {
+impl PieceClaim {
     pub(crate) fn piece(&self) -> u64 {
         self.piece
     }
@@ -406,7 +406,7 @@ impl Claim {
     }
 }
 
-impl Drop for Claim {
+impl Drop for PieceClaim {
     fn drop(&mut self) {
         self.end(Piece::Absent, End::Abandoned);
     }

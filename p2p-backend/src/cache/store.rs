@@ -33,7 +33,7 @@ use super::eviction::{Candidate, Evicted, Load, choose, fits, needed_room, usabl
 use super::files::{BlobDir, Stamp, lacks_descriptors};
 use super::hash::WholeHash;
 use super::index::{Index, MAX_AWAKE, Summary};
-use super::pieces::{Claim, PIECE, PieceSource, Sum};
+use super::pieces::{PIECE, PieceClaim, PieceSource, Sum};
 use super::quota;
 use crate::counters::Metrics;
 
@@ -169,7 +169,11 @@ impl Store {
         };
         match store.set_up() {
             Err(StoreError::Io { path, source }) if private::is_full(&source) => {
-                tracing::warn!(path = %path.display(), error = %source, "disk full: serving reads without the cache until there is room; free some space");
+                tracing::warn!(
+                    path = %path.display(),
+                    error = %source,
+                    "disk full: serving reads without the cache until there is room; free some space"
+                );
             }
             outcome => outcome?,
         }
@@ -189,10 +193,9 @@ impl Store {
             let passing = std::mem::replace(&mut *index, Index { awake, asleep }).awake;
             for (digest, blob) in passing {
                 index.remove_asleep(&self.dir, &digest, true);
-                index
-                    .awake
-                    .insert(digest, blob)
-                    .inspect(|loaded| _ = loaded.clear(true));
+                if let Some(loaded) = index.awake.insert(digest, blob) {
+                    loaded.clear(true);
+                }
             }
             self.is_loaded.store(true, Ordering::Relaxed);
         }
@@ -269,11 +272,11 @@ impl Store {
                 .awake
                 .insert(*digest, Arc::new(Blob::awaken(&self.dir, *digest, asleep, sum)));
         }
-        index
-            .awake
-            .get(digest)
-            .inspect(|blob| _ = is_read.then(|| blob.touch(0)))
-            .map(Pin::new)
+        let blob = index.awake.get(digest)?;
+        if is_read {
+            blob.touch(0);
+        }
+        Some(Pin::new(blob))
     }
 
     /// Returns the sum of a sleeping blob. Removes it if it cannot be read or does not match its digest.
@@ -301,8 +304,10 @@ impl Store {
     pub(crate) fn unlink(&self, digest: &Digest) {
         let mut index = self.index();
         index.remove_asleep(&self.dir, digest, true);
-        if index.awake.get(digest).is_some_and(|blob| !blob.is_pinned()) {
-            index.awake.remove(digest).inspect(|blob| _ = blob.clear(true));
+        if index.awake.get(digest).is_some_and(|blob| !blob.is_pinned())
+            && let Some(blob) = index.awake.remove(digest)
+        {
+            blob.clear(true);
         }
         drop(index);
         self.report();
@@ -373,7 +378,9 @@ impl Store {
                 tracing::debug!(blob = %digest, was = other.size(), now = size, "resetting a cached blob");
                 self.notify(digest, other.clear(true));
             }
-            None => _ = index.remove_asleep(&self.dir, &digest, true),
+            None => {
+                index.remove_asleep(&self.dir, &digest, true);
+            }
         }
         let blob = Arc::new(Blob::create(&self.dir, digest, size));
         let pin = Pin::new(&blob);
@@ -398,7 +405,11 @@ impl Store {
         let blobs: Vec<Arc<Blob>> = self.index().awake.values().cloned().collect();
         for blob in blobs.iter().filter(|_| self.is_locked()) {
             if let Err(error) = blob.save_offload() {
-                tracing::warn!(blob = %blob.digest(), %error, "could not record offloaded pieces; they will be fetched again");
+                tracing::warn!(
+                    blob = %blob.digest(),
+                    %error,
+                    "could not record offloaded pieces; they will be fetched again"
+                );
             }
         }
         self.dir.close_older(Stamp::MAX);
@@ -543,7 +554,13 @@ impl Store {
 
     /// Stores a fully received piece if there is room, and returns whether it did. `also` writes what belongs to it.
     /// Blocks.
-    pub(crate) fn keep(&self, pin: &Pin, mut claim: Claim, source: PieceSource, also: impl Fn()) -> io::Result<bool> {
+    pub(crate) fn keep(
+        &self,
+        pin: &Pin,
+        mut claim: PieceClaim,
+        source: PieceSource,
+        also: impl Fn(),
+    ) -> io::Result<bool> {
         let length = pin.length(claim.piece());
         self.count_if_refetched(pin, claim.piece());
         if pin.is_small() && lacks_inodes(&self.dir.path, self.limits.keep_free).unwrap_or(false) {
@@ -576,11 +593,11 @@ impl Store {
     pub(crate) fn keep_offloaded(
         &self,
         pin: &Pin,
-        claim: Claim,
+        claim: PieceClaim,
         source: PieceSource,
         daemon: Name,
         also: impl FnOnce(),
-    ) -> Result<(), Claim> {
+    ) -> Result<(), PieceClaim> {
         self.count_if_refetched(pin, claim.piece());
         // The lock also keeps the blob from becoming retained meanwhile.
         let _alone = lock(&self.evicting);
@@ -619,6 +636,7 @@ impl Store {
         if more > 0 && more + self.overhead.load(Ordering::Relaxed) > budget.hard {
             return false;
         }
+
         // Running writes have made their room, and count twice just before they end. Only another write has to allow
         // for them.
         let reserved = || {
@@ -628,11 +646,12 @@ impl Store {
                 0
             }
         };
-        // In this order: a piece is counted as used before its reservation ends.
+        // The order of the terms matters: a piece is counted as used before its reservation ends.
         let needed = || more + reserved() + self.used();
         let used = self.used();
         let mut at_most = needed();
         let is_critical = disk.is_below(self.limits.min_free) && at_most > budget.hard;
+
         if at_most > budget.soft {
             let slack = if more > 0 {
                 batch(self.room().max(budget.soft))
@@ -647,6 +666,7 @@ impl Store {
             };
             let (freed, took_used) = self.evict_sparing(recent, at_most, budget, slack, |_| true);
             at_most = at_most.saturating_sub(freed);
+
             let is_for_disk = budget.hard < quota::of(self.limits, disk);
             if is_for_disk && (took_used || is_critical) && !self.warned.swap(true, Ordering::Relaxed) {
                 let remedy = self.limits.remedy(Data::Shared, disk, used, at_most + freed);
@@ -658,6 +678,7 @@ impl Store {
         } else if !self.is_short_of_disk(2 * batch(disk.size)) {
             self.warned.store(false, Ordering::Relaxed);
         }
+
         // A piece counts twice while it is being committed, so either reading may be too high.
         at_most.min(needed()) <= budget.hard
     }
@@ -727,6 +748,7 @@ impl Store {
         let mut load = Load { used, oversized: 0 };
         let retained = self.retained();
         let selects = |digest: &Digest| selects(digest) && !retained.contains_key(digest);
+
         let index = self.index();
         let awake: Vec<_> = index
             .awake
@@ -748,6 +770,7 @@ impl Store {
             });
         }
         drop(index);
+
         for blob in awake {
             let digest = blob.digest();
             let allocated = blob.summary().allocated;
@@ -774,9 +797,15 @@ impl Store {
                 }));
             }
         }
+
+        self.evict_chosen(choose(candidates, load, budget, slack))
+    }
+
+    /// Returns the freed bytes, and whether a piece of a blob in use was among them.
+    fn evict_chosen(&self, chosen: impl IntoIterator<Item = Candidate>) -> (u64, bool) {
         let mut by_blob = BTreeMap::<Digest, Vec<u64>>::new();
         let mut took_used = false;
-        for candidate in choose(candidates, load, budget, slack) {
+        for candidate in chosen {
             by_blob.entry(candidate.digest).or_default().push(candidate.piece);
             took_used |= candidate.is_in_use;
         }
@@ -792,9 +821,9 @@ impl Store {
     fn evict_from(&self, digest: Digest, mut pieces: Vec<u64>) -> u64 {
         let note = |pieces: &[u64], bytes: u64| {
             self.metrics.evicted.inc_by(bytes);
-            pieces
-                .iter()
-                .for_each(|piece| lock(&self.evicted).insert(&digest, *piece));
+            for piece in pieces.iter() {
+                lock(&self.evicted).insert(&digest, *piece);
+            }
             self.notify(digest, pieces.to_vec());
         };
         let asleep = self.index().remove_asleep(&self.dir, &digest, true);
@@ -851,8 +880,8 @@ impl Store {
                 "all but 10 GiB of"
             };
             return Some(format!(
-                "no room for {more}: pinned and put data may take {share} the mirror's quota, {}, and takes {}; {remedy}, or use \
-                 `nydusctl cache unpin` or `rm`",
+                "no room for {more}: pinned and put data may take {share} the mirror's quota, {}, and takes {}; \
+                 {remedy}, or use `nydusctl cache unpin` or `rm`",
                 Size(most),
                 Size(before)
             ));
@@ -921,8 +950,12 @@ impl Store {
         let breaks = retained > 0 && self.used() > space.budget.soft && self.is_short_of_disk(0);
         if breaks && !self.warned_of_retained.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                path = %self.data_dir.path.display(), retained, available = space.disk.available, keep_free = %self.limits.keep_free,
-                "pinned and put data is not evicted, and the disk has less than keep_free; free some space, or use `nydusctl cache unpin` or `rm`"
+                path = %self.data_dir.path.display(),
+                retained,
+                available = space.disk.available,
+                keep_free = %self.limits.keep_free,
+                "pinned and put data is not evicted, and the disk has less than keep_free; free some space, or use \
+                 `nydusctl cache unpin` or `rm`"
             );
         } else if !self.is_short_of_disk(0) {
             self.warned_of_retained.store(false, Ordering::Relaxed);

@@ -28,7 +28,8 @@ use crate::upstream::hub::route::OTHER_KINDS;
 use crate::upstream::source::client::S3_SCHEME;
 use crate::upstream::source::path;
 
-pub(crate) const NAMES: &str = "this mirror's own images are hf/HUB/ORG/MODEL, model/REGISTRY/REPOSITORY and put/ID, with a configured hub or registry";
+pub(crate) const NAMES: &str = "this mirror's own images are hf/HUB/ORG/MODEL, model/REGISTRY/REPOSITORY and put/ID, \
+    with a configured hub or registry";
 const MAIN: &str = "main";
 const LATEST: &str = "latest";
 
@@ -254,7 +255,8 @@ impl Addresses {
                         "",
                     ))
                 });
-                let fix = "write hf/HUB/ORG/MODEL, with `--` and the positions of capitals after a part: qwen--1/qwen3-8b--1-8";
+                let fix = "write hf/HUB/ORG/MODEL, with `--` and the positions of capitals after a part: \
+                    qwen--1/qwen3-8b--1-8";
                 Some(plain.unwrap_or_else(|| Err(Error::Invalid(format!("{repository} names no model; {fix}")))))
             }
             _ => None,
@@ -282,39 +284,11 @@ impl Addresses {
         let shown = without_userinfo(url.split('?').next().unwrap_or_default()).into_owned();
         let invalid = |fix: &str| Error::Invalid(format!("{shown:?}: {fix}"));
         let unknown = || invalid("no source of this mirror has it; add a [[source]] whose url is a beginning of it");
+
         let (scheme, rest) = url.trim().split_once("://").unwrap_or_default();
         let (first, below) = rest.split_once('/').unwrap_or((rest, ""));
         let address = match &*scheme.to_ascii_lowercase() {
-            "hf" => {
-                let (rest, source) = rest
-                    .rsplit_once("?source=")
-                    .map_or((rest, None), |(rest, name)| (rest, Some(name)));
-                let rest = rest.trim_start_matches('/');
-                let rest = rest.strip_prefix("models/").unwrap_or(rest);
-                if rest.starts_with("buckets/") {
-                    return Err(invalid(
-                        "a hub's bucket has no commits, and is not shared; use `hf buckets cp`",
-                    ));
-                }
-                let length = if OTHER_KINDS.iter().any(|kind| rest.starts_with(&format!("{kind}/"))) {
-                    3
-                } else {
-                    2
-                };
-                let parts: Vec<&str> = rest.splitn(length + 1, '/').collect();
-                let name = parts
-                    .get(..length)
-                    .filter(|name| !name.contains(&""))
-                    .map(|name| name.join("/"));
-                let name = name.ok_or_else(|| invalid("write hf://ORG/MODEL[@REVISION][/PATH]"))?;
-                let (repository, revision) = name.split_once('@').unwrap_or((&name, MAIN));
-                self.hub(
-                    source,
-                    repository.to_owned(),
-                    &path::decode(revision),
-                    parts.get(length).unwrap_or(&""),
-                )?
-            }
+            "hf" => self.read_hf(rest, invalid)?,
             "oci" => {
                 let reference: Reference = rest.parse().map_err(|error| Error::Invalid(format!("{error}")))?;
                 if self.is_own(reference.registry()) {
@@ -350,17 +324,7 @@ impl Addresses {
                 let fix =
                     "no source of this mirror has it; add a [[source]] with kind = \"files\" and the bucket's url";
                 let (source, _) = self.catalog.source_of_key(first, below).ok_or_else(|| invalid(fix))?;
-                let account = caller
-                    .credential
-                    .authorization
-                    .as_ref()
-                    .and_then(|value| value.as_bytes().strip_prefix(b"Basic "));
-                if let Some(Ok(mut key)) =
-                    account.map(|account| http::HeaderValue::from_bytes(&[S3_SCHEME.as_bytes(), account].concat()))
-                {
-                    key.set_sensitive(true);
-                    caller.credential.authorization = Some(key);
-                }
+                use_account_as_s3_key(caller);
                 Address::Bucket {
                     source: source.to_owned(),
                     bucket: first.to_owned(),
@@ -398,5 +362,53 @@ impl Addresses {
             }
         };
         Ok((address, None))
+    }
+
+    /// Parses what follows `hf://`. `invalid` makes an error from a hint for the user.
+    fn read_hf(&self, rest: &str, invalid: impl Fn(&str) -> Error) -> Result<Address, Error> {
+        let (rest, source) = rest
+            .rsplit_once("?source=")
+            .map_or((rest, None), |(rest, name)| (rest, Some(name)));
+        let rest = rest.trim_start_matches('/');
+        let rest = rest.strip_prefix("models/").unwrap_or(rest);
+        if rest.starts_with("buckets/") {
+            return Err(invalid(
+                "a hub's bucket has no commits, and is not shared; use `hf buckets cp`",
+            ));
+        }
+
+        let length = if OTHER_KINDS.iter().any(|kind| rest.starts_with(&format!("{kind}/"))) {
+            3
+        } else {
+            2
+        };
+        let parts: Vec<&str> = rest.splitn(length + 1, '/').collect();
+        let name = parts
+            .get(..length)
+            .filter(|name| !name.contains(&""))
+            .map(|name| name.join("/"));
+        let name = name.ok_or_else(|| invalid("write hf://ORG/MODEL[@REVISION][/PATH]"))?;
+        let (repository, revision) = name.split_once('@').unwrap_or((&name, MAIN));
+        self.hub(
+            source,
+            repository.to_owned(),
+            &path::decode(revision),
+            parts.get(length).unwrap_or(&""),
+        )
+    }
+}
+
+/// Marks the caller's Basic account, if it has one, as an S3 access key.
+fn use_account_as_s3_key(caller: &mut Caller) {
+    let account = caller
+        .credential
+        .authorization
+        .as_ref()
+        .and_then(|value| value.as_bytes().strip_prefix(b"Basic "));
+    if let Some(Ok(mut key)) =
+        account.map(|account| http::HeaderValue::from_bytes(&[S3_SCHEME.as_bytes(), account].concat()))
+    {
+        key.set_sensitive(true);
+        caller.credential.authorization = Some(key);
     }
 }

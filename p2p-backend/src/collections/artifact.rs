@@ -267,20 +267,7 @@ impl Artifacts {
             if manifest.manifests.is_empty() {
                 break;
             }
-            let own = || Platform::parse(&format!("linux/{}", std::env::consts::ARCH));
-            let wanted = caller.platform.clone().map_or_else(own, Ok)?;
-            let ranked = manifest
-                .manifests
-                .iter()
-                .rev()
-                .filter_map(|entry| Some((rank(entry, &wanted)?, entry)));
-            let missing = || {
-                Error::Missing(format!(
-                    "its image index has nothing for the platform {}",
-                    wanted.0.join("/")
-                ))
-            };
-            let (_, best) = ranked.max_by_key(|(rank, _)| *rank).ok_or_else(missing)?;
+            let best = best_entry(&manifest, caller)?;
             bytes = self
                 .manifest(registry, repo, &format!("sha256:{}", object_of(best)?.0), caller)
                 .await?;
@@ -296,6 +283,7 @@ impl Artifacts {
                 "its manifest lists neither images nor layers; push it again".into(),
             ));
         }
+
         let origin = Origin::Registry { registry, repo };
         let Manifest { config, layers, .. } = manifest;
         let revision = format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
@@ -312,6 +300,7 @@ impl Artifacts {
                 .ok_or_else(|| Error::Invalid(format!("its manifest lacks the size of {path:?}")))?;
             Ok(File::of_access(path.to_owned(), size, &access(layer)?))
         };
+
         let is_image = config
             .as_ref()
             .is_some_and(|config| IMAGE_CONFIGS.contains(&&*config.media_type));
@@ -320,17 +309,11 @@ impl Artifacts {
             && !is_index
             && config.size.is_some_and(|size| size <= MAX_MANIFEST as u64)
         {
-            let own: image::Platform =
-                serde_json::from_slice(&self.reader.read_all(&file("config", config)?, caller).await?)
-                    .unwrap_or_default();
-            if !wanted.is(&own) {
-                let image::Platform { os, architecture, .. } = own;
-                return Err(Error::Missing(format!(
-                    "it is only for {os:?} on {architecture:?}, not for {}",
-                    wanted.0.join("/")
-                )));
-            }
+            let config = self.reader.read_all(&file("config", config)?, caller).await?;
+            check_platform(&config, wanted)?;
         }
+
+        // An artifact whose layers all have paths is listed as a directory.
         if let Some(files) = layers
             .iter()
             .map(|layer| Some(file(path_of(layer)?, layer)))
@@ -345,6 +328,8 @@ impl Artifacts {
                 .map_err(Error::Invalid)?;
             return Ok(listing);
         }
+
+        // Anything else is listed as blobs, by their digests.
         let bootstrap = layers
             .iter()
             .rfind(|layer| layer.annotation(BOOTSTRAP) == Some("true"))
@@ -367,4 +352,36 @@ impl Artifacts {
         listing.unreadable = unreadable.map(|layer| layer.media_type.clone());
         Ok(listing)
     }
+}
+
+/// Fails unless the configuration of an image names the wanted platform.
+fn check_platform(config: &[u8], wanted: &Platform) -> Result<(), Error> {
+    let own: image::Platform = serde_json::from_slice(config).unwrap_or_default();
+    if !wanted.is(&own) {
+        let image::Platform { os, architecture, .. } = own;
+        return Err(Error::Missing(format!(
+            "it is only for {os:?} on {architecture:?}, not for {}",
+            wanted.0.join("/")
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the entry of an image index that suits the caller's platform best, by default that of this node.
+fn best_entry<'m>(manifest: &'m Manifest, caller: &Caller) -> Result<&'m Descriptor, Error> {
+    let own = || Platform::parse(&format!("linux/{}", std::env::consts::ARCH));
+    let wanted = caller.platform.clone().map_or_else(own, Ok)?;
+    let ranked = manifest
+        .manifests
+        .iter()
+        .rev()
+        .filter_map(|entry| Some((rank(entry, &wanted)?, entry)));
+    let missing = || {
+        Error::Missing(format!(
+            "its image index has nothing for the platform {}",
+            wanted.0.join("/")
+        ))
+    };
+    let (_, best) = ranked.max_by_key(|(rank, _)| *rank).ok_or_else(missing)?;
+    Ok(best)
 }

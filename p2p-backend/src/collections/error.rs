@@ -8,7 +8,8 @@ use crate::origin::error::UpstreamError;
 use crate::proxy::logins::LoginError;
 use crate::{proxy, sources};
 
-const LOG_IN: &str = "give a credential that may read it: --credential-file, or for a pod a pull secret, whose password may be a hub's token";
+const LOG_IN: &str = "give a credential that may read it: --credential-file, or for a pod a pull secret, whose \
+    password may be a hub's token";
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum Error {

@@ -49,7 +49,7 @@ pub(crate) struct Record {
     /// A pod has put it on this node.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_handoff: bool,
-    pub(crate) claims: BTreeSet<Claim>,
+    pub(crate) claims: BTreeSet<PeerSums>,
 }
 
 /// This node holds a put for the cluster.
@@ -62,7 +62,7 @@ pub(crate) struct Replica {
 
 /// An image was made from a peer's sums.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Claim {
+pub(crate) struct PeerSums {
     pub(crate) signer: [u8; 32],
     pub(crate) layer: String,
     /// Otherwise the proof is pending.
@@ -139,7 +139,11 @@ impl Ledger {
             match input::read(&path, input::MAX_STATE).and_then(|bytes| Ok(serde_json::from_slice::<Record>(&bytes)?)) {
                 Ok(record) => drop(records.insert(record.url.clone(), Arc::new(record))),
                 Err(error) => {
-                    tracing::warn!(path = %path.display(), %error, "unreadable record; if it was that of a pin or an upload, repeat that, and delete the file");
+                    tracing::warn!(
+                        path = %path.display(),
+                        %error,
+                        "unreadable record; if it was that of a pin or an upload, repeat that, and delete the file"
+                    );
                 }
             }
         }

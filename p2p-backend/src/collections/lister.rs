@@ -151,11 +151,9 @@ impl Lister {
         self.ledger.note_listing(&listing).await;
         // The pull of an image shows no warning.
         if self.listed(|other| other.address == listing.address).is_none() {
-            listing
-                .omissions
-                .warnings
-                .iter()
-                .for_each(|warning| tracing::warn!(url = listing.url(), "{warning}"));
+            for warning in listing.omissions.warnings.iter() {
+                tracing::warn!(url = listing.url(), "{warning}");
+            }
         }
         let mut listings = lock(&self.listings);
         let mut files = 0;
@@ -196,6 +194,7 @@ impl Lister {
                         Err(error) => return Err(error),
                         Ok(listed) => listed,
                     };
+
                     let snapshot = Snapshot {
                         source: source.clone(),
                         repository: repository.clone(),
@@ -221,23 +220,33 @@ impl Lister {
             }
             Address::Put { id, path } => self.list_put(id, path).await,
             Address::File { source, locator, .. } => self.list_file(address, source, locator, caller).await,
-            Address::Bucket { source, bucket, key } => {
-                let is_prefix = key.is_empty() || key.ends_with('/');
-                let mut empty = None;
-                if let Some((_, locator)) = self.catalog.source_of_key(bucket, key).filter(|_| !is_prefix) {
-                    match self.list_file(address, source, &locator, caller).await {
-                        Err(Error::Missing(_)) => {}
-                        // It may be the marker of a folder.
-                        Ok(file) if file.size() == 0 => empty = Some(file),
-                        outcome => return outcome,
-                    }
-                }
-                let prefix = if is_prefix { key.clone() } else { format!("{key}/") };
-                match (self.list_folder(address, source, bucket, &prefix, caller).await, empty) {
-                    (Err(Error::Missing(_) | Error::Forbidden(_) | Error::Unauthorized(_)), Some(file)) => Ok(file),
-                    (folder, _) => folder,
-                }
+            Address::Bucket { source, bucket, key } => self.list_key(address, source, bucket, key, caller).await,
+        }
+    }
+
+    /// Lists the file that a key of a bucket names, or else the folder.
+    async fn list_key(
+        self: &Arc<Self>,
+        address: &Address,
+        source: &str,
+        bucket: &str,
+        key: &str,
+        caller: &Caller,
+    ) -> Result<Listing, Error> {
+        let is_prefix = key.is_empty() || key.ends_with('/');
+        let mut empty = None;
+        if let Some((_, locator)) = self.catalog.source_of_key(bucket, key).filter(|_| !is_prefix) {
+            match self.list_file(address, source, &locator, caller).await {
+                Err(Error::Missing(_)) => {}
+                // It may be the marker of a folder.
+                Ok(file) if file.size() == 0 => empty = Some(file),
+                outcome => return outcome,
             }
+        }
+        let prefix = if is_prefix { key.to_owned() } else { format!("{key}/") };
+        match (self.list_folder(address, source, bucket, &prefix, caller).await, empty) {
+            (Err(Error::Missing(_) | Error::Forbidden(_) | Error::Unauthorized(_)), Some(file)) => Ok(file),
+            (folder, _) => folder,
         }
     }
 
@@ -257,17 +266,8 @@ impl Lister {
             let chosen = choice::chosen(choice, &listed)?;
             files.retain(|file| chosen.contains(&*file.path));
         }
-        // No repository can have `..`, so such a tree is refused whole.
-        let is_odd = |path: &str| !is_usable(path) && !path.split('/').any(|name| name == "..");
-        let odd = files.extract_if(.., |file| is_odd(&file.path)).map(|file| file.path);
-        let odd = Vec::from_iter(odd.filter(|odd| omissions::is_within(odd, path)));
-        let odd = omissions::of_paths(&odd);
-        if let Some(odd) = odd
-            .as_ref()
-            .filter(|_| !files.iter().any(|file| omissions::is_within(&file.path, path)))
-        {
-            return Err(Error::Invalid(odd.clone()));
-        }
+        let odd = remove_unusable(&mut files, path)?;
+
         let all = Vec::from_iter(
             files
                 .iter()
@@ -291,6 +291,7 @@ impl Lister {
                 self.weights.get(&snapshot.source).map_or(&[], Vec::as_slice),
             );
         }
+
         let selection = word
             .as_ref()
             .map_or_else(|| "the key `weights`".to_owned(), |word| format!("`--{word}`"));
@@ -306,6 +307,7 @@ impl Lister {
             )
         });
         let all_weights = is_chosen_by_key.then(|| with_word(weights::ALL).to_string());
+
         let fixed = word.as_deref().map_or_else(|| address.at(&snapshot.commit), with_word);
         let mut listing = Listing::below(fixed, &snapshot.repository, path, files)?;
         listing.omissions.warnings.extend(lost.into_iter().chain(odd));
@@ -435,13 +437,30 @@ impl Lister {
     }
 }
 
+/// Removes the files whose paths are unusable, and returns a warning about those within `path`. Fails if no other
+/// file is left there.
+fn remove_unusable(files: &mut Vec<File>, path: &str) -> Result<Option<String>, Error> {
+    // No repository can have `..`, so such a tree is refused whole.
+    let is_odd = |path: &str| !is_usable(path) && !path.split('/').any(|name| name == "..");
+    let odd = files.extract_if(.., |file| is_odd(&file.path)).map(|file| file.path);
+    let odd = Vec::from_iter(odd.filter(|odd| omissions::is_within(odd, path)));
+    let odd = omissions::of_paths(&odd);
+    if let Some(odd) = odd
+        .as_ref()
+        .filter(|_| !files.iter().any(|file| omissions::is_within(&file.path, path)))
+    {
+        return Err(Error::Invalid(odd.clone()));
+    }
+    Ok(odd)
+}
+
 /// A hub says the same of a commit that it has dropped as of a branch that is misspelled.
 fn explain(failure: Failure, revision: &str) -> Error {
     let is_commit = revision.len() == 40 && revision.bytes().all(|digit| digit.is_ascii_hexdigit());
     match &failure {
         Failure::Answer(answer) if is_commit && answer.header(ERROR_CODE) == Some(NO_REVISION) => Error::Missing(
-            "the hub no longer has this commit, as after a squashed history, or never had it. Even a pinned copy needs the hub's consent; \
-             name a current commit, whose unchanged files are not fetched again"
+            "the hub no longer has this commit, as after a squashed history, or never had it. Even a pinned copy \
+             needs the hub's consent; name a current commit, whose unchanged files are not fetched again"
                 .into(),
         ),
         _ => failure.into(),

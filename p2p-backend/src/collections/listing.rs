@@ -201,16 +201,17 @@ impl Listing {
     /// Hashes the objects in their order, which is all that their sums depend on.
     pub(crate) fn id(&self) -> Digest {
         let mut hash = blake3::Hasher::new_derive_key("shoal collections: the objects of a listing");
-        self.distinct()
-            .for_each(|file| _ = hash.update(&file.object.0.0).update(&file.size.to_le_bytes()));
+        for file in self.distinct() {
+            hash.update(&file.object.0.0).update(&file.size.to_le_bytes());
+        }
         Digest(hash.finalize().into())
     }
 
     pub(crate) fn require_files(&self) -> Result<(), Error> {
         if let Some(kind) = &self.unreadable {
             return Err(Error::Invalid(format!(
-                "{}: a layer of the type {kind:?} has no file name, and is no archive of a known kind. Fetch it with the tool that \
-                 made it, or push its files with `oras push`. It can still be pinned and preheated",
+                "{}: a layer of the type {kind:?} has no file name, and is no archive of a known kind. Fetch it with \
+                 the tool that made it, or push its files with `oras push`. It can still be pinned and preheated",
                 self.address
             )));
         }

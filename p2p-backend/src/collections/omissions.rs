@@ -20,8 +20,8 @@ fn enumerate(names: &[String]) -> Option<String> {
 /// Names the entries whose paths cannot be used.
 pub(super) fn of_paths(odd: &[String]) -> Option<String> {
     Some(format!(
-        "left out {}: a path cannot have a control character, a backslash, or a name that is empty, `.`, `..`, longer than 255 bytes \
-         or that of a folder too. Rename these at the source, or download them directly",
+        "left out {}: a path cannot have a control character, a backslash, or a name that is empty, `.`, `..`, \
+         longer than 255 bytes or that of a folder too. Rename these at the source, or download them directly",
         enumerate(odd)?
     ))
 }
@@ -31,7 +31,8 @@ pub(super) fn of_weights(all: &[String], kept: &[File], folder: &str, selection:
     let mut lost = weights::lost(all.iter().map(String::as_str), kept.iter().map(|file| &*file.path));
     lost.retain(|path| is_within(path, folder));
     Some(format!(
-        "{selection} leaves no weights for {}; if the model needs them, append `--.` to the revision for all weight files, or choose files with --include",
+        "{selection} leaves no weights for {}; if the model needs them, append `--.` to the revision for all weight \
+         files, or choose files with --include",
         enumerate(&lost)?
     ))
 }

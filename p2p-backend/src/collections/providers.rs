@@ -100,17 +100,18 @@ impl Providers {
             } else if let Err(Error::Unauthorized(text) | Error::Forbidden(text)) = &mut outcome
                 && self.questions.is_polled()
             {
-                *text += "; no credential provider of the node has issued a password, and the snapshotter's log says why if one has failed";
+                *text += "; no credential provider of the node has issued a password, and the snapshotter's log says \
+                    why if one has failed";
             }
         }
-        Ok((
-            outcome?,
-            Loan {
-                providers: self.clone(),
-                authorization: Mutex::default(),
-                issued: issued.into(),
-            },
-        ))
+
+        let value = outcome?;
+        let loan = Loan {
+            providers: self.clone(),
+            authorization: Mutex::default(),
+            issued: issued.into(),
+        };
+        Ok((value, loan))
     }
 }
 

@@ -26,7 +26,7 @@ use crate::services::Services;
 use crate::sources::catalog::Catalog;
 use crate::tasks::Tasks;
 use crate::transfer::Driver;
-use crate::transfer::blob_reader::BlobReader;
+use crate::transfer::blob_reader::RangeReader;
 use crate::transfer::context::FetchContext;
 use crate::transfer::filling::Fill;
 use crate::transfer::readers::Held;
@@ -88,14 +88,15 @@ impl Reader {
                 .map(|context| FetchContext { key, ..context })
                 .ok_or_else(|| Error::Invalid("not a repository".into()))
         };
+
         let (context, size) = match Origin::parse(&file.origin) {
             Origin::Source { name: PUT_SOURCE, .. } => {
                 // As a private blob it is never read speculatively from its origin, which does not exist.
                 let context = context(access(Some([0; 32])))?;
                 self.driver.wake(file.object.0).await;
-                self.store
-                    .held(&file.object.0)
-                    .inspect(|pin| pin.registry_only.store(false, Ordering::Relaxed));
+                if let Some(pin) = self.store.held(&file.object.0) {
+                    pin.registry_only.store(false, Ordering::Relaxed);
+                }
                 // The size of an index is a caller's claim.
                 if self
                     .store
@@ -112,15 +113,9 @@ impl Reader {
                 self.catalog.admit(name, locator, &credential, false).await?
             }
             Origin::Registry { registry, repo } => {
-                let authorization = self
-                    .logins
-                    .log_in(
-                        registry,
-                        repo,
-                        &context(access(None))?.path,
-                        caller.credential.authorization.as_ref(),
-                    )
-                    .await?;
+                let theirs = caller.credential.authorization.as_ref();
+                let anonymous = context(access(None))?;
+                let authorization = self.logins.log_in(registry, repo, &anonymous.path, theirs).await?;
                 let context = context(access(
                     authorization.as_ref().map(|value| self.keys.caller(value.as_bytes())),
                 ))?;
@@ -132,13 +127,13 @@ impl Reader {
                     ..context
                 };
                 let size = self.blobs.admit_blob(&context).await.map_err(Error::from);
-                let theirs = caller.credential.authorization.as_ref();
-                (
-                    context,
-                    size.inspect_err(|error| self.logins.log_out(registry, repo, theirs, error.status()))?,
-                )
+                if let Err(error) = &size {
+                    self.logins.log_out(registry, repo, theirs, error.status());
+                }
+                (context, size?)
             }
         };
+
         if (context.access.object, size) == (file.object, file.size) {
             Ok(context)
         } else {
@@ -252,7 +247,7 @@ impl Reader {
 
     /// Passes all bytes of a file to `take`, none of them twice. It fails unless they match the file's hash.
     async fn read(&self, pin: &Pin, context: &Arc<FetchContext>, mut take: impl FnMut(Bytes)) -> Result<(), Error> {
-        let reader = BlobReader::new(
+        let reader = RangeReader::new(
             self.driver.clone(),
             pin.clone(),
             context.clone(),
@@ -352,10 +347,9 @@ impl Reader {
         let blobs = listing.blobs();
         self.tasks
             .blocking(move || {
-                blobs
-                    .keys()
-                    .filter_map(|digest| store.held(digest))
-                    .for_each(|pin| store.reclaim(&pin))
+                for pin in blobs.keys().filter_map(|digest| store.held(digest)) {
+                    store.reclaim(&pin);
+                }
             })
             .await;
         self.prove(listing, caller, Urgency::Demand, progress).await?;

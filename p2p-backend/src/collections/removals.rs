@@ -31,7 +31,11 @@ impl Removals {
     pub(super) fn load(path: PathBuf) -> Self {
         let text = input::read_text(&path, input::MAX_STATE).unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(path = %path.display(), %error, "could not read the list of removed uploads; peers still know them");
+                tracing::warn!(
+                    path = %path.display(),
+                    %error,
+                    "could not read the list of removed uploads; peers still know them"
+                );
             }
             String::new()
         });

@@ -81,7 +81,9 @@ fn part_of(path: &str) -> Option<(&str, Vec<String>)> {
             .is_some_and(|(letters, _)| PRECISIONS.contains(&letters));
         // As in `q4_k_m`.
         is_precision = begins || (is_precision && (word.len() <= 2 || word == "xxs"));
-        part.extend((!is_precision).then(|| word.to_owned()));
+        if !is_precision {
+            part.push(word.to_owned());
+        }
     }
     Some((folder, part))
 }

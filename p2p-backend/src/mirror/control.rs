@@ -65,11 +65,19 @@ impl Control {
         let path = data_dir.join(SOCKET);
         let listener = match listen(&path) {
             Err(error) if private::is_full(&error) => {
-                tracing::warn!(path = %path.display(), %error, "disk full: nydusctl reaches this node when there is room; free some space");
+                tracing::warn!(
+                    path = %path.display(),
+                    %error,
+                    "disk full: nydusctl reaches this node when there is room; free some space"
+                );
                 None
             }
             Err(error) if !in_cluster => {
-                tracing::warn!(path = %path.display(), %error, "no control socket, so `nydusctl cache` does not see the mirror; is data_dir shorter than 90 bytes?");
+                tracing::warn!(
+                    path = %path.display(),
+                    %error,
+                    "no control socket, so `nydusctl cache` does not see the mirror; is data_dir shorter than 90 bytes?"
+                );
                 None
             }
             listener => Some(listener?),
@@ -83,6 +91,26 @@ impl Control {
 
     /// Serves until dropped, and makes the socket again if it is deleted.
     pub(super) async fn run(mut self, services: Services, features: Arc<Features>) {
+        let router = self.routes(&services, features);
+        loop {
+            if let Some(listener) = self.listener.take() {
+                tokio::select! {
+                    Err(error) = axum::serve(listener, router.clone()) => {
+                        tracing::error!(%error, "control socket failed");
+                    }
+                    () = deleted(&self.path) => {}
+                }
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if services.store.owns_dir() {
+                self.listener = listen(&self.path)
+                    .inspect_err(|error| tracing::debug!(%error, "no control socket yet"))
+                    .ok();
+            }
+        }
+    }
+
+    fn routes(&self, services: &Services, features: Arc<Features>) -> Router {
         let listed = features.pins.clone();
         let status = features.status.clone();
         let informed = status.clone();
@@ -112,27 +140,13 @@ impl Control {
         if self.in_cluster {
             router = router.route("/swarm/forget/{digest}", post(forget));
         }
-        let router = router
+        router
             .with_state(services.clone())
-            .merge(plain::routes(&services, features.clone()))
+            .merge(plain::routes(services, features.clone()))
             .merge(unshared::routes(features.status.clone()))
             .merge(witness::routes(features.proxy.clone()))
             .merge(collections::routes(features))
-            .layer(DefaultBodyLimit::max(MAX_BODY));
-        loop {
-            if let Some(listener) = self.listener.take() {
-                tokio::select! {
-                    Err(error) = axum::serve(listener, router.clone()) => tracing::error!(%error, "control socket failed"),
-                    () = deleted(&self.path) => {}
-                }
-            }
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            if services.store.owns_dir() {
-                self.listener = listen(&self.path)
-                    .inspect_err(|error| tracing::debug!(%error, "no control socket yet"))
-                    .ok();
-            }
-        }
+            .layer(DefaultBodyLimit::max(MAX_BODY))
     }
 }
 
@@ -166,7 +180,7 @@ async fn forget(State(services): State<Services>, Part(digest): Part<String>) ->
 }
 
 async fn list(State(services): State<Services>, pins: Arc<Pins>) -> Reply {
-    blocking(move || {
+    json_from_blocking(move || {
         let (items, sources) = pins.items();
         by_digests(
             Cache {
@@ -247,7 +261,7 @@ fn with_copies(mut digests: HashSet<Digest>, stated: &HashMap<Digest, Digest>) -
 async fn prune(State(services): State<Services>, body: Bytes) -> Reply {
     let Prune { blobs, to } = parse(&body)?;
     let blobs = digests(blobs)?;
-    blocking(move || {
+    json_from_blocking(move || {
         let stated = stated(&services);
         let blobs = blobs.map(|blobs| with_copies(blobs, &stated));
         services.upstreams.close_idle(blobs.is_none());
@@ -272,7 +286,7 @@ async fn prune(State(services): State<Services>, body: Bytes) -> Reply {
 
 async fn verify(State(services): State<Services>, body: Bytes) -> Reply {
     let blobs = digests(parse::<Verify>(&body)?.blobs)?;
-    blocking(move || {
+    json_from_blocking(move || {
         services
             .driver
             .checker()
@@ -302,7 +316,7 @@ fn digests(blobs: Option<Vec<String>>) -> Result<Option<HashSet<Digest>>, (Statu
         .transpose()
 }
 
-async fn blocking<T: Serialize>(work: impl FnOnce() -> T + Send + 'static) -> Reply {
+async fn json_from_blocking<T: Serialize>(work: impl FnOnce() -> T + Send + 'static) -> Reply {
     let done = tokio::task::spawn_blocking(move || Json(work()).into_response()).await;
     done.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }

@@ -150,7 +150,11 @@ impl Features {
                 match done {
                     Ok(()) => drop(failing.remove(&record.url)),
                     Err(error) if failing.insert(record.url.clone()) => {
-                        tracing::warn!(url = record.url, %error, "could not look after pinned, uploaded or unchecked data; retrying");
+                        tracing::warn!(
+                            url = record.url,
+                            %error,
+                            "could not look after pinned, uploaded or unchecked data; retrying"
+                        );
                     }
                     Err(_) => {}
                 }

@@ -92,21 +92,16 @@ impl Front {
             .fallback(move |Extension(Connection { is_local, .. }), request| own.answer(request, listener, is_local))
     }
 
+    /// Refuses a request, or hands it to the component that serves it.
     async fn answer(self: Arc<Self>, mut request: Request, listener: Listener, is_local: bool) -> Response {
         let is_tunnel = request.method() == Method::CONNECT;
         let is_proxied = is_proxied(&request);
         let theirs = request.headers_mut().remove(PROXY_AUTHORIZATION);
-        // containerd and nydusd on this machine need none.
+        // containerd and nydusd on this machine need no password.
         if let Some(password) = self.password.as_ref().filter(|_| is_proxied || !is_local)
             && !theirs.is_some_and(|theirs| password.accepts(&theirs))
         {
-            let why = "send the account of this mirror's [proxy] section as Proxy-Authorization, as in http_proxy=http://USER:PASSWORD@HOST:PORT";
-            let mut answer = self.refuse(StatusCode::PROXY_AUTHENTICATION_REQUIRED, why);
-            answer.headers_mut().insert(
-                PROXY_AUTHENTICATE,
-                HeaderValue::from_static("Basic realm=\"nydus-p2p\""),
-            );
-            return answer;
+            return self.ask_for_password();
         }
         if listener == Listener::Node && !is_proxied && request.headers().contains_key(FOLLOWED) {
             return self.refuse(
@@ -121,6 +116,7 @@ impl Front {
                 "startup profiles are taken only from this machine",
             );
         }
+
         if !is_proxied && !is_tunnel && Handoffs::serves(request.uri()) {
             return Box::pin(self.handoffs.answer(request)).await;
         }
@@ -130,6 +126,7 @@ impl Front {
         {
             return answer;
         }
+
         let has_login = own_realm::take_login(request.headers_mut());
         if is_proxied && !is_tunnel {
             if listener == Listener::Node {
@@ -147,6 +144,7 @@ impl Front {
         if listener == Listener::Pods || Sources::serves(request.uri()) {
             return self.sources.answer(request, listener, None).await;
         }
+
         let path = request.uri().path();
         if !path.starts_with("/v2")
             && !is_tunnel
@@ -163,6 +161,7 @@ impl Front {
         if let Some(prefixed) = Prefixed::of(&self.proxy.parser, &request) {
             return Box::pin(prefixed.answer(request, self.proxy.clone(), &self.logins)).await;
         }
+
         let has_realm = self.catalog.hubs().next().is_some() && !is_proxied && !is_tunnel;
         let guarded = Guarded {
             default_registry: self.proxy.parser.default_registry.is_some(),
@@ -171,11 +170,7 @@ impl Front {
         let realm = has_realm.then(|| OwnRealm::of(&request, has_login, guarded)).flatten();
         let mut answer = match realm.as_ref().and_then(|_| OwnRealm::answer(&request, has_login)) {
             Some(answer) => {
-                let labels = ResponseLabels {
-                    kind: "ping",
-                    code: answer.status().as_u16(),
-                };
-                self.metrics.requests.get_or_create(&labels).inc();
+                self.count_ping(&answer);
                 answer
             }
             None if has_login => Box::pin(self.logins.answer(request, &self.proxy)).await,
@@ -185,6 +180,25 @@ impl Front {
             realm.challenge(&mut answer);
         }
         answer
+    }
+
+    fn ask_for_password(&self) -> Response {
+        let why = "send the account of this mirror's [proxy] section as Proxy-Authorization, as in \
+            http_proxy=http://USER:PASSWORD@HOST:PORT";
+        let mut answer = self.refuse(StatusCode::PROXY_AUTHENTICATION_REQUIRED, why);
+        answer.headers_mut().insert(
+            PROXY_AUTHENTICATE,
+            HeaderValue::from_static("Basic realm=\"nydus-p2p\""),
+        );
+        answer
+    }
+
+    fn count_ping(&self, answer: &Response) {
+        let labels = ResponseLabels {
+            kind: "ping",
+            code: answer.status().as_u16(),
+        };
+        self.metrics.requests.get_or_create(&labels).inc();
     }
 
     fn apply_rules(&self, request: &Request, listener: Listener) -> Result<Destination, String> {
@@ -223,8 +237,8 @@ impl Front {
         }
         let origin = url.origin().ascii_serialization();
         Err(format!(
-            "this mirror is no open proxy, and has no source for that URL: add a [[source]] with kind = \"files\" and url = \"{origin}\", \
-             or name the host in no_proxy. A source with https needs a rule with use_tls"
+            "this mirror is no open proxy, and has no source for that URL: add a [[source]] with kind = \"files\" \
+             and url = \"{origin}\", or name the host in no_proxy. A source with https needs a rule with use_tls"
         ))
     }
 

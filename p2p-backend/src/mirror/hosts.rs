@@ -38,7 +38,11 @@ impl HostsFile {
         if let Err(error) = input::read(&file.path, input::MAX_STATE).and_then(|saved| file.apply(&saved))
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(path = %file.path.display(), %error, "waiting for the snapshotter to hand over the hosts of registries");
+            tracing::warn!(
+                path = %file.path.display(),
+                %error,
+                "waiting for the snapshotter to hand over the hosts of registries"
+            );
         }
         Arc::new(file)
     }

@@ -129,21 +129,7 @@ fn bootstrap(listing: &Listing, sums: &[u8]) -> Result<(Vec<u8>, Version), Error
     let mut tables = Vec::new();
     let mut numbers = HashMap::new();
     for (file, sums) in by_file(listing, sums).ok_or_else(|| Error::Invalid("its checksums are incomplete".into()))? {
-        let chunk = |(index, sum): (u32, &[u8; 32])| {
-            let range = u64::from(index) * PIECE..file.size.min((u64::from(index) + 1) * PIECE);
-            Chunk {
-                index: ChunkIndex(index),
-                plain: range.clone(),
-                stored: range,
-                codec: Codec::Plain,
-                encrypted: false,
-                algorithm: Algorithm::Blake3,
-                digest: Some(Digest(*sum)),
-                container: None,
-                crc32: None,
-            }
-        };
-        let chunks: Vec<Chunk> = (0..).zip(sums.as_chunks().0).map(chunk).collect();
+        let chunks = chunks_of(file, sums);
         numbers.insert(file.object, blobs.len() as u16);
         blobs.push(BlobInfo {
             stored_size: file.size,
@@ -153,6 +139,7 @@ fn bootstrap(listing: &Listing, sums: &[u8]) -> Result<(Vec<u8>, Version), Error
         });
         tables.push(chunks);
     }
+
     let stat = |permissions| Stat {
         permissions,
         ..Stat::default()
@@ -197,9 +184,12 @@ fn bootstrap(listing: &Listing, sums: &[u8]) -> Result<(Vec<u8>, Version), Error
                 name,
                 node(if file.is_executable { 0o755 } else { 0o644 }, kind),
             );
-            prefetch.extend((file.size > 0).then_some(id));
+            if file.size > 0 {
+                prefetch.push(id);
+            }
         }
     }
+
     let version = if blobs.len() > MAX_V6_BLOBS {
         Version::V5
     } else {
@@ -212,10 +202,27 @@ fn bootstrap(listing: &Listing, sums: &[u8]) -> Result<(Vec<u8>, Version), Error
         prefetch,
         ..Options::default()
     };
-    Ok((
-        write(&tree, &blobs, &tables, &options).map_err(|error| Error::Invalid(error.to_string()))?,
-        version,
-    ))
+    let bytes = write(&tree, &blobs, &tables, &options).map_err(|error| Error::Invalid(error.to_string()))?;
+    Ok((bytes, version))
+}
+
+/// Describes each piece of a file as an uncompressed chunk whose digest is the sum of the piece.
+fn chunks_of(file: &File, sums: &[u8]) -> Vec<Chunk> {
+    let chunk = |(index, sum): (u32, &[u8; 32])| {
+        let range = u64::from(index) * PIECE..file.size.min((u64::from(index) + 1) * PIECE);
+        Chunk {
+            index: ChunkIndex(index),
+            plain: range.clone(),
+            stored: range,
+            codec: Codec::Plain,
+            encrypted: false,
+            algorithm: Algorithm::Blake3,
+            digest: Some(Digest(*sum)),
+            container: None,
+            crc32: None,
+        }
+    };
+    (0..).zip(sums.as_chunks().0).map(chunk).collect()
 }
 
 fn link(tree: &mut Tree, parent: NodeId, name: &str, node: Node) -> NodeId {

@@ -156,25 +156,19 @@ impl ModelRegistry {
             }
             path => split(path).ok_or_else(missing)?,
         };
+
         let address = self.addresses.of_image(repository).ok_or_else(missing)??;
         let caller = Caller::new(&request.headers, Listener::Pods);
-        match (
-            verb,
-            reference
-                .strip_prefix("sha256:")
-                .and_then(|hex| hex.parse::<Digest>().ok()),
-        ) {
+        let digest = reference
+            .strip_prefix("sha256:")
+            .and_then(|hex| hex.parse::<Digest>().ok());
+        match (verb, digest) {
             ("manifests", None) if is_tag(reference) => {
                 self.part(&address.tagged(reference), None, &caller, request).await
             }
             ("manifests", Some(digest)) => {
-                self.part(
-                    &self.revisions.with_digest(address, &digest).await,
-                    Some(&digest),
-                    &caller,
-                    request,
-                )
-                .await
+                let address = self.revisions.with_digest(address, &digest).await;
+                self.part(&address, Some(&digest), &caller, request).await
             }
             ("blobs", Some(digest)) => self.blob(&address, Object(digest), &caller, request).await,
             _ => Err(missing()),
@@ -203,41 +197,11 @@ impl ModelRegistry {
                 Size(total)
             ))
         })??;
-        let Part {
-            media_type,
-            digest,
-            bytes,
-        } = wanted
+        let part = wanted
             .and_then(|wanted| image.part(wanted))
             .unwrap_or(&image.index)
             .clone();
-        let size = bytes.len() as u64;
-        let mut answer = Response::new(Body::empty());
-        let range = match Wanted::of(request.headers.get(RANGE).and_then(|range| range.to_str().ok()), size) {
-            Wanted::Part(range) if request.method == Method::GET => {
-                *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
-                answer.headers_mut().extend(
-                    format!("bytes {}-{}/{size}", range.start, range.end - 1)
-                        .parse()
-                        .ok()
-                        .map(|it| (CONTENT_RANGE, it)),
-                );
-                range
-            }
-            _ => 0..size,
-        };
-        answer.headers_mut().extend([
-            (CONTENT_TYPE, HeaderValue::from_static(media_type)),
-            (CONTENT_LENGTH, (range.end - range.start).into()),
-        ]);
-        answer.headers_mut().extend(
-            format!("sha256:{digest}")
-                .parse()
-                .ok()
-                .map(|digest| (CONTENT_DIGEST, digest)),
-        );
-        *answer.body_mut() = bytes.slice(range.start as usize..range.end as usize).into();
-        Ok(answer)
+        Ok(part_response(part, request))
     }
 
     async fn blob(
@@ -299,10 +263,9 @@ impl ModelRegistry {
         }
         let context = self.reader.admit(file, caller).await?;
         self.models.note_reader(listing, caller);
-        if let (Origin::Source { name, locator }, true) = (
-            Origin::parse(&file.origin),
-            request.method == Method::HEAD && headers.contains_key(CONFIRM),
-        ) {
+
+        let confirms = request.method == Method::HEAD && headers.contains_key(CONFIRM);
+        if confirms && let Origin::Source { name, locator } = Origin::parse(&file.origin) {
             // The replicas of a put never evict it.
             if name != PUT_SOURCE {
                 self.catalog.confirm(name, locator, &context.credential).await?;
@@ -313,6 +276,7 @@ impl ModelRegistry {
             ]
             .into_response());
         }
+
         let context = FetchContext {
             // A replica would drop its piece, and has no origin to read it from.
             no_peer: headers.contains_key(NO_PEER) && object.check() != Check::Put,
@@ -325,4 +289,40 @@ impl ModelRegistry {
         };
         Ok(self.proxy.blobs.admitted_blob(context, file.size, request).await?)
     }
+}
+
+/// Answers with a part of an image, or with the range of it that a GET asks for.
+fn part_response(part: Part, request: &Parts) -> Response {
+    let Part {
+        media_type,
+        digest,
+        bytes,
+    } = part;
+    let size = bytes.len() as u64;
+    let mut answer = Response::new(Body::empty());
+    let range = match Wanted::of(request.headers.get(RANGE).and_then(|range| range.to_str().ok()), size) {
+        Wanted::Part(range) if request.method == Method::GET => {
+            *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
+            answer.headers_mut().extend(
+                format!("bytes {}-{}/{size}", range.start, range.end - 1)
+                    .parse()
+                    .ok()
+                    .map(|it| (CONTENT_RANGE, it)),
+            );
+            range
+        }
+        _ => 0..size,
+    };
+    answer.headers_mut().extend([
+        (CONTENT_TYPE, HeaderValue::from_static(media_type)),
+        (CONTENT_LENGTH, (range.end - range.start).into()),
+    ]);
+    answer.headers_mut().extend(
+        format!("sha256:{digest}")
+            .parse()
+            .ok()
+            .map(|digest| (CONTENT_DIGEST, digest)),
+    );
+    *answer.body_mut() = bytes.slice(range.start as usize..range.end as usize).into();
+    answer
 }

@@ -64,8 +64,8 @@ pub(crate) enum UpstreamError {
     #[error("{by}: response has no blob size")]
     Unsized { by: String },
     #[error(
-        "registry `{by}` is not configured on this mirror, and `*` covers only HTTPS to public addresses without a proxy, \
-         also after a redirect; add a [[registry]] entry with this name"
+        "registry `{by}` is not configured on this mirror, and `*` covers only HTTPS to public addresses without a \
+         proxy, also after a redirect; add a [[registry]] entry with this name"
     )]
     Unlisted { by: String },
     /// A mirror requests a piece that this node is fetching from a mirror: waiting could deadlock.

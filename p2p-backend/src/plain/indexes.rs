@@ -217,7 +217,11 @@ impl Indexes {
     /// Quarantines the signer of a false index, and takes no further index from it.
     pub(crate) async fn refute_index(&self, claim: &Claim) -> Result<(), Error> {
         let signer = Peer(digest(claim.signer.as_deref().unwrap_or_default())?.0);
-        tracing::error!(%signer, layer = claim.layer, "a peer has signed a false layer index; the snapshotter's log names the containers");
+        tracing::error!(
+            %signer,
+            layer = claim.layer,
+            "a peer has signed a false layer index; the snapshotter's log names the containers"
+        );
         self.driver.distrust(signer, Object(digest(&claim.layer)?));
         self.documents
             .keep(key_of_liar(&signer), &Document::default(), None)

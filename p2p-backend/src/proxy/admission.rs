@@ -128,25 +128,28 @@ impl Admission {
                 }
             })
         };
+
         let mut known = facts(Word::Unasked, None);
         if let Decision::Remembered(size) = known.decide() {
             count("remembered");
             self.outages.probe_content(context, size);
             return Ok((size, Held::new()));
         }
+
         if known.earlier().is_none() && lock(&self.silent).contains_key(context.registry()) {
             known.recorded = self.records.public_size(context).await;
         }
-        if let Decision::Earlier(size) = (Facts {
+        let in_outage = Facts {
             registry: Word::Failed,
             ..known
-        })
-        .decide()
+        };
+        if let Decision::Earlier(size) = in_outage.decide()
             && self.is_silent(content)
         {
             count("unknown_but_known_before");
             return Ok((size, Held::new()));
         }
+
         let waits_for_whole = context.whole && known.earlier().is_none();
         let checked = self.check_in_time(content, first, waits_for_whole).await;
         let word = match &checked {
@@ -159,6 +162,7 @@ impl Admission {
         if known.decide() == Decision::Unknown {
             known.recorded = self.records.public_size(context).await;
         }
+
         match (checked, known.decide()) {
             (Ok(granted), _) => {
                 count("granted");
@@ -179,13 +183,10 @@ impl Admission {
             }
             (Err(error), _) => {
                 count("unknown");
-                Err(
-                    if let UpstreamError::Busy { .. } | UpstreamError::Unlisted { .. } = *error {
-                        Failure::Upstream(error)
-                    } else {
-                        Failure::Unchecked(error)
-                    },
-                )
+                match *error {
+                    UpstreamError::Busy { .. } | UpstreamError::Unlisted { .. } => Err(Failure::Upstream(error)),
+                    _ => Err(Failure::Unchecked(error)),
+                }
             }
         }
     }

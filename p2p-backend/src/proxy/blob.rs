@@ -30,7 +30,7 @@ use crate::serve::{body, prefetch};
 use crate::services::Services;
 use crate::settings::Settings;
 use crate::transfer::Driver;
-use crate::transfer::blob_reader::BlobReader;
+use crate::transfer::blob_reader::RangeReader;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
 use crate::transfer::verification::Verification;
@@ -133,9 +133,10 @@ impl Blobs {
         if !lists {
             self.driver.wake(content.context.digest()).await;
         }
+
         let asked = headers.get(RANGE).and_then(|range| range.to_str().ok());
         let etag = etag(&content.context.stated());
-        // Otherwise the answer is replaced, and needs only its headers.
+        // If a precondition fails, the answer is replaced, and needs only its headers.
         let holds = Precondition::of(headers, Some(&etag)) == Precondition::Holds;
         let fetches = holds && (!content.head || headers.contains_key(AWAITED));
         let first = if fetches && !headers.contains_key(IF_RANGE) {
@@ -144,25 +145,12 @@ impl Blobs {
             None
         };
         let (size, held) = self.admission.admit(content, first).await?;
-        let mut answer = Response::new(Body::empty());
+
+        let mut answer = self.describe_blob(content, &etag, lists);
         let response_headers = answer.headers_mut();
-        response_headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-        response_headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-        response_headers.insert(CONTENT_DIGEST, text(&format!("sha256:{}", content.context.stated())));
-        response_headers.insert(ETAG, etag.clone());
-        if content.context.verifies && self.driver.reads_ranges() {
-            response_headers.insert(EXACT_RANGES, HeaderValue::from_static("1"));
-        }
-        if lists {
-            response_headers.insert(
-                CACHED,
-                text(&format_ranges(self.store.ranges(&content.context.digest()))),
-            );
-        }
-        if let Some(ranges) = headers
-            .get(SEED)
-            .filter(|_| content.head)
-            .and_then(|it| parse_ranges(it.to_str().ok()?))
+        if content.head
+            && let Some(seed) = headers.get(SEED)
+            && let Some(ranges) = seed.to_str().ok().and_then(parse_ranges)
             && !self
                 .seeder
                 .seed(&content.context, size, ranges, content.daemon.is_some())
@@ -177,6 +165,7 @@ impl Blobs {
             response_headers.insert(CONTENT_LENGTH, size.into());
             return Ok(answer);
         }
+
         let same = headers.get(IF_RANGE).is_none_or(|tag| tag == etag);
         let range = match Wanted::of(asked.filter(|_| same), size) {
             Wanted::Whole => 0..size,
@@ -193,6 +182,26 @@ impl Blobs {
             .insert(CONTENT_LENGTH, (range.end - range.start).into());
         *answer.body_mut() = self.body(content, size, range, held, begun, permit).await?;
         Ok(answer)
+    }
+
+    /// Returns an answer with the headers that do not depend on the range. With `lists`, they say what is cached.
+    fn describe_blob(&self, content: &ContentRequest, etag: &HeaderValue, lists: bool) -> Response {
+        let mut answer = Response::new(Body::empty());
+        let response_headers = answer.headers_mut();
+        response_headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+        response_headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+        response_headers.insert(CONTENT_DIGEST, text(&format!("sha256:{}", content.context.stated())));
+        response_headers.insert(ETAG, etag.clone());
+        if content.context.verifies && self.driver.reads_ranges() {
+            response_headers.insert(EXACT_RANGES, HeaderValue::from_static("1"));
+        }
+        if lists {
+            response_headers.insert(
+                CACHED,
+                text(&format_ranges(self.store.ranges(&content.context.digest()))),
+            );
+        }
+        answer
     }
 
     /// Answers HEAD by the upstream's word alone: the caller is about to evict its copy, and this cache may evict too.
@@ -232,7 +241,7 @@ impl Blobs {
             .pin_when_free(content.context.digest(), size)
             .await
             .ok_or(Failure::Size)?;
-        let reader = BlobReader::new(self.driver.clone(), pin, content.context.clone(), range, held);
+        let reader = RangeReader::new(self.driver.clone(), pin, content.context.clone(), range, held);
         let fetched = tokio::time::timeout(self.headers_within.saturating_sub(begun.elapsed()), reader.skip()).await;
         fetched.unwrap_or(Ok(())).map_err(Failure::Upstream)
     }
@@ -250,11 +259,14 @@ impl Blobs {
             return Err(Failure::Size);
         };
         let context = content.context.clone();
-        content.daemon.inspect(|daemon| pin.note_daemon(*daemon));
+        if let Some(daemon) = content.daemon {
+            pin.note_daemon(daemon);
+        }
         if let Origin::Registry { .. } = Origin::parse(&context.access.origin) {
             pin.note_stated(context.stated());
             self.names.note_blob(&context.access, size);
         }
+
         let prefetches = content.prefetches && range.end - range.start < size;
         let is_verified = range == (0..size) && !context.verifies;
         let verification = if is_verified {
@@ -262,10 +274,11 @@ impl Blobs {
         } else {
             Verification::None
         };
-        let mut reader = BlobReader::new(self.driver.clone(), pin, context, range, held).with(verification);
+        let mut reader = RangeReader::new(self.driver.clone(), pin, context, range, held).with(verification);
         if prefetches {
             reader.prefetch_rest();
         }
+
         let limit = if content.context.whole {
             self.upstreams.whole_blob()
         } else {
@@ -276,10 +289,7 @@ impl Blobs {
             .map_err(|error| {
                 if error.is_invalid() {
                     // The cached size may be wrong.
-                    for caller in [content.context.access.caller, None] {
-                        self.driver
-                            .auth_cache(|cache, _| cache.revoke(&content.context.access.by(caller)));
-                    }
+                    self.revoke_grants(content);
                 }
                 Failure::Upstream(error)
             })?;
@@ -290,5 +300,13 @@ impl Blobs {
             vec![self.metrics.served.clone()],
             permit,
         ))
+    }
+
+    /// Revokes the caller's grant and the anonymous one.
+    fn revoke_grants(&self, content: &ContentRequest) {
+        for caller in [content.context.access.caller, None] {
+            self.driver
+                .auth_cache(|cache, _| cache.revoke(&content.context.access.by(caller)));
+        }
     }
 }

@@ -98,17 +98,7 @@ impl Failure {
     /// Returns the error response, without a body for HEAD.
     pub(crate) fn answer(&self, head: bool, about: Resource) -> Response {
         let status = self.status();
-        let code = match (status.as_u16(), self) {
-            (401, _) => "UNAUTHORIZED",
-            (403, _) => "DENIED",
-            (404 | 410, _) => about.unknown(),
-            (405, _) | (_, Self::Request(Refused::Registry(_))) => "UNSUPPORTED",
-            (_, Self::Upstream(error)) if matches!(**error, UpstreamError::Unlisted { .. }) => "UNSUPPORTED",
-            (412, _) => "PRECONDITION_FAILED",
-            (416, _) => "RANGE_INVALID",
-            (429, _) => "TOOMANYREQUESTS",
-            _ => "UNAVAILABLE",
-        };
+        let code = self.error_code(status, about);
         let error_body = match self {
             Self::Upstream(error) => error.error_body(),
             _ => None,
@@ -119,6 +109,7 @@ impl Failure {
             Some(ErrorBody::Text(text)) => error(code, &format!("nydus-p2p: {self}: {text}")),
             None => error(code, &format!("nydus-p2p: {self}")),
         };
+
         let mut answer = Response::new(if head {
             Body::empty()
         } else {
@@ -127,6 +118,27 @@ impl Failure {
         *answer.status_mut() = status;
         let headers = answer.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        self.add_headers(status, headers);
+        answer
+    }
+
+    /// Returns the `code` for the error's JSON body.
+    fn error_code(&self, status: StatusCode, about: Resource) -> &'static str {
+        match (status.as_u16(), self) {
+            (401, _) => "UNAUTHORIZED",
+            (403, _) => "DENIED",
+            (404 | 410, _) => about.unknown(),
+            (405, _) | (_, Self::Request(Refused::Registry(_))) => "UNSUPPORTED",
+            (_, Self::Upstream(error)) if matches!(**error, UpstreamError::Unlisted { .. }) => "UNSUPPORTED",
+            (412, _) => "PRECONDITION_FAILED",
+            (416, _) => "RANGE_INVALID",
+            (429, _) => "TOOMANYREQUESTS",
+            _ => "UNAVAILABLE",
+        }
+    }
+
+    /// Adds the headers that belong to this kind of failure, and marks one that is the mirror's own.
+    fn add_headers(&self, status: StatusCode, headers: &mut http::HeaderMap) {
         let mut ours = true;
         match self {
             Self::Upstream(error) => match &**error {
@@ -156,6 +168,5 @@ impl Failure {
         if ours {
             headers.insert("x-dragonfly-error-type", HeaderValue::from_static("proxy"));
         }
-        answer
     }
 }

@@ -73,13 +73,14 @@ impl Logins {
         let account = match theirs.map(|value| value.to_str().unwrap_or_default().strip_prefix("Basic ")) {
             None if !lends => "",
             Some(Some(account)) => account,
-            // A token, or the lent account.
+            // The caller has a token, or reads with the lent account.
             _ => return Ok(theirs.cloned()),
         };
         let key = self.key(registry, repository, theirs);
         let known = lock(&self.logins).get(&key).cloned();
         let credential = nydus_registry::Credential::from_auth(account)
             .map_err(|error| LoginError(StatusCode::BAD_REQUEST, error.to_string()))?;
+
         let head = upstream::Call {
             method: Method::HEAD,
             registry,
@@ -93,6 +94,7 @@ impl Logins {
             // The read that follows meets the same failure, and reports it.
             Ok(None) | Err(_) => return Ok(known.and_then(|known| known.last)),
         };
+
         let known = known.filter(|known| known.client.host() == own.host());
         let attempt = async {
             let client = known
@@ -125,18 +127,9 @@ impl Logins {
                 used: Instant::now(),
             })
         };
+
         match Box::pin(attempt).await {
-            Ok(login) => {
-                let mut logins = lock(&self.logins);
-                if logins.len() >= MAX_LOGINS && !logins.contains_key(&key) {
-                    let oldest = logins
-                        .iter()
-                        .min_by_key(|(_, login)| login.used)
-                        .map(|(key, _)| key.clone());
-                    oldest.iter().for_each(|oldest| _ = logins.remove(oldest));
-                }
-                Ok(logins.entry(key).insert_entry(login).get().last.clone())
-            }
+            Ok(login) => Ok(self.remember(key, login)),
             Err(error) if error.is_transient() => Ok(known.and_then(|known| known.last)),
             Err(error) => {
                 // Its last token would go on opening the cache in an outage.
@@ -149,6 +142,21 @@ impl Logins {
                 ))
             }
         }
+    }
+
+    /// Keeps a login, in place of the least recently used one if there are too many. Returns its header.
+    fn remember(&self, key: Key, login: Login) -> Option<HeaderValue> {
+        let mut logins = lock(&self.logins);
+        if logins.len() >= MAX_LOGINS && !logins.contains_key(&key) {
+            let oldest = logins
+                .iter()
+                .min_by_key(|(_, login)| login.used)
+                .map(|(key, _)| key.clone());
+            if let Some(oldest) = &oldest {
+                logins.remove(oldest);
+            }
+        }
+        logins.entry(key).insert_entry(login).get().last.clone()
     }
 
     /// Forgets the login of one caller after a 401: the registry may have begun to ask for a token.

@@ -163,6 +163,7 @@ impl Manifests {
         } else {
             Ok(())
         };
+
         let mut kept = lock(&self.cache)
             .get(&content.context.digest())
             .filter(|_| !content.context.no_peer);
@@ -173,7 +174,7 @@ impl Manifests {
                     note(&refusal);
                     return Err(refusal.into());
                 }
-                // Only GET tells.
+                // HEAD has not settled it, so the manifest is fetched with GET.
                 Ok(Ok(None)) => kept = None,
                 _ => {}
             }
@@ -183,6 +184,7 @@ impl Manifests {
         {
             return Ok(manifest_response(&manifest, content.head, &HeaderMap::new()));
         }
+
         reachable?;
         if content.head
             && let Some(answer) = self.look(&call).await.inspect_err(note)?
@@ -335,7 +337,8 @@ impl Manifests {
                 Err(error)
             };
         }
-        // Its second attempt has run beside the first.
+
+        // For containerd, a second attempt has run beside the first.
         let has_repeated = parsed.containerd.is_some() && matches!(error, UpstreamError::Silent { .. });
         for pause in stale::PAUSES.into_iter().filter(|_| !has_repeated) {
             tokio::time::sleep(pause).await;
@@ -347,6 +350,7 @@ impl Manifests {
                 break;
             }
         }
+
         // containerd's own account would help unless its first request fails too, which has no credential.
         if way.has_unlent_account && parsed.containerd.is_some() && request.call.authorization.is_some() {
             let first = Call {
@@ -357,6 +361,7 @@ impl Manifests {
                 return Err(error);
             }
         }
+
         let Some((digest, answer)) = self.last_known(parsed, request, &error).await else {
             return Err(error);
         };
@@ -374,12 +379,18 @@ impl Manifests {
                 return Err(error);
             }
         }
+
         if error.is_timeout() {
             // The blobs of this pull then need not wait for the registry too.
             self.admission.note_silence(registry);
         }
         self.metrics.stale_tags.inc();
-        tracing::warn!(%error, path = request.call.path, %digest, "could not resolve the tag at the registry; serving its cached digest");
+        tracing::warn!(
+            %error,
+            path = request.call.path,
+            %digest,
+            "could not resolve the tag at the registry; serving its cached digest"
+        );
         Ok(answer)
     }
 
@@ -532,7 +543,12 @@ impl Manifests {
             // The blobs of this pull then need not wait for the registry too.
             self.admission.note_silence(parsed.registry.as_deref()?);
         }
-        tracing::warn!(%failure, repository = parsed.target.repo(), digest = %manifest.digest, "registry unavailable; serving the manifest that a node has");
+        tracing::warn!(
+            %failure,
+            repository = parsed.target.repo(),
+            digest = %manifest.digest,
+            "registry unavailable; serving the manifest that a node has"
+        );
         Some(manifest_response(&manifest, parsed.head, &stale_headers(age)))
     }
 
@@ -627,7 +643,11 @@ impl Manifests {
             match self.manifest_via(via, call, digest).await {
                 Ok(manifest) => return Ok(manifest),
                 Err(error) => {
-                    tracing::debug!(%error, path = call.path, "manifest request to a mirror failed; asking the next upstream");
+                    tracing::debug!(
+                        %error,
+                        path = call.path,
+                        "manifest request to a mirror failed; asking the next upstream"
+                    );
                 }
             }
         }
@@ -653,6 +673,7 @@ impl Manifests {
             }
             body.extend_from_slice(&bytes);
         }
+
         let found = Algorithm::Sha256.digest(&body);
         if digest.is_some_and(|digest| *digest != found) {
             return Err(invalid("the manifest does not match its digest"));
@@ -674,6 +695,7 @@ impl Manifests {
             Some(is) => is.clone(),
             None => HeaderValue::from_static("application/vnd.oci.image.manifest.v1+json"),
         };
+
         let manifest = Manifest {
             digest: found,
             media_type,

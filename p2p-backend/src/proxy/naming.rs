@@ -54,9 +54,13 @@ impl Naming {
             return;
         };
         let origin = Origin::Registry { registry, repo }.to_string();
-        tag.inspect(|tag| self.names.note_tag(&origin, &digest, tag));
+        if let Some(tag) = tag {
+            self.names.note_tag(&origin, &digest, tag);
+        }
         let manifest = self.manifests.kept_manifest(&origin, digest);
-        manifest.and_then(|manifest| self.names.note_manifest(&self.scopes, &origin, tag, &manifest.body));
+        if let Some(manifest) = manifest {
+            self.names.note_manifest(&self.scopes, &origin, tag, &manifest.body);
+        }
     }
 
     /// Asks in the background whether a manifest, named by its digest, needs no credential. For callers whose token the

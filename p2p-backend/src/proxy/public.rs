@@ -99,8 +99,7 @@ impl PublicRecords {
             .iter()
             .map(|text| manifest(text))
             .chain(image.blobs.iter().filter_map(blob));
-        // The tag comes last, so that it never names what cannot be pulled.
-        let mut is_refused = false;
+
         let names = &self.names;
         let origin = format!("{}/{}", canonical(&image.registry), image.repository);
         let note = |(at, text): (usize, &String)| {
@@ -112,16 +111,20 @@ impl PublicRecords {
             )
         };
         let named: Vec<_> = image.manifests.iter().enumerate().filter_map(note).collect();
+
+        let mut is_refused = false;
+        // The tag comes last, so that it never names what cannot be pulled.
         for content in contents.chain(tag) {
             match self.record(image, &content, is_refused).await {
                 Some(is_public) => is_refused |= !is_public && content.manifest.is_some(),
                 None => return false,
             }
         }
-        named
-            .into_iter()
-            .filter(|_| !is_refused)
-            .for_each(|key| names.publish(key));
+        if !is_refused {
+            for key in named {
+                names.publish(key);
+            }
+        }
         true
     }
 
@@ -139,6 +142,7 @@ impl PublicRecords {
         let Some(registry) = parsed.and_then(|parsed| parsed.registry) else {
             return Some(false);
         };
+
         let origin = format!("{registry}/{repo}");
         let key = key_of(&origin, &content.reference);
         let before = self.newest_record(key).await;
@@ -154,6 +158,7 @@ impl PublicRecords {
         {
             return Some(!before.head.is_refusal);
         }
+
         let (accept, blob) = if content.manifest.is_some() {
             (Some(&ANY_MANIFEST), None)
         } else {
@@ -184,6 +189,7 @@ impl PublicRecords {
                 Anonymous::Unknown => return None,
             },
         };
+
         let confirms = |headers: &HeaderMap| match digest_of(headers) {
             Some(digest) => digest == content.digest,
             None => content.reference.starts_with("sha256:"),
@@ -193,24 +199,7 @@ impl PublicRecords {
             return Some(false);
         }
         let granted = granted.filter(|headers| length(headers).is_none_or(|size| size == 0 || size == content.size));
-        let head = Head {
-            fetched: seconds_since_1970(),
-            is_public: true,
-            is_refusal: granted.is_none(),
-            status: if granted.is_some() { 200 } else { 403 },
-            object: Some(content.digest.0),
-            size: Some(content.size),
-            ..Head::default()
-        };
-        let mut document = Document {
-            head,
-            ..Document::default()
-        };
-        if let Some(text) = content.manifest.filter(|_| granted.is_some()) {
-            document.body = Bytes::copy_from_slice(text.as_bytes());
-            let manifest = nydus_registry::registry::Manifest::of("", document.body.clone());
-            document.set_header(MEDIA_TYPE, manifest.map(|manifest| manifest.media_type));
-        }
+        let document = new_record(content, granted.is_some());
         self.documents.keep(key, &document, before.as_ref()).await;
         Some(granted.is_some())
     }
@@ -277,4 +266,27 @@ impl PublicRecords {
             .head
             .size
     }
+}
+
+/// Makes the record of whether anonymous callers may read `content`. That of a public manifest contains it.
+fn new_record(content: &Content<'_>, is_granted: bool) -> Document {
+    let head = Head {
+        fetched: seconds_since_1970(),
+        is_public: true,
+        is_refusal: !is_granted,
+        status: if is_granted { 200 } else { 403 },
+        object: Some(content.digest.0),
+        size: Some(content.size),
+        ..Head::default()
+    };
+    let mut document = Document {
+        head,
+        ..Document::default()
+    };
+    if let Some(text) = content.manifest.filter(|_| is_granted) {
+        document.body = Bytes::copy_from_slice(text.as_bytes());
+        let manifest = nydus_registry::registry::Manifest::of("", document.body.clone());
+        document.set_header(MEDIA_TYPE, manifest.map(|manifest| manifest.media_type));
+    }
+    document
 }

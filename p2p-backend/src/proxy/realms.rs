@@ -121,6 +121,7 @@ impl Realms {
         let Some((client, _)) = self.upstreams.links().registry_client(&registry) else {
             return Err(Refused::Registry(registry).into());
         };
+
         let (theirs, form) = request.into_parts();
         let mut request = reqwest::Request::new(theirs.method, url);
         for name in [ACCEPT, AUTHORIZATION, CONTENT_TYPE] {
@@ -138,6 +139,7 @@ impl Realms {
             .relay_to_token_service(request)
             .await
             .map_err(|error| UpstreamError::of(&registry, error))?;
+
         let mut answer = Response::new(Body::empty());
         // A form is not sent on to another host. After 405, clients ask again with GET.
         let is_moved = upstream.status().is_redirection();

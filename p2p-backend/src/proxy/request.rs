@@ -106,12 +106,14 @@ pub(crate) enum Refused {
     Path(String),
     /// No registry named, and no default.
     #[error(
-        "the request names no registry: send X-Dragonfly-Registry or ?ns=, begin the repository with it, or set default_registry in the mirror's configuration"
+        "the request names no registry: send X-Dragonfly-Registry or ?ns=, begin the repository with it, or set \
+         default_registry in the mirror's configuration"
     )]
     NoRegistry,
     /// A registry that is not configured.
     #[error(
-        "registry `{0}` is not configured on this mirror; add a [[registry]] entry with this name to its configuration, or in the chart to `registries`"
+        "registry `{0}` is not configured on this mirror; add a [[registry]] entry with this name to its \
+         configuration, or in the chart to `registries`"
     )]
     Registry(String),
     /// An unsupported header.

@@ -53,6 +53,7 @@ impl Tunnels {
         let Some((http, url)) = url.and_then(|url| Some((self.upstreams.links().client_at(&url)?, url))) else {
             return Err(Refused::Registry(place).into());
         };
+
         // The environment may name this mirror as the proxy; its own request then goes directly.
         let mut hops = hops(request.headers());
         let is_own = hops.contains(&self.parser.id);
@@ -65,6 +66,7 @@ impl Tunnels {
         };
         let mut registry = http.tunnel(&url, headers).await.map_err(unreachable)?;
         tracing::debug!(place, "CONNECT tunnel opened");
+
         let relay = async move {
             match hyper::upgrade::on(request).await {
                 // The endpoints handle errors inside the tunnel.

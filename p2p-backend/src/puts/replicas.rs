@@ -148,45 +148,49 @@ impl Replicas {
         if self.ledger.get(&url).is_some_and(|record| record.replica.is_some()) {
             self.ledger
                 .change(url, |record| {
-                    record
-                        .iter_mut()
-                        .for_each(move |record| record.replica = Some(replica.clone()))
+                    if let Some(record) = record {
+                        record.replica = Some(replica);
+                    }
                 })
                 .await?;
             return Ok(Answer::Done);
         }
+
         let mut fetching = lock(&self.fetching);
         let (fetch, _) = fetching.entry(id).or_insert_with(|| {
             let own = self.clone();
             let fetch = Arc::new(Fetch::default());
-            (
-                fetch.clone(),
-                self.tasks.spawn(async move {
-                    let held = async {
-                        let listing = own.lister.list(&id.address(), &Caller::node()).await?;
-                        let _reservation = own.ledger.reserve(listing.blobs()).await?;
-                        own.reader.fetch(&listing, &Caller::node(), &fetch.progress).await?;
-                        own.ledger
-                            .update(&listing, |record| record.replica = Some(replica))
-                            .await
-                    };
-                    match held.await {
-                        Ok(()) => drop(lock(&own.fetching).remove(&id)),
-                        Err(error) => drop(fetch.failure.get_or_init(|| error.to_string())),
-                    }
-                }),
-            )
+            let shared = fetch.clone();
+            let task = self.tasks.spawn(async move {
+                let held = async {
+                    let listing = own.lister.list(&id.address(), &Caller::node()).await?;
+                    let _reservation = own.ledger.reserve(listing.blobs()).await?;
+                    own.reader.fetch(&listing, &Caller::node(), &fetch.progress).await?;
+                    own.ledger
+                        .update(&listing, |record| record.replica = Some(replica))
+                        .await
+                };
+                match held.await {
+                    Ok(()) => drop(lock(&own.fetching).remove(&id)),
+                    Err(error) => drop(fetch.failure.get_or_init(|| error.to_string())),
+                }
+            });
+            (shared, task)
         });
+
         let done = fetch.progress.get().0;
-        let failure = fetch.failure.get().cloned();
-        failure
-            .inspect(|_| drop(fetching.remove(&id)))
-            .map_or(Ok(Answer::Fetching(done)), |failure| Ok(Answer::Failed(failure)))
+        let Some(failure) = fetch.failure.get().cloned() else {
+            return Ok(Answer::Fetching(done));
+        };
+        fetching.remove(&id);
+        Ok(Answer::Failed(failure))
     }
 
     /// Removes a put from this node, pinned or not. Returns the freed bytes.
     async fn drop_put(&self, id: PutId) -> Result<u64, Error> {
-        lock(&self.fetching).remove(&id).inspect(|(_, task)| task.abort());
+        if let Some((_, task)) = lock(&self.fetching).remove(&id) {
+            task.abort();
+        }
         let url = id.address().to_string();
         let mut blobs = Vec::new();
         self.lister.forget(&url);
@@ -324,20 +328,12 @@ impl Replicas {
             .ledger
             .get(&listing.url())
             .and_then(|record| record.replica.clone());
-        let is_holder = |peer: &Peer| before.as_ref().is_some_and(|before| before.holders.contains(&peer.0));
-        // The best last: holders, then other zones, and else in an order that a repeated put finds again.
-        let mut candidates = self.peers.other_members();
-        candidates.sort_by_cached_key(|(peer, is_near)| {
-            (
-                is_holder(peer),
-                !is_near,
-                *blake3::keyed_hash(&peer.0, id.to_string().as_bytes()).as_bytes(),
-            )
-        });
+        let mut candidates = self.rank_candidates(id, before.as_ref());
         let me = self.peers.peer().map(|me| me.0);
         let others = usize::from(wanted).saturating_sub(1);
         let mut chosen = Vec::<(Peer, u32)>::new();
         let mut reasons = BTreeSet::new();
+
         let replica = loop {
             chosen.extend(
                 std::iter::from_fn(|| candidates.pop())
@@ -355,6 +351,7 @@ impl Replicas {
                     chosen.len() + 1
                 )));
             }
+
             let replica = Replica {
                 wanted,
                 holders: chosen.iter().map(|(peer, _)| peer.0).chain(me).collect(),
@@ -363,6 +360,7 @@ impl Replicas {
             let mut answers = join_all(chosen.iter().map(|(peer, _)| self.ask(*peer, &request)))
                 .await
                 .into_iter();
+
             let mut held = 0;
             let mut bytes = 0;
             chosen.retain_mut(|(peer, silences)| {
@@ -383,6 +381,7 @@ impl Replicas {
                 reasons.insert(format!("{peer}: {why}"));
                 false
             });
+
             progress.set((bytes, listing.size() * others as u64));
             if held == others {
                 break replica;
@@ -392,6 +391,21 @@ impl Replicas {
         self.ledger
             .update(listing, |record| record.replica = Some(replica))
             .await
+    }
+
+    /// Returns the other members, the best last: holders, then those of other zones. A repeated put finds the same
+    /// order.
+    fn rank_candidates(&self, id: PutId, before: Option<&Replica>) -> Vec<(Peer, bool)> {
+        let is_holder = |peer: &Peer| before.is_some_and(|before| before.holders.contains(&peer.0));
+        let mut candidates = self.peers.other_members();
+        candidates.sort_by_cached_key(|(peer, is_near)| {
+            (
+                is_holder(peer),
+                !is_near,
+                *blake3::keyed_hash(&peer.0, id.to_string().as_bytes()).as_bytes(),
+            )
+        });
+        candidates
     }
 
     /// Replaces the lost holders of a put, if this node is the first of those that are left.

@@ -10,10 +10,13 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::origin::error::UpstreamError;
-use crate::transfer::blob_reader::BlobReader;
+use crate::transfer::blob_reader::RangeReader;
 
 /// Waits for a reader's first bytes, at most for `limit`: an error before them can still become a status.
-pub(crate) async fn first_bytes(reader: &mut BlobReader, limit: Duration) -> Result<Option<Bytes>, Arc<UpstreamError>> {
+pub(crate) async fn first_bytes(
+    reader: &mut RangeReader,
+    limit: Duration,
+) -> Result<Option<Bytes>, Arc<UpstreamError>> {
     tokio::time::timeout(limit, reader.next()).await.unwrap_or(Ok(None))
 }
 
@@ -21,7 +24,7 @@ pub(crate) async fn first_bytes(reader: &mut BlobReader, limit: Duration) -> Res
 /// caller tries another source.
 pub(crate) fn stream(
     first: Option<Bytes>,
-    reader: BlobReader,
+    reader: RangeReader,
     stall: Duration,
     served: Vec<Counter>,
     permit: OwnedSemaphorePermit,
@@ -47,7 +50,9 @@ pub(crate) fn stream(
                 }
             };
             Ok::<_, std::io::Error>(next.map(|bytes| {
-                served.iter().for_each(|counter| _ = counter.inc_by(bytes.len() as u64));
+                for counter in served.iter() {
+                    counter.inc_by(bytes.len() as u64);
+                }
                 (bytes, (None, reader, served, permit))
             }))
         },

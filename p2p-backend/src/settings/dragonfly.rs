@@ -122,9 +122,11 @@ fn scalar(value: &Value) -> String {
 /// Collects the names of all values that are set.
 fn leaves(value: &Value, name: &str, all: &mut Vec<String>) {
     match value {
-        Value::Object(keys) => keys
-            .iter()
-            .for_each(|(key, value)| leaves(value, &format!("{name}.{key}"), all)),
+        Value::Object(keys) => {
+            for (key, value) in keys {
+                leaves(value, &format!("{name}.{key}"), all);
+            }
+        }
         Value::Null => {}
         _ => all.push(name.trim_start_matches('.').to_owned()),
     }
@@ -199,6 +201,7 @@ impl Translation {
                 std::net::SocketAddr::new(ip, port.transpose()?.unwrap_or(default)).to_string(),
             );
         }
+
         // The older client has one text for address and port.
         if let Some(address) = self.left["metrics"]
             .as_str()
@@ -213,6 +216,15 @@ impl Translation {
                     .map_or(address.clone(), |port| format!("127.0.0.1:{port}")),
             );
         }
+
+        self.proxy_account();
+        if let Some((_, level)) = self.take(&["log.level", "logLevel"]) {
+            self.set("log_level", scalar(&level).to_lowercase());
+        }
+        self.cluster_membership()
+    }
+
+    fn proxy_account(&mut self) {
         if let Some((_, user)) = self.take(&["proxy.server.basicAuth.username", "proxy.basicAuth.username"]) {
             self.take(&["proxy.server.basicAuth.password", "proxy.basicAuth.password"]);
             self.set("proxy.username", scalar(&user));
@@ -220,9 +232,10 @@ impl Translation {
             self.notes
                 .push(format!("write the password of basicAuth into {PASSWORD_FILE}"));
         }
-        if let Some((_, level)) = self.take(&["log.level", "logLevel"]) {
-            self.set("log_level", scalar(&level).to_lowercase());
-        }
+    }
+
+    /// Translates the node's zone and advertised address.
+    fn cluster_membership(&mut self) -> Result<(), ConfigError> {
         self.section("swarm")
             .insert("seeds".into(), toml::Value::Array(Vec::new()));
         self.notes
@@ -347,13 +360,8 @@ impl Translation {
         let mut rules = Vec::new();
         let mut origins = BTreeSet::new();
         let mut left = serde_json::Map::new();
-        for (at, mut theirs) in all
-            .as_array()
-            .ok_or_else(|| invalid(key, "a list"))?
-            .iter()
-            .cloned()
-            .enumerate()
-        {
+        let all = all.as_array().ok_or_else(|| invalid(key, "a list"))?;
+        for (at, mut theirs) in all.iter().cloned().enumerate() {
             let mut take = |keys: &[&str]| keys.iter().find_map(|key| remove(&mut theirs, key));
             let regex = take(&["regex", "regx"]).ok_or_else(|| invalid(key, "each rule a `regex`"))?;
             let regex = scalar(&regex);
@@ -369,30 +377,51 @@ impl Translation {
                 ));
                 continue;
             }
+
             let mut rule = Table::from_iter([("regex".to_owned(), regex.clone().into())]);
-            rule.extend(
-                [("use_tls", use_tls), ("direct", direct)]
-                    .into_iter()
-                    .filter(|it| it.1)
-                    .map(|it| (it.0.into(), true.into())),
-            );
-            rule.extend(redirect.clone().map(|to| ("redirect".into(), to.into())));
-            rule.extend(filter.map(|names| ("filtered_query_params".into(), names.into())));
+            for (name, is_set) in [("use_tls", use_tls), ("direct", direct)] {
+                if is_set {
+                    rule.insert(name.into(), true.into());
+                }
+            }
+            if let Some(to) = &redirect {
+                rule.insert("redirect".into(), to.clone().into());
+            }
+            if let Some(names) = filter {
+                rule.insert("filtered_query_params".into(), names.into());
+            }
+
             let origin = match redirect {
                 Some(to) if to.contains("://") => Url::parse(&to).ok().filter(|url| !authority(url).contains('$')),
                 Some(host) => Url::parse(&format!("http://{host}")).ok(),
                 None => literal_origin(&regex),
             };
             match origin {
-                Some(url) => drop(origins.insert((authority(&url), if use_tls { "https".into() } else { url.scheme().to_owned() }))),
+                Some(url) => {
+                    let scheme = if use_tls {
+                        "https".into()
+                    } else {
+                        url.scheme().to_owned()
+                    };
+                    origins.insert((authority(&url), scheme));
+                }
                 None if regex.contains("blobs/sha256") => {}
-                None => self.notes.push(format!("the rule {regex:?} applies only to configured hosts: add a [[source]] with kind = \"files\" for each")),
+                None => self.notes.push(format!(
+                    "the rule {regex:?} applies only to configured hosts: add a \
+                    [[source]] with kind = \"files\" for each"
+                )),
             }
             rules.push(rule);
             left.insert(at.to_string(), theirs);
         }
         self.left[key] = left.into();
         self.set("proxy.rule", rules);
+        self.file_sources(origins);
+        Ok(())
+    }
+
+    /// Adds a source of files for each host and scheme.
+    fn file_sources(&mut self, origins: BTreeSet<(String, String)>) {
         let source = |(at, (host, scheme)): (usize, (String, String))| {
             let fields = [
                 ("name", format!("files-{}", at + 1)),
@@ -407,7 +436,6 @@ impl Translation {
                 origins.into_iter().enumerate().map(source).collect::<Vec<_>>(),
             );
         }
-        Ok(())
     }
 
     fn print(self) -> String {

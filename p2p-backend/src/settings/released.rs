@@ -32,7 +32,11 @@ pub enum ConfigError {
         source: std::io::Error,
     },
     /// The file is not TOML, or a key is unknown or of the wrong type.
-    #[error("{}: {}; correct or remove that line; config/nydus-p2p.toml explains every key", path.display(), report(&**error))]
+    #[error(
+        "{}: {}; correct or remove that line; config/nydus-p2p.toml explains every key",
+        path.display(),
+        report(&**error)
+    )]
     Parse {
         /// The file.
         path: PathBuf,
@@ -273,18 +277,30 @@ impl Config {
 
     /// Validates the values, and adds Docker Hub where it is not configured.
     pub fn checked(mut self) -> Result<Self, ConfigError> {
-        let value = |key: &str, reason: String| {
-            Err(ConfigError::Value {
-                key: key.into(),
-                reason,
-            })
-        };
         if self.data_dir.as_os_str().is_empty() || !self.data_dir.is_absolute() {
-            return value(
+            return invalid_value(
                 "data_dir",
                 format!("`{}` is not an absolute path", self.data_dir.display()),
             );
         }
+        self.check_durations()?;
+        for mirror in &self.mirrors {
+            usable(&mirror.url, "mirror.url")?;
+        }
+        self.add_docker_hub();
+        self.check_registries()?;
+        if let Some(Err((key, reason))) = self.swarm.as_ref().map(cluster::Config::check) {
+            return invalid_value(key, reason);
+        }
+        tracing_subscriber::EnvFilter::try_new(&self.log_level).map_err(|source| ConfigError::Value {
+            key: "log_level".into(),
+            reason: format!("`{}`: {source}; give error, warn, info, debug or trace", self.log_level),
+        })?;
+        self.log_level = crate::compat::log_targets::with_moved_targets(&self.log_level);
+        Ok(self)
+    }
+
+    fn check_durations(&self) -> Result<(), ConfigError> {
         for (key, duration) in [
             ("timeouts.connect", self.timeouts.connect),
             ("timeouts.first_byte_mirror", self.timeouts.first_byte_mirror),
@@ -293,7 +309,7 @@ impl Config {
             ("timeouts.headers", self.timeouts.headers),
         ] {
             if duration < Duration::from_millis(10) || duration > Duration::from_secs(600) {
-                return value(key, format!("{duration:?} is out of range; give 10ms to 600s"));
+                return invalid_value(key, format!("{duration:?} is out of range; give 10ms to 600s"));
             }
         }
         for (key, duration, least) in [
@@ -302,12 +318,13 @@ impl Config {
             ("rights.grace", self.rights.grace, 0),
         ] {
             if duration < Duration::from_secs(least) || duration > Duration::from_secs(24 * 3600) {
-                return value(key, format!("{duration:?} is out of range; give {least}s to 1440m"));
+                return invalid_value(key, format!("{duration:?} is out of range; give {least}s to 1440m"));
             }
         }
-        for mirror in &self.mirrors {
-            usable(&mirror.url, "mirror.url")?;
-        }
+        Ok(())
+    }
+
+    fn add_docker_hub(&mut self) {
         if !self
             .registries
             .iter()
@@ -321,24 +338,28 @@ impl Config {
                 lend: None,
             });
         }
+    }
+
+    /// Validates the registries, makes their names canonical, and fills in their default URLs.
+    fn check_registries(&mut self) -> Result<(), ConfigError> {
         let mut names = BTreeSet::new();
         for registry in &mut self.registries {
             registry.name = canonical(&registry.name);
             if registry.name.is_empty() || registry.name.contains(['/', '@', ' ', '?', '#']) {
-                return value(
+                return invalid_value(
                     "registry.name",
                     format!("`{}` is not host[:port]", without_userinfo(&registry.name)),
                 );
             }
             if !names.insert(registry.name.clone()) {
-                return value(
+                return invalid_value(
                     "registry.name",
                     format!("`{}` is configured twice; remove one", registry.name),
                 );
             }
             if registry.name == ANY_REGISTRY {
                 if registry.url.is_some() || registry.skip_verify || registry.lend.is_some() {
-                    return value(
+                    return invalid_value(
                         "registry.name",
                         "`*` takes only ca_files; list the registry by its name".into(),
                     );
@@ -363,17 +384,9 @@ impl Config {
         names.remove(ANY_REGISTRY);
         if !self.default_registry.is_empty() && !names.contains(&self.default_registry) {
             let reason = format!("`{}` has no [[registry]] entry; add one", self.default_registry);
-            return value("default_registry", reason);
+            return invalid_value("default_registry", reason);
         }
-        if let Some(Err((key, reason))) = self.swarm.as_ref().map(cluster::Config::check) {
-            return value(key, reason);
-        }
-        tracing_subscriber::EnvFilter::try_new(&self.log_level).map_err(|source| ConfigError::Value {
-            key: "log_level".into(),
-            reason: format!("`{}`: {source}; give error, warn, info, debug or trace", self.log_level),
-        })?;
-        self.log_level = crate::compat::log_targets::with_moved_targets(&self.log_level);
-        Ok(self)
+        Ok(())
     }
 
     /// Returns `log_level` as the filter to install.
@@ -391,6 +404,13 @@ impl Config {
         };
         format!("{libraries},{}", self.log_level)
     }
+}
+
+fn invalid_value<T>(key: &str, reason: String) -> Result<T, ConfigError> {
+    Err(ConfigError::Value {
+        key: key.into(),
+        reason,
+    })
 }
 
 /// The keys of the same file that [`Config`] lacks.

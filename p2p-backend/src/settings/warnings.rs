@@ -5,6 +5,40 @@ use super::{ANY_REGISTRY, Settings};
 
 /// Returns a line for the log about each.
 pub(crate) fn warnings(settings: &Settings) -> Vec<String> {
+    let mut lines = unverified_upstreams(settings);
+    let lends =
+        settings.registries.iter().any(|it| it.lend.is_some()) || settings.sources.iter().any(|it| it.lend.is_some());
+    let others = [
+        (
+            settings.registries.iter().any(|registry| registry.name == ANY_REGISTRY),
+            "with the registry `*`, a caller can have the nodes read and cache from any public host, which evicts \
+             other data; list the registries instead",
+        ),
+        (
+            settings.swarm.as_ref().is_some_and(|swarm| !swarm.tls),
+            "swarm.tls is off: whatever is on the path between nodes can read private blobs, and act as a member",
+        ),
+        (
+            lends && !settings.listen.ip().is_loopback() && settings.proxy.username.is_none(),
+            "any machine that reaches `listen` reads with the shared account (`lend`); set proxy.username and \
+             proxy.password_file",
+        ),
+        (
+            !settings.proxy.rules.is_empty() && !settings.sources.iter().any(|source| source.kind == Kind::Files),
+            "proxy rules apply only to configured hosts, and no file server is; add a [[source]] with kind = \
+             \"files\" for each",
+        ),
+    ];
+    for (applies, line) in others {
+        if applies {
+            lines.push(line.to_owned());
+        }
+    }
+    lines
+}
+
+/// Returns a warning for each upstream with `skip_verify`.
+fn unverified_upstreams(settings: &Settings) -> Vec<String> {
     let mirrors = settings
         .mirrors
         .iter()
@@ -22,37 +56,11 @@ pub(crate) fn warnings(settings: &Settings) -> Vec<String> {
         .map(|it| format!("source {}", it.name));
     let unverified = |name| {
         format!(
-            "certificates are NOT verified for {name} and the hosts that it redirects to; use ca_files instead of skip_verify"
+            "certificates are NOT verified for {name} and the hosts that it redirects to; use ca_files instead of \
+                  skip_verify"
         )
     };
-    let mut lines: Vec<String> = mirrors.chain(registries).chain(sources).map(unverified).collect();
-    let lends =
-        settings.registries.iter().any(|it| it.lend.is_some()) || settings.sources.iter().any(|it| it.lend.is_some());
-    let others = [
-        (
-            settings.registries.iter().any(|registry| registry.name == ANY_REGISTRY),
-            "with the registry `*`, a caller can have the nodes read and cache from any public host, which evicts other data; list the registries instead",
-        ),
-        (
-            settings.swarm.as_ref().is_some_and(|swarm| !swarm.tls),
-            "swarm.tls is off: whatever is on the path between nodes can read private blobs, and act as a member",
-        ),
-        (
-            lends && !settings.listen.ip().is_loopback() && settings.proxy.username.is_none(),
-            "any machine that reaches `listen` reads with the shared account (`lend`); set proxy.username and proxy.password_file",
-        ),
-        (
-            !settings.proxy.rules.is_empty() && !settings.sources.iter().any(|source| source.kind == Kind::Files),
-            "proxy rules apply only to configured hosts, and no file server is; add a [[source]] with kind = \"files\" for each",
-        ),
-    ];
-    lines.extend(
-        others
-            .into_iter()
-            .filter(|(applies, _)| *applies)
-            .map(|(_, line)| line.to_owned()),
-    );
-    lines
+    mirrors.chain(registries).chain(sources).map(unverified).collect()
 }
 
 #[cfg(test)]

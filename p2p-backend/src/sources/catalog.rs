@@ -143,9 +143,9 @@ impl Catalog {
 
     /// Records the name of a file before it is read.
     pub(crate) fn note_name(&self, name: &str, locator: &str, object: Object, size: u64) {
-        self.endpoint(name)
-            .iter()
-            .for_each(|endpoint| endpoint.note_name(locator, object, size, false));
+        if let Ok(endpoint) = self.endpoint(name) {
+            endpoint.note_name(locator, object, size, false);
+        }
     }
 
     /// Returns the source that has a key of a bucket, and the locator there.

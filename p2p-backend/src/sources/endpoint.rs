@@ -39,7 +39,7 @@ use crate::serve::{body, prefetch};
 use crate::services::Services;
 use crate::settings::source::Kind;
 use crate::transfer::Driver;
-use crate::transfer::blob_reader::BlobReader;
+use crate::transfer::blob_reader::RangeReader;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::Held;
 use crate::transfer::verification::Verification;
@@ -79,7 +79,7 @@ pub(super) struct File {
 /// The reader of a response, and the bytes that it has read already.
 struct Opened {
     range: Range<u64>,
-    reader: BlobReader,
+    reader: RangeReader,
     first: Option<Bytes>,
     /// Set while the reader is still before the range.
     trickle: Option<Box<Trickle>>,
@@ -138,6 +138,7 @@ impl Endpoint {
                     return Ok(answer);
                 }
             }
+
             let size = file.document.head.size;
             answer
                 .headers_mut()
@@ -154,6 +155,7 @@ impl Endpoint {
             let Some((access, size)) = shared else {
                 return self.pass_through(request, &file, answer, permit).await;
             };
+
             let validators = [ETAG, LAST_MODIFIED].map(|name| answer.headers().get(name).cloned());
             let is_same = request
                 .headers
@@ -164,17 +166,9 @@ impl Endpoint {
                 .open_range(&file, access, size, asked, request.headers.contains_key(BULK))
                 .await
             {
-                Ok((
-                    Opened {
-                        range,
-                        reader,
-                        first,
-                        trickle,
-                    },
-                    is_partial,
-                )) => {
-                    // Not before the first bytes: if a node has read them from this repository, the hub need not be
-                    // asked.
+                Ok((opened, is_partial)) => {
+                    // This check follows the first bytes: if a node has read them from this repository, the hub need
+                    // not be asked.
                     if deliveries::in_doubt(&file.document).is_some() {
                         let known = Some(file.document.clone());
                         let (document, credential) =
@@ -189,30 +183,13 @@ impl Endpoint {
                             continue;
                         }
                     }
-                    if is_partial && prefetch::is_wanted(&request.headers, self.prefetch) {
-                        reader.prefetch_rest();
-                    }
                     if is_partial {
-                        let value = format!("bytes {}-{}/{size}", range.start, range.end - 1).parse().ok();
-                        answer.headers_mut().extend(value.map(|value| (CONTENT_RANGE, value)));
-                        *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
-                    }
-                    answer
-                        .headers_mut()
-                        .insert(CONTENT_LENGTH, (range.end - range.start).into());
-                    let stall = self.source.timeouts.stall;
-                    let served = self.served();
-                    *answer.body_mut() = match trickle {
-                        Some(trickle) => SlowResume {
-                            reader,
-                            trickle,
-                            stall,
-                            served,
-                            permit,
+                        if prefetch::is_wanted(&request.headers, self.prefetch) {
+                            opened.reader.prefetch_rest();
                         }
-                        .into_body(),
-                        None => body::stream(first, reader, stall, served, permit),
-                    };
+                        mark_partial(&mut answer, &opened.range, size);
+                    }
+                    self.attach_body(&mut answer, opened, permit);
                     return Ok(answer);
                 }
                 // The file or the rights to it may have changed since its document.
@@ -225,11 +202,37 @@ impl Endpoint {
                         .flight(key, question, before)
                         .await
                         .map_err(|_| Failure::Upstream(error))?;
-                    (file.document, is_last_try) = (successful(answer)?, true);
+                    file.document = successful(answer)?;
+                    is_last_try = true;
                 }
                 Err(failure) => return Err(failure),
             }
         }
+    }
+
+    fn attach_body(&self, answer: &mut Response, opened: Opened, permit: OwnedSemaphorePermit) {
+        let Opened {
+            range,
+            reader,
+            first,
+            trickle,
+        } = opened;
+        answer
+            .headers_mut()
+            .insert(CONTENT_LENGTH, (range.end - range.start).into());
+        let stall = self.source.timeouts.stall;
+        let served = self.served();
+        *answer.body_mut() = match trickle {
+            Some(trickle) => SlowResume {
+                reader,
+                trickle,
+                stall,
+                served,
+                permit,
+            }
+            .into_body(),
+            None => body::stream(first, reader, stall, served, permit),
+        };
     }
 
     /// Returns the access and the size of a file that can be read in pieces.
@@ -262,6 +265,7 @@ impl Endpoint {
             Wanted::Part(range) => (range, true),
             Wanted::Unsatisfiable => return Err(Failure::Range { size }),
         };
+
         let begun = Instant::now();
         let Object(digest) = access.object;
         self.driver.wake(digest).await;
@@ -277,6 +281,7 @@ impl Endpoint {
             return Err(Failure::Corrupt);
         }
         pin.note_stated(crate::scope::stated(&access.origin, access.object));
+
         let whole = range == (0..size) || is_open_ended(asked);
         let context = Arc::new(FetchContext {
             whole,
@@ -296,8 +301,8 @@ impl Endpoint {
         Ok((opened, is_partial))
     }
 
-    fn reader(&self, pin: &Pin, context: &Arc<FetchContext>, range: Range<u64>) -> BlobReader {
-        BlobReader::new(self.driver.clone(), pin.clone(), context.clone(), range, Held::new())
+    fn reader(&self, pin: &Pin, context: &Arc<FetchContext>, range: Range<u64>) -> RangeReader {
+        RangeReader::new(self.driver.clone(), pin.clone(), context.clone(), range, Held::new())
     }
 
     /// Opens the end `range` of a file. Its reader begins at the first byte if the file has to be hashed.
@@ -390,11 +395,9 @@ impl Endpoint {
             .into_iter()
             .chain(RESPONSE_HEADERS)
         {
-            response
-                .headers()
-                .get_all(&name)
-                .iter()
-                .for_each(|value| _ = answer.headers_mut().append(&name, value.clone()));
+            for value in response.headers().get_all(&name).iter() {
+                answer.headers_mut().append(&name, value.clone());
+            }
         }
         let counters = [self.served(), vec![self.source.client.received.clone()]].concat();
         let state = (self.source.client.client.http().body(response), hash, counters, permit);
@@ -410,9 +413,9 @@ impl Endpoint {
                 );
                 return Err(std::io::Error::other("digest mismatch"));
             }
-            counters
-                .iter()
-                .for_each(|counter| _ = counter.inc_by(bytes.len() as u64));
+            for counter in counters.iter() {
+                counter.inc_by(bytes.len() as u64);
+            }
             Ok(Some((bytes, state)))
         }));
         answer
@@ -439,15 +442,14 @@ impl Endpoint {
         let is_bounded =
             matches!(Wanted::of(asked, size), Wanted::Part(part) if part != (0..size)) && !is_open_ended(asked);
         if hash.is_none() {
-            return Ok(self.relay(
-                self.source
-                    .client
-                    .send(forwarded(request, url), &file.credential)
-                    .await?,
-                None,
-                permit,
-            ));
+            let response = self
+                .source
+                .client
+                .send(forwarded(request, url), &file.credential)
+                .await?;
+            return Ok(self.relay(response, None, permit));
         }
+
         // A resume gets the whole, because its beginning cannot be checked.
         let range = request.headers.get(RANGE).cloned().filter(|_| is_bounded);
         let response = self
@@ -537,6 +539,13 @@ impl Endpoint {
         };
         self.names.note_file(name, object, size, is_public);
     }
+}
+
+fn mark_partial(answer: &mut Response, range: &Range<u64>, size: u64) {
+    if let Ok(value) = format!("bytes {}-{}/{size}", range.start, range.end - 1).parse::<HeaderValue>() {
+        answer.headers_mut().insert(CONTENT_RANGE, value);
+    }
+    *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
 }
 
 /// Returns a caller's read as a request for `url`.

@@ -46,7 +46,8 @@ pub(crate) enum Failure {
     )]
     Corrupt,
     #[error(
-        "the file cannot be shared: its server states no strong ETag or no length, or it exceeds 1 TiB; download it directly"
+        "the file cannot be shared: its server states no strong ETag or no length, or it exceeds 1 TiB; download it \
+         directly"
     )]
     Unshared,
     #[error("{0}")]
@@ -140,7 +141,7 @@ impl Failure {
                     retry_after: Some(after),
                     ..
                 } => {
-                    _ = headers.insert(RETRY_AFTER, after.as_secs().into());
+                    headers.insert(RETRY_AFTER, after.as_secs().into());
                 }
                 // Some releases of the hub's client read only the second.
                 UpstreamError::Limited { kind, wait, .. } => {

@@ -45,14 +45,8 @@ pub(super) async fn answer(
     match Route::of(&request.path) {
         Route::PathsInfo(place) if is_post => api::paths_info(lookup, place, form(source, body).await?).await,
         Route::Other if is_post && relay::is_bucket_query(&request.path) => {
-            relay::answer(
-                endpoint,
-                request,
-                &request.spelling,
-                Some(form(source, body).await?),
-                permit,
-            )
-            .await
+            let form = form(source, body).await?;
+            relay::answer(endpoint, request, &request.spelling, Some(form), permit).await
         }
         _ if !request.is_read() => Err(Failure::Method),
         Route::File(place) => file::answer(endpoint, request, place, permit).await,
@@ -61,14 +55,8 @@ pub(super) async fn answer(
         Route::Refs(main) => refs::answer(lookup, main).await,
         Route::Commits(place) => {
             let revision = &api::Settled::of(lookup, place).await?.revision;
-            relay::answer(
-                endpoint,
-                request,
-                &Place { revision, ..place }.api("commits"),
-                None,
-                permit,
-            )
-            .await
+            let path = Place { revision, ..place }.api("commits");
+            relay::answer(endpoint, request, &path, None, permit).await
         }
         Route::PathsInfo(_) | Route::Other => relay::answer(endpoint, request, &request.spelling, None, permit).await,
     }

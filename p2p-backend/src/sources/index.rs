@@ -44,40 +44,43 @@ pub(super) async fn answer(
         }
         ["simple", project @ ""] => page(source, request, project).await,
         ["simple", project, ""] => page(source, request, &name::normalize(project).ok_or(Failure::Route)?).await,
-        ["files", _, _, ..] => {
-            let locator = request.path["files/".len()..].to_owned();
-            let credential = request.credential.clone();
-            let document = successful(describe_file(source, &locator, &credential, request.revalidates).await?)?;
-            // Other indexes let a file be uploaded again.
-            let lasts = document.head.is_immutable
-                && document
-                    .header(CACHE_CONTROL.as_str())
-                    .is_some_and(|it| it.contains("immutable"));
-            let caching = if lasts {
-                "private, max-age=31536000, immutable"
-            } else {
-                "no-cache"
-            };
-            let mut answer = endpoint
-                .download(
-                    request,
-                    File {
-                        document,
-                        locator,
-                        credential,
-                    },
-                    permit,
-                )
-                .await?;
-            if answer.status().is_success() {
-                answer
-                    .headers_mut()
-                    .insert(CACHE_CONTROL, HeaderValue::from_static(caching));
-            }
-            Ok(answer)
-        }
+        ["files", _, _, ..] => download_file(endpoint, request, permit).await,
         _ => Err(Failure::Route),
     }
+}
+
+/// Answers a request below `files/`, and tells the client whether it may keep the file.
+async fn download_file(
+    endpoint: &Endpoint,
+    request: &Request,
+    permit: OwnedSemaphorePermit,
+) -> Result<Response, Failure> {
+    let source = &endpoint.source;
+    let locator = request.path["files/".len()..].to_owned();
+    let credential = request.credential.clone();
+    let document = successful(describe_file(source, &locator, &credential, request.revalidates).await?)?;
+    // Other indexes let a file be uploaded again.
+    let lasts = document.head.is_immutable
+        && document
+            .header(CACHE_CONTROL.as_str())
+            .is_some_and(|it| it.contains("immutable"));
+    let caching = if lasts {
+        "private, max-age=31536000, immutable"
+    } else {
+        "no-cache"
+    };
+    let file = File {
+        document,
+        locator,
+        credential,
+    };
+    let mut answer = endpoint.download(request, file, permit).await?;
+    if answer.status().is_success() {
+        answer
+            .headers_mut()
+            .insert(CACHE_CONTROL, HeaderValue::from_static(caching));
+    }
+    Ok(answer)
 }
 
 async fn page(source: &Arc<Source>, request: &Request, project: &str) -> Result<Response, Failure> {
@@ -95,7 +98,8 @@ async fn page(source: &Arc<Source>, request: &Request, project: &str) -> Result<
         (CACHE_CONTROL, HeaderValue::from_static("no-cache")),
     ]);
     if Precondition::of(&request.headers, answer.headers().get(ETAG)) == Precondition::NotModified {
-        (*answer.status_mut(), *answer.body_mut()) = (StatusCode::NOT_MODIFIED, no_body());
+        *answer.status_mut() = StatusCode::NOT_MODIFIED;
+        *answer.body_mut() = no_body();
     }
     Ok(answer)
 }

@@ -85,9 +85,9 @@ pub(crate) fn infer_deliveries(services: &Services) -> Vec<Digest> {
     let names = names.all();
     let mut names_of = HashMap::<Key, Vec<&Name>>::new();
     for name in &names {
-        name.blobs
-            .keys()
-            .for_each(|blob| names_of.entry(*blob).or_default().push(name));
+        for blob in name.blobs.keys() {
+            names_of.entry(*blob).or_default().push(name);
+        }
     }
     let mut keys = Vec::new();
     for (object, files) in files {

@@ -30,7 +30,9 @@ impl Request {
     pub(super) fn new(parts: &Parts, rest: &str, lends: bool) -> Result<Self, Failure> {
         let text = |name| parts.headers.get(name).and_then(|value| value.to_str().ok());
         let mut authorization = parts.headers.get(AUTHORIZATION).cloned();
-        authorization.iter_mut().for_each(|value| value.set_sensitive(true));
+        if let Some(value) = &mut authorization {
+            value.set_sensitive(true);
+        }
         let credential = Credential {
             is_lent: lends && authorization.is_none(),
             authorization,

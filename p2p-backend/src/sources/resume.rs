@@ -124,11 +124,13 @@ impl SentPrefixes {
 
     /// Writes the file at once: responses also break off when the daemon ends, and then no task would run.
     fn update(&self, digest: &Digest, change: impl FnOnce(&mut Record)) {
-        let (mut records, now) = (lock(&self.records), seconds_since_1970());
+        let mut records = lock(&self.records);
+        let now = seconds_since_1970();
         records.retain(|_, record| now < record.changed + LIFETIME);
         let record = records.entry(digest.0).or_default();
         change(record);
-        (record.changed, record.is_wrong) = (now, record.is_wrong || record.prefixes.len() > MAX_PREFIXES);
+        record.changed = now;
+        record.is_wrong |= record.prefixes.len() > MAX_PREFIXES;
         if record.is_wrong {
             record.prefixes.clear();
         } else if record.prefixes.is_empty() && record.mismatches == 0 {
@@ -144,7 +146,11 @@ impl SentPrefixes {
         let new = self.path.with_extension("new");
         let bytes = postcard::to_allocvec(&*records).expect("numbers can be encoded");
         if let Err(error) = private::write(&new, bytes).and_then(|()| fs::rename(&new, &self.path)) {
-            tracing::warn!(path = %self.path.display(), %error, "could not save which downloads broke off; check the disk of data_dir");
+            tracing::warn!(
+                path = %self.path.display(),
+                %error,
+                "could not save which downloads broke off; check the disk of data_dir"
+            );
         }
     }
 }
@@ -254,26 +260,7 @@ impl Verifier for ResumeVerifier {
     fn verify(&mut self, bytes: &[u8]) -> Result<(), Rejection> {
         let start = self.at;
         let end = self.at + bytes.len() as u64;
-        let differs = |(length, hash): &Prefix| {
-            let mut until_there = self.hash.clone();
-            until_there.update(&bytes[..(length - start) as usize]);
-            until_there.so_far() != *hash
-        };
-        let has_other_bytes = |(marked, sent): &Prefix| {
-            let mut here = (marked - OFFSET..end).zip(sent).filter(|(at, _)| *at >= start);
-            here.any(|(at, byte)| bytes[(at - start) as usize] != *byte)
-        };
-        if self
-            .prefixes
-            .iter()
-            .filter(|(length, _)| (start + 1..=end).contains(length))
-            .any(differs)
-            || self
-                .prefixes
-                .iter()
-                .filter(|(marked, _)| *marked >= OFFSET)
-                .any(has_other_bytes)
-        {
+        if self.contradicts_prefix(bytes) {
             self.sent.note_wrong(&self.digest);
             if self.range.start > 0 {
                 return self.reject(Rejection::Prefix);
@@ -282,11 +269,12 @@ impl Verifier for ResumeVerifier {
         if !self.hash.update(bytes) {
             self.sent.update(&self.digest, |record| {
                 record.mismatches += 1;
-                // Unless this is the first response, and all of it is held back.
+                // Wrong bytes may have been sent, unless this is the first response and all of it is held back.
                 record.is_wrong |= start > 0 || self.range.start > 0;
             });
             return self.reject(Rejection::Object);
         }
+
         self.at = end;
         if let Some(prefix) = self.unverified() {
             self.journal.note(&prefix);
@@ -298,6 +286,30 @@ impl Verifier for ResumeVerifier {
             });
         }
         Ok(())
+    }
+
+    /// Whether the next bytes differ from what an earlier response has sent.
+    fn contradicts_prefix(&self, bytes: &[u8]) -> bool {
+        let start = self.at;
+        let end = self.at + bytes.len() as u64;
+        let differs = |(length, hash): &Prefix| {
+            let mut until_there = self.hash.clone();
+            until_there.update(&bytes[..(length - start) as usize]);
+            until_there.so_far() != *hash
+        };
+        let has_other_bytes = |(marked, sent): &Prefix| {
+            let mut here = (marked - OFFSET..end).zip(sent).filter(|(at, _)| *at >= start);
+            here.any(|(at, byte)| bytes[(at - start) as usize] != *byte)
+        };
+        self.prefixes
+            .iter()
+            .filter(|(length, _)| (start + 1..=end).contains(length))
+            .any(differs)
+            || self
+                .prefixes
+                .iter()
+                .filter(|(marked, _)| *marked >= OFFSET)
+                .any(has_other_bytes)
     }
 }
 

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::resume::{Journal, SentPrefixes};
 use crate::serve::body;
-use crate::transfer::blob_reader::BlobReader;
+use crate::transfer::blob_reader::RangeReader;
 
 /// The hub's client waits for ten seconds.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -31,7 +31,7 @@ pub(super) struct Trickle {
     records: Arc<SentPrefixes>,
     digest: Digest,
     range: Range<u64>,
-    reader: BlobReader,
+    reader: RangeReader,
     buffered: Bytes,
     due: Instant,
     sent: Vec<u8>,
@@ -44,7 +44,7 @@ impl Trickle {
         records: &Arc<SentPrefixes>,
         digest: Digest,
         range: Range<u64>,
-        open: impl FnOnce(Range<u64>) -> BlobReader,
+        open: impl FnOnce(Range<u64>) -> RangeReader,
     ) -> Self {
         let reader = open(range.start..(range.end - 1).min(range.start + MAX_BYTES));
         Self {
@@ -100,7 +100,7 @@ impl Drop for Trickle {
 
 /// The arguments of [`body::stream`], with a reader that is still before the range.
 pub(super) struct SlowResume {
-    pub(super) reader: BlobReader,
+    pub(super) reader: RangeReader,
     pub(super) trickle: Box<Trickle>,
     pub(super) stall: Duration,
     pub(super) served: Vec<Counter>,
@@ -132,7 +132,9 @@ impl SlowResume {
             let hashing = tokio::time::timeout_at(heard + patience, self.reader.next());
             let hashed = tokio::select! {
                 byte = self.trickle.next() => {
-                    self.served.iter().for_each(|counter| _ = counter.inc());
+                    for counter in self.served.iter() {
+                        counter.inc();
+                    }
                     return Ok((byte?.into(), Some((self, heard))));
                 }
                 hashed = hashing => hashed?.map_err(io::Error::other)?,

@@ -64,9 +64,9 @@ impl Reason {
 
     /// Prometheus sees no increase in the first sample of a series.
     pub(super) fn start_at_zero(metrics: &Metrics, source: &str) {
-        Self::ALL
-            .iter()
-            .for_each(|reason| drop(metrics.uncached_downloads.get_or_create(&reason.labels(source))));
+        for reason in Self::ALL.iter() {
+            drop(metrics.uncached_downloads.get_or_create(&reason.labels(source)));
+        }
     }
 
     pub(super) fn report(self, endpoint: &Endpoint, request: &Request) {

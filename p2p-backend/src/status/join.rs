@@ -27,9 +27,9 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
     let shown = |name: &Name| (name.is_public || shows_private).then(|| name.text.clone());
     let mut by_blob = HashMap::<Key, Vec<usize>>::new();
     for (at, name) in names.iter().enumerate() {
-        name.blobs
-            .keys()
-            .for_each(|blob| by_blob.entry(*blob).or_default().push(at));
+        for blob in name.blobs.keys() {
+            by_blob.entry(*blob).or_default().push(at);
+        }
     }
     let mut items: Vec<Item> = names
         .iter()
@@ -39,6 +39,7 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
             held: Vec::new(),
         })
         .collect();
+
     let mut transfers = Vec::new();
     let mut problems = Vec::new();
     for (node, Reported { summary, .. }) in all.iter().enumerate() {
@@ -49,12 +50,13 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
                 *sum = sum.saturating_add(names[*at].blobs[blob].min(*bytes));
             }
         }
-        held.iter()
-            .filter(|(_, bytes)| **bytes > 0)
-            .for_each(|(at, bytes)| items[*at].held.push((node, *bytes)));
+        for (at, bytes) in held.iter().filter(|(_, bytes)| **bytes > 0) {
+            items[*at].held.push((node, *bytes));
+        }
+
         let mut running = BTreeMap::<Option<usize>, Transfer>::new();
         for fetching in &summary.fetching {
-            // Of the images that share a layer, one that this node has been asked for.
+            // Of the images that share a layer, one that this node has been asked for names the transfer.
             let is_own = |at: &&usize| summary.names.iter().any(|own| own.key == names[**at].key);
             let at = by_blob
                 .get(&fetching.blob)
@@ -72,6 +74,7 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
             transfer.reads_origin |= fetching.reads_origin;
         }
         transfers.extend(running.into_values());
+
         let mut texts = summary.problems.clone();
         if let Some(first) = texts
             .first_mut()
@@ -82,19 +85,14 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
         problems.extend(texts.into_iter().map(|text| Problem { node, text }));
     }
     problems.extend(slow_nodes(all));
+
     items.retain(|item| !item.held.is_empty());
     items.sort_by_cached_key(|item| (std::cmp::Reverse(item.size), item.name.clone()));
     let more_items = items.len().saturating_sub(MAX_ITEMS);
     items.truncate(MAX_ITEMS);
     transfers.truncate(MAX_TRANSFERS);
-    let total = |of: fn(&Traffic) -> u64| sum(all.iter().map(|one| of(&one.summary.traffic)));
-    let traffic = Traffic {
-        served: total(|it| it.served),
-        cache: total(|it| it.cache),
-        peers: total(|it| it.peers),
-        origin: total(|it| it.origin),
-        sent: total(|it| it.sent),
-    };
+
+    let traffic = total_traffic(all);
     let saved = traffic.served.saturating_sub(traffic.origin);
     Cluster {
         nodes: nodes(all),
@@ -105,6 +103,17 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
         transfers,
         problems,
         ..Cluster::default()
+    }
+}
+
+fn total_traffic(all: &[Reported]) -> Traffic {
+    let total = |of: fn(&Traffic) -> u64| sum(all.iter().map(|one| of(&one.summary.traffic)));
+    Traffic {
+        served: total(|it| it.served),
+        cache: total(|it| it.cache),
+        peers: total(|it| it.peers),
+        origin: total(|it| it.origin),
+        sent: total(|it| it.sent),
     }
 }
 
@@ -163,7 +172,8 @@ fn merge(all: &[Reported]) -> Vec<Name> {
     for name in all.iter().flat_map(|one| &one.summary.names) {
         let known = merged.entry(name.key).or_insert_with(|| name.clone());
         if name.rank > known.rank {
-            (known.text, known.rank) = (name.text.clone(), name.rank);
+            known.text = name.text.clone();
+            known.rank = name.rank;
         }
         known.is_public |= name.is_public;
         known.blobs.extend(&name.blobs);
@@ -171,13 +181,14 @@ fn merge(all: &[Reported]) -> Vec<Name> {
     let (mut repositories, mut names): (Vec<Name>, Vec<Name>) =
         merged.into_values().partition(|name| name.rank == Rank::Repository);
     let mut named: HashSet<Key> = names.iter().flat_map(|name| name.blobs.keys()).copied().collect();
-    repositories
-        .iter_mut()
-        .for_each(|name| name.blobs.retain(|blob, _| named.insert(*blob)));
+    for name in repositories.iter_mut() {
+        name.blobs.retain(|blob, _| named.insert(*blob));
+    }
     // What is left of most is a configuration, which is no layer.
     names.extend(repositories.into_iter().filter(|name| name.size() >= MIN_SIZE));
     let mut rest = Name::default();
-    (rest.text, rest.is_public) = (UNNAMED.into(), true);
+    rest.text = UNNAMED.into();
+    rest.is_public = true;
     for (blob, bytes) in all
         .iter()
         .flat_map(|one| &one.summary.held)

@@ -54,15 +54,13 @@ impl Summary {
         summary.fetching.truncate(MAX_TRANSFERS);
         summary.slow_peers.truncate(MAX_SLOW_PEERS);
         summary.names.truncate(MAX_NAMES);
-        summary
-            .problems
-            .iter_mut()
-            .for_each(|text| *text = text.chars().take(1000).collect());
+        for text in summary.problems.iter_mut() {
+            *text = text.chars().take(1000).collect();
+        }
         let texts = summary.names.iter_mut().map(|name| &mut name.text);
-        texts
-            .chain(&mut summary.unreadable)
-            .chain([&mut summary.name])
-            .for_each(|text| *text = shortened(text));
+        for text in texts.chain(&mut summary.unreadable).chain([&mut summary.name]) {
+            *text = shortened(text);
+        }
         let named: usize = summary.names.iter().map(|name| name.blobs.len()).sum();
         (named.max(summary.held.len()) <= MAX_BLOBS).then_some(summary)
     }
@@ -85,7 +83,8 @@ const SYMPTOMS: [Symptom; 4] = [
     ),
     (
         |all| all.stale_tags.get(),
-        "has answered tags with their last known digest in an outage (COUNT since its start), so pods may run older images; its log names them",
+        "has answered tags with their last known digest in an outage (COUNT since its start), so pods may run older \
+         images; its log names them",
     ),
 ];
 

@@ -63,10 +63,11 @@ impl Drop for EarlyReader<'_> {
     fn drop(&mut self) {
         let mut state = self.driver.state();
         let object = self.object;
-        state
-            .readers
-            .entry(self.id)
-            .and_modify(|reader| (reader.verdict, reader.is_early, reader.begun) = Default::default());
+        state.readers.entry(self.id).and_modify(|reader| {
+            reader.verdict = None;
+            reader.is_early = false;
+            reader.begun = Default::default();
+        });
         if !state.has_early_reader(object) {
             let lost = state
                 .take_early(object)
@@ -108,9 +109,9 @@ impl Driver {
         // The scheduler drops the grant at any refusal, so that it stops reading. It may still serve in an outage.
         let spared = state.scheduler.auth_cache().copy(access, now);
         self.feed_all(state, [event]);
-        spared
-            .into_iter()
-            .for_each(|grant| state.scheduler.auth_cache().put_back(grant, now));
+        if let Some(grant) = spared {
+            state.scheduler.auth_cache().put_back(grant, now);
+        }
     }
 }
 
@@ -147,7 +148,8 @@ impl Authorizer {
         Ok((self.probe(context, WithoutSize::ReadAll).await?, Held::new()))
     }
 
-    /// None if the registry still has to state the size.
+    /// Authorizes a caller by reading the bytes `first`. Returns the size of the blob and the pieces in flight, or
+    /// `None` if the registry still has to state the size.
     async fn authorize_reading(
         &self,
         context: &Arc<FetchContext>,
@@ -158,7 +160,8 @@ impl Authorizer {
         let (pieces, part) = self.first_pieces(context, first, pin.as_ref());
         let mut reader = LocalReader::new(context, pieces.clone(), part);
         let (sender, verdict) = oneshot::channel();
-        (reader.verdict, reader.is_early) = (Some(sender), true);
+        reader.verdict = Some(sender);
+        reader.is_early = true;
         let group = reader.group.clone();
         let (id, event) = self.driver.state().add_reader(reader, pin.as_ref());
         drop(pin);
@@ -299,25 +302,26 @@ impl Authorizer {
                 });
                 return Ok(size);
             }
-            probed = self
-                .driver
-                .upstreams
-                .probe()
-                .size(
-                    &Call {
-                        takes_all: true,
-                        ..call
-                    },
-                    context.no_peer,
-                )
-                .await;
+            let whole = Call {
+                takes_all: true,
+                ..call
+            };
+            probed = self.driver.upstreams.probe().size(&whole, context.no_peer).await;
         }
+
         let probed = probed.and_then(|size| supported(size, context.registry()));
         let probed = probed
             .and_then(|size| self.driver.agreed_size(object, size, context.registry()))
             .map_err(Arc::new);
+        self.report_probe(context, access, &probed);
+        probed
+    }
+
+    /// Tells the scheduler the size and the verdict that a probe has found.
+    fn report_probe(&self, context: &FetchContext, access: Access, probed: &Result<u64, Arc<UpstreamError>>) {
+        let object = access.object;
         let mut state = self.driver.state();
-        let verdict = match &probed {
+        let verdict = match probed {
             Ok(size) => {
                 state.events.push_back(Event::Sized { object, size: *size });
                 Verdict::Granted
@@ -337,7 +341,6 @@ impl Authorizer {
             probed.as_ref().err(),
             Event::Checked { access, verdict },
         );
-        probed
     }
 
     /// None if pieces come without a size, or the readers have left.
@@ -364,7 +367,9 @@ impl Authorizer {
     pub(crate) async fn check_in_background(self, object: Object, check: impl Future) {
         tokio::select! {
             _ = check => {}
-            () = abandoned(self.driver.upstreams.abandon_after, || self.driver.state().has_early_reader(object)) => self.driver.upstreams.give_up(&object.0),
+            () = abandoned(self.driver.upstreams.abandon_after, || self.driver.state().has_early_reader(object)) => {
+                self.driver.upstreams.give_up(&object.0);
+            }
         }
     }
 }

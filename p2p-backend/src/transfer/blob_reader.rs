@@ -41,7 +41,7 @@ const MAX_ATTEMPTS: u32 = 8;
 const PROOF_ATTEMPTS: u32 = 4;
 
 #[derive(Debug)]
-pub(crate) struct BlobReader {
+pub(crate) struct RangeReader {
     driver: Arc<Driver>,
     pin: Pin,
     context: Arc<FetchContext>,
@@ -74,7 +74,7 @@ pub(crate) struct BlobReader {
     wait: Option<Stopwatch>,
 }
 
-impl BlobReader {
+impl RangeReader {
     /// Starts at `range.start`, which must be inside the blob; `held` are pieces that are in flight for it.
     pub(crate) fn new(
         driver: Arc<Driver>,
@@ -171,6 +171,7 @@ impl BlobReader {
         }
     }
 
+    /// Returns the next bytes of the range, from a piece in flight or else from the cache.
     async fn next_bytes(&mut self) -> Result<Option<Bytes>, Arc<UpstreamError>> {
         while self.at < self.end {
             let piece = self.at / PIECE;
@@ -178,6 +179,7 @@ impl BlobReader {
             if self.looked != Some(piece) {
                 self.look_ahead(piece).await?;
             }
+
             let extent = self.pin.extent(piece);
             // An unverified piece is not streamed; wait until it is complete.
             let from = if self.needs_proof { extent.end } else { self.at } - extent.start;
@@ -198,12 +200,14 @@ impl BlobReader {
                         }
                     }
                     Step::End(end) => {
-                        let other = subscription.piece.group.key != self.context.key;
+                        let is_other_caller = subscription.piece.group.key != self.context.key;
                         self.held.remove(&piece);
                         match end {
                             End::Stored => None,
                             // The refusal of another caller's token does not apply to this one.
-                            End::Failed(error) if !(error.concerns_credential() && other) => return Err(error),
+                            End::Failed(error) if !(error.concerns_credential() && is_other_caller) => {
+                                return Err(error);
+                            }
                             End::Failed(_) | End::Unstored | End::Abandoned => {
                                 if matches!(end, End::Unstored) {
                                     self.go_direct();
@@ -216,6 +220,7 @@ impl BlobReader {
                 },
                 None => None,
             };
+
             if got.is_none() && !self.proved(piece).await? {
                 self.retry()?;
                 continue;
@@ -228,6 +233,7 @@ impl BlobReader {
                 self.retry()?;
                 continue;
             };
+
             bytes.truncate(usize::try_from(self.end - self.at).unwrap_or(usize::MAX));
             let are_last = bytes.len() as u64 == self.left();
             self.verification.feed(&bytes, are_last).await;
@@ -235,18 +241,28 @@ impl BlobReader {
                 self.retry()?;
                 continue;
             }
-            self.at += bytes.len() as u64;
-            self.tries = 0;
-            self.wait.iter_mut().for_each(Stopwatch::pause);
-            self.wait.take_if(|_| self.at == extent.end.min(self.end));
-            self.hasher
-                .take_if(|_| self.at == self.pin.size())
-                .into_iter()
-                .for_each(Hasher::matched);
+            self.advance(bytes.len() as u64, extent.end);
             return Ok(Some(bytes));
         }
         self.held.clear();
         Ok(None)
+    }
+
+    /// Moves past `length` bytes of the piece that ends at the offset `piece_end`.
+    fn advance(&mut self, length: u64, piece_end: u64) {
+        self.at += length;
+        self.tries = 0;
+        if let Some(wait) = &mut self.wait {
+            wait.pause();
+        }
+        if self.at == piece_end.min(self.end) {
+            self.wait = None;
+        }
+        if self.at == self.pin.size()
+            && let Some(hasher) = self.hasher.take()
+        {
+            hasher.matched();
+        }
     }
 
     fn time_wait(&mut self, piece: u64) {
@@ -335,7 +351,9 @@ impl BlobReader {
     /// Gives up on a digest check of the whole blob.
     fn go_direct(&mut self) {
         if self.needs_proof && !self.direct {
-            (self.direct, self.whole, self.looked) = (true, false, None);
+            self.direct = true;
+            self.whole = false;
+            self.looked = None;
             self.held.clear();
         }
     }
@@ -403,6 +421,7 @@ impl BlobReader {
         Some(bytes)
     }
 
+    /// Subscribes to the uncached pieces of the window that begins at `piece`, and starts to fetch the absent ones.
     async fn look_ahead(&mut self, piece: u64) -> Result<(), Arc<UpstreamError>> {
         self.driver
             .start_gate
@@ -417,18 +436,10 @@ impl BlobReader {
         });
         // Ignore failures from before this reader started.
         self.held.retain(|_, subscription| !subscription.failed());
+
         let end = (piece + WINDOW).min((self.end - 1) / PIECE + 1);
-        for piece in (piece..end).filter(|piece| self.must_refetch(*piece)) {
-            // All pieces that must be fetched again are dropped first, so that one request can ask for them.
-            if let PieceLookup::Ready = self.pin.look(piece)
-                && let Some(source) = self.pin.drop_piece(piece)
-            {
-                tracing::warn!(
-                    digest = %self.pin.digest(), piece, ?source,
-                    "a reader reported a digest mismatch in this piece; reading it from the registry"
-                );
-            }
-        }
+        self.drop_reported(piece, end);
+
         let mut next = piece;
         while next < end {
             if self.held.contains_key(&next) {
@@ -482,6 +493,29 @@ impl BlobReader {
                 }
             }
         }
+
+        self.mark_urgent(piece, end);
+        self.far.advance(&self.pin, piece);
+        self.looked = Some(piece);
+        Ok(())
+    }
+
+    /// Drops all pieces in `first..end` that must be fetched again, so that one request can ask for them.
+    fn drop_reported(&self, first: u64, end: u64) {
+        for piece in (first..end).filter(|piece| self.must_refetch(*piece)) {
+            if let PieceLookup::Ready = self.pin.look(piece)
+                && let Some(source) = self.pin.drop_piece(piece)
+            {
+                tracing::warn!(
+                    digest = %self.pin.digest(), piece, ?source,
+                    "a reader reported a digest mismatch in this piece; reading it from the registry"
+                );
+            }
+        }
+    }
+
+    /// Marks what the caller waits for in the pieces `piece..end` as urgent.
+    fn mark_urgent(&self, piece: u64, end: u64) {
         if self.context.urgency == Urgency::Demand && !self.held.is_empty() {
             self.driver.raise(&self.pin, piece..end);
         }
@@ -492,9 +526,6 @@ impl BlobReader {
                 self.pin.extent(*number),
             ));
         }
-        self.far.advance(&self.pin, piece);
-        self.looked = Some(piece);
-        Ok(())
     }
 
     /// Starts to fetch an absent piece and the following ones that the range covers completely, up to `most` pieces in

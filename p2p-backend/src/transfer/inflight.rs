@@ -11,7 +11,7 @@ use nydus_rafs::Digest;
 use nydus_scheduler::port::{ReaderId, RegistryReadId};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::cache::pieces::{Claim, PieceSource};
+use crate::cache::pieces::{PieceClaim, PieceSource};
 use crate::origin::error::UpstreamError;
 
 /// The bytes of a piece that a peer has sent so far.
@@ -27,7 +27,7 @@ pub(super) enum Owner {
 
 #[derive(Debug)]
 pub(super) struct Entry {
-    pub(super) claim: Claim,
+    pub(super) claim: PieceClaim,
     pub(super) owner: Owner,
     /// Only one read writes a piece, so that the stored bytes are those that it hashed.
     pub(super) writer: Option<RegistryReadId>,
@@ -37,7 +37,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    pub(super) fn new(claim: Claim, owner: Owner) -> Self {
+    pub(super) fn new(claim: PieceClaim, owner: Owner) -> Self {
         Self {
             claim,
             owner,

@@ -17,7 +17,7 @@ use nydus_rafs::Digest;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::Driver;
-use crate::cache::pieces::{Claim, PieceSource};
+use crate::cache::pieces::{PieceClaim, PieceSource};
 use crate::cache::store::Pin;
 
 /// The pieces that may wait in memory, of all blobs.
@@ -38,7 +38,7 @@ pub(super) struct DelayedWrites {
 
 #[derive(Debug)]
 struct DelayedPiece {
-    claim: Claim,
+    claim: PieceClaim,
     source: PieceSource,
     since: Instant,
     memory: OwnedSemaphorePermit,
@@ -86,7 +86,7 @@ pub(super) struct Offloader {
 
 impl Offloader {
     /// Takes a complete piece, or returns it if it has to be written now.
-    pub(super) fn delay(self, claim: Claim, source: PieceSource) -> Result<(), Claim> {
+    pub(super) fn delay(self, claim: PieceClaim, source: PieceSource) -> Result<(), PieceClaim> {
         let delayed = &self.driver.delayed_writes;
         // The permit comes first, so that a concurrent `close` waits for this piece.
         let Ok(memory) = delayed.memory.clone().try_acquire_owned() else {
@@ -111,7 +111,7 @@ impl Offloader {
         Ok(())
     }
 
-    fn needs_own_copy(&self, claim: &Claim) -> bool {
+    fn needs_own_copy(&self, claim: &PieceClaim) -> bool {
         // A check against the digest would read the piece back at once.
         let will_be_hashed = self.pin.is_relied_on.load(Ordering::SeqCst) || self.driver.peers.wants_proof();
         will_be_hashed || claim.inflight().is_write_required()
@@ -133,7 +133,9 @@ impl Offloader {
     /// Offloads or writes the pieces, and returns those that go on waiting. Blocks.
     fn decide(&self, pieces: Vec<DelayedPiece>) -> Vec<DelayedPiece> {
         let Some((daemon, answers)) = self.inquire(&pieces) else {
-            pieces.into_iter().for_each(|piece| self.write(piece));
+            for piece in pieces {
+                self.write(piece);
+            }
             return Vec::new();
         };
         let mut waiting = Vec::new();

@@ -96,7 +96,15 @@ impl Requester {
             });
             return;
         };
-        tracing::trace!(%to, ?outgoing, group = request.group, mask = ?request.mask, mode = ?request.mode, "sending a piece request");
+        tracing::trace!(
+            %to,
+            ?outgoing,
+            group = request.group,
+            mask = ?request.mask,
+            mode = ?request.mode,
+            "sending a piece request"
+        );
+
         let own = self.clone();
         let mut receiver = Receiver {
             driver: self.driver.clone(),
@@ -124,13 +132,7 @@ impl Requester {
                 Ok(answer) => receiver.receive(answer).await,
                 Err(error) => {
                     tracing::debug!(%to, %error, "piece request failed");
-                    match error {
-                        RequestError::Status { .. } => End::Declined,
-                        // An overloaded peer looks the same. A dead one refuses the next connection.
-                        RequestError::Link(error) if error.is_disconnect() || error.is_timeout() => End::Broken,
-                        RequestError::Http(_) => End::Broken,
-                        _ => End::Refused,
-                    }
+                    end_of(error)
                 }
             };
             receiver.end(end);
@@ -171,6 +173,17 @@ impl Requester {
             self.driver.tombstones.audience(&summary.forgotten),
             summary.encode().into(),
         );
+    }
+}
+
+/// Translates the failure of a piece request for the scheduler.
+fn end_of(error: RequestError) -> End {
+    match error {
+        RequestError::Status { .. } => End::Declined,
+        // An overloaded peer looks the same. A dead one refuses the next connection.
+        RequestError::Link(error) if error.is_disconnect() || error.is_timeout() => End::Broken,
+        RequestError::Http(_) => End::Broken,
+        _ => End::Refused,
     }
 }
 
@@ -246,51 +259,8 @@ impl Receiver {
                     frame,
                 });
             }
-            Record::Piece { piece, offset, length } => {
-                self.arrive(None);
-                let whole = self
-                    .size
-                    .map(|size| size.saturating_sub(u64::from(piece) * PIECE).min(PIECE));
-                let end = u64::from(offset) + u64::from(length);
-                if end > PIECE || whole.is_some_and(|whole| whole != end) {
-                    return false;
-                }
-                let within = offset as usize..(offset + length) as usize;
-                let draft = self.driver.state().inflight.draft((self.object.0, piece), within);
-                let Some(draft) = draft else { return false };
-                let mut hash = Box::new(blake3::Hasher::new());
-                hash.update(&lock(&draft));
-                self.coming = Some(PartialPiece {
-                    piece,
-                    draft,
-                    hash,
-                    reported: 0,
-                    reported_at: Instant::now(),
-                    left: length,
-                });
-            }
-            Record::Bytes(bytes) => {
-                let Some(coming) = &mut self.coming else { return false };
-                let got = {
-                    let mut draft = lock(&coming.draft);
-                    draft.extend_from_slice(&bytes);
-                    draft.len()
-                };
-                coming.hash.update(&bytes);
-                coming.left = coming
-                    .left
-                    .saturating_sub(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
-                if coming.reported == 0 || got >= coming.reported + STEP || coming.reported_at.elapsed() >= STEP_TIME {
-                    (coming.reported, coming.reported_at) = (got, Instant::now());
-                    let piece = coming.piece;
-                    let got = u32::try_from(got).unwrap_or(u32::MAX);
-                    self.driver.feed(Event::Bytes {
-                        outgoing: self.outgoing,
-                        piece,
-                        got,
-                    });
-                }
-            }
+            Record::Piece { piece, offset, length } => return self.begin_piece(piece, offset, length),
+            Record::Bytes(bytes) => return self.take_bytes(&bytes),
             // Handled by [`Self::meet`].
             Record::Introduction(_) => return false,
             Record::Attestation { piece, signed } => {
@@ -303,6 +273,58 @@ impl Receiver {
                 }
                 self.arrive(Some(signed));
             }
+        }
+        true
+    }
+
+    /// Prepares to receive a piece from `offset` on. Returns false if the range does not fit the piece.
+    fn begin_piece(&mut self, piece: u32, offset: u32, length: u32) -> bool {
+        self.arrive(None);
+        let whole = self
+            .size
+            .map(|size| size.saturating_sub(u64::from(piece) * PIECE).min(PIECE));
+        let end = u64::from(offset) + u64::from(length);
+        if end > PIECE || whole.is_some_and(|whole| whole != end) {
+            return false;
+        }
+        let within = offset as usize..(offset + length) as usize;
+        let draft = self.driver.state().inflight.draft((self.object.0, piece), within);
+        let Some(draft) = draft else { return false };
+        let mut hash = Box::new(blake3::Hasher::new());
+        hash.update(&lock(&draft));
+        self.coming = Some(PartialPiece {
+            piece,
+            draft,
+            hash,
+            reported: 0,
+            reported_at: Instant::now(),
+            left: length,
+        });
+        true
+    }
+
+    /// Appends to the piece that is arriving, and reports the progress in steps. Returns false if there is none.
+    fn take_bytes(&mut self, bytes: &[u8]) -> bool {
+        let Some(coming) = &mut self.coming else { return false };
+        let got = {
+            let mut draft = lock(&coming.draft);
+            draft.extend_from_slice(bytes);
+            draft.len()
+        };
+        coming.hash.update(bytes);
+        coming.left = coming
+            .left
+            .saturating_sub(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
+        if coming.reported == 0 || got >= coming.reported + STEP || coming.reported_at.elapsed() >= STEP_TIME {
+            coming.reported = got;
+            coming.reported_at = Instant::now();
+            let piece = coming.piece;
+            let got = u32::try_from(got).unwrap_or(u32::MAX);
+            self.driver.feed(Event::Bytes {
+                outgoing: self.outgoing,
+                piece,
+                got,
+            });
         }
         true
     }
@@ -324,6 +346,7 @@ impl Receiver {
         if left > 0 {
             return self.driver.state().inflight.interrupt((object.0, piece), &draft);
         }
+
         let bytes = Bytes::from_owner(std::mem::take(&mut *lock(&draft)));
         let sum = *hash.finalize().as_bytes();
         let signed = signed.filter(|signed| signed.holds(&object.0, piece));
@@ -331,19 +354,20 @@ impl Receiver {
             by: signed.by,
             sum: signed.sum,
         });
+
         let mut state = self.driver.state();
-        if let Some((peer_requests, signed)) = state.peer_requests.get_mut(&outgoing).zip(signed) {
-            let from = peer_requests.to;
-            peer_requests.arrived.insert(
-                piece,
-                Arrived {
-                    from,
-                    bytes,
-                    sum,
-                    signed,
-                    blob_size: self.size_at_peer,
-                },
-            );
+        if let Some(request) = state.peer_requests.get_mut(&outgoing)
+            && let Some(signed) = signed
+        {
+            let from = request.to;
+            let arrived = Arrived {
+                from,
+                bytes,
+                sum,
+                signed,
+                blob_size: self.size_at_peer,
+            };
+            request.arrived.insert(piece, arrived);
         }
         self.driver.feed_all(
             &mut state,

@@ -103,27 +103,18 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
             end: ReadEnd::Failed,
         });
     };
-    let mut first = None;
-    for reader in state
-        .readers
-        .values_mut()
-        .filter(|reader| reader.wants(access.object, piece))
-    {
-        let theirs = &reader.context;
-        // A token goes only to the repository that its caller named.
-        if theirs.access == access {
-            (context.key, context.credential) = (theirs.key, theirs.credential.clone());
-        }
-        if theirs.hops.len() > context.hops.len() {
-            context.hops.clone_from(&theirs.hops);
-        }
-        (context.whole, context.verifies) = (context.whole || theirs.whole, context.verifies || theirs.verifies);
-        first = first.or(reader.first.take_if(|_| request.upstream == Upstream::Registry));
-    }
+
+    let first = inherit_from_readers(state, &request, &mut context);
     // A peer does not say how long its caller waits.
     context.whole |= state.scheduler.keeps_peers_waiting(id, driver.now())
         && !state.readers.values().any(|reader| reader.wants(access.object, piece));
-    tracing::debug!(digest = %access.object.0, pieces = ?request.pieces, upstream = ?request.upstream, "reading upstream");
+    tracing::debug!(
+        digest = %access.object.0,
+        pieces = ?request.pieces,
+        upstream = ?request.upstream,
+        "reading upstream"
+    );
+
     let resumed = state
         .inflight
         .get_mut((access.object.0, piece))
@@ -135,6 +126,7 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
     // The first bytes of a blob, and the single pieces of a start, do not wait for a new connection.
     let is_long = request.pieces.len() >= GROUP as usize && piece > 0;
     context.is_bulk = is_long || (state.scheduler.is_bulk(access.object) && first.is_none());
+
     let transfer = Transfer {
         driver: driver.clone(),
         context,
@@ -153,6 +145,37 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
     );
 }
 
+/// Gives `context` the credential, hops and flags of the local readers that want the first piece of `request`.
+/// Returns the bytes that one of them wants first.
+fn inherit_from_readers(
+    state: &mut DriverState,
+    request: &ReadRequest,
+    context: &mut FetchContext,
+) -> Option<Range<u64>> {
+    let access = request.access();
+    let piece = request.pieces.start;
+    let mut first = None;
+    for reader in state
+        .readers
+        .values_mut()
+        .filter(|reader| reader.wants(access.object, piece))
+    {
+        let theirs = &reader.context;
+        // A token goes only to the repository that its caller named.
+        if theirs.access == access {
+            context.key = theirs.key;
+            context.credential = theirs.credential.clone();
+        }
+        if theirs.hops.len() > context.hops.len() {
+            context.hops.clone_from(&theirs.hops);
+        }
+        context.whole |= theirs.whole;
+        context.verifies |= theirs.verifies;
+        first = first.or(reader.first.take_if(|_| request.upstream == Upstream::Registry));
+    }
+    first
+}
+
 impl Drop for Transfer {
     fn drop(&mut self) {
         self.answered.cancel();
@@ -160,6 +183,7 @@ impl Drop for Transfer {
 }
 
 impl Transfer {
+    /// Reads from the upstream, and tells the scheduler how the read has ended.
     async fn run(self, first: Option<Range<u64>>) {
         let reading = async {
             match first.and_then(|first| Some((first, self.driver.backfill.reserve()?))) {
@@ -185,40 +209,16 @@ impl Transfer {
                     ..
                 })
             );
+
         let mut state = self.driver.state();
         let id = self.request.reading;
         let mut of_origin = None;
         let end = outcome.unwrap_or_else(|error| {
             tracing::debug!(%error, path = self.context.path, "upstream read failed");
-            // Some servers limit concurrent requests with 403. If it is meant, the oldest read gets it too.
-            let is_surplus = matches!(
-                error,
-                UpstreamError::Refused {
-                    status: StatusCode::FORBIDDEN,
-                    ..
-                }
-            ) && self.context.is_bulk
-                && !self.request.authorizes
-                && state
-                    .reads
-                    .iter()
-                    .any(|(other, read)| *other < id && read.object() == self.request.object);
-            if is_surplus {
+            if self.is_surplus(&state, &error) {
                 return ReadEnd::Failed;
             }
-            let end = match &error {
-                UpstreamError::Refused { status, .. } if [401, 403, 404].contains(&status.as_u16()) => ReadEnd::Denied,
-                // A peer that lists the registry then reads it itself.
-                UpstreamError::Unlisted { .. } => ReadEnd::Denied,
-                // A backoff would also hold up other accounts, and reads of the hub's CDN.
-                UpstreamError::Limited { .. } => ReadEnd::Denied,
-                UpstreamError::Busy { retry_after, .. } => {
-                    ReadEnd::RateLimited(retry_after.unwrap_or(Duration::from_secs(1)))
-                }
-                UpstreamError::Invalid { .. } | UpstreamError::Refused { .. } => ReadEnd::Invalid,
-                UpstreamError::Silent { .. } => ReadEnd::TimedOut,
-                _ => ReadEnd::Failed,
-            };
+            let end = read_end(&error);
             if self.request.upstream == Upstream::Registry {
                 let error = Arc::new(error);
                 self.driver.expiries.note(&self.context.access, &error);
@@ -227,6 +227,7 @@ impl Transfer {
             }
             end
         });
+
         state.reads.remove(&id);
         self.driver.feed_answer(
             &mut state,
@@ -242,6 +243,26 @@ impl Transfer {
         }
     }
 
+    /// Whether the error may only mean that too many reads of the blob are open. Some servers limit concurrent
+    /// requests with 403. If access is really denied, the oldest read gets that status too.
+    fn is_surplus(&self, state: &DriverState, error: &UpstreamError) -> bool {
+        let is_forbidden = matches!(
+            error,
+            UpstreamError::Refused {
+                status: StatusCode::FORBIDDEN,
+                ..
+            }
+        );
+        let has_older_read = || {
+            state
+                .reads
+                .iter()
+                .any(|(other, read)| *other < self.request.reading && read.object() == self.request.object)
+        };
+        is_forbidden && self.context.is_bulk && !self.request.authorizes && has_older_read()
+    }
+
+    /// Reads the pieces of the request front to back, and delivers their bytes as they arrive.
     async fn read_in_order(&self) -> Result<ReadEnd, UpstreamError> {
         let _urgent = self.context.verifies.then(|| self.driver.backfill.hold_back());
         let pieces = &self.request.pieces;
@@ -253,6 +274,7 @@ impl Transfer {
         let Some((pin, mut body)) = self.open_in_time(range.clone(), &mut timer).await? else {
             return Ok(ReadEnd::RangesIgnored);
         };
+
         let mut may_reconnect = self.context.whole && self.request.upstream == Upstream::Registry;
         for piece in pieces.clone().take_while(|piece| u64::from(*piece) < pin.pieces()) {
             let extent = pin.extent(piece.into());
@@ -260,13 +282,17 @@ impl Transfer {
             let prefix = if piece == pieces.start { &self.prefix[..] } else { &[] };
             self.driver.writes.room().await;
             self.take_over(&pin, piece, prefix).await;
-            prefix.iter().for_each(|bytes| _ = hash.update(bytes));
+            for bytes in prefix.iter() {
+                hash.update(bytes);
+            }
+
             let start = body.at;
             let mut _expected = None;
             timer.begin();
             while body.at < extent.end {
                 let at = body.at;
                 let Some(next) = timer.limit(Step::Piece, self.next(&mut body, extent.end)).await else {
+                    // The piece has exceeded its time limit, so the rest is requested again.
                     drop(body);
                     let Some((_, rest)) = self.open_in_time(at..range.end, &mut timer).await? else {
                         return Ok(ReadEnd::RangesIgnored);
@@ -347,6 +373,7 @@ impl Transfer {
             .upstreams
             .in_time(upstream, &call, driver.upstreams.send(upstream, &call))
             .await?;
+
         if let Some(reason) = no_blob(&answer.headers) {
             return Err(self.invalid(format!("answers a range {reason}")));
         }
@@ -357,6 +384,7 @@ impl Transfer {
             }
             return Ok(None);
         }
+
         let stated = match (answer.status, content_range(&answer.headers)) {
             (StatusCode::PARTIAL_CONTENT, Some((got, total))) if got.start == range.start => total,
             (StatusCode::OK, _) => length(&answer.headers),
@@ -368,6 +396,7 @@ impl Transfer {
         if let Some(size) = stated.filter(|_| is_trusted && driver.state().scheduler.size_is_claimed(&object)) {
             driver.feed(Event::Sized { object, size });
         }
+
         let size = stated
             .or(known)
             .filter(|size| known.is_none_or(|known| known == *size) && range.start < *size);
@@ -378,14 +407,12 @@ impl Transfer {
         if answer.brings_all() {
             self.cache_spooled(&pin);
         }
-        Ok(Some((
-            pin,
-            Body {
-                at: range.start,
-                answer,
-                buffered: Bytes::new(),
-            },
-        )))
+        let body = Body {
+            at: range.start,
+            answer,
+            buffered: Bytes::new(),
+        };
+        Ok(Some((pin, body)))
     }
 
     fn accept(&self, size: Option<u64>) {
@@ -477,7 +504,8 @@ impl Transfer {
             Upstream::Registry if prefix.is_empty() => PieceSource::Registry,
             Upstream::Registry => entry.source,
         };
-        (entry.writer, entry.permits) = (Some(id), Vec::new());
+        entry.writer = Some(id);
+        entry.permits = Vec::new();
         entry.claim.inflight().restart(prefix);
         self.driver.attestations.forget(&key.0, piece);
         Some(entry.claim.inflight().clone())
@@ -495,7 +523,9 @@ impl Transfer {
         match pin.look(number) {
             PieceLookup::Inflight(earlier) => return Some(earlier),
             // The cached copy has no attestation.
-            PieceLookup::Ready if state.scheduler.piece_state(&object, piece).is_some() => _ = pin.drop_piece(number),
+            PieceLookup::Ready if state.scheduler.piece_state(&object, piece).is_some() => {
+                pin.drop_piece(number);
+            }
             PieceLookup::Ready | PieceLookup::Absent => {}
         }
         let early = state
@@ -575,5 +605,20 @@ impl Transfer {
         } else {
             tokio::task::yield_now().await;
         }
+    }
+}
+
+/// Translates the failure of an upstream read for the scheduler.
+fn read_end(error: &UpstreamError) -> ReadEnd {
+    match error {
+        UpstreamError::Refused { status, .. } if [401, 403, 404].contains(&status.as_u16()) => ReadEnd::Denied,
+        // A peer that lists the registry then reads it itself.
+        UpstreamError::Unlisted { .. } => ReadEnd::Denied,
+        // A backoff would also hold up other accounts, and reads of the hub's CDN.
+        UpstreamError::Limited { .. } => ReadEnd::Denied,
+        UpstreamError::Busy { retry_after, .. } => ReadEnd::RateLimited(retry_after.unwrap_or(Duration::from_secs(1))),
+        UpstreamError::Invalid { .. } | UpstreamError::Refused { .. } => ReadEnd::Invalid,
+        UpstreamError::Silent { .. } => ReadEnd::TimedOut,
+        _ => ReadEnd::Failed,
     }
 }

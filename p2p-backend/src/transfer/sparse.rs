@@ -147,19 +147,20 @@ pub(super) async fn read_sparse(
 ) -> Result<ReadEnd, UpstreamError> {
     let piece = read.request.pieces.start;
     let backfill = &read.driver.backfill;
-    let latest = Instant::now()
-        + if read.context.verifies {
-            MAX_BACKFILL_DELAY
-        } else {
-            Duration::ZERO
-        };
+    let max_delay = if read.context.verifies {
+        MAX_BACKFILL_DELAY
+    } else {
+        Duration::ZERO
+    };
+    let latest = Instant::now() + max_delay;
     let urgent = backfill.hold_back();
+
     // With a known size, further callers' ranges are requested without waiting for the first answer.
-    let (pin, opened) = match read
+    let known = read
         .request
         .size
-        .and_then(|size| read.driver.store.pin(read.request.object.0, size))
-    {
+        .and_then(|size| read.driver.store.pin(read.request.object.0, size));
+    let (pin, opened) = match known {
         Some(pin) => (pin, None),
         None => match read.open(first.clone(), read.request.size).await? {
             Some((pin, body)) => (pin, Some(body)),
@@ -172,6 +173,7 @@ pub(super) async fn read_sparse(
         return Ok(ReadEnd::Finished);
     };
     read.hold(piece, Some(memory));
+
     let begin = |range, opened, urgent| read_range(read, range, size, opened, urgent);
     let mut unrequested = Unrequested(vec![extent.clone()]);
     let first = unrequested
@@ -181,6 +183,7 @@ pub(super) async fn read_sparse(
     let mut transfers = FuturesUnordered::from_iter(first);
     let mut requests = 1;
     let mut _turn = None;
+    // Ranges that callers demand are requested at once. The rest of the piece waits for its turn.
     while !(transfers.is_empty() && unrequested.0.is_empty()) {
         let is_idle = transfers.is_empty();
         tokio::select! {

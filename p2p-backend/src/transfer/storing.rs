@@ -13,7 +13,7 @@ use super::uncached::{self, UncachedPiece};
 use super::writes::Write;
 use super::{Driver, DriverState};
 use crate::cache::inflight::FetchGroup;
-use crate::cache::pieces::{Claim, PieceLookup, PieceSource};
+use crate::cache::pieces::{PieceClaim, PieceLookup, PieceSource};
 use crate::cache::store::Pin;
 
 /// A piece is written this long after its last bytes: on a busy machine the write would delay its readers.
@@ -26,6 +26,7 @@ pub(super) struct Storer {
 }
 
 impl Storer {
+    /// Stores a piece from the peer request `from`, or else from an upstream read.
     pub(super) fn keep(&self, state: &mut DriverState, from: Option<OutgoingId>, object: Object, piece: u32) {
         // A home node that reads nothing itself may have no file yet.
         let pin = self
@@ -33,11 +34,12 @@ impl Storer {
             .store
             .held(&object.0)
             .or_else(|| self.driver.store.pin(object.0, state.scheduler.known_size(&object)?));
-        let read = from
-            .is_none()
-            .then(|| state.inflight.remove((object.0, piece)))
-            .flatten();
-        match (pin, read, from.and_then(|id| state.take_arrived(id, piece))) {
+        let read = match from {
+            None => state.inflight.remove((object.0, piece)),
+            Some(_) => None,
+        };
+        let arrived = from.and_then(|id| state.take_arrived(id, piece));
+        match (pin, read, arrived) {
             (Some(pin), Some(entry), _) => self.store(pin, entry.claim, entry.source, entry.permits),
             (Some(pin), _, Some(arrived)) => self.keep_arrived(state, &pin, piece, arrived),
             (None, _, Some(arrived)) if state.has_early_reader(object) => {
@@ -48,6 +50,7 @@ impl Storer {
         }
     }
 
+    /// Hands a piece from a peer to its readers, and stores it.
     pub(super) fn keep_arrived(&self, state: &mut DriverState, pin: &Pin, piece: u32, arrived: Arrived) {
         let object = Object(pin.digest());
         let number = u64::from(piece);
@@ -68,6 +71,7 @@ impl Storer {
         let Some(claim) = claim else {
             return state.events.push_back(Event::Lost { object, piece });
         };
+
         // What the registry has granted with another size is not the blob that the peer holds.
         let is_other = arrived.blob_size.is_some_and(|size| size != pin.size());
         if is_other || !claim.inflight().complete(&arrived.bytes, arrived.sum) {
@@ -81,7 +85,7 @@ impl Storer {
         self.store(pin.clone(), claim, PieceSource::Peer(arrived.from), Vec::new());
     }
 
-    fn store(&self, pin: Pin, claim: Claim, source: PieceSource, permits: Vec<OwnedSemaphorePermit>) {
+    fn store(&self, pin: Pin, claim: PieceClaim, source: PieceSource, permits: Vec<OwnedSemaphorePermit>) {
         if source == PieceSource::Registry {
             claim.inflight().mark_from_registry();
         }
@@ -100,7 +104,7 @@ impl Storer {
     }
 
     /// Starts to write a piece, and holds `permits` until that has ended.
-    pub(super) fn write(&self, pin: Pin, claim: Claim, source: PieceSource, permits: Vec<OwnedSemaphorePermit>) {
+    pub(super) fn write(&self, pin: Pin, claim: PieceClaim, source: PieceSource, permits: Vec<OwnedSemaphorePermit>) {
         let write = self.driver.writes.begin();
         if self.driver.writes.are_full() {
             let driver = self.driver.clone();
@@ -117,8 +121,8 @@ impl Storer {
         });
     }
 
-    /// There is no `write` if the disk hangs. Blocks.
-    fn write_or_pass(&self, pin: Pin, claim: Claim, source: PieceSource, write: Option<Write>) {
+    /// Writes a piece, or else serves it without caching. `write` is `None` if the disk hangs. Blocks.
+    fn write_or_pass(&self, pin: Pin, claim: PieceClaim, source: PieceSource, write: Option<Write>) {
         let digest = pin.digest();
         let piece = claim.piece() as u32;
         let bytes = claim.inflight().clone();
@@ -134,6 +138,7 @@ impl Storer {
             claim.pass();
             Ok(false)
         };
+
         match kept {
             Ok(true) => return self.driver.checker().verify(&pin),
             Ok(false) => {
@@ -142,7 +147,12 @@ impl Storer {
             // The store reports deleted files, all at once.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => {
-                tracing::warn!(%digest, piece, %error, "could not write a piece to the cache; check the disk of data_dir");
+                tracing::warn!(
+                    %digest,
+                    piece,
+                    %error,
+                    "could not write a piece to the cache; check the disk of data_dir"
+                );
             }
         }
         self.driver.metrics.uncached.inc();

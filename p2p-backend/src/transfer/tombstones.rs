@@ -100,7 +100,11 @@ impl Tombstones {
         let new = self.path.with_extension("new");
         let text: String = forgotten.iter().map(line).collect();
         if let Err(error) = private::write(&new, text).and_then(|()| std::fs::rename(&new, &self.path)) {
-            tracing::warn!(path = %self.path.display(), %error, "could not save the tombstones; peers restore them after a restart");
+            tracing::warn!(
+                path = %self.path.display(),
+                %error,
+                "could not save the tombstones; peers restore them after a restart"
+            );
         }
     }
 }
@@ -114,7 +118,10 @@ pub(crate) struct Eraser {
 impl Eraser {
     /// Deletes a blob on all nodes, with a tombstone of the maximum lifetime.
     pub(crate) fn forget(&self, digest: Digest) -> Delivery {
-        tracing::warn!(digest = %format_args!("sha256:{digest}"), "tombstone set by the operator: all members delete the blob and do not cache it for 24 h");
+        tracing::warn!(
+            digest = %format_args!("sha256:{digest}"),
+            "tombstone set by the operator: all members delete the blob and do not cache it for 24 h"
+        );
         self.driver.tombstones.own().insert(digest);
         self.add_tombstone(Object(digest), nydus_scheduler::TOMBSTONE_LIFETIME);
         let (reachable, members) = self
@@ -158,7 +165,9 @@ impl Eraser {
             let mut names = own.driver.tasks.blocking(move || store.copies(&digest)).await;
             names.push(digest);
             while names.iter().any(|name| own.driver.store.has(name)) {
-                names.iter().for_each(|name| own.driver.store.unlink(name));
+                for name in names.iter() {
+                    own.driver.store.unlink(name);
+                }
                 tokio::time::sleep(UNLINK_RETRY).await;
             }
         });

@@ -58,15 +58,26 @@ impl PeerHandler for Uploader {
         let own = self.clone();
         let (writer, queued) = mpsc::unbounded_channel();
         let (connection, parts) = mpsc::channel(BUFFERED);
-        tracing::trace!(%from, group = request.group, mask = ?request.mask, mode = ?request.mode, "piece request received");
+        tracing::trace!(
+            %from,
+            group = request.group,
+            mask = ?request.mask,
+            mode = ?request.mode,
+            "piece request received"
+        );
         if !self.driver.scopes.permits(&request.origin, request.object) {
-            tracing::debug!(%from, origin = &*request.origin, "piece request denied: this node keeps that origin in a scope");
+            tracing::debug!(
+                %from,
+                origin = &*request.origin,
+                "piece request denied: this node keeps that origin in a scope"
+            );
             let denied = Record::Message(Frame::Denied { mask: request.mask }.encode().into());
             return connection
                 .try_send(Ok(denied.encode()))
                 .map(|()| parts)
                 .map_err(|error| error.to_string());
         }
+
         let mut state = self.driver.state();
         state.next += 1;
         let incoming = IncomingId(state.next);
@@ -74,6 +85,8 @@ impl PeerHandler for Uploader {
         if request.is_bulk_in(message) {
             state.scheduler.mark_as_bulk(incoming);
         }
+
+        // The scheduler gets the request for a sleeping blob only after the task below has woken it.
         let digest = request.object.0;
         let mut requested = Some(Event::Requested {
             from,
@@ -142,9 +155,9 @@ impl Uploader {
             PieceLookup::Absent => state.uncached.subscribe(object, piece),
             PieceLookup::Ready => None,
         };
-        inflight
-            .iter()
-            .for_each(|subscription| subscription.piece.demand(pin.extent(piece.into())));
+        if let Some(subscription) = &inflight {
+            subscription.piece.demand(pin.extent(piece.into()));
+        }
         let _hold = Hold::new(pin.blob(), piece.into()..u64::from(piece) + 1);
         state.queue(
             id,
@@ -206,6 +219,7 @@ impl Uploader {
         let mut at = extent.start + u64::from(offset);
         let length = u32::try_from(extent.end.checked_sub(at)?).ok()?;
         write(connection, Record::Piece { piece, offset, length }.encode()).await?;
+
         while at < extent.end {
             let step = match &mut inflight {
                 Some(subscription) => subscription.after(at - extent.start).await,
@@ -216,13 +230,13 @@ impl Uploader {
                 Step::End(End::Stored) => {
                     let within = at..extent.end.min(at + self.driver.limits.up.part(READ));
                     let bytes = self.driver.store.read(pin, piece.into(), within, true).await;
-                    bytes.or_else(|| {
+                    if bytes.is_none() {
                         self.driver.feed(Event::Lost {
                             object: Object(digest),
                             piece,
                         });
-                        None
-                    })?
+                    }
+                    bytes?
                 }
                 Step::End(_) => return None,
             };
@@ -231,6 +245,7 @@ impl Uploader {
             at += bytes.len() as u64;
             write(connection, bytes).await?;
         }
+
         if let Some(mut subscription) = inflight {
             // A piece from the registry is signed when it is complete, before it is on disk.
             tokio::select! {

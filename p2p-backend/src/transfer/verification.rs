@@ -141,7 +141,9 @@ impl Checker {
         let done = CancellationToken::new();
         match lock(&self.driver.refuting).entry(pin.digest()) {
             Entry::Occupied(_) => return,
-            Entry::Vacant(entry) => _ = entry.insert(done.clone()),
+            Entry::Vacant(entry) => {
+                entry.insert(done.clone());
+            }
         }
         // A shutdown does not cancel this task, or the next start would serve the same bytes.
         self.driver.tasks.spawn_to_end(async move {
@@ -213,7 +215,9 @@ impl Checker {
         if pin.has_check() && pin.wants_proof() {
             let own = self.clone();
             let pin = pin.clone();
-            self.driver.tasks.spawn_blocking(move || _ = own.verify_now(&pin));
+            self.driver.tasks.spawn_blocking(move || {
+                own.verify_now(&pin);
+            });
         }
     }
 
@@ -229,18 +233,7 @@ impl Checker {
             Verdict::Proved(sources) => {
                 self.driver.advertise(pin);
                 self.driver.feed(Event::Verified { object });
-                let from = |is: fn(&PieceSource) -> bool| -> u64 {
-                    sources.iter().filter(|of| is(&of.0)).map(|of| of.1).sum()
-                };
-                tracing::info!(
-                    %digest,
-                    size,
-                    from_registry = from(|source| *source == PieceSource::Registry),
-                    from_mirrors = from(|source| matches!(source, PieceSource::Mirror(_))),
-                    from_peers = from(|source| matches!(source, PieceSource::Peer(_))),
-                    from_before = from(|source| *source == PieceSource::Earlier),
-                    "blob finished"
-                );
+                log_finished(&digest, size, &sources);
                 self.driver.metrics.finished.inc();
             }
             Verdict::Mismatch(sources) => {
@@ -249,24 +242,34 @@ impl Checker {
                     pieces: (0..pin.pieces()).filter_map(narrow).collect(),
                 });
                 self.driver.proofs_changed.notify_waiters();
-                let name = |(source, bytes): &(PieceSource, u64)| match source {
-                    PieceSource::Registry => format!("the registry: {bytes}"),
-                    PieceSource::Mirror(index) => {
-                        format!(
-                            "{}: {bytes}",
-                            self.driver.upstreams.links().name(Upstream::Mirror(*index), "")
-                        )
-                    }
-                    PieceSource::Peer(peer) => format!("peer {peer}: {bytes}"),
-                    PieceSource::Earlier => format!("an earlier run: {bytes}"),
-                };
-                let from = sources.iter().map(name).collect::<Vec<_>>().join(", ");
-                tracing::error!(%digest, size, %from, "digest mismatch: blob dropped, to be read from its origin; check its sources");
+                let from = self.describe_sources(&sources);
+                tracing::error!(
+                    %digest,
+                    size,
+                    %from,
+                    "digest mismatch: blob dropped, to be read from its origin; check its sources"
+                );
                 self.count_mismatch(pin);
                 return false;
             }
         }
         true
+    }
+
+    /// Lists how many bytes each source has supplied.
+    fn describe_sources(&self, sources: &[(PieceSource, u64)]) -> String {
+        let name = |(source, bytes): &(PieceSource, u64)| match source {
+            PieceSource::Registry => format!("the registry: {bytes}"),
+            PieceSource::Mirror(index) => {
+                format!(
+                    "{}: {bytes}",
+                    self.driver.upstreams.links().name(Upstream::Mirror(*index), "")
+                )
+            }
+            PieceSource::Peer(peer) => format!("peer {peer}: {bytes}"),
+            PieceSource::Earlier => format!("an earlier run: {bytes}"),
+        };
+        sources.iter().map(name).collect::<Vec<_>>().join(", ")
     }
 
     /// Returns whether all of a blob is cached and matches its hash, if it has one; peers then learn of it.
@@ -302,4 +305,17 @@ impl Checker {
             .filter_map(verify)
             .collect()
     }
+}
+
+fn log_finished(digest: &str, size: u64, sources: &[(PieceSource, u64)]) {
+    let from = |is: fn(&PieceSource) -> bool| -> u64 { sources.iter().filter(|of| is(&of.0)).map(|of| of.1).sum() };
+    tracing::info!(
+        %digest,
+        size,
+        from_registry = from(|source| *source == PieceSource::Registry),
+        from_mirrors = from(|source| matches!(source, PieceSource::Mirror(_))),
+        from_peers = from(|source| matches!(source, PieceSource::Peer(_))),
+        from_before = from(|source| *source == PieceSource::Earlier),
+        "blob finished"
+    );
 }

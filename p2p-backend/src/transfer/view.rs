@@ -42,8 +42,8 @@ pub(super) async fn watch_members(driver: Arc<Driver>, mut table: watch::Receive
     loop {
         let now = driver.now();
         let members = table.borrow_and_update().clone();
-        let alone = members.len() == 1;
-        let known = members.iter().any(|member| member.standing == Standing::Ready);
+        let is_alone = members.len() == 1;
+        let has_ready = members.iter().any(|member| member.standing == Standing::Ready);
         since.retain(|(peer, boot), _| find(&members, peer).is_some_and(|member| member.boot == *boot));
         let member = |member: &Member| {
             let home = member.standing == Standing::Ready;
@@ -62,6 +62,7 @@ pub(super) async fn watch_members(driver: Arc<Driver>, mut table: watch::Receive
         view = Arc::new(view.next(members.iter().map(member).collect(), now));
         driver.peers.set_view(view.clone());
         let settles = view.settles(now);
+
         if let Some(node) = driver.peers.node() {
             node.forget(&members);
             let me = node.identity().peer();
@@ -74,10 +75,11 @@ pub(super) async fn watch_members(driver: Arc<Driver>, mut table: watch::Receive
             .filter(|member| member.standing == Standing::Ready)
             .count();
         // An empty member list before discovery starts does not mean that the node is alone.
-        if !alone || known {
+        if !is_alone || has_ready {
             driver.feed(Event::View(view.clone()));
         }
         driver.metrics.members.set(i64::try_from(ready).unwrap_or(i64::MAX));
+
         let settled = async {
             match settles {
                 Some(at) => tokio::time::sleep(at.since(now) + Duration::from_millis(1)).await,

@@ -56,7 +56,11 @@ impl Challengers {
         if let Err(error) = &saved
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(path = %path.display(), %error, "callers of registries with several hosts have to log in anew");
+            tracing::warn!(
+                path = %path.display(),
+                %error,
+                "callers of registries with several hosts have to log in anew"
+            );
         }
         Arc::new(Self {
             path,
@@ -102,7 +106,11 @@ impl Challengers {
             .await
             .unwrap_or_else(|join| Err(join.into()))
         {
-            tracing::warn!(path = %self.path.display(), %error, "cannot save; callers have to log in anew after a restart");
+            tracing::warn!(
+                path = %self.path.display(),
+                %error,
+                "cannot save; callers have to log in anew after a restart"
+            );
         }
         true
     }

@@ -12,10 +12,11 @@ use crate::origin::Credential;
 
 /// The parameters with which S3, Google Cloud Storage, CloudFront, Azure, OSS, OBS and COS sign a URL, and containerd's
 /// `ns`.
-const SIGNING: &str = "signature expires awsaccesskeyid googleaccessid key-pair-id policy sig se st sp spr sr sv si skoid sktid skt ske \
-    sks skv ossaccesskeyid securitytoken security-token accesskeyid q-sign-algorithm q-ak q-sign-time q-key-time q-header-list \
-    q-url-param-list q-signature x-cos-security-token x-obs-date x-obs-security-token x-oss-signature-version x-oss-credential \
-    x-oss-date x-oss-expires x-oss-signature x-oss-security-token x-oss-additional-headers ns";
+const SIGNING: &str = "signature expires awsaccesskeyid googleaccessid key-pair-id policy sig se st sp spr sr sv si \
+    skoid sktid skt ske sks skv ossaccesskeyid securitytoken security-token accesskeyid q-sign-algorithm q-ak \
+    q-sign-time q-key-time q-header-list q-url-param-list q-signature x-cos-security-token x-obs-date \
+    x-obs-security-token x-oss-signature-version x-oss-credential x-oss-date x-oss-expires x-oss-signature \
+    x-oss-security-token x-oss-additional-headers ns";
 const SIGNING_PREFIXES: [&str; 2] = ["x-amz-", "x-goog-"];
 
 /// Returns the URL of a file as its caller has spelled it. A signature for S3 is over the canonical path.

@@ -122,7 +122,8 @@ impl Table {
                 break;
             }
         }
-        // For tunnels and the registry's token service.
+
+        // This client serves tunnels and the registry's token service.
         let own = hosts.iter().rfind(|host| !host.is_foreign_to(registry)).cloned();
         let own = own.unwrap_or_else(|| self.bare_host(None));
         let client = Client::for_host(registry, &own, options.clone())?;
@@ -201,6 +202,7 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
         }
         return Err(error);
     }
+
     let mut hosts: Vec<_> = link.hosts.iter().filter(|host| host.serves(call)).collect();
     hosts.sort_by_cached_key(|host| lock(&host.silent_since).filter(|since| since.elapsed() < SILENT_FOR));
 
@@ -228,7 +230,9 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
             let may_be_chosen = chosen.is_none() && index.is_some();
             if !(wants_login && may_be_chosen) {
                 tracing::debug!(host = host.link.name, %error, "asking the next host");
-                errors.extend(Some(error).filter(|error| host.host.pulls && !is_challenge(error)));
+                if host.host.pulls && !is_challenge(&error) {
+                    errors.push(error);
+                }
                 continue;
             }
         }
@@ -246,15 +250,20 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
         }
         errors.insert(0, error);
     }
+    Err(decisive_error(errors))
+}
+
+/// Chooses the error to report when all hosts have failed.
+fn decisive_error(errors: Vec<RegistryError>) -> RegistryError {
     // A denial must not pass for an outage, in which old grants count. Content is missing only if every host says so.
     let error = errors
         .into_iter()
         .min_by_key(|error| (!is_denial(error), !error.is_transient()));
-    Err(error.unwrap_or_else(|| {
+    error.unwrap_or_else(|| {
         let why =
             "hosts.toml has no host for this request that the mirror may use; see `capabilities` and mirror.lend_hosts";
         HttpError::Client(why.to_owned()).into()
-    }))
+    })
 }
 
 /// Returns the host that gets the `Authorization` of a repository's callers, if one is chosen.

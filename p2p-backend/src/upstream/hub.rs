@@ -123,6 +123,7 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
     let listed = listed::find(source, place, credential)
         .await
         .map(|entry| (entry.hash, entry.size));
+
     let asked = Instant::now();
     let mut commit = None;
     let mut etag = None;
@@ -130,13 +131,7 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
     let mut states_hash = false;
     // The redirect describes the file. The ETag of its target has 64 digits too, but is not the sha256.
     let note = |response: &reqwest::Response| {
-        let text = |name| {
-            response
-                .headers()
-                .get(name)
-                .and_then(|value| value.to_str().ok())
-                .map(str::to_owned)
-        };
+        let text = |name| header_text(response, name);
         commit = text(COMMIT).or(commit.take());
         // Without a commit it may be the redirect of a renamed repository, which anyone gets.
         let (listed_etag, listed_size) = listed.clone().filter(|_| commit.is_some()).unzip();
@@ -153,6 +148,7 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
         .client
         .send_until(Outgoing::new(Method::HEAD, source.url(locator, None)), credential, note)
         .await?;
+
     let mut document = describe(&response);
     let target = location(&response);
     // A file of a repository may be a web page, but then the hub describes it.
@@ -167,6 +163,7 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
             return Err(source.client.invalid(reason).into());
         }
     }
+
     let commit = document.header(COMMIT).map(str::to_owned).or(commit);
     if let Some(target) = &target {
         source.hub.cdns.note(target);
@@ -175,14 +172,9 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
     }
     document.set_header(COMMIT, commit);
     let url = target.unwrap_or_else(|| response.url().clone());
+
     if document.status().is_success() {
-        let text = |name| {
-            response
-                .headers()
-                .get(name)
-                .and_then(|value| value.to_str().ok())
-                .map(str::to_owned)
-        };
+        let text = |name| header_text(&response, name);
         let etag = etag
             .or_else(|| text("x-linked-etag"))
             .or_else(|| text(ETAG.as_str()))
@@ -202,6 +194,7 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
         };
         document.head.size = Some(size.ok_or_else(|| source.client.invalid("states no size for the file"))?);
     }
+
     classify(&mut document, is_commit(place.revision));
     if let Some(object) = document.object().filter(|_| commit_of(&document).is_some()) {
         Box::pin(deliveries::note(source, place, object, true)).await;
@@ -212,4 +205,9 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
         document,
         url,
     })
+}
+
+fn header_text(response: &reqwest::Response, name: &str) -> Option<String> {
+    let value = response.headers().get(name)?;
+    value.to_str().ok().map(str::to_owned)
 }

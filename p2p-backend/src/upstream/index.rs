@@ -114,6 +114,7 @@ fn request_page(source: &Arc<Source>, project: &str, format: Format, credential:
             .get(CACHE_CONTROL)
             .and_then(|value| value.to_str().ok());
         document.set_header(CACHE_CONTROL.as_str(), caching.map(str::to_ascii_lowercase));
+
         match (document.status(), before) {
             (StatusCode::NOT_MODIFIED, Some(mut before)) => {
                 before.set_header(ASKED, now);
@@ -128,6 +129,7 @@ fn request_page(source: &Arc<Source>, project: &str, format: Format, credential:
                     .into());
             }
         }
+
         let sent = Format::of(document.header(CONTENT_TYPE.as_str()));
         let body = document.body.clone();
         let rewrite = move || page::rewrite(&body, sent, &received.url, &project);
@@ -135,7 +137,8 @@ fn request_page(source: &Arc<Source>, project: &str, format: Format, credential:
             .await
             .unwrap_or_else(|error| Err(error.to_string()));
         let page = page.map_err(|reason| own.client.invalid(reason))?;
-        (document.body, document.table) = (page.body.into(), page.table.into());
+        document.body = page.body.into();
+        document.table = page.table.into();
         document.set_header(ORIGIN_ETAG, document.header(ETAG.as_str()).map(str::to_owned));
         document.set_header(
             ETAG.as_str(),
@@ -256,19 +259,21 @@ pub(crate) async fn resolve(
         // Some servers call a `.tar.gz` an encoded tar; the hash is that of the packed bytes.
         document.set_header(CONTENT_ENCODING.as_str(), None);
     }
-    match hash
+    let object = hash
         .parse()
         .ok()
         .map(Object)
-        .filter(|object| object.check() == Check::Sha256)
-    {
+        .filter(|object| object.check() == Check::Sha256);
+    let is_encoded = document
+        .header(CONTENT_ENCODING.as_str())
+        .is_some_and(|encoding| encoding != "identity");
+    match object {
         // The hash is that of the decoded bytes, which the client checks.
-        _ if document
-            .header(CONTENT_ENCODING.as_str())
-            .is_some_and(|encoding| encoding != "identity") => {}
+        _ if is_encoded => {}
         Some(Object(digest)) if is_message(source, &url, credential, &document, digest).await? => {}
         Some(Object(digest)) if document.head.size.is_some() => {
-            (document.head.object, document.head.is_immutable) = (Some(digest.0), true);
+            document.head.object = Some(digest.0);
+            document.head.is_immutable = true;
             document.set_header(ETAG.as_str(), Some(format!("\"{digest}\"")));
         }
         _ => source.name_by_etag(&mut document, locator),

@@ -27,10 +27,9 @@ pub(super) struct Received(pub(super) Counter, pub(super) Option<Counter>);
 
 impl Received {
     pub(super) fn inc_by(&self, bytes: u64) {
-        self.1
-            .iter()
-            .chain([&self.0])
-            .for_each(|counter| _ = counter.inc_by(bytes));
+        for counter in self.1.iter().chain([&self.0]) {
+            counter.inc_by(bytes);
+        }
     }
 }
 

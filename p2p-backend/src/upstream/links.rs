@@ -68,45 +68,9 @@ impl Links {
             stall: times.stall,
         };
         let pools = Pools::default();
-        let client = |name: &str, url: &url::Url, options: ClientOptions| {
-            let scheme = if url.scheme() == "https" {
-                Scheme::Https
-            } else {
-                Scheme::Http
-            };
-            let options = ClientOptions {
-                scheme,
-                reach: Reach::NotLinkLocal,
-                pools: pools.clone(),
-                ..options
-            };
-            let client = Client::new(&authority(url), options);
-            client.map_err(|source| PrepareError::Client {
-                of: name.to_owned(),
-                source,
-            })
-        };
-        let mut mirrors = Vec::new();
-        for mirror in &settings.mirrors {
-            let name = mirror.url.origin().ascii_serialization();
-            let first_byte = times.first_byte_mirror;
-            let options = ClientOptions {
-                tls: Tls {
-                    skip_verify: mirror.skip_verify,
-                    ca_cert_files: mirror.ca_files.clone(),
-                },
-                // Shorter than the callers' timeout, so that there is time for the registry.
-                timeouts: Timeouts {
-                    stall: times.stall.min(first_byte),
-                    ..limits(first_byte)
-                },
-                proxy: Proxy::Direct,
-                traffic: traffic[0].clone(),
-                ..ClientOptions::default()
-            };
-            let client = client(&name, &mirror.url, options)?.below(&mirror.url);
-            mirrors.push(Link::new(name, client, mirror.trusted, false).into());
-        }
+
+        let mirrors = mirror_links(settings, &pools, &traffic[0])?;
+
         let mut registries = BTreeMap::new();
         let mut schemes = BTreeMap::new();
         let mut places = BTreeMap::new();
@@ -137,6 +101,7 @@ impl Links {
                 unlisted = Some(Unlisted::new(options).map_err(|source| PrepareError::Client { of: name, source })?);
                 continue;
             }
+
             let Some(url) = &registry.url else { continue };
             let follower = Follower {
                 options: ClientOptions {
@@ -149,7 +114,7 @@ impl Links {
             followers.insert(name.clone(), follower);
             let link = Link::new(
                 name.clone(),
-                client(&name, url, options)?.below(url),
+                new_client(&pools, &name, url, options)?.below(url),
                 true,
                 registry.lend.is_some(),
             );
@@ -158,6 +123,7 @@ impl Links {
             places.extend(place.map(|place| (place, name.clone())));
             registries.insert(name, link.into());
         }
+
         for source in &settings.sources {
             let Ok(url) = source.url() else { continue };
             let options = ClientOptions {
@@ -169,18 +135,18 @@ impl Links {
                 ..ClientOptions::default()
             };
             let name = format!("source {}", source.name);
-            let mut link = Link::new(name.clone(), client(&name, &url, options)?, true, false);
+            let mut link = Link::new(name.clone(), new_client(&pools, &name, &url, options)?, true, false);
             link.received = Some(metrics.fetched.get_or_create(&NameLabel::new(&source.name)).clone());
-            // A client with `http_proxy` mostly has `https_proxy` too.
+            // A client with `http_proxy` mostly has `https_proxy` too. A tunnel reaches all of a host, so only a
+            // source that covers its whole host gets one.
+            let allows_tunnel = url.scheme() == "https" && url.path() == "/" && !settings.proxy.rules.is_empty();
             let place = url.host_str().map(str::to_owned).zip(url.port_or_known_default());
-            // A tunnel reaches all of a host.
-            if let Some(place) =
-                place.filter(|_| url.scheme() == "https" && url.path() == "/" && !settings.proxy.rules.is_empty())
-            {
+            if allows_tunnel && let Some(place) = place {
                 places.entry(place).or_insert_with(|| Origin::upstream_of(&source.name));
             }
             registries.insert(Origin::upstream_of(&source.name), link.into());
         }
+
         Ok(Self {
             id,
             mirrors,
@@ -216,7 +182,8 @@ impl Links {
                 lend(registry);
                 tracing::warn!(
                     registry,
-                    "every caller of `listen` reads with the node's account, client certificate or headers (mirror.lend_hosts)"
+                    "every caller of `listen` reads with the node's account, client certificate or headers \
+                     (mirror.lend_hosts)"
                 );
             } else if hosts.is_empty() || hosts == [Host::default()] {
                 continue;
@@ -322,4 +289,51 @@ impl Links {
             .ok()
             .map(|link| (link.client.clone(), link.lends))
     }
+}
+
+fn mirror_links(settings: &Settings, pools: &Pools, traffic: &Arc<Traffic>) -> Result<Vec<Arc<Link>>, PrepareError> {
+    let times = &settings.timeouts;
+    let mut mirrors = Vec::new();
+    for mirror in &settings.mirrors {
+        let name = mirror.url.origin().ascii_serialization();
+        let first_byte = times.first_byte_mirror;
+        let options = ClientOptions {
+            tls: Tls {
+                skip_verify: mirror.skip_verify,
+                ca_cert_files: mirror.ca_files.clone(),
+            },
+            // These are shorter than the callers' timeout, so that there is time for the registry.
+            timeouts: Timeouts {
+                stall: times.stall.min(first_byte),
+                connect: times.connect,
+                first_byte,
+            },
+            proxy: Proxy::Direct,
+            traffic: traffic.clone(),
+            ..ClientOptions::default()
+        };
+        let client = new_client(pools, &name, &mirror.url, options)?.below(&mirror.url);
+        mirrors.push(Link::new(name, client, mirror.trusted, false).into());
+    }
+    Ok(mirrors)
+}
+
+/// Makes the client for `url`. An error calls it `name`.
+fn new_client(pools: &Pools, name: &str, url: &url::Url, options: ClientOptions) -> Result<Client, PrepareError> {
+    let scheme = if url.scheme() == "https" {
+        Scheme::Https
+    } else {
+        Scheme::Http
+    };
+    let options = ClientOptions {
+        scheme,
+        reach: Reach::NotLinkLocal,
+        pools: pools.clone(),
+        ..options
+    };
+    let client = Client::new(&authority(url), options);
+    client.map_err(|source| PrepareError::Client {
+        of: name.to_owned(),
+        source,
+    })
 }

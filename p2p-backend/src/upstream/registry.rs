@@ -79,7 +79,6 @@ impl Registry<'_> {
     /// Builds the request for `call`.
     pub(super) async fn request<'c>(
         &self,
-
         call: &Call<'c>,
     ) -> Result<nydus_registry::registry::Call<'c>, RegistryError> {
         let url = self.link.client.url(call.path.trim_start_matches('/')).await?;
@@ -96,6 +95,7 @@ impl Registry<'_> {
         if let Some(accept) = call.accept {
             request.headers.insert(ACCEPT, accept.clone());
         }
+
         let patience = call.whole.then_some(self.links.whole_blob).or(call.patience);
         request.patience = patience.filter(|_| self.via == Upstream::Registry);
         request.revalidate = call.authorizes;
@@ -104,28 +104,33 @@ impl Registry<'_> {
             theirs => AuthIdentity::Caller(theirs.filter(|_| self.link.trusted).cloned()),
         };
         if self.via != Upstream::Registry || self.link.may_be_mirror {
-            let scheme = self.links.schemes.get(call.registry).copied().unwrap_or("https");
-            let hops: Vec<&str> = call
-                .hops
-                .iter()
-                .map(String::as_str)
-                .chain([self.links.id.as_str()])
-                .collect();
-            for (name, value) in [
-                (REGISTRY, format!("{scheme}://{}", call.registry)),
-                (HOPS, hops.join(", ")),
-            ] {
-                // A host is told the registry as containerd does it.
-                if let Ok(value) = value.parse()
-                    && (name == HOPS || !self.link.may_be_mirror)
-                {
-                    request.own_headers.insert(name, value);
-                }
-            }
-            if call.confirms {
-                request.own_headers.insert(CONFIRM, HeaderValue::from_static("?"));
-            }
+            self.add_mirror_headers(call, &mut request);
         }
         Ok(request)
+    }
+
+    /// Adds the headers for an upstream that is, or may be, another mirror.
+    fn add_mirror_headers(&self, call: &Call<'_>, request: &mut nydus_registry::registry::Call<'_>) {
+        let scheme = self.links.schemes.get(call.registry).copied().unwrap_or("https");
+        let hops: Vec<&str> = call
+            .hops
+            .iter()
+            .map(String::as_str)
+            .chain([self.links.id.as_str()])
+            .collect();
+        for (name, value) in [
+            (REGISTRY, format!("{scheme}://{}", call.registry)),
+            (HOPS, hops.join(", ")),
+        ] {
+            // A host is told the registry as containerd does it.
+            if let Ok(value) = value.parse()
+                && (name == HOPS || !self.link.may_be_mirror)
+            {
+                request.own_headers.insert(name, value);
+            }
+        }
+        if call.confirms {
+            request.own_headers.insert(CONFIRM, HeaderValue::from_static("?"));
+        }
     }
 }

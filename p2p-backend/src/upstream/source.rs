@@ -314,9 +314,11 @@ impl Source {
     pub(crate) fn reuse(&self, question: &Question, own: Option<&Document>) -> Option<Document> {
         let own = own.filter(|own| self.is_fresh(own) && question.accepts(own))?;
         let is_lasting = own.head.is_immutable && !own.head.is_refusal;
-        (is_lasting || !question.revalidates)
-            .then(|| own.clone())
-            .inspect(|_| self.count("cache"))
+        if question.revalidates && !is_lasting {
+            return None;
+        }
+        self.count("cache");
+        Some(own.clone())
     }
 
     /// None if the source fails, or takes longer than a caller waits.
@@ -469,7 +471,8 @@ impl Source {
         before: Option<&Document>,
     ) -> Document {
         let head = &mut document.head;
-        (head.fetched, head.source) = (seconds_since_1970(), self.client.name.clone());
+        head.fetched = seconds_since_1970();
+        head.source = self.client.name.clone();
         head.is_public = self.caller(credential).is_none();
         // They describe one moment.
         head.headers.retain(|(name, _)| !name.starts_with("ratelimit"));

@@ -138,6 +138,7 @@ impl Spools {
                 return Err(size);
             }
         }
+
         let file = self
             .store
             .as_ref()
@@ -150,6 +151,7 @@ impl Spools {
         if let Some(size) = expected.filter(|_| file.is_none()) {
             return Err(size);
         }
+
         let whole = Arc::new(Spool {
             file: Mutex::new(file.map(Arc::new)),
             flow: watch::Sender::new(Flow {
@@ -291,6 +293,7 @@ impl Spool {
                 reason,
             });
         }
+
         self.touch();
         let whole = self.clone();
         let length = (got.min(within.end) - within.start).min(PART);

@@ -160,7 +160,8 @@ impl Part {
             cursor.received.inc_by(cursor.buffered.len() as u64);
         }
         let length = (self.left.end - self.left.start).min(cursor.buffered.len() as u64);
-        (cursor.at, self.left.start) = (cursor.at + length, self.left.start + length);
+        cursor.at += length;
+        self.left.start += length;
         Ok(Some(cursor.buffered.split_to(length as usize)))
     }
 }

@@ -60,7 +60,9 @@ impl Unlisted {
             ));
         };
         let mut hosts = table.of(name);
-        hosts.iter_mut().for_each(Host::strip);
+        for host in &mut hosts {
+            host.strip();
+        }
         table.link(name, &hosts, &self.options)
     }
 

@@ -72,7 +72,7 @@ impl Fixture {
     }
 }
 
-fn give(blob: &Blob, claim: Claim, source: PieceSource, content: &[u8]) {
+fn give(blob: &Blob, claim: PieceClaim, source: PieceSource, content: &[u8]) {
     let extent = blob.extent(claim.piece());
     let bytes = &content[extent.start as usize..extent.end as usize];
     for part in bytes.chunks(300_000) {
@@ -116,7 +116,7 @@ fn claim_run_stops_at_taken_piece() {
     let launch = FetchGroup::new([0; 32], true);
     let (other, _) = fixture.blob.claim(2..3, &launch);
     let (mine, subscriptions) = fixture.blob.claim(0..4, &launch);
-    assert_eq!(mine.iter().map(Claim::piece).collect::<Vec<_>>(), [0, 1]);
+    assert_eq!(mine.iter().map(PieceClaim::piece).collect::<Vec<_>>(), [0, 1]);
     assert_eq!(subscriptions.len(), 2);
     assert!(fixture.blob.claim(1..4, &launch).0.is_empty());
     drop((other, mine));

@@ -56,9 +56,9 @@ impl<'s> Caretaker<'s> {
         self.store.dir.recent.drop_older(idle_since);
         Buffer::release_unused();
         let removed = self.store.index().shrink(idle_since, &self.store.retained());
-        removed
-            .into_iter()
-            .for_each(|digest| self.store.notify(digest, Vec::new()));
+        for digest in removed {
+            self.store.notify(digest, Vec::new());
+        }
         self.store
             .overhead
             .store(self.store.data_dir.overhead(), Ordering::Relaxed);
@@ -110,7 +110,9 @@ impl<'s> Caretaker<'s> {
             StoreError::Taken { .. } => {
                 // Files of these names are now the other process's.
                 let digests = self.store.index().digests();
-                digests.into_iter().for_each(|digest| self.forget_files(digest, false));
+                for digest in digests {
+                    self.forget_files(digest, false);
+                }
                 Condition::Unusable
             }
             StoreError::Io { source, .. } => match source.kind() {
@@ -149,9 +151,15 @@ impl<'s> Caretaker<'s> {
     fn drop_deleted(&self) -> bool {
         let mut deleted = self.store.index().digests();
         deleted.retain(|digest| self.is_deleted(digest));
-        deleted.iter().for_each(|digest| self.forget_files(*digest, true));
+        for digest in deleted.iter() {
+            self.forget_files(*digest, true);
+        }
         if !deleted.is_empty() {
-            tracing::warn!(path = %self.store.dir.path.display(), blobs = deleted.len(), "cache files were deleted; their blobs are fetched again");
+            tracing::warn!(
+                path = %self.store.dir.path.display(),
+                blobs = deleted.len(),
+                "cache files were deleted; their blobs are fetched again"
+            );
         }
         !deleted.is_empty()
     }
@@ -161,9 +169,10 @@ impl<'s> Caretaker<'s> {
         let pieces = asleep
             .map(|_| vec![0])
             .or_else(|| Some(self.store.held(&digest)?.clear(unlink)));
-        pieces
-            .into_iter()
-            .filter(|pieces| !pieces.is_empty())
-            .for_each(|pieces| self.store.notify(digest, pieces));
+        if let Some(pieces) = pieces
+            && !pieces.is_empty()
+        {
+            self.store.notify(digest, pieces);
+        }
     }
 }

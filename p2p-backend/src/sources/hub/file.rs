@@ -60,7 +60,8 @@ async fn serve(
     if is_vast && needs_size && request.method == Method::HEAD {
         tracing::warn!(
             path = request.path,
-            "a file above 50 GB goes past the mirror, because its client can fetch it only with Xet: upgrade huggingface_hub to 1.31"
+            "a file above 50 GB goes past the mirror, because its client can fetch it only with Xet: upgrade \
+             huggingface_hub to 1.31"
         );
         return relay::answer(endpoint, request, &locator, None, permit).await;
     }
@@ -70,17 +71,12 @@ async fn serve(
         .as_ref()
         .filter(|_| !is_commit(place.revision))
         .and_then(|base| format!("{base}{locator}").parse().ok());
-    let mut answer = endpoint
-        .download(
-            request,
-            File {
-                document,
-                locator,
-                credential,
-            },
-            permit,
-        )
-        .await?;
+    let file = File {
+        document,
+        locator,
+        credential,
+    };
+    let mut answer = endpoint.download(request, file, permit).await?;
     if request.method == Method::HEAD {
         answer.headers_mut().extend(pinned.map(|url| (LOCATION, url)));
         if is_vast {

@@ -67,6 +67,7 @@ impl<'l> Lookup<'l> {
         if !self.has_account() {
             return source.document_or(own, derived).await;
         }
+
         let anonymous = &Credential::default();
         let public = || question(anonymous).revalidated(request.revalidates);
         let suffices = |document: &Document| !document.head.is_refusal && !tree::is_masked(document);
@@ -82,6 +83,7 @@ impl<'l> Lookup<'l> {
         if !is_known_private && let Some(document) = source.current(public()).await.filter(suffices) {
             return Ok(document);
         }
+
         let public = public();
         let earlier = async {
             let is_refused = source
@@ -211,6 +213,7 @@ impl<'l> Lookup<'l> {
         if gate::verdict(source, place, credential).await.is_some() {
             return None;
         }
+
         for asker in [anonymous, credential] {
             if gate::revision(source, place, credential).await.is_none() {
                 source
@@ -225,6 +228,7 @@ impl<'l> Lookup<'l> {
             true if self.has_account() => &[anonymous, credential],
             true => return None,
         };
+
         let steps = Vec::from_iter(
             askers
                 .iter()
@@ -282,6 +286,7 @@ impl<'l> Lookup<'l> {
             {
                 return Ok(held);
             }
+
             let branch = Branch::of(self.source, place);
             let derived = async {
                 let names = [
@@ -306,6 +311,7 @@ impl<'l> Lookup<'l> {
                 Subject::File => self.ask_for_file(place, question, derived.boxed()).await?,
                 Subject::Revision { .. } => self.ask(place, question, derived.boxed()).await?,
             };
+
             match (branch.known().await, commit_of(&document)) {
                 // A later request was answered first.
                 (Some(State::At(newer)), Some(stated)) if newer != stated && !is_commit(place.revision) => {

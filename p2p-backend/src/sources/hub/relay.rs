@@ -49,24 +49,19 @@ pub(super) async fn answer(
         body,
         ..outgoing.with(CONTENT_TYPE, request.headers.get(CONTENT_TYPE).cloned())
     };
+
     // A redirect describes its file.
     let mut stated = HeaderMap::new();
     let mut note = |response: &reqwest::Response| {
-        let is_kept = |name: &HeaderName| PREFIXES.iter().any(|prefix| name.as_str().starts_with(prefix));
-        for (name, value) in response
-            .headers()
-            .iter()
-            .filter(|_| response.url().origin() == source.client.url.origin())
-        {
-            if is_kept(name) || (name == LINK && value.to_str().is_ok_and(|link| link.contains("xet-auth"))) {
-                stated.insert(name.clone(), value.clone());
-            }
+        if response.url().origin() == source.client.url.origin() {
+            copy_hub_headers(response.headers(), &mut stated);
         }
         false
     };
     let asked = Instant::now();
     let response = source.client.send_until(outgoing, &credential, &mut note).await?;
     note(&response);
+
     let as_file = request.path.replacen("/raw/", "/resolve/", 1);
     let commit = stated
         .get(COMMIT)
@@ -81,9 +76,20 @@ pub(super) async fn answer(
     if as_file.contains("/resolve") && response.status().is_success() {
         Reason::Route.report(endpoint, request);
     }
+
     let next = next_query(response.headers());
     let mut answer = endpoint.relay(response, None, permit);
     answer.headers_mut().extend(stated);
     link_next(&mut answer, request, path, next.as_deref());
     Ok(answer)
+}
+
+/// Copies the headers with which a hub describes a file.
+fn copy_hub_headers(headers: &HeaderMap, stated: &mut HeaderMap) {
+    let is_kept = |name: &HeaderName| PREFIXES.iter().any(|prefix| name.as_str().starts_with(prefix));
+    for (name, value) in headers {
+        if is_kept(name) || (name == LINK && value.to_str().is_ok_and(|link| link.contains("xet-auth"))) {
+            stated.insert(name.clone(), value.clone());
+        }
+    }
 }

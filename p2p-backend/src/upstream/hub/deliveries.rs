@@ -66,7 +66,8 @@ pub(crate) async fn note(source: &Source, place: Place<'_>, object: Object, is_d
     if !documents.get(key).await.is_some_and(repeats) {
         // With the time in it, home nodes take it as news.
         let mut document = among_members(seconds_since_1970().to_string().into());
-        (document.head.is_refusal, document.head.status) = if is_delivered { (false, 200) } else { (true, 404) };
+        document.head.is_refusal = !is_delivered;
+        document.head.status = if is_delivered { 200 } else { 404 };
         documents.spread(key, &document, OFFER_TIMEOUT).await;
     }
 }

@@ -66,16 +66,19 @@ pub(crate) async fn has_gate(source: &Source, place: Place<'_>, credential: &Cre
 pub(super) async fn note(source: &Source, asked: Place<'_>, credential: &Credential, answer: &Document) {
     let mut verdict = Document::default();
     if answer.header(HAS_GATE) == Some("true") && source.caller(credential).is_none() {
-        (verdict.head.status, verdict.head.is_refusal) = (401, true);
+        verdict.head.status = 401;
+        verdict.head.is_refusal = true;
         verdict.set_header(ERROR_CODE, Some(GATED.to_owned()));
         refusals::note(source, asked, credential, &verdict).await;
     } else if Word::of(answer).refuses_repository() || answer.header(ERROR_CODE) == Some(NO_REVISION) {
-        (verdict.head.status, verdict.head.is_refusal) = (answer.head.status, true);
+        verdict.head.status = answer.head.status;
+        verdict.head.is_refusal = true;
         verdict.set_header(ERROR_CODE, answer.header(ERROR_CODE).map(str::to_owned));
         refusals::note(source, asked, credential, answer).await;
     } else if answer.head.object.is_none() {
         return;
     }
+
     let commit = match commit_of(answer) {
         Some(commit) => Some(commit.to_owned()),
         None if answer.head.is_refusal => Branch::of(source, asked).known().await.and_then(State::commit),
@@ -86,6 +89,7 @@ pub(super) async fn note(source: &Source, asked: Place<'_>, credential: &Credent
         revision: &commit,
         ..asked
     };
+
     if !verdict.head.is_refusal {
         // A refusal states no commit, so it is stored under the name that was asked for.
         let anonymous = source

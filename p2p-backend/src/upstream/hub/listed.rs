@@ -105,27 +105,28 @@ async fn page(source: &Source, key: Digest) -> Option<Arc<Page>> {
     }
     let mut pages = lock(&source.hub.pages);
     if pages.front().is_none_or(|(own, _)| *own != key) {
-        let xet = tree::xet_hashes(&document);
-        let entry = |[path, hash, size]: [&str; 3]| {
-            Some((
-                path.to_owned(),
-                Entry {
-                    xet: xet.get(hash).map(|it| (*it).to_owned()),
-                    ..Entry::of(hash, size)?
-                },
-            ))
-        };
-        let files = tree::rows(&document).filter_map(entry).collect();
-        pages.push_front((
-            key,
-            Arc::new(Page {
-                files,
-                next: document.header(tree::NEXT).map(str::to_owned),
-            }),
-        ));
+        pages.push_front((key, Arc::new(parse_page(&document))));
         pages.truncate(tree::MAX_DOCUMENTS);
     }
     pages.front().map(|(_, page)| page.clone())
+}
+
+fn parse_page(document: &Document) -> Page {
+    let xet = tree::xet_hashes(document);
+    let entry = |[path, hash, size]: [&str; 3]| {
+        Some((
+            path.to_owned(),
+            Entry {
+                xet: xet.get(hash).map(|it| (*it).to_owned()),
+                ..Entry::of(hash, size)?
+            },
+        ))
+    };
+    let files = tree::rows(document).filter_map(entry).collect();
+    Page {
+        files,
+        next: document.header(tree::NEXT).map(str::to_owned),
+    }
 }
 
 /// Looks a file up in the caller's tree, or else in the public one.

@@ -57,40 +57,41 @@ impl Tree {
             let mut entry: Map<String, Value> = serde_json::from_str(entry.get()).map_err(malformed)?;
             let xet = entry.remove("xetHash").unwrap_or_default();
             let entry = Value::Object(entry);
-            let content = if entry["lfs"].is_object() {
-                &entry["lfs"]
-            } else {
-                &entry
-            };
-            if let (Some("file"), Some(name)) = (entry["type"].as_str(), entry["path"].as_str()) {
-                let hash = content["oid"].as_str().unwrap_or_default();
-                self.is_masked |= hash.contains('*');
-                // A pointer must not pass for a git file, which needs no delivery.
-                let hash = if entry["lfs"].is_object() && hash.len() == 40 {
-                    ""
-                } else {
-                    hash
-                };
-                let size = content["size"].as_u64();
-                self.xet.extend(
-                    xet.as_str()
-                        .filter(|_| size.is_some_and(is_large))
-                        .map(|xet| format!("{hash}={xet:.64}")),
-                );
-                let size = size.map(|size| size.to_string()).unwrap_or_default();
-                writeln!(
-                    self.table,
-                    "{}\t{}\t{size}",
-                    path::of_plain(name),
-                    path::encode(hash.as_bytes())
-                )
-                .expect("a String takes any text");
-            }
+            self.note_file(&entry, &xet);
             serde_json::to_writer(&mut self.json, &entry).map_err(malformed)?;
             self.json.push(b',');
             self.entries += 1;
         }
         Ok(())
+    }
+
+    /// Adds the row of an entry to the table, if it is a file.
+    fn note_file(&mut self, entry: &Value, xet: &Value) {
+        let content = if entry["lfs"].is_object() { &entry["lfs"] } else { entry };
+        if let (Some("file"), Some(name)) = (entry["type"].as_str(), entry["path"].as_str()) {
+            let hash = content["oid"].as_str().unwrap_or_default();
+            self.is_masked |= hash.contains('*');
+            // A pointer must not pass for a git file, which needs no delivery.
+            let hash = if entry["lfs"].is_object() && hash.len() == 40 {
+                ""
+            } else {
+                hash
+            };
+            let size = content["size"].as_u64();
+            if let Some(xet) = xet.as_str()
+                && size.is_some_and(is_large)
+            {
+                self.xet.push(format!("{hash}={xet:.64}"));
+            }
+            let size = size.map(|size| size.to_string()).unwrap_or_default();
+            writeln!(
+                self.table,
+                "{}\t{}\t{size}",
+                path::of_plain(name),
+                path::encode(hash.as_bytes())
+            )
+            .expect("a String takes any text");
+        }
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -130,7 +131,8 @@ pub(crate) fn about(source: &Arc<Source>, place: Place<'_>, query: &str, credent
                 .client
                 .receive(Outgoing::new(Method::GET, own.url(&path, next.as_deref())), &theirs)
                 .await?;
-            (document, next) = (page.document, next_query(&page.headers));
+            document = page.document;
+            next = next_query(&page.headers);
             classify(&mut document, is_commit);
             if !document.status().is_success() {
                 if let Route::Tree(place) = Route::of(&path) {
@@ -209,7 +211,9 @@ pub(crate) fn listing(tree: &[Document], directory: &str, is_recursive: bool) ->
             continue;
         };
         match below.split_once('/').filter(|_| !is_recursive) {
-            Some((child, _)) => _ = implied.insert(child.to_owned()),
+            Some((child, _)) => {
+                implied.insert(child.to_owned());
+            }
             None => {
                 directories.insert(below.to_owned());
                 listed.push(entry.get().to_owned());

@@ -74,7 +74,9 @@ pub(super) fn tags(page: &[u8]) -> impl Iterator<Item = Tag<'_>> {
                     quote @ (b'"' | b'\'') => until(value + 1, &|byte| byte == quote) + 1,
                     _ => until(value, &|byte| byte.is_ascii_whitespace() || byte == b'>'),
                 };
-                attributes.extend((attributes.len() < MAX_ATTRIBUTES).then_some((name, value..at)));
+                if attributes.len() < MAX_ATTRIBUTES {
+                    attributes.push((name, value..at));
+                }
             }
         }
     })

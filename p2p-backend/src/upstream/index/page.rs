@@ -185,6 +185,7 @@ impl Rewriter<'_> {
                 name::normalize(url.path().trim_end_matches('/').rsplit('/').next()?)?
             ));
         }
+
         let address = format!("{}{}", authority(&url), url.path());
         // A directory listing links to its parent.
         let Some(key) = path::canonical(&address).filter(|key| !key.ends_with('/')) else {
@@ -206,6 +207,7 @@ impl Rewriter<'_> {
                 .to_ascii_lowercase()
         };
         writeln!(self.page.table, "{key}\t{url}\t{}\t{}", hex(sha256), hex(metadata)).expect("a String takes any text");
+
         let tells_project = name::projects_of(&path::decode(&key))
             .iter()
             .any(|project| project == self.project);

@@ -295,6 +295,7 @@ impl SourceClient {
             if let Some((limits, quota)) = counted {
                 limits.check(quota, self.label())?;
             }
+
             let hop = Box::pin(http.send_for(
                 Some(&self.url),
                 self.authorize(&request, credential, role_key),
@@ -312,6 +313,7 @@ impl SourceClient {
                 // A caller would take it for the source's, and log in where it says.
                 response.headers_mut().remove(WWW_AUTHENTICATE);
             }
+
             if !is_redirect(response.status()) {
                 return Ok(response);
             }
@@ -390,6 +392,7 @@ impl SourceClient {
         if length(&headers).is_some_and(|length| length > MAX_BODY as u64) {
             return Err(too_long());
         }
+
         let is_packed = headers
             .get(CONTENT_ENCODING)
             .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"gzip"));
@@ -406,11 +409,13 @@ impl SourceClient {
             if all.len() > MAX_BODY {
                 return Err(too_long());
             }
-            // Pages shrink to a sixth.
-            if turn.is_none() && all.len() > LARGE / if is_packed { 6 } else { 1 } {
+            // gzip shrinks pages to a sixth.
+            let large = if is_packed { LARGE / 6 } else { LARGE };
+            if turn.is_none() && all.len() > large {
                 turn = self.large.clone().acquire_owned().await.ok();
             }
         }
+
         if is_packed && !all.is_empty() {
             let packed = std::mem::take(&mut all);
             let limit = MAX_BODY as u64 + 1;
@@ -476,7 +481,8 @@ impl SourceClient {
 fn describe_file(response: &Response, size: Option<u64>) -> Document {
     let mut document = describe(response);
     if response.status().is_success() {
-        (document.head.status, document.head.size) = (200, size);
+        document.head.status = 200;
+        document.head.size = size;
         for name in [CONTENT_ENCODING, CACHE_CONTROL] {
             let value = response.headers().get(&name).and_then(|value| value.to_str().ok());
             document.set_header(name.as_str(), value.map(str::to_owned));
