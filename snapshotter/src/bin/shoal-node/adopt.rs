@@ -130,6 +130,7 @@ pub(crate) async fn collect_unknown(client: &Client, root: &Path) -> Result<()> 
     made.and(client.release().await)
 }
 
+/// Links the overlayfs layers of one namespace's images into the snapshotter. Returns the number of new layers.
 async fn namespace(client: &Client) -> Result<usize> {
     let own_label = format!("{SNAPSHOT_REF}{NYDUS}");
     let their_label = format!("{SNAPSHOT_REF}{OVERLAYFS}");
@@ -150,6 +151,7 @@ async fn namespace(client: &Client) -> Result<usize> {
         // A killed run may have left its lease.
         return client.release().await.map(|()| 0);
     }
+
     let leased = client.lease().await?;
     let theirs = client.snapshots(OVERLAYFS).await?;
     let mut ours = client.snapshots(NYDUS).await?;
@@ -235,7 +237,8 @@ async fn link(client: &Client, layer: &str, parent: &str, directory: &Path) -> R
         Err(error) if client::code(&error) == Some(Code::AlreadyExists) => {
             ensure!(
                 client.snapshots(NYDUS).await?.contains_key(layer),
-                "containerd remembers a snapshot that the snapshotter has lost: remove the containers and images that use it"
+                "containerd remembers a snapshot that the snapshotter has lost: remove the containers and images \
+                 that use it"
             );
             Ok(())
         }

@@ -15,6 +15,7 @@ const PARALLEL_UNPACKS: &[&str] = &["plugins", "io.containerd.transfer.v1.local"
 const SLOW_CHOWN: &[&str] = &["plugins", "io.containerd.snapshotter.v1.overlayfs", "slow_chown"];
 const CRI: [&str; 2] = ["io.containerd.cri.v1.images", "io.containerd.grpc.v1.cri"];
 
+/// Lists the settings of containerd that lose their effect with Shoal, or limit it.
 /// `dump` has the present settings, and `installed` those with Shoal's.
 pub(crate) fn list(
     containerd: &Containerd,
@@ -24,15 +25,19 @@ pub(crate) fn list(
 ) -> Result<Vec<String>> {
     let mut caveats = Vec::new();
     if dump.cri_switch("discard_unpacked_layers") == Some(true) {
-        caveats.push("discard_unpacked_layers does not apply: new images keep their compressed layers, so that they can return to overlayfs".to_owned());
+        caveats.push(
+            "discard_unpacked_layers does not apply: new images keep their compressed layers, so that \
+             they can return to overlayfs"
+                .to_owned(),
+        );
     }
-    if dump
-        .0
-        .get(PARALLEL_UNPACKS)
-        .and_then(Item::as_integer)
-        .is_some_and(|count| count > 1)
-    {
-        caveats.push("max_concurrent_unpacks does not apply: the snapshotter has no parallel unpack, because it needs a layer's parent to skip it".to_owned());
+    let unpacks = dump.0.get(PARALLEL_UNPACKS).and_then(Item::as_integer);
+    if unpacks.is_some_and(|count| count > 1) {
+        caveats.push(
+            "max_concurrent_unpacks does not apply: the snapshotter has no parallel unpack, because it \
+             needs a layer's parent to skip it"
+                .to_owned(),
+        );
     }
     if dump.0.holds(SLOW_CHOWN, &true.into()) {
         caveats.push(
@@ -49,8 +54,8 @@ pub(crate) fn list(
     }
     if let Some(handler) = Cri::of_dump(&installed.0.text())?.foreign_handler() {
         caveats.push(format!(
-            "the runtime handler {handler} has a snapshotter of its own, so unconverted images are downloaded whole, and its pods \
-             cannot run Nydus images"
+            "the runtime handler {handler} has a snapshotter of its own, so unconverted images are downloaded \
+             whole, and its pods cannot run Nydus images"
         ));
     }
     if let Some(root) = containerd
@@ -58,7 +63,8 @@ pub(crate) fn list(
         .filter(|root| device(root.as_ref()) != device(&snapshotter.root))
     {
         caveats.push(format!(
-            "containerd's root or overlayfs's root_path does not apply: new layers go to {}, which is not on the disk of {root}",
+            "containerd's root or overlayfs's root_path does not apply: new layers go to {}, which is not on the \
+             disk of {root}",
             snapshotter.root.display()
         ));
     }

@@ -16,7 +16,7 @@ use nydus_snapshotter::config::Config;
 use toml_edit::{Array, Item};
 
 use self::drop_ins::DropIns;
-use self::layout::Layout;
+use self::layout::ConfigLayout;
 use crate::client::Client;
 use crate::document::Document;
 use crate::journal::{self, Change, Journal, Reader};
@@ -35,7 +35,7 @@ const KNOWS_EROFS_IMAGES: (u32, u32) = (2, 3);
 pub(crate) struct Containerd {
     pub(crate) service: Service,
     pub(crate) version: (u32, u32),
-    pub(crate) layout: Layout,
+    pub(crate) layout: ConfigLayout,
     pub(crate) config: PathBuf,
     pub(crate) socket: PathBuf,
     /// The planned texts of files, which hide those on disk.
@@ -68,9 +68,9 @@ impl Containerd {
         let printed = service::output(command(&service).arg("--version"))?;
         let version =
             service::version(&printed).with_context(|| format!("containerd's version is unreadable: {printed}"))?;
-        let (layout, config) = Layout::find(&service)?;
+        let (layout, config) = ConfigLayout::find(&service)?;
         let socket = socket.or(service.path_flag(&["address", "a"]));
-        let socket = socket.or((layout == Layout::Rancher).then(|| "/run/k3s/containerd/containerd.sock".into()));
+        let socket = socket.or((layout == ConfigLayout::Rancher).then(|| "/run/k3s/containerd/containerd.sock".into()));
         let mut found = Self {
             service,
             version,
@@ -135,8 +135,8 @@ impl Containerd {
     /// does not start with an import that is newer than the main file.
     fn new_file(&self) -> String {
         match self.layout {
-            Layout::Plain => format!("version = {}\n", self.config_version()),
-            Layout::Rancher | Layout::K0s | Layout::MicroK8s => EMPTY.to_owned(),
+            ConfigLayout::Plain => format!("version = {}\n", self.config_version()),
+            ConfigLayout::Rancher | ConfigLayout::K0s | ConfigLayout::MicroK8s => EMPTY.to_owned(),
         }
     }
 
@@ -219,7 +219,7 @@ impl Containerd {
             .config
             .ancestors()
             .nth(3)
-            .filter(|_| self.layout == Layout::Rancher);
+            .filter(|_| self.layout == ConfigLayout::Rancher);
         let of_rancher = agent.map(|agent| format!("{}/containerd", agent.display()));
         named
             .filter(|root| *root != "/var/lib/containerd")
@@ -231,20 +231,24 @@ impl Containerd {
     pub(crate) fn manual_step(&self) -> Option<String> {
         let config = self.config.display();
         // A file that cannot be read is reported by the step that needs it.
-        if self.layout == Layout::Rancher && matches!(DropIns::of(self), Ok(None)) {
+        if self.layout == ConfigLayout::Rancher && matches!(DropIns::of(self), Ok(None)) {
             return Some(format!(
-                "k3s and RKE2 regenerate {config} from your template beside it, which has the snapshotter or imports of its own: \
-                 make these changes there, and restart {}",
+                "k3s and RKE2 regenerate {config} from your template beside it, which has the snapshotter or \
+                 imports of its own: make these changes there, and restart {}",
                 self.service.unit.as_deref().unwrap_or("the distribution")
             ));
         }
-        if self.layout == Layout::MicroK8s {
+        if self.layout == ConfigLayout::MicroK8s {
             return Some(format!(
-                "MicroK8s regenerates {config}: make these changes in containerd-template.toml beside it, and restart MicroK8s"
+                "MicroK8s regenerates {config}: make these changes in containerd-template.toml beside it, and \
+                 restart MicroK8s"
             ));
         }
         self.service.own_unit("containerd").is_none().then(|| {
-            format!("containerd has no systemd unit of its own: make these changes in {config}, or in what generates it, and restart containerd")
+            format!(
+                "containerd has no systemd unit of its own: make these changes in {config}, or in what \
+                 generates it, and restart containerd"
+            )
         })
     }
 
@@ -324,7 +328,9 @@ impl Containerd {
     pub(crate) fn unknown_settings(&self) -> Result<Vec<Change>> {
         self.edit(drop_ins::SNAPSHOTTER, |files| {
             if self.version < KNOWS_EROFS_IMAGES {
-                files.iter_mut().for_each(settings::remove_erofs_unpacker);
+                for file in files.iter_mut() {
+                    settings::remove_erofs_unpacker(file);
+                }
             }
             Ok(())
         })
@@ -353,9 +359,8 @@ impl Containerd {
     /// Returns the changes that take containerd back to `stage`.
     pub(crate) fn removals(&self, journal: &Journal, stage: Stage) -> Result<Vec<Change>> {
         let mut changes = Vec::new();
-        let may_restore = stage == Stage::Absent && !journal.pulls.are_the_charts;
         let mut paths = journal.with_edited(Reader::Containerd, self.files()?);
-        if self.layout == Layout::Rancher {
+        if self.layout == ConfigLayout::Rancher {
             changes.extend(template::removals(self, stage)?);
         }
         paths.retain(|path| !template::is_template(path));
@@ -374,27 +379,33 @@ impl Containerd {
             paths.retain(|path| *path != drop_ins.path(drop_ins::SNAPSHOTTER) && has_snapshotter(path));
         }
         for path in paths {
-            let (Some(before), mut file) = self.load(&path)? else {
-                continue;
-            };
-            let after = match journal.history(Reader::Containerd, &path) {
-                Some(history) if may_restore && history.is_restorable(Some(&before)) => history.original.clone(),
-                history => {
-                    // Another installer may have copied CRI's section from the main file.
-                    let is_copy = Dump(file.clone()).stage() == Stage::Selected;
-                    let history = history.or(journal.history(Reader::Containerd, &self.config).filter(|_| is_copy));
-                    let original = history.map_or(Some(&*before), |history| history.original.as_deref());
-                    let mut original = Document::parse(original.unwrap_or(EMPTY))?;
-                    if journal.kept.has_left_annotations {
-                        settings::copy_annotations(&file, &mut original)?;
-                    }
-                    settings::remove(&mut file, &original, stage)?;
-                    Some(file.text())
-                }
-            };
-            changes.extend(Change::new(&path, Some(before), after));
+            changes.extend(self.removal_in(&path, journal, stage)?);
         }
         Ok(changes)
+    }
+
+    /// Takes one file back to `stage`: restores its original if possible, and otherwise removes Shoal's keys.
+    fn removal_in(&self, path: &Path, journal: &Journal, stage: Stage) -> Result<Option<Change>> {
+        let may_restore = stage == Stage::Absent && !journal.pulls.are_the_charts;
+        let (Some(before), mut file) = self.load(path)? else {
+            return Ok(None);
+        };
+        let after = match journal.history(Reader::Containerd, path) {
+            Some(history) if may_restore && history.is_restorable(Some(&before)) => history.original.clone(),
+            history => {
+                // Another installer may have copied CRI's section from the main file.
+                let is_copy = Dump(file.clone()).stage() == Stage::Selected;
+                let history = history.or(journal.history(Reader::Containerd, &self.config).filter(|_| is_copy));
+                let original = history.map_or(Some(&*before), |history| history.original.as_deref());
+                let mut original = Document::parse(original.unwrap_or(EMPTY))?;
+                if journal.kept.has_left_annotations {
+                    settings::copy_annotations(&file, &mut original)?;
+                }
+                settings::remove(&mut file, &original, stage)?;
+                Some(file.text())
+            }
+        };
+        Ok(Change::new(path, Some(before), after))
     }
 
     /// Returns the stage of the running process, which may have read other files than those on disk.

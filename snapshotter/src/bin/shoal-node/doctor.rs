@@ -97,6 +97,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     nydus_registry::hosts::follow(Layout::new(&config.root).hosts());
     services::snapshotter(found, config).await;
     count += found.print("snapshotter");
+
     runtime::containerd(found, node, config).await;
     for problem in nydus_registry::hosts::of_node()
         .iter()
@@ -105,11 +106,13 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
         found.problem(problem, "correct that file; no restart is needed");
     }
     count += found.print("containerd");
+
     let kubelet = found
         .check(Kubelet::find(), "stop the kubelet that is not this node's")
         .flatten();
     runtime::kubelet(found, kubelet.as_ref(), node, config).await;
     count += found.print("kubelet");
+
     let template = services::nydusd(found, config).await;
     count += found.print("nydusd");
 
@@ -122,14 +125,17 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
         .flatten();
     let has_mirror = services::mirror(found, template.as_ref(), config).await;
     count += found.print("mirror");
+
     let is_in_cluster = services::cluster(found, mirror.as_ref().filter(|_| has_mirror)).await;
     count += found.print("cluster");
     if let Some(mirror) = mirror.as_ref().filter(|_| is_in_cluster) {
         sharing::report_pulls(node, &mirror.data_dir).await;
         sharing::print(&mirror.data_dir, options.image.as_deref()).await;
     }
+
     host::credentials(found, &settings, template.as_ref());
     count += found.print("credentials");
+
     let directories = [
         Some(config.root.clone()),
         config.cache.clone(),

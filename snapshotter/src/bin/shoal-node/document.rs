@@ -172,7 +172,8 @@ fn table_of<'a>(item: &'a mut Item, path: &[&str]) -> Result<&'a mut dyn TableLi
 /// Applies the difference between `printed` and `edited` to `source`.
 fn merge(source: &str, printed: &str, edited: &str) -> String {
     let own: Vec<&str> = source.split_inclusive('\n').collect();
-    let (old, new): (Vec<&str>, Vec<&str>) = (printed.lines().collect(), edited.lines().collect());
+    let old: Vec<&str> = printed.lines().collect();
+    let new: Vec<&str> = edited.lines().collect();
     let is_operators = |line: &str| {
         let count = |lines: &[&str]| lines.iter().filter(|other| other.trim() == line).count();
         line.starts_with('#') && !SAMPLE.lines().any(|sample| sample.trim() == line) && count(&new) < count(&old)

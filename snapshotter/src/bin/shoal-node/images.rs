@@ -16,8 +16,8 @@ pub(crate) const SNAPSHOT_REF: &str = "containerd.io/gc.ref.snapshot.";
 pub(crate) const BASE: &str = "/base";
 
 /// The advice for stranded images. It removes none, because a pinned or imported image may be in no registry.
-pub(crate) const RESTORE_LAYERS: &str = "get the layers of each image back with `ctr -n k8s.io content fetch IMAGE`, or with \
-                                         `ctr -n k8s.io images import FILE` if no registry has it";
+pub(crate) const RESTORE_LAYERS: &str = "get the layers of each image back with `ctr -n k8s.io content fetch \
+     IMAGE`, or with `ctr -n k8s.io images import FILE` if no registry has it";
 
 /// An image that a snapshotter neither has nor can unpack. kubelet takes it for present, and never pulls it again.
 #[derive(Debug, Clone, Default)]
@@ -84,6 +84,7 @@ pub(crate) async fn stranded(client: &Client, snapshotter: &str) -> Result<Vec<S
     Ok(stranded)
 }
 
+/// Walks the manifests of `target` to find which snapshotters hold its layers, and which layers cannot be unpacked.
 /// The result has no name, and no holder if `snapshotter` can run the image.
 async fn judge(client: &Client, blobs: &HashMap<String, Labels>, target: &str, snapshotter: &str) -> Result<Stranded> {
     let mut waiting = vec![target.to_owned()];
@@ -108,6 +109,7 @@ async fn judge(client: &Client, blobs: &HashMap<String, Labels>, target: &str, s
         };
         waiting.extend(manifests.into_iter().map(|child| child.digest));
         let Some(config) = config else { continue };
+
         let labels = blobs.get(&config.digest).into_iter().flat_map(Labels::keys);
         let own: Vec<&str> = labels
             .filter_map(|key| key.strip_prefix(SNAPSHOT_REF))
@@ -119,10 +121,8 @@ async fn judge(client: &Client, blobs: &HashMap<String, Labels>, target: &str, s
         if own.contains(&snapshotter) || (!own.is_empty() && layers.iter().all(is_usable)) {
             return Ok(Stranded::default());
         }
-        if let Some(last) = layers
-            .iter()
-            .rposition(|layer| !is_usable(layer))
-            .filter(|_| !own.is_empty())
+        if !own.is_empty()
+            && let Some(last) = layers.iter().rposition(|layer| !is_usable(layer))
         {
             verdict.gaps.push((config.digest, last + 1));
         }

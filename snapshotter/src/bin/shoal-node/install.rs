@@ -100,6 +100,7 @@ struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
+    /// Inspects the node, and plans the changes for containerd, the snapshotter and kubelet.
     async fn new(node: &Node, options: &'a Options, journal: &Journal) -> Result<Self> {
         let snapshotter = node.snapshotter()?;
         let containerd = Containerd::find(node).await?;
@@ -182,7 +183,8 @@ impl<'a> Plan<'a> {
         say!("{}", if diffs.is_empty() { NO_CHANGE } else { diffs.trim_end() });
         if (self.manual_step.is_some() && self.edits.needs_restart) || self.endpoint.is_none() {
             say!(
-                "some changes are left to you; without --dry-run this command prepares the node, and prints them in a safe order"
+                "some changes are left to you; without --dry-run this command prepares the node, and prints them \
+                 in a safe order"
             );
         }
     }
@@ -199,13 +201,7 @@ impl<'a> Plan<'a> {
         if let Some((what, fix)) = proxy::missing(&containerd.service)? {
             say!("{what}: {fix}");
         }
-        journal.kept.socket.clone_from(&snapshotter.address);
-        journal.kept.has_snapshotter &= self.manual_step.is_none();
-        journal.kept.is_falling_back &= self.manual_step.is_none();
-        journal.kept.kubelet.take_if(|_| options.no_kubelet);
-        if journal.kept.containerd.is_some() || options.no_kubelet {
-            journal.save()?;
-        }
+        self.record_intent(journal)?;
 
         // The snapshotter restarts before pods depend on it, but its image service ends only after kubelet has left it.
         if !options.no_kubelet {
@@ -238,6 +234,22 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
+    /// Notes the socket, and clears what this run leaves to the operator or takes back.
+    fn record_intent(&self, journal: &mut Journal) -> Result<()> {
+        journal.kept.socket.clone_from(&self.snapshotter.address);
+        journal.kept.has_snapshotter &= self.manual_step.is_none();
+        journal.kept.is_falling_back &= self.manual_step.is_none();
+        if self.options.no_kubelet {
+            journal.kept.kubelet = None;
+        }
+        if journal.kept.containerd.is_some() || self.options.no_kubelet {
+            journal.save()?;
+        }
+        Ok(())
+    }
+
+    /// Makes containerd use the snapshotter, and adopts its images. If they must be adopted before CRI switches, a
+    /// first restart only registers the snapshotter.
     async fn switch(&self, change: &mut Transaction<'_>) -> Result<()> {
         let Self {
             snapshotter,
@@ -246,17 +258,13 @@ impl<'a> Plan<'a> {
         } = self;
         let client = containerd.client();
         let stage = async || containerd.running_stage(&snapshotter.root).await;
-        // One that does not answer is restarted. Its images are unknown until then.
+        // A containerd that does not answer is restarted. Its images are unknown until then.
         let running = match containerd.service.pid {
             Some(_) => service::retry(STARTUP, |_| true, stage).await.ok(),
             None => None,
         };
-        // A retired containerd knows the plugin until its next start, but perhaps with another socket.
-        let reaches_snapshotter = match running {
-            Some(Stage::Selected) => self.dump.other_plugin(&[&snapshotter.address]).is_none(),
-            Some(Stage::Registered) => self.dump.missing(&snapshotter.address, Stage::Registered).is_empty(),
-            Some(Stage::Absent) | None => false,
-        };
+        let reaches_snapshotter = self.reaches_snapshotter(running);
+
         let registers_first = !reaches_snapshotter
             && (running.is_none() || adopt::must_come_first(&client, &self.dump, &snapshotter.root).await?);
         let mut rest = None;
@@ -296,7 +304,21 @@ impl<'a> Plan<'a> {
             containerd.config.display()
         );
         // Images may have been pulled until the restart.
-        adopt::all(&client).await.map(drop)
+        adopt::all(&client).await?;
+        Ok(())
+    }
+
+    /// Whether a containerd that runs in this stage can call this snapshotter.
+    fn reaches_snapshotter(&self, running: Option<Stage>) -> bool {
+        // A retired containerd knows the plugin until its next start, but perhaps with another socket.
+        match running {
+            Some(Stage::Selected) => self.dump.other_plugin(&[&self.snapshotter.address]).is_none(),
+            Some(Stage::Registered) => self
+                .dump
+                .missing(&self.snapshotter.address, Stage::Registered)
+                .is_empty(),
+            Some(Stage::Absent) | None => false,
+        }
     }
 
     /// Prints what the operator has to do next. No pod starts from discarded layers that were not adopted, so those

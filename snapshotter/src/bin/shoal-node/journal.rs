@@ -212,6 +212,8 @@ impl Journal {
         self.pending.contains_key(&reader)
     }
 
+    /// Writes the changes. Each is saved in the journal first, with the history of its file and the directories it
+    /// creates.
     pub(crate) fn apply(&mut self, reader: Reader, changes: &[Change]) -> Result<()> {
         for change in changes {
             let fresh = History {
@@ -232,13 +234,12 @@ impl Journal {
                 *history = fresh;
             }
             if is_derived || history.original == change.before {
-                history.derived.extend(
-                    change
-                        .after
-                        .clone()
-                        .filter(|text| Some(text) != history.original.as_ref()),
-                );
+                let after = change.after.clone();
+                history
+                    .derived
+                    .extend(after.filter(|text| Some(text) != history.original.as_ref()));
             }
+
             let missing = change
                 .path
                 .ancestors()

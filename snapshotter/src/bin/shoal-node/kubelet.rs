@@ -13,7 +13,7 @@ use nydus_host::text;
 use serde_json::Value;
 
 use crate::containerd::Containerd;
-use crate::containerd::layout::Layout;
+use crate::containerd::layout::ConfigLayout;
 use crate::document::line_end;
 use crate::journal::{self, Change, Journal, Reader};
 use crate::service::{self, Distribution, Service};
@@ -194,7 +194,7 @@ fn built_in() -> Result<Option<Service>> {
     let Some(sibling) = Service::of_distribution("containerd")? else {
         return Ok(None);
     };
-    let (_, config) = Layout::find(&sibling)?;
+    let (_, config) = ConfigLayout::find(&sibling)?;
     let directory = config.parent().map(|own| own.with_file_name("kubelet.conf.d"));
     let flag = directory
         .filter(|path| path.is_dir())
@@ -245,20 +245,15 @@ pub(crate) fn removals(kubelet: Option<&Kubelet>, journal: &Journal, socket: &Pa
         }
         let context = || format!("editing {}", path.display());
         let value = |text: &str| anyhow::Ok(parse(text)?.get(KEY).and_then(Value::as_str).map(str::to_owned));
-        if !value(&before)
-            .with_context(context)?
-            .is_some_and(|endpoint| names(&endpoint, socket))
-        {
+        let current = value(&before).with_context(context)?;
+        if !current.is_some_and(|endpoint| names(&endpoint, socket)) {
             continue;
         }
         let after = match journal.history(Reader::Kubelet, &path) {
             Some(history) if history.is_restorable(Some(&before)) => history.original.clone(),
             history => {
-                let old = value(
-                    history
-                        .and_then(|history| history.original.as_deref())
-                        .unwrap_or_default(),
-                )?;
+                let original = history.and_then(|history| history.original.as_deref());
+                let old = value(original.unwrap_or_default())?;
                 Some(edit(&before, old.as_deref().filter(|old| !names(old, socket))).with_context(context)?)
             }
         };
@@ -329,6 +324,22 @@ fn parse(text: &str) -> Result<serde_json::Map<String, Value>> {
 /// Each place and spelling that could be right is tried, and the parser tells which has the intended meaning.
 fn edit(text: &str, endpoint: Option<&str>) -> Result<String> {
     let mut wanted = parse(text)?;
+    let candidates = candidate_edits(text, endpoint);
+
+    match endpoint {
+        Some(endpoint) => wanted.insert(KEY.to_owned(), endpoint.into()),
+        None => wanted.remove(KEY),
+    };
+    let is_json = |text: &str| text::from_json::<Value>(text).is_ok();
+    let fits = |new: &String| is_json(new) == is_json(text) && parse(new).is_ok_and(|new| new == wanted);
+    candidates.into_iter().find(fits).with_context(|| match endpoint {
+        Some(endpoint) => format!("its layout is unknown: add `{KEY}: {endpoint}` yourself, and restart kubelet"),
+        None => format!("its layout is unknown: remove `{KEY}` yourself, and restart kubelet"),
+    })
+}
+
+/// Returns variants of `text` in which [`KEY`] may be set to `endpoint`, or removed. Many are invalid.
+fn candidate_edits(text: &str, endpoint: Option<&str>) -> Vec<String> {
     let splice = |range: Range<usize>, new: &str| [&text[..range.start], new, &text[range.end..]].concat();
     let end = line_end(text);
     let mut candidates = Vec::new();
@@ -339,6 +350,7 @@ fn edit(text: &str, endpoint: Option<&str>) -> Result<String> {
     };
     let quoted = endpoint.map(|endpoint| Value::from(endpoint).to_string());
 
+    // An existing key gets the new value. Or it is removed with its line, or with the comma after or before it.
     for (at, _) in text.match_indices(KEY) {
         let Some(colon) = text[at..].find(':').map(|offset| at + offset + 1) else {
             continue;
@@ -358,7 +370,7 @@ fn edit(text: &str, endpoint: Option<&str>) -> Result<String> {
         candidates.extend([splice(line, ""), splice(key..after, ""), splice(comma..stop, "")]);
     }
     if let Some(quoted) = &quoted {
-        // Beside `kind`, which every such file has at its top level.
+        // A new key goes beside `kind`, which every such file has at its top level.
         for (at, _) in text.match_indices("kind") {
             let key = text[..at].trim_end_matches(['"', '\'']).len();
             let line = line_start(at);
@@ -370,17 +382,7 @@ fn edit(text: &str, endpoint: Option<&str>) -> Result<String> {
             candidates.push(splice(key..key, &format!("\"{KEY}\": {quoted},")));
         }
     }
-
-    match endpoint {
-        Some(endpoint) => wanted.insert(KEY.to_owned(), endpoint.into()),
-        None => wanted.remove(KEY),
-    };
-    let is_json = |text: &str| text::from_json::<Value>(text).is_ok();
-    let fits = |new: &String| is_json(new) == is_json(text) && parse(new).is_ok_and(|new| new == wanted);
-    candidates.into_iter().find(fits).with_context(|| match endpoint {
-        Some(endpoint) => format!("its layout is unknown: add `{KEY}: {endpoint}` yourself, and restart kubelet"),
-        None => format!("its layout is unknown: remove `{KEY}` yourself, and restart kubelet"),
-    })
+    candidates
 }
 
 #[cfg(test)]

@@ -20,7 +20,8 @@ pub(crate) fn missing(containerd: &Service) -> Result<Option<(&'static str, &'st
     let own = service::property(SNAPSHOTTER_UNIT, "MainPID")?;
     Ok((variables(&own)? == ProxyVariables::default()).then_some((
         "containerd's proxy is no HTTP proxy, so lazy images would be read without it",
-        "set HTTPS_PROXY and NO_PROXY with `systemctl edit nydus-snapshotter nydus-p2p` (the chart's mirror takes mirror.env), and restart them",
+        "set HTTPS_PROXY and NO_PROXY with `systemctl edit nydus-snapshotter nydus-p2p` (the chart's mirror takes \
+         mirror.env), and restart them",
     )))
 }
 

@@ -125,12 +125,13 @@ pub(crate) fn idle_verifiers(containerd: &Containerd, dump: &Dump, journal: &Jou
             Some("run `shoal-node install`, or on a node without the snapshotter repeat `shoal-node mirror`")
         }
         PullMode::LocalForHosts => Some(
-            "that service reads only one directory: move the folders of all registries into one, set CRI's config_path to it, \
-             and run `shoal-node install`",
+            "that service reads only one directory: move the folders of all registries into one, set CRI's \
+             config_path to it, and run `shoal-node install`",
         ),
         PullMode::Local => match &operators_causes(containerd, dump, journal)?[..] {
             [NO_ANNOTATIONS] if is_configured_by_hand(containerd, journal)? => Some(
-                "check that CRI's config_path is one directory, remove disable_snapshot_annotations = false, and restart containerd",
+                "check that CRI's config_path is one directory, remove disable_snapshot_annotations = false, and \
+                 restart containerd",
             ),
             causes => {
                 what += &format!(", as it would without Shoal ({})", causes.join(", "));

@@ -100,9 +100,12 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
         mirror: options.address,
     };
     let mut plan = Plan::new(&selection, Some((&containerd, &containerd.dump()?)), &journal)?;
-    // Otherwise an earlier run has sent containerd there, which this one takes back.
-    if options.dry_run || plan.hosts.is_empty() {
-        plan.port.take().map_or(Ok(()), Err)?;
+
+    // A taken port fails at once, unless an earlier run has sent containerd there, which this one must take back.
+    if (options.dry_run || plan.hosts.is_empty())
+        && let Some(error) = plan.port.take()
+    {
+        return Err(error);
     }
     if options.dry_run {
         let diffs: String = plan
@@ -115,6 +118,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
         say!("{}", if diffs.is_empty() { NO_CHANGE } else { diffs.trim_end() });
         return Ok(());
     }
+
     let step = plan.apply(&mut journal, !options.no_containerd).await?;
     if !options.off {
         handover::send(node).await?;
@@ -164,6 +168,7 @@ impl<'a> Plan<'a> {
                 config.share(containerd, dump, mode)?;
             }
         }
+
         let mut hosts_journal = Journal::open(&Path::new(journal::DIRECTORY).join("hosts"))?;
         let port = if selection.is_empty() {
             None

@@ -15,7 +15,7 @@ use nydus_host::text;
 use crate::client::Client;
 use crate::containerd::drop_ins::{self, DropIns};
 use crate::containerd::edits::Edits;
-use crate::containerd::layout::Layout;
+use crate::containerd::layout::ConfigLayout;
 use crate::containerd::{Containerd, template};
 use crate::journal::{self, Journal, Lock, Reader};
 use crate::kubelet::{self, Kubelet};
@@ -100,11 +100,11 @@ async fn containerd(journal: &mut Journal) -> Result<()> {
         journal.kept.containerd = Some(service.clone());
     }
     let checked = fallback::check(journal, &service).await;
-    let (layout, config) = Layout::find(&service)?;
+    let (layout, config) = ConfigLayout::find(&service)?;
     let edited = match layout {
-        Layout::K0s => before_k0s(journal, &service, &config),
-        Layout::Rancher => before_rancher(journal, service),
-        Layout::Plain | Layout::MicroK8s => before_containerd(journal, service).await,
+        ConfigLayout::K0s => before_k0s(journal, &service, &config),
+        ConfigLayout::Rancher => before_rancher(journal, service),
+        ConfigLayout::Plain | ConfigLayout::MicroK8s => before_containerd(journal, service).await,
     };
     checked.and(edited)
 }
@@ -157,6 +157,7 @@ fn follow_mode(containerd: &Containerd, journal: &mut Journal) -> Result<bool> {
     Ok(true)
 }
 
+/// Before containerd starts, adapts Shoal's settings to its version, and restores those that were lost.
 async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()> {
     let containerd = Containerd::of(service, None)?;
     if let Some(change) = containerd.version_change(journal)? {
@@ -170,6 +171,7 @@ async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()
             journal.apply(Reader::Containerd, &outdated)
         })?;
     }
+
     let dump = containerd.dump()?;
     let is_lost = has_lost_snapshotter(&containerd, journal, &dump)?;
     if !journal.pulls.config.is_empty() && config_path::is_missing(&dump) {
@@ -181,6 +183,7 @@ async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()
             .retain(|earlier| edits.changes.iter().all(|change| change.path != earlier.path));
         write(&containerd, journal, |journal| edits.write(journal))?;
     }
+
     if is_lost && !journal.kept.is_falling_back {
         // A retirement needs the plugin to remove its snapshots.
         let stage = if is_leaving(journal) {
@@ -268,7 +271,9 @@ async fn hosts(containerd: &Containerd, journal: &mut Journal) -> Result<()> {
         return Ok(());
     };
     let plan = Plan::new(&selection, Some((containerd, &containerd.dump()?)), journal)?;
-    plan.apply(journal, false).await?.inspect(|step| say!("{step}"));
+    if let Some(step) = plan.apply(journal, false).await? {
+        say!("{step}");
+    }
     Ok(())
 }
 

@@ -61,25 +61,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
         say!("Shoal is not installed");
         return Ok(());
     }
-    ensure!(
-        service::has_systemd(),
-        "retire needs systemd: remove the snapshotter's containers and images, take it out of containerd's and kubelet's \
-         configuration, and purge the package"
-    );
-    for path in &options.remove {
-        let is_plain = path.is_absolute() && path.components().all(|part| part.as_os_str() != "..");
-        ensure!(
-            is_plain && path.components().count() > 2,
-            "--remove {}: name an absolute path below the top level",
-            path.display()
-        );
-    }
-    let docker =
-        journal::read(Path::new(DOCKER_CONFIG))?.and_then(|file| text::from_json::<serde_json::Value>(file).ok());
-    ensure!(
-        docker.is_none_or(|config| config["storage-driver"] != NYDUS),
-        "Docker uses the snapshotter: remove \"storage-driver\" from {DOCKER_CONFIG}, and restart Docker"
-    );
+    check_preconditions(options)?;
 
     let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
     journal.retirement = Retirement {
@@ -100,6 +82,30 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     say!("{UNIT} removes Shoal when its last container has gone; `shoal-node install` cancels that");
     drop(lock);
     if options.wait { finish(node).await } else { Ok(()) }
+}
+
+/// Refuses a removal that could not finish, or would break Docker or delete a top-level directory.
+fn check_preconditions(options: &Options) -> Result<()> {
+    ensure!(
+        service::has_systemd(),
+        "retire needs systemd: remove the snapshotter's containers and images, take it out of containerd's and \
+         kubelet's configuration, and purge the package"
+    );
+    for path in &options.remove {
+        let is_plain = path.is_absolute() && path.components().all(|part| part.as_os_str() != "..");
+        ensure!(
+            is_plain && path.components().count() > 2,
+            "--remove {}: name an absolute path below the top level",
+            path.display()
+        );
+    }
+    let docker =
+        journal::read(Path::new(DOCKER_CONFIG))?.and_then(|file| text::from_json::<serde_json::Value>(file).ok());
+    ensure!(
+        docker.is_none_or(|config| config["storage-driver"] != NYDUS),
+        "Docker uses the snapshotter: remove \"storage-driver\" from {DOCKER_CONFIG}, and restart Docker"
+    );
+    Ok(())
 }
 
 pub(crate) fn is_under_way() -> bool {
@@ -150,7 +156,8 @@ pub(crate) fn unschedule() -> Result<()> {
     Ok(())
 }
 
-/// The first phase. kubelet comes first, because it does not start without its image endpoint.
+/// Runs the first phase, after which new pods do not use the snapshotter.
+/// kubelet comes first, because it does not start without its image endpoint.
 async fn deselect(node: &Node, journal: &mut Journal) -> Result<()> {
     // The purge was interrupted, after containerd and kubelet were done.
     if !node.config.exists() {
@@ -168,6 +175,7 @@ async fn deselect(node: &Node, journal: &mut Journal) -> Result<()> {
              `shoal-node mirror --off`, and purge Shoal's package instead"
         );
     }
+
     let changes = kubelet::removals(kubelet.as_ref(), journal, &snapshotter.address)?;
     let restarts_both = manual_step(&containerd, journal).is_none()
         && kubelet.as_ref().is_some_and(|kubelet| kubelet.shares_unit(&containerd));
@@ -177,6 +185,7 @@ async fn deselect(node: &Node, journal: &mut Journal) -> Result<()> {
     journal.kept.kubelet = None;
     journal.kept.has_snapshotter &= !journal.retirement.no_containerd;
     journal.save()?;
+
     let of_kubelet = restarts_both.then_some(&changes[..]);
     let step = step_back(&containerd, &snapshotter, journal, Stage::Registered, of_kubelet).await?;
     journal.kept.is_falling_back = false;
@@ -265,15 +274,16 @@ struct Watch {
     last_use: Instant,
 }
 
-/// The second phase.
+/// Runs the second phase: waits until nothing uses the snapshotter, unregisters it, and deletes Shoal's files.
 async fn finish(node: &Node) -> Result<()> {
     if node.config.exists() {
-        // At boot, and without the lock, which containerd's unit needs for `reapply`.
+        // At boot containerd may not answer yet. This waits without the lock, which its unit needs for `reapply`.
         let answers = async || Containerd::find(node).await?.has_cri().await;
         service::retry(Duration::from_secs(60), |_| true, answers)
             .await
             .context("waiting for containerd")?;
     }
+
     let mut reported = String::new();
     let mut found = None;
     let mut watch = Watch {
@@ -307,30 +317,34 @@ async fn finish(node: &Node) -> Result<()> {
                 if reason != reported {
                     say!("waiting for {reason}");
                 }
-                (reported, found) = (reason, Some((containerd, snapshotter)));
+                reported = reason;
+                found = Some((containerd, snapshotter));
                 drop(lock);
                 tokio::time::sleep(POLL).await;
                 continue;
             }
             if !journal.pulls.are_the_charts {
-                let may_configure = !journal.retirement.no_containerd;
-                let plan = Plan::new(
-                    &Selection::default(),
-                    Some((&containerd, &containerd.dump()?)),
-                    &journal,
-                )?;
-                plan.apply(&mut journal, may_configure)
-                    .await?
-                    .inspect(|step| say!("{step}"));
+                remove_mirror(&containerd, &mut journal).await?;
             }
             journal.remove_empty_directories()?;
             purge::stop(&snapshotter.root).await?;
         }
+
         let state = (!journal.pulls.are_the_charts).then(|| journal::DIRECTORY.into());
         purge::delete(&journal.retirement.remove, state)?;
         say!("Shoal is removed");
         return Ok(());
     }
+}
+
+/// Stops containerd from pulling through the mirror.
+async fn remove_mirror(containerd: &Containerd, journal: &mut Journal) -> Result<()> {
+    let may_configure = !journal.retirement.no_containerd;
+    let plan = Plan::new(&Selection::default(), Some((containerd, &containerd.dump()?)), journal)?;
+    if let Some(step) = plan.apply(journal, may_configure).await? {
+        say!("{step}");
+    }
+    Ok(())
 }
 
 /// Takes the snapshotter out of containerd, or returns what that waits for.
@@ -342,54 +356,7 @@ async fn unregister(
 ) -> Result<Option<String>> {
     let client = containerd.client();
     let mut ended = Vec::new();
-    let look = async {
-        if containerd.running_stage(&snapshotter.root).await? == Stage::Selected {
-            return Ok(Some("CRI to use another snapshotter".to_owned()));
-        }
-        // Also here, because the operator may have switched CRI.
-        if !watch.has_removed_images {
-            remove_stranded(containerd).await?;
-            watch.has_removed_images = true;
-        }
-        let in_cri = if containerd.has_cri().await? {
-            Some(client.living_in_cri().await?)
-        } else {
-            None
-        };
-        let mut living = Vec::new();
-        for client in client.namespaces().await? {
-            let ours = client
-                .containers()
-                .await?
-                .into_iter()
-                .filter(|one| one.snapshotter == NYDUS && !one.snapshot.is_empty());
-            for container in ours {
-                let label = |name| container.labels.get(name);
-                // CRI forgets a container that it cannot load, and nothing would ever remove that.
-                let is_of_cri = client.namespace == CRI_NAMESPACE && label("io.cri-containerd.kind").is_some();
-                if is_of_cri && in_cri.as_ref().is_some_and(|living| !living.contains(&container.id)) {
-                    ended.push(container.id);
-                } else if let Some((namespace, pod)) =
-                    label("io.kubernetes.pod.namespace").zip(label("io.kubernetes.pod.name"))
-                {
-                    living.push(format!("those of the pod {namespace}/{pod}"));
-                } else {
-                    living.push(format!("{}/{:.12}", client.namespace, container.id));
-                }
-            }
-        }
-        if !living.is_empty() {
-            watch.last_use = Instant::now();
-        }
-        anyhow::Ok(match living.first() {
-            None if !ended.is_empty() && watch.last_use.elapsed() < GRACE => Some("kubelet to clean up".to_owned()),
-            Some(first) => Some(format!(
-                "{} containers on the snapshotter, such as {first}",
-                living.len()
-            )),
-            None => purge::user_of(&snapshotter.root)?.map(|mount| format!("the mount {}", mount.display())),
-        })
-    };
+    let look = remaining_user(containerd, &client, snapshotter, watch, &mut ended);
     // containerd may be restarting.
     if let Some(reason) = look
         .await
@@ -418,6 +385,69 @@ async fn unregister(
         journal.save()?;
     }
     step_back(containerd, snapshotter, journal, Stage::Absent, None).await
+}
+
+/// Returns what still uses the snapshotter, worded to follow "waiting for". Adds CRI's ended containers to `ended`.
+async fn remaining_user(
+    containerd: &Containerd,
+    client: &Client,
+    snapshotter: &Config,
+    watch: &mut Watch,
+    ended: &mut Vec<String>,
+) -> Result<Option<String>> {
+    if containerd.running_stage(&snapshotter.root).await? == Stage::Selected {
+        return Ok(Some("CRI to use another snapshotter".to_owned()));
+    }
+    // Stranded images are removed here too, because the operator may have switched CRI.
+    if !watch.has_removed_images {
+        remove_stranded(containerd).await?;
+        watch.has_removed_images = true;
+    }
+
+    let living = living_containers(containerd, client, ended).await?;
+    if !living.is_empty() {
+        watch.last_use = Instant::now();
+    }
+    Ok(match living.first() {
+        None if !ended.is_empty() && watch.last_use.elapsed() < GRACE => Some("kubelet to clean up".to_owned()),
+        Some(first) => Some(format!(
+            "{} containers on the snapshotter, such as {first}",
+            living.len()
+        )),
+        None => purge::user_of(&snapshotter.root)?.map(|mount| format!("the mount {}", mount.display())),
+    })
+}
+
+/// Describes the containers on the snapshotter, except CRI's ended ones, whose IDs it adds to `ended`.
+async fn living_containers(containerd: &Containerd, client: &Client, ended: &mut Vec<String>) -> Result<Vec<String>> {
+    let in_cri = if containerd.has_cri().await? {
+        Some(client.living_in_cri().await?)
+    } else {
+        None
+    };
+    let mut living = Vec::new();
+    for client in client.namespaces().await? {
+        let ours = client
+            .containers()
+            .await?
+            .into_iter()
+            .filter(|one| one.snapshotter == NYDUS && !one.snapshot.is_empty());
+        for container in ours {
+            let label = |name| container.labels.get(name);
+            // CRI forgets a container that it cannot load, and nothing would ever remove that.
+            let is_of_cri = client.namespace == CRI_NAMESPACE && label("io.cri-containerd.kind").is_some();
+            if is_of_cri && in_cri.as_ref().is_some_and(|living| !living.contains(&container.id)) {
+                ended.push(container.id);
+            } else if let Some((namespace, pod)) =
+                label("io.kubernetes.pod.namespace").zip(label("io.kubernetes.pod.name"))
+            {
+                living.push(format!("those of the pod {namespace}/{pod}"));
+            } else {
+                living.push(format!("{}/{:.12}", client.namespace, container.id));
+            }
+        }
+    }
+    Ok(living)
 }
 
 /// Leaves no trace of the snapshots in containerd, which would break a later installation. Returns one that has to stay

@@ -56,7 +56,8 @@ impl Service {
         }
         ensure!(
             found.len() < 2,
-            "{} processes are named {name}, and none is {unit}: stop the others, or name containerd's socket with --containerd",
+            "{} processes are named {name}, and none is {unit}: stop the others, or name containerd's socket with \
+             --containerd",
             found.len()
         );
         if found.is_empty() {

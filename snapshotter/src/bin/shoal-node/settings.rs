@@ -177,6 +177,7 @@ fn set_cri(files: &mut [Document], major: u32, key: &str, value: &Value) -> Resu
     Ok(())
 }
 
+/// Adds the snapshotter to the transfer service's `unpack_config`, unless it is there.
 fn add_unpacker(file: &mut Document, plugin: Plugin<'_>) -> Result<()> {
     if unpackers(file).contains(&NYDUS) {
         return Ok(());
@@ -204,6 +205,7 @@ fn add_unpacker(file: &mut Document, plugin: Plugin<'_>) -> Result<()> {
     if !unpackers(file).contains(&OVERLAYFS) {
         added.push(entry("linux", NYDUS));
     }
+
     if file.get(UNPACK).is_none() {
         file.insert(UNPACK, Item::ArrayOfTables(ArrayOfTables::new()))?;
     }
@@ -347,7 +349,9 @@ impl Dump {
             wanted.extend(keys.map(|(key, value)| (below(section, key), value)));
             if section == CRI[2] {
                 wanted.push((ANNOTATIONS.to_vec(), "true".into()));
-                missing.extend((!unpackers(&self.0).contains(&NYDUS)).then(|| "an unpack_config for nydus".to_owned()));
+                if !unpackers(&self.0).contains(&NYDUS) {
+                    missing.push("an unpack_config for nydus".to_owned());
+                }
             }
         }
         wanted.retain(|(path, value)| !self.0.holds(path, value));

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use nydus_host::text;
 use toml::{Table, Value};
 
-use super::{Containerd, Layout, imports, template};
+use super::{ConfigLayout, Containerd, imports, template};
 use crate::journal::{self, Change};
 use crate::pulls::config_path;
 use crate::settings::{self, Dump, Stage};
@@ -61,7 +61,7 @@ impl DropIns {
                 Merge::ByContainerd
             }
         };
-        if containerd.layout == Layout::K0s {
+        if containerd.layout == ConfigLayout::K0s {
             let directory = containerd.config.with_file_name(K0S_DIRECTORY);
             return Ok(Some(Self {
                 directory,
@@ -71,11 +71,13 @@ impl DropIns {
                 acts_at_once: true,
             }));
         }
+
         let has_snapshotter = main.get(settings::PLUGIN).is_some();
         let is_by_hand = || anyhow::Ok(has_snapshotter && !template::is_editable(&template::path(containerd))?);
-        if containerd.layout != Layout::Rancher || is_by_hand()? {
+        if containerd.layout != ConfigLayout::Rancher || is_by_hand()? {
             return Ok(None);
         }
+
         let template = main.get(&["imports"]).is_none().then(|| template::path(containerd));
         let pattern = imports(&main)
             .into_iter()

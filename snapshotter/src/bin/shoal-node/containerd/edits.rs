@@ -145,8 +145,8 @@ impl Edits {
             self.mode == Some(PullMode::Transfer) && !pull_mode::is_local(before) && pull_mode::is_local(after);
         if leaves_transfer && let Some(directory) = pull_mode::verifiers(after)? {
             bail!(
-                "with Shoal's settings CRI would pull locally, and skip the image verifiers in {directory}: give all of \
-                 containerd's files the same version, with `containerd config migrate`"
+                "with Shoal's settings CRI would pull locally, and skip the image verifiers in {directory}: give \
+                 all of containerd's files the same version, with `containerd config migrate`"
             );
         }
         if before.stage() < after.stage() && DropIns::of(containerd)?.is_some() {

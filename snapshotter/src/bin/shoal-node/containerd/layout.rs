@@ -14,7 +14,7 @@ const K0S_HEADER: &str = "# k0s_managed=true";
 
 /// Decides where Shoal's settings go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Layout {
+pub(crate) enum ConfigLayout {
     /// The files are edited in place. If a boot writes them anew, it does so before containerd's unit starts.
     Plain,
     /// k3s and RKE2 generate the file from a template while their unit starts.
@@ -25,7 +25,7 @@ pub(crate) enum Layout {
     MicroK8s,
 }
 
-impl Layout {
+impl ConfigLayout {
     /// Returns the layout and the main file. Runs no program, because a distribution may not have unpacked its
     /// containerd yet.
     pub(crate) fn find(containerd: &Service) -> Result<(Self, PathBuf)> {

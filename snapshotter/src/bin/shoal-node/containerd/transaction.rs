@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use super::edits::Edits;
-use super::{Containerd, Layout};
+use super::{ConfigLayout, Containerd};
 use crate::journal::{Change, Journal, Reader};
 use crate::settings::Dump;
 use crate::{kubelet, starts};
@@ -77,7 +77,7 @@ impl<'a> Transaction<'a> {
             .then(|| self.containerd.dump())
             .transpose()?;
         // k0s restarts containerd by itself as soon as a drop-in changes.
-        if self.containerd.layout == Layout::K0s && !edits.changes.is_empty() {
+        if self.containerd.layout == ConfigLayout::K0s && !edits.changes.is_empty() {
             starts::wait(&self.containerd.client().impatient()).await;
         }
         edits.write(self.journal)?;

@@ -76,6 +76,17 @@ pub(super) fn credentials(found: &mut Findings, settings: &Settings, template: O
             }
         }
     }
+    docker_logins(found);
+    if settings.config.image_service.is_some() {
+        found.note("pull secrets");
+    }
+    if found.notes.is_empty() {
+        found.note("none: lazy images must be public");
+    }
+}
+
+/// Checks that the file of `docker login` can be parsed, if there is one.
+fn docker_logins(found: &mut Findings) {
     // The snapshotter's unit sets this home.
     let docker = std::env::var_os("DOCKER_CONFIG")
         .map_or("/root/.docker".into(), PathBuf::from)
@@ -90,12 +101,6 @@ pub(super) fn credentials(found: &mut Findings, settings: &Settings, template: O
         let parsed = parse().with_context(|| format!("cannot read {}", docker.display()));
         found.check(parsed, "correct that file, or delete it and run `docker login`");
         found.note(docker.display());
-    }
-    if settings.config.image_service.is_some() {
-        found.note("pull secrets");
-    }
-    if found.notes.is_empty() {
-        found.note("none: lazy images must be public");
     }
 }
 

@@ -26,6 +26,7 @@ use crate::settings::NYDUS;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Reads an image's manifest and one byte of a layer as nydusd would, and reports whether it loads lazily.
 pub(super) async fn check(
     found: &mut Findings,
     name: &str,
@@ -53,22 +54,7 @@ pub(super) async fn check(
         found.note("it needs a pull secret, so reading it was not tried");
         fetched = Ok(manifest);
     }
-    let fix = |error: &anyhow::Error| match status(error) {
-        Some(401 | 403) if has_secrets => format!(
-            "check the name, and the snapshotter's log for a credential provider that fails; to check a private image, start a pod of it here, or run `docker login {}`",
-            image.registry()
-        ),
-        Some(401 | 403) => format!(
-            "check the name, and the snapshotter's log for a credential provider that fails; then run `shoal-node install --kubelet` for pull secrets, or `docker login {}`",
-            image.registry()
-        ),
-        Some(404) => "check the name and the tag".to_owned(),
-        Some(_) => "check the registry".to_owned(),
-        None => format!(
-            "check the name and the network; for a private CA or a registry without TLS, correct containerd's hosts.toml, or set {}",
-            setting(&format!("ca_cert_files or scheme in {path}"), "registries[].ca")
-        ),
-    };
+    let fix = |error: &anyhow::Error| fix_for_read(error, &image, settings);
     let selected = match fetched {
         Ok(Some(selected)) => selected,
         Ok(None) => {
@@ -88,15 +74,9 @@ pub(super) async fn check(
         found.notes.insert(0, format!("{image} is downloaded whole: {why}"));
         return Some(());
     }
-    let format = format(
-        found,
-        &image,
-        &selected,
-        (!is_private).then_some(&route),
-        node,
-        settings,
-    )
-    .await?;
+    let usable_route = (!is_private).then_some(&route);
+    let format = format(found, &image, &selected, usable_route, node, settings).await?;
+
     // A Nydus image without files has only its bootstrap, which containerd downloads.
     let blob = selected
         .manifest
@@ -124,6 +104,31 @@ pub(super) async fn check(
     Some(())
 }
 
+/// Returns what the operator can do about a failed request to the registry.
+fn fix_for_read(error: &anyhow::Error, image: &Reference, settings: &Settings) -> String {
+    let has_secrets = settings.config.image_service.is_some();
+    let path = settings.config.template.display();
+    match status(error) {
+        Some(401 | 403) if has_secrets => format!(
+            "check the name, and the snapshotter's log for a credential provider that fails; to check a private \
+             image, start a pod of it here, or run `docker login {}`",
+            image.registry()
+        ),
+        Some(401 | 403) => format!(
+            "check the name, and the snapshotter's log for a credential provider that fails; then run `shoal-node \
+             install --kubelet` for pull secrets, or `docker login {}`",
+            image.registry()
+        ),
+        Some(404) => "check the name and the tag".to_owned(),
+        Some(_) => "check the registry".to_owned(),
+        None => format!(
+            "check the name and the network; for a private CA or a registry without TLS, correct containerd's \
+             hosts.toml, or set {}",
+            setting(&format!("ca_cert_files or scheme in {path}"), "registries[].ca")
+        ),
+    }
+}
+
 /// Returns the name of a format that is read lazily here.
 async fn format(
     found: &mut Findings,
@@ -146,7 +151,7 @@ async fn format(
     {
         return Some("Nydus");
     }
-    let has_toc = |layer: &Descriptor| layer.annotations.contains_key(TOC_DIGEST);
+
     let is_estargz = manifest.layers.first().is_some_and(has_toc);
     let saved = found.check(
         NotLazy::saved(&Layout::new(&config.root), digest),
@@ -166,6 +171,7 @@ async fn format(
             });
         }
     }
+
     let (_, detects) = settings.lazy_plain_images();
     let was_pulled = saved.is_some();
     let (verdict, reason) = match saved {
@@ -177,6 +183,7 @@ async fn format(
             Err(reason) => ("does not load lazily, and is downloaded whole", reason),
         },
     };
+
     match has_lazy_layers(node, manifest).await {
         Ok(true) => {
             if reason != NotLazy::Unasked {
@@ -192,6 +199,8 @@ async fn format(
             text::report(&*error)
         )),
     }
+
+    // The image may have been signed since this node pulled it.
     let lacked_index = matches!(
         reason,
         NotLazy::Unsigned | NotLazy::OtherKey(_) | NotLazy::BadSignature(_)
@@ -211,6 +220,30 @@ async fn format(
         );
         return None;
     }
+    report_not_lazy(found, image, selected, settings, verdict, reason);
+    None
+}
+
+/// Whether a layer is eStargz.
+fn has_toc(layer: &Descriptor) -> bool {
+    layer.annotations.contains_key(TOC_DIGEST)
+}
+
+/// Reports why an image is not lazy: as a note if that is expected, and otherwise as a problem with its fix.
+fn report_not_lazy(
+    found: &mut Findings,
+    image: &Reference,
+    selected: &Selected,
+    settings: &Settings,
+    verdict: &str,
+    reason: NotLazy,
+) {
+    let Selected {
+        manifest, hides_nydus, ..
+    } = selected;
+    let config = &settings.config;
+    let is_estargz = manifest.layers.first().is_some_and(has_toc);
+
     let convert = format!("run `nydusify convert --source {image} --target-suffix=-nydus`, and use that image");
     let sign = format!(
         "run `nydusify index {image} --key FILE` with a key of {}",
@@ -230,12 +263,14 @@ async fn format(
         "lazyEstargz=true",
     );
     let estargz = format!("set {estargz}");
+
     let mut text = reason.to_string();
     if has_chart() {
         text = text
             .replace("experimental.enable_cluster_index", "lazyPlainImages")
             .replace("image.index_keys", "indexKeys");
     }
+
     let (why, fix) = match reason {
         NotLazy::OwnImage
         | NotLazy::Stored
@@ -248,7 +283,7 @@ async fn format(
             if matches!(reason, NotLazy::NoIndex(_)) {
                 found.note("the first node that pulls a layer indexes it, or logs `a layer gets no index`");
             }
-            return None;
+            return;
         }
         NotLazy::Off if *hides_nydus => (
             "containerd takes the original from an image index that has both",
@@ -269,7 +304,7 @@ async fn format(
             };
             found.notes.insert(0, format!("{image} {verdict}: {text}"));
             found.note(format!("to make it lazy, {advice}"));
-            return None;
+            return;
         }
         NotLazy::ForeignHandler(_) => (&*text, &*convert),
         NotLazy::OtherKey(_) | NotLazy::BadSignature(_) => (&*text, &*sign_again),
@@ -279,7 +314,6 @@ async fn format(
         ),
     };
     found.problem(format!("{image} {verdict}: {why}"), fix);
-    None
 }
 
 /// Whether the node has the image on layers that were not downloaded. containerd reuses those of any image with the

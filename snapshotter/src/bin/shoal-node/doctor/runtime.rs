@@ -32,6 +32,43 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
     ));
     found.check(containerd.check_version(), "install a newer containerd")?;
     let journal = found.check(Journal::open(Path::new(journal::DIRECTORY)), INSTALL)?;
+    journal_state(found, &journal);
+    if let Some((what, fix)) = found
+        .check(proxy::missing(&containerd.service), "run this command again")
+        .flatten()
+    {
+        found.problem(what, fix);
+    }
+
+    let dump = found.check(
+        containerd.dump(),
+        "correct that file, or containerd will not start again",
+    )?;
+    let lacks_plugin = dump.stage() == Stage::Absent || dump.other_plugin(&[&config.address]).is_some();
+    if lacks_plugin && journal.kept.pulls.is_some() && !journal.kept.has_snapshotter {
+        found.note("it uses only the mirror");
+        if config_path::is_missing(&dump) {
+            found.problem(
+                "CRI reads no hosts.toml, and so pulls past the mirror",
+                "repeat `shoal-node mirror`",
+            );
+        }
+        return verifiers(found, &containerd, &dump, &journal);
+    }
+
+    let missing = dump.missing(&config.address, Stage::Selected);
+    if !missing.is_empty() {
+        found.problem(format!("its configuration lacks {}", missing.join(", ")), INSTALL);
+    }
+    verifiers(found, &containerd, &dump, &journal);
+    for caveat in found.check(caveats::list(&containerd, &dump, &dump, config), "correct that setting")? {
+        found.note(caveat);
+    }
+    running_state(found, &containerd, config, missing.is_empty()).await
+}
+
+/// Reports an unfinished run, a fallback to overlayfs, and another program at the mirror's address.
+fn journal_state(found: &mut Findings, journal: &Journal) {
     if [Reader::Containerd, Reader::Kubelet]
         .into_iter()
         .any(|reader| journal.is_pending(reader))
@@ -48,35 +85,15 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
         let fix = "on a host, repeat `shoal-node mirror`, which takes the address out of hosts.toml meanwhile";
         found.check(crate::pulls::port::ensure_not_taken(selection.mirror), fix);
     }
-    if let Some((what, fix)) = found
-        .check(proxy::missing(&containerd.service), "run this command again")
-        .flatten()
-    {
-        found.problem(what, fix);
-    }
-    let dump = found.check(
-        containerd.dump(),
-        "correct that file, or containerd will not start again",
-    )?;
-    let lacks_plugin = dump.stage() == Stage::Absent || dump.other_plugin(&[&config.address]).is_some();
-    if lacks_plugin && journal.kept.pulls.is_some() && !journal.kept.has_snapshotter {
-        found.note("it uses only the mirror");
-        if config_path::is_missing(&dump) {
-            found.problem(
-                "CRI reads no hosts.toml, and so pulls past the mirror",
-                "repeat `shoal-node mirror`",
-            );
-        }
-        return verifiers(found, &containerd, &dump, &journal);
-    }
-    let missing = dump.missing(&config.address, Stage::Selected);
-    if !missing.is_empty() {
-        found.problem(format!("its configuration lacks {}", missing.join(", ")), INSTALL);
-    }
-    verifiers(found, &containerd, &dump, &journal);
-    for caveat in found.check(caveats::list(&containerd, &dump, &dump, config), "correct that setting")? {
-        found.note(caveat);
-    }
+}
+
+/// Checks that the running containerd has loaded its configuration, has started CRI, and has its layers.
+async fn running_state(
+    found: &mut Findings,
+    containerd: &Containerd,
+    config: &Config,
+    is_configured: bool,
+) -> Option<()> {
     let running = containerd
         .running_stage(&config.root)
         .await
@@ -95,7 +112,7 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
     } else {
         Stage::Registered
     };
-    if missing.is_empty() && running < wanted {
+    if is_configured && running < wanted {
         found.problem("it has not loaded its configuration for Shoal", INSTALL);
     }
     if let Ok(Some(error)) = containerd.cri_error().await {
@@ -124,6 +141,7 @@ fn verifiers(found: &mut Findings, containerd: &Containerd, dump: &Dump, journal
     Some(())
 }
 
+/// Reports images whose snapshots are gone or belong to another snapshotter, and broken links to adopted layers.
 async fn layers(found: &mut Findings, client: &Client, config: &Config, running: Stage) -> Result<()> {
     let mut lost = 0;
     for client in client.namespaces().await? {
@@ -137,6 +155,7 @@ async fn layers(found: &mut Findings, client: &Client, config: &Config, running:
         let what = format!("it remembers {lost} images whose snapshots are gone, as after a forced purge");
         found.problem(what, "run `shoal-node adopt`");
     }
+
     let stranded = if running == Stage::Selected {
         images::stranded(client, NYDUS).await?
     } else {
@@ -154,18 +173,21 @@ async fn layers(found: &mut Findings, client: &Client, config: &Config, running:
             );
         }
     }
+
     let snapshots = Layout::new(&config.root).snapshots();
     let entries = fs::read_dir(&snapshots).with_context(|| format!("reading {}", snapshots.display()))?;
     let mut targets = entries
         .flatten()
         .filter_map(|entry| fs::read_link(entry.path().join("fs")).ok());
     if let Some(target) = targets.find(|target| !target.exists()) {
-        let fix = "if containerd's root has moved, link its old path to the new one; otherwise remove the images and pull them again";
+        let fix = "if containerd's root has moved, link its old path to the new one; otherwise remove the images \
+             and pull them again";
         found.problem(format!("the adopted layer {} is gone", target.display()), fix);
     }
     Ok(())
 }
 
+/// Checks that kubelet's credential providers and pull secrets reach the snapshotter.
 pub(super) async fn kubelet(found: &mut Findings, kubelet: Option<&Kubelet>, node: &Node, config: &Config) {
     if found.check(lacks_providers(kubelet, node), "run this command again") == Some(true) {
         found.problem(

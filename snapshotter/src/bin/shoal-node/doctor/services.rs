@@ -25,8 +25,9 @@ use crate::{http, journal, service};
 const RESTART_MIRROR: &str =
     "read its log and restart it: `journalctl -u nydus-p2p` and `systemctl restart nydus-p2p`, or its pod";
 
-const RENEW_CREDENTIAL: &str = "log in again as root; on Kubernetes, pull the image with a valid secret in a pod that has \
-    `imagePullPolicy: Always`, or set snapshotter.watchSecrets; with a credential provider, read the snapshotter's log";
+const RENEW_CREDENTIAL: &str = "log in again as root; on Kubernetes, pull the image with a valid secret in a pod \
+     that has `imagePullPolicy: Always`, or set snapshotter.watchSecrets; with a credential provider, read the \
+     snapshotter's log";
 
 pub(super) async fn snapshotter(found: &mut Findings, config: &Config) {
     let answer = Client::at(&config.address)
@@ -105,7 +106,7 @@ async fn incomplete_images(found: &mut Findings, daemon: &Daemon) {
     }
 }
 
-/// Returns the template, if it is valid.
+/// Checks nydusd's program, its running daemons and its template. Returns the template, if it is valid.
 pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Template> {
     let runs = program(config.nydusd.as_deref(), "nydusd").context("its program is missing");
     let runs = runs.and_then(|program| service::output(Command::new(program).arg("--version")));
@@ -117,36 +118,7 @@ pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Temp
     if let Ok(list) = http::get_unix(socket, "/api/v1/daemons").await {
         let daemons: Vec<Daemon> = found.check(text::from_json(list).map_err(Into::into), "restart the snapshotter")?;
         for daemon in daemons.iter().filter(|daemon| daemon.reference > 0) {
-            let answer = http::get_unix(&daemon.api_socket, "/api/v1/daemon").await;
-            let log = config.root.join("logs").join(&daemon.id).join("nydusd.log");
-            let fix = format!("read {}, and run `systemctl restart nydus-snapshotter`", log.display());
-            found.check(
-                answer.with_context(|| format!("the daemon {} does not answer", daemon.id)),
-                fix,
-            );
-            incomplete_images(found, daemon).await;
-            // An earlier release has no such route.
-            let failures = http::get_unix(&daemon.api_socket, "/api/v1/metrics/failures")
-                .await
-                .ok();
-            let failures: Vec<Failure> = failures.and_then(|list| text::from_json(list).ok()).unwrap_or_default();
-            for Failure {
-                cause,
-                count,
-                error,
-                age,
-                ..
-            } in failures.iter().filter(|failure| failure.age < RECENT_FAILURE)
-            {
-                let fix = match cause.as_str() {
-                    "denied" => RENEW_CREDENTIAL.into(),
-                    _ => format!("make the registry serve the image again, and read {}", log.display()),
-                };
-                found.problem(
-                    format!("containers got {count} I/O errors, the last {age} s ago: {error}"),
-                    fix,
-                );
-            }
+            check_daemon(found, daemon, config).await;
         }
         found.note(format!(
             "{} images mounted",
@@ -165,6 +137,40 @@ pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Temp
         load().context("its template is invalid"),
         format!("correct {path}, and restart the snapshotter"),
     )
+}
+
+/// Checks that a nydusd answers, and reports its incomplete images and recently failed reads.
+async fn check_daemon(found: &mut Findings, daemon: &Daemon, config: &Config) {
+    let answer = http::get_unix(&daemon.api_socket, "/api/v1/daemon").await;
+    let log = config.root.join("logs").join(&daemon.id).join("nydusd.log");
+    let fix = format!("read {}, and run `systemctl restart nydus-snapshotter`", log.display());
+    found.check(
+        answer.with_context(|| format!("the daemon {} does not answer", daemon.id)),
+        fix,
+    );
+    incomplete_images(found, daemon).await;
+    // An earlier release has no such route.
+    let failures = http::get_unix(&daemon.api_socket, "/api/v1/metrics/failures")
+        .await
+        .ok();
+    let failures: Vec<Failure> = failures.and_then(|list| text::from_json(list).ok()).unwrap_or_default();
+    for Failure {
+        cause,
+        count,
+        error,
+        age,
+        ..
+    } in failures.iter().filter(|failure| failure.age < RECENT_FAILURE)
+    {
+        let fix = match cause.as_str() {
+            "denied" => RENEW_CREDENTIAL.into(),
+            _ => format!("make the registry serve the image again, and read {}", log.display()),
+        };
+        found.problem(
+            format!("containers got {count} I/O errors, the last {age} s ago: {error}"),
+            fix,
+        );
+    }
 }
 
 /// Returns the mirrors of a valid template.

@@ -10,8 +10,8 @@ use crate::kubelet::Kubelet;
 use crate::settings::{Dump, NYDUS, OVERLAYFS};
 use crate::{images, service};
 
-const MIRROR_ALONE: &str = "To keep it and still share images between nodes, run only the mirror: set the chart's value \
-                            snapshotter.enabled=false, or run `shoal-node mirror --all`";
+const MIRROR_ALONE: &str = "To keep it and still share images between nodes, run only the mirror: set the chart's \
+     value snapshotter.enabled=false, or run `shoal-node mirror --all`";
 const TAKE_OVER: &str = "set containerd.takeOver=true, or pass --take-over";
 
 /// What an installation would put in place.
@@ -59,8 +59,8 @@ impl Request<'_> {
         }
         if let Some(address) = dump.other_plugin(&[self.socket, &journal.kept.socket]) {
             bail!(
-                "containerd's proxy_plugins.nydus is another product's, at {address}. {MIRROR_ALONE}. To replace it for good, \
-                 remove its containers, and {TAKE_OVER}"
+                "containerd's proxy_plugins.nydus is another product's, at {address}. {MIRROR_ALONE}. To replace \
+                 it for good, remove its containers, and {TAKE_OVER}"
             );
         }
         if let Some(kubelet) = self.kubelet
@@ -86,7 +86,8 @@ fn refuse_second(containerd: &Containerd, journal: &Journal) -> Result<()> {
     if let Some(unit) = served.filter(|unit| containerd.service.unit.as_ref() != Some(unit)) {
         ensure!(
             service::property(unit, "ActiveState")? != "active",
-            "the snapshotter serves the containerd of {unit}, and cannot serve two: name that one's socket with --containerd"
+            "the snapshotter serves the containerd of {unit}, and cannot serve two: name that one's socket with \
+             --containerd"
         );
     }
     Ok(())

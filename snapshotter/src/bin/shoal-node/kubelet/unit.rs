@@ -38,7 +38,8 @@ pub(super) fn changes(unit: &str, kubelet: &Service, endpoint: &str) -> Result<V
     let command = last_command(&files.join("\n")).with_context(|| format!("{unit} has no ExecStart"))?;
     let command = with_flag(&command, kubelet.distribution(), endpoint);
     let text = format!(
-        "# Written by shoal-node, which renews it from the unit's other files at each start.\n[Service]\nExecStart=\nExecStart={command}\n"
+        "# Written by shoal-node, which renews it from the unit's other files at each \
+         start.\n[Service]\nExecStart=\nExecStart={command}\n"
     );
     Ok(Vec::from_iter(Change::new(&own, journal::read(&own)?, Some(text))))
 }

@@ -88,9 +88,11 @@ pub(super) fn print_log(unit: &str) {
         .args(["--quiet", "--no-pager", "--output=cat", "--lines=12", "--unit", unit])
         .output()
     {
-        Ok(output) => String::from_utf8_lossy(&output.stdout)
-            .lines()
-            .for_each(|line| say!("{unit}: {line}")),
+        Ok(output) => {
+            for line in String::from_utf8_lossy(&output.stdout).lines() {
+                say!("{unit}: {line}");
+            }
+        }
         Err(error) => say!("cannot read the log of {unit}: {error}"),
     }
 }
@@ -135,7 +137,9 @@ pub(super) fn step(program: &Path, arguments: &[OsString]) -> Result<()> {
     files::remove(log)?;
     // systemd-run has something to say only if the command never ran.
     let output = String::from_utf8_lossy(if output.is_empty() { &started.stderr } else { &output });
-    output.lines().for_each(|line| say!("{line}"));
+    for line in output.lines() {
+        say!("{line}");
+    }
     ensure!(
         started.status.success(),
         "`{line}` failed on the node; its output is above"

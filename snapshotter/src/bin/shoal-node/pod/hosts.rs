@@ -30,6 +30,7 @@ impl Courier {
         tokio::spawn(witness::serve(data_dir, move || lock(&view).clone()));
     }
 
+    /// On a node without the snapshotter, hands containerd's hosts and registries to the mirror.
     /// Also fails for a file that was passed over.
     pub(super) async fn deliver(&mut self, settings: &Settings) -> Result<()> {
         if settings.snapshotter.is_some() {
@@ -53,6 +54,7 @@ impl Courier {
                 lock(&self.view).socket.clone_from(&socket);
             }
         }
+
         let cri = self.cri.clone();
         let earlier = lock(&self.view).hosts.clone();
         let hosts = Arc::new(host::enter(move || Ok(Survey::take("", &cri, &earlier))).await?.hosts);

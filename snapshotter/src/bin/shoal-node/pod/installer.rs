@@ -48,6 +48,12 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
         tokio::spawn(mirror::lend_providers(data_dir));
     }
 
+    keep_up(settings, node, courier).await
+}
+
+/// Keeps checking the node, sets the pod's readiness, and lifts the taint once the node is in order. Prints a problem
+/// only when it changes.
+async fn keep_up(settings: Settings, node: &str, mut courier: Courier) -> Result<()> {
     let started = Instant::now();
     let mut lifted: Option<Instant> = None;
     let mut reported = None;
@@ -63,16 +69,20 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
         if let Some(snapshotter) = settings.snapshotter.clone().filter(|_| stage < Stage::Selected) {
             let containerd = settings.containerd.clone();
             let reached = host::enter(move || package::follow_operator(&snapshotter, &containerd, stage)).await;
-            drift = reached
-                .map(|reached| stage = reached)
-                .err()
-                .map(|error| text::report(&*error));
+            match reached {
+                Ok(reached) => {
+                    stage = reached;
+                    drift = None;
+                }
+                Err(error) => drift = Some(text::report(&*error)),
+            }
         }
         if compared.elapsed() > DRIFT_INTERVAL {
             compared = Instant::now();
             unshared = share_pulls(&settings).await;
             drift = find_drift(&settings).await;
         }
+
         let mut outcome = check(&settings).await.and(fail_with(drift.as_deref()));
         // Pods run without sharing. It is the whole purpose only of a node without the snapshotter.
         if settings.snapshotter.is_none() {
@@ -83,11 +93,14 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
             && lifted.is_none_or(|at| at.elapsed() > TAINT_INTERVAL)
             && (started.elapsed() > MIRROR_WAIT || mirror::members().await.is_ok())
         {
-            outcome = api::lift_taint(node, key)
-                .await
-                .inspect(|()| lifted = Some(Instant::now()));
+            outcome = api::lift_taint(node, key).await;
+            if outcome.is_ok() {
+                lifted = Some(Instant::now());
+            }
         }
         set_ready(is_in_order && (settings.taint.is_none() || lifted.is_some()))?;
+
+        // Every step runs even after a failure, and the first error is reported.
         let problem = outcome
             .and(provide(&settings).await)
             .and(courier.deliver(&settings).await)

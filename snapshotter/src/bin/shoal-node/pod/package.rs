@@ -50,8 +50,8 @@ pub(super) fn check_node(snapshotter: &Snapshotter, containerd: &Containerd) -> 
     let has_other = !host::state("package").exists() && UnixStream::connect(socket).is_ok();
     ensure!(
         !has_other && !Path::new(CONFIGURATION).join("config.toml").exists(),
-        "it has a Shoal or Nydus that the chart did not install: remove that and {CONFIGURATION}/config.toml, leave the node out \
-         with nodeSelector, or run only the mirror with snapshotter.enabled=false"
+        "it has a Shoal or Nydus that the chart did not install: remove that and {CONFIGURATION}/config.toml, \
+         leave the node out with nodeSelector, or run only the mirror with snapshotter.enabled=false"
     );
     // `install` reports a containerd that cannot be inspected.
     let Some((found, dump)) = containerd.inspect() else {

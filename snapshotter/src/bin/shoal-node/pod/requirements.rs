@@ -35,9 +35,10 @@ pub(super) fn check() -> Result<()> {
     }
     ensure!(
         obstacles.is_empty(),
-        "this node cannot run the snapshotter, and is left as it is: {}. Leave it out with nodeSelector. Or run only the mirror, \
-         which shares unconverted images, models and packages: set snapshotter.enabled=false and containerd.configure=false, and \
-         add http://127.0.0.1:4001 as a registry mirror in the settings of the node's operating system",
+        "this node cannot run the snapshotter, and is left as it is: {}. Leave it out with nodeSelector. Or run \
+         only the mirror, which shares unconverted images, models and packages: set snapshotter.enabled=false and \
+         containerd.configure=false, and add http://127.0.0.1:4001 as a registry mirror in the settings of the \
+         node's operating system",
         obstacles.join(", ")
     );
     Ok(())

@@ -108,6 +108,7 @@ impl ConfigPath {
         containerd.edit(drop_ins::PULLS, |files| self.add(files, containerd, dump, mode))
     }
 
+    /// Sets this `config_path` for CRI and the transfer service, and makes CRI pull in `mode`.
     fn add(&self, files: &mut [Document], containerd: &Containerd, dump: &Dump, mode: PullMode) -> Result<()> {
         let version = files
             .iter()
@@ -121,6 +122,7 @@ impl ConfigPath {
                 .iter()
                 .rposition(|file| file.get(&key[..if is_old { 2 } else { key.len() - 1 }]).is_some())
         };
+
         let is_new = in_force(dump).is_some_and(|(_, value)| value != self.0);
         for (key, of_version) in CRI.into_iter().zip(1..).filter(|_| is_new) {
             let has_mirrors = |file: &&mut Document| {
@@ -128,20 +130,18 @@ impl ConfigPath {
                     .and_then(Item::as_table_like)
                     .is_some_and(|table| !table.is_empty())
             };
-            files
-                .iter_mut()
-                .filter(has_mirrors)
-                .for_each(|file| file.remove(&mirrors(key)));
+            for file in files.iter_mut().filter(has_mirrors) {
+                file.remove(&mirrors(key));
+            }
             // containerd 2.x may migrate the table of an older version over the new one, but its dump lacks that of
             // version 1.
             let is_wanted = of_version == version.clamp(1, 3) || (version, of_version, is_old) == (1, 3, false);
-            if let Some(index) = owner(files, key)
-                .filter(|_| is_wanted || !is_old)
-                .or(is_wanted.then_some(0))
-            {
+            let existing = owner(files, key).filter(|_| is_wanted || !is_old);
+            if let Some(index) = existing.or(is_wanted.then_some(0)) {
                 files[index].set(key, self.0.as_str().into())?;
             }
         }
+
         let switch = match mode {
             // In this mode the key can only be Shoal's.
             PullMode::Transfer => (dump.cri_switch(LOCAL_PULL[2]) == Some(true)).then_some(false),
@@ -154,6 +154,7 @@ impl ConfigPath {
             let has_key = files.iter().rposition(|file| file.get(LOCAL_PULL).is_some());
             files[has_key.or(owner(files, LOCAL_PULL)).unwrap_or(0)].set(LOCAL_PULL, is_local.into())?;
         }
+
         // k0s restarts containerd for any drop-in, and this key is not worth that.
         if version > 1 && dump.0.string(TRANSFER) == Some("") && DropIns::of(containerd)?.is_none() {
             let index = owner(files, TRANSFER).unwrap_or(0);

@@ -48,43 +48,9 @@ pub(super) fn changes(directories: &[PathBuf], selection: &Selection, journal: &
     }
     let mut wanted = operators.originals.clone();
     for (name, server) in &names {
-        let source = operators.folder_of(name)?;
-        let own = source
-            .as_ref()
-            .filter(|source| source.starts_with(&directories[0]) && registry_of(source) == *name);
-        let path = real(&own.cloned().unwrap_or_else(|| directories[0].join(name)).join(FILE));
-        let mut defaults = source.as_deref().map(certificates).transpose()?.unwrap_or_default();
-        let text = source
-            .as_deref()
-            .map(|source| operators.text(source))
-            .transpose()?
-            .flatten();
-        if text.as_deref().is_some_and(hosts_file::rewrites) {
-            continue;
+        if let Some((path, text)) = file_with_mirror(&operators, name, server.as_deref(), selection)? {
+            wanted.insert(path, Some(text));
         }
-        defaults.extend(
-            server
-                .clone()
-                .filter(|_| text.is_none())
-                .map(|url| ("server".to_owned(), url.into())),
-        );
-        let edit = || {
-            let text = match text.zip(source.as_ref()) {
-                Some((text, _)) if own.is_some() => text,
-                Some((text, source)) => HEADER.to_owned() + &hosts_file::with_absolute_paths(&text, source)?,
-                // Outside the mirror's lines, so that they stay if the operator makes the file their own.
-                None => HEADER.to_owned() + &hosts_file::lines(&defaults),
-            };
-            hosts_file::with_mirror(&text, selection.mirror, defaults)
-        };
-        let file = source.as_ref().map_or(path.clone(), |source| source.join(FILE));
-        let context = || {
-            format!(
-                "adding the mirror to {}, which must be TOML with [host.\"URL\"] tables",
-                file.display()
-            )
-        };
-        wanted.insert(path, Some(edit().with_context(context)?));
     }
 
     let mut changes = Vec::new();
@@ -94,6 +60,54 @@ pub(super) fn changes(directories: &[PathBuf], selection: &Selection, journal: &
     // `_default` comes last and goes first, so that after a kill it hides no folder of a later directory.
     changes.sort_by_key(|change| change.path.ends_with("_default/hosts.toml") == change.after.is_some());
     Ok(changes)
+}
+
+/// Returns the path and text of the `hosts.toml` that gives the registry `name` the mirror. It starts from the
+/// operator's file for that registry, and is `None` if that file has rewrites.
+fn file_with_mirror(
+    operators: &Operators<'_>,
+    name: &str,
+    server: Option<&str>,
+    selection: &Selection,
+) -> Result<Option<(PathBuf, String)>> {
+    let first = &operators.directories[0];
+    let source = operators.folder_of(name)?;
+    let own = source
+        .as_ref()
+        .filter(|source| source.starts_with(first) && registry_of(source) == name);
+    let path = real(&own.cloned().unwrap_or_else(|| first.join(name)).join(FILE));
+    let mut defaults = source.as_deref().map(certificates).transpose()?.unwrap_or_default();
+    let text = source
+        .as_deref()
+        .map(|source| operators.text(source))
+        .transpose()?
+        .flatten();
+    if text.as_deref().is_some_and(hosts_file::rewrites) {
+        return Ok(None);
+    }
+    if text.is_none()
+        && let Some(url) = server
+    {
+        defaults.insert("server".to_owned(), url.into());
+    }
+
+    let edit = || {
+        let text = match text.zip(source.as_ref()) {
+            Some((text, _)) if own.is_some() => text,
+            Some((text, source)) => HEADER.to_owned() + &hosts_file::with_absolute_paths(&text, source)?,
+            // The defaults go outside the mirror's lines, so that they stay if the operator takes the file over.
+            None => HEADER.to_owned() + &hosts_file::lines(&defaults),
+        };
+        hosts_file::with_mirror(&text, selection.mirror, defaults)
+    };
+    let file = source.as_ref().map_or(path.clone(), |source| source.join(FILE));
+    let context = || {
+        format!(
+            "adding the mirror to {}, which must be TOML with [host.\"URL\"] tables",
+            file.display()
+        )
+    };
+    Ok(Some((path, edit().with_context(context)?)))
 }
 
 /// Returns, for those of `files` that have something of ours, the text without it; `None` if the whole file is ours.

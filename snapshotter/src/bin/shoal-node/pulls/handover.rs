@@ -28,7 +28,8 @@ pub(super) async fn send(node: &Node) -> Result<()> {
     let lends = settings.is_some_and(|settings| settings.lends_hosts());
     if !mirror.data_dir.join(nydus_control::socket::SOCKET).exists() {
         say!(
-            "the mirror is not running: start it, and run this command again, so that it learns containerd's hosts and proxy"
+            "the mirror is not running: start it, and run this command again, so that it learns containerd's \
+             hosts and proxy"
         );
     }
     Handover::of(&hosts, lends)

@@ -61,15 +61,7 @@ pub(super) fn with_mirror(text: &str, mirror: SocketAddr, mut defaults: Table) -
     block += &format!("[host.\"{url}\"]\ncapabilities = {capabilities}\n{DIAL_TIMEOUT}");
 
     // The mirror relays challenges, and containerd asks the token service with the CAs of the mirror's section.
-    let sections = hosts
-        .into_iter()
-        .flat_map(Table::values)
-        .filter_map(Value::as_table)
-        .chain([&file, &defaults]);
-    let authorities = sections.filter_map(|section| section.get("ca"));
-    let authorities: Vec<_> = authorities
-        .flat_map(|ca| ca.as_array().cloned().unwrap_or(vec![ca.clone()]))
-        .collect();
+    let authorities = authorities(hosts, &file, &defaults);
     if !authorities.is_empty() {
         block += &format!("ca = {}\n", Value::Array(authorities));
     } else if !has_mirrors {
@@ -82,6 +74,19 @@ pub(super) fn with_mirror(text: &str, mirror: SocketAddr, mut defaults: Table) -
     let edited = format!("{keys}\n{BEGIN}\n{block}{END}\n{tables}");
     text::from_toml::<Table>(&edited)?;
     Ok(edited)
+}
+
+/// Returns the values of `ca` in all these sections.
+fn authorities(hosts: Option<&Table>, file: &Table, defaults: &Table) -> Vec<Value> {
+    let sections = hosts
+        .into_iter()
+        .flat_map(Table::values)
+        .filter_map(Value::as_table)
+        .chain([file, defaults]);
+    let authorities = sections.filter_map(|section| section.get("ca"));
+    authorities
+        .flat_map(|ca| ca.as_array().cloned().unwrap_or(vec![ca.clone()]))
+        .collect()
 }
 
 pub(super) fn lines(keys: &Table) -> String {
@@ -117,7 +122,9 @@ pub(super) fn without_mirror(text: &str) -> String {
 pub(super) fn with_absolute_paths(text: &str, folder: &Path) -> Result<String> {
     fn resolve(value: &mut toml_edit::Value, folder: &Path) {
         if let Some(list) = value.as_array_mut() {
-            list.iter_mut().for_each(|value| resolve(value, folder));
+            for value in list.iter_mut() {
+                resolve(value, folder);
+            }
         } else if let Some(path) = value.as_str().filter(|path| !path.is_empty()) {
             *value = (&*folder.join(path).to_string_lossy()).into();
         }
@@ -126,19 +133,18 @@ pub(super) fn with_absolute_paths(text: &str, folder: &Path) -> Result<String> {
         let paths = section
             .iter_mut()
             .filter(|(key, _)| ["ca", "client"].contains(&key.get()));
-        paths
-            .filter_map(|(_, item)| item.as_value_mut())
-            .for_each(|value| resolve(value, folder));
+        for value in paths.filter_map(|(_, item)| item.as_value_mut()) {
+            resolve(value, folder);
+        }
     };
     // The message of this parser does not quote the file, which may hold a password.
     text::from_toml::<Table>(text)?;
     let mut file: DocumentMut = text.parse()?;
     resolve_all(file.as_table_mut());
     if let Some(hosts) = file.as_table_mut().get_mut("host").and_then(Item::as_table_like_mut) {
-        hosts
-            .iter_mut()
-            .filter_map(|(_, host)| host.as_table_like_mut())
-            .for_each(resolve_all);
+        for host in hosts.iter_mut().filter_map(|(_, host)| host.as_table_like_mut()) {
+            resolve_all(host);
+        }
     }
     Ok(file.to_string())
 }

@@ -35,7 +35,8 @@ pub(crate) fn ensure_not_taken(address: SocketAddr) -> Result<()> {
     };
     let port = address.port();
     bail!(
-        "what listens at {address} does not answer as the mirror, so containerd must not pull there: `ss -ltnp sport = {port}` names it; {fix}"
+        "what listens at {address} does not answer as the mirror, so containerd must not pull there: `ss -ltnp \
+         sport = {port}` names it; {fix}"
     )
 }
 
