@@ -27,3 +27,10 @@ pub(crate) async fn on<S: Send + Sync + 'static, T: Send + 'static>(
         .await
         .map_err(|error| SnapshotError::Task(error.to_string()))?
 }
+
+/// Runs blocking work that can fail, and returns a panic as its error.
+pub(crate) async fn run<T: Send + 'static>(
+    work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
+) -> anyhow::Result<T> {
+    spawn(work).await?
+}

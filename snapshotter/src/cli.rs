@@ -42,7 +42,14 @@ pub struct Cli {
     #[arg(long, short = 'l', value_name = "LEVEL")]
     pub log_level: Option<String>,
     /// Log to standard output instead of ROOT/logs/nydus-snapshotter.log
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", value_parser = BoolishValueParser::new())]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        value_name = "BOOL",
+        value_parser = BoolishValueParser::new()
+    )]
     pub log_to_stdout: Option<bool>,
     /// Print the version
     #[arg(long, short = 'V', short_alias = 'v')]

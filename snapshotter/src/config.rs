@@ -244,93 +244,14 @@ impl Config {
         check_root(&root)?;
         let address = path(&cli.address, "address", ADDRESS);
         check_socket("address", &address)?;
-        let fs_driver = cli
-            .fs_driver
-            .as_deref()
-            .or(keys.text("daemon.fs_driver"))
-            .unwrap_or("fusedev");
-        match fs_driver {
-            "fusedev" => {}
-            "fscache" => warnings.push(
-                "fs_driver \"fscache\": the kernel's fscache is not used, and one shared nydusd serves the images \
-                 through FUSE; set \"fusedev\" to silence this"
-                    .into(),
-            ),
-            "blockdev" | "nodev" | "proxy" => {
-                return Err(value(
-                    "fs_driver",
-                    format!("{fs_driver:?} is not supported yet: use \"fusedev\""),
-                ));
-            }
-            other => return Err(value("fs_driver", format!("unknown value {other:?}: use \"fusedev\""))),
-        }
-        let mode = match cli.daemon_mode.as_deref().or(keys.text("daemon_mode")) {
-            None | Some("shared") => Mode::Shared,
-            // As upstream.
-            Some("dedicated" | "multiple") if fs_driver == "fscache" => Mode::Shared,
-            Some("dedicated" | "multiple") => Mode::Dedicated,
-            Some("none") => {
-                return Err(value(
-                    "daemon_mode",
-                    "\"none\" is not supported yet: use \"shared\" or \"dedicated\"",
-                ));
-            }
-            Some(other) => {
-                return Err(value(
-                    "daemon_mode",
-                    format!("unknown value {other:?}: use \"shared\" or \"dedicated\""),
-                ));
-            }
-        };
-        let recovery = match keys.text("daemon.recover_policy") {
-            // Existing configurations say "restart"; they get failover too.
-            None | Some("restart" | "failover") => Recovery::Restart,
-            Some("none") => Recovery::None,
-            Some(other) => {
-                return Err(value(
-                    "daemon.recover_policy",
-                    format!("unknown value {other:?}: use \"failover\" or \"none\""),
-                ));
-            }
-        };
-        let threads = match keys.number("daemon.threads_number") {
-            None | Some(0) => None,
-            Some(count @ 1..=1024) => Some(u32::try_from(count).expect("at most 1024")),
-            Some(other) => {
-                return Err(value(
-                    "daemon.threads_number",
-                    format!("{other} is not between 1 and 1024"),
-                ));
-            }
-        };
-        let log_rotation = match keys.number("daemon.log_rotation_size") {
-            // Upstream treats zero as unset.
-            None | Some(0) => LOG_ROTATION,
-            Some(size) => u64::try_from(size).map_err(|_| value("daemon.log_rotation_size", "must not be negative"))?,
-        };
-        let level = cli.log_level.as_deref().or(keys.text("log.level")).unwrap_or("info");
-        let log_level = parse_level(level).ok_or_else(|| {
-            value(
-                "log level",
-                format!("unknown value {level:?}: use \"trace\", \"debug\", \"info\", \"warn\" or \"error\""),
-            )
-        })?;
-        let log_to = if cli.log_to_stdout.or(keys.flag("log.log_to_stdout")).unwrap_or(false) {
-            LogTo::Stdout
-        } else {
-            LogTo::Directory(
-                keys.text("log.dir")
-                    .map_or_else(|| Layout::new(&root).logs(), PathBuf::from),
-            )
-        };
-        let system = match keys.flag("system.enable") {
-            Some(true) => {
-                let address = PathBuf::from(keys.text("system.address").unwrap_or(SYSTEM_ADDRESS));
-                check_socket("system.address", &address)?;
-                Some((address, owner(&keys, "system.uid", "system.gid")?))
-            }
-            _ => None,
-        };
+
+        let mode = daemon_mode(cli, &keys, &mut warnings)?;
+        let recovery = recovery_policy(&keys)?;
+        let threads = fuse_threads(&keys)?;
+        let log_rotation = log_rotation(&keys)?;
+        let log_level = log_level(cli, &keys)?;
+        let log_to = log_destination(cli, &keys, &root);
+        let system = system_socket(&keys)?;
         let image_service = keys.flag("remote.auth.enable_cri_keychain").unwrap_or(false).then(|| {
             keys.text("remote.auth.image_service_address")
                 .unwrap_or(IMAGE_SERVICE)
@@ -364,41 +285,14 @@ impl Config {
             image_service,
             root,
         };
-        let providers = match keys.flag("remote.auth.enable_kubelet_credential_providers") {
-            Some(true) => {
-                let place = |key: &str| {
-                    let text = keys.text(key).filter(|text| !text.is_empty());
-                    text.map(PathBuf::from).ok_or_else(|| {
-                        value(
-                            key,
-                            "is missing: use the value of kubelet's matching --image-credential-provider flag",
-                        )
-                    })
-                };
-                Some([
-                    place("remote.auth.credential_provider_config")?,
-                    place("remote.auth.credential_provider_bin_dir")?,
-                ])
-            }
-            _ => None,
-        };
+
+        let providers = provider_paths(&keys)?;
         let sync_remove = keys.flag("snapshot.sync_remove").unwrap_or(false);
         let containerd = keys
             .text("containerd.address")
             .map(|text| text.strip_prefix("unix://").unwrap_or(text).into());
-        let kubernetes = kubernetes::Settings {
-            kubeconfig: keys.text("remote.auth.kubeconfig_path").unwrap_or(KUBECONFIG).into(),
-            watches_secrets: keys.flag("remote.auth.enable_kubeconfig_keychain").unwrap_or(false),
-            event_node: (keys.flag("kubernetes.events") == Some(true))
-                .then(|| node_name(&keys))
-                .transpose()?,
-        };
-        let plain = plain::Options {
-            index_keys: index_keys(&keys, cli.config.as_deref())?,
-            cluster_index: keys.flag("experimental.enable_cluster_index").unwrap_or(false),
-            index_detect: keys.flag("experimental.enable_index_detect").unwrap_or(false),
-            referrer_detect: keys.flag("experimental.enable_referrer_detect").unwrap_or(false),
-        };
+        let kubernetes = kubernetes_settings(&keys)?;
+        let plain = plain_options(cli, &keys)?;
         let mirror = keys.text("mirror.data_dir").unwrap_or(MIRROR_DIR).into();
         let hosts = hosts::Options {
             directories: keys.text("remote.mirrors_config.dir").unwrap_or_default().to_owned(),
@@ -415,22 +309,172 @@ impl Config {
         let helper = (keys.flag("snapshot.enable_nydus_overlayfs") == Some(true))
             .then(|| helper_name(&helper))
             .transpose()?;
-        Ok((
-            Settings {
-                config,
-                sync_remove,
-                providers,
-                containerd,
-                kubernetes,
-                plain,
-                mirror,
-                shares_content,
-                helper,
-                hosts,
-            },
-            warnings,
-        ))
+        let settings = Settings {
+            config,
+            sync_remove,
+            providers,
+            containerd,
+            kubernetes,
+            plain,
+            mirror,
+            shares_content,
+            helper,
+            hosts,
+        };
+        Ok((settings, warnings))
     }
+}
+
+/// Checks `fs_driver`, and returns the mode that follows from it and `daemon_mode`.
+fn daemon_mode(cli: &Cli, keys: &Keys, warnings: &mut Vec<String>) -> Result<Mode, ConfigError> {
+    let fs_driver = cli
+        .fs_driver
+        .as_deref()
+        .or(keys.text("daemon.fs_driver"))
+        .unwrap_or("fusedev");
+    match fs_driver {
+        "fusedev" => {}
+        "fscache" => warnings.push(
+            "fs_driver \"fscache\": the kernel's fscache is not used, and one shared nydusd serves the images \
+                 through FUSE; set \"fusedev\" to silence this"
+                .into(),
+        ),
+        "blockdev" | "nodev" | "proxy" => {
+            return Err(value(
+                "fs_driver",
+                format!("{fs_driver:?} is not supported yet: use \"fusedev\""),
+            ));
+        }
+        other => return Err(value("fs_driver", format!("unknown value {other:?}: use \"fusedev\""))),
+    }
+
+    let mode = match cli.daemon_mode.as_deref().or(keys.text("daemon_mode")) {
+        None | Some("shared") => Mode::Shared,
+        // Upstream also runs one shared daemon for fscache.
+        Some("dedicated" | "multiple") if fs_driver == "fscache" => Mode::Shared,
+        Some("dedicated" | "multiple") => Mode::Dedicated,
+        Some("none") => {
+            return Err(value(
+                "daemon_mode",
+                "\"none\" is not supported yet: use \"shared\" or \"dedicated\"",
+            ));
+        }
+        Some(other) => {
+            return Err(value(
+                "daemon_mode",
+                format!("unknown value {other:?}: use \"shared\" or \"dedicated\""),
+            ));
+        }
+    };
+    Ok(mode)
+}
+
+fn recovery_policy(keys: &Keys) -> Result<Recovery, ConfigError> {
+    Ok(match keys.text("daemon.recover_policy") {
+        // Existing configurations say "restart"; they get failover too.
+        None | Some("restart" | "failover") => Recovery::Restart,
+        Some("none") => Recovery::None,
+        Some(other) => {
+            return Err(value(
+                "daemon.recover_policy",
+                format!("unknown value {other:?}: use \"failover\" or \"none\""),
+            ));
+        }
+    })
+}
+
+fn fuse_threads(keys: &Keys) -> Result<Option<u32>, ConfigError> {
+    Ok(match keys.number("daemon.threads_number") {
+        None | Some(0) => None,
+        Some(count @ 1..=1024) => Some(u32::try_from(count).expect("at most 1024")),
+        Some(other) => {
+            return Err(value(
+                "daemon.threads_number",
+                format!("{other} is not between 1 and 1024"),
+            ));
+        }
+    })
+}
+
+fn log_rotation(keys: &Keys) -> Result<u64, ConfigError> {
+    Ok(match keys.number("daemon.log_rotation_size") {
+        // Upstream treats zero as unset.
+        None | Some(0) => LOG_ROTATION,
+        Some(size) => u64::try_from(size).map_err(|_| value("daemon.log_rotation_size", "must not be negative"))?,
+    })
+}
+
+fn log_destination(cli: &Cli, keys: &Keys, root: &Path) -> LogTo {
+    if cli.log_to_stdout.or(keys.flag("log.log_to_stdout")).unwrap_or(false) {
+        LogTo::Stdout
+    } else {
+        LogTo::Directory(
+            keys.text("log.dir")
+                .map_or_else(|| Layout::new(root).logs(), PathBuf::from),
+        )
+    }
+}
+
+fn log_level(cli: &Cli, keys: &Keys) -> Result<tracing::Level, ConfigError> {
+    let level = cli.log_level.as_deref().or(keys.text("log.level")).unwrap_or("info");
+    parse_level(level).ok_or_else(|| {
+        value(
+            "log level",
+            format!("unknown value {level:?}: use \"trace\", \"debug\", \"info\", \"warn\" or \"error\""),
+        )
+    })
+}
+
+fn system_socket(keys: &Keys) -> Result<Option<(PathBuf, SocketOwner)>, ConfigError> {
+    Ok(match keys.flag("system.enable") {
+        Some(true) => {
+            let address = PathBuf::from(keys.text("system.address").unwrap_or(SYSTEM_ADDRESS));
+            check_socket("system.address", &address)?;
+            Some((address, owner(keys, "system.uid", "system.gid")?))
+        }
+        _ => None,
+    })
+}
+
+/// Returns the configuration and the program directory of kubelet's credential providers, if they are enabled.
+fn provider_paths(keys: &Keys) -> Result<Option<[PathBuf; 2]>, ConfigError> {
+    Ok(match keys.flag("remote.auth.enable_kubelet_credential_providers") {
+        Some(true) => {
+            let place = |key: &str| {
+                let text = keys.text(key).filter(|text| !text.is_empty());
+                text.map(PathBuf::from).ok_or_else(|| {
+                    value(
+                        key,
+                        "is missing: use the value of kubelet's matching --image-credential-provider flag",
+                    )
+                })
+            };
+            Some([
+                place("remote.auth.credential_provider_config")?,
+                place("remote.auth.credential_provider_bin_dir")?,
+            ])
+        }
+        _ => None,
+    })
+}
+
+fn kubernetes_settings(keys: &Keys) -> Result<kubernetes::Settings, ConfigError> {
+    Ok(kubernetes::Settings {
+        kubeconfig: keys.text("remote.auth.kubeconfig_path").unwrap_or(KUBECONFIG).into(),
+        watches_secrets: keys.flag("remote.auth.enable_kubeconfig_keychain").unwrap_or(false),
+        event_node: (keys.flag("kubernetes.events") == Some(true))
+            .then(|| node_name(keys))
+            .transpose()?,
+    })
+}
+
+fn plain_options(cli: &Cli, keys: &Keys) -> Result<plain::Options, ConfigError> {
+    Ok(plain::Options {
+        index_keys: index_keys(keys, cli.config.as_deref())?,
+        cluster_index: keys.flag("experimental.enable_cluster_index").unwrap_or(false),
+        index_detect: keys.flag("experimental.enable_index_detect").unwrap_or(false),
+        referrer_detect: keys.flag("experimental.enable_referrer_detect").unwrap_or(false),
+    })
 }
 
 pub(crate) fn check_root(root: &Path) -> Result<(), ConfigError> {

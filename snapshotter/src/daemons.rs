@@ -279,11 +279,13 @@ impl Daemons {
         };
         inner.sweep(&instances);
         tokio::spawn(inner.erofs.clone().keep_sweeping(inner.closing.clone()));
+
         let mut names: BTreeSet<String> = instances.into_iter().map(|instance| instance.daemon).collect();
         inner.select_mode(&names);
         if inner.layout.api_socket(SHARED).exists() {
             names.insert(SHARED.to_owned());
         }
+
         let mut daemons = Vec::new();
         for name in names {
             let daemon = inner.daemon(&name);
@@ -387,7 +389,7 @@ impl Daemons {
     /// Tells the nydusd of an image that its blobs have arrived on the node. A later mount finds them by itself.
     pub(crate) async fn prefer_local(&self, image: u64) {
         let attempt = lock(&self.inner.attempts).get(&image).cloned();
-        // Whoever has started the mount reports its failure.
+        // The caller that has started the mount reports its failure.
         if let Some(attempt) = attempt
             && attempt.await.is_err()
         {
@@ -402,7 +404,11 @@ impl Daemons {
         };
         let setting = [("local_first".to_owned(), "true".to_owned())].into();
         if let Err(error) = daemon.client().set_config(Some(&daemon.path_of(image)), &setting).await {
-            tracing::warn!(image, %error, "nydusd will read the downloaded blobs of an image only when its registry fails");
+            tracing::warn!(
+                image,
+                %error,
+                "nydusd will read the downloaded blobs of an image only when its registry fails"
+            );
         }
     }
 
@@ -479,7 +485,7 @@ impl Daemons {
             .canonicalize()
             .map_err(|error| format!("{}: {error}", program.display()))?;
         version(&program).await?;
-        // Set first, so that a daemon that starts meanwhile runs it.
+        // The program is set first, so that a daemon that starts meanwhile runs it.
         let previous = self.inner.set_program(program.clone());
         let all: Vec<_> = lock(&self.inner.daemons).values().cloned().collect();
         for daemon in all {
@@ -533,7 +539,7 @@ impl Inner {
         }
         let inner = self.clone();
         let record = record.clone();
-        // A separate task, so that it outlives the call that started it.
+        // The mount runs in its own task, so that it outlives the call that started it.
         let task = jobs::spawn(async move {
             let result = inner.mount(&record).await.map_err(Arc::new);
             lock(&inner.attempts).remove(&record.id);
@@ -680,15 +686,14 @@ impl Inner {
         let meta = self.meta.clone();
         let record = record.clone();
         let daemon = daemon.name.clone();
+
         let work = blocking::spawn(move || -> Result<Prepared, ServeError> {
             let found = bootstrap::find(&layout.upper(image))?;
             let (mut template, labels) = if no_reference {
                 local_blobs::resolve_source(template, &meta, &layout, image, found.blobs.as_deref())?
             } else if let Some(blobs) = &found.blobs {
-                (
-                    local_blobs::prefer_downloaded(template, &meta, &layout, &record, blobs)?,
-                    labels,
-                )
+                let template = local_blobs::prefer_downloaded(template, &meta, &layout, &record, blobs)?;
+                (template, labels)
             } else {
                 (template, labels)
             };
@@ -697,6 +702,7 @@ impl Inner {
             {
                 template.set_local_first();
             }
+
             let filled = template::fill(
                 template,
                 image,
@@ -707,6 +713,7 @@ impl Inner {
                 Some(&file),
             )?;
             template::write(&file, &filled.text)?;
+
             let instance = Instance {
                 id: image,
                 daemon,
@@ -733,28 +740,20 @@ impl Inner {
         } = prepared;
         let image = instance.id;
         if daemon.serves == Scope::All {
-            let request = Arc::new(MountRequest::rafs(bootstrap.to_string_lossy(), config));
-            let mount = |client: Client| {
-                let request = request.clone();
-                async move { client.mount(&format!("/{image}"), &request).await }
-            };
-            match daemon.call(mount).await {
-                Ok(()) => {}
-                // Mounted by an earlier request, possibly of the previous run.
-                Err(error) if error.already_mounted() => {}
-                Err(error) => return Err(error.into()),
-            }
+            request_mount(daemon, image, &bootstrap, config).await?;
         }
         let owner = root_owner(self.layout.rafs(image)).await?;
+
         instance.stage = Stage::Live;
         let meta = self.meta.clone();
         let reference = instance.image.clone();
         let blobs = instance.blobs.as_ref().map_or(0, Vec::len);
         let recorded = blocking::spawn(move || meta.set_instance(&instance)).await;
-        if let Err(error) = recorded
-            .map_err(|error| ServeError::Records(error.to_string()))
-            .and_then(|done| Ok(done?))
-        {
+        let recorded = match recorded {
+            Ok(written) => written.map_err(ServeError::from),
+            Err(error) => Err(ServeError::Records(error.to_string())),
+        };
+        if let Err(error) = recorded {
             // The snapshot was removed meanwhile, so nothing else would unmount the image.
             if daemon.serves == Scope::All
                 && let Err(error) = daemon.client().umount(&format!("/{image}")).await
@@ -790,10 +789,8 @@ impl Inner {
         let present = &present;
         futures::stream::iter(images)
             .for_each_concurrent(MAX_CONCURRENT_REMOUNTS, async |image| {
-                match inner
-                    .remount(daemon, image, present.contains_key(&format!("/{image}")))
-                    .await
-                {
+                let is_present = present.contains_key(&format!("/{image}"));
+                match inner.remount(daemon, image, is_present).await {
                     Ok(true) => {}
                     Ok(false) => tracing::debug!(image, "bootstrap missing; image not remounted"),
                     // The next request for the image retries and returns the error.
@@ -803,6 +800,7 @@ impl Inner {
             .await;
     }
 
+    /// Mounts a recorded image, unless it is `present` in nydusd and readable. Returns false if its snapshot is gone.
     async fn remount(self: &Arc<Self>, daemon: &Daemon, image: u64, present: bool) -> Result<bool, Arc<ServeError>> {
         let record = self.meta.by_id(image).map_err(|error| Arc::new(error.into()))?;
         let Some(record) = record else { return Ok(false) };
@@ -814,6 +812,7 @@ impl Inner {
         Ok(true)
     }
 
+    /// Unmounts an image, and deletes its record and configuration. A dedicated daemon stops with its image.
     async fn unmount(&self, image: u64) -> Result<(), ServeError> {
         let Some(instance) = self.meta.instance(image)? else {
             return Ok(());
@@ -834,11 +833,13 @@ impl Inner {
                 daemon.stop().await;
             }
         }
+
         daemon.lock().mounted.remove(&image);
         self.credentials.forget(image);
         let meta = self.meta.clone();
         let forgotten = blocking::spawn(move || meta.forget_instance(image)).await;
         forgotten.map_err(|error| ServeError::Records(error.to_string()))??;
+
         let config = self.layout.image_config(&daemon.name, image);
         if let Some(directory) = config.parent() {
             log_removal_error(std::fs::remove_dir_all(directory), directory);
@@ -867,10 +868,10 @@ impl Inner {
         };
         for daemon in directories_in(&self.layout.configurations()) {
             let directory = self.layout.daemon_config(&daemon);
-            for image in directories_in(&directory)
-                .into_iter()
-                .filter(|image| unused(image, &daemon))
-            {
+            for image in directories_in(&directory) {
+                if !unused(&image, &daemon) {
+                    continue;
+                }
                 let path = directory.join(image);
                 if let Err(error) = std::fs::remove_dir_all(&path) {
                     tracing::warn!(path = %path.display(), %error, "cannot delete unused nydusd configuration");
@@ -891,11 +892,16 @@ impl Inner {
             Some(_) => Mode::Dedicated,
         };
         if used != self.settings.mode {
-            tracing::warn!(wanted = ?self.settings.mode, ?used, "daemon_mode change postponed until all images of the old mode are removed");
+            tracing::warn!(
+                wanted = ?self.settings.mode,
+                ?used,
+                "daemon_mode change postponed until all images of the old mode are removed"
+            );
             *lock(&self.mode) = used;
         }
     }
 
+    /// Adopts a daemon of the previous run, or restarts it if it has died. An outdated one is upgraded.
     async fn recover_one(self: Arc<Self>, daemon: Arc<Daemon>, op_lock: OwnedRwLockWriteGuard<()>) {
         match daemon.adopt().await {
             Some(process) => {
@@ -988,6 +994,7 @@ impl Inner {
         });
     }
 
+    /// Polls a daemon. When it dies, adopts its successor or restarts it with backoff. Returns if it is to stay dead.
     async fn supervise(self: &Arc<Self>, daemon: &Arc<Daemon>) {
         let mut delay = POLL_INTERVAL;
         loop {
@@ -996,6 +1003,7 @@ impl Inner {
                 delay = POLL_INTERVAL;
                 continue;
             }
+
             let _job = jobs::JOBS.begin();
             let op_lock = daemon.op_lock.clone().write_owned().await;
             // A dedicated daemon is stopped after its snapshot is removed, but before its image is forgotten.
@@ -1015,6 +1023,7 @@ impl Inner {
                 );
                 return;
             }
+
             if daemon.adopt_successor().await {
                 delay = POLL_INTERVAL;
                 continue;
@@ -1054,6 +1063,7 @@ impl Inner {
         if running.as_ref().is_ok_and(|running| *running == installed) && !daemon.is_another_build(&program).await {
             return;
         }
+
         let from = running.map_or_else(|error| format!("unknown ({error})"), |running| running.to_string());
         let to = installed.to_string();
         if daemon.query_holder(HolderClient::status).await.is_none() {
@@ -1091,6 +1101,22 @@ impl Inner {
             daemon.stop().await;
         }
     }
+}
+
+/// Asks the shared daemon to mount an image.
+async fn request_mount(daemon: &Daemon, image: u64, bootstrap: &Path, config: String) -> Result<(), ServeError> {
+    let request = Arc::new(MountRequest::rafs(bootstrap.to_string_lossy(), config));
+    let mount = |client: Client| {
+        let request = request.clone();
+        async move { client.mount(&format!("/{image}"), &request).await }
+    };
+    match daemon.call(mount).await {
+        Ok(()) => {}
+        // An earlier request has mounted it, possibly in the previous run.
+        Err(error) if error.already_mounted() => {}
+        Err(error) => return Err(error.into()),
+    }
+    Ok(())
 }
 
 fn log_removal_error(result: std::io::Result<()>, path: &Path) {

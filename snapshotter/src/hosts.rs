@@ -172,39 +172,43 @@ impl Watcher {
         }
     }
 
+    /// Reads the configuration of a new containerd process and any changed hosts files, and saves the result.
     /// Returns whether the hosts have changed. Blocks.
     fn update(&self) -> bool {
         let state = &mut *lock(&self.state);
         let caller = *self.caller.borrow();
         let caller = caller.or_else(|| find_containerd(self.options.containerd.as_deref()?, state.inspected));
         let mut is_outdated = state.survey.is_outdated();
-        if let Some(pid) = caller.filter(|pid| state.inspected.replace(*pid) != Some(*pid)) {
+        if let Some(pid) = caller
+            && state.inspected != Some(pid)
+        {
+            state.inspected = Some(pid);
             match Cri::of_process(pid) {
                 Ok(cri) => {
                     *lock(&self.socket) = sockets::of_process(pid).ok().and_then(|mut found| found.pop());
                     lock(&self.runtime).clone_from(&cri.runtime);
-                    is_outdated |= std::mem::replace(&mut state.cri, cri) != state.cri;
+                    is_outdated |= cri != state.cri;
+                    state.cri = cri;
                 }
                 Err(error) => tracing::warn!(
                     error = text::report(&*error),
-                    "cannot read containerd's configuration, so its settings for overlayfs and runtime handlers are not followed; \
-                     if it has a config_path, set remote.mirrors_config.dir to that"
+                    "cannot read containerd's configuration, so its settings for overlayfs and runtime handlers \
+                     are not followed; if it has a config_path, set remote.mirrors_config.dir to that"
                 ),
             }
         }
+
         if is_outdated {
             let survey = Survey::take(&self.options.directories, &state.cri, &state.survey.hosts);
             let is_new = |problem: &&String| !state.survey.hosts.problems.contains(problem);
-            survey
-                .hosts
-                .problems
-                .iter()
-                .filter(is_new)
-                .for_each(|problem| tracing::warn!("{problem}"));
+            for problem in survey.hosts.problems.iter().filter(is_new) {
+                tracing::warn!("{problem}");
+            }
             tracing::debug!(hosts = ?survey.hosts, "hosts of registries read");
             *lock(&self.handover) = Some(Handover::of(&survey.hosts, self.options.lends));
             state.survey = survey;
         }
+
         if is_outdated || !state.is_saved {
             let saved = Saved {
                 hosts: state.survey.hosts.clone(),
@@ -212,8 +216,12 @@ impl Watcher {
             };
             let written = layout::replace_file(&self.file, &serde_json::to_string(&saved).expect("all keys are text"));
             state.is_saved = written.is_ok();
-            if let (Err(error), true) = (written, is_outdated) {
-                tracing::warn!(file = %self.file.display(), %error, "lazy reads follow hosts.toml once this file can be written; retrying");
+            if is_outdated && let Err(error) = written {
+                tracing::warn!(
+                    file = %self.file.display(),
+                    %error,
+                    "lazy reads follow hosts.toml once this file can be written; retrying"
+                );
             }
         }
         is_outdated
@@ -225,7 +233,7 @@ impl Watcher {
         };
         let outcome = handover.send(&self.mirror).await;
         let was_failing = self.is_mirror_failing.swap(outcome.is_err(), Ordering::Relaxed);
-        if let (Err(error), false) = (outcome, was_failing) {
+        if !was_failing && let Err(error) = outcome {
             tracing::warn!(%error, "the mirror has not taken the hosts of registries; retrying");
         }
     }
@@ -256,8 +264,12 @@ impl Handover {
             ..hosts.clone()
         };
         if !lends {
-            hosts.registries.values_mut().flatten().for_each(Host::strip);
-            hosts.accounts.values_mut().for_each(String::clear);
+            for host in hosts.registries.values_mut().flatten() {
+                Host::strip(host);
+            }
+            for account in hosts.accounts.values_mut() {
+                account.clear();
+            }
         }
         let body = serde_json::to_vec(&hosts).expect("all keys are text");
         Self {

@@ -19,8 +19,8 @@
 //!       ids/<id>/                              snapshots/, ID-mapped for the user namespace of snapshot <id>
 //!       config/<daemon>/<id>/config.json       nydusd's configuration, credentials included (0600)
 //!       socket/<daemon>/api.sock               nydusd's API
-//!       socket/own.sock                        the snapshotter's API for nydusd (credentials, sources) and nydusctl (images)
-//!       socket/hosts.json                      where containerd reaches each registry, client certificates included (0600)
+//!       socket/own.sock                        the API for nydusd (credentials, sources) and nydusctl (images)
+//!       socket/hosts.json                      containerd's hosts of each registry, with client certificates (0600)
 //!       logs/<daemon>/nydusd.log
 //!       index/                                 temporary files of indexes and bootstraps
 //!       cache/                                 blob caches, unless the template names another directory

@@ -73,18 +73,7 @@ fn start(cli: &Cli, mut warnings: Vec<String>) -> Result<()> {
 }
 
 fn open_log(config: &Config) -> Result<()> {
-    // Libraries log every frame at debug level, so only their warnings are kept.
-    let own_crates = [
-        "nydus_snapshotter",
-        "containerd_nydus_grpc",
-        "nydus_control",
-        "nydus_host",
-        "nydus_registry",
-        "nydusd",
-    ];
-    let filter = Targets::new()
-        .with_default(LevelFilter::from_level(config.log_level).min(LevelFilter::WARN))
-        .with_targets(own_crates.map(|target| (target, config.log_level)));
+    let filter = log_filter(config);
     let log = tracing_subscriber::fmt::layer().with_ansi(false);
     let registry = tracing_subscriber::registry();
     match &config.log_to {
@@ -115,4 +104,19 @@ fn open_log(config: &Config) -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn log_filter(config: &Config) -> Targets {
+    // Libraries log every frame at debug level, so only their warnings are kept.
+    let own_crates = [
+        "nydus_snapshotter",
+        "containerd_nydus_grpc",
+        "nydus_control",
+        "nydus_host",
+        "nydus_registry",
+        "nydusd",
+    ];
+    Targets::new()
+        .with_default(LevelFilter::from_level(config.log_level).min(LevelFilter::WARN))
+        .with_targets(own_crates.map(|target| (target, config.log_level)))
 }

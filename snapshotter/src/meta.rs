@@ -136,6 +136,7 @@ impl Meta {
                 }
                 _ => None,
             };
+
             let fits = |found: &Record| {
                 found.kind == Kind::Committed
                     && found.parent == parent
@@ -546,10 +547,8 @@ fn delete(txn: &WriteTransaction, key: &str, record: &Record) -> Result<()> {
     txn.open_table(SNAPSHOTS)?.remove(key)?;
     txn.open_table(NAMES)?.remove(record.id)?;
     sources::forget(txn, record.id)?;
-    if let Some(parent) = (!record.parent.is_empty())
-        .then(|| get(txn, &record.parent))
-        .transpose()?
-        .flatten()
+    if !record.parent.is_empty()
+        && let Some(parent) = get(txn, &record.parent)?
     {
         txn.open_table(CHILDREN)?.remove((parent.id, record.id))?;
     }

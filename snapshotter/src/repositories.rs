@@ -208,7 +208,7 @@ impl Repositories {
 
     /// The same for an image whose labels name no registry.
     pub(crate) async fn refresh_for_loaded(self: &Arc<Self>) {
-        let is_located = matches!(self.blocking(Meta::containerd).await, Ok(Some(_)));
+        let is_located = matches!(self.with_meta(Meta::containerd).await, Ok(Some(_)));
         self.refresh_within(if is_located { SCAN_TIMEOUT } else { FIRST_SCAN_TIMEOUT })
             .await;
     }
@@ -252,10 +252,10 @@ impl Repositories {
 
     /// Returns the blob directory of containerd's content store. containerd's first call may arrive before it is known.
     pub(crate) async fn blob_directory(self: &Arc<Self>) -> Result<Option<PathBuf>, SnapshotError> {
-        let mut location = self.blocking(Meta::containerd).await?;
+        let mut location = self.with_meta(Meta::containerd).await?;
         if location.is_none() && self.caller.borrow().is_some() && !self.awaited.swap(true, Ordering::Relaxed) {
             self.refresh().await;
-            location = self.blocking(Meta::containerd).await?;
+            location = self.with_meta(Meta::containerd).await?;
         }
         Ok(location.and_then(|location| location.blobs))
     }
@@ -292,7 +292,7 @@ impl Repositories {
         let began = Instant::now();
         let outcome = async {
             let containerd = self.containerd().await?;
-            let snapshots = self.blocking(lazy_snapshots).await.map_err(ScanError::from)?;
+            let snapshots = self.with_meta(lazy_snapshots).await.map_err(ScanError::from)?;
             if !snapshots.is_empty() {
                 let listing = self.list(began).await?;
                 self.record(&containerd, &snapshots, &listing).await?;
@@ -320,13 +320,13 @@ impl Repositories {
     /// Finds containerd and records its location, because after a restart of the snapshotter it calls only when it
     /// needs a snapshot.
     async fn connect(&self, caller: Option<i32>) -> Result<Containerd, ScanError> {
-        let recorded = self.blocking(Meta::containerd).await?;
+        let recorded = self.with_meta(Meta::containerd).await?;
         let address = self.address.get();
         let mut failure = ScanError::NoSocket;
         let mut groups = Vec::from_iter(address.and_then(|address| Some(vec![address.configured.clone()?])));
         if groups.is_empty() {
             if let Some(pid) = caller {
-                match self.blocking(move |_| Ok(sockets::of_process(pid))).await? {
+                match self.with_meta(move |_| Ok(sockets::of_process(pid))).await? {
                     Ok(found) => groups.push(found),
                     Err(error) => failure = ScanError::Process(error),
                 }
@@ -340,7 +340,7 @@ impl Repositories {
                 Ok(((containerd, location), _)) => {
                     if recorded.as_ref() != Some(&location) {
                         tracing::info!(socket = %location.socket.display(), "containerd found");
-                        self.blocking(move |meta| meta.set_containerd(&location)).await?;
+                        self.with_meta(move |meta| meta.set_containerd(&location)).await?;
                     }
                     return Ok(containerd);
                 }
@@ -350,6 +350,7 @@ impl Repositories {
         Err(failure)
     }
 
+    /// Matches containerd's images with the lazy snapshots by chain ID, and keeps their names and repositories.
     async fn record(
         &self,
         containerd: &Containerd,
@@ -370,35 +371,19 @@ impl Repositories {
             .collect();
         let mut names: HashMap<&String, Vec<&(&Image, Reference)>> = HashMap::new();
         for name in &named {
-            chains
-                .get(&name.0.target)
-                .into_iter()
-                .flatten()
-                .for_each(|id| names.entry(id).or_default().push(name));
+            for id in chains.get(&name.0.target).into_iter().flatten() {
+                names.entry(id).or_default().push(name);
+            }
         }
 
-        let mut by_digest: HashMap<&str, Vec<Name>> = HashMap::new();
-        for Image {
-            name,
-            target: Target { digest, .. },
-        } in images
-        {
-            by_digest.entry(digest).or_default().push(Name {
-                name: name.clone(),
-                digest: digest.clone(),
-            });
-        }
+        let by_digest = names_by_digest(images);
         let names_of = |snapshot: &LazySnapshot| {
             let images = names.get(&snapshot.chain).into_iter().flatten();
-            (
-                snapshot.id,
-                images
-                    .flat_map(|(image, _)| &by_digest[image.target.digest.as_str()])
-                    .cloned()
-                    .collect(),
-            )
+            let aliases = images.flat_map(|(image, _)| &by_digest[image.target.digest.as_str()]);
+            (snapshot.id, aliases.cloned().collect())
         };
         *lock(&self.names) = snapshots.iter().map(names_of).collect();
+
         let lazy: HashSet<&String> = snapshots.iter().map(|snapshot| &snapshot.chain).collect();
         let mut layers = HashMap::new();
         for (target, ids) in chains.iter().filter(|(_, ids)| ids.iter().any(|id| lazy.contains(id))) {
@@ -409,6 +394,17 @@ impl Repositories {
         }
         *lock(&self.layers) = layers;
 
+        self.record_repositories(containerd, snapshots, &names).await
+    }
+
+    /// Adds to each snapshot the repositories from which its images were pulled, and updates their pull secrets.
+    /// `names` has the images by chain ID.
+    async fn record_repositories(
+        &self,
+        containerd: &Containerd,
+        snapshots: &[LazySnapshot],
+        names: &HashMap<&String, Vec<&(&Image, Reference)>>,
+    ) -> Result<(), ScanError> {
         let mut changed = Vec::new();
         for LazySnapshot {
             id,
@@ -435,21 +431,35 @@ impl Repositories {
             }
         }
         if !changed.is_empty() {
-            self.blocking(move |meta| meta.set_repositories(&changed)).await?;
+            self.with_meta(move |meta| meta.set_repositories(&changed)).await?;
             tracing::debug!("image sources recorded");
         }
         Ok(())
     }
 
-    async fn blocking<T: Send + 'static>(
+    /// Runs blocking work with the database.
+    async fn with_meta<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Meta) -> Result<T, SnapshotError> + Send + 'static,
     ) -> Result<T, SnapshotError> {
-        let meta = self.meta.clone();
-        blocking::spawn(move || work(&meta))
-            .await
-            .map_err(|error| SnapshotError::Task(error.to_string()))?
+        blocking::on(&self.meta, work).await
     }
+}
+
+/// Groups the names of images by the digest of their index or manifest.
+fn names_by_digest(images: &[Image]) -> HashMap<&str, Vec<Name>> {
+    let mut by_digest: HashMap<&str, Vec<Name>> = HashMap::new();
+    for Image {
+        name,
+        target: Target { digest, .. },
+    } in images
+    {
+        by_digest.entry(digest).or_default().push(Name {
+            name: name.clone(),
+            digest: digest.clone(),
+        });
+    }
+    by_digest
 }
 
 async fn probe(socket: PathBuf) -> Result<(Containerd, Location), ScanError> {

@@ -70,31 +70,8 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("catching SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("catching SIGINT")?;
 
-    refuse_foreign_root(&config.root)?;
-    private_directory(&config.root)?;
-    nydus_host::private::check_dir(&config.root);
-    // The mount table has resolved paths, and a symlink may be changed later.
-    config.root = canonical(&config.root)?;
-    config::check_root(&config.root).context("the root is a symbolic link to an unusable path")?;
-    let layout = Layout::new(&config.root);
-    layout
-        .make_private()
-        .with_context(|| format!("creating the directories in {}", config.root.display()))?;
-    let template = Template::load(&config.template).with_context(|| {
-        format!(
-            "loading the nydusd template {} (set by --nydusd-config)",
-            config.template.display()
-        )
-    })?;
-    if template::has_unscoped_credential(&template) {
-        tracing::warn!(
-            file = %config.template.display(),
-            "the nydusd template has a credential but no `host`, so it may be sent to every registry: add its `host`"
-        );
-    }
-    for key in template.resolve_any().context("reading the nydusd template")?.ignored {
-        tracing::warn!(key, file = %config.template.display(), "unknown key in the nydusd template");
-    }
+    let layout = prepare_root(&mut config)?;
+    let template = load_template(&config)?;
     let nydusd = nydusd(&config)?;
     let meta = Arc::new(Meta::open(&layout.records()).context("opening the snapshot database")?);
 
@@ -103,42 +80,24 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         .as_ref()
         .map(|[config, programs]| Arc::new(Providers::new(config, programs)));
     let keychain = Keychain::with_providers(providers.map(|[config, programs]| Providers::new(&config, &programs)));
-    let settings = daemons::Settings {
-        nydusd,
-        mode: config.mode,
-        recovery: config.recovery,
-        threads: config.threads,
-        log_level: config.log_level.to_string().to_lowercase(),
-        log_rotation: config.log_rotation,
-        end_on_close: config.end_on_close,
-        work_dir: work_dir.clone(),
-        skip_verify: config.skip_verify,
-        keychain: keychain.clone(),
-    };
+    let settings = daemon_settings(&config, nydusd, &work_dir, &keychain);
     let indexer = indexer(&config, &template, &layout, &work_dir, &keychain)?;
     let daemons = Daemons::new(layout.clone(), settings, template, meta.clone());
+
     // Bind these first, so that a conflict is reported before any nydusd is started or adopted.
-    let metrics_listener = match &config.metrics {
-        Some(address) => Some(
-            server::bind_tcp(address)
-                .await
-                .with_context(|| format!("listening on {address:?}, the value of metrics.address (host:port)"))?,
-        ),
-        None => None,
-    };
+    let metrics_listener = bind_metrics(&config).await?;
     let system_listener = match &config.system {
         Some((address, owner)) => Some(server::bind(address, *owner).await.context("serving system.address")?),
         None => None,
     };
+
     let hosts = Watcher::start(hosts, layout.hosts(), mirror.clone(), daemons.repositories().caller());
     tokio::spawn(trim_heap_periodically());
     if let Some(providers) = lent {
-        tokio::spawn(crate::auth::lending::serve(mirror.clone(), move |image| {
-            let providers = providers.clone();
-            async move { Ok(crate::blocking::spawn(move || providers.issue(&image)).await?) }
-        }));
+        lend_providers(providers, mirror.clone());
     }
     tokio::spawn(daemons::failures::keep_reporting(daemons.clone(), mirror.clone()));
+
     let repositories = daemons.repositories().clone();
     let mirror = Mirror::at(&mirror);
     let is_indexing = plain.cluster_index;
@@ -153,15 +112,13 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     jobs::spawn(registries::keep_reporting(mirror.clone(), repositories.changes()));
     if shares_content || is_indexing {
         let name = shares_content.then(|| Name::of(layout.root()));
-        jobs::spawn(
-            Sharing {
-                mirror,
-                meta: meta.clone(),
-                plain: plain.clone(),
-                name,
-            }
-            .run(repositories.changes()),
-        );
+        let sharing = Sharing {
+            mirror,
+            meta: meta.clone(),
+            plain: plain.clone(),
+            name,
+        };
+        jobs::spawn(sharing.run(repositories.changes()));
     }
     jobs::spawn(repositories.clone().follow(Address {
         configured: containerd,
@@ -193,11 +150,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         },
     );
     snapshots.wait_for_removals(sync_remove);
-    jobs::spawn(snapshots.placeholders().clone().keep_filling());
-    if let Some(bases) = snapshots.bases() {
-        jobs::spawn(bases.clone().keep_fetching());
-    }
-    jobs::spawn(snapshots.backfill().run(repositories.changes()));
+    start_layer_fetches(&snapshots);
 
     let sources = Sources {
         daemons: daemons.clone(),
@@ -208,7 +161,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     };
     let sizes = Arc::new(ImageSizes::new(sources.clone(), snapshots.clone()));
     tokio::spawn(crate::api::refuted::watch(sources.clone(), event_target));
-    // Before any nydusd starts: its first read may need a new credential.
+    // This socket opens before any nydusd starts, because its first read may need a new credential.
     serve_own_socket(sources.clone()).await?;
     if let Some((listener, address)) = metrics_listener.zip(config.metrics.clone()) {
         tokio::spawn(server::serve_metrics(
@@ -229,22 +182,10 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     };
     // Recovery continues in the background: containerd drops images from CRI's list if the snapshotter is unreachable,
     // and plain images need no nydusd.
-    let recovering = daemons.begin_recovery().await;
-    let cleaner = snapshots.clone();
-    jobs::spawn(async move {
-        recovering.await;
-        if let Err(error) = cleaner.cleanup().await {
-            tracing::warn!(error = error.full_text(), "cleanup after the previous run failed");
-        }
-    });
+    start_recovery(&daemons, &snapshots).await;
     let service = containerd_snapshots::server(Arc::new(Service::new(snapshots.clone(), metrics)));
     tracing::info!(address = %config.address.display(), root = %config.root.display(), "snapshotter is ready");
-    if let Some(address) = std::env::var_os("NOTIFY_SOCKET").filter(|address| !address.is_empty())
-        && let Err(error) = nydus_host::notify::send(&address, "READY=1")
-    {
-        // Keep serving containers; systemd reports the missing notification.
-        tracing::warn!(%error, "cannot notify systemd of readiness");
-    }
+    notify_ready();
 
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let v1 = config.image_service.clone().map(|socket| {
@@ -258,20 +199,20 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
             .with_downloads(&snapshots)
     });
     let router = tonic::transport::Server::builder().add_service(service);
+    let connections = UnixListenerStream::new(listener).map(|accepted| {
+        if let Ok(stream) = &accepted {
+            repositories.record_caller(stream);
+        }
+        accepted.map(Connection::new)
+    });
+    let shutdown = async {
+        // A dropped sender also means stop.
+        drop(stopped.await);
+    };
     let server = router
         .add_optional_service(v1)
         .add_optional_service(alpha)
-        .serve_with_incoming_shutdown(
-            UnixListenerStream::new(listener).map(|accepted| {
-                accepted
-                    .inspect(|stream| repositories.record_caller(stream))
-                    .map(Connection::new)
-            }),
-            async {
-                // A dropped sender also means stop.
-                drop(stopped.await);
-            },
-        );
+        .serve_with_incoming_shutdown(connections, shutdown);
     tokio::pin!(server);
     tokio::select! {
         ended = &mut server => {
@@ -281,6 +222,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         _ = terminate.recv() => tracing::info!("stopping: SIGTERM"),
         _ = interrupt.recv() => tracing::info!("stopping: SIGINT"),
     }
+
     drop(stop);
     // containerd keeps its connection open, so wait only for running calls.
     if tokio::time::timeout(SHUTDOWN_TIMEOUT, server).await.is_err() {
@@ -297,6 +239,104 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     Ok(())
 }
 
+fn notify_ready() {
+    if let Some(address) = std::env::var_os("NOTIFY_SOCKET").filter(|address| !address.is_empty())
+        && let Err(error) = nydus_host::notify::send(&address, "READY=1")
+    {
+        // Keep serving containers; systemd reports the missing notification.
+        tracing::warn!(%error, "cannot notify systemd of readiness");
+    }
+}
+
+/// Starts to recover the daemons of the previous run, and then to remove what that run has left behind.
+async fn start_recovery(daemons: &Daemons, snapshots: &Snapshots) {
+    let recovering = daemons.begin_recovery().await;
+    let cleaner = snapshots.clone();
+    jobs::spawn(async move {
+        recovering.await;
+        if let Err(error) = cleaner.cleanup().await {
+            tracing::warn!(error = error.full_text(), "cleanup after the previous run failed");
+        }
+    });
+}
+
+/// Starts the tasks that fetch skipped layers for the images and runtime handlers that need them whole.
+fn start_layer_fetches(snapshots: &Snapshots) {
+    jobs::spawn(snapshots.placeholders().clone().keep_filling());
+    if let Some(bases) = snapshots.bases() {
+        jobs::spawn(bases.clone().keep_fetching());
+    }
+    jobs::spawn(snapshots.backfill().run(snapshots.repositories().changes()));
+}
+
+/// Answers the mirror's requests for credentials with kubelet's credential providers.
+fn lend_providers(providers: Arc<Providers>, mirror: PathBuf) {
+    tokio::spawn(crate::auth::lending::serve(mirror, move |image| {
+        let providers = providers.clone();
+        async move { Ok(crate::blocking::spawn(move || providers.issue(&image)).await?) }
+    }));
+}
+
+async fn bind_metrics(config: &Config) -> Result<Option<tokio::net::TcpListener>> {
+    let Some(address) = &config.metrics else {
+        return Ok(None);
+    };
+    let listener = server::bind_tcp(address)
+        .await
+        .with_context(|| format!("listening on {address:?}, the value of metrics.address (host:port)"))?;
+    Ok(Some(listener))
+}
+
+fn daemon_settings(config: &Config, nydusd: PathBuf, work_dir: &Path, keychain: &Keychain) -> daemons::Settings {
+    daemons::Settings {
+        nydusd,
+        mode: config.mode,
+        recovery: config.recovery,
+        threads: config.threads,
+        log_level: config.log_level.to_string().to_lowercase(),
+        log_rotation: config.log_rotation,
+        end_on_close: config.end_on_close,
+        work_dir: work_dir.to_owned(),
+        skip_verify: config.skip_verify,
+        keychain: keychain.clone(),
+    }
+}
+
+/// Loads nydusd's configuration template, and warns of its likely mistakes.
+fn load_template(config: &Config) -> Result<Template> {
+    let template = Template::load(&config.template).with_context(|| {
+        format!(
+            "loading the nydusd template {} (set by --nydusd-config)",
+            config.template.display()
+        )
+    })?;
+    if template::has_unscoped_credential(&template) {
+        tracing::warn!(
+            file = %config.template.display(),
+            "the nydusd template has a credential but no `host`, so it may be sent to every registry: add its `host`"
+        );
+    }
+    for key in template.resolve_any().context("reading the nydusd template")?.ignored {
+        tracing::warn!(key, file = %config.template.display(), "unknown key in the nydusd template");
+    }
+    Ok(template)
+}
+
+/// Creates the root's directories, and replaces its path in `config` with the canonical one.
+fn prepare_root(config: &mut Config) -> Result<Layout> {
+    refuse_foreign_root(&config.root)?;
+    private_directory(&config.root)?;
+    nydus_host::private::check_dir(&config.root);
+    // The mount table has resolved paths, and a symlink may be changed later.
+    config.root = canonical(&config.root)?;
+    config::check_root(&config.root).context("the root is a symbolic link to an unusable path")?;
+    let layout = Layout::new(&config.root);
+    layout
+        .make_private()
+        .with_context(|| format!("creating the directories in {}", config.root.display()))?;
+    Ok(layout)
+}
+
 /// Serves nydusd and nydusctl. On a full disk it keeps trying in the background, because only a running snapshotter can
 /// free space.
 async fn serve_own_socket(sources: Sources) -> Result<()> {
@@ -304,7 +344,10 @@ async fn serve_own_socket(sources: Sources) -> Result<()> {
     let mut bound = server::bind(&path, SocketOwner::default()).await;
     match &bound {
         Err(BindError::Io { source, .. }) if is_full(source) => {
-            tracing::warn!(path = %path.display(), "disk is full: nydusd cannot renew credentials until this socket can be created");
+            tracing::warn!(
+                path = %path.display(),
+                "disk is full: nydusd cannot renew credentials until this socket can be created"
+            );
         }
         _ => bound = Ok(bound?),
     }

@@ -200,6 +200,7 @@ impl Snapshots {
         let bases = plain
             .clone()
             .map(|plain| Bases::new(layout.clone(), meta.clone(), daemons.clone(), plain, downloads.clone()));
+
         let inner = Inner {
             skipper: Arc::new(skipper),
             probes: Arc::new(Probes::new(
@@ -285,6 +286,7 @@ impl Snapshots {
         labels: Labels,
         gone: CancellationToken,
     ) -> Result<Vec<Mount>> {
+        let Inner { skipper, images, .. } = &*self.inner;
         check_not_empty("key", &key)?;
         self.inner.runtime.refresh().await;
         // Only the snapshotter may set this label.
@@ -296,17 +298,7 @@ impl Snapshots {
         };
         let is_confirmed = origin.is_some();
         let layer = self.layer_of(&parent, &labels).await?;
-        if layer.target.is_some() && namespace_of(&key).is_none_or(|namespace| namespace == CRI_NAMESPACE) {
-            self.routes()
-                .keychain()
-                .note_unpacking(labels::reference(&labels).as_ref());
-        }
-        match (&layer.target, &layer.image) {
-            (Some(_), Some(image)) => self.inner.daemons.expect(image),
-            (Some(_), None) => warn_missing_labels(),
-            (None, _) if parent.is_empty() => imports::refuse_bare_blob(self.repositories(), &key).await?,
-            (None, _) => {}
-        }
+        self.note_request(&key, &parent, &layer, &labels).await?;
 
         let mut lineage = self.lineage(&parent).await?;
         let top = lineage.0.first().map(|link| &link.record);
@@ -317,12 +309,9 @@ impl Snapshots {
         }
         let probe = self.inner.probes.probe(&labels, &lineage.records());
         for skip in skips {
-            if let Some((target, skipped)) = self.inner.skipper.skip(skip, &labels, top).await {
-                return Err(self
-                    .inner
-                    .skipper
-                    .supply(target, key, parent, labels, skipped, is_confirmed)
-                    .await);
+            if let Some((target, skipped)) = skipper.skip(skip, &labels, top).await {
+                // The error `AlreadyExists` tells containerd not to download the layer.
+                return Err(skipper.supply(target, key, parent, labels, skipped, is_confirmed).await);
             }
         }
         if let Some(probe) = &probe {
@@ -342,35 +331,32 @@ impl Snapshots {
         if kind == Kind::View || layer.target.is_none() {
             lineage = self.admit(&key, &parent, lineage).await?;
         }
+
         let chain = plan::lower_layers(kind, &lineage.ancestors()).map_err(refused)?;
         let served = match chain.image {
             Some(image) => {
                 let map = layer.id_map.as_ref();
-                Some(
-                    self.inner
-                        .images
-                        .serve(image, &lineage.records(), map, Use::New(&labels))
-                        .await?,
-                )
+                Some(images.serve(image, &lineage.records(), map, Use::New(&labels)).await?)
             }
             None => None,
         };
         let (served, lower) = served.unzip();
-        self.blocking(move |inner| {
+
+        self.with_inner(move |inner| {
             let owner = inner.directories.root_owner(layer.id_map.as_ref(), &chain, served)?;
+            let set_up = |id: u64| -> Result<()> {
+                inner.directories.make_directories(id, kind == Kind::Active, owner)?;
+                inner.directories.mark_lower(id, lower.as_ref())?;
+                inner.mark_layer(id, is_confirmed, lineage.has_placeholders())?;
+                inner.directories.mount_idmapped(id, &layer, &chain)?;
+                if gone.is_cancelled() {
+                    let text = format!("request for snapshot {key:?} was cancelled by the caller");
+                    return Err(SnapshotError::Unavailable(text));
+                }
+                Ok(())
+            };
             let record = inner.meta.create(&key, &parent, kind, &labels, |id| {
-                let made = inner.directories.make_directories(id, kind == Kind::Active, owner);
-                let made = made.and_then(|()| inner.directories.mark_lower(id, lower.as_ref()));
-                let made = made.and_then(|()| inner.mark_layer(id, is_confirmed, lineage.has_placeholders()));
-                let made = made
-                    .and_then(|()| inner.directories.mount_idmapped(id, &layer, &chain))
-                    .and_then(|()| {
-                        if gone.is_cancelled() {
-                            let text = format!("request for snapshot {key:?} was cancelled by the caller");
-                            return Err(SnapshotError::Unavailable(text));
-                        }
-                        Ok(())
-                    });
+                let made = set_up(id);
                 if made.is_err() {
                     inner.directories.unmount_idmapped_or_warn(id);
                     inner.directories.discard_or_warn(id);
@@ -386,6 +372,22 @@ impl Snapshots {
         .await
     }
 
+    /// Announces a pulled layer to the keychain and the TLS probe. Refuses to unpack a bare Nydus blob.
+    async fn note_request(&self, key: &str, parent: &str, layer: &Layer, labels: &Labels) -> Result<()> {
+        if layer.target.is_some() && namespace_of(key).is_none_or(|namespace| namespace == CRI_NAMESPACE) {
+            self.routes()
+                .keychain()
+                .note_unpacking(labels::reference(labels).as_ref());
+        }
+        match (&layer.target, &layer.image) {
+            (Some(_), Some(image)) => self.inner.daemons.expect(image),
+            (Some(_), None) => warn_missing_labels(),
+            (None, _) if parent.is_empty() => imports::refuse_bare_blob(self.repositories(), key).await?,
+            (None, _) => {}
+        }
+        Ok(())
+    }
+
     /// Returns the mounts of an existing view or active snapshot, and remounts its image if necessary.
     ///
     /// # Errors
@@ -393,42 +395,42 @@ impl Snapshots {
     pub async fn mounts(&self, key: String) -> Result<Vec<Mount>> {
         self.inner.runtime.refresh().await;
         let owned_key = key.clone();
-        let record = self.blocking(move |inner| inner.meta.stat(&owned_key)).await?;
+        let record = self.with_inner(move |inner| inner.meta.stat(&owned_key)).await?;
         if record.kind == Kind::Committed {
             return Err(SnapshotError::FailedPrecondition(format!(
                 "snapshot {key:?} is neither active nor a view"
             )));
         }
+
         let requested = self.layer_of(&record.parent, &record.labels).await?;
         let lineage = self.lineage(&record.parent).await?;
         let chain = plan::lower_layers(record.kind, &lineage.ancestors()).map_err(refused)?;
         let mut layer = requested.clone();
-        let Inner { daemons, runtime, .. } = &*self.inner;
+        let Inner {
+            daemons,
+            runtime,
+            images,
+            ..
+        } = &*self.inner;
         if layer.id_map.is_some() && volumes::may_fill_volumes(daemons.repositories(), &runtime.current(), &key).await?
         {
             layer.id_map = None;
         }
+
         let served = match chain.image {
             None => None,
             Some(image) => {
                 let was_on_erofs = self
-                    .blocking(move |inner| Ok(inner.layout.erofs_mark(record.id).exists()))
+                    .with_inner(move |inner| Ok(inner.layout.erofs_mark(record.id).exists()))
                     .await?;
-                Some(
-                    self.inner
-                        .images
-                        .serve(
-                            image,
-                            &lineage.records(),
-                            layer.id_map.as_ref(),
-                            Use::Again { was_on_erofs },
-                        )
-                        .await?,
-                )
+                let map = layer.id_map.as_ref();
+                let purpose = Use::Again { was_on_erofs };
+                Some(images.serve(image, &lineage.records(), map, purpose).await?)
             }
         };
         let (served, lower) = served.unzip();
-        self.blocking(move |inner| {
+
+        self.with_inner(move |inner| {
             inner
                 .directories
                 .restore_directories(&record, &requested, &chain, served)?;
@@ -448,7 +450,7 @@ impl Snapshots {
         if let Some(map) = layer.id_map.take().filter(|_| layer.target.is_none()) {
             let parent = parent.to_owned();
             layer.id_map = self
-                .blocking(move |inner| Ok((!inner.is_mapped(&parent, &map)?).then_some(map)))
+                .with_inner(move |inner| Ok((!inner.is_mapped(&parent, &map)?).then_some(map)))
                 .await?;
         }
         Ok(layer)
@@ -456,11 +458,11 @@ impl Snapshots {
 
     async fn lineage(&self, parent: &str) -> Result<Lineage> {
         let parent = parent.to_owned();
-        self.blocking(move |inner| Lineage::read(&inner.meta, &inner.layout, &parent))
+        self.with_inner(move |inner| Lineage::read(&inner.meta, &inner.layout, &parent))
             .await
     }
 
-    /// The transaction checks this again. Here it avoids a needless mount.
+    /// Fails if the snapshot `key` exists. The transaction checks this again; the early check avoids a needless mount.
     async fn refuse_taken(&self, key: &str) -> Result<()> {
         match self.stat(key.to_owned()).await {
             Ok(_) => Err(SnapshotError::AlreadyExists(key.to_owned())),
@@ -495,7 +497,7 @@ impl Snapshots {
         labels.remove(labels::STARGZ_LAYER);
         let refusals = self.inner.probes.conclude(&key).await;
         let (record, mounts_ahead) = self
-            .blocking(move |inner| {
+            .with_inner(move |inner| {
                 inner.probes.refuse_unreadable(&key, &refusals)?;
                 let labels = inner.committed_labels(&name, &key, labels)?;
                 let record = inner.meta.commit(&name, &key, &labels)?;
@@ -506,6 +508,7 @@ impl Snapshots {
                 Ok((record, mounts_ahead))
             })
             .await?;
+
         self.inner.daemons.caches().containers_changed();
         if mounts_ahead {
             self.inner.daemons.mount_ahead(&record);
@@ -517,17 +520,21 @@ impl Snapshots {
         if let Some(bases) = self.bases().filter(|_| !record.labels.contains_key(labels::TARGET)) {
             bases.note_unpacked();
         }
+        self.measure_in_background(record.id);
+        Ok(())
+    }
+
+    fn measure_in_background(&self, id: u64) {
         let snapshots = self.clone();
         jobs::spawn(async move {
-            if let Err(error) = snapshots.measured(record.id).await {
+            if let Err(error) = snapshots.measured(id).await {
                 tracing::debug!(
-                    id = record.id,
+                    id,
                     error = error.full_text(),
                     "cannot measure the disk usage of a committed snapshot"
                 );
             }
         });
-        Ok(())
     }
 
     /// Removes a snapshot and its files, and unmounts its image if it is a bootstrap. Unless
@@ -538,7 +545,7 @@ impl Snapshots {
     /// See [`Meta::remove`].
     pub async fn remove(&self, key: String) -> Result<()> {
         drop(self.inner.probes.take(&key));
-        let record = self.blocking(move |inner| inner.meta.remove(&key)).await?;
+        let record = self.with_inner(move |inner| inner.meta.remove(&key)).await?;
         self.inner.daemons.caches().containers_changed();
         self.inner.placeholders.note_removal();
         let content = labels::content(&record.labels);
@@ -546,9 +553,10 @@ impl Snapshots {
             let daemons = self.inner.daemons.clone();
             wait_for_release(async move { daemons.release(record.id).await }).await;
         }
+
         // The record is gone, so the call has succeeded, and an error would abort containerd's garbage collection. The
         // next cleanup removes any leftovers.
-        self.blocking(move |inner| {
+        self.with_inner(move |inner| {
             inner.directories.unmount_idmapped_or_warn(record.id);
             inner.directories.move_to_trash_or_warn(record.id);
             Ok(())
@@ -556,26 +564,7 @@ impl Snapshots {
         .await?;
         let snapshots = self.clone();
         let freed = jobs::spawn(async move {
-            let Inner {
-                removal_lock,
-                cache,
-                meta,
-                ..
-            } = &*snapshots.inner;
-            let guard = removal_lock.lock().await;
-            let mut freed = snapshots
-                .blocking(move |inner| {
-                    inner.directories.discard_or_warn(record.id);
-                    Ok(())
-                })
-                .await;
-            drop(guard);
-            if freed.is_ok() && content != Content::Files {
-                freed = cache.reclaim_and_retry(meta).await;
-            }
-            if let Err(error) = freed {
-                tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs");
-            }
+            snapshots.free_space(record.id, content).await;
         });
         if self.inner.sync_remove.load(Ordering::Relaxed) || self.inner.runtime.current().overlayfs.sync_remove {
             freed.await.map_err(|error| SnapshotError::Task(error.to_string()))?;
@@ -583,12 +572,36 @@ impl Snapshots {
         Ok(())
     }
 
+    /// Deletes the directory of a removed snapshot and, for a lazy layer, the cached blobs that no image uses.
+    async fn free_space(&self, id: u64, content: Content) {
+        let Inner {
+            removal_lock,
+            cache,
+            meta,
+            ..
+        } = &*self.inner;
+        let guard = removal_lock.lock().await;
+        let mut freed = self
+            .with_inner(move |inner| {
+                inner.directories.discard_or_warn(id);
+                Ok(())
+            })
+            .await;
+        drop(guard);
+        if freed.is_ok() && content != Content::Files {
+            freed = cache.reclaim_and_retry(meta).await;
+        }
+        if let Err(error) = freed {
+            tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs");
+        }
+    }
+
     /// Returns the record of a snapshot.
     ///
     /// # Errors
     /// `NotFound`.
     pub async fn stat(&self, key: String) -> Result<Record> {
-        self.blocking(move |inner| inner.meta.stat(&key).map(|record| inner.shown(record)))
+        self.with_inner(move |inner| inner.meta.stat(&key).map(|record| inner.shown(record)))
             .await
     }
 
@@ -597,7 +610,7 @@ impl Snapshots {
     /// # Errors
     /// See [`Meta::update`].
     pub async fn update(&self, key: String, labels: Labels, fields: Vec<String>) -> Result<Record> {
-        self.blocking(move |inner| {
+        self.with_inner(move |inner| {
             inner
                 .meta
                 .update(&key, &labels, &fields)
@@ -612,7 +625,7 @@ impl Snapshots {
     /// `InvalidArgument` for an invalid filter.
     pub async fn list(&self, filters: Vec<String>) -> Result<Vec<(String, Record)>> {
         let filters = Filters::parse(&filters).map_err(|error| SnapshotError::InvalidArgument(error.to_string()))?;
-        let all = self.blocking(|inner| inner.meta.list()).await?;
+        let all = self.with_inner(|inner| inner.meta.list()).await?;
         let mut all = Vec::from_iter(all.into_iter().map(|(name, record)| (name, self.inner.shown(record))));
         all.retain(|(name, record)| {
             !name.starts_with(HIDDEN)
@@ -639,15 +652,15 @@ impl Snapshots {
             (Kind::Active | Kind::View, _) => {
                 self.inner
                     .walks
-                    .join(record.id, self.blocking(move |inner| inner.walk(record.id)))
+                    .join(record.id, self.with_inner(move |inner| inner.walk(record.id)))
                     .await?
             }
         };
         if let Some(blob) = labels::data_blob(&record.labels) {
-            usage += self.blocking(move |inner| Ok(inner.cache.usage(&blob))).await?;
+            usage += self.with_inner(move |inner| Ok(inner.cache.usage(&blob))).await?;
         }
         usage += self
-            .blocking(move |inner| downloaded_usage(&inner.layout, &record))
+            .with_inner(move |inner| downloaded_usage(&inner.layout, &record))
             .await?;
         Ok(usage)
     }
@@ -656,7 +669,7 @@ impl Snapshots {
     async fn measured(&self, id: u64) -> Result<Usage> {
         self.inner
             .walks
-            .join(id, self.blocking(move |inner| inner.measure(id)))
+            .join(id, self.with_inner(move |inner| inner.measure(id)))
             .await
     }
 
@@ -666,12 +679,8 @@ impl Snapshots {
     /// If the database or the directory of snapshots cannot be read.
     pub async fn cleanup(&self) -> Result<()> {
         // containerd cannot remove the layers that it does not know. The topmost of them comes first.
-        for (key, _) in self
-            .blocking(|inner| inner.meta.starting_with(HIDDEN))
-            .await?
-            .into_iter()
-            .rev()
-        {
+        let hidden = self.with_inner(|inner| inner.meta.starting_with(HIDDEN)).await?;
+        for (key, _) in hidden.into_iter().rev() {
             match self.remove(key).await {
                 Ok(()) | Err(SnapshotError::FailedPrecondition(_) | SnapshotError::NotFound(_)) => {}
                 Err(error) => return Err(error),
@@ -680,14 +689,14 @@ impl Snapshots {
         let daemons = self.inner.daemons.clone();
         wait_for_release(async move { daemons.release_orphans().await }).await;
         let guard = self.inner.removal_lock.lock().await;
-        self.blocking(|inner| inner.directories.sweep()).await?;
+        self.with_inner(|inner| inner.directories.sweep()).await?;
         drop(guard);
         self.inner.cache.reclaim_and_retry(&self.inner.meta).await
     }
 
     /// Unmounts all ID-mapped layers. [`Snapshots::mounts`] mounts them again.
     pub async fn hide_all(&self) {
-        let hidden = self.blocking(|inner| {
+        let hidden = self.with_inner(|inner| {
             directories::unmount_orphans(&inner.layout.ids(), &[]);
             Ok(())
         });
@@ -696,7 +705,11 @@ impl Snapshots {
         }
     }
 
-    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&Inner) -> Result<T> + Send + 'static) -> Result<T> {
+    /// Runs blocking work with the store's components.
+    async fn with_inner<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Inner) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         blocking::on(&self.inner, work).await
     }
 }
@@ -748,10 +761,8 @@ impl Inner {
         }
         if is_pulled || lineage::is_chain_id(chain_id(name, &layer)) {
             let below = Lineage::read(&self.meta, &self.layout, &active.parent)?;
-            labels::set_unpacked(
-                &mut layer.labels,
-                lineage::content_of(&self.layout.upper(active.id), &below.0)?,
-            );
+            let content = lineage::content_of(&self.layout.upper(active.id), &below.0)?;
+            labels::set_unpacked(&mut layer.labels, content);
         }
         if labels::content(&layer.labels) != Content::Bootstrap && self.layout.placeholders_mark(active.id).exists() {
             return Err(SnapshotError::Image(
@@ -791,9 +802,9 @@ impl Inner {
             image.is_some(),
         );
         if let Some((kind, id)) = self.helper.zip(chain.image.filter(|_| image.is_some())) {
-            mounts
-                .iter_mut()
-                .try_for_each(|mount| helper::through_helper(&self.meta, &self.layout, mount, kind, record.id, id))?;
+            for mount in &mut mounts {
+                helper::through_helper(&self.meta, &self.layout, mount, kind, record.id, id)?;
+            }
         }
         Ok(mounts)
     }
@@ -837,9 +848,10 @@ fn warn_missing_labels() {
     WARNED.call_once(|| {
         tracing::warn!(
             "image pulled without the labels for lazy loading, or loaded from an archive: eStargz layers are unpacked, \
-             and a Nydus image depends on containerd's content store and image records. For pulls, run `shoal-node install`: \
-             the transfer service needs enable_remote_snapshot_annotations = \"true\" in the exports of the proxy plugin, \
-             and CRI's local pull needs disable_snapshot_annotations = false (`ctr` 1.x never passes labels; nerdctl does)"
+             and a Nydus image depends on containerd's content store and image records. For pulls, run \
+             `shoal-node install`: the transfer service needs enable_remote_snapshot_annotations = \"true\" in \
+             the exports of the proxy plugin, and CRI's local pull needs disable_snapshot_annotations = false \
+             (`ctr` 1.x never passes labels; nerdctl does)"
         );
     });
 }

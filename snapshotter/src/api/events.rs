@@ -64,7 +64,8 @@ impl Outbox {
         if let Some(error) = failure.as_ref().filter(|_| !self.has_warned) {
             tracing::warn!(
                 error = text::report(&**error),
-                "cannot create an Event; retrying: remote.auth.kubeconfig_path must allow `create` on events in all namespaces"
+                "cannot create an Event; retrying: remote.auth.kubeconfig_path must allow `create` on events in \
+                 all namespaces"
             );
         }
         self.has_warned = failure.is_some();
@@ -98,6 +99,7 @@ pub(crate) async fn report(daemons: Daemons, meta: Arc<Meta>, kubeconfig: PathBu
     }
 }
 
+/// Queues an Event about failed reads for the Node, and one for each pod on the image's layers.
 async fn add_events(outbox: &mut Outbox, failed: &FailedReads, daemons: &Daemons, meta: &Arc<Meta>) -> Result<()> {
     let FailedReads {
         image,

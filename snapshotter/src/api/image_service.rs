@@ -206,6 +206,7 @@ fn body_of(bytes: Vec<u8>, trailers: HeaderMap) -> BoxBody {
     boxed(body)
 }
 
+/// Passes a call of kubelet on to containerd, and offers the secret of a pull to the keychain.
 async fn forward(
     channel: Channel,
     keychain: &Keychain,
@@ -213,16 +214,7 @@ async fn forward(
     request: Request<Body>,
 ) -> Result<Response<BoxBody>, Status> {
     let (parts, mut body) = request.into_parts();
-    let mut bytes = Vec::new();
-    while let Some(chunk) = body.data().await {
-        bytes.extend_from_slice(&chunk.map_err(|error| Status::new(Code::Cancelled, error.to_string()))?);
-        if bytes.len() > MAX_REQUEST {
-            return Err(Status::new(
-                Code::ResourceExhausted,
-                format!("request exceeds {MAX_REQUEST} bytes"),
-            ));
-        }
-    }
+    let bytes = read_request(&mut body).await?;
     let pulled = if parts.uri.path().ends_with("/PullImage") {
         pull_request(&bytes)
     } else {
@@ -238,26 +230,38 @@ async fn forward(
         parts,
         message: bytes,
     };
+
     if let Some((image, secret, namespace)) = pulled {
         let offer = keychain.offer(&namespace, &image, secret.unwrap_or(PullSecret::ANONYMOUS));
         return pull(snapshots.as_ref(), &image, offer, &call).await;
     }
     let response = call.send().await?;
-    match snapshots.zip(inspected) {
-        Some((snapshots, image))
-            if snapshots
-                .downloads()
-                .unfinished()
-                .is_marked(&image)
-                .await
-                .map_err(failure)? =>
-        {
-            Ok(absent_image())
+    if let Some((snapshots, image)) = snapshots.zip(inspected) {
+        // An image with an unfinished download is reported as absent, so that kubelet pulls it again.
+        let unfinished = snapshots.downloads().unfinished();
+        if unfinished.is_marked(&image).await.map_err(failure)? {
+            return Ok(absent_image());
         }
-        _ => Ok(response),
     }
+    Ok(response)
 }
 
+async fn read_request(body: &mut Body) -> Result<Vec<u8>, Status> {
+    let mut bytes = Vec::new();
+    while let Some(chunk) = body.data().await {
+        bytes.extend_from_slice(&chunk.map_err(|error| Status::new(Code::Cancelled, error.to_string()))?);
+        if bytes.len() > MAX_REQUEST {
+            return Err(Status::new(
+                Code::ResourceExhausted,
+                format!("request exceeds {MAX_REQUEST} bytes"),
+            ));
+        }
+    }
+    Ok(bytes)
+}
+
+/// Forwards a pull, and confirms its secret if it succeeds. Before it answers, it fills the placeholders that the image
+/// needs, and downloads an image whose credential cannot be renewed.
 async fn pull(
     snapshots: Option<&Snapshots>,
     image: &Reference,
@@ -271,15 +275,21 @@ async fn pull(
         }
         return Ok(response);
     };
+
     if offer.is_contested() {
         match snapshots.routes().check_secret(image, offer.secret()).await {
             Ok(()) => offer.accept(),
             // containerd decides about the pull, and words its error.
             Err(error) => {
-                tracing::info!(%image, error = format!("{error:#}"), "the secret of a concurrent pull is not confirmed");
+                tracing::info!(
+                    %image,
+                    error = format!("{error:#}"),
+                    "the secret of a concurrent pull is not confirmed"
+                );
             }
         }
     }
+
     let downloads = snapshots.downloads();
     let is_at_risk = downloads.begin_pull(image).await.map_err(failure)?;
     let began = SystemTime::now();
@@ -291,6 +301,7 @@ async fn pull(
         }
         response = call.send().await?;
     }
+
     if offer.confirm() {
         // The scan that containerd's event has started may have missed the secret.
         snapshots.repositories().rescan();

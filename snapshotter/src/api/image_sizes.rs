@@ -75,10 +75,9 @@ impl ImageSizes {
         let parts = blocking::spawn(move || parts(&sources, layers)).await;
         let (images, mut sizes) = parts.map_err(|error| SnapshotError::Task(error.to_string()))??;
         let mut users: HashMap<&Part, u64> = HashMap::new();
-        images
-            .values()
-            .flatten()
-            .for_each(|part| *users.entry(part).or_default() += 1);
+        for part in images.values().flatten() {
+            *users.entry(part).or_default() += 1;
+        }
         for &part in users.keys() {
             if let Part::Snapshot(key) = part {
                 // It may have been removed meanwhile.
@@ -105,10 +104,11 @@ type Parts = (HashMap<String, BTreeSet<Part>>, HashMap<Part, u64>);
 
 /// Returns the parts of each image, given its chain IDs, and the sizes of the blobs. Blocks.
 fn parts(sources: &Sources, layers: HashMap<String, BTreeSet<String>>) -> Result<Parts, SnapshotError> {
-    let (records, mut by_chain) = (sources.meta.list()?, HashMap::<_, Vec<_>>::new());
-    records
-        .iter()
-        .for_each(|(key, record)| by_chain.entry(chain_id(key, record)).or_default().push((key, record)));
+    let records = sources.meta.list()?;
+    let mut by_chain = HashMap::<_, Vec<_>>::new();
+    for (key, record) in &records {
+        by_chain.entry(chain_id(key, record)).or_default().push((key, record));
+    }
     let (mut images, mut sizes) = Parts::default();
     'images: for (id, chains) in layers {
         let mut parts = BTreeSet::new();

@@ -41,17 +41,7 @@ pub(super) fn list(sources: &Sources, mut names: HashMap<u64, BTreeSet<Name>>) -
     let mut records: HashMap<String, Record> = meta.list()?.into_iter().collect();
     records.retain(|_, record| record.kind == Kind::Committed && labels::content(&record.labels).is_image());
     // Each eStargz layer has a bootstrap, but only the topmost is the image of a name.
-    let mut covered = BTreeSet::new();
-    let all_names = names.clone();
-    for record in records.values() {
-        let Some(below) = records.get(&record.parent) else {
-            continue;
-        };
-        covered.insert(below.id);
-        if let Some((below, above)) = names.get_mut(&below.id).zip(all_names.get(&record.id)) {
-            below.retain(|name| !above.contains(name));
-        }
-    }
+    let covered = keep_names_on_top(&records, &mut names);
     let mut records: Vec<Record> = records.into_values().collect();
     records.sort_by_key(|record| record.id);
     let containers = meta.containers(&records.iter().map(|record| record.id).collect::<Vec<_>>())?;
@@ -63,26 +53,23 @@ pub(super) fn list(sources: &Sources, mut names: HashMap<u64, BTreeSet<Name>>) -
         if covered.contains(&id) && known.is_empty() && instance.is_none() {
             continue;
         }
+
         let mut names = BTreeSet::new();
         let mut digests = BTreeSet::from_iter(labels.get(labels::MANIFEST_DIGEST).cloned());
         for Name { name, digest } in known {
             digests.insert(digest);
             // CRI also names each image by the digest of its configuration.
             if name.starts_with("sha256:") {
-                &mut digests
+                digests.insert(name);
             } else {
-                &mut names
+                names.insert(name);
             }
-            .insert(name);
         }
         if names.is_empty() {
-            names.extend(
-                [labels::IMAGE_REF, labels::STARGZ_REF]
-                    .iter()
-                    .find_map(|key| labels.get(*key))
-                    .cloned(),
-            );
+            let reference = labels.get(labels::IMAGE_REF).or(labels.get(labels::STARGZ_REF));
+            names.extend(reference.cloned());
         }
+
         let blobs = match instance {
             Some(instance) => instance.blobs,
             // An image with an unreadable bootstrap was never mounted, so it has nothing in the caches.
@@ -105,6 +92,7 @@ pub(super) fn list(sources: &Sources, mut names: HashMap<u64, BTreeSet<Name>>) -
             containers,
         });
     }
+
     let root = layout.root().to_owned();
     let cache = sources.cache.directory().to_owned();
     Ok(Inventory {
@@ -113,4 +101,20 @@ pub(super) fn list(sources: &Sources, mut names: HashMap<u64, BTreeSet<Name>>) -
         limits: sources.daemons.caches().limits(),
         images,
     })
+}
+
+/// Takes from each snapshot the names that a child also has. Returns the snapshots that have a child in `records`.
+fn keep_names_on_top(records: &HashMap<String, Record>, names: &mut HashMap<u64, BTreeSet<Name>>) -> BTreeSet<u64> {
+    let mut covered = BTreeSet::new();
+    let all_names = names.clone();
+    for record in records.values() {
+        let Some(below) = records.get(&record.parent) else {
+            continue;
+        };
+        covered.insert(below.id);
+        if let Some((below, above)) = names.get_mut(&below.id).zip(all_names.get(&record.id)) {
+            below.retain(|name| !above.contains(name));
+        }
+    }
+    covered
 }

@@ -107,88 +107,14 @@ impl Metrics {
             help,
             self.durations.clone(),
         );
-        let running = daemons.iter().filter(|daemon| daemon.pid.is_some()).count();
-        let images: usize = daemons.iter().map(|daemon| daemon.images.len()).sum();
-        for (name, help, value) in [
-            ("nydusd_counts", "Running nydusd processes", running as u64),
-            ("nydusd_images", "Mounted images", images as u64),
-            (
-                "snapshotter_cache_usage_kilobytes",
-                "Disk usage of the chunk cache",
-                cache.total() / 1024,
-            ),
-            (
-                "snapshotter_memory_usage_kilobytes",
-                "Resident memory",
-                process.memory_kb,
-            ),
-            ("snapshotter_thread_counts", "Threads", process.threads),
-            ("snapshotter_fd_counts", "Open descriptors", process.descriptors),
-        ] {
-            registry.register(name, help, ConstGauge::new(value));
-        }
+        register_usage(&mut registry, daemons, cache, &process);
         let uptime = ConstGauge::new(self.started.elapsed().as_secs_f64());
         registry.register("snapshotter_run_time_seconds", "Time since the start", uptime);
-        // The encoder appends `_total` to the names of counters.
-        let (deleted, failed) = cache.counts();
-        registry.register(
-            "snapshotter_cache_blobs_deleted",
-            "Cache files deleted",
-            ConstCounter::new(deleted),
-        );
-        let help = "Cache files that could not be deleted";
-        registry.register(
-            "snapshotter_cache_blob_deletion_errors",
-            help,
-            ConstCounter::new(failed),
-        );
-        let memory = Family::<_, Gauge>::default();
-        for daemon in daemons {
-            let Some(pid) = daemon.pid else { continue };
-            let resident = Usage::of(&pid.to_string()).memory_kb.cast_signed();
-            memory
-                .get_or_create(&[("daemon_id", daemon.name.clone())])
-                .set(resident);
-        }
-        registry.register("nydusd_rss_kilobytes", "Resident memory of each nydusd", memory);
+        register_deletions(&mut registry, cache);
+        register_memory(&mut registry, daemons);
         register_cache(&mut registry, counters);
-        // The encoder does not escape values.
-        let label = |text: &str| text.replace(|c: char| c.is_control() || c == '"' || c == '\\', "?");
-        let gauges = Family::<_, Gauge>::default();
-        let blocked = Family::<_, Gauge>::default();
-        for (image, state) in complete {
-            let labels = [("image", label(image))];
-            gauges
-                .get_or_create(&labels)
-                .set((*state == Completeness::Complete).into());
-            blocked
-                .get_or_create(&labels)
-                .set((*state == Completeness::Blocked).into());
-        }
-        registry.register(
-            "nydusd_image_cannot_complete",
-            "1 if the completion of an image in use has failed",
-            blocked,
-        );
-        registry.register(
-            "nydusd_image_complete",
-            "1 if the node's cache has all of a mounted image",
-            gauges,
-        );
-        let failed = Family::<_, Counter>::default();
-        for FailedReads {
-            image, cause, count, ..
-        } in failures
-        {
-            failed
-                .get_or_create(&[("image", label(image)), ("cause", label(cause))])
-                .inc_by(*count);
-        }
-        registry.register(
-            "nydusd_failed_reads",
-            "Reads that gave a container an I/O error",
-            failed,
-        );
+        register_completeness(&mut registry, complete);
+        register_failures(&mut registry, failures);
 
         let mut text = String::new();
         encode(&mut text, &registry).expect("writing to a string cannot fail");
@@ -197,6 +123,103 @@ impl Metrics {
             text.replace(&format!("le=\"{bound}.0\""), &format!("le=\"{bound}\""))
         })
     }
+}
+
+fn register_usage(registry: &mut Registry, daemons: &[Report], cache: &Cache, process: &Usage) {
+    let running = daemons.iter().filter(|daemon| daemon.pid.is_some()).count();
+    let images: usize = daemons.iter().map(|daemon| daemon.images.len()).sum();
+    for (name, help, value) in [
+        ("nydusd_counts", "Running nydusd processes", running as u64),
+        ("nydusd_images", "Mounted images", images as u64),
+        (
+            "snapshotter_cache_usage_kilobytes",
+            "Disk usage of the chunk cache",
+            cache.total() / 1024,
+        ),
+        (
+            "snapshotter_memory_usage_kilobytes",
+            "Resident memory",
+            process.memory_kb,
+        ),
+        ("snapshotter_thread_counts", "Threads", process.threads),
+        ("snapshotter_fd_counts", "Open descriptors", process.descriptors),
+    ] {
+        registry.register(name, help, ConstGauge::new(value));
+    }
+}
+
+fn register_deletions(registry: &mut Registry, cache: &Cache) {
+    // The encoder appends `_total` to the names of counters.
+    let (deleted, failed) = cache.counts();
+    registry.register(
+        "snapshotter_cache_blobs_deleted",
+        "Cache files deleted",
+        ConstCounter::new(deleted),
+    );
+    let help = "Cache files that could not be deleted";
+    registry.register(
+        "snapshotter_cache_blob_deletion_errors",
+        help,
+        ConstCounter::new(failed),
+    );
+}
+
+fn register_memory(registry: &mut Registry, daemons: &[Report]) {
+    let memory = Family::<_, Gauge>::default();
+    for daemon in daemons {
+        let Some(pid) = daemon.pid else { continue };
+        let resident = Usage::of(&pid.to_string()).memory_kb.cast_signed();
+        memory
+            .get_or_create(&[("daemon_id", daemon.name.clone())])
+            .set(resident);
+    }
+    registry.register("nydusd_rss_kilobytes", "Resident memory of each nydusd", memory);
+}
+
+/// Replaces the characters that would break a label's value, which the encoder does not escape.
+fn label_value(text: &str) -> String {
+    text.replace(|c: char| c.is_control() || c == '"' || c == '\\', "?")
+}
+
+fn register_completeness(registry: &mut Registry, complete: &BTreeMap<String, Completeness>) {
+    let gauges = Family::<_, Gauge>::default();
+    let blocked = Family::<_, Gauge>::default();
+    for (image, state) in complete {
+        let labels = [("image", label_value(image))];
+        gauges
+            .get_or_create(&labels)
+            .set((*state == Completeness::Complete).into());
+        blocked
+            .get_or_create(&labels)
+            .set((*state == Completeness::Blocked).into());
+    }
+    registry.register(
+        "nydusd_image_cannot_complete",
+        "1 if the completion of an image in use has failed",
+        blocked,
+    );
+    registry.register(
+        "nydusd_image_complete",
+        "1 if the node's cache has all of a mounted image",
+        gauges,
+    );
+}
+
+fn register_failures(registry: &mut Registry, failures: &[FailedReads]) {
+    let failed = Family::<_, Counter>::default();
+    for FailedReads {
+        image, cause, count, ..
+    } in failures
+    {
+        failed
+            .get_or_create(&[("image", label_value(image)), ("cause", label_value(cause))])
+            .inc_by(*count);
+    }
+    registry.register(
+        "nydusd_failed_reads",
+        "Reads that gave a container an I/O error",
+        failed,
+    );
 }
 
 fn register_cache(registry: &mut Registry, reports: &[(String, FullCacheReport)]) {
@@ -224,6 +247,7 @@ fn register_cache(registry: &mut Registry, reports: &[(String, FullCacheReport)]
         "Data fetched but not cached, for lack of room",
         |dir| dir.uncached_bytes,
     );
+
     let reused = Family::<_, Counter>::default();
     for (daemon, report) in reports {
         reused
@@ -235,6 +259,7 @@ fn register_cache(registry: &mut Registry, reports: &[(String, FullCacheReport)]
         "Data copied from another version of an image instead of fetched",
         reused,
     );
+
     let directories = reports.iter().flat_map(|(_, report)| &report.directories);
     if let Some(quota) = directories.filter_map(|directory| directory.limits.quota).min() {
         registry.register(

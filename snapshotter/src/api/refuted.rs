@@ -19,24 +19,23 @@ const MAX_RESPONSE: usize = 1 << 20;
 /// Containers in one message.
 const MAX_NAMED: usize = 5;
 
-/// Never returns. `events` are the kubeconfig and the Node that gets an Event.
+/// Keeps reporting the images that a mirror has refuted. `events` are the kubeconfig and the Node that gets an Event.
 pub(crate) async fn watch(sources: Sources, events: Option<(PathBuf, String)>) {
     let mut mirrors = HashMap::new();
     let mut told = HashSet::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let found = check(&sources, &mut mirrors).await;
-        let found = found.inspect_err(|error| {
-            tracing::debug!(
-                error = text::report(&**error),
-                "could not ask the mirror about its images"
-            );
-        });
-        for (image, containers) in found
-            .unwrap_or_default()
-            .into_iter()
-            .filter(|both| told.insert(both.clone()))
-        {
+        let found = match check(&sources, &mut mirrors).await {
+            Ok(found) => found,
+            Err(error) => {
+                tracing::debug!(
+                    error = text::report(&*error),
+                    "could not ask the mirror about its images"
+                );
+                continue;
+            }
+        };
+        for (image, containers) in found.into_iter().filter(|both| told.insert(both.clone())) {
             tracing::error!(
                 image,
                 ?containers,
@@ -63,20 +62,13 @@ async fn check(sources: &Sources, mirrors: &mut HashMap<String, Client>) -> anyh
     let names = instances
         .iter()
         .filter_map(|instance| instance.image.as_ref()?.parse::<Reference>().ok());
-    let is_local = |host: &str| {
-        ["127.0.0.1:", "localhost:", "[::1]:"]
-            .iter()
-            .any(|local| host.starts_with(local))
-    };
-    let is_made = |name: &Reference| {
-        is_local(name.host()) && ["hf/", "model/"].iter().any(|kind| name.repository().starts_with(kind))
-    };
+
     let mut layers = BTreeSet::new();
-    for host in names
-        .filter(is_made)
+    let hosts: BTreeSet<_> = names
+        .filter(is_model_image)
         .map(|name| name.host().to_owned())
-        .collect::<BTreeSet<_>>()
-    {
+        .collect();
+    for host in hosts {
         if !mirrors.contains_key(&host) {
             let options = ClientOptions {
                 scheme: Scheme::Http,
@@ -86,20 +78,7 @@ async fn check(sources: &Sources, mirrors: &mut HashMap<String, Client>) -> anyh
             };
             mirrors.insert(host.clone(), Client::new(&host, options)?);
         }
-        let client = &mirrors[&host];
-        let response = client
-            .call(&Call::new(
-                axum::http::Method::GET,
-                client.url("v2/_refuted").await?,
-                "",
-                Access::Pull,
-            ))
-            .await?;
-        if response.status().is_success() {
-            layers.extend(serde_json::from_slice::<Vec<String>>(
-                &client.http().body(response).beginning(MAX_RESPONSE).await.0,
-            )?);
-        }
+        layers.extend(refuted_layers(&mirrors[&host]).await?);
     }
     if layers.is_empty() {
         return Ok(Vec::new());
@@ -111,4 +90,25 @@ async fn check(sources: &Sources, mirrors: &mut HashMap<String, Client>) -> anyh
     Ok(refuted
         .map(|image| (image.names.first().cloned().unwrap_or_default(), image.containers))
         .collect())
+}
+
+/// Asks a mirror for its refuted layers. An error status counts as none.
+async fn refuted_layers(client: &Client) -> anyhow::Result<Vec<String>> {
+    let url = client.url("v2/_refuted").await?;
+    let response = client
+        .call(&Call::new(axum::http::Method::GET, url, "", Access::Pull))
+        .await?;
+    if !response.status().is_success() {
+        return Ok(Vec::new());
+    }
+    let body = client.http().body(response).beginning(MAX_RESPONSE).await.0;
+    Ok(serde_json::from_slice(&body)?)
+}
+
+/// Whether a name is that of a model image, which a mirror on this node makes.
+fn is_model_image(name: &Reference) -> bool {
+    let is_local = ["127.0.0.1:", "localhost:", "[::1]:"]
+        .iter()
+        .any(|local| name.host().starts_with(local));
+    is_local && ["hf/", "model/"].iter().any(|kind| name.repository().starts_with(kind))
 }

@@ -49,13 +49,33 @@ pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindE
         source,
     };
     if let Some(directory) = path.parent() {
-        // Searchable for the `uid` and `gid` of the socket, and writable only by the owner regardless of the umask.
+        // Whatever the umask, only the owner may write the directory. The `uid` and `gid` of the socket must search it.
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o755)
             .create(directory)
             .map_err(failed)?;
     }
+    remove_stale_socket(path).await?;
+
+    let listener = nydus_host::private::listen(path)
+        .and_then(UnixListener::from_std)
+        .map_err(failed)?;
+    // A client can have directories mounted as root, so only the owner may connect, regardless of the umask.
+    fs::set_permissions(path, fs::Permissions::from_mode(0o700)).map_err(failed)?;
+    if owner != SocketOwner::default() {
+        fs::set_permissions(path, fs::Permissions::from_mode(0o770)).map_err(failed)?;
+        std::os::unix::fs::chown(path, owner.user, owner.group).map_err(failed)?;
+    }
+    Ok(listener)
+}
+
+/// Removes the socket at `path`, if any, once nothing listens on it. Waits at most [`SOCKET_TIMEOUT`].
+async fn remove_stale_socket(path: &Path) -> Result<(), BindError> {
+    let failed = |source| BindError::Io {
+        path: path.to_path_buf(),
+        source,
+    };
     let started = Instant::now();
     loop {
         match fs::symlink_metadata(path) {
@@ -73,16 +93,7 @@ pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindE
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let listener = nydus_host::private::listen(path)
-        .and_then(UnixListener::from_std)
-        .map_err(failed)?;
-    // A client can have directories mounted as root, so only the owner may connect, regardless of the umask.
-    fs::set_permissions(path, fs::Permissions::from_mode(0o700)).map_err(failed)?;
-    if owner != SocketOwner::default() {
-        fs::set_permissions(path, fs::Permissions::from_mode(0o770)).map_err(failed)?;
-        std::os::unix::fs::chown(path, owner.user, owner.group).map_err(failed)?;
-    }
-    Ok(listener)
+    Ok(())
 }
 
 /// Returns the socket that systemd passed for `path`, if any. Its file belongs to systemd and must not be removed.

@@ -228,21 +228,7 @@ fn daemons(sources: &Sources) -> Value {
         let instances: serde_json::Map<String, Value> = daemon
             .images
             .iter()
-            .map(|image| {
-                let reference = sources
-                    .meta
-                    .instance(*image)
-                    .ok()
-                    .flatten()
-                    .and_then(|instance| instance.image);
-                let about = json!({
-                    "snapshot_id": image.to_string(),
-                    "snapshot_dir": sources.layout.snapshot(*image),
-                    "mountpoint": sources.layout.rafs(*image),
-                    "image_id": reference.unwrap_or_default(),
-                });
-                (image.to_string(), about)
-            })
+            .map(|image| (image.to_string(), describe_instance(sources, *image)))
             .collect();
         let memory = daemon.pid.map_or(0, |pid| Usage::of(&pid.to_string()).memory_kb);
         json!({
@@ -259,6 +245,17 @@ fn daemons(sources: &Sources) -> Value {
         })
     };
     sources.daemons.report().into_iter().map(describe).collect()
+}
+
+fn describe_instance(sources: &Sources, image: u64) -> Value {
+    let instance = sources.meta.instance(image).ok().flatten();
+    let reference = instance.and_then(|instance| instance.image);
+    json!({
+        "snapshot_id": image.to_string(),
+        "snapshot_dir": sources.layout.snapshot(image),
+        "mountpoint": sources.layout.rafs(image),
+        "image_id": reference.unwrap_or_default(),
+    })
 }
 
 fn unknown_route(uri: &Uri) -> Response {

@@ -255,20 +255,7 @@ impl Providers {
             }
         };
         let accounts = response.auth.unwrap_or_default();
-        let ttl = response.cache_duration.and_then(|text| {
-            parse_duration("cacheDuration", &text)
-                .inspect_err(|why| {
-                    tracing::warn!(
-                        provider = provider.name,
-                        why,
-                        "using the provider's defaultCacheDuration"
-                    );
-                })
-                .ok()
-        });
-        let ttl = ttl
-            .or_else(|| parse_duration("defaultCacheDuration", &provider.default_cache_duration).ok())
-            .unwrap_or_default();
+        let ttl = cache_duration(provider, response.cache_duration.as_deref());
         let key = match response.cache_key_type.as_str() {
             "Image" => image,
             "Registry" => registry_of(image),
@@ -287,6 +274,21 @@ impl Providers {
         }
         Some(accounts)
     }
+}
+
+/// Returns how long a response may be cached: as `stated` in it, or else by the provider's default.
+fn cache_duration(provider: &Provider, stated: Option<&str>) -> Duration {
+    if let Some(text) = stated {
+        match parse_duration("cacheDuration", text) {
+            Ok(duration) => return duration,
+            Err(why) => tracing::warn!(
+                provider = provider.name,
+                why,
+                "using the provider's defaultCacheDuration"
+            ),
+        }
+    }
+    parse_duration("defaultCacheDuration", &provider.default_cache_duration).unwrap_or_default()
 }
 
 fn registry_of(image: &str) -> &str {
@@ -357,7 +359,8 @@ pub(crate) fn matches_image(pattern: &str, image: &str) -> bool {
     };
     let (host, port, path) = split(pattern);
     let (wanted, at, repository) = split(image);
-    let (parts, words): (Vec<&str>, Vec<&str>) = (host.split('.').collect(), wanted.split('.').collect());
+    let parts: Vec<&str> = host.split('.').collect();
+    let words: Vec<&str> = wanted.split('.').collect();
     parts.len() == words.len()
         && parts.iter().zip(words).all(|(part, word)| glob(part, word))
         && port == at

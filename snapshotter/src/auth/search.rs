@@ -59,15 +59,19 @@ impl Search {
         rejected: Option<ResolvedCredential>,
     ) -> Option<ResolvedCredential> {
         self.patience = Duration::ZERO;
-        let rejected = rejected.or_else(|| Some(ResolvedCredential::from(&PullSecret::ANONYMOUS)));
-        self.rejected
-            .extend(rejected.filter(|rejected| !self.rejected.contains(rejected)));
+        let rejected = rejected.unwrap_or_else(|| ResolvedCredential::from(&PullSecret::ANONYMOUS));
+        if !self.rejected.contains(&rejected) {
+            self.rejected.push(rejected);
+        }
         self.rejected.drain(..self.rejected.len().saturating_sub(MAX_REJECTED));
+
         let candidates = keychain.candidates(image, pulls, &self.rejected);
         let stored = candidates
             .iter()
             .map(ResolvedCredential::from)
             .find(|found| !self.rejected.contains(found));
+
+        // A fresh credential that is rejected at once has failed. Too many of those in a row end the search.
         let chosen = self.chose_fresh.take();
         let fresh_has_failed = chosen.is_some_and(|chosen| chosen.elapsed() < AT_ONCE);
         if chosen.is_some() {
@@ -83,12 +87,17 @@ impl Search {
             }
             None => RUN_TIMEOUT,
         };
+
         let fresh = keychain.fresh(image, &self.rejected, timeout);
         self.chose_fresh = fresh.is_ok().then(Instant::now);
-        fresh
-            .or_else(|outlook| stored.ok_or(outlook))
-            .inspect_err(|outlook| self.give_up(*outlook))
-            .ok()
+        match fresh {
+            Ok(fresh) => Some(fresh),
+            Err(_) if stored.is_some() => stored,
+            Err(outlook) => {
+                self.give_up(outlook);
+                None
+            }
+        }
     }
 
     fn give_up(&mut self, outlook: Outlook) {

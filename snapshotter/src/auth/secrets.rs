@@ -63,7 +63,9 @@ impl Secrets {
     /// others. Each wrong one costs a read a second, so those of the same Secret come first, then those of the same
     /// user, then the most specific.
     pub(crate) fn find(&self, image: &Reference, rejected: &[ResolvedCredential]) -> [Vec<PullSecret>; 2] {
-        let (name, all, mut found) = (name_of(image), self.lock(), Vec::new());
+        let name = name_of(image);
+        let all = self.lock();
+        let mut found = Vec::new();
         let has_user = |name: &str| {
             rejected
                 .iter()
@@ -115,15 +117,20 @@ impl Secrets {
         let mut warned = kind != TYPES[0];
         loop {
             match self.follow(kubeconfig, kind, &mut version).await {
-                Ok(()) => (delay, warned) = (RETRY_DELAYS.0, kind != TYPES[0]),
+                Ok(()) => {
+                    delay = RETRY_DELAYS.0;
+                    warned = kind != TYPES[0];
+                }
                 Err(error) => {
                     if !std::mem::replace(&mut warned, true) {
                         tracing::warn!(
                             error = text::report(&*error),
-                            "cannot watch pull Secrets; retrying: remote.auth.kubeconfig_path must allow `list` and `watch` on secrets"
+                            "cannot watch pull Secrets; retrying: remote.auth.kubeconfig_path must allow `list` \
+                             and `watch` on secrets"
                         );
                     }
-                    (version, delay) = (None, (delay * 2).min(RETRY_DELAYS.1));
+                    version = None;
+                    delay = (delay * 2).min(RETRY_DELAYS.1);
                 }
             }
             tokio::time::sleep(delay).await;

@@ -164,22 +164,7 @@ fn flag(option: &str) -> Option<(MsFlags, bool)> {
 
 /// Makes the lower directories relative to their common parent, unless that is `/`.
 fn relative(data: Vec<String>) -> (String, Option<PathBuf>) {
-    let lowers: Vec<&Path> = data
-        .iter()
-        .filter_map(|option| option.strip_prefix("lowerdir="))
-        .flat_map(|list| list.split(':'))
-        .map(Path::new)
-        .collect();
-    let shared = lowers
-        .iter()
-        .skip(1)
-        .fold(lowers.first().and_then(|first| first.parent()), |shared, path| {
-            shared.and_then(|shared| shared.ancestors().find(|ancestor| path.starts_with(ancestor)))
-        });
-    let Some(shared) = shared
-        .filter(|shared| shared.is_absolute() && *shared != Path::new("/"))
-        .map(Path::to_path_buf)
-    else {
+    let Some(shared) = common_parent(&data) else {
         return (data.join(","), None);
     };
     let shorten = |path: &str| {
@@ -199,6 +184,21 @@ fn relative(data: Vec<String>) -> (String, Option<PathBuf>) {
         })
         .collect();
     (options.join(","), Some(shared))
+}
+
+/// Returns the deepest directory that holds all lower directories, if it is absolute and not `/`.
+fn common_parent(data: &[String]) -> Option<PathBuf> {
+    let lowers: Vec<&Path> = data
+        .iter()
+        .filter_map(|option| option.strip_prefix("lowerdir="))
+        .flat_map(|list| list.split(':'))
+        .map(Path::new)
+        .collect();
+    let mut shared = lowers.first()?.parent()?;
+    for path in &lowers[1..] {
+        shared = shared.ancestors().find(|ancestor| path.starts_with(ancestor))?;
+    }
+    (shared.is_absolute() && shared != Path::new("/")).then(|| shared.to_path_buf())
 }
 
 #[cfg(test)]

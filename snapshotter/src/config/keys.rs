@@ -189,6 +189,7 @@ impl Keys {
     }
 }
 
+/// Checks the keys of `table` against [`KEYS`], recursively. `prefix` is the dotted path of the table.
 fn walk(prefix: &str, table: &Table, warnings: &mut Vec<String>) -> Result<(), ConfigError> {
     for (key, value) in table {
         let path = if prefix.is_empty() {

@@ -25,7 +25,10 @@ const V6_BLOCK_SIZE: u64 = 4096;
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
     /// The file does not exist.
-    #[error("there is neither image/image.boot nor image.boot in {}: remove the image and pull it again", in_dir.display())]
+    #[error(
+        "there is neither image/image.boot nor image.boot in {}: remove the image and pull it again",
+        in_dir.display()
+    )]
     Missing {
         /// The directory that was searched.
         in_dir: PathBuf,

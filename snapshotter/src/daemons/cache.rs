@@ -142,7 +142,8 @@ impl CacheReports {
         loop {
             match self.report_changes(daemon).await {
                 Ok(()) => {
-                    (delay, warned) = (RETRY_DELAYS.0, false);
+                    delay = RETRY_DELAYS.0;
+                    warned = false;
                     let change = async {
                         tokio::select! {
                             changed = unreported.changed() => changed,
@@ -155,7 +156,11 @@ impl CacheReports {
                     daemon.lock().reported = Reported::default();
                     // Shorter failures are part of every failover.
                     if delay == RETRY_DELAYS.1 && daemon.alive() && !std::mem::replace(&mut warned, true) {
-                        tracing::warn!(daemon = daemon.name, %error, "cannot tell nydusd which images are in use; retrying");
+                        tracing::warn!(
+                            daemon = daemon.name,
+                            %error,
+                            "cannot tell nydusd which images are in use; retrying"
+                        );
                     }
                     tokio::select! {
                         () = tokio::time::sleep(delay) => delay = (delay * 2).min(RETRY_DELAYS.1),

@@ -166,30 +166,7 @@ impl Daemon {
         }
         private_directory(&settings.work_dir)?;
 
-        let mut launch = Launch::new(program, &self.mountpoint);
-        launch.log_level(&settings.log_level);
-        if let Scope::One(image) = self.serves {
-            let found = bootstrap::find(&layout.upper(image))?;
-            launch.image(&found.path, &layout.image_config(&self.name, image));
-        }
-        let command = launch.command();
-        // At shutdown systemd spares processes whose name starts with `@`. nydusd exits once the containers that read
-        // through it have exited and its mount is gone.
-        let mut name = std::ffi::OsString::from("@");
-        name.push(program);
-        command.arg0(name);
-        if let Some(threads) = settings.threads {
-            command.arg("--thread-num").arg(threads.to_string());
-        }
-        let source = format!("{}/api/v1/daemons/{}/backend", layout.own_socket().display(), self.name);
-        command.env(BACKEND_SOURCE, source);
-        for variable in activation::VARIABLES {
-            command.env_remove(variable);
-        }
-        match settings.recovery {
-            Recovery::Restart => command.env(failover::VARIABLE, failover::ON),
-            Recovery::None => command.env_remove(failover::VARIABLE),
-        };
+        let launch = self.launch(program, layout, settings)?;
 
         let service = Service {
             socket: &self.socket,
@@ -220,6 +197,35 @@ impl Daemon {
             tracing::debug!(pid, ?ended, "nydusd stopped");
         });
         Ok(())
+    }
+
+    /// Returns nydusd's command line and environment.
+    fn launch(&self, program: &Path, layout: &Layout, settings: &Settings) -> Result<Launch, ServeError> {
+        let mut launch = Launch::new(program, &self.mountpoint);
+        launch.log_level(&settings.log_level);
+        if let Scope::One(image) = self.serves {
+            let found = bootstrap::find(&layout.upper(image))?;
+            launch.image(&found.path, &layout.image_config(&self.name, image));
+        }
+        let command = launch.command();
+        // At shutdown systemd spares processes whose name starts with `@`. nydusd exits once the containers that read
+        // through it have exited and its mount is gone.
+        let mut name = std::ffi::OsString::from("@");
+        name.push(program);
+        command.arg0(name);
+        if let Some(threads) = settings.threads {
+            command.arg("--thread-num").arg(threads.to_string());
+        }
+        let source = format!("{}/api/v1/daemons/{}/backend", layout.own_socket().display(), self.name);
+        command.env(BACKEND_SOURCE, source);
+        for variable in activation::VARIABLES {
+            command.env_remove(variable);
+        }
+        match settings.recovery {
+            Recovery::Restart => command.env(failover::VARIABLE, failover::ON),
+            Recovery::None => command.env_remove(failover::VARIABLE),
+        };
+        Ok(launch)
     }
 
     /// Stops an unused daemon and removes its mount. The caller holds its `op_lock`.
@@ -321,7 +327,8 @@ impl Daemon {
                     tracing::error!(
                         daemon = self.name,
                         images = ?lost,
-                        "the new nydusd cannot open these images: their containers get I/O errors while it retries, see its log"
+                        "the new nydusd cannot open these images: their containers get I/O errors while it \
+                         retries, see its log"
                     );
                 } else if known != Some(process) && !upgraded {
                     tracing::warn!(
@@ -332,6 +339,8 @@ impl Daemon {
                 }
                 return true;
             }
+
+            // The timeout does not run while a holder answers and has no serving nydusd yet.
             if status.is_some() && process.is_none() {
                 unresponsive_since = None;
             } else if unresponsive_since
@@ -398,9 +407,10 @@ impl Daemon {
 
     /// Whether the daemon runs a different file than `program`. A wrapper script is compared by version only.
     pub(super) async fn is_another_build(&self, program: &Path) -> bool {
-        let (Some(pid), program) = (self.server().await, program.to_owned()) else {
+        let Some(pid) = self.server().await else {
             return true;
         };
+        let program = program.to_owned();
         let compared = blocking::spawn(move || {
             let mut magic = [0; 2];
             fs::File::open(&program)?.read_exact(&mut magic)?;

@@ -26,13 +26,14 @@ struct SkippedLayer {
     chunks: Option<String>,
 }
 
-/// Blocks.
+/// Returns the blobs that can replace those of the snapshot `record` and its ancestors. Blocks.
 pub(super) fn of(meta: &Meta, layout: &Layout, record: &Record) -> Result<Equivalents, SnapshotError> {
     if labels::content(&record.labels) != Content::Indexed {
         return Ok(Equivalents::new());
     }
     let below = meta.ancestors(&record.parent)?;
     let snapshots = Vec::from_iter(below.iter().rev().map(|(_, below)| below).chain([record]));
+
     let mut listed = BTreeSet::new();
     let mut digests = vec![BTreeSet::new(); snapshots.len()];
     let mut is_converted = false;
@@ -45,52 +46,54 @@ pub(super) fn of(meta: &Meta, layout: &Layout, record: &Record) -> Result<Equiva
         let layers = skipped_layers(layout, snapshot.id)?;
         is_converted = layers.len() == top + 1 && layers[top].claim.is_none();
         let repositories = meta.repositories(snapshot.id)?;
-        for (
-            position,
-            SkippedLayer {
+        for (position, layer) in (0..=top).zip(layers) {
+            let SkippedLayer {
                 digest,
                 size,
                 chunks,
                 claim,
-            },
-        ) in (0..=top).zip(layers)
-        {
+            } = layer;
+            let blob_in = |repository| LayerBlob {
+                position,
+                digest: digest.clone(),
+                size,
+                repository,
+            };
             // A copy of the image in another repository may lack what is attached to it.
-            for copy in repositories.iter().filter(|_| chunks.is_some() || claim.is_none()) {
-                listed.insert(LayerBlob {
-                    position,
-                    digest: digest.clone(),
-                    size,
-                    repository: Some(copy.name.clone()),
-                });
+            if chunks.is_some() || claim.is_none() {
+                for copy in &repositories {
+                    listed.insert(blob_in(Some(copy.name.clone())));
+                }
             }
             // The signature ties the chunks to this layer, so the image may read it in the content store.
             if chunks.is_some() {
-                listed.insert(LayerBlob {
-                    position,
-                    digest: digest.clone(),
-                    size,
-                    repository: None,
-                });
+                listed.insert(blob_in(None));
             }
             digests[position].extend(chunks);
-            listed.insert(LayerBlob {
-                position,
-                digest,
-                size,
-                repository: Some(name_of(&image)),
-            });
+            listed.insert(blob_in(Some(name_of(&image))));
         }
     }
+
     listed.retain(|blob| blob.position < digests.len());
     for blob in &listed {
         digests[blob.position].insert(blob.digest.clone());
     }
+
     // An attached Nydus image does not say from which layer each of its blobs was made.
     let converted = meta
         .instance(record.id)?
         .filter(|_| is_converted)
         .and_then(|instance| instance.blobs);
+    Ok(by_repository(listed, &digests, converted))
+}
+
+/// Groups the `listed` blobs by repository. Each replaces the other `digests` of its position, and all `converted`
+/// blobs.
+fn by_repository(
+    listed: BTreeSet<LayerBlob>,
+    digests: &[BTreeSet<String>],
+    converted: Option<Vec<String>>,
+) -> Equivalents {
     let mut found = Equivalents::new();
     for LayerBlob {
         position,
@@ -109,7 +112,7 @@ pub(super) fn of(meta: &Meta, layout: &Layout, record: &Record) -> Result<Equiva
             });
         }
     }
-    Ok(found)
+    found
 }
 
 fn skipped_layers(layout: &Layout, id: u64) -> Result<Vec<SkippedLayer>, SnapshotError> {

@@ -92,19 +92,23 @@ impl ErofsMounts {
             Ok(_) => return Ok(None),
             Err(error) => Err(error),
         };
-        let lower = lower.map_err(|error| self.log_refusal(image, error.to_string())).ok();
-        Ok(lower.map(|(owner, directory)| {
-            (
-                owner,
-                Lower {
+        match lower {
+            Ok((owner, directory)) => {
+                let lower = Lower {
                     directory,
                     xino: !self.has_small_inode_numbers,
                     empty: None,
-                },
-            )
-        }))
+                };
+                Ok(Some((owner, lower)))
+            }
+            Err(error) => {
+                self.log_refusal(image, error.to_string());
+                Ok(None)
+            }
+        }
     }
 
+    /// Returns whether the image is mounted as EROFS at `target`, and has it mounted if possible.
     /// Asks nydusd, which knows whether the files are still good. An existing mount needs no answer.
     async fn has_erofs(
         &self,

@@ -119,38 +119,46 @@ impl Locations {
                 sections.push(json!({"type": "localfs", "config": table, "blobs": blobs, "equivalents": layers}));
             }
             sections.extend(this.local_section(&record, equivalents.remove(&None).unwrap_or_default())?);
-            let mounted = this.meta.instance(record.id)?.map_or_else(
-                || labels::reference(&record.labels),
-                |instance| instance.image?.parse().ok(),
-            );
-            let mounted = mounted.as_ref().map(name_of).filter(|_| !this.template.has_store());
-            for RemoteSource {
-                reference, mut blobs, ..
-            } in this.trusted_remotes(&record)?
-            {
-                let repository = Some(name_of(&reference));
-                let equivalents = equivalents.remove(&repository).unwrap_or_default();
-                if repository == mounted {
-                    if equivalents.is_empty() {
-                        continue;
-                    }
-                    blobs = Some(Vec::new());
-                } else if let Some(blobs) = &mut blobs {
-                    blobs.extend(equivalents.iter().map(|layer| layer.blob.clone()));
-                }
-                let mut template = this.template_for(&reference);
-                template::remove_credential(&mut template);
-                sections.push(json!({
-                    "type": "registry",
-                    "config": template.backend_table(),
-                    "blobs": blobs,
-                    "repository": repository,
-                    "equivalents": equivalents,
-                }));
-            }
+            sections.extend(this.registry_sections(&record, equivalents)?);
             Ok(sections)
         })
         .await
+    }
+
+    /// Returns a backend section, without a credential, for each trusted repository of an image. The repository that it
+    /// is mounted from is listed only for its equivalents. Blocks.
+    fn registry_sections(&self, record: &Record, mut equivalents: equivalents::Equivalents) -> Result<Vec<Value>> {
+        let mut sections = Vec::new();
+        let mounted = self.meta.instance(record.id)?.map_or_else(
+            || labels::reference(&record.labels),
+            |instance| instance.image?.parse().ok(),
+        );
+        let mounted = mounted.as_ref().map(name_of).filter(|_| !self.template.has_store());
+        for RemoteSource {
+            reference, mut blobs, ..
+        } in self.trusted_remotes(record)?
+        {
+            let repository = Some(name_of(&reference));
+            let equivalents = equivalents.remove(&repository).unwrap_or_default();
+            if repository == mounted {
+                if equivalents.is_empty() {
+                    continue;
+                }
+                blobs = Some(Vec::new());
+            } else if let Some(blobs) = &mut blobs {
+                blobs.extend(equivalents.iter().map(|layer| layer.blob.clone()));
+            }
+            let mut template = self.template_for(&reference);
+            template::remove_credential(&mut template);
+            sections.push(json!({
+                "type": "registry",
+                "config": template.backend_table(),
+                "blobs": blobs,
+                "repository": repository,
+                "equivalents": equivalents,
+            }));
+        }
+        Ok(sections)
     }
 
     /// Returns the section of containerd's content store, if that has blobs of the image, or some of these
@@ -228,10 +236,9 @@ impl Locations {
             for Repository { name, secret, .. } in repositories {
                 if let Some(known) = remotes.iter_mut().find(|known| name_of(&known.reference) == name) {
                     known.secret = known.secret.take().or(secret);
-                    known
-                        .blobs
-                        .iter_mut()
-                        .for_each(|known| known.extend(blobs.iter().flatten().cloned()));
+                    if let Some(shared) = &mut known.blobs {
+                        shared.extend(blobs.iter().flatten().cloned());
+                    }
                 } else {
                     let invalid = |error| SnapshotError::Image(format!("invalid recorded repository: {error}"));
                     remotes.push(RemoteSource {

@@ -37,7 +37,8 @@ impl Process {
 
 /// Whether there is a nydusd with this API socket, or a holder that starts one.
 pub(super) fn serves(socket: &Path) -> bool {
-    let (socket, holder) = (socket.as_os_str().as_bytes(), holder_socket(socket));
+    let holder = holder_socket(socket);
+    let socket = socket.as_os_str().as_bytes();
     let is_match = |line: &[u8]| {
         let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
         words.windows(2).any(|pair| match pair {

@@ -142,7 +142,7 @@ impl Routes {
         blocking::spawn(move || routes.open(template, &record.labels, Some(&record), options)).await?
     }
 
-    /// Blocks.
+    /// Opens a route that renews its credential and, for a `snapshot`, falls back to its other sources. Blocks.
     fn open(
         self: Arc<Self>,
         template: Template,
@@ -171,6 +171,7 @@ impl Routes {
             earlier.as_deref(),
         )?;
         let filled = Template::parse(&filled.text)?;
+
         let reference = labels::reference(labels);
         let own = move |_: &Self| Ok(RemoteSource::of(reference.clone().context("its labels name no image")?));
         let in_use = backend_source::credential(&json!({"config": filled.backend_table()})).ok();
@@ -191,13 +192,13 @@ impl Routes {
                 }
             });
         }
-        Ok(Route::to(
-            &filled.resolve_any()?.config.backend,
-            RouteOptions {
-                renewal: Some(renewal),
-                ..options
-            },
-        )?)
+
+        let resolved = filled.resolve_any()?;
+        let options = RouteOptions {
+            renewal: Some(renewal),
+            ..options
+        };
+        Ok(Route::to(&resolved.config.backend, options)?)
     }
 
     fn credentials_of(self: Arc<Self>, record: Record, repository: String) -> CredentialSource {

@@ -86,18 +86,8 @@ pub fn fill(
     template.set_work_dir(work_dir);
     // nydusd's default would fetch whole images; the tools that write templates rely on this override.
     template.default_prefetch_all(false);
-    match labels::complete_after(labels) {
-        None => {}
-        Some(Ok(seconds)) => template.set_complete_after(seconds),
-        Some(Err(value)) => {
-            tracing::warn!(
-                image,
-                label = labels::COMPLETE_AFTER,
-                value,
-                "label ignored: give seconds, or `never`"
-            );
-        }
-    }
+    apply_complete_after(&mut template, image, labels);
+
     if template.backend_type() == Some(BackendKind::Registry) {
         let text = layer.image.clone().ok_or(ConfigureError::NoReference)?;
         let bad = |why: String| ConfigureError::BadReference {
@@ -117,11 +107,27 @@ pub fn fill(
         let earlier = earlier.filter(|before| foreign.as_ref() != Some(&credential_fields(before)));
         authenticate(&mut template, secret.as_ref(), &reference, keychain, earlier.as_ref());
     }
+
     template.resolve_any()?.config.ready_to_mount()?;
     Ok(ImageConfig {
         text: template.to_json(),
         image: layer.image,
     })
+}
+
+fn apply_complete_after(template: &mut Template, image: u64, labels: &Labels) {
+    match labels::complete_after(labels) {
+        None => {}
+        Some(Ok(seconds)) => template.set_complete_after(seconds),
+        Some(Err(value)) => {
+            tracing::warn!(
+                image,
+                label = labels::COMPLETE_AFTER,
+                value,
+                "label ignored: give seconds, or `never`"
+            );
+        }
+    }
 }
 
 /// Points the backend section at the repository of `image`. Removes and returns the template's credential if it is for
@@ -175,7 +181,9 @@ pub(crate) fn with_registry_backend(template: &Template) -> Result<Template, Con
 
 /// Removes the credential of the backend section.
 pub(crate) fn remove_credential(template: &mut Template) {
-    CREDENTIAL_KEYS.iter().for_each(|key| template.remove_backend(key));
+    for key in &CREDENTIAL_KEYS {
+        template.remove_backend(key);
+    }
 }
 
 fn authenticate(

@@ -49,6 +49,7 @@ pub(super) fn has_host_table(content: &str) -> bool {
         .is_ok_and(|file| file.contains_key("host"))
 }
 
+/// Parses the settings of one host in a `hosts.toml` of `folder`.
 fn section(address: &str, table: &dyn TableLike, folder: &Path) -> Result<Section> {
     let flag =
         |key| get(table, key).map(|item| item.as_bool().with_context(|| format!("`{key}` must be true or false")));
@@ -76,6 +77,12 @@ fn section(address: &str, table: &dyn TableLike, folder: &Path) -> Result<Sectio
     host.has_either_scheme = root.starts_with("http:") && has_tls_settings && !has_port_80;
     host.root = Some(root);
 
+    set_capabilities(&mut host, table)?;
+    Ok(Section { host, files })
+}
+
+/// Applies a section's `capabilities`. Without any, the host keeps its defaults.
+fn set_capabilities(host: &mut Host, table: &dyn TableLike) -> Result<()> {
     let capabilities = strings(get(table, "capabilities")).context("`capabilities` must be a list of strings")?;
     if !capabilities.is_empty() {
         let has = |wanted| {
@@ -90,7 +97,7 @@ fn section(address: &str, table: &dyn TableLike, folder: &Path) -> Result<Sectio
         let is_known = ["pull", "resolve", "push", "referrers"].contains(&&*capability.to_ascii_lowercase());
         ensure!(is_known, "the capability {capability:?} is unknown");
     }
-    Ok(Section { host, files })
+    Ok(())
 }
 
 /// Returns scheme, host, port and path of an address, without a slash at the end.

@@ -153,6 +153,7 @@ impl Survey {
         }
     }
 
+    /// Returns the hosts of the registry `name`, and whether it has neither a `host` table nor hosts kept from before.
     fn read_folder(&mut self, folder: &Path, name: &str) -> (Vec<Host>, bool) {
         let path = folder.join("hosts.toml");
         self.watch(&path);
@@ -193,6 +194,7 @@ impl Survey {
         (hosts, kept == 0 && !section::has_host_table(&content))
     }
 
+    /// Adds the hosts of CRI's `registry.mirrors` and `registry.configs` for the registries that have none yet.
     fn read_older_settings(&mut self, cri: &Cri) {
         if self.hosts.registries.contains_key(DEFAULT) {
             return;
@@ -204,13 +206,8 @@ impl Survey {
             .map(|(name, _)| name);
         for name in cri.mirrors.keys().chain(with_tls) {
             let mut hosts = Vec::new();
-            for address in cri
-                .mirrors
-                .get(name)
-                .or(cri.mirrors.get("*"))
-                .iter()
-                .flat_map(|mirrors| &mirrors.endpoint)
-            {
+            let mirrors = cri.mirrors.get(name).or(cri.mirrors.get("*"));
+            for address in mirrors.iter().flat_map(|mirrors| &mirrors.endpoint) {
                 match endpoint(address) {
                     Ok(host) => hosts.push(host),
                     Err(error) => {
@@ -234,7 +231,9 @@ impl Survey {
 
     fn load(&mut self, Section { mut host, files }: Section) -> Host {
         for file in files {
-            file.paths().iter().for_each(|path| self.watch(path));
+            for path in file.paths().iter() {
+                self.watch(path);
+            }
             let added = match &file {
                 CertificateFile::Authority(path) => {
                     self.bundle(path).map(|name| host.certificates.authorities.push(name))

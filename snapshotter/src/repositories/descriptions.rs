@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use nydus_containerd::Status;
 use nydus_rafs::Digest;
-use nydus_registry::image::{Configuration, Manifest};
+use nydus_registry::image::{Configuration, Descriptor, Manifest};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -114,6 +114,7 @@ pub(crate) async fn read(containerd: &Containerd, namespace: &str, digest: &str)
                 .map(|child| child.digest)
                 .filter(|digest| !digest.is_empty()),
         );
+
         let Some(config) = config.filter(|config| !config.digest.is_empty()) else {
             continue;
         };
@@ -130,42 +131,60 @@ pub(crate) async fn read(containerd: &Containerd, namespace: &str, digest: &str)
         let is_image = IMAGE_CONFIGS.contains(&config.media_type.as_str());
         let room = MAX_LAYERS - found.len();
         is_unreadable |= is_image && (diff_ids.len() != layers.len() || layers.len() > room);
-        let Labelled { config } = parse(&config.digest, &bytes).unwrap_or_default();
-        let shortened = |text: &str| Arc::from(format!("{text:.MAX_LABEL$}"));
-        let label = config
-            .and_then(|config| config.labels?.complete_after)
-            .as_deref()
-            .map(shortened);
+
+        let label = complete_after_label(&config.digest, &bytes);
         diff_ids.truncate(room);
-        let chain_ids = chain(diff_ids.clone());
-        let mut parent = None;
-        for ((layer, chain_id), diff_id) in layers.into_iter().zip(chain_ids).zip(diff_ids) {
-            let mut annotations = layer.annotations;
-            annotations.remove(labels::STARGZ_LAYER);
-            let content = labels::content(&annotations);
-            let complete_after = match content {
-                Content::Bootstrap => annotations.get(labels::COMPLETE_AFTER).map(|text| shortened(text)),
-                _ => label.clone(),
-            };
-            found.push(Description {
-                manifest: digest.clone(),
-                parent: parent.replace(chain_id.clone()),
-                chain_id,
-                diff_id,
-                content,
-                is_nydus_blob: layer.media_type == NYDUS_BLOB,
-                blob: labels::hex_of(&layer.digest),
-                size: layer.size,
-                complete_after,
-                toc: labels::toc_digest(&annotations),
-                named_repository: labels::reference(&annotations).as_ref().map(name_of),
-            });
-        }
+        found.extend(describe(&digest, layers, diff_ids, label));
     }
     Ok(Described {
         layers: found.into(),
         is_unreadable: is_unreadable || !waiting.is_empty(),
     })
+}
+
+/// Describes the layers of one manifest. `label` is its image's value of [`COMPLETE_AFTER`].
+fn describe(
+    manifest: &str,
+    layers: Vec<Descriptor>,
+    diff_ids: Vec<String>,
+    label: Option<Arc<str>>,
+) -> Vec<Description> {
+    let mut found = Vec::new();
+    let chain_ids = chain(diff_ids.clone());
+    let mut parent = None;
+    for ((layer, chain_id), diff_id) in layers.into_iter().zip(chain_ids).zip(diff_ids) {
+        let mut annotations = layer.annotations;
+        annotations.remove(labels::STARGZ_LAYER);
+        let content = labels::content(&annotations);
+        let complete_after = match content {
+            Content::Bootstrap => annotations.get(labels::COMPLETE_AFTER).map(|text| shortened(text)),
+            _ => label.clone(),
+        };
+        found.push(Description {
+            manifest: manifest.to_owned(),
+            parent: parent.replace(chain_id.clone()),
+            chain_id,
+            diff_id,
+            content,
+            is_nydus_blob: layer.media_type == NYDUS_BLOB,
+            blob: labels::hex_of(&layer.digest),
+            size: layer.size,
+            complete_after,
+            toc: labels::toc_digest(&annotations),
+            named_repository: labels::reference(&annotations).as_ref().map(name_of),
+        });
+    }
+    found
+}
+
+/// Returns the label [`COMPLETE_AFTER`] of an image's configuration.
+fn complete_after_label(digest: &str, bytes: &[u8]) -> Option<Arc<str>> {
+    let Labelled { config } = parse(digest, bytes).unwrap_or_default();
+    config?.labels?.complete_after.as_deref().map(shortened)
+}
+
+fn shortened(text: &str) -> Arc<str> {
+    Arc::from(format!("{text:.MAX_LABEL$}"))
 }
 
 fn parse<T: DeserializeOwned>(digest: &str, bytes: &[u8]) -> Option<T> {

@@ -136,6 +136,8 @@ impl Repositories {
         let containerd = self.containerd().await?;
         let records = containerd.images().await?;
         self.listings.progress.send_replace(());
+
+        // CRI also records each image under its ID. That record counts only if the image has no other name.
         let is_id = |image: &Image| image.name.starts_with("sha256:");
         let named: HashSet<_> = records
             .iter()
@@ -149,6 +151,7 @@ impl Repositories {
         );
         let current: HashSet<&Target> = listed.iter().map(|image| &image.target).collect();
         described.retain(|target, _| current.contains(target));
+
         let mut images = Vec::new();
         for Image { name, target } in listed {
             let mut found = described.get(target).cloned().unwrap_or_default();

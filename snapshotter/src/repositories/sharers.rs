@@ -20,6 +20,7 @@ impl Repositories {
         for snapshot in snapshots {
             by_chain.entry(&snapshot.chain).or_default().push(snapshot);
         }
+
         let mut found: HashMap<u64, Sharers> = HashMap::new();
         for image in images {
             let mut unrecorded = Vec::new();
@@ -29,15 +30,7 @@ impl Repositories {
                 for (position, layer) in layers.iter().enumerate() {
                     for snapshot in by_chain.get(&*layer.chain_id).into_iter().flatten() {
                         if top == Some(position) {
-                            let label = layer.complete_after.as_deref().map(str::to_owned);
-                            let is_known = [&snapshot.sharers]
-                                .into_iter()
-                                .chain(found.get(&snapshot.id))
-                                .any(|known| known.complete_after.contains(&label));
-                            if !is_known {
-                                warn_of_invalid_label(image, layer);
-                            }
-                            found.entry(snapshot.id).or_default().complete_after.insert(label);
+                            add_complete_after(&mut found, snapshot, image, layer);
                         }
                         let shared = &layers[..=position];
                         let is_recorded = || blobs(shared, repository.as_ref()).is_subset(&snapshot.sharers.blobs);
@@ -51,6 +44,7 @@ impl Repositories {
             if unrecorded.is_empty() {
                 continue;
             }
+
             let labels = containerd.labels(&image.target.namespace, &image.target.digest).await?;
             let is_pulled = image
                 .name
@@ -67,26 +61,50 @@ impl Repositories {
             }
         }
 
-        let mut changed = Vec::new();
-        for snapshot in snapshots {
-            let Some(mut now) = found.remove(&snapshot.id) else {
-                continue;
-            };
-            let before = &snapshot.sharers;
-            // Containers outlive the records of their images.
-            now.blobs.extend(before.blobs.iter().cloned());
-            if now.complete_after.is_empty() {
-                now.complete_after.clone_from(&before.complete_after);
-            }
-            if now != *before {
-                changed.push((snapshot.id, now));
-            }
-        }
+        let changed = changed_sharers(snapshots, found);
         if !changed.is_empty() {
-            self.blocking(move |meta| meta.set_sharers(&changed)).await?;
+            self.with_meta(move |meta| meta.set_sharers(&changed)).await?;
         }
         Ok(())
     }
+}
+
+/// Notes an image's `complete_after` for its topmost lazy snapshot. An invalid value is logged only when it is new.
+fn add_complete_after(
+    found: &mut HashMap<u64, Sharers>,
+    snapshot: &LazySnapshot,
+    image: &ScannedImage,
+    layer: &Description,
+) {
+    let label = layer.complete_after.as_deref().map(str::to_owned);
+    let is_known = [&snapshot.sharers]
+        .into_iter()
+        .chain(found.get(&snapshot.id))
+        .any(|known| known.complete_after.contains(&label));
+    if !is_known {
+        warn_of_invalid_label(image, layer);
+    }
+    found.entry(snapshot.id).or_default().complete_after.insert(label);
+}
+
+/// Merges what a scan has `found` with the recorded sharers, and returns those that differ, by snapshot.
+fn changed_sharers(snapshots: &[LazySnapshot], mut found: HashMap<u64, Sharers>) -> Vec<(u64, Sharers)> {
+    let mut changed = Vec::new();
+    for snapshot in snapshots {
+        let Some(mut now) = found.remove(&snapshot.id) else {
+            continue;
+        };
+        let before = &snapshot.sharers;
+        // Containers outlive the records of their images.
+        now.blobs.extend(before.blobs.iter().cloned());
+        if now.complete_after.is_empty() {
+            now.complete_after.clone_from(&before.complete_after);
+        }
+        if now != *before {
+            changed.push((snapshot.id, now));
+        }
+    }
+    changed
 }
 
 fn warn_of_invalid_label(image: &ScannedImage, layer: &Description) {

@@ -52,12 +52,13 @@ pub(super) struct Admission {
 struct Unproved {
     link: Link,
     parent: Option<Link>,
-    claim: Claim,
+    claim: UnprovedKind,
     /// That of a check which it has failed.
     verdict: Option<Verdict>,
 }
 
-enum Claim {
+/// How a layer became lazy without a check of its diff ID.
+enum UnprovedKind {
     Estargz,
     Detected(Detected),
     /// With the IDs of the keys.
@@ -95,21 +96,21 @@ impl Admission {
                 self.confirm_repository(link, images).await?;
             }
         }
+
         let mut outcome = Ok(false);
         for layer in layers {
             let parties = self
                 .parties(&layer, images.as_deref().unwrap_or_default(), namespace)
                 .await?;
             let testimony = parties.testimony(&images, namespace);
-            let verdict = match (
-                decide(layer.claim.basis(), layer.verdict.as_ref(), testimony),
-                &layer.verdict,
-            ) {
+            let decision = decide(layer.claim.basis(), layer.verdict.as_ref(), testimony);
+            let verdict = match (decision, &layer.verdict) {
                 (Decision::Admit, _) => continue,
                 (Decision::Check, _) => self.check(&layer, &parties, testimony).await?,
                 (Decision::Refuse, Some(verdict)) => verdict.clone(),
                 (Decision::Refuse, None) => {
-                    let fault = "has no chunk digests, and may be used from two registries; convert the image with nydusify, or use it from one:";
+                    let fault = "has no chunk digests, and may be used from two registries; convert the image \
+                         with nydusify, or use it from one:";
                     return Err(SnapshotError::Image(refusal(&layer.link, &parties, fault)));
                 }
                 (Decision::Unpack, _) => return self.unpack(namespace, layer).await.map(|()| true),
@@ -145,16 +146,16 @@ impl Admission {
             } else if link.content() == Content::Bootstrap {
                 let outline = self.daemons.locations().outline(record.id);
                 let are_layers = || outline.layers.iter().all(|blob| lineage::has_layer(below, blob));
-                outline.is_unverified.then(|| Claim::RawTars {
+                outline.is_unverified.then(|| UnprovedKind::RawTars {
                     are_layers: are_layers(),
                 })
             } else if !labels::is_skipped(&record.labels) {
-                Some(Claim::Estargz)
+                Some(UnprovedKind::Estargz)
             } else if let Some(detected) = plain::detected(&self.layout, record)? {
-                Some(Claim::Detected(detected))
+                Some(UnprovedKind::Detected(detected))
             } else {
                 let removed = self.plain.removed_keys(record.id)?;
-                (!removed.is_empty()).then_some(Claim::SignedByRemoved(removed))
+                (!removed.is_empty()).then_some(UnprovedKind::SignedByRemoved(removed))
             };
             layers.extend(claim.map(|claim| Unproved {
                 link: link.clone(),
@@ -174,18 +175,18 @@ impl Admission {
     ) -> Result<Parties<'i>> {
         let record = &layer.link.record;
         let first = match layer.claim {
-            Claim::RawTars { .. } => self.first_repository(record).await?,
+            UnprovedKind::RawTars { .. } => self.first_repository(record).await?,
             _ => None,
         };
         let mut parties = Parties::default();
         for (image, described) in holders(images, &layer.link.chain_id) {
             let agrees = match (&layer.claim, &first) {
-                (Claim::Estargz, _) => layer.is_same_estargz(described),
-                (Claim::Detected(detected), _) => layer.is_same_detected(detected, image, described),
-                (Claim::RawTars { .. }, Some(first)) if is_in(namespace, name(image)) => {
+                (UnprovedKind::Estargz, _) => layer.is_same_estargz(described),
+                (UnprovedKind::Detected(detected), _) => layer.is_same_detected(detected, image, described),
+                (UnprovedKind::RawTars { .. }, Some(first)) if is_in(namespace, name(image)) => {
                     !self.is_of_other_registry(image, first, record.id).await?
                 }
-                (Claim::RawTars { .. } | Claim::SignedByRemoved(_), _) => true,
+                (UnprovedKind::RawTars { .. } | UnprovedKind::SignedByRemoved(_), _) => true,
             };
             let side = if agrees {
                 &mut parties.agreeing
@@ -239,7 +240,7 @@ impl Admission {
     async fn check(&self, layer: &Unproved, parties: &Parties<'_>, testimony: Testimony) -> Result<Verdict> {
         let record = &layer.link.record;
         let why = match (&layer.claim, testimony) {
-            (Claim::SignedByRemoved(keys), _) => {
+            (UnprovedKind::SignedByRemoved(keys), _) => {
                 if self.plain.is_signed_again(record).await {
                     return Ok(Verdict::Matches);
                 }
@@ -340,7 +341,7 @@ impl Admission {
     }
 }
 
-impl Claim {
+impl UnprovedKind {
     fn basis(&self) -> Basis {
         match self {
             Self::Estargz | Self::Detected(_) => Basis::Image,

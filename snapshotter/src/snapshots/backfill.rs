@@ -46,7 +46,8 @@ impl Backfill {
             {
                 tracing::warn!(
                     error = text::report(&*error),
-                    "cannot fetch a skipped layer for a runtime handler with a snapshotter of its own; retrying, or remove the image and pull it again"
+                    "cannot fetch a skipped layer for a runtime handler with a snapshotter of its own; retrying, \
+                     or remove the image and pull it again"
                 );
                 tokio::select! {
                     Ok(()) = changes.changed() => {}
@@ -89,6 +90,7 @@ impl Backfill {
         outcome
     }
 
+    /// Fetches a skipped layer into the content store, where another runtime handler's snapshotter can unpack it.
     async fn backfill_layer(
         &self,
         containerd: &Containerd,

@@ -147,6 +147,7 @@ impl Bases {
         }
     }
 
+    /// Downloads the lazy layers on which an ordinary image stands.
     /// Does nothing for an image that was removed, has never had a registry, or is meant to be lazy.
     async fn fetch(&self, containerd: &Containerd, base: &Base, is_first_try: bool) -> Result<()> {
         let _turn = self
@@ -252,7 +253,11 @@ impl Bases {
             // An attached Nydus image is compared with the layers when another image first starts on it.
             Ok(()) => self.is_detected(top).await?,
             Err(error) if error.downcast_ref().is_some_and(is_lost) => {
-                tracing::info!(image = %base.image, error = text::report(&*error), "an image's own layers replace the lost blobs of its base");
+                tracing::info!(
+                    image = %base.image,
+                    error = text::report(&*error),
+                    "an image's own layers replace the lost blobs of its base"
+                );
                 true
             }
             Err(error) => return Err(error),

@@ -154,7 +154,9 @@ impl Cache {
             }
         });
         let earlier = lock(&self.retries).replace(retries.abort_handle());
-        earlier.iter().for_each(AbortHandle::abort);
+        if let Some(earlier) = earlier {
+            earlier.abort();
+        }
         if tokio::time::timeout_at((open_since + RECLAIM_TIMEOUT).into(), retries)
             .await
             .is_err()
@@ -179,10 +181,13 @@ impl Cache {
             if !self.exclusive && garbage.is_empty() {
                 return Vec::new();
             }
+
             let mut remaining = HashSet::new();
             for files in self.blobs() {
                 let blob = files.blob.as_str();
-                if in_use.contains(blob) || !files.is_named_by_digest() || !(self.exclusive || garbage.contains(blob)) {
+                // In a directory that others use too, only the blobs that are recorded as garbage may go.
+                let is_ours = self.exclusive || garbage.contains(blob);
+                if in_use.contains(blob) || !files.is_named_by_digest() || !is_ours {
                     continue;
                 }
                 match files.remove() {

@@ -221,7 +221,9 @@ impl Directories {
         if let Some(error) = failed {
             return Err(SnapshotError::io("reading", &snapshots)(error));
         }
-        trash.iter().for_each(|path| remove_or_warn(path));
+        for path in &trash {
+            remove_or_warn(path);
+        }
         Ok(())
     }
 }

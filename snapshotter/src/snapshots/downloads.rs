@@ -175,6 +175,7 @@ impl Downloads {
             .await
     }
 
+    /// Puts a blob among a snapshot's downloads: from a file of `stored` if one has it, and otherwise over `route`.
     async fn download_blob(
         &self,
         route: &Route,
@@ -192,6 +193,7 @@ impl Downloads {
         {
             return Ok(());
         }
+
         let scratch = TempBootstrap::new(&self.layout.index())?;
         let path = scratch.path().join(&blob);
         let is_indexed = labels::content(&top.labels) == Content::Indexed;
@@ -210,6 +212,7 @@ impl Downloads {
             }
             fetched => fetched?,
         }
+
         let keep = move || {
             private::create_dir(&directory)?;
             fs::rename(path, directory.join(blob))?;

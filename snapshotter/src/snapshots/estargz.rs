@@ -145,6 +145,7 @@ impl Indexer {
                 path: toc.clone(),
                 source,
             })?;
+
             let mut command = tokio::process::Command::new(builder);
             command.args([
                 "create",
@@ -169,6 +170,7 @@ impl Indexer {
                 .stdin(Stdio::null())
                 .stdout(Stdio::null())
                 .kill_on_drop(true);
+
             let output = command.output().await.map_err(|source| IndexError::Io {
                 path: builder.clone(),
                 source,

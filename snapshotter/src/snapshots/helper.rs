@@ -32,17 +32,19 @@ pub(super) fn through_helper(
     let unmounted = || SnapshotError::Unavailable(format!("image {image} was unmounted meanwhile: try again"));
     let instance = meta.instance(image)?.ok_or_else(unmounted)?;
     let config = Template::load(&layout.image_config(&instance.daemon, image)).and_then(|it| it.resolve_any());
-    // Without secrets: containerd shows the options of a mount in its API and in its errors.
+    // Secrets are left out, because containerd shows the options of a mount in its API and in its errors.
     let config = config
         .map_err(|error| failed(ConfigureError::from(error).into()))?
         .config
         .echo();
+
     let source = bootstrap::find(&layout.upper(image))
         .map_err(|error| failed(error.into()))?
         .path;
     let mut magic = [0; 4];
     let read = input::open(&source).and_then(|(mut file, _)| file.read_exact(&mut magic));
     read.map_err(SnapshotError::io("reading", &source))?;
+
     let description = json!({
         "source": source.to_string_lossy(),
         "config": config.to_string(),

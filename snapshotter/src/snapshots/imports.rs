@@ -29,12 +29,12 @@ pub(super) async fn refuse_bare_blob(repositories: &Arc<Repositories>, key: &str
         return Ok(());
     }
     Err(SnapshotError::Image(
-            "this client unpacks a Nydus image without the annotations of its layers: remove the image, then pull it \
+        "this client unpacks a Nydus image without the annotations of its layers: remove the image, then pull it \
              with nerdctl or CRI, or on containerd 1.7 and newer load it with `nerdctl --snapshotter nydus load` or \
-             `ctr images import --local=false --snapshotter nydus`; BuildKit cannot build on a Nydus image, so name the \
-             original in FROM"
-                .to_owned(),
-        ))
+             `ctr images import --local=false --snapshotter nydus`; BuildKit cannot build on a Nydus image, so \
+             name the original in FROM"
+            .to_owned(),
+    ))
 }
 
 /// Returns the chain ID in the key under which containerd unpacks a layer: `NAMESPACE/NUMBER/extract-RANDOM CHAIN_ID`.

@@ -69,12 +69,8 @@ pub(crate) fn on(
         None => layout.upper(id),
     };
     let active = subject.kind == Kind::Active;
-    let mut lowers = Vec::from_iter(
-        image
-            .and_then(|image| image.empty.as_deref())
-            .filter(|_| active)
-            .map(text),
-    );
+    let empty = image.and_then(|image| image.empty.as_deref()).filter(|_| active);
+    let mut lowers = Vec::from_iter(empty.map(text));
     lowers.extend(local.iter().map(|id| text(&upper(*id))));
     lowers.extend(image.map(|image| text(&image.directory)));
 
@@ -85,6 +81,7 @@ pub(crate) fn on(
         ([_], false) => lowers.push(text(&layout.upper(subject.id))),
         _ => {}
     }
+
     if overlay.index_off {
         options.push("index=off".to_owned());
     }

@@ -4,11 +4,10 @@
 //! every image with its chain ID. So that snapshot is only a placeholder. Below a bootstrap it is never read. Whatever
 //! else needs it has it filled first:
 //!
-//! | need | first source of the layer |
-//! | --- | --- |
-//! | the Prepare of an ordinary layer above it | the manifest of that pull |
-//! | the end of a pull by kubelet, or a new image record, that has added no layer | the manifests of that image |
-//! | a container, a view, a client without labels, or a first source that has failed | all manifests of the namespace that have the layer, side by side |
+//! - The Prepare of an ordinary layer above it first tries the manifest of that pull.
+//! - The end of a pull by kubelet, or a new image record, that has added no layer first tries that image's manifests.
+//! - A container, a view, a client without labels, or a fill whose first source has failed tries all manifests of the
+//!   namespace that have the layer, side by side.
 //!
 //! containerd's images only say where to fetch. If they are wrong or missing, a start may fail, but no file is wrong.
 
@@ -42,7 +41,7 @@ use crate::repositories::descriptions::{self, by_manifest};
 use crate::repositories::origins::{self, Origin};
 use crate::repositories::{ScannedImage, chain_id};
 use crate::status::SnapshotError;
-use filler::{Filler, Source};
+use filler::{Filler, LayerSource};
 
 /// How long a Prepare waits. kubelet gives up after two minutes, and would not show the reason.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -52,8 +51,8 @@ const BRIEF_PATIENCE: Duration = Duration::from_secs(2);
 /// The failed sources that a message names.
 const MAX_NAMED: usize = 3;
 /// containerd shows no snapshotter the password of a client, but a client can put the layer into the content store.
-const ADVICE: &str = "pull the image that needs it again; if only your client has its password, first log in to its registry as \
-    root, or run `ctr content fetch`";
+const ADVICE: &str = "pull the image that needs it again; if only your client has its password, first log in to \
+     its registry as root, or run `ctr content fetch`";
 
 /// A fill that goes on if its callers leave. The error is its message.
 type Fill = Shared<BoxFuture<'static, std::result::Result<(), String>>>;
@@ -202,17 +201,7 @@ impl Placeholders {
                 }
                 Err(error) => failures.push(("other images".to_owned(), error.full_text())),
             }
-            let reasons = Vec::from_iter(
-                failures
-                    .iter()
-                    .take(MAX_NAMED)
-                    .map(|(name, why)| format!("from {name}: {why}")),
-            );
-            let reasons = if reasons.is_empty() {
-                "no image of the namespace has it".to_owned()
-            } else {
-                reasons.join("; ")
-            };
+            let reasons = summarize(&failures);
             Err(failure(&need.top, &format!("{reasons}; {ADVICE}")))
         });
         task.map(|ended| ended.unwrap_or_else(|error| Err(error.to_string())))
@@ -247,7 +236,7 @@ impl Placeholders {
     async fn race(&self, need: &Need, manifests: Vec<(Origin, Labels)>, failures: &mut Vec<(String, String)>) -> bool {
         let spawn = |(origin, pull): (Origin, Labels)| {
             let name = origin.name();
-            let source = Source {
+            let source = LayerSource {
                 containerd: need.containerd.clone(),
                 namespace: need.namespace.clone(),
                 origin,
@@ -299,7 +288,11 @@ impl Placeholders {
         match read.await {
             Ok(origins) => self.fill_image(&containerd, CRI_NAMESPACE, origins).await,
             Err(status) => {
-                tracing::warn!(%image, error = status.message(), "containerd does not describe an image; its layers are examined at its start");
+                tracing::warn!(
+                    %image,
+                    error = status.message(),
+                    "containerd does not describe an image; its layers are examined at its start"
+                );
                 Ok(())
             }
         }
@@ -358,6 +351,7 @@ impl Placeholders {
         }
     }
 
+    /// Starts to fill each image whose topmost layer is a placeholder, unless it was `tried` in the previous round.
     async fn fill_new_images(self: &Arc<Self>, containerd: &Containerd, tried: &mut HashSet<Target>) -> Result<()> {
         let skipped = blocking::on(&self.meta, |meta| meta.starting_with("sha256:")).await?;
         let placeholders = skipped
@@ -397,6 +391,21 @@ impl Placeholders {
             });
         }
         Ok(())
+    }
+}
+
+/// Names the first sources that have failed, each with its reason.
+fn summarize(failures: &[(String, String)]) -> String {
+    let reasons = Vec::from_iter(
+        failures
+            .iter()
+            .take(MAX_NAMED)
+            .map(|(name, why)| format!("from {name}: {why}")),
+    );
+    if reasons.is_empty() {
+        "no image of the namespace has it".to_owned()
+    } else {
+        reasons.join("; ")
     }
 }
 

@@ -115,10 +115,6 @@ struct Pull {
 type PullKey = (String, String);
 type SharedPull = Arc<tokio::sync::Mutex<Pull>>;
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    blocking::spawn(work).await?
-}
-
 impl PlainImages {
     /// Starts the background tasks. Proofs go on when all options are off.
     pub(crate) fn start(
@@ -147,7 +143,8 @@ impl PlainImages {
         jobs::spawn(own.clone().keep_proving());
         let adopter = own.clone();
         jobs::spawn(async move {
-            if let Err(error) = blocking(move || signers::adopt(&adopter.meta, &adopter.layout, &adopter.options)).await
+            if let Err(error) =
+                blocking::run(move || signers::adopt(&adopter.meta, &adopter.layout, &adopter.options)).await
             {
                 tracing::warn!(
                     error = text::report(&*error),
@@ -176,26 +173,20 @@ impl PlainImages {
             pull.clone()
         };
         let mut pull = pull.lock().await;
+
+        // Once a layer of this pull is unpacked, the layer above it is unpacked without another attempt.
         let last = std::mem::replace(&mut pull.last, labels.get(labels::TARGET).cloned());
         let goes_on = last.is_some() && last.as_ref() == parent.and_then(|parent| parent.labels.get(labels::TARGET));
         if goes_on && pull.staged.is_none() {
             return None;
         }
+
         let reason = match self.stage_layer(&mut pull, labels, &image, parent, veto).await {
             Ok(staged) => return Some(staged),
             Err(reason) => reason,
         };
         let is_on_lazy = parent.is_some_and(|parent| labels::content(&parent.labels) != Content::Files);
-        let what = if is_on_lazy {
-            "the upper layers of an image are unpacked"
-        } else {
-            "a plain image is not read lazily"
-        };
-        if matches!(reason, NotLazy::Failed(_) | NotLazy::BadSignature(_)) {
-            tracing::warn!(%image, reason = reason.to_string(), "{what}");
-        } else {
-            tracing::info!(%image, reason = reason.to_string(), "{what}");
-        }
+        log_not_lazy(&image, &reason, is_on_lazy);
         pull.unsaved = (!is_on_lazy && reason != NotLazy::Off).then_some(reason);
         None
     }
@@ -236,7 +227,7 @@ impl PlainImages {
         };
         let layout = self.layout.clone();
         let id = record.id;
-        if let Err(error) = blocking(move || reason.save(&layout, id, &key.0)).await {
+        if let Err(error) = blocking::run(move || reason.save(&layout, id, &key.0)).await {
             tracing::warn!(error = text::report(&*error), "cannot save why an image is unpacked");
         }
     }
@@ -275,7 +266,7 @@ impl PlainImages {
         if self.options.cluster_index && labels::is_skipped(&base.labels) {
             let layout = self.layout.clone();
             let base = base.clone();
-            let layers = blocking(move || stack::layers_of(&layout, &base)).await?;
+            let layers = blocking::run(move || stack::layers_of(&layout, &base)).await?;
             // The indexes of other nodes serve every image that has their layers.
             if layers
                 .iter()
@@ -302,9 +293,11 @@ impl PlainImages {
         let store = self.daemons.repositories().blob_directory().await?;
         let store = store.ok_or_else(|| anyhow!("containerd's content store is not known"))?;
         let labels = labels.clone();
-        blocking(move || Pulled::read(&store, &labels)).await
+        blocking::run(move || Pulled::read(&store, &labels)).await
     }
 
+    /// Makes a bootstrap for a plain image from the first that works: its signed index, its Nydus variant, or the
+    /// cluster's index.
     async fn stage_image(
         &self,
         pulled: &Pulled,
@@ -322,18 +315,15 @@ impl PlainImages {
             return Err(NotLazy::Unreachable);
         }
         let daemons = self.daemons.clone();
-        if blocking(move || Ok(daemons.routes().unrenewable()))
-            .await?
-            .contains(image)
-        {
+        let unrenewable = blocking::run(move || Ok(daemons.routes().unrenewable())).await?;
+        if unrenewable.contains(image) {
             return Err(NotLazy::Unrenewable);
         }
+
         let began = Instant::now();
         let reason = |error: anyhow::Error| {
             if let Some(SourceError::Deadline { .. }) = error.downcast_ref() {
-                let mut unreachable = lock(&self.unreachable);
-                let times = unreachable.get(image.registry()).map_or(0, |(_, times)| *times);
-                unreachable.insert(image.registry().to_owned(), (Instant::now(), times + 1));
+                self.count_timeout(image.registry());
             }
             NotLazy::from(error)
         };
@@ -353,8 +343,20 @@ impl PlainImages {
         }
         .await?;
         let layers = staged.count - pulled.position;
-        tracing::info!(image = image.to_string(), source, layers, took = ?began.elapsed(), "layers of a plain image are read lazily");
+        tracing::info!(
+            image = image.to_string(),
+            source,
+            layers,
+            took = ?began.elapsed(),
+            "layers of a plain image are read lazily"
+        );
         Ok(staged)
+    }
+
+    fn count_timeout(&self, registry: &str) {
+        let mut unreachable = lock(&self.unreachable);
+        let times = unreachable.get(registry).map_or(0, |(_, times)| *times);
+        unreachable.insert(registry.to_owned(), (Instant::now(), times + 1));
     }
 
     fn forget_old(&self) {
@@ -368,6 +370,19 @@ impl PlainImages {
     /// Opens the route that nydusd will have for an image with these labels.
     async fn route(&self, labels: &Labels, deadline: Duration) -> Result<Route> {
         self.daemons.routes().route_for_pull(labels, within(deadline)).await
+    }
+}
+
+fn log_not_lazy(image: &Reference, reason: &NotLazy, is_on_lazy: bool) {
+    let what = if is_on_lazy {
+        "the upper layers of an image are unpacked"
+    } else {
+        "a plain image is not read lazily"
+    };
+    if matches!(reason, NotLazy::Failed(_) | NotLazy::BadSignature(_)) {
+        tracing::warn!(%image, reason = reason.to_string(), "{what}");
+    } else {
+        tracing::info!(%image, reason = reason.to_string(), "{what}");
     }
 }
 

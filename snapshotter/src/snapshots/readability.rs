@@ -146,7 +146,10 @@ impl Probe {
             .is_ok_and(|findings| !findings.refusals(false).is_empty())
         {
             lock(&history).note(&self.image, false);
-            tracing::warn!(image = %self.image, "nydusd cannot read an image that was just pulled: remove it and pull it again");
+            tracing::warn!(
+                image = %self.image,
+                "nydusd cannot read an image that was just pulled: remove it and pull it again"
+            );
         }
     }
 
@@ -266,7 +269,9 @@ impl Probes {
             queue,
             _task: AbortOnDropHandle::new(task),
         };
-        ancestors.iter().for_each(|layer| probe.add(&layer.labels));
+        for layer in ancestors {
+            probe.add(&layer.labels);
+        }
         probe
     }
 
@@ -331,10 +336,12 @@ impl Probes {
         };
         let fix = match login_at {
             Some(host) => &format!(
-                "; it redirects to {host}, where no pull secret follows: name the image by that host, or run `docker login {host}` as root"
+                "; it redirects to {host}, where no pull secret follows: name the image by that host, or run \
+                 `docker login {host}` as root"
             ),
             None if error.is_denied() => {
-                "; containerd does not pass its credential on: run `shoal-node install --kubelet` for pull secrets, or `docker login` as root"
+                "; containerd does not pass its credential on: run `shoal-node install --kubelet` for pull \
+                 secrets, or `docker login` as root"
             }
             None => "",
         };

@@ -67,39 +67,48 @@ impl Skipper {
                 Some((target, Skipped::Data))
             }
             Skip::Estargz { target, table, below } => {
-                let below = below.map(|below| self.layout.upper(below).join(bootstrap::PATH));
-                let indexer = self.indexer.as_ref()?;
-                // The next way to skip the layer reports the reason.
-                if self.veto(labels).await.is_some() {
-                    return None;
-                }
-                if self.daemons.routes().loses_access(labels, &table.layer).await {
-                    tracing::info!(
-                        layer = table.layer,
-                        "an eStargz layer is unpacked: its password cannot be renewed"
-                    );
-                    return None;
-                }
-                match indexer.index(&table, labels, below).await {
-                    Ok(temp) => Some((target, Skipped::Estargz(temp))),
-                    Err(error) => {
-                        let error = full_text(&error);
-                        tracing::warn!(
-                            layer = table.layer,
-                            error,
-                            "an eStargz layer is unpacked instead of read lazily"
-                        );
-                        None
-                    }
-                }
+                let bootstrap = self.index_estargz(&table, labels, below).await?;
+                Some((target, Skipped::Estargz(bootstrap)))
             }
             Skip::Plain { target } => {
-                let (staged, position) = self
-                    .plain
-                    .as_ref()?
-                    .stage(labels, parent, self.veto(labels).await)
-                    .await?;
+                let plain = self.plain.as_ref()?;
+                let veto = self.veto(labels).await;
+                let (staged, position) = plain.stage(labels, parent, veto).await?;
                 Some((target, Skipped::Plain(staged, position)))
+            }
+        }
+    }
+
+    /// Builds the bootstrap of an eStargz layer on that of the snapshot `below`, if the layer may be lazy.
+    async fn index_estargz(
+        self: &Arc<Self>,
+        table: &labels::Toc,
+        labels: &Labels,
+        below: Option<u64>,
+    ) -> Option<TempBootstrap> {
+        let below = below.map(|below| self.layout.upper(below).join(bootstrap::PATH));
+        let indexer = self.indexer.as_ref()?;
+        // The next way to skip the layer reports the reason.
+        if self.veto(labels).await.is_some() {
+            return None;
+        }
+        if self.daemons.routes().loses_access(labels, &table.layer).await {
+            tracing::info!(
+                layer = table.layer,
+                "an eStargz layer is unpacked: its password cannot be renewed"
+            );
+            return None;
+        }
+        match indexer.index(table, labels, below).await {
+            Ok(temp) => Some(temp),
+            Err(error) => {
+                let error = full_text(&error);
+                tracing::warn!(
+                    layer = table.layer,
+                    error,
+                    "an eStargz layer is unpacked instead of read lazily"
+                );
+                None
             }
         }
     }
@@ -124,9 +133,12 @@ impl Skipper {
         let supplied = blocking::on(self, move |this| {
             let mut made = None;
             let leftover = this.meta.supply(&name, &key, &parent, &labels, |id| {
-                this.place(*made.insert(id), &skipped, is_confirmed)
+                made = Some(id);
+                this.place(id, &skipped, is_confirmed)
             })?;
-            leftover.into_iter().for_each(|id| this.directories.discard_or_warn(id));
+            if let Some(id) = leftover {
+                this.directories.discard_or_warn(id);
+            }
             Ok(made
                 .filter(|_| is_top)
                 .map(|id| this.meta.by_id(id))
@@ -134,7 +146,8 @@ impl Skipper {
                 .flatten())
         });
         match supplied.await {
-            Ok(top) => top.iter().for_each(|record| self.daemons.mount_ahead(record)),
+            Ok(Some(top)) => self.daemons.mount_ahead(&top),
+            Ok(None) => {}
             Err(error) => return error,
         }
         tracing::debug!(target, "layer download skipped");

@@ -48,6 +48,8 @@ async fn copy(route: &Route, blob: &BlobId, size: u64, avoid: Avoid, path: &Path
                 .map_err(SnapshotError::io("writing", path))?;
         }
     }
+
+    // Whatever the stream has not delivered is read in ranges.
     let read = |start: u64| {
         route.read_from(
             blob,
@@ -65,6 +67,7 @@ async fn copy(route: &Route, blob: &BlobId, size: u64, avoid: Avoid, path: &Path
             .await
             .map_err(SnapshotError::io("writing", path))?;
     }
+
     file.flush().await.map_err(SnapshotError::io("writing", path))?;
     file.get_ref()
         .sync_all()

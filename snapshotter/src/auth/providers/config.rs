@@ -49,7 +49,11 @@ impl Configuration {
     pub(super) fn read(path: &Path) -> Self {
         let mut all = Self::default();
         match files(path) {
-            Ok(files) => files.iter().for_each(|file| all.add(file)),
+            Ok(files) => {
+                for file in &files {
+                    all.add(file);
+                }
+            }
             Err(source) => all.problems.push(ProvidersError::Read {
                 path: path.to_owned(),
                 source,

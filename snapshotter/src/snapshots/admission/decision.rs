@@ -55,7 +55,8 @@ pub(super) fn decide(basis: Basis, verdict: Option<&Verdict>, testimony: Testimo
         (None, Basis::Image | Basis::RemovedKey, _) => Decision::Check,
         (None, Basis::Registry { .. }, Failing) => Decision::TryAgain,
         (None, Basis::Registry { has_layers: true }, Contradicted | Unreadable) => Decision::Unpack,
-        (Some(Verdict::Differs(_)), ..) | (None, Basis::Registry { has_layers: false }, Contradicted | Unreadable) => Decision::Refuse,
+        (Some(Verdict::Differs(_)), ..)
+        | (None, Basis::Registry { has_layers: false }, Contradicted | Unreadable) => Decision::Refuse,
     }
 }
 

@@ -48,7 +48,7 @@ pub(super) struct Filler {
 
 /// A manifest, and the containerd that has it.
 #[derive(Debug, Clone)]
-pub(super) struct Source {
+pub(super) struct LayerSource {
     pub(super) containerd: Containerd,
     pub(super) namespace: String,
     pub(super) origin: Origin,
@@ -56,7 +56,7 @@ pub(super) struct Source {
     pub(super) pull: Labels,
 }
 
-impl Source {
+impl LayerSource {
     /// Returns the labels that say where one of its layers comes from, and with which credential.
     fn labels_of(&self, layer: &Description) -> Labels {
         let mut labels = self.pull.clone();
@@ -87,7 +87,7 @@ impl Filler {
     /// type of Nydus data.
     ///
     /// It also succeeds if `top` is removed meanwhile: a pull that is repeated then unpacks its layers itself.
-    pub(super) async fn fill(self: Arc<Self>, top: String, source: Source, reads_data: bool) -> Result<()> {
+    pub(super) async fn fill(self: Arc<Self>, top: String, source: LayerSource, reads_data: bool) -> Result<()> {
         loop {
             let lineage = match self.lineage(&top).await {
                 Err(SnapshotError::NotFound(_)) => return Ok(()),
@@ -101,7 +101,8 @@ impl Filler {
                     let described = &source.origin.layers[position];
                     ensure!(
                         reads_data || !described.is_nydus_blob,
-                        "a data layer of a Nydus image has no files of its own: use the image's topmost layer, its bootstrap"
+                        "a data layer of a Nydus image has no files of its own: use the image's topmost layer, \
+                         its bootstrap"
                     );
                     let link = &lineage.0[layer];
                     if let Err(error) = self.fill_one(link, described, &source).await
@@ -120,7 +121,7 @@ impl Filler {
     }
 
     /// Puts placeholders for the lowest `count` layers of the manifest below `link`.
-    async fn extend(self: &Arc<Self>, link: &Link, source: &Source, count: usize) -> Result<()> {
+    async fn extend(self: &Arc<Self>, link: &Link, source: &LayerSource, count: usize) -> Result<()> {
         let placeholder = |layer: &Description| {
             let mut labels = source.labels_of(layer);
             labels.insert(labels::NYDUS_BLOB.to_owned(), "true".to_owned());
@@ -135,9 +136,10 @@ impl Filler {
         Ok(blocking::on(self, insert).await?)
     }
 
+    /// Downloads a layer unless containerd has it, has containerd unpack it, and puts the files into the placeholder.
     /// Also succeeds if another source has filled the placeholder meanwhile, or it was removed.
-    async fn fill_one(self: &Arc<Self>, link: &Link, layer: &Description, source: &Source) -> Result<()> {
-        let Source {
+    async fn fill_one(self: &Arc<Self>, link: &Link, layer: &Description, source: &LayerSource) -> Result<()> {
+        let LayerSource {
             containerd,
             namespace,
             origin,
@@ -152,6 +154,7 @@ impl Filler {
         let digest = format!("sha256:{blob}");
         let scratch = TempBootstrap::new(&self.layout.index())?;
         let file = scratch.path().join(&blob);
+
         let download = async {
             let turn = self
                 .sources
@@ -162,7 +165,12 @@ impl Filler {
                     .image
                     .as_ref()
                     .with_context(|| format!("containerd lacks its layer {digest}"))?;
-                tracing::info!(%image, layer = blob, size, "fetching a layer that another image has announced as Nydus data");
+                tracing::info!(
+                    %image,
+                    layer = blob,
+                    size,
+                    "fetching a layer that another image has announced as Nydus data"
+                );
                 let routes = self.images.daemons.routes();
                 let route = routes.route_to_repository(source.labels_of(layer)).await?;
                 whole_blob::fetch_sized(&route, &blob.parse()?, size, &file).await?;
@@ -238,37 +246,15 @@ impl Filler {
         let work = files.with_file_name("work");
         let directories = [upper.clone(), work.clone()];
         blocking::on(self, move |this| {
-            directories
-                .iter()
-                .try_for_each(|directory| make_directory(directory, 0o755))?;
+            for directory in &directories {
+                make_directory(directory, 0o755)?;
+            }
             let (user, group) = this.directories.root_owner(None, &chain, served)?.unzip();
             std::os::unix::fs::lchown(&upper, user, group).map_err(SnapshotError::io("changing the owner of", &upper))
         })
         .await?;
 
-        let text = |path: &PathBuf| path.to_string_lossy().into_owned();
-        let files = text(&files.to_owned());
-        if lowers.is_empty() {
-            let options = vec!["rw".to_owned(), "rbind".to_owned()];
-            return Ok(Mount {
-                r#type: "bind".to_owned(),
-                source: files,
-                options,
-                ..Mount::default()
-            });
-        }
-        let lowers = Vec::from_iter(lowers.iter().map(text)).join(":");
-        let options = vec![
-            format!("workdir={}", text(&work)),
-            format!("upperdir={files}"),
-            format!("lowerdir={lowers}"),
-        ];
-        Ok(Mount {
-            r#type: "overlay".to_owned(),
-            source: "overlay".to_owned(),
-            options,
-            ..Mount::default()
-        })
+        Ok(writable_mount(files, &work, &lowers))
     }
 
     /// Moves the unpacked `files` into the placeholder, and gives it the `labels` of their source. Blocks.
@@ -296,5 +282,32 @@ impl Filler {
             .map_err(SnapshotError::io("writing", &snapshot))?;
         labels::set_unpacked(&mut labels, content);
         self.meta.relabel(&link.key, labels).map(drop)
+    }
+}
+
+/// Returns a mount that writes to `files`: an overlay on `lowers`, or a bind mount if there are none.
+fn writable_mount(files: &Path, work: &Path, lowers: &[PathBuf]) -> Mount {
+    let text = |path: &PathBuf| path.to_string_lossy().into_owned();
+    let files = text(&files.to_owned());
+    if lowers.is_empty() {
+        let options = vec!["rw".to_owned(), "rbind".to_owned()];
+        return Mount {
+            r#type: "bind".to_owned(),
+            source: files,
+            options,
+            ..Mount::default()
+        };
+    }
+    let lowers = Vec::from_iter(lowers.iter().map(text)).join(":");
+    let options = vec![
+        format!("workdir={}", work.to_string_lossy()),
+        format!("upperdir={files}"),
+        format!("lowerdir={lowers}"),
+    ];
+    Mount {
+        r#type: "overlay".to_owned(),
+        source: "overlay".to_owned(),
+        options,
+        ..Mount::default()
     }
 }

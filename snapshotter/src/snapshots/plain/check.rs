@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use super::copies::LayerCopy;
 use super::manifest::hex;
 use super::stack::{READ_TIMEOUT, layers_of};
-use super::{PlainImages, blocking, within};
+use super::{PlainImages, within};
+use crate::blocking;
 use crate::daemons::bootstrap;
 use crate::jobs;
 use crate::labels;
@@ -69,7 +70,7 @@ impl PlainImages {
         }
         let _turn = self.merges.take(id).await;
         let layout = self.layout.clone();
-        if let Some(verdict) = blocking(move || Ok(Verdict::read(&layout, id)?)).await? {
+        if let Some(verdict) = blocking::run(move || Ok(Verdict::read(&layout, id)?)).await? {
             return Ok(verdict);
         }
         let chain_id = hex(record.labels.get(labels::TARGET).context("it has no chain ID")?)?;
@@ -77,12 +78,13 @@ impl PlainImages {
         tracing::info!(chain_id, image, why, "checking a skipped layer against its diff ID");
         let route = self.daemons.routes().route(&record, within(READ_TIMEOUT)).await?;
         let own = self.clone();
-        let blobs = blocking(move || blobs_of(&own.meta, &own.layout, record)).await?;
+        let blobs = blocking::run(move || blobs_of(&own.meta, &own.layout, record)).await?;
         let difference = self.compare_any_copies(&route, &blobs, id, &chain_id).await?;
         let verdict = difference.map_or(Verdict::Matches, Verdict::Differs);
         let path = Verdict::path(&self.layout, id);
         let json = serde_json::to_vec(&verdict)?;
-        blocking(move || private::write(&path, json).with_context(|| format!("writing {}", path.display()))).await?;
+        blocking::run(move || private::write(&path, json).with_context(|| format!("writing {}", path.display())))
+            .await?;
         Ok(verdict)
     }
 
@@ -109,6 +111,8 @@ impl PlainImages {
                 difference => Ok(difference),
             }
         };
+
+        // The first attempt reads the image's own blobs.
         let own = join_all(Vec::from_iter(
             blobs.iter().map(|blob| LayerCopy::at(route.clone(), blob.clone())),
         ))
@@ -121,6 +125,8 @@ impl PlainImages {
         if outcome.is_ok() {
             return outcome;
         }
+
+        // Each further attempt takes the next copy of every layer, or the first of a layer that has no more.
         for (copies, blob) in candidates.iter_mut().zip(blobs) {
             copies.extend(LayerCopy::others(route, blob).await?);
         }

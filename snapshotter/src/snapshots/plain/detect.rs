@@ -14,7 +14,8 @@ use nydus_registry::signed_index::{REVISION, revision};
 
 use super::manifest::{Pulled, hex};
 use super::stack::Staged;
-use super::{MIN_REMAINING, Options, PlainImages, READ_TIMEOUT, blocking, check_readable};
+use super::{MIN_REMAINING, Options, PlainImages, READ_TIMEOUT, check_readable};
+use crate::blocking;
 use crate::daemons::bootstrap;
 use crate::labels::{self, Labels};
 use crate::meta::Record;
@@ -26,7 +27,12 @@ const MAX_CANDIDATES: usize = 4;
 /// For the bootstrap layer, and for each request for it.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A manifest that may be the Nydus variant, and the digest of the index if that lists it.
+type Candidate = (Descriptor, Option<String>);
+
 impl PlainImages {
+    /// Fetches and checks the bootstrap of an image's Nydus variant. Returns `None` if detection is off, does not apply
+    /// to this pull, or finds none.
     pub(super) async fn stage_detected(
         &self,
         pulled: &Pulled,
@@ -40,11 +46,13 @@ impl PlainImages {
         if !(self.options.index_detect || self.options.referrer_detect) || !saves || pulled.plain < count {
             return Ok(None);
         }
+
         let route = self.route(labels, READ_TIMEOUT).await?;
         let found = tokio::time::timeout(READ_TIMEOUT, find(&self.options, &route, pulled, reference)).await;
         let Some((layer, index)) = found.context("its registry has not answered in time")?? else {
             return Ok(None);
         };
+
         self.daemons.start_ahead();
         let mut staged = Staged::new(&self.tools.scratch, &pulled.layers).await?;
         staged.found_in = index;
@@ -54,8 +62,9 @@ impl PlainImages {
         let extracted =
             tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.extract(&slow, &digest, size, &staged.image())).await;
         extracted.context("its bootstrap has not arrived in time")??;
+
         let directory = staged.path().to_owned();
-        let blobs = blocking(move || {
+        let blobs = blocking::run(move || {
             // containerd would verify the plain layers.
             ensure!(
                 !bootstrap::Outline::read(&directory)?.is_unverified,
@@ -76,43 +85,8 @@ pub(super) async fn find(
     pulled: &Pulled,
     reference: &Reference,
 ) -> Result<Option<(Descriptor, Option<String>)>> {
-    let in_index = async {
-        let wanted = options.index_detect && reference.target() != pulled.digest;
-        let index = if wanted {
-            route.manifest(reference.target()).await?
-        } else {
-            None
-        };
-        let Some(index) = index.filter(|index| index.is_index()) else {
-            return Ok(Vec::new());
-        };
-        let listed = beside(
-            serde_json::from_slice::<Manifest>(&index.bytes)?.manifests,
-            &pulled.digest,
-        );
-        anyhow::Ok(
-            listed
-                .into_iter()
-                .map(|manifest| (manifest, Some(index.digest.clone())))
-                .collect(),
-        )
-    };
-    let referring = async {
-        let index = if options.referrer_detect {
-            route.referrers(&pulled.digest).await?
-        } else {
-            None
-        };
-        let Some(index) = index else { return Ok(Vec::new()) };
-        let mut referrers = serde_json::from_value::<Manifest>(serde_json::to_value(index)?)?.manifests;
-        // Without an artifact type, registries state that of the configuration.
-        referrers.retain(|it| {
-            let kind = &it.artifact_type;
-            kind.is_empty() || kind.contains("nydus") || kind.contains(".image.")
-        });
-        referrers.sort_by_key(|it| Reverse(revision(it.annotation(REVISION))));
-        anyhow::Ok(referrers.into_iter().map(|manifest| (manifest, None)).collect())
-    };
+    let in_index = listed_candidates(options, route, pulled, reference);
+    let referring = referring_candidates(options, route, pulled);
     let (in_index, referring) = tokio::join!(in_index, referring);
     for (candidate, index) in Vec::from_iter(in_index.iter().chain(&referring).flatten().take(MAX_CANDIDATES)) {
         let Some(manifest) = route.manifest(&candidate.digest).await?.filter(|it| !it.is_index()) else {
@@ -130,7 +104,53 @@ pub(super) async fn find(
             return Ok(Some((top, index.clone())));
         }
     }
+
+    // A failed lookup counts only if the other one has found no variant.
     in_index.and(referring).map(|_| None)
+}
+
+/// Returns the candidates that the image's index lists beside the pulled manifest.
+async fn listed_candidates(
+    options: &Options,
+    route: &Route,
+    pulled: &Pulled,
+    reference: &Reference,
+) -> Result<Vec<Candidate>> {
+    let wanted = options.index_detect && reference.target() != pulled.digest;
+    let index = if wanted {
+        route.manifest(reference.target()).await?
+    } else {
+        None
+    };
+    let Some(index) = index.filter(|index| index.is_index()) else {
+        return Ok(Vec::new());
+    };
+    let listed = beside(
+        serde_json::from_slice::<Manifest>(&index.bytes)?.manifests,
+        &pulled.digest,
+    );
+    Ok(listed
+        .into_iter()
+        .map(|manifest| (manifest, Some(index.digest.clone())))
+        .collect())
+}
+
+/// Returns the referrers of the pulled manifest that may be Nydus images, the highest revision first.
+async fn referring_candidates(options: &Options, route: &Route, pulled: &Pulled) -> Result<Vec<Candidate>> {
+    let index = if options.referrer_detect {
+        route.referrers(&pulled.digest).await?
+    } else {
+        None
+    };
+    let Some(index) = index else { return Ok(Vec::new()) };
+    let mut referrers = serde_json::from_value::<Manifest>(serde_json::to_value(index)?)?.manifests;
+    // Without an artifact type, registries state that of the configuration.
+    referrers.retain(|it| {
+        let kind = &it.artifact_type;
+        kind.is_empty() || kind.contains("nydus") || kind.contains(".image.")
+    });
+    referrers.sort_by_key(|it| Reverse(revision(it.annotation(REVISION))));
+    Ok(referrers.into_iter().map(|manifest| (manifest, None)).collect())
 }
 
 /// Returns the Nydus manifests for the platform of the manifest `digest`; none if the index does not list that, because

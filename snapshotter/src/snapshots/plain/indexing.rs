@@ -14,8 +14,9 @@ use nydus_host::sync::lock;
 use nydus_host::{input, text};
 use tokio::sync::mpsc;
 
+use super::PlainImages;
 use super::builder::{Built, Input};
-use super::{PlainImages, blocking};
+use crate::blocking;
 use crate::jobs;
 use crate::labels::{self, Content};
 use crate::meta::Record;
@@ -62,7 +63,7 @@ async fn open_gzip(store: &Path, digest: &str) -> Option<File> {
         file.read_exact_at(&mut magic, 0)?;
         Ok((magic == [0x1f, 0x8b, 8]).then_some(file))
     };
-    blocking(open).await.ok()?
+    blocking::run(open).await.ok()?
 }
 
 impl PlainImages {
@@ -77,7 +78,7 @@ impl PlainImages {
         let Some(digest) = digest else { return };
         let meta = self.meta.clone();
         // Not through containerd's API, which waits for this commit.
-        let store = blocking(move || Ok(meta.containerd()?.and_then(|location| location.blobs))).await;
+        let store = blocking::run(move || Ok(meta.containerd()?.and_then(|location| location.blobs))).await;
         if let Ok(Some(store)) = store
             && let Some(file) = open_gzip(&store, &digest).await
         {
@@ -139,7 +140,8 @@ impl PlainImages {
         let index = index.to_owned();
         let read = async {
             let diff_id = built.require_index()?;
-            anyhow::Ok((diff_id, blocking(move || Ok(input::read(&index, MAX_INDEX)?)).await?))
+            let bytes = blocking::run(move || Ok(input::read(&index, MAX_INDEX)?)).await?;
+            anyhow::Ok((diff_id, bytes))
         };
         match read.await {
             Ok((diff_id, bytes)) => {

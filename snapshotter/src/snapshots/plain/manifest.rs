@@ -46,7 +46,7 @@ pub(super) struct Pulled {
 }
 
 impl Pulled {
-    /// Blocks.
+    /// Reads a pull's manifest and configuration from the content store, and finds the labelled layer in them. Blocks.
     pub(super) fn read(store: &Path, labels: &Labels) -> Result<Self> {
         let label = |key: &str| labels.get(key).with_context(|| format!("the label {key} is missing"));
         let digest = label(labels::MANIFEST_DIGEST)?.clone();
@@ -67,10 +67,12 @@ impl Pulled {
             diff_ids.len() == manifest.layers.len(),
             "its manifest and its configuration differ in their layers"
         );
+
         let mut pulled = Self::of_manifest(&digest, &manifest)?;
         for (layer, diff_id) in pulled.layers.iter_mut().zip(&diff_ids) {
             layer.diff_id = hex(diff_id)?;
         }
+
         let target = label(labels::TARGET)?;
         let position = chain(diff_ids)
             .iter()

@@ -17,7 +17,8 @@ use nydus_registry::Urgency;
 
 use super::copies::IndexJob;
 use super::stack::{Layer, READ_TIMEOUT, index_in, layers_of};
-use super::{PlainImages, blocking, within};
+use super::{PlainImages, within};
+use crate::blocking;
 use crate::jobs;
 use crate::labels;
 use crate::layout::Layout;
@@ -80,8 +81,8 @@ impl PlainImages {
             REFUTED if !is_new => return Ok(false),
             REFUTED => {
                 return Err(SnapshotError::Image(format!(
-                    "a node of the cluster has signed a false layer index for a layer of {}: remove its containers and all images \
-                     with that layer, and pull them again",
+                    "a node of the cluster has signed a false layer index for a layer of {}: remove its \
+                     containers and all images with that layer, and pull them again",
                     record
                         .labels
                         .get(labels::IMAGE_REF)
@@ -92,7 +93,7 @@ impl PlainImages {
         }
         let layout = self.layout.clone();
         let own = record.clone();
-        let is_own = blocking(move || Ok(foreign(&layers_of(&layout, &own)?).next().is_none()))
+        let is_own = blocking::run(move || Ok(foreign(&layers_of(&layout, &own)?).next().is_none()))
             .await
             .unwrap_or(false);
         if !is_own {
@@ -101,6 +102,7 @@ impl PlainImages {
         Ok(is_own)
     }
 
+    /// Polls the images whose indexes came from other nodes, and proves each when it is due.
     pub(super) async fn keep_proving(self: Arc<Self>) {
         if let Err(error) = self.find_unproved().await {
             tracing::warn!(
@@ -121,8 +123,12 @@ impl PlainImages {
                 lock(&self.unproved).iter().map(|(id, due)| (*id, *due)).collect();
             for (id, due) in waiting {
                 match self.follow(id, due).await {
-                    Ok(Some(due)) => drop(lock(&self.unproved).insert(id, due)),
-                    Ok(None) => drop(lock(&self.unproved).remove(&id)),
+                    Ok(Some(due)) => {
+                        lock(&self.unproved).insert(id, due);
+                    }
+                    Ok(None) => {
+                        lock(&self.unproved).remove(&id);
+                    }
                     Err(error) => {
                         tracing::warn!(
                             image = id,
@@ -139,7 +145,7 @@ impl PlainImages {
 
     async fn find_unproved(&self) -> Result<()> {
         let meta = self.meta.clone();
-        let mounted = blocking(move || {
+        let mounted = blocking::run(move || {
             Ok(meta
                 .instances()?
                 .iter()
@@ -160,12 +166,12 @@ impl PlainImages {
     /// Returns the new time of a snapshot's proof; none if it needs none any more.
     async fn follow(&self, id: u64, due: Option<Instant>) -> Result<Option<Option<Instant>>> {
         let meta = self.meta.clone();
-        let found = blocking(move || Ok((meta.by_id(id)?, meta.containers(&[id])?.concat()))).await?;
+        let found = blocking::run(move || Ok((meta.by_id(id)?, meta.containers(&[id])?.concat()))).await?;
         let (Some(record), containers) = found else {
             return Ok(None);
         };
         let daemons = self.daemons.clone();
-        let Some(after) = blocking(move || Ok(daemons.caches().complete_after(id)?)).await? else {
+        let Some(after) = blocking::run(move || Ok(daemons.caches().complete_after(id)?)).await? else {
             return Ok(Some(None));
         };
         let after = Duration::from_secs(after.into());
@@ -177,6 +183,8 @@ impl PlainImages {
         }
     }
 
+    /// Builds each index that came from another node again, and compares the two. Records the image as proved if all
+    /// are equal, and otherwise refutes the first that differs.
     async fn prove(&self, record: Record) -> Result<()> {
         let layout = self.layout.clone();
         let own = record.clone();
@@ -187,26 +195,16 @@ impl PlainImages {
         {
             return Ok(());
         }
-        let layers = blocking(move || layers_of(&layout, &own)).await?;
+
+        let layers = blocking::run(move || layers_of(&layout, &own)).await?;
         let mut seen = BTreeSet::new();
         let route = self.daemons.routes().route(&record, within(READ_TIMEOUT)).await?;
-        for (layer, claim) in foreign(&layers)
-            .filter(|(layer, _)| seen.insert(&layer.digest))
-            .collect::<Vec<_>>()
-        {
-            // Without the mirror the layer is read from the registry.
-            let known = self
-                .mirror
-                .find(vec![layer.digest.clone()], true)
-                .await
-                .unwrap_or_default();
-            if known
-                .iter()
-                .flatten()
-                .any(|own| own.signer.is_none() && own.sha256 == claim.sha256)
-            {
+        let unproved = Vec::from_iter(foreign(&layers).filter(|(layer, _)| seen.insert(&layer.digest)));
+        for (layer, claim) in unproved {
+            if self.has_built(layer, claim).await {
                 continue;
             }
+
             let scratch = TempBootstrap::new(&self.tools.scratch)?;
             let index = scratch.path().join("index");
             let theirs = index_in(&snapshot, &layer.digest);
@@ -236,7 +234,7 @@ impl PlainImages {
         }
         let layout = self.layout.clone();
         let id = record.id;
-        blocking(move || write_verdict(&layout, id, PROVED)).await?;
+        blocking::run(move || write_verdict(&layout, id, PROVED)).await?;
         tracing::info!(
             image = id,
             reference = record.labels.get(labels::IMAGE_REF),
@@ -245,13 +243,27 @@ impl PlainImages {
         Ok(())
     }
 
+    /// Whether the mirror knows the claimed index as one that this node has built itself.
+    async fn has_built(&self, layer: &Layer, claim: &Claim) -> bool {
+        // Without the mirror the layer is read from the registry.
+        let known = self
+            .mirror
+            .find(vec![layer.digest.clone()], true)
+            .await
+            .unwrap_or_default();
+        known
+            .iter()
+            .flatten()
+            .any(|own| own.signer.is_none() && own.sha256 == claim.sha256)
+    }
+
     async fn refute(&self, claim: &Claim) -> Result<()> {
         let meta = self.meta.clone();
         let layout = self.layout.clone();
         let lie = claim.clone();
         let layer = &claim.layer;
         let signer = &claim.signer;
-        let images = blocking(move || condemn(&meta, &layout, &lie)).await?;
+        let images = blocking::run(move || condemn(&meta, &layout, &lie)).await?;
         if let Err(error) = self.mirror.refute(claim).await {
             tracing::warn!(
                 signer,

@@ -87,6 +87,7 @@ pub async fn report(containerd: &Path, data_dir: &Path) -> Result<()> {
     }
 }
 
+/// Returns the registries from which containerd has pulled, and the latest recent pull of each repository.
 async fn pulled_from(containerd: &Containerd) -> Result<Pulled> {
     let mut pulled = Pulled::default();
     for Image { name, target } in containerd.images().await? {

@@ -22,7 +22,8 @@ use super::cluster::claims_of;
 use super::manifest::Pulled;
 use super::signers::Signers;
 use super::stack::{Layer, Staged, blobs_of, index_in, layers_of, startup_files_in};
-use super::{MIN_REMAINING, NotLazy, PlainImages, READ_TIMEOUT, blocking, check_readable};
+use super::{MIN_REMAINING, NotLazy, PlainImages, READ_TIMEOUT, check_readable};
+use crate::blocking;
 use crate::labels::{self, Content, Labels};
 use crate::meta::Record;
 use crate::snapshots::whole_blob::fetch_sized;
@@ -47,6 +48,8 @@ pub(super) struct Signed {
     profile: Option<Blob>,
 }
 
+/// Fetches the signed indexes of an image's layers, and merges them into a bootstrap. Fails with a [`NotLazy`] if the
+/// image has none, or lazy loading would save too little.
 pub(super) async fn stage(
     images: &PlainImages,
     pulled: &Pulled,
@@ -57,6 +60,7 @@ pub(super) async fn stage(
     ensure!(!keys.is_empty(), NotLazy::Off);
     let remaining = pulled.remaining(pulled.layers.len());
     ensure!(parent.is_none() || remaining >= MIN_REMAINING, NotLazy::Small);
+
     let route = images.route(labels, TRANSFER_TIMEOUT).await?;
     let Signed {
         layers,
@@ -70,6 +74,8 @@ pub(super) async fn stage(
             NotLazy::DiscardedBase
         );
     }
+
+    // Indexes that the layers below already hold are linked instead of fetched.
     let staged = Staged::signed(&images.tools.scratch, &layers, &signers).await?;
     let mut missing = claims_of(&layers);
     for (held, path) in held_indexes(images, parent).await? {
@@ -85,6 +91,7 @@ pub(super) async fn stage(
     }
     let size = missing.values().fold(0, |sum, claim| claim.size.saturating_add(sum));
     ensure!(parent.is_none() || size < remaining, NotLazy::LargeIndexes);
+
     images.daemons.start_ahead();
     let fetch = async {
         let fetches = Vec::from_iter(missing.values().map(|claim| fetch_index(&route, claim, &staged)));
@@ -109,10 +116,8 @@ pub(super) async fn stage(
         "startup profile",
     );
     let fetch = async { tokio::try_join!(fetch, list, profile).map(drop) };
-    match images
-        .merge_fetched(&staged, &layers, fetch, std::future::ready(Ok(route.clone())))
-        .await
-    {
+    let ready_route = std::future::ready(Ok(route.clone()));
+    match images.merge_fetched(&staged, &layers, fetch, ready_route).await {
         Ok(()) => staged.sync().await,
         Err(error) => Err(explain_missing(error)),
     }
@@ -123,7 +128,7 @@ pub(super) async fn stage(
 async fn discarded_bytes(images: &PlainImages, pulled: &Pulled) -> Result<u64> {
     let store = images.daemons.repositories().blob_directory().await?;
     let base = pulled.layers[..pulled.position].to_vec();
-    blocking(move || {
+    blocking::run(move || {
         let is_stored = |layer: &Layer| store.as_ref().is_some_and(|store| store.join(&layer.digest).is_file());
         Ok(base
             .iter()
@@ -203,7 +208,7 @@ async fn held_indexes(images: &PlainImages, parent: Option<&Record>) -> Result<V
         return Ok(Vec::new());
     };
     let layout = images.layout.clone();
-    blocking(move || {
+    blocking::run(move || {
         let claims = layers_of(&layout, &parent)?.into_iter().filter_map(|layer| layer.claim);
         let with_path = |claim: Claim| (claim.clone(), index_in(&layout.snapshot(parent.id), &claim.layer));
         Ok(claims
@@ -305,22 +310,20 @@ fn verified(artifact: &[u8], keys: &[PublicKey], pulled: &Pulled) -> Result<Sign
 /// Returns a layer with its signed index, and the ID of the key.
 fn signed(layer: &Layer, artifact: &Manifest, keys: &[PublicKey]) -> Result<(Layer, String), NotLazy> {
     let by_key = |key: &PublicKey| {
-        Some((
-            Statement::verified(artifact, layer.digest.parse().ok()?, std::slice::from_ref(key))?,
-            key.id(),
-        ))
+        let digest = layer.digest.parse().ok()?;
+        let statement = Statement::verified(artifact, digest, std::slice::from_ref(key))?;
+        Some((statement, key.id()))
     };
-    let (
-        Statement {
-            diff_id, index, chunks, ..
-        },
-        signer,
-    ) = keys
+    let (statement, signer) = keys
         .iter()
         .find_map(by_key)
         .ok_or_else(|| NotLazy::BadSignature(layer.digest.clone()))?;
+    let Statement {
+        diff_id, index, chunks, ..
+    } = statement;
+
     let diff_id = diff_id.to_string();
-    // A forecast knows none.
+    // In a forecast, the layer has no diff ID to compare.
     if !layer.diff_id.is_empty() && layer.diff_id != diff_id {
         return Err(NotLazy::Failed(format!(
             "it claims another diff ID for its layer sha256:{} than the signed one",
@@ -336,12 +339,10 @@ fn signed(layer: &Layer, artifact: &Manifest, keys: &[PublicKey]) -> Result<(Lay
         signer: None,
         is_held: false,
     };
-    Ok((
-        Layer {
-            claim: Some(claim),
-            chunks: chunks.map(|chunks| chunks.digest.to_string()),
-            ..layer.clone()
-        },
-        signer,
-    ))
+    let layer = Layer {
+        claim: Some(claim),
+        chunks: chunks.map(|chunks| chunks.digest.to_string()),
+        ..layer.clone()
+    };
+    Ok((layer, signer))
 }

@@ -11,7 +11,8 @@ use nydus_registry::signed_index::PublicKey;
 
 use super::manifest::Pulled;
 use super::stack::{Layer, layers_of};
-use super::{Options, blocking, signed};
+use super::{Options, signed};
+use crate::blocking;
 use crate::labels;
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
@@ -96,7 +97,7 @@ pub(super) async fn renew(layout: &Layout, record: &Record, keys: &[PublicKey], 
     let path = path(layout, record.id);
     let layout = layout.clone();
     let record = record.clone();
-    let layers = blocking(move || layers_of(&layout, &record)).await?;
+    let layers = blocking::run(move || layers_of(&layout, &record)).await?;
     let pulled = Pulled {
         digest,
         plain: layers.len(),
@@ -115,5 +116,5 @@ pub(super) async fn renew(layout: &Layout, record: &Record, keys: &[PublicKey], 
         signed.layers.iter().map(index).eq(pulled.layers.iter().map(index)),
         "other indexes are signed for it"
     );
-    blocking(move || write(&path, &signed.signers)).await
+    blocking::run(move || write(&path, &signed.signers)).await
 }

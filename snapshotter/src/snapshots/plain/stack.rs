@@ -24,7 +24,8 @@ use serde::{Deserialize, Serialize};
 
 use super::copies::{IndexJob, LayerCopy};
 use super::signers::{self, SIGNED_BY, Signers};
-use super::{PlainImages, blocking, within};
+use super::{PlainImages, within};
+use crate::blocking;
 use crate::daemons::bootstrap;
 use crate::jobs;
 use crate::labels::{self, Labels};
@@ -137,7 +138,7 @@ impl Staged {
         let scratch = scratch.to_owned();
         let text = serde_json::to_vec(layers)?;
         let digests = layers.iter().map(|layer| layer.digest.clone()).collect();
-        let directory = blocking(move || {
+        let directory = blocking::run(move || {
             let directory = TempBootstrap::new(&scratch)?;
             [INDEXES, IMAGE]
                 .iter()
@@ -179,7 +180,7 @@ impl Staged {
         try_join_all(
             files
                 .into_iter()
-                .map(|path| blocking(move || Ok(fs::File::open(path)?.sync_data()?))),
+                .map(|path| blocking::run(move || Ok(fs::File::open(path)?.sync_data()?))),
         )
         .await?;
         Ok(self)
@@ -250,11 +251,13 @@ impl PlainImages {
         })
     }
 
+    /// Gives a skipped layer its own bootstrap, so that another image can stand on it. Missing layer indexes are built
+    /// first, which reads those layers whole.
     async fn make_bootstrap(&self, record: Record, pull: Option<Labels>) -> Result<()> {
         let layout = self.layout.clone();
         let own = record.clone();
         let snapshot = self.layout.snapshot(record.id);
-        let mut layers = blocking(move || layers_of(&layout, &own)).await?;
+        let mut layers = blocking::run(move || layers_of(&layout, &own)).await?;
         let staged = Staged::new(&self.tools.scratch, &layers).await?;
         for (position, layer) in layers.iter_mut().enumerate() {
             let index = index_in(&snapshot, &layer.digest);
@@ -277,6 +280,7 @@ impl PlainImages {
                     }
                 }
             }
+
             let job = IndexJob {
                 layer,
                 urgency: Urgency::Demand,
@@ -289,6 +293,7 @@ impl PlainImages {
             tokio::fs::rename(&new, index_in(&snapshot, &built.layer)).await?;
             layer.digest = built.layer;
         }
+
         self.merge(&layers, &snapshot, &staged.image()).await?;
         let staged = staged.sync().await?;
         Ok(tokio::fs::rename(staged.image(), self.layout.upper(record.id).join(IMAGE)).await?)
