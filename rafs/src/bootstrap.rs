@@ -19,9 +19,9 @@ pub use limits::{HEAD_SIZE, MAX_SIZE, read};
 pub(crate) use limits::{check_head, check_size};
 
 #[derive(Debug)]
-enum Layout {
-    V5(v5::read::Layout),
-    V6(v6::read::Layout),
+enum VersionedLayout {
+    V5(v5::read::V5Layout),
+    V6(v6::read::V6Layout),
 }
 
 /// One of two iterators over the same values.
@@ -45,7 +45,7 @@ impl<T, A: Iterator<Item = T>, B: Iterator<Item = T>> Iterator for Versioned<A, 
 #[derive(Debug)]
 pub struct Bootstrap<B> {
     bytes: B,
-    layout: Layout,
+    layout: VersionedLayout,
     blobs: Vec<BlobInfo>,
 }
 
@@ -55,8 +55,8 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         let view = View(bytes.as_ref());
         let (layout, blobs) = match view.bytes("superblock", 0, 4)? {
             b"SFAR" => {
-                let (layout, blobs) = v5::read::Layout::open(view)?;
-                (Layout::V5(layout), blobs)
+                let (layout, blobs) = v5::read::V5Layout::open(view)?;
+                (VersionedLayout::V5(layout), blobs)
             }
             _ if view.len() < 4096 => {
                 return Err(FormatError::Truncated {
@@ -66,8 +66,8 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
                 });
             }
             _ if view.bytes("superblock", 1024, 4)? == 0xE0F5_E1E2_u32.to_le_bytes() => {
-                let (layout, blobs) = v6::read::Layout::open(view)?;
-                (Layout::V6(layout), blobs)
+                let (layout, blobs) = v6::read::V6Layout::open(view)?;
+                (VersionedLayout::V6(layout), blobs)
             }
             _ => return Err(invalid("superblock", 0, "neither RAFS v5 nor RAFS v6")),
         };
@@ -83,14 +83,14 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         }
     }
 
-    fn v5<'a>(&'a self, layout: &'a v5::read::Layout) -> v5::read::Image<'a> {
+    fn v5<'a>(&'a self, layout: &'a v5::read::V5Layout) -> v5::read::Image<'a> {
         v5::read::Image {
             bytes: View(self.bytes.as_ref()),
             layout,
         }
     }
 
-    fn v6<'a>(&'a self, layout: &'a v6::read::Layout) -> v6::read::Image<'a> {
+    fn v6<'a>(&'a self, layout: &'a v6::read::V6Layout) -> v6::read::Image<'a> {
         v6::read::Image {
             bytes: View(self.bytes.as_ref()),
             layout,
@@ -105,40 +105,40 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
     /// Returns the root directory.
     pub fn root(&self) -> Ino {
         match &self.layout {
-            Layout::V5(_) => v5::read::Layout::ROOT,
-            Layout::V6(layout) => layout.root,
+            VersionedLayout::V5(_) => v5::read::V5Layout::ROOT,
+            VersionedLayout::V6(layout) => layout.root,
         }
     }
 
     /// Returns the superblock's inode count. In v6, every name of a hard link counts.
     pub fn inode_count(&self) -> u64 {
         match &self.layout {
-            Layout::V5(layout) => layout.inode_count,
-            Layout::V6(layout) => layout.inos,
+            VersionedLayout::V5(layout) => layout.inode_count,
+            VersionedLayout::V6(layout) => layout.inos,
         }
     }
 
     /// Returns the chunk size in bytes: a power of two from 4,096 to 16 MiB.
     pub fn chunk_size(&self) -> u32 {
         match &self.layout {
-            Layout::V5(layout) => layout.chunk_size,
-            Layout::V6(layout) => layout.chunk_size,
+            VersionedLayout::V5(layout) => layout.chunk_size,
+            VersionedLayout::V6(layout) => layout.chunk_size,
         }
     }
 
     /// Returns the RAFS version, 5 or 6.
     pub fn version(&self) -> u8 {
         match &self.layout {
-            Layout::V5(_) => 5,
-            Layout::V6(_) => 6,
+            VersionedLayout::V5(_) => 5,
+            VersionedLayout::V6(_) => 6,
         }
     }
 
     /// Returns the flags of the image.
     pub fn flags(&self) -> Flags {
         match &self.layout {
-            Layout::V5(layout) => layout.flags,
-            Layout::V6(layout) => layout.flags,
+            VersionedLayout::V5(layout) => layout.flags,
+            VersionedLayout::V6(layout) => layout.flags,
         }
     }
 
@@ -150,16 +150,16 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
     /// Returns the attributes of an inode.
     pub fn attr(&self, ino: Ino) -> Result<Attr, FormatError> {
         match &self.layout {
-            Layout::V5(layout) => self.v5(layout).attr(ino),
-            Layout::V6(layout) => self.v6(layout).attr(ino),
+            VersionedLayout::V5(layout) => self.v5(layout).attr(ino),
+            VersionedLayout::V6(layout) => self.v6(layout).attr(ino),
         }
     }
 
     /// Finds a name in a directory.
     pub fn lookup(&self, dir: Ino, name: &OsStr) -> Result<Option<Ino>, FormatError> {
         match &self.layout {
-            Layout::V5(layout) => self.v5(layout).lookup(dir, name),
-            Layout::V6(layout) => self.v6(layout).lookup(dir, name),
+            VersionedLayout::V5(layout) => self.v5(layout).lookup(dir, name),
+            VersionedLayout::V6(layout) => self.v6(layout).lookup(dir, name),
         }
     }
 
@@ -173,32 +173,32 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         from: u64,
     ) -> Result<impl Iterator<Item = Result<Entry<'_>, FormatError>>, FormatError> {
         match &self.layout {
-            Layout::V5(layout) => Ok(Versioned::V5(self.v5(layout).entries(dir, from)?)),
-            Layout::V6(layout) => Ok(Versioned::V6(self.v6(layout).entries(dir, from)?)),
+            VersionedLayout::V5(layout) => Ok(Versioned::V5(self.v5(layout).entries(dir, from)?)),
+            VersionedLayout::V6(layout) => Ok(Versioned::V6(self.v6(layout).entries(dir, from)?)),
         }
     }
 
     /// Returns the target of a symbolic link.
     pub fn readlink(&self, ino: Ino) -> Result<OsString, FormatError> {
         match &self.layout {
-            Layout::V5(layout) => self.v5(layout).readlink(ino),
-            Layout::V6(layout) => self.v6(layout).readlink(ino),
+            VersionedLayout::V5(layout) => self.v5(layout).readlink(ino),
+            VersionedLayout::V6(layout) => self.v6(layout).readlink(ino),
         }
     }
 
     /// Returns the extended attributes of an inode, full names.
     pub fn xattrs(&self, ino: Ino) -> Result<Vec<(OsString, Vec<u8>)>, FormatError> {
         match &self.layout {
-            Layout::V5(layout) => self.v5(layout).xattrs(ino),
-            Layout::V6(layout) => self.v6(layout).xattrs(ino),
+            VersionedLayout::V5(layout) => self.v5(layout).xattrs(ino),
+            VersionedLayout::V6(layout) => self.v6(layout).xattrs(ino),
         }
     }
 
     /// Returns an upper bound of the bytes that the attributes and extents of an inode take in the bootstrap.
     pub(crate) fn weight(&self, ino: Ino) -> Result<u64, FormatError> {
         match &self.layout {
-            Layout::V5(layout) => self.v5(layout).weight(ino),
-            Layout::V6(layout) => self.v6(layout).weight(ino),
+            VersionedLayout::V5(layout) => self.v5(layout).weight(ino),
+            VersionedLayout::V6(layout) => self.v6(layout).weight(ino),
         }
     }
 
@@ -209,8 +209,8 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
         range: Range<u64>,
     ) -> Result<impl Iterator<Item = Result<Extent, FormatError>>, FormatError> {
         match &self.layout {
-            Layout::V5(layout) => Ok(Versioned::V5(self.v5(layout).extents(ino, range, &self.blobs)?)),
-            Layout::V6(layout) => Ok(Versioned::V6(self.v6(layout).extents(ino, range, &self.blobs)?)),
+            VersionedLayout::V5(layout) => Ok(Versioned::V5(self.v5(layout).extents(ino, range, &self.blobs)?)),
+            VersionedLayout::V6(layout) => Ok(Versioned::V6(self.v6(layout).extents(ino, range, &self.blobs)?)),
         }
     }
 
@@ -244,9 +244,11 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
             )));
         };
         match &self.layout {
-            Layout::V6(layout) if layout.flags.has(Flags::TARFS) => self.visit_tar_chunks(blob, info, &mut visit),
-            Layout::V5(layout) => self.v5(layout).visit_chunks(blob, info, &mut visit),
-            Layout::V6(layout) => self.v6(layout).visit_chunks(blob, info, &mut visit),
+            VersionedLayout::V6(layout) if layout.flags.has(Flags::TARFS) => {
+                self.visit_tar_chunks(blob, info, &mut visit)
+            }
+            VersionedLayout::V5(layout) => self.v5(layout).visit_chunks(blob, info, &mut visit),
+            VersionedLayout::V6(layout) => self.v6(layout).visit_chunks(blob, info, &mut visit),
         }
     }
 
@@ -284,16 +286,16 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
     /// Returns the layout of the image as a block device; `None` for version 5.
     pub fn device(&self) -> Result<Option<Device>, FormatError> {
         match &self.layout {
-            Layout::V5(_) => Ok(None),
-            Layout::V6(layout) => self.v6(layout).device(&self.blobs).map(Some),
+            VersionedLayout::V5(_) => Ok(None),
+            VersionedLayout::V6(layout) => self.v6(layout).device(&self.blobs).map(Some),
         }
     }
 
     /// Returns the prefetch table. The root as the only entry means everything.
     pub fn prefetch(&self) -> Result<Vec<Ino>, FormatError> {
         match &self.layout {
-            Layout::V5(layout) => self.v5(layout).prefetch(),
-            Layout::V6(layout) => self.v6(layout).prefetch(),
+            VersionedLayout::V5(layout) => self.v5(layout).prefetch(),
+            VersionedLayout::V6(layout) => self.v6(layout).prefetch(),
         }
     }
 }

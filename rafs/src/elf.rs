@@ -51,11 +51,14 @@ pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Need
     if !header.starts_with(MAGIC) {
         return None;
     }
+
+    // These fields are `e_phoff`, `e_phentsize` and `e_phnum`, which locate the program headers.
     let table = read_u64(&header, 32)?;
     let size = u16::from_le_bytes(number(&header, 54)?);
     let count = u16::from_le_bytes(number(&header, 56)?);
     let length = Some(u64::from(size) * u64::from(count)).filter(|length| *length <= 1 << 16)?;
     let table = read(table..table.checked_add(length)?)?;
+
     let mut needs = Needs::default();
     let mut loaded = Vec::new();
     let mut dynamic = None;
@@ -71,10 +74,22 @@ pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Need
             _ => {}
         }
     }
+
     let Some(dynamic) = dynamic.filter(|range| range.end - range.start <= 1 << 16) else {
         return Some(needs);
     };
     let dynamic = read(dynamic)?;
+    add_dynamic_needs(needs, &dynamic, &loaded, read)
+}
+
+/// Adds the libraries and search paths that the dynamic section names. `loaded` has the address in memory and the
+/// range in the file of each loadable segment.
+fn add_dynamic_needs(
+    mut needs: Needs,
+    dynamic: &[u8],
+    loaded: &[(u64, Range<u64>)],
+    read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>,
+) -> Option<Needs> {
     let tags: Vec<(u64, u64)> = dynamic
         .chunks_exact(16)
         .map_while(|entry| Some((read_u64(entry, 0)?, read_u64(entry, 8)?)))
@@ -83,10 +98,13 @@ pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Need
     let (Some(address), Some(length)) = (value(DT_STRTAB), value(DT_STRSZ)) else {
         return Some(needs);
     };
+
+    // The string table is given by its address in memory, which its segment maps to an offset in the file.
     let offset = loaded.iter().find_map(|(start, range)| {
         let at = range.start.checked_add(address.checked_sub(*start)?)?;
         range.contains(&at).then_some(at)
     })?;
+
     // The names are adjacent, usually at the end of a table that may be large.
     let names = tags
         .iter()
@@ -100,6 +118,7 @@ pub fn needs(read: &mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>) -> Option<Need
         .min(length)
         .min(first.saturating_add(MAX_STRTAB_READ));
     let strings = read(offset.checked_add(first)?..offset.checked_add(end)?)?;
+
     let named = |wanted: &'static [u64]| {
         let tags = &tags;
         let strings = &strings;

@@ -147,7 +147,9 @@ impl Tree {
         let offset = self.segments.len() * SEGMENT_LEN;
         for node in other.nodes_mut() {
             if let NodeKind::Directory(children) = &mut node.kind {
-                children.values_mut().for_each(|child| child.0 += offset);
+                for child in children.values_mut() {
+                    child.0 += offset;
+                }
             }
         }
         self.segments.append(&mut other.segments);

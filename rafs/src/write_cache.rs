@@ -49,7 +49,8 @@ impl<F: Read + Write + Seek> WriteCache<F> {
             let inside = (at % WINDOW_SIZE) as usize;
             let now = bytes.len().min(WINDOW_SIZE as usize - inside);
             self.window(at / WINDOW_SIZE)?.bytes[inside..inside + now].copy_from_slice(&bytes[..now]);
-            (at, bytes) = (at + now as u64, &bytes[now..]);
+            at += now as u64;
+            bytes = &bytes[now..];
         }
         Ok(())
     }

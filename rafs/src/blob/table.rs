@@ -89,60 +89,72 @@ impl BlobTable {
         let at = header.contexts_at.get();
         let count = u64::from(header.context_count.get());
         if info.has(features::BATCH) {
-            for (index, context) in view.array::<BatchContext>("batches", at, count)?.iter().enumerate() {
-                let stored_size = context.stored_size.get();
-                let plain_size = context.plain_size.get();
-                if stored_size > MAX_CONTEXT || plain_size > MAX_CONTEXT {
-                    return Err(invalid("batch", at + 40 * index as u64, "is too large"));
-                }
-                let batch = Batch {
-                    stored_size,
-                    plain_size,
-                };
-                let codec = codec_for(info.compressor, u64::from(stored_size), u64::from(plain_size));
-                self.containers.push(Arc::new(Container::Batch {
-                    batch,
-                    codec,
-                    cipher: info.cipher.clone(),
-                }));
-            }
+            self.read_batches(info, view, at, count)?;
         } else if info.has(features::ZRAN) {
-            let dictionaries = at.saturating_add(40 * count);
-            let mut budget = view.len();
-            for (index, context) in view
-                .array::<ZranContext>("random-access points", at, count)?
-                .iter()
-                .enumerate()
-            {
-                let bad = |why: &str| invalid("random-access point", at + 40 * index as u64, why);
-                let dictionary_size = context.dictionary_size.get();
-                if dictionary_size > MAX_DICTIONARY || context.bits > 7 {
-                    return Err(bad("its dictionary is too large or its bits are too many"));
-                }
-                if context.plain_size.get() > MAX_CONTEXT || context.stored_size.get() > MAX_CONTEXT {
-                    return Err(bad("is too large"));
-                }
-                let start = context.stored_at.get();
-                let end = start
-                    .checked_add(u64::from(context.stored_size.get()))
-                    .ok_or_else(|| bad("offset out of range"))?;
-                // Bounds the total size of the dictionaries, since overlapping ones would multiply memory use.
-                budget = budget
-                    .checked_sub(u64::from(dictionary_size))
-                    .ok_or_else(|| bad("its dictionary is shared"))?;
-                let dictionary_at = dictionaries.saturating_add(context.dictionary_at.get());
-                let dictionary = view
-                    .bytes("dictionary", dictionary_at, u64::from(dictionary_size))?
-                    .to_vec();
-                self.containers.push(Arc::new(Container::Point(Point {
-                    stored: start..end,
-                    plain_at: context.plain_at.get(),
-                    plain_size: context.plain_size.get(),
-                    dictionary,
-                    byte: context.byte,
-                    bits: context.bits,
-                })));
+            self.read_points(view, at, count)?;
+        }
+        Ok(())
+    }
+
+    fn read_batches(&mut self, info: &BlobInfo, view: View<'_>, at: u64, count: u64) -> Result<(), FormatError> {
+        for (index, context) in view.array::<BatchContext>("batches", at, count)?.iter().enumerate() {
+            let stored_size = context.stored_size.get();
+            let plain_size = context.plain_size.get();
+            if stored_size > MAX_CONTEXT || plain_size > MAX_CONTEXT {
+                return Err(invalid("batch", at + 40 * index as u64, "is too large"));
             }
+            let batch = Batch {
+                stored_size,
+                plain_size,
+            };
+            let codec = codec_for(info.compressor, u64::from(stored_size), u64::from(plain_size));
+            self.containers.push(Arc::new(Container::Batch {
+                batch,
+                codec,
+                cipher: info.cipher.clone(),
+            }));
+        }
+        Ok(())
+    }
+
+    /// Reads the random-access points of a gzip stream. Their dictionaries follow the array of points.
+    fn read_points(&mut self, view: View<'_>, at: u64, count: u64) -> Result<(), FormatError> {
+        let dictionaries = at.saturating_add(40 * count);
+        let mut budget = view.len();
+        for (index, context) in view
+            .array::<ZranContext>("random-access points", at, count)?
+            .iter()
+            .enumerate()
+        {
+            let bad = |why: &str| invalid("random-access point", at + 40 * index as u64, why);
+            let dictionary_size = context.dictionary_size.get();
+            if dictionary_size > MAX_DICTIONARY || context.bits > 7 {
+                return Err(bad("its dictionary is too large or its bits are too many"));
+            }
+            if context.plain_size.get() > MAX_CONTEXT || context.stored_size.get() > MAX_CONTEXT {
+                return Err(bad("is too large"));
+            }
+            let start = context.stored_at.get();
+            let end = start
+                .checked_add(u64::from(context.stored_size.get()))
+                .ok_or_else(|| bad("offset out of range"))?;
+
+            // The budget bounds the total size of the dictionaries, since overlapping ones would multiply memory use.
+            budget = budget
+                .checked_sub(u64::from(dictionary_size))
+                .ok_or_else(|| bad("its dictionary is shared"))?;
+            let dictionary_at = dictionaries.saturating_add(context.dictionary_at.get());
+            let dictionary = view
+                .bytes("dictionary", dictionary_at, u64::from(dictionary_size))?
+                .to_vec();
+            self.containers.push(Arc::new(Container::Point(Point {
+                stored: start..end,
+                plain_at: context.plain_at.get(),
+                plain_size: context.plain_size.get(),
+                dictionary,
+                byte: context.byte,
+                bits: context.bits,
+            })));
         }
         Ok(())
     }
@@ -171,7 +183,8 @@ impl BlobTable {
                     );
                     return Err(invalid("chunk table", 16 * u64::from(chunk.index.0), why));
                 }
-                (chunk.digest, chunk.algorithm) = (record.digest, record.algorithm);
+                chunk.digest = record.digest;
+                chunk.algorithm = record.algorithm;
             }
         }
         Ok(ChunkTable::new(chunks))
@@ -180,18 +193,18 @@ impl BlobTable {
     /// Writes the chunks of a native blob as a table of version 1, uncompressed.
     pub(crate) fn to_v1(chunks: &[Chunk]) -> Vec<u8> {
         let mut plain = Vec::with_capacity(chunks.len() * size_of::<ChunkInfoV1>());
-        chunks
-            .iter()
-            .for_each(|chunk| plain.extend_from_slice(ChunkInfoV1::new(chunk).as_bytes()));
+        for chunk in chunks.iter() {
+            plain.extend_from_slice(ChunkInfoV1::new(chunk).as_bytes());
+        }
         plain
     }
 
     /// Writes chunks and their batches or points as a table of version 2, uncompressed.
     pub(crate) fn to_v2(chunks: &[Chunk], containers: &[Arc<Container>]) -> EncodedTable {
         let mut plain = Vec::with_capacity(chunks.len() * size_of::<ChunkInfoV2>());
-        chunks
-            .iter()
-            .for_each(|chunk| plain.extend_from_slice(ChunkInfoV2::new(chunk).as_bytes()));
+        for chunk in chunks.iter() {
+            plain.extend_from_slice(ChunkInfoV2::new(chunk).as_bytes());
+        }
         let at = plain.len() as u64;
         let mut dictionaries = Vec::new();
         for container in containers {
@@ -416,10 +429,14 @@ impl ChunkInfoV2 {
         let plain = self.plain.get();
         let stored = self.stored.get();
         let data = self.data.get();
+
+        // From the top, `plain` packs 8 bits of flags, 24 of the size minus one, and 32 of the offset in 4 KiB blocks.
         let flags = plain >> 56;
         let plain_size = (plain >> 32 & 0xff_ffff) + 1;
         let plain_at = (plain & 0xffff_ffff) << 12;
         let mut stored_range = stored & STORED_OFFSET..(stored & STORED_OFFSET) + (stored >> 40);
+
+        // `data` locates the chunk in its batch or gzip range. For any other chunk it may hold a CRC32.
         let context = (data >> 32) as u32;
         let offset = data as u32;
         let inside = |size: u32| u64::from(offset) + plain_size <= u64::from(size);

@@ -194,7 +194,8 @@ impl<W: Write> BlobWriter<W> {
         self.out.write(bytes)?;
         let index = self.push(chunk.digest, chunk.crc32, chunk.plain_len, chunk.codec)?;
         let written = &mut self.chunks[index.0 as usize];
-        (written.stored, written.container) = (at..self.out.at, self.encrypted.clone());
+        written.stored = at..self.out.at;
+        written.container = self.encrypted.clone();
         Ok(index)
     }
 
@@ -257,7 +258,8 @@ impl<W: Write> BlobWriter<W> {
         self.out.write(&batch.stored)?;
         for index in batch.members {
             let member = &mut self.chunks[index.0 as usize];
-            (member.stored, member.container) = (at..self.out.at, Some(Arc::clone(&batch.container)));
+            member.stored = at..self.out.at;
+            member.container = Some(Arc::clone(&batch.container));
         }
         Ok(())
     }
@@ -287,6 +289,7 @@ impl<W: Write> BlobWriter<W> {
                 toc_bytes: None,
             });
         }
+
         let out = &mut self.out;
         let data = 0..out.at;
         if form.tar_headers() {
@@ -300,6 +303,7 @@ impl<W: Write> BlobWriter<W> {
             stored: data,
             plain_size: self.plain_size,
         });
+
         let containers = self.batches.as_ref().map_or(&[][..], Batches::written);
         let features = self.options.features();
         let mut info = BlobInfo {
@@ -322,6 +326,7 @@ impl<W: Write> BlobWriter<W> {
             )?);
         }
         info.stored_size = out.at;
+
         let mut toc_bytes = None;
         if form == Form::Toc {
             // The bootstrap is a separate file and needs the digest of the table of contents, which is now complete.

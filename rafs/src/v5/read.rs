@@ -20,7 +20,7 @@ use crate::view::View;
 
 /// The validated fields of the superblock.
 #[derive(Debug, Clone)]
-pub(crate) struct Layout {
+pub(crate) struct V5Layout {
     pub(crate) flags: Flags,
     pub(crate) chunk_size: u32,
     pub(crate) inode_count: u64,
@@ -28,7 +28,7 @@ pub(crate) struct Layout {
     prefetch: (u64, u64),
 }
 
-impl Layout {
+impl V5Layout {
     /// The root's index.
     pub(crate) const ROOT: Ino = Ino(1);
 
@@ -127,7 +127,7 @@ fn read_blobs(bytes: View<'_>, superblock: &Super, flags: Flags) -> Result<Vec<B
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Image<'a> {
     pub(crate) bytes: View<'a>,
-    pub(crate) layout: &'a Layout,
+    pub(crate) layout: &'a V5Layout,
 }
 
 /// An inode and the positions of its trailing data.
@@ -229,7 +229,7 @@ impl<'a> Image<'a> {
                 format!("children {first} to {} are missing", first + count),
             ));
         }
-        let parent = if ino == Layout::ROOT {
+        let parent = if ino == V5Layout::ROOT {
             ino
         } else {
             Ino(found.inode.parent.get())

@@ -42,6 +42,8 @@ pub(crate) fn write<F: Read + Write + Seek>(
         out,
     };
     writer.digests = writer.digests()?;
+
+    // The tables follow the superblock in this order, and the inodes come last.
     let count = numbers.entries.len() as u64;
     let prefetch = options.prefetch.len() as u64;
     let table = |entries: u64| (4 * entries).next_multiple_of(ALIGNMENT);
@@ -54,17 +56,12 @@ pub(crate) fn write<F: Read + Write + Seek>(
 
     let (offsets, end) = writer.offsets(inodes_at)?;
     writer.out.extend_to(end);
+
     let has_xattrs = numbers
         .entries
         .iter()
         .any(|entry| !tree.node(entry.node).xattrs.is_empty());
-    let mut flags = Flags::of(options.compressor, options.algorithm).0;
-    flags |= if options.explicit_ids { Flags::EXPLICIT_IDS } else { 0 };
-    flags |= if has_xattrs || options.claim_xattrs {
-        Flags::HAS_XATTR
-    } else {
-        0
-    };
+    let flags = superblock_flags(options, has_xattrs);
     let superblock = Super {
         magic: MAGIC.into(),
         version: VERSION.into(),
@@ -82,6 +79,7 @@ pub(crate) fn write<F: Read + Write + Seek>(
         extended_at: extended_at.into(),
     };
     writer.put(0, superblock.as_bytes())?;
+
     writer.put(blob_table_at, &blob_table)?;
     for (index, blob) in blobs.iter().enumerate() {
         writer.put(extended_at + 64 * index as u64, ExtendedBlob::new(blob).as_bytes())?;
@@ -95,12 +93,24 @@ pub(crate) fn write<F: Read + Write + Seek>(
             .ok_or(WriteError::Prefetch(id))?;
         writer.put(prefetch_at + 4 * index as u64, &number.to_le_bytes())?;
     }
+
     for (position, &at) in offsets.iter().enumerate() {
         let slot = u32::try_from(at / ALIGNMENT).map_err(|_| WriteError::TooMany("inodes"))?;
         writer.put(inode_table_at + 4 * position as u64, &slot.to_le_bytes())?;
         writer.inode(position, at)?;
     }
     Ok(writer.out.finish()?)
+}
+
+fn superblock_flags(options: &Options, has_xattrs: bool) -> u64 {
+    let mut flags = Flags::of(options.compressor, options.algorithm).0;
+    if options.explicit_ids {
+        flags |= Flags::EXPLICIT_IDS;
+    }
+    if has_xattrs || options.claim_xattrs {
+        flags |= Flags::HAS_XATTR;
+    }
+    flags
 }
 
 fn check_blobs(blobs: &[BlobInfo], options: &Options) -> Result<(), WriteError> {
@@ -189,7 +199,8 @@ impl<'a> Numbers<'a> {
             links: vec![0; tree.len()],
             inodes: 1,
         };
-        (numbers.number[Tree::ROOT.0], numbers.links[Tree::ROOT.0]) = (1, 1);
+        numbers.number[Tree::ROOT.0] = 1;
+        numbers.links[Tree::ROOT.0] = 1;
         let mut directories = vec![0usize];
         while let Some(position) = directories.pop() {
             let dir = numbers.entries[position].node;
@@ -317,14 +328,20 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
                 size = bytes.next_multiple_of(4096).max(4096);
                 children = names.len() as u32;
             }
-            NodeKind::Regular { size: bytes, chunks } => (size, children) = (*bytes, chunks.len() as u32),
+            NodeKind::Regular { size: bytes, chunks } => {
+                size = *bytes;
+                children = chunks.len() as u32;
+            }
             NodeKind::Symlink(text) => {
                 check_target(text)?;
-                (size, target, flags) = (text.len() as u64, text.as_bytes(), flags | IS_SYMLINK);
+                size = text.len() as u64;
+                target = text.as_bytes();
+                flags |= IS_SYMLINK;
             }
             NodeKind::CharDevice(number) | NodeKind::BlockDevice(number) => rdev = *number,
             NodeKind::Fifo | NodeKind::Socket => {}
         }
+
         let inode = Inode {
             digest: self.digests[position].0,
             parent: u64::from(entry.parent).into(),
@@ -350,6 +367,8 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             reserved: [0; 8],
         };
         self.put(at, inode.as_bytes())?;
+
+        // The name, the link target and the extended attributes follow the inode, each padded to the alignment.
         let mut cursor = at + 128;
         for text in [entry.name.as_bytes(), target] {
             self.put(cursor, text)?;
@@ -360,6 +379,11 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             self.put(cursor + 8, &xattrs)?;
             cursor += 8 + (xattrs.len() as u64).next_multiple_of(ALIGNMENT);
         }
+        self.chunk_records(node, cursor)
+    }
+
+    /// Writes the chunk records that follow the inode of a regular file.
+    fn chunk_records(&mut self, node: &Node, at: u64) -> Result<(), WriteError> {
         if let NodeKind::Regular { size, chunks } = &node.kind {
             let chunk_size = u64::from(self.options.chunk_size);
             if size.div_ceil(chunk_size) != chunks.len() as u64 {
@@ -371,7 +395,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             for (number, &chunk) in chunks.iter().enumerate() {
                 let file_offset = number as u64 * chunk_size;
                 let record = ChunkRecord::new(self.chunks.get(chunk)?, u32::from(chunk.blob), file_offset);
-                self.put(cursor + 80 * number as u64, record.as_bytes())?;
+                self.put(at + 80 * number as u64, record.as_bytes())?;
             }
         }
         Ok(())

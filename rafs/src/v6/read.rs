@@ -1,6 +1,6 @@
 //! Reads v6 bootstraps.
 //!
-//! [`Layout`] holds the superblocks, validated once. [`Image`] follows offsets in the bytes and checks each on use.
+//! [`V6Layout`] holds the superblocks, validated once. [`Image`] follows offsets in the bytes and checks each on use.
 //! Opening copies and indexes nothing, so an open image allocates only its blob list.
 
 mod directory;
@@ -21,7 +21,7 @@ use crate::write::input::XATTR_PREFIXES;
 use directory::Directory;
 
 pub(crate) use directory::Entries;
-pub(crate) use layout::Layout;
+pub(crate) use layout::V6Layout;
 
 /// Symbolic links are at most this long, as with `PATH_MAX`.
 const MAX_SYMLINK: u64 = 4096;
@@ -30,7 +30,7 @@ const MAX_SYMLINK: u64 = 4096;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Image<'a> {
     pub(crate) bytes: View<'a>,
-    pub(crate) layout: &'a Layout,
+    pub(crate) layout: &'a V6Layout,
 }
 
 /// An inode of either size.
@@ -85,6 +85,8 @@ impl<'a> Image<'a> {
         if format >> 4 != 0 {
             return Err(invalid("inode", at, format!("format {format:#x} is unknown")));
         }
+
+        // An inode has a compact form of 32 bytes, without a time, or an extended form of 64 bytes.
         let ids = self.layout.flags.has(Flags::EXPLICIT_IDS);
         let base = Attr {
             ino,
@@ -101,7 +103,10 @@ impl<'a> Image<'a> {
         let (mode, xattr_count, union, len, mut attr);
         if format & EXTENDED != 0 {
             let inode: &ExtendedInode = self.bytes.read("inode", at)?;
-            (mode, xattr_count, union, len) = (inode.mode.get(), inode.xattr_count.get(), inode.union.get(), 64);
+            mode = inode.mode.get();
+            xattr_count = inode.xattr_count.get();
+            union = inode.union.get();
+            len = 64;
             attr = Attr {
                 nlink: inode.nlink.get(),
                 uid: ids.then_some(inode.uid.get()),
@@ -113,7 +118,10 @@ impl<'a> Image<'a> {
             };
         } else {
             let inode: &CompactInode = self.bytes.read("inode", at)?;
-            (mode, xattr_count, union, len) = (inode.mode.get(), inode.xattr_count.get(), inode.union.get(), 32);
+            mode = inode.mode.get();
+            xattr_count = inode.xattr_count.get();
+            union = inode.union.get();
+            len = 32;
             attr = Attr {
                 nlink: u32::from(inode.nlink.get()),
                 uid: ids.then_some(u32::from(inode.uid.get())),
@@ -122,6 +130,7 @@ impl<'a> Image<'a> {
                 ..base
             };
         }
+
         attr.kind = Kind::from_mode(u32::from(mode))
             .ok_or_else(|| invalid("inode", at + 4, format!("mode {mode:#o} has no file type")))?;
         attr.permissions = mode & 0o7777;
@@ -131,6 +140,8 @@ impl<'a> Image<'a> {
         if attr.mtime_nsec >= 1_000_000_000 {
             return Err(invalid("inode", at + 40, format!("{} nanoseconds", attr.mtime_nsec)));
         }
+
+        // The extended attributes follow. Their count is 1 for the header of 12 bytes, plus 1 for every 4 bytes.
         let start = at + len;
         let area = if xattr_count == 0 {
             0

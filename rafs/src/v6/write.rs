@@ -42,7 +42,7 @@ pub(crate) fn write<F: Read + Write + Seek>(
     }
     let bits = if options.tarfs { TARFS_BITS } else { PAGE_BITS };
     let placements = Placements::assign(tree, 1 << bits, options.chunk_size)?;
-    let layout = Layout::new(
+    let layout = OutputLayout::new(
         blobs.len(),
         if blobs.is_empty() { 0 } else { options.prefetch.len() },
         placements.end,
@@ -73,14 +73,14 @@ pub(crate) fn write<F: Read + Write + Seek>(
 }
 
 /// The offsets of the file's parts.
-struct Layout {
+struct OutputLayout {
     blob_table: u64,
     prefetch: u64,
     meta: u64,
     chunk_table: u64,
 }
 
-impl Layout {
+impl OutputLayout {
     fn new(blobs: usize, prefetch: usize, inodes_end: u64) -> Self {
         let blob_table = (DEVICES_AT + 128 * blobs as u64).next_multiple_of(PAGE);
         let tables_end = blob_table + 256 * blobs as u64;
@@ -103,7 +103,7 @@ struct Writer<'a, F> {
     tree: &'a Tree,
     options: &'a Options,
     bits: u8,
-    layout: Layout,
+    layout: OutputLayout,
     placements: Placements,
     /// The number of the root's inode.
     root: u16,
@@ -130,6 +130,8 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             }
             _ => self.placements.links[id.0].saturating_add(node.stat.hidden_links),
         };
+
+        // The field `union` depends on the file type: the first data block, the chunk format or the device number.
         let blocks = (self.layout.meta + placement.blocks_at()) >> self.bits;
         let (size, union) = match &node.kind {
             NodeKind::Directory(_) => {
@@ -146,6 +148,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             NodeKind::CharDevice(number) | NodeKind::BlockDevice(number) => (0, u64::from(*number)),
             NodeKind::Fifo | NodeKind::Socket => (0, 0),
         };
+
         let inode = ExtendedInode {
             format: (EXTENDED | placement.layout << 1).into(),
             xattr_count: xattr_count(node)?.into(),
@@ -219,7 +222,9 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
                 data.extend_from_slice(dirent.as_bytes());
                 name_at += name.len();
             }
-            now.iter().for_each(|name| data.extend_from_slice(name.as_bytes()));
+            for name in now.iter() {
+                data.extend_from_slice(name.as_bytes());
+            }
             rest = later;
         }
         data
@@ -385,24 +390,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
     }
 
     fn superblocks(&mut self, blobs: &[BlobInfo]) -> Result<(), WriteError> {
-        let mut flags = Flags::of(self.options.compressor, self.options.algorithm).0;
-        let mut set = |when: bool, bits: u64| flags |= if when { bits } else { 0 };
-        let encrypted = blobs.iter().any(|blob| blob.cipher.is_some());
-        set(self.options.explicit_ids, Flags::EXPLICIT_IDS);
-        set(self.has_xattrs, Flags::HAS_XATTR);
-        set(
-            blobs.iter().all(|blob| blob.has(features::INLINED_CHUNK_DIGEST)),
-            Flags::INLINED_CHUNK_DIGEST,
-        );
-        set(self.options.tarfs, Flags::TARFS);
-        set(
-            true,
-            if encrypted {
-                Flags::ENCRYPTION_AES_XTS
-            } else {
-                Flags::ENCRYPTION_NONE
-            },
-        );
+        let flags = self.superblock_flags(blobs);
         let blocks: u64 = blobs.iter().map(|blob| blob.plain_size >> self.bits).sum();
         let erofs = ErofsSuper {
             magic: MAGIC.into(),
@@ -426,6 +414,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             reserved: [0; 38],
         };
         self.put(SUPER_AT, erofs.as_bytes())?;
+
         let prefetch = if self.layout.prefetch == 0 {
             0
         } else {
@@ -445,6 +434,28 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         };
         self.put(RAFS_SUPER_AT, rafs.as_bytes())?;
         Ok(())
+    }
+
+    fn superblock_flags(&self, blobs: &[BlobInfo]) -> u64 {
+        let mut flags = Flags::of(self.options.compressor, self.options.algorithm).0;
+        if self.options.explicit_ids {
+            flags |= Flags::EXPLICIT_IDS;
+        }
+        if self.has_xattrs {
+            flags |= Flags::HAS_XATTR;
+        }
+        if blobs.iter().all(|blob| blob.has(features::INLINED_CHUNK_DIGEST)) {
+            flags |= Flags::INLINED_CHUNK_DIGEST;
+        }
+        if self.options.tarfs {
+            flags |= Flags::TARFS;
+        }
+        if blobs.iter().any(|blob| blob.cipher.is_some()) {
+            flags |= Flags::ENCRYPTION_AES_XTS;
+        } else {
+            flags |= Flags::ENCRYPTION_NONE;
+        }
+        flags
     }
 }
 

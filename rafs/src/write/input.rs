@@ -54,7 +54,8 @@ pub enum WriteError {
     Symlink(usize),
     /// An extended attribute that the format cannot hold.
     #[error(
-        "the extended attribute {0:?} has a prefix that is none of user, system.posix_acl_*, trusted and security, or is too long"
+        "the extended attribute {0:?} has a prefix that is none of user, system.posix_acl_*, trusted and \
+         security, or is too long"
     )]
     Xattr(OsString),
     /// A file's chunk count does not match its size.

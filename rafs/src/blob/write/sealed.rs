@@ -112,7 +112,8 @@ impl<W: Write> Sealed<W> {
             toc_bytes = Some(write_toc(&mut out, &toc, &mut info)?);
         }
         if !form.inline() {
-            (info.meta_digest, info.meta_size) = (out.digest(), out.at);
+            info.meta_digest = out.digest();
+            info.meta_size = out.at;
         }
         Ok(Self {
             out,
@@ -231,6 +232,7 @@ pub(super) fn write_tables<W: Write>(
         Vec::new()
     };
     let plain = contexts.as_ref().map_or(&v1, |contexts| &contexts.plain);
+
     let (codec, stored) = codec::encode_once(compressor, plain);
     let at = out.at;
     out.write(&encrypt(&stored))?;
@@ -243,57 +245,62 @@ pub(super) fn write_tables<W: Write>(
             compressor
         },
     };
+
     let bits = info.features;
     let mut header = TableHeader::new(bits, chunks.len() as u32, &table);
     if let Some(contexts) = &contexts {
         header = header.with(contexts);
     }
     out.write(&encrypt(header.as_bytes()))?;
-    let sha256 = |bytes: &[u8]| Algorithm::Sha256.digest(bytes);
-    let mut entry = |section, codec, digest, stored: std::ops::Range<u64>, plain_size| {
-        toc.entries.push(TocEntry {
-            section,
-            codec,
-            digest,
-            stored,
-            plain_size,
-        });
-    };
-    entry(
-        Section::Table,
+
+    toc.entries.push(TocEntry {
+        section: Section::Table,
         codec,
-        sha256(plain),
-        table.stored.clone(),
-        table.plain_size,
-    );
-    let header_size = out.at - table.stored.end;
-    entry(
-        Section::TableHeader,
-        Codec::Plain,
-        sha256(header.as_bytes()),
-        table.stored.end..out.at,
-        header_size,
-    );
+        digest: Algorithm::Sha256.digest(plain),
+        stored: table.stored.clone(),
+        plain_size: table.plain_size,
+    });
+    toc.entries.push(TocEntry {
+        section: Section::TableHeader,
+        codec: Codec::Plain,
+        digest: Algorithm::Sha256.digest(header.as_bytes()),
+        stored: table.stored.end..out.at,
+        plain_size: out.at - table.stored.end,
+    });
+
     if form.tar_headers() {
         out.write(&tar_header(Section::Table, out.at - at))?;
     }
     if form.toc() {
-        let at = out.at;
-        out.builder = Some(out.sha256.clone());
-        let mut hash = Sha256::default();
-        for some in chunks.chunks(DIGESTS_PER_WRITE) {
-            let digests: Vec<[u8; 32]> = some
-                .iter()
-                .map(|chunk| chunk.digest.map_or([0; 32], |digest| digest.0))
-                .collect();
-            hash.update(digests.as_flattened());
-            out.write_skipping_builder(digests.as_flattened())?;
-        }
-        let size = out.at - at;
-        entry(Section::Digests, Codec::Plain, hash.finish(), at..out.at, size);
-        out.write(&tar_header(Section::Digests, size))?;
+        write_digests(out, chunks, toc)?;
     }
     Ok(table)
+}
+
+/// Writes the digests of all chunks as one section, and lists it in `toc`.
+fn write_digests<W: Write>(out: &mut Hashing<W>, chunks: &[Chunk], toc: &mut Toc) -> io::Result<()> {
+    let at = out.at;
+    out.builder = Some(out.sha256.clone());
+    let mut hash = Sha256::default();
+    for some in chunks.chunks(DIGESTS_PER_WRITE) {
+        let digests: Vec<[u8; 32]> = some
+            .iter()
+            .map(|chunk| chunk.digest.map_or([0; 32], |digest| digest.0))
+            .collect();
+        hash.update(digests.as_flattened());
+        out.write_skipping_builder(digests.as_flattened())?;
+    }
+
+    let size = out.at - at;
+    toc.entries.push(TocEntry {
+        section: Section::Digests,
+        codec: Codec::Plain,
+        digest: hash.finish(),
+        stored: at..out.at,
+        plain_size: size,
+    });
+    out.write(&tar_header(Section::Digests, size))?;
+    Ok(())
 }
 
 /// Writes the table of contents and records its size and digest in `info`.

@@ -177,7 +177,8 @@ impl<'a> Iterator for Entries<'a> {
         let step = self.step().transpose();
         if matches!(step, None | Some(Err(_))) {
             // One error ends the listing.
-            (self.next_block, self.block) = (self.directory.blocks, None);
+            self.next_block = self.directory.blocks;
+            self.block = None;
         }
         step
     }

@@ -16,7 +16,7 @@ use crate::view::View;
 
 /// The validated fields of the superblocks.
 #[derive(Debug, Clone)]
-pub(crate) struct Layout {
+pub(crate) struct V6Layout {
     pub(crate) flags: Flags,
     pub(crate) chunk_size: u32,
     pub(crate) root: Ino,
@@ -28,7 +28,7 @@ pub(crate) struct Layout {
     pub(super) prefetch: Range<u64>,
 }
 
-impl Layout {
+impl V6Layout {
     /// Checks the superblocks and tables of a bootstrap.
     pub(crate) fn open(bytes: View<'_>) -> Result<(Self, Vec<BlobInfo>), FormatError> {
         let erofs: &ErofsSuper = bytes.read("EROFS superblock", SUPER_AT)?;
@@ -187,56 +187,13 @@ impl BlobEntry {
         let Some(algorithm) = Algorithm::from_code(self.algorithm.get()) else {
             return bad(80, format!("digest {} is unknown", self.algorithm));
         };
-        let bits = self.features.get();
-        if bits & (features::MUST_KNOW | features::V5_WITHOUT_EXTENDED_TABLE) != 0 {
-            return bad(84, format!("features {bits:#x} are unknown"));
-        }
-        let tarfs = flags.has(Flags::TARFS);
-        if (bits & features::ALIGNED == 0) != tarfs {
-            return bad(84, "chunks are aligned in all images but tarfs ones".into());
-        }
-        let needs_v2 = features::BATCH | features::ZRAN | features::ENCRYPTED;
-        if bits & needs_v2 != 0 && bits & features::CHUNK_INFO_V2 == 0 {
-            return bad(84, format!("features {bits:#x} need chunk infos of 24 bytes"));
-        }
+        let bits = self.checked_features(at, flags)?;
         if self.stored_size.get() > 1 << 40 || self.plain_size.get() > 1 << 44 || self.chunk_count.get() > 1 << 24 {
             return bad(88, "the blob is too large".into());
         }
-        let table = match self.table_plain_size.get() {
-            0 => None,
-            plain_size => {
-                let Some(compressor) = Compressor::from_code(self.table_compressor.get()) else {
-                    return bad(108, format!("compressor {} is unknown", self.table_compressor));
-                };
-                let start = self.table_at.get();
-                let stored_size = self.table_stored_size.get();
-                let Some(end) = start.checked_add(stored_size).filter(|&end| end <= 1 << 41) else {
-                    return bad(112, "chunk table offset out of range".into());
-                };
-                // Every chunk needs 24 bytes at most; contexts and dictionaries of gzip streams come on top.
-                if stored_size > plain_size || plain_size > 1 << 32 {
-                    return bad(120, format!("a chunk table of {plain_size} bytes in {stored_size}"));
-                }
-                Some(TableLocation {
-                    stored: start..end,
-                    plain_size,
-                    compressor,
-                })
-            }
-        };
-        let cipher = match (self.cipher.get(), bits & features::ENCRYPTED != 0) {
-            (1, true) => {
-                let mut iv = [0; 16];
-                iv[..8].copy_from_slice(&self.meta_size);
-                iv[8..].copy_from_slice(&self.iv_second_half);
-                Some(Cipher {
-                    key: self.meta_digest,
-                    iv,
-                })
-            }
-            (_, false) => None,
-            (code, true) => return bad(216, format!("cipher {code} is unknown")),
-        };
+
+        let table = self.table_location(at)?;
+        let cipher = self.parse_cipher(at)?;
         Ok(BlobInfo {
             id,
             stored_size: self.stored_size.get(),
@@ -261,5 +218,69 @@ impl BlobEntry {
             cipher,
             prefetch_size: 0,
         })
+    }
+
+    /// Returns the feature bits, if they are known and agree with each other and with the image.
+    fn checked_features(&self, at: u64, flags: Flags) -> Result<u32, FormatError> {
+        let bad = |field: u64, why: String| Err(invalid("blob table entry", at + field, why));
+        let bits = self.features.get();
+        if bits & (features::MUST_KNOW | features::V5_WITHOUT_EXTENDED_TABLE) != 0 {
+            return bad(84, format!("features {bits:#x} are unknown"));
+        }
+        let tarfs = flags.has(Flags::TARFS);
+        if (bits & features::ALIGNED == 0) != tarfs {
+            return bad(84, "chunks are aligned in all images but tarfs ones".into());
+        }
+        let needs_v2 = features::BATCH | features::ZRAN | features::ENCRYPTED;
+        if bits & needs_v2 != 0 && bits & features::CHUNK_INFO_V2 == 0 {
+            return bad(84, format!("features {bits:#x} need chunk infos of 24 bytes"));
+        }
+        Ok(bits)
+    }
+
+    /// Returns where the blob stores its chunk table, if it has one.
+    fn table_location(&self, at: u64) -> Result<Option<TableLocation>, FormatError> {
+        let bad = |field: u64, why: String| Err(invalid("blob table entry", at + field, why));
+        let plain_size = self.table_plain_size.get();
+        if plain_size == 0 {
+            return Ok(None);
+        }
+
+        let Some(compressor) = Compressor::from_code(self.table_compressor.get()) else {
+            return bad(108, format!("compressor {} is unknown", self.table_compressor));
+        };
+        let start = self.table_at.get();
+        let stored_size = self.table_stored_size.get();
+        let Some(end) = start.checked_add(stored_size).filter(|&end| end <= 1 << 41) else {
+            return bad(112, "chunk table offset out of range".into());
+        };
+        // Every chunk needs 24 bytes at most; contexts and dictionaries of gzip streams come on top.
+        if stored_size > plain_size || plain_size > 1 << 32 {
+            return bad(120, format!("a chunk table of {plain_size} bytes in {stored_size}"));
+        }
+        Ok(Some(TableLocation {
+            stored: start..end,
+            plain_size,
+            compressor,
+        }))
+    }
+
+    /// Returns the key and IV of an encrypted blob, which reuse the fields `meta_digest` and `meta_size`.
+    fn parse_cipher(&self, at: u64) -> Result<Option<Cipher>, FormatError> {
+        let bad = |field: u64, why: String| Err(invalid("blob table entry", at + field, why));
+        let cipher = match (self.cipher.get(), self.features.get() & features::ENCRYPTED != 0) {
+            (1, true) => {
+                let mut iv = [0; 16];
+                iv[..8].copy_from_slice(&self.meta_size);
+                iv[8..].copy_from_slice(&self.iv_second_half);
+                Some(Cipher {
+                    key: self.meta_digest,
+                    iv,
+                })
+            }
+            (_, false) => None,
+            (code, true) => return bad(216, format!("cipher {code} is unknown")),
+        };
+        Ok(cipher)
     }
 }
