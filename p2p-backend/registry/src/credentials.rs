@@ -272,7 +272,8 @@ pub mod docker_config {
 
     /// Returns whether the entry `name` matches `registry`.
     fn is_for(name: &str, registry: &str) -> bool {
-        let (host, registry) = (host(name), host(registry));
+        let registry = host(registry);
+        let host = host(name);
         host == registry || HUB.contains(&host.as_str()) && HUB.contains(&registry.as_str())
     }
 

@@ -206,13 +206,16 @@ pub(crate) fn store_advice(error: &RegistryError) -> &'static str {
 pub(crate) fn advice(error: &RegistryError) -> &'static str {
     match error {
         RegistryError::Http(HttpError::Untrusted { .. }) => {
-            "; add its CA certificate to containerd's hosts.toml or to `ca_cert_files`, or install the system's ca-certificates"
+            "; add its CA certificate to containerd's hosts.toml or to `ca_cert_files`, or install the \
+             system's ca-certificates"
         }
         RegistryError::Http(error) if error.is_without_tls() => {
-            "; if that registry has no TLS, say so in containerd's hosts.toml, or set `scheme` to `http` in nydusd's configuration"
+            "; if that registry has no TLS, say so in containerd's hosts.toml, or set `scheme` to `http` \
+             in nydusd's configuration"
         }
         RegistryError::Http(error) if error.is_tls_mismatch() => {
-            "; let that server offer TLS 1.3, or TLS 1.2 with ECDHE and AES-GCM or ChaCha20, and check whether it needs a client certificate"
+            "; let that server offer TLS 1.3, or TLS 1.2 with ECDHE and AES-GCM or ChaCha20, and check \
+             whether it needs a client certificate"
         }
         RegistryError::Http(HttpError::Connect { proxy: Some(_), .. }) => {
             "; check HTTPS_PROXY, HTTP_PROXY and NO_PROXY, and whether the proxy lets us through"

@@ -61,9 +61,11 @@ pub fn normalized(
             kept.push(arg);
             continue;
         };
-        let (name, value) = body
-            .split_once('=')
-            .map_or((body, None), |(name, value)| (name, Some(value)));
+        let (name, value) = match body.split_once('=') {
+            Some((name, value)) => (name, Some(value)),
+            None => (body, None),
+        };
+
         // A single letter is a short flag; only the form `-D=true` needs rewriting.
         let short = name.len() == 1;
         let known = if short && value.is_none() {
@@ -71,6 +73,7 @@ pub fn normalized(
         } else {
             takes(Word::Flag(name))
         };
+
         let hyphens = if short { "-" } else { "--" };
         match (known.filter(|takes| !short || *takes == Takes::Nothing), value) {
             (None, _) => kept.push(arg),

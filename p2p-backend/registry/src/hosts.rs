@@ -113,7 +113,9 @@ impl Hosts {
                 .cloned()
                 .collect();
         }
-        hosts.iter_mut().for_each(|host| host.proxy.clone_from(&self.proxy));
+        for host in hosts.iter_mut() {
+            host.proxy.clone_from(&self.proxy);
+        }
         // containerd needs no settings for a registry on this machine.
         if Url::parse(&format!("https://{registry}")).is_ok_and(|url| is_loopback(&url)) {
             for own in hosts.iter_mut().filter(|host| host.root.is_none()) {

@@ -306,35 +306,12 @@ impl Http {
 
     async fn send_once(&self, own: Option<&Url>, request: Request, limit: Duration) -> Result<Response, HttpError> {
         let url = request.url().clone();
-        if !self.0.options.reach.covers_url(&url) {
-            return Err(HttpError::Forbidden { host: authority(&url) });
-        }
-        let mut kind = Kind::of(match self.0.options.proxy {
-            Proxy::Direct => false,
-            Proxy::Environment => self.0.environment.proxy_for(&url).is_some(),
-            Proxy::Url(_) => true,
-        });
-        if self.0.is_public_only && (kind.is_proxied() || !is_public_url(&url)) {
-            let reason = public::NOT_PUBLIC.to_owned();
-            return Err(HttpError::Connect {
-                host: authority(&url),
-                proxy: None,
-                reason,
-                slow: false,
-            });
-        }
-        let is_restricted = self.0.options.reach != Reach::Everywhere && !self.0.is_public_only && !kind.is_proxied();
-        if let Some(own) = own.filter(|own| is_restricted && own.origin() != url.origin())
-            && !self.is_local(own).await
-        {
-            if resolver::names_this_machine(&url) {
-                return Err(loopback_refusal(&url));
-            }
-            kind = Kind::Remote;
-        }
+        let kind = self.permitted_kind(own, &url).await?;
         if kind != Kind::Remote && !self.0.is_public_only && self.0.options.proxy == Proxy::Environment {
             contact::note(self, &url);
         }
+
+        // Only a GET or a HEAD is repeated if its connection breaks.
         let again = match *request.method() {
             Method::GET | Method::HEAD => request.try_clone(),
             _ => None,
@@ -348,6 +325,7 @@ impl Http {
             Some(_) => self.0.lanes.unshared(kind, || self.build(kind, Tuning::BULK))?,
             None => self.lane(kind)?,
         };
+
         let wait = lane.wait(limit);
         let sending = async {
             let error = match lane.client.execute(request).await {
@@ -382,11 +360,47 @@ impl Http {
             });
         };
         wait.complete();
+
         let (mut response, lane) = outcome?;
-        bulk.inspect(|bulk| bulk.note(response.status()));
+        if let Some(bulk) = bulk {
+            bulk.note(response.status());
+        }
         response.extensions_mut().insert(lane.answered());
         detach(response.headers_mut());
         Ok(response)
+    }
+
+    /// Chooses the kind of connection for `url`, or fails if this client may not contact it.
+    async fn permitted_kind(&self, own: Option<&Url>, url: &Url) -> Result<Kind, HttpError> {
+        if !self.0.options.reach.covers_url(url) {
+            return Err(HttpError::Forbidden { host: authority(url) });
+        }
+        let mut kind = Kind::of(match self.0.options.proxy {
+            Proxy::Direct => false,
+            Proxy::Environment => self.0.environment.proxy_for(url).is_some(),
+            Proxy::Url(_) => true,
+        });
+        if self.0.is_public_only && (kind.is_proxied() || !is_public_url(url)) {
+            let reason = public::NOT_PUBLIC.to_owned();
+            return Err(HttpError::Connect {
+                host: authority(url),
+                proxy: None,
+                reason,
+                slow: false,
+            });
+        }
+
+        // A remote host must not direct this client to a service on this machine.
+        let is_restricted = self.0.options.reach != Reach::Everywhere && !self.0.is_public_only && !kind.is_proxied();
+        if let Some(own) = own.filter(|own| is_restricted && own.origin() != url.origin())
+            && !self.is_local(own).await
+        {
+            if resolver::names_this_machine(url) {
+                return Err(loopback_refusal(url));
+            }
+            kind = Kind::Remote;
+        }
+        Ok(kind)
     }
 
     /// Awaits `hop`, the request to `url` that `redirect` has asked for. Where addresses are restricted, a host

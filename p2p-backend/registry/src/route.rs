@@ -423,7 +423,10 @@ impl Route {
         let local = match (&self.0.backend, request) {
             (Backend::Remote(sources), _) => {
                 let reply = self.read_with_retry(sources, blob, request, urgency, deadline).await;
-                return reply.inspect(|_| sources.note_served(blob));
+                if reply.is_ok() {
+                    sources.note_served(blob);
+                }
+                return reply;
             }
             (Backend::LocalFs(local), SourceRequest::Size | SourceRequest::Whole { .. }) => {
                 return local.size(blob).await.map(size);
@@ -451,6 +454,7 @@ impl Route {
                 }
             }
         };
+
         self.0.options.counters.attempt(length, began.elapsed(), local.is_ok());
         let bytes = local.inspect_err(|error| self.log(blob, error, urgency))?;
         self.0.options.counters.arrived(length, false);

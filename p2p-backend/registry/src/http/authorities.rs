@@ -83,7 +83,8 @@ impl Authorities {
             tracing::debug!(read, unusable, "loaded the system CA certificates");
             if all.is_empty() {
                 tracing::warn!(
-                    "this system has no certificate authorities: install ca-certificates, or name some in ca_cert_files or SSL_CERT_FILE"
+                    "this system has no certificate authorities: install ca-certificates, or name some \
+                     in ca_cert_files or SSL_CERT_FILE"
                 );
                 return Err(Error::InvalidCertificate(CertificateError::UnknownIssuer));
             }

@@ -227,7 +227,8 @@ impl Client {
             stream => stream?,
         };
         let reason = if stream.ignores_ranges() {
-            "without telling the size of the blob, and ignores ranges, as a proxy cache does until it has stored the blob"
+            "without telling the size of the blob, and ignores ranges, as a proxy cache does until it \
+             has stored the blob"
         } else {
             "without telling the size of the blob"
         };
@@ -386,7 +387,11 @@ impl Client {
                     return Err(self.refusal(&call.method, response).await);
                 }
                 Ok(response) => {
-                    tracing::debug!(target = %loggable(&target), status = %response.status(), "asking the registry where the blob is now");
+                    tracing::debug!(
+                        target = %loggable(&target),
+                        status = %response.status(),
+                        "asking the registry where the blob is now"
+                    );
                 }
                 Err(error) => {
                     tracing::debug!(target = %loggable(&target), %error, "asking the registry where the blob is now");
@@ -521,7 +526,10 @@ impl Client {
 /// Returns whether an error may only mean that HEAD is unsupported: object stores refuse it with a signature for GET,
 /// and other hosts lack it.
 fn is_head_unsupported(error: &RegistryError) -> bool {
-    matches!(error, RegistryError::Refused(refusal) if matches!(refusal.status.as_u16(), 400 | 401 | 403 | 405 | 406 | 501))
+    match error {
+        RegistryError::Refused(refusal) => matches!(refusal.status.as_u16(), 400 | 401 | 403 | 405 | 406 | 501),
+        _ => false,
+    }
 }
 
 fn target_key(call: &Call<'_>) -> TargetKey {

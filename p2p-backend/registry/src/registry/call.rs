@@ -156,25 +156,27 @@ impl Client {
         }
     }
 
+    /// Sends a call as `login`, and answers the challenges of 401 responses, in at most three attempts.
     async fn call_as(&self, login: &Login<'_>, call: &Call<'_>) -> Result<Response, RegistryError> {
-        let mut bare = false;
+        let mut is_anonymous = false;
         let mut renewed = false;
-        let mut without = false;
+        let mut tried_mark_alone = false;
         for last in [false, false, true] {
             // A mirror may accept the mark without a token; if it does not, the token is requested again.
-            let has_mark = !without && login.is_own() && self.mark().is_some();
-            let proof = if bare {
+            let has_mark = !tried_mark_alone && login.is_own() && self.mark().is_some();
+            let proof = if is_anonymous {
                 Ok(Authorization::None)
             } else {
                 self.proof(login, call, has_mark).await
             };
             let proof = match proof {
                 Err(error @ RegistryError::Token { .. }) if has_mark && error.is_transient() => {
-                    without = true;
+                    tried_mark_alone = true;
                     Authorization::None
                 }
                 proof => proof?,
             };
+
             let mut request = self.request(call, proof.header());
             if let Authorization::Token(.., Some(challenger)) = &proof {
                 request.headers_mut().insert(CHALLENGER, challenger.clone());
@@ -184,11 +186,12 @@ impl Client {
             if response.status() != StatusCode::UNAUTHORIZED {
                 return Ok(response);
             }
+
             if call.is_tentative && proof.header().is_some() {
                 return Err(self.refusal(&call.method, response).await);
             }
             let key = (call.repository.to_owned(), call.access.clone());
-            // Invalidates the rejected token, even if no attempt follows.
+            // The rejected token is invalidated, even if no attempt follows.
             match &proof {
                 Authorization::None | Authorization::Given(_) | Authorization::Basic(_) => {}
                 Authorization::Static(value) => login.identity().refuse_static(value),
@@ -202,17 +205,18 @@ impl Client {
                 }
                 return Err(self.refusal(&call.method, response).await);
             }
+
             match choose(login, response.headers(), call) {
                 Some(wanted) => {
                     lock(login.schemes()).insert(key, wanted);
-                    bare = false;
+                    is_anonymous = false;
                 }
                 // Some registries reject a stale token without a challenge; the previous challenge most likely applies.
                 None if matches!(proof, Authorization::Token(..)) && !renewed => renewed = true,
                 // Otherwise an anonymous request may get a challenge.
                 None if proof.header().is_some() => {
                     lock(login.schemes()).remove(&key);
-                    bare = true;
+                    is_anonymous = true;
                 }
                 None => return Err(self.refusal(&call.method, response).await),
             }

@@ -108,22 +108,35 @@ pub(super) fn plan_body(
             form("with a part of the blob where all of it was asked for")
         };
     };
-    let want = requested.end - requested.start;
+
     if status == StatusCode::OK {
-        if let Some(length) = length.filter(|length| *length < requested.end) {
-            return Err(BodyError::Short {
-                want,
-                have: length.saturating_sub(requested.start),
-            });
-        }
-        let ignores_ranges = requested.start != 0 || length != Some(want);
-        return Ok(BodyPlan {
-            skip: requested.start,
-            left: Some(want),
-            total: length,
-            ignores_ranges,
+        return plan_whole_body(length, requested);
+    }
+    plan_partial_body(headers, length, requested)
+}
+
+/// Plans how to cut the requested range out of a response that carries the whole blob.
+fn plan_whole_body(length: Option<u64>, requested: &Range<u64>) -> Result<BodyPlan, BodyError> {
+    let want = requested.end - requested.start;
+    if let Some(length) = length.filter(|length| *length < requested.end) {
+        return Err(BodyError::Short {
+            want,
+            have: length.saturating_sub(requested.start),
         });
     }
+    let ignores_ranges = requested.start != 0 || length != Some(want);
+    Ok(BodyPlan {
+        skip: requested.start,
+        left: Some(want),
+        total: length,
+        ignores_ranges,
+    })
+}
+
+/// Checks that a partial response covers the requested range. It may begin earlier and end later.
+fn plan_partial_body(headers: &HeaderMap, length: Option<u64>, requested: &Range<u64>) -> Result<BodyPlan, BodyError> {
+    let form = |reason: &str| Err(BodyError::Form(reason.to_owned()));
+    let want = requested.end - requested.start;
     if !headers.contains_key(CONTENT_RANGE) {
         // The range is unknown; a matching length is the only hint, and digests verify the rest.
         return if length == Some(want) {
@@ -137,6 +150,7 @@ pub(super) fn plan_body(
             form("with 206 but without `Content-Range`")
         };
     }
+
     let Some((given, total)) = content_range(headers) else {
         return Err(BodyError::Form(format!(
             "with `Content-Range: {}`",
@@ -210,7 +224,8 @@ pub fn content_range(headers: &HeaderMap) -> Option<(Range<u64>, Option<u64>)> {
     let (unit, rest) = text.split_once(|character: char| character.is_ascii_whitespace() || character == '=')?;
     let (range, total) = rest.split_once('/')?;
     let (first, last) = range.split_once('-')?;
-    let (first, last): (u64, u64) = (first.trim().parse().ok()?, last.trim().parse().ok()?);
+    let first: u64 = first.trim().parse().ok()?;
+    let last: u64 = last.trim().parse().ok()?;
     let end = last.checked_add(1)?;
     let total = match total.trim() {
         "*" => None,

@@ -17,7 +17,8 @@ use crate::http::loggable;
 pub const MAX_MANIFEST: usize = 8 << 20;
 
 /// The supported media types, in order of preference.
-const ACCEPTED: &str = "application/vnd.oci.image.index.v1+json, application/vnd.docker.distribution.manifest.list.v2+json, \
+const ACCEPTED: &str = "application/vnd.oci.image.index.v1+json, \
+    application/vnd.docker.distribution.manifest.list.v2+json, \
      application/vnd.oci.image.manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json, */*;q=0.1";
 
 /// A manifest or index as the registry holds it.

@@ -196,18 +196,21 @@ impl Identity {
         challenger: &Url,
         is_optional: bool,
     ) -> Result<String, RegistryError> {
-        let came = Instant::now();
+        let called_at = Instant::now();
         let slot = Arc::clone(lock(&self.state).slots.entry(key.clone()).or_default());
         let mut held = slot.held.lock().await;
         let now = Instant::now();
         if let Some(token) = held.token.as_ref().filter(|token| now < token.renew) {
             return Ok(token.text.clone());
         }
+
+        // Callers that waited for the lock during a failed request share its error, and do not repeat it.
         if let Some((when, error)) = &held.failed
-            && (*when >= came || is_optional)
+            && (*when >= called_at || is_optional)
         {
             return Err(error.clone());
         }
+
         match step(Step::Token, self.fetch(key, challenger)).await {
             Ok(token) => {
                 let text = token.text.clone();
@@ -236,22 +239,24 @@ impl Identity {
         }
     }
 
+    /// Asks the token service: with POST first if there is a secret to send, and otherwise with GET first.
     async fn fetch(&self, key: &TokenKey, challenger: &Url) -> Result<Token, RegistryError> {
         let (credential, get_only) = {
             let state = lock(&self.state);
             (state.credential.clone(), state.get_only.contains(&key.realm))
         };
-        let shows = matches!(credential, Credential::Basic { .. } | Credential::Identity(_));
+        let sends_secret = matches!(credential, Credential::Basic { .. } | Credential::Identity(_));
         let needs_tls = key.from_tls || (self.tls_only && !self.hosts.is_plain(&key.realm));
-        if shows && needs_tls && key.realm.scheme() != "https" && !is_loopback(&key.realm) {
+        if sends_secret && needs_tls && key.realm.scheme() != "https" && !is_loopback(&key.realm) {
             return Err(RegistryError::WouldLeak {
                 to: loggable(&key.realm),
             });
         }
+
         if let Credential::Identity(_) = credential {
             return self.post(key, challenger, &credential).await;
         }
-        let can_post = shows && !get_only;
+        let can_post = sends_secret && !get_only;
         if !can_post {
             return match self.get(key, challenger, &credential).await {
                 Err(error) if error.status() == Some(StatusCode::METHOD_NOT_ALLOWED) => {
@@ -260,6 +265,7 @@ impl Identity {
                 outcome => outcome,
             };
         }
+
         let error = match self.post(key, challenger, &credential).await {
             Ok(token) => return Ok(token),
             Err(error) => error,

@@ -236,6 +236,7 @@ impl Alternatives {
         } else {
             LOOKUP_INTERVAL
         };
+
         let started = Instant::now();
         let mut last_lookup = self.last_lookup.lock().await;
         match *last_lookup {
@@ -243,34 +244,12 @@ impl Alternatives {
             Some(last) => tokio::time::sleep_until(last + interval).await,
             None => {}
         }
+
         let began = Instant::now();
         match (self.lookup)().await {
             Ok(found) => {
                 *last_lookup = Some(began);
-                let mut known = lock(&self.known);
-                let mut layers = Vec::new();
-                let others = found.into_iter().map(
-                    |Alternative {
-                         config,
-                         blobs,
-                         credentials,
-                         equivalents,
-                     }| {
-                        let kept = known.others.iter().find(|(other, _)| other.config == config);
-                        let fresh = || {
-                            Arc::new(Other {
-                                config,
-                                credentials,
-                                route: OnceCell::new(),
-                            })
-                        };
-                        let other = kept.map_or_else(fresh, |(other, _)| other.clone());
-                        layers.extend(equivalents.into_iter().map(|layer| (other.clone(), layer)));
-                        (other, blobs)
-                    },
-                );
-                known.others = others.collect();
-                known.equivalents = layers;
+                self.replace_known(found);
             }
             Err(why) => {
                 // Reads that waited for this lookup do not repeat it one after another.
@@ -278,6 +257,33 @@ impl Alternatives {
                 tracing::warn!(why, "cannot look up other sources of the image");
             }
         }
+    }
+
+    /// Replaces the list of alternatives. One that is already known keeps its route.
+    fn replace_known(&self, found: Vec<Alternative>) {
+        let mut known = lock(&self.known);
+        let mut layers = Vec::new();
+        let mut others = Vec::new();
+        for alternative in found {
+            let Alternative {
+                config,
+                blobs,
+                credentials,
+                equivalents,
+            } = alternative;
+            let other = match known.others.iter().find(|(other, _)| other.config == config) {
+                Some((kept, _)) => kept.clone(),
+                None => Arc::new(Other {
+                    config,
+                    credentials,
+                    route: OnceCell::new(),
+                }),
+            };
+            layers.extend(equivalents.into_iter().map(|layer| (other.clone(), layer)));
+            others.push((other, blobs));
+        }
+        known.others = others;
+        known.equivalents = layers;
     }
 }
 
@@ -418,19 +424,8 @@ impl Route {
             if running.is_empty() && lookup.is_terminated() {
                 return rejected.ok_or_else(|| failure.expect("an attempt was started, and none has succeeded"));
             }
-            let stalled = async {
-                // A request that a mirror has queued is not stalled.
-                if let Some((_, priority)) = request.deferrable().filter(|_| self.uses_mirror()) {
-                    priority.raised().await;
-                }
-                loop {
-                    tokio::time::sleep(STALL_TIMEOUT.min(budget / 4)).await;
-                    // A slow transfer must not use up the whole deadline.
-                    if !flowing.swap(false, Ordering::Relaxed) || began.elapsed() >= budget / 2 {
-                        break;
-                    }
-                }
-            };
+
+            let stalled = self.wait_for_stall(request, &flowing, began, budget);
             tokio::select! {
                 Some((place, outcome)) = running.next() => match outcome {
                     Ok((reply, route)) if matches!(&reply.0, SourceResponse::Bytes(bytes, _) if !is_valid(bytes)) => {
@@ -449,6 +444,28 @@ impl Route {
                 },
                 _ = &mut lookup => {}
                 () = stalled, if !running.is_empty() => outdated = true,
+            }
+        }
+    }
+
+    /// Returns when the running attempts are too slow, so that another location should be tried beside them.
+    /// The attempts set `flowing` whenever bytes arrive.
+    async fn wait_for_stall(
+        &self,
+        request: &SourceRequest<'_>,
+        flowing: &AtomicBool,
+        began: Instant,
+        budget: Duration,
+    ) {
+        // A request that a mirror has queued is not stalled.
+        if let Some((_, priority)) = request.deferrable().filter(|_| self.uses_mirror()) {
+            priority.raised().await;
+        }
+        loop {
+            tokio::time::sleep(STALL_TIMEOUT.min(budget / 4)).await;
+            // A slow transfer must not use up the whole deadline.
+            if !flowing.swap(false, Ordering::Relaxed) || began.elapsed() >= budget / 2 {
+                break;
             }
         }
     }

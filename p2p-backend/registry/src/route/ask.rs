@@ -13,7 +13,7 @@ use http::HeaderName;
 use nydus_rafs::BlobId;
 use tokio::time::timeout;
 
-use super::source::{Kind, Source, SourceRequest};
+use super::source::{Kind, RouteSource, SourceRequest};
 use super::sources::Sources;
 use crate::registry::RegistryError;
 use crate::registry::head::CONFIRM;
@@ -43,11 +43,11 @@ impl Sources {
     /// error, and may end the search.
     pub(super) async fn ask(
         &self,
-        sources: Vec<Arc<Source>>,
+        sources: Vec<Arc<RouteSource>>,
         blob: &BlobId,
         proof: Proof,
         patience: Duration,
-        mut on_error: impl FnMut(&Arc<Source>, RegistryError) -> ControlFlow<()>,
+        mut on_error: impl FnMut(&Arc<RouteSource>, RegistryError) -> ControlFlow<()>,
     ) -> bool {
         let mut attempts = Vec::new();
         for source in sources {
@@ -59,7 +59,7 @@ impl Sources {
                 }
             });
         }
-        let on_failure = |failure: Option<(Arc<Source>, RegistryError)>| {
+        let on_failure = |failure: Option<(Arc<RouteSource>, RegistryError)>| {
             let Some((source, error)) = failure else {
                 return ControlFlow::Continue(());
             };
@@ -70,7 +70,7 @@ impl Sources {
     }
 }
 
-impl Source {
+impl RouteSource {
     /// Asks this source for `proof` of `blob`. Returns `Ok(false)` if a mirror answers without stating that it has
     /// asked its upstream.
     async fn prove(&self, repository: &str, blob: &BlobId, proof: Proof) -> Result<bool, RegistryError> {

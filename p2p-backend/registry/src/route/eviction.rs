@@ -12,7 +12,7 @@ use nydus_rafs::BlobId;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::ask::{HEDGE, Proof, any_succeeds};
-use super::source::Source;
+use super::source::RouteSource;
 use super::sources::Sources;
 use super::{Avoid, Backend, Route, SourceError};
 use crate::error::Failure;
@@ -77,7 +77,7 @@ impl Route {
         let Backend::Remote(sources) = &self.0.backend else {
             return Vec::new();
         };
-        let is_healthy_mirror = |source: &Arc<Source>| source.is_mirror() && source.down_since().is_none();
+        let is_healthy_mirror = |source: &Arc<RouteSource>| source.is_mirror() && source.down_since().is_none();
         let Some(mirror) = sources.choose(Avoid::Nothing).into_iter().find(is_healthy_mirror) else {
             return Vec::new();
         };
@@ -106,7 +106,7 @@ impl Sources {
             let mut sources = self.choose(Avoid::Mirrors);
             sources.retain(|source| !source.is_paused());
             let mut errors = Vec::new();
-            let keep_error = |_: &Arc<Source>, error| {
+            let keep_error = |_: &Arc<RouteSource>, error| {
                 errors.push(error);
                 ControlFlow::Continue(())
             };

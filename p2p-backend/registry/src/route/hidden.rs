@@ -14,7 +14,7 @@ use nydus_rafs::BlobId;
 use tokio::time::{Instant, timeout_at};
 
 use super::ask::{IN_TURN, Proof};
-use super::source::Source;
+use super::source::RouteSource;
 use super::sources::Sources;
 use crate::credentials::Credential;
 use crate::registry::RegistryError;
@@ -49,7 +49,7 @@ pub(super) struct Search {
     has_given_up: bool,
 }
 
-impl Source {
+impl RouteSource {
     /// Whether `error` is a 404 from a host that has asked for a login, so that another credential might get the blob.
     pub(super) fn may_hide(&self, error: &RegistryError) -> bool {
         self.last && error.status() == Some(StatusCode::NOT_FOUND) && self.client.was_challenged()
@@ -91,19 +91,24 @@ impl Sources {
             Some(search) => search.began,
             None => Instant::now(),
         };
+
         let Candidates { credentials, patience } = self.candidates().await;
         for candidate in credentials {
             if self.uses(&candidate) || useless.contains(&candidate) {
                 continue;
             }
             if self.reads_with(&candidate, blob, hosts).await {
-                tracing::info!(place = %self.place, "the registry hid a blob from the pull credential, which was replaced");
+                tracing::info!(
+                    place = %self.place,
+                    "the registry hid a blob from the pull credential, which was replaced"
+                );
                 self.set_credential(candidate);
                 missing.clear();
                 return ControlFlow::Break(());
             }
             useless.push(candidate);
         }
+
         let has_given_up = began.elapsed() >= patience;
         missing.insert(
             blob.clone(),

@@ -9,7 +9,7 @@ use http::HeaderValue;
 use super::RouteOptions;
 use super::health::Health;
 use super::host::HostAccess;
-use super::source::{Common, Kind, Source};
+use super::source::{Common, Kind, RouteSource};
 use crate::config::{Mirror, Proxy as ProxyConfig, Registry, parse_url};
 use crate::credentials::Credential;
 use crate::hosts::{Host, Hosts, is_same_host};
@@ -35,13 +35,13 @@ pub(super) struct Setup {
 /// The sources for one state of the hosts.
 pub(super) struct Lineup {
     /// In the order in which they are tried; the registry's hosts are last, if they are used at all.
-    pub(super) all: Vec<Arc<Source>>,
+    pub(super) all: Vec<Arc<RouteSource>>,
     /// Holds the credential and the tokens of mirrors and proxy.
     pub(super) origin: Client,
 }
 
 impl Setup {
-    /// The error names the key that is wrong.
+    /// Opens the mirrors, the proxy and the registry's hosts, in this order. An error names the key that is wrong.
     pub(super) fn open(&self, table: Option<&Hosts>, credential: &Credential) -> Result<Lineup, String> {
         let Self {
             config, route, common, ..
@@ -65,6 +65,7 @@ impl Setup {
             pools: route.pools.clone(),
             ..ClientOptions::default()
         };
+
         let Lineup { all: hosts, origin } = match (&self.objects, table.filter(|_| maker.is_none())) {
             (Some(objects), _) => {
                 self.alone(Client::of_store(objects.clone(), options.clone()).map_err(|error| error.to_string())?)
@@ -91,7 +92,7 @@ impl Setup {
             };
             let source = open_mirror(mirror, config, &origin, options, common);
             let source = source.map_err(|error| format!("`mirrors[{index}]`: {error}"))?;
-            all.push(Arc::new(Source {
+            all.push(Arc::new(RouteSource {
                 last: maker.is_some() || hosts.is_empty(),
                 ..source
             }));
@@ -145,15 +146,17 @@ impl Setup {
                     .flat_map(|host| host.certificates.authorities.clone())
                     .collect();
                 let origin = Client::for_host(registry, &any, options.clone())?;
-                all.iter().for_each(|source| origin.ask_for_tokens_like(&source.client));
+                for source in all.iter() {
+                    origin.ask_for_tokens_like(&source.client);
+                }
                 origin
             }
         };
         Ok(Lineup { all, origin })
     }
 
-    fn origin(&self, client: Client, host: Option<HostAccess>) -> Arc<Source> {
-        Arc::new(Source {
+    fn origin(&self, client: Client, host: Option<HostAccess>) -> Arc<RouteSource> {
+        Arc::new(RouteSource {
             kind: Kind::Origin,
             name: client.host().into(),
             client,
@@ -176,7 +179,7 @@ fn open_mirror(
     origin: &Client,
     mut options: ClientOptions,
     common: &Arc<Common>,
-) -> Result<Source, String> {
+) -> Result<RouteSource, String> {
     let url = mirror.url().map_err(|error| format!("`host`: {error}"))?;
     options.scheme = if url.scheme() == "https" {
         Scheme::Https
@@ -194,13 +197,14 @@ fn open_mirror(
     let authority = authority(&url);
     let client = match origin.objects() {
         Some(objects) => Client::of_store(objects.through(url.clone()), options),
-        None => origin
-            .mirror(&authority, options)
-            .map(|client| client.below(&url))
-            .inspect(Client::enable_mark),
+        None => origin.mirror(&authority, options).map(|client| {
+            let client = client.below(&url);
+            client.enable_mark();
+            client
+        }),
     };
     let client = client.map_err(|error| error.to_string())?;
-    Ok(Source {
+    Ok(RouteSource {
         kind: Kind::Mirror,
         name: format!("{}://{authority}", url.scheme()).into(),
         client,
@@ -224,7 +228,7 @@ fn open_proxy(
     origin: &Client,
     options: ClientOptions,
     common: &Arc<Common>,
-) -> Result<Source, String> {
+) -> Result<RouteSource, String> {
     let ProxyConfig {
         url,
         ping_url,
@@ -239,6 +243,7 @@ fn open_proxy(
         "" => None,
         text => Some(parse_url(text).map_err(|error| format!("`ping_url`: {error}"))?),
     };
+
     let scheme = if *use_http { Scheme::Http } else { options.scheme };
     let options = ClientOptions {
         proxy: Proxy::Url(parsed.to_string()),
@@ -258,7 +263,7 @@ fn open_proxy(
         None => origin.mirror(origin.host(), options),
     };
     let client = client.map_err(|error| error.to_string())?;
-    Ok(Source {
+    Ok(RouteSource {
         kind: Kind::Proxy,
         name: format!("proxy {}", crate::http::loggable(&parsed).trim_end_matches('/')).into(),
         client,

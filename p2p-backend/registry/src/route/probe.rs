@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::ask::{IN_TURN, Proof};
-use super::source::{RetryAction, Source};
+use super::source::{RetryAction, RouteSource};
 use super::sources::Sources;
 use super::{Backend, Route, SourceError, Urgency};
 use crate::error::Failure;
@@ -98,7 +98,13 @@ impl Sources {
     /// that may pass (`Unknown`).
     async fn refusals(&self, blob: &BlobId, on_failure: &(dyn Fn() + Sync)) -> Result<Refusals, Readability> {
         let mirrors_failed = Notify::new();
-        let mirrors = async { self.probe_mirrors(blob).await.inspect(|()| mirrors_failed.notify_one()) };
+        let mirrors = async {
+            let outcome = self.probe_mirrors(blob).await;
+            if outcome.is_ok() {
+                mirrors_failed.notify_one();
+            }
+            outcome
+        };
         let hosts = async {
             let _late = timeout(HEDGE, mirrors_failed.notified()).await;
             self.probe_hosts(blob, on_failure).await
@@ -118,7 +124,7 @@ impl Sources {
 
     async fn probe_hosts(&self, blob: &BlobId, on_failure: &(dyn Fn() + Sync)) -> Result<Refusals, Readability> {
         let mut found = Refusals::default();
-        let is_definite = |source: &Arc<Source>, error| {
+        let is_definite = |source: &Arc<RouteSource>, error| {
             if source.may_hide(&error) {
                 found.hiding.push(Arc::clone(source.name()));
             }
@@ -145,12 +151,12 @@ impl Sources {
         &self,
         blob: &BlobId,
         are_hosts: bool,
-        mut is_definite: impl FnMut(&Arc<Source>, RegistryError) -> bool,
+        mut is_definite: impl FnMut(&Arc<RouteSource>, RegistryError) -> bool,
     ) -> Result<(), Readability> {
         let mut sources = self.all();
         sources.retain(|source| source.last == are_hosts);
         let mut outcome = Ok(());
-        let on_error = |source: &Arc<Source>, error| {
+        let on_error = |source: &Arc<RouteSource>, error| {
             if is_definite(source, error) {
                 return ControlFlow::Continue(());
             }

@@ -135,6 +135,8 @@ impl Sources {
         if self.credentials_seen() != seen {
             return true;
         }
+
+        // A lookup that ended during this call has found nothing new. Otherwise lookups are `INTERVAL` apart.
         if let Some(last) = *last_lookup {
             if last >= started {
                 return false;
@@ -146,18 +148,22 @@ impl Sources {
                 return false;
             }
         }
+
         let place = &self.place;
         let Ok(answer) = timeout_at(deadline, renewal.source.current()).await else {
-            // This is no answer for the readers that have more time.
+            // `last_lookup` stays as it is, so that a read with a later deadline tries again.
             tracing::warn!(%place, "the pull credential was refused, and its renewal timed out");
             return false;
         };
         *last_lookup = Some(Instant::now());
         match answer {
-            // That includes none at all, because registries refuse a wrong password also for a public image.
+            // The new credential may be anonymous, because registries refuse a wrong password even for a public image.
             Ok(credential) if !self.uses(&credential) => {
                 self.set_credential(credential);
-                tracing::info!(%place, "the registry refused the pull credential, which was replaced by the current one");
+                tracing::info!(
+                    %place,
+                    "the registry refused the pull credential, which was replaced by the current one"
+                );
                 true
             }
             Ok(_) => {

@@ -15,7 +15,7 @@ use nydus_rafs::BlobId;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::ask::Proof;
-use super::source::{Kind, Source};
+use super::source::{Kind, RouteSource};
 use super::sources::Sources;
 use super::{Avoid, Route};
 use crate::registry::RegistryError;
@@ -58,7 +58,7 @@ impl Route {
         let limit = chosen.iter().map(|_| TIMEOUT).sum();
         // A concurrent read may get the blob from the repository meanwhile. That answers the question, so no further
         // source is asked after an error.
-        let unless_served = |_: &Arc<Source>, _| {
+        let unless_served = |_: &Arc<RouteSource>, _| {
             if has_served() {
                 ControlFlow::Break(())
             } else {

@@ -10,7 +10,7 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
 
 use super::health::FailureCost;
-use super::source::{RetryAction, Source, SourceRequest, SourceResponse};
+use super::source::{RetryAction, RouteSource, SourceRequest, SourceResponse};
 use super::sources::Sources;
 use super::{Reply, Route, SourceError, Urgency};
 use crate::error::Failure;
@@ -47,7 +47,8 @@ impl Route {
         let outcome = tokio::select! {
             biased;
             outcome = self.rounds(sources, blob, request, urgency, deadline) => outcome,
-            Some(reply) = self.wait_for_late_host(sources, blob, request, deadline), if urgency == Urgency::Demand => Ok(reply),
+            Some(reply) = self.wait_for_late_host(sources, blob, request, deadline),
+                if urgency == Urgency::Demand => Ok(reply),
         };
         outcome.map_err(|failure| {
             let error = failure.into_error(sources.kind, sources.place.to_string(), blob.clone(), began.elapsed());
@@ -86,6 +87,7 @@ impl Route {
         Some((SourceResponse::Bytes(bytes, false), Arc::clone(source.name()), false))
     }
 
+    /// Tries each chosen source once per round, with a backoff between the rounds.
     async fn rounds(
         &self,
         sources: &Arc<Sources>,
@@ -103,14 +105,15 @@ impl Route {
             let credentials = sources.credentials_seen();
             let chosen = sources.choose(request.avoid());
             let count = chosen.len();
-            // Those of the registry's hosts that may yet serve the blob, also if they are down now.
+            // This counts the registry's hosts that may yet serve the blob, including those that are down now.
             let mut undecided = sources.all().iter().filter(|source| source.last).count();
             let mut refusals = Vec::new();
             let mut garbled = 0;
             let mut late = None;
-            let mut suspects = Vec::new();
+            let mut token_suspects = Vec::new();
             let mut hiding = Vec::new();
             let mut has_host_failed = false;
+
             for (index, source) in chosen.into_iter().enumerate() {
                 let now = Instant::now();
                 // A slow source must leave time for the next one.
@@ -118,46 +121,43 @@ impl Route {
                 let limit = deadline.saturating_duration_since(now) / if is_last { 1 } else { 2 };
                 let (outcome, queued) = attempt(&source, &sources.repository, blob, request, limit).await;
                 deadline += queued;
-                self.0
-                    .options
-                    .counters
-                    .attempt(request.length(), now.elapsed(), matches!(outcome, Ok(Ok(_))));
+                let succeeded = matches!(outcome, Ok(Ok(_)));
+                let counters = &self.0.options.counters;
+                counters.attempt(request.length(), now.elapsed(), succeeded);
+
                 let error = match outcome {
                     Ok(Ok(answer)) => {
-                        source.succeeded();
-                        sources.late.send_if_modified(|late| late.take().is_some());
-                        sources.note_round(true);
-                        self.0.options.counters.arrived(request.length(), source.is_mirror());
+                        self.note_success(sources, &source, request);
                         return Ok((answer, Arc::clone(source.name()), source.is_mirror()));
                     }
                     Ok(Err(error)) => error,
                     Err(_) => {
                         source.failed(FailureCost::Timeout);
-                        last = last.or(Some(
-                            HttpError::Silent {
-                                host: source.name().to_string(),
-                                proxy: None,
-                                limit: now.elapsed(),
-                            }
-                            .into(),
-                        ));
+                        let silent = HttpError::Silent {
+                            host: source.name().to_string(),
+                            proxy: None,
+                            limit: now.elapsed(),
+                        };
+                        last = last.or(Some(silent.into()));
                         if is_last || limit.is_zero() {
                             return Err(Failure::Deadline(last));
                         }
                         continue;
                     }
                 };
+
                 tracing::debug!(source = %source.name(), %blob, %error, "blob source request failed");
                 if matches!(error, RegistryError::Http(HttpError::Silent { .. })) && !source.is_mirror() {
                     late.get_or_insert(source.clone());
                 }
                 // Not every registry refuses an expired token with 401.
                 if source.last && may_drop_token && matches!(error.status().map(u16::from), Some(400 | 403 | 404)) {
-                    suspects.push((source.clone(), now));
+                    token_suspects.push((source.clone(), now));
                 }
                 if source.may_hide(&error) {
                     hiding.push(Arc::clone(source.name()));
                 }
+
                 match source.classify(&error, urgency) {
                     RetryAction::Retry => {}
                     RetryAction::RetryBriefly => garbled += 1,
@@ -179,11 +179,15 @@ impl Route {
             if late.is_some() {
                 sources.late.send_replace(late);
             }
-            suspects.retain(|(source, sent)| source.client.drop_old_tokens(*sent));
-            if !suspects.is_empty() {
+
+            // Once per read, old tokens that may have caused a refusal are dropped, and the round is repeated.
+            token_suspects.retain(|(source, sent)| source.client.drop_old_tokens(*sent));
+            if !token_suspects.is_empty() {
                 may_drop_token = false;
                 continue;
             }
+
+            // A denial takes precedence over other refusals, because a newer credential may overcome it.
             let refusal = refusals
                 .into_iter()
                 .min_by_key(|failure| !matches!(failure, Failure::Denied(_)));
@@ -197,23 +201,16 @@ impl Route {
             if let Some(refusal) = refusal.filter(|_| undecided == 0) {
                 return Err(refusal);
             }
+
             malformed += u32::from(garbled > 0 && garbled >= undecided);
             sources.note_round(false);
-            let enough = malformed >= MALFORMED_ROUNDS || (urgency == Urgency::Prefetch && round >= PREFETCH_ROUNDS);
-            if enough && let Some(error) = last {
+            let is_exhausted =
+                malformed >= MALFORMED_ROUNDS || (urgency == Urgency::Prefetch && round >= PREFETCH_ROUNDS);
+            if is_exhausted && let Some(error) = last {
                 return Err(Failure::Unavailable(error));
             }
-            let now = Instant::now();
-            let (pause, response) = sources.pause(now);
-            let left = deadline.saturating_duration_since(now);
-            if pause >= left || left < BACKOFF.0 {
-                return Err(match last.or(response) {
-                    Some(error) if pause > Duration::ZERO => Failure::Unavailable(error),
-                    last => Failure::Deadline(last),
-                });
-            }
-            // The backoff shrinks towards the deadline: a source may recover in the last seconds.
-            let wait = jittered(backoff).min(left / 2).max(pause);
+
+            let wait = Self::wait_between_rounds(sources, backoff, deadline, &mut last)?;
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 () = sources.revived() => {}
@@ -222,12 +219,41 @@ impl Route {
         }
         unreachable!("the rounds end by a return")
     }
+
+    /// Returns how long to wait before the next round. Fails with the `last` error if the deadline leaves no time
+    /// for another round.
+    fn wait_between_rounds(
+        sources: &Sources,
+        backoff: Duration,
+        deadline: Instant,
+        last: &mut Option<RegistryError>,
+    ) -> Result<Duration, Failure> {
+        let now = Instant::now();
+        let (pause, response) = sources.pause(now);
+        let left = deadline.saturating_duration_since(now);
+        if pause >= left || left < BACKOFF.0 {
+            return Err(match last.take().or(response) {
+                Some(error) if pause > Duration::ZERO => Failure::Unavailable(error),
+                last => Failure::Deadline(last),
+            });
+        }
+        // The backoff shrinks towards the deadline: a source may recover in the last seconds.
+        Ok(jittered(backoff).min(left / 2).max(pause))
+    }
+
+    /// Records an answer in the health of the sources and in the metrics.
+    fn note_success(&self, sources: &Sources, source: &RouteSource, request: &SourceRequest<'_>) {
+        source.succeeded();
+        sources.late.send_if_modified(|late| late.take().is_some());
+        sources.note_round(true);
+        self.0.options.counters.arrived(request.length(), source.is_mirror());
+    }
 }
 
 /// Tries one source for at most `limit`. Also returns the time excluded from the limit, in which a mirror could queue
 /// the request.
 async fn attempt(
-    source: &Source,
+    source: &RouteSource,
     repository: &str,
     blob: &BlobId,
     request: &SourceRequest<'_>,

@@ -137,7 +137,7 @@ pub(super) enum Kind {
 }
 
 /// A mirror, proxy, registry or object store.
-pub(super) struct Source {
+pub(super) struct RouteSource {
     pub(super) kind: Kind,
     pub(super) name: Arc<str>,
     pub(super) client: Client,
@@ -165,7 +165,7 @@ pub(super) struct Common {
     pub(super) revived: Notify,
 }
 
-impl Source {
+impl RouteSource {
     pub(super) fn name(&self) -> &Arc<str> {
         &self.name
     }
@@ -221,11 +221,8 @@ impl Source {
                 if self.is_mirror() {
                     blob_request.headers = hints(*urgency, Avoid::Nothing);
                 }
-                client
-                    .blob(repository, &digest, &blob_request)
-                    .await
-                    .map(Box::new)
-                    .map(SourceResponse::Whole)
+                let stream = client.blob(repository, &digest, &blob_request).await?;
+                Ok(SourceResponse::Whole(Box::new(stream)))
             }
             SourceRequest::Bytes {
                 range,
@@ -242,6 +239,7 @@ impl Source {
                 if self.is_mirror() {
                     blob_request.headers = hints(urgency, *avoid);
                 }
+
                 let mut stream = match client.blob(repository, &digest, &blob_request).await {
                     Err(
                         short @ RegistryError::Short {
@@ -258,6 +256,7 @@ impl Source {
                     }
                     stream => stream?,
                 };
+
                 if self.is_mirror() && urgency == Urgency::Prefetch {
                     stream.allow_pause(PREFETCH_STALL_TIMEOUT);
                 }
@@ -372,7 +371,8 @@ impl Source {
             if !self.logged_refusal.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
                     source = %self.name, %error,
-                    "a mirror refuses this bucket and reads skip it; `host` must be the route of a source with the bucket's URL"
+                    "a mirror refuses this bucket and reads skip it; `host` must be the route of a \
+                     source with the bucket's URL"
                 );
             }
         } else if refused && !self.logged_refusal.swap(true, Ordering::Relaxed) {
@@ -411,7 +411,7 @@ impl Source {
 
 /// Checks a source's health periodically until it has recovered, its route has had no reads for a while, or it is
 /// dropped. The task holds a strong reference only during a check, so that it does not keep the source alive.
-async fn probe(source: Weak<Source>) {
+async fn probe(source: Weak<RouteSource>) {
     loop {
         let Some(wait) = source.upgrade().map(|source| lock(&source.health).probe_after()) else {
             return;

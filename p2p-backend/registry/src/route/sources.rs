@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::hidden::Missing;
 use super::lineup::{Lineup, Setup};
 use super::renewal::Renewal;
-use super::source::{Common, Source};
+use super::source::{Common, RouteSource};
 use super::{Avoid, RouteOptions, SourceError};
 use crate::config::{Backend, BackendKind, Registry};
 use crate::credentials::Credential;
@@ -35,7 +35,7 @@ pub(super) struct Sources {
     /// The blobs that one of them has served.
     pub(super) served: Mutex<HashSet<BlobId>>,
     /// A host that has not answered in time, while no other source has served.
-    pub(super) late: watch::Sender<Option<Arc<Source>>>,
+    pub(super) late: watch::Sender<Option<Arc<RouteSource>>>,
     /// How often the credential was replaced.
     pub(super) replaced: AtomicU64,
     /// When the first failed round since the last success ended.
@@ -90,6 +90,7 @@ impl Sources {
         let lineup = setup
             .open(table.as_deref(), &credential)
             .map_err(|why| refuse(format!("backend `{kind}`: {why}")))?;
+
         let Lineup { all, origin } = &lineup;
         let (place, host) = match &objects {
             Some(objects) => (objects.place.clone(), origin.host().to_owned()),
@@ -98,17 +99,8 @@ impl Sources {
                 config.host.clone(),
             ),
         };
-        let in_force: Vec<&str> = all
-            .iter()
-            .filter(|source| source.is_mirror())
-            .map(|source| &*source.name)
-            .collect();
-        if in_force.is_empty() {
-            tracing::debug!(registry = %host, repo = %config.repo, "blobs come from the registry itself");
-        } else {
-            let mirrors = in_force.join(", ");
-            tracing::info!(registry = %host, repo = %config.repo, "mirrors in force, in this order: {mirrors}");
-        }
+        Self::log_mirrors(all, &host, config);
+
         // A store has no pull credential.
         let renewal = route.renewal.clone().filter(|_| objects.is_none()).map(Renewal::new);
         Ok(Self {
@@ -131,6 +123,20 @@ impl Sources {
         })
     }
 
+    fn log_mirrors(all: &[Arc<RouteSource>], host: &str, config: &Registry) {
+        let in_force: Vec<&str> = all
+            .iter()
+            .filter(|source| source.is_mirror())
+            .map(|source| &*source.name)
+            .collect();
+        if in_force.is_empty() {
+            tracing::debug!(registry = %host, repo = %config.repo, "blobs come from the registry itself");
+        } else {
+            let mirrors = in_force.join(", ");
+            tracing::info!(registry = %host, repo = %config.repo, "mirrors in force, in this order: {mirrors}");
+        }
+    }
+
     pub(super) fn is_made_by_mirror(&self) -> bool {
         self.setup.mirror_at(&self.host).is_some()
     }
@@ -140,7 +146,7 @@ impl Sources {
     }
 
     /// Returns all sources in their order. They are opened anew if the node's hosts of the registry have changed.
-    pub(super) fn all(&self) -> Vec<Arc<Source>> {
+    pub(super) fn all(&self) -> Vec<Arc<RouteSource>> {
         let mut current = lock(&self.current);
         if let Some(table) = hosts::recent().filter(|_| self.kind == BackendKind::Registry) {
             let is_same = current.table.replace(table.clone()).is_some_and(|before| {
@@ -158,7 +164,7 @@ impl Sources {
     }
 
     /// Opens the sources once more with another credential, which no read uses.
-    pub(super) fn open_with(&self, credential: &Credential) -> Vec<Arc<Source>> {
+    pub(super) fn open_with(&self, credential: &Credential) -> Vec<Arc<RouteSource>> {
         let table = lock(&self.current).table.clone();
         self.setup
             .open(table.as_deref(), credential)
@@ -229,7 +235,7 @@ impl Sources {
     }
 
     /// Returns the sources to try, in order.
-    pub(super) fn choose(&self, avoid: Avoid) -> Vec<Arc<Source>> {
+    pub(super) fn choose(&self, avoid: Avoid) -> Vec<Arc<RouteSource>> {
         let now = Instant::now();
         let all = self.all();
         let open: Vec<_> = all
@@ -237,7 +243,7 @@ impl Sources {
             .filter(|source| lock(&source.health).paused(now).is_none())
             .collect();
         let healthy = open.iter().filter(|source| source.down_since().is_none());
-        let mut chosen: Vec<Arc<Source>> = healthy.map(|source| Arc::clone(source)).collect();
+        let mut chosen: Vec<Arc<RouteSource>> = healthy.map(|source| Arc::clone(source)).collect();
         if chosen.is_empty() {
             // No source is healthy. Those that fail quickly cost nothing to try; if there are none, all are tried.
             let quick = open.iter().filter(|source| !lock(&source.health).is_silent());

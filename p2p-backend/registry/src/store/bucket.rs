@@ -266,7 +266,8 @@ impl Remote {
                     let wait = error.retry_after().unwrap_or(backoff).min(BACKOFF.1);
                     tracing::warn!(%error, "{} failed, retrying in {:.1} s", self.objects.place, wait.as_secs_f32());
                     tokio::time::sleep(wait).await;
-                    (left, backoff) = (left - 1, (backoff * 2).min(BACKOFF.1));
+                    left -= 1;
+                    backoff = (backoff * 2).min(BACKOFF.1);
                 }
                 outcome => return outcome,
             }

@@ -203,6 +203,7 @@ impl Chain {
         {
             return Ok(None);
         }
+
         let root = self.variable(ENDPOINT).unwrap_or(INSTANCE).trim_end_matches('/');
         let send = async |method, path: &str, header, value: Option<&str>| {
             let request = request(
@@ -218,6 +219,7 @@ impl Chain {
             };
             ask(request?, options).await
         };
+
         let roles = "/latest/meta-data/iam/security-credentials/";
         let at = url(ENDPOINT, &format!("{root}{roles}"))?;
         let mut has_role = had_key;
@@ -249,6 +251,7 @@ impl Chain {
                 &send(Method::GET, &path, "x-aws-ec2-metadata-token", session).await?,
             )
         };
+
         match key.await {
             Ok(key) => Ok(Some(key)),
             Err(error) if has_role || (error.status().is_some() && error.is_transient()) => {

@@ -176,7 +176,8 @@ impl Renewed {
     async fn look_up(self: Arc<Self>, _turn: OwnedMutexGuard<()>) {
         let had_key = lock(&self.state).key.is_some();
         let found = self.chain.key(had_key).await;
-        let (mut state, now) = (lock(&self.state), SystemTime::now());
+        let mut state = lock(&self.state);
+        let now = SystemTime::now();
         state.last = Some((Instant::now(), found.as_ref().err().cloned()));
         match found {
             Ok(found) => {

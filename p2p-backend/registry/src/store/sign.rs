@@ -117,8 +117,10 @@ impl Service {
     ) -> Result<Parts, HttpError> {
         let failed = |why: &dyn fmt::Display| HttpError::Client(format!("cannot sign with the access key: {why}"));
         let (mut parts, ()) = http::Request::new(()).into_parts();
-        (parts.method, parts.headers) = (method.clone(), headers);
+        parts.method = method.clone();
+        parts.headers = headers;
         parts.uri = url.as_str().parse().map_err(|error| failed(&error))?;
+
         // The signers are not told the expiry: the store's clock decides.
         let context = Context::new();
         let AccessKey { id, secret, token, .. } = key.clone();
@@ -155,7 +157,8 @@ impl Service {
                     .now_or_never()
             }
         };
-        // Both signers only compute.
+
+        // Both signers only compute, so their futures are ready at the first poll.
         outcome
             .ok_or_else(|| failed(&"the signer did not finish"))?
             .map_err(|error| failed(&error))?;

@@ -56,7 +56,10 @@ impl Remote {
         if outcome.is_err()
             && let Err(error) = self.request_once(Method::DELETE, name, &upload, Bytes::new()).await
         {
-            tracing::warn!(%error, "cannot abort the upload of {name}; its parts stay until a lifecycle rule removes them");
+            tracing::warn!(
+                %error,
+                "cannot abort the upload of {name}; its parts stay until a lifecycle rule removes them"
+            );
         }
         outcome
     }
@@ -128,26 +131,8 @@ impl Remote {
         let mut url = self.objects.url(name);
         url.set_query(Some(query).filter(|query| !query.is_empty()));
         let mut call = Call::new(method, url, "", Access::Push);
-        let kind = if call.method == Method::POST && !body.is_empty() {
-            "application/xml"
-        } else {
-            "application/octet-stream"
-        };
-        call.own_headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-        if self.objects.is_s3() {
-            // The store rejects a body that has changed on its way.
-            let sum = HeaderValue::try_from(Algorithm::Sha256.digest(&body).to_string());
-            call.own_headers
-                .insert("x-amz-content-sha256", sum.expect("hex digits are a header"));
-        }
-        if call.method == Method::PUT {
-            // A bucket with Object Lock requires a checksum, and this is the one that all stores know.
-            let sum = HeaderValue::try_from(STANDARD.encode(Md5::digest(&body)));
-            call.own_headers.insert("content-md5", sum.expect("base64 is a header"));
-        }
-        call.headers.insert(CONTENT_LENGTH, body.len().into());
-        call.patience = Some(PATIENCE + Duration::from_secs(body.len() as u64 / SLOWEST));
-        call.body = Some(body);
+        self.attach_body(&mut call, body);
+
         let response = self.client.call(&call).await?;
         let response = self
             .client
@@ -160,6 +145,7 @@ impl Remote {
         answer.stall = PATIENCE;
         let (body, is_whole) = answer.beginning(MAX_ANSWER).await;
         let text = String::from_utf8_lossy(&body).into_owned();
+
         if text.contains("<Error>") {
             let method = call.method;
             let status = StatusCode::INTERNAL_SERVER_ERROR;
@@ -182,6 +168,30 @@ impl Remote {
             });
         }
         Ok((headers, text))
+    }
+
+    /// Gives a call its body, with the content type, the checksums and a timeout that grows with the size.
+    fn attach_body(&self, call: &mut Call<'_>, body: Bytes) {
+        let kind = if call.method == Method::POST && !body.is_empty() {
+            "application/xml"
+        } else {
+            "application/octet-stream"
+        };
+        call.own_headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+        if self.objects.is_s3() {
+            // The store rejects a body that has changed on its way.
+            let sum = HeaderValue::try_from(Algorithm::Sha256.digest(&body).to_string());
+            call.own_headers
+                .insert("x-amz-content-sha256", sum.expect("hex digits are a header"));
+        }
+        if call.method == Method::PUT {
+            // A bucket with Object Lock requires a checksum, and this is the one that all stores know.
+            let sum = HeaderValue::try_from(STANDARD.encode(Md5::digest(&body)));
+            call.own_headers.insert("content-md5", sum.expect("base64 is a header"));
+        }
+        call.headers.insert(CONTENT_LENGTH, body.len().into());
+        call.patience = Some(PATIENCE + Duration::from_secs(body.len() as u64 / SLOWEST));
+        call.body = Some(body);
     }
 }
 
