@@ -166,7 +166,8 @@ impl AuthCache {
                 },
             )
         };
-        (self.keys, self.grants) = (keys, saved.iter().take(MAX_GRANTS).map(grant).collect());
+        self.keys = keys;
+        self.grants = saved.iter().take(MAX_GRANTS).map(grant).collect();
     }
 
     /// Returns the grants to store, if they changed since the last call.
@@ -273,7 +274,8 @@ impl AuthCache {
                 ..
             }) = self.grants.get_mut(&key)
             {
-                (*unconfirmed, self.changed) = (Some(size), true);
+                *unconfirmed = Some(size);
+                self.changed = true;
             }
         }
     }
@@ -295,7 +297,9 @@ impl AuthCache {
             .take_while(|slot| slot[..HOLDER] == first[..HOLDER]);
         let own = Vec::from_iter(own);
         self.changed |= own != [first];
-        own.iter().for_each(|slot| _ = self.grants.remove(slot));
+        for slot in own.iter() {
+            self.grants.remove(slot);
+        }
         if self.grants.len() < MAX_GRANTS {
             self.grants.insert(
                 first,

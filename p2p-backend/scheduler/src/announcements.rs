@@ -51,7 +51,8 @@ impl Announcements {
     /// Returns the leases to report. One that has ended is reported once more, because reports can overtake each other.
     pub(crate) fn renew(&mut self, cx: &mut Context, held: BTreeSet<(Peer, Object, u32)>) -> Vec<(Peer, Object, u32)> {
         let due: Vec<_> = held.union(&self.renewed).copied().collect();
-        (self.renewed, self.renewal_planned) = (held, false);
+        self.renewed = held;
+        self.renewal_planned = false;
         if !due.is_empty() {
             self.plan_renewal(cx, cx.config.keepalive_interval);
         }
@@ -68,6 +69,7 @@ impl Announcements {
     }
 
     pub(crate) fn summary_sent(&mut self, now: Time) {
-        (self.summary_planned, self.last_summary) = (false, Some(now));
+        self.summary_planned = false;
+        self.last_summary = Some(now);
     }
 }

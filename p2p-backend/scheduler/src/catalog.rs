@@ -189,6 +189,7 @@ impl Blob {
         if self.origin != *origin {
             (self.registry.denied_until, self.registry.paused_until) = Default::default();
         }
-        (self.origin, self.local_origin) = (origin.clone(), local);
+        self.origin = origin.clone();
+        self.local_origin = local;
     }
 }

@@ -238,9 +238,9 @@ impl Directory {
         let group = blob.groups.entry(update.group).or_default();
         let new = group.record(from, update.have, update.all, cx.now);
         let returned = group.renew(from, update, cx.now + lease_time(cx)).without(update.have);
-        returned
-            .pieces(update.group)
-            .for_each(|piece| blob.neighbours.miss(&from, piece));
+        for piece in returned.pieces(update.group) {
+            blob.neighbours.miss(&from, piece);
+        }
         new
     }
 
@@ -320,32 +320,32 @@ impl Directory {
     }
 
     pub(crate) fn revoke_leases(&mut self, peer: &Peer) {
-        self.blobs
-            .values_mut()
-            .flat_map(|blob| blob.groups.values_mut())
-            .for_each(|group| group.revoke_leases(peer));
+        for group in self.blobs.values_mut().flat_map(|blob| blob.groups.values_mut()) {
+            group.revoke_leases(peer);
+        }
     }
 
     /// Forgets which pieces of any blob a peer holds, and revokes its leases.
     pub(crate) fn forget(&mut self, peer: &Peer) {
         for blob in self.blobs.values_mut() {
             blob.neighbours.forget(peer);
-            blob.groups.values_mut().for_each(|group| group.forget(peer));
+            for group in blob.groups.values_mut() {
+                group.forget(peer);
+            }
         }
     }
 
     pub(crate) fn compensate_stall(&mut self, stall: Duration) {
-        self.blobs
-            .values_mut()
-            .flat_map(|blob| blob.groups.values_mut())
-            .for_each(|group| group.compensate_stall(stall));
+        for group in self.blobs.values_mut().flat_map(|blob| blob.groups.values_mut()) {
+            group.compensate_stall(stall);
+        }
     }
 
     pub(crate) fn clean_up(&mut self, peers: &Peers, now: Time) {
         self.generations.retain(|peer, _| peers.in_view(peer));
-        self.claims
-            .values_mut()
-            .for_each(|claimants| claimants.retain(|peer| peers.in_view(peer)));
+        for claimants in self.claims.values_mut() {
+            claimants.retain(|peer| peers.in_view(peer));
+        }
         self.claims.retain(|_, claimants| !claimants.is_empty());
         self.listed.clear();
         for blob in self.blobs.values_mut() {

@@ -298,7 +298,9 @@ impl Download {
     }
 
     pub(crate) fn end_lease(&mut self) -> Option<Peer> {
-        self.lease_from().inspect(|_| self.mandate = None)
+        let home = self.lease_from()?;
+        self.mandate = None;
+        Some(home)
     }
 
     pub(crate) fn sources(&self) -> &[Source] {
@@ -335,7 +337,8 @@ impl Download {
 
     fn start(&mut self, now: Time) {
         if self.progress.started.is_none() {
-            (self.progress.started, self.progress.last) = (Some(now), now);
+            self.progress.started = Some(now);
+            self.progress.last = now;
         }
         if self.sources().is_empty() {
             self.state = State::Queued;

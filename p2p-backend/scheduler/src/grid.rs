@@ -265,10 +265,9 @@ impl Pieces {
         if self.words.len() < other.words.len() {
             self.words.resize(other.words.len(), 0);
         }
-        self.words
-            .iter_mut()
-            .zip(&other.words)
-            .for_each(|(mine, more)| *mine |= more);
+        for (mine, more) in self.words.iter_mut().zip(&other.words) {
+            *mine |= more;
+        }
     }
 
     /// Returns the set without the pieces from index `end` on.

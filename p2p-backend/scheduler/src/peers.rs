@@ -69,13 +69,15 @@ impl Peers {
         if self.epoch == 0 {
             self.reports_due = cx.now + cx.config.rereport + REPORT_LATENCY;
         }
-        (self.view, self.epoch) = (view, self.epoch + 1);
+        self.view = view;
+        self.epoch += 1;
         joined
     }
 
     /// Peers timed this node out, and reported their pieces to other home nodes meanwhile.
     pub(crate) fn was_absent(&mut self, cx: &Context) {
-        (self.present_since, self.reports_due) = (cx.now, cx.now + cx.config.rereport);
+        self.present_since = cx.now;
+        self.reports_due = cx.now + cx.config.rereport;
     }
 
     /// Returns until when downloads wait for the first view.

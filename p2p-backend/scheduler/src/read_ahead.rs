@@ -234,6 +234,7 @@ impl ReadAhead {
         if scheduler.is_throttled(object) {
             window.narrow(elapsed);
         }
+
         let room = most * window.share() / window.size();
         let distance = if yields {
             usual

@@ -33,9 +33,9 @@ impl Readers {
     }
 
     pub(crate) fn mark_refused(&mut self, access: &Access) {
-        self.0
-            .values_mut()
-            .for_each(|reader| reader.refused |= reader.access == *access);
+        for reader in self.0.values_mut() {
+            reader.refused |= reader.access == *access;
+        }
     }
 
     /// Returns the readers of a blob that pass `test`.

@@ -303,7 +303,8 @@ impl PrefetchBudget {
             return Some(now + BUSY_RETRY);
         }
         if homes > most && self.read_time.is_zero() {
-            (self.read_time, self.next_turn) = (FIRST_READ_TIME, now + FIRST_READ_TIME.mul_f64(pause));
+            self.read_time = FIRST_READ_TIME;
+            self.next_turn = now + FIRST_READ_TIME.mul_f64(pause);
         }
         if homes > most && self.next_turn > now {
             return Some(self.next_turn);

@@ -172,7 +172,9 @@ impl Scheduler {
     /// returns the resulting commands.
     pub fn give_up(&mut self, object: Object) {
         let all: Vec<Place> = self.downloads.within(object, 0..).map(|(at, _)| at).collect();
-        all.into_iter().for_each(|at| self.fail(at, Failure::Unavailable));
+        for at in all {
+            self.fail(at, Failure::Unavailable);
+        }
     }
 
     /// Returns the state of a piece that is being downloaded.
@@ -537,10 +539,9 @@ impl Scheduler {
         let Some(download) = self.downloads.remove(at) else {
             return;
         };
-        download
-            .sources()
-            .iter()
-            .for_each(|source| self.drop_source(*source, at));
+        for source in download.sources().iter() {
+            self.drop_source(*source, at);
+        }
     }
 
     /// Tells a source that a piece is no longer needed. The request or read ends if it has no other piece to deliver.

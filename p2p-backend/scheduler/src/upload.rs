@@ -197,7 +197,8 @@ impl Uploads {
         let Some(request) = self.requests.get_mut(&incoming) else {
             return;
         };
-        (request.queued, request.waiting) = (request.queued.or(at.mask()), request.waiting.without(at.mask()));
+        request.queued = request.queued.or(at.mask());
+        request.waiting = request.waiting.without(at.mask());
         self.queue.push(
             Upload {
                 incoming,
@@ -210,11 +211,9 @@ impl Uploads {
 
     /// Moves all requests that wait for a piece into the upload queue, because the piece can be sent now.
     pub(crate) fn enqueue_waiters(&mut self, at: Place) {
-        self.waiters
-            .remove(&at)
-            .into_iter()
-            .flatten()
-            .for_each(|id| self.enqueue(id, at));
+        for id in self.waiters.remove(&at).into_iter().flatten() {
+            self.enqueue(id, at);
+        }
     }
 
     fn unqueue(&mut self, id: IncomingId, piece: u32) {
@@ -226,7 +225,9 @@ impl Uploads {
     /// Takes a piece out of the queue, and returns the requests that were queued for it.
     pub(crate) fn dequeue(&mut self, at: Place) -> Vec<IncomingId> {
         let queued: Vec<IncomingId> = self.queue.queued_for(at).collect();
-        queued.iter().for_each(|id| self.dequeue_one(*id, at));
+        for id in queued.iter() {
+            self.dequeue_one(*id, at);
+        }
         queued
     }
 

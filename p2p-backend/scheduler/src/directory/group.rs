@@ -72,7 +72,8 @@ impl HolderDirectory {
 
     pub(super) fn expect(&mut self, peer: Peer, mask: Mask, now: Time) {
         let entry = self.entries.entry(peer).or_default();
-        (entry.coming, entry.heard) = (entry.coming.or(mask.without(entry.have)), now);
+        entry.coming = entry.coming.or(mask.without(entry.have));
+        entry.heard = now;
     }
 
     /// Records that a peer holds the pieces in `mask` and, if `all` is set, no others. Returns whether any of them is
@@ -81,7 +82,8 @@ impl HolderDirectory {
         let entry = self.entries.entry(peer).or_default();
         let new = !mask.without(entry.have).is_empty();
         entry.have = if all { mask } else { entry.have.or(mask) };
-        (entry.coming, entry.heard) = (entry.coming.without(entry.have), now);
+        entry.coming = entry.coming.without(entry.have);
+        entry.heard = now;
         if entry.have.or(entry.coming).is_empty() {
             self.entries.remove(&peer);
         }
@@ -143,7 +145,8 @@ impl HolderDirectory {
             lease.acknowledged |= !lease.mask.and(update.reading.or(update.have)).is_empty();
             if lease.acknowledged {
                 ended = ended.or(lease.mask.without(update.reading));
-                (lease.mask, lease.until) = (lease.mask.and(update.reading), until.min(lease.limit));
+                lease.mask = lease.mask.and(update.reading);
+                lease.until = until.min(lease.limit);
             }
         }
         self.leases.retain(|lease| !lease.mask.is_empty());
@@ -191,8 +194,10 @@ impl HolderDirectory {
                 coming,
                 backlog: saturate(load),
             };
-            Some(((load.saturating_add(waits), Reverse(useful.len()), *peer), holder))
+            let cost = (load.saturating_add(waits), Reverse(useful.len()), *peer);
+            Some((cost, holder))
         });
+
         let mut candidates: Vec<_> = candidates.collect();
         candidates.sort_by_key(|(cost, _)| *cost);
         let holders: Vec<Holder> = candidates
@@ -200,21 +205,21 @@ impl HolderDirectory {
             .take(MAX_HOLDERS)
             .map(|(_, holder)| holder)
             .collect();
-        (
-            holders
-                .iter()
-                .fold(Mask::NONE, |all, holder| all.or(holder.have.or(holder.coming)))
-                .and(mask),
-            holders,
-        )
+
+        let mut covered = Mask::NONE;
+        for holder in &holders {
+            covered = covered.or(holder.have.or(holder.coming));
+        }
+        (covered.and(mask), holders)
     }
 
     pub(super) fn compensate_stall(&mut self, stall: Duration) {
-        self.entries
-            .values_mut()
-            .for_each(|entry| entry.heard = entry.heard + stall);
+        for entry in self.entries.values_mut() {
+            entry.heard = entry.heard + stall;
+        }
         for lease in &mut self.leases {
-            (lease.until, lease.limit) = (lease.until + stall, lease.limit + stall);
+            lease.until = lease.until + stall;
+            lease.limit = lease.limit + stall;
         }
     }
 
@@ -228,9 +233,9 @@ impl HolderDirectory {
             }
             peers.in_view(peer) && !entry.have.or(entry.coming).is_empty()
         });
-        self.entries
-            .keys()
-            .for_each(|peer| *listed.entry(*peer).or_default() += 1);
+        for peer in self.entries.keys() {
+            *listed.entry(*peer).or_default() += 1;
+        }
         self.leases.retain(|lease| lease.until > now);
         !self.entries.is_empty() || !self.leases.is_empty()
     }

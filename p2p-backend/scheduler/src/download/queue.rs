@@ -190,10 +190,9 @@ impl Downloads {
 
     pub(crate) fn remove(&mut self, at: Place) -> Option<Download> {
         let queue = self.blobs.get_mut(&at.object)?;
-        queue
-            .downloads
-            .remove(&at.piece)
-            .inspect(|download| queue.index.remove(at.piece, download))
+        let download = queue.downloads.remove(&at.piece)?;
+        queue.index.remove(at.piece, &download);
+        Some(download)
     }
 
     /// Returns the downloads that are unwanted without this reader.

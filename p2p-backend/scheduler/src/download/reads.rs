@@ -35,14 +35,14 @@ pub(crate) struct RegistryRead {
     /// Its `pieces` are those that are still to come.
     pub(crate) request: ReadRequest,
     pub(crate) stage: ReadStage,
-    /// Of the first of those pieces.
+    /// The provenance of the first of those pieces.
     pub(crate) provenance: Provenance,
     pub(crate) urgency: Urgency,
     pub(crate) for_readers: bool,
     pub(crate) started: Time,
-    /// Its last bytes, or its start.
+    /// When the last bytes arrived, or else when the read started.
     pub(crate) heard: Time,
-    /// The first bytes of its current piece.
+    /// When the first bytes of the current piece arrived.
     pub(crate) began: Time,
     pub(crate) cause: ReadCause,
 }

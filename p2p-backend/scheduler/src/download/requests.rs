@@ -348,7 +348,9 @@ impl OutgoingRequest {
         // Only the first start of each piece renews the deadline.
         // Otherwise a peer could keep the request open forever by restarting its pieces in turn.
         if !self.begun.has(piece) {
-            (self.begun, self.times.began, self.times.progressed) = (self.begun.or(Mask::of(piece)), now, now);
+            self.begun = self.begun.or(Mask::of(piece));
+            self.times.began = now;
+            self.times.progressed = now;
         }
         None
     }
@@ -380,6 +382,7 @@ impl OutgoingRequest {
         if now >= silent_at {
             return Timeout::Silent;
         }
+
         let within = |deadlines: u32| waits && now < sent + cx.adaptive_timeout(cx.config.deadline * deadlines);
         // If the registry ignores ranges, one node reads the whole blob from its start, and the piece may take very
         // long to begin. The deadline is renewed at every check meanwhile, so that a full deadline is left when the
@@ -387,6 +390,7 @@ impl OutgoingRequest {
         if limits.unranged && within(UNRANGED_TIMEOUT_FACTOR) {
             self.renew_deadline(now);
         }
+
         // If the registry fails, another source would only wait for it too. So if even one peer reports a failure, the
         // request is not reported as stalled, which would start a second source. The deadline is extended only if the
         // failure is confirmed.
@@ -401,6 +405,7 @@ impl OutgoingRequest {
                 unproductive: self.scope.is_to_home() || !waits,
             };
         }
+
         // The next check comes within a quarter of `STALL`, because the timeouts get shorter as the measured delays
         // decay, and may expire earlier.
         let mut next = silent_at.min(deadline.max(now + BUSY_RETRY)).min(now + STALL / 4);
@@ -410,11 +415,13 @@ impl OutgoingRequest {
         {
             let hedge_at = sent + cx.timing.hedge(&cx.config, now);
             if now >= hedge_at {
-                (*hedged, unanswered) = (true, true);
+                *hedged = true;
+                unanswered = true;
             } else {
                 next = next.min(hedge_at);
             }
         }
+
         let stalled = self.is_stalled(cx)
             && registry_health == RegistryHealth::None
             && !std::mem::replace(&mut self.times.stalled, true);

@@ -118,7 +118,8 @@ impl PeerHealth {
     /// runs.
     pub(crate) fn accepted(&mut self, peer: Peer, now: Time) {
         let health = self.of(peer);
-        (health.unreachable.until, health.heard) = (Time::default(), now);
+        health.unreachable.until = Time::default();
+        health.heard = now;
     }
 
     /// Records that a peer has sent this node a request or a report.

@@ -44,10 +44,9 @@ impl Scheduler {
     pub(super) fn lost(&mut self, at: Place) {
         if self.catalog.has(at) {
             self.catalog.entry(at.object).remove(at.piece);
-            self.uploads
-                .dequeue(at)
-                .into_iter()
-                .for_each(|id| self.uploads.refuse(&mut self.cx, id, at));
+            for id in self.uploads.dequeue(at) {
+                self.uploads.refuse(&mut self.cx, id, at);
+            }
             self.plan_update(at.object, at.group(), true);
             if self.catalog.get(at.object).have().is_empty() {
                 self.announcements.plan_summary(&mut self.cx);
@@ -222,7 +221,9 @@ impl Scheduler {
             .filter(|other| other.is_copy_of(&object.0));
         for object in copies.chain([object]) {
             let downloads: Vec<Place> = self.downloads.within(object, ..).map(|(at, _)| at).collect();
-            downloads.into_iter().for_each(|at| self.fail(at, Failure::Forgotten));
+            for at in downloads {
+                self.fail(at, Failure::Forgotten);
+            }
             self.withdraw(object);
         }
         self.announcements.plan_summary(&mut self.cx);
@@ -271,10 +272,9 @@ impl Scheduler {
     /// Withdraws everything at once: the process may end as soon as its uploads have.
     pub(super) fn drain(&mut self) {
         self.uploads.draining = true;
-        self.catalog
-            .objects()
-            .into_iter()
-            .for_each(|object| self.withdraw(object));
+        for object in self.catalog.objects() {
+            self.withdraw(object);
+        }
         while let Some(home) = self.announcements.next_home() {
             self.send_updates(home);
         }

@@ -19,7 +19,7 @@ impl Scheduler {
         self.step(now, Event::Tick)
     }
 
-    /// All bytes of a piece have arrived from a peer.
+    /// Checks a piece that has arrived from a peer against its attestation, and keeps it or fetches it again.
     pub(super) fn arrived(&mut self, id: OutgoingId, piece: u32, sum: Sum, attestation: Option<PieceAttestation>) {
         let reject = Command::Reject { outgoing: id, piece };
         let Some(request) = self.heard(id).filter(|request| request.expects(piece)) else {
@@ -29,14 +29,16 @@ impl Scheduler {
         let resumes = request.resumes;
         let at = scope.object.at(piece);
         let now = self.cx.now;
+
         let (backoff, accepts) = match attestation.filter(|attested| attested.sum == sum || !Rule::Hash.holds()) {
             None => {
+                // The first bytes of a resumed piece may be from another peer, so the sender is not blamed for it.
                 if !resumes {
                     self.quarantine(scope.peer, Misbehavior::Bytes, at);
                 }
                 (Backoff::Failed(now + RETRY), Accepts::AnyPeer)
             }
-            // The sender could not know, and other holders have the same bytes.
+            // The sender could not know that the attester is quarantined, and other holders have the same bytes.
             Some(attestation) if self.peers.health.quarantined(&attestation.by, now) => {
                 if !Rule::Evidence.holds() {
                     self.quarantine(scope.peer, Misbehavior::Bytes, at);
@@ -59,6 +61,7 @@ impl Scheduler {
                 }
             },
         };
+
         self.cx.emit(reject);
         self.give_back(id, at, backoff);
         self.downloads.update(at, |download| {
@@ -77,7 +80,9 @@ impl Scheduler {
             }
             self.auth.revoke_claimed(object);
             let pieces = self.catalog.get(object).have().clone();
-            pieces.iter().for_each(|piece| self.lost(object.at(piece)));
+            for piece in pieces.iter() {
+                self.lost(object.at(piece));
+            }
             self.cx.emit(Command::Drop { object, pieces });
             // Readers that were served with the wrong size start over.
             for want in self.readers.of(object, |_| true) {
@@ -117,9 +122,9 @@ impl Scheduler {
             self.catalog.entry(object).accused.get_or_insert_default();
         }
         self.doubt_size(object);
-        pieces
-            .iter()
-            .for_each(|piece| self.replace(object.at(piece), Accepts::RegistryOnly));
+        for piece in pieces.iter() {
+            self.replace(object.at(piece), Accepts::RegistryOnly);
+        }
     }
 
     pub(super) fn apply_finding(&mut self, finding: &Finding, at: Place) {
@@ -128,9 +133,9 @@ impl Scheduler {
             // use.
             let blob = self.catalog.get(at.object);
             let attested: Vec<u32> = blob.have().iter().filter(|piece| !blob.is_proved(*piece)).collect();
-            attested
-                .into_iter()
-                .for_each(|piece| self.replace(at.object.at(piece), Accepts::RegistryOnly));
+            for piece in attested {
+                self.replace(at.object.at(piece), Accepts::RegistryOnly);
+            }
         } else if let Finding::Guilty(peer, misbehavior) = *finding {
             let sum = self.catalog.get(at.object).attestations.sum(at.piece);
             match self.catalog.entry(at.object).accused.as_mut().zip(sum) {
@@ -177,10 +182,9 @@ impl Scheduler {
         }
         self.directory.forget(&peer);
         if misbehavior != Misbehavior::Bytes {
-            self.catalog
-                .attested_only_by(peer)
-                .into_iter()
-                .for_each(|at| self.replace(at, Accepts::HomeOnly));
+            for at in self.catalog.attested_only_by(peer) {
+                self.replace(at, Accepts::HomeOnly);
+            }
         }
     }
 
@@ -191,9 +195,9 @@ impl Scheduler {
         if !readers.is_empty()
             && let Some(download) = self.begin(at, Urgency::Demand, Order::InOrder)
         {
-            readers
-                .into_iter()
-                .for_each(|reader| download.add_reader(reader, Reader::default()));
+            for reader in readers {
+                download.add_reader(reader, Reader::default());
+            }
             download.restrict(accepts);
         }
     }

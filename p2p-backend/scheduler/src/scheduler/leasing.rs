@@ -76,7 +76,9 @@ impl Scheduler {
                 let is_small = self.peers.view().members().len() <= self.cx.config.uploads;
                 if self.is_unfit(at.object) || (is_small && !self.downloads.is(at, Download::has_readers)) {
                     self.refer_waiters(scope, mask);
-                    scope.places(mask).for_each(|at| self.abandon_unless_needed(at));
+                    for at in scope.places(mask) {
+                        self.abandon_unless_needed(at);
+                    }
                 }
             }
             None => {
@@ -220,6 +222,7 @@ impl Scheduler {
         // could only fetch from that same holder.
         let passes_holder_over = is_first_home && below == PASSES_OVER && mode == RequestMode::NoReferral;
         let would_ask_slow_home = below == PASSES_OVER && !self.has_judged_home(object.at(group * GROUP));
+
         let slow_home = self
             .homes(object, group)
             .zone
@@ -231,17 +234,14 @@ impl Scheduler {
         let is_held = scope
             .places(missing)
             .any(|at| holders(at) > usize::from(passes_holder_over));
+
         if below == PASSES_OVER {
             // The requester has passed over a slow peer, which this node may still be asking for these pieces because
             // of an earlier request. Such downloads are ended if no reader or peer waits for them, because a piece that
             // is being downloaded is not leased.
-            let idle = scope
-                .places(missing)
-                .filter(|at| self.downloads.is(*at, |download| download.read().is_none()));
-            idle.collect::<Vec<_>>()
-                .into_iter()
-                .for_each(|at| self.abandon_unless_needed(at));
+            self.abandon_idle_downloads(scope, missing);
         }
+
         let is_free = |at: Place| self.downloads.is(at, Download::is_queued) || self.downloads.get(at).is_none();
         let accepts_lease = mode == RequestMode::Home || passes_holder_over || would_ask_slow_home;
         let lacks_reports = self.peers.is_newcomer(&self.cx) && self.peers.awaits_reports(&self.cx);
@@ -260,6 +260,7 @@ impl Scheduler {
             && !self.is_unranged(object)
             && !lacks_reports
             && !is_in_backoff;
+
         let load = self.peers.health.load(&peer, now);
         let is_faster = if self.is_unfit(object) {
             load < 2 * self.cx.config.backlog
@@ -270,10 +271,21 @@ impl Scheduler {
 
             only_adds_hop || would_ask_slow_home || passes_holder_over
         };
+
         if may_lease && is_faster {
             self.grant_lease(id, scope, missing);
         }
         may_lease && is_faster
+    }
+
+    /// Ends the downloads of these pieces that have no upstream read and are no longer needed.
+    fn abandon_idle_downloads(&mut self, scope: Scope, missing: Mask) {
+        let idle = scope
+            .places(missing)
+            .filter(|at| self.downloads.is(*at, |download| download.read().is_none()));
+        for at in idle.collect::<Vec<_>>() {
+            self.abandon_unless_needed(at);
+        }
     }
 
     /// Whether this node has its own verdict on the home node of a piece: it avoids that node itself, or has just seen

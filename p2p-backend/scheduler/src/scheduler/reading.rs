@@ -1,6 +1,7 @@
 //! Starts reads of a registry or an upstream mirror, and handles their bytes and their failures.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
 use super::leasing::lessor_depth;
@@ -38,40 +39,8 @@ impl Scheduler {
         let object = at.object;
         let now = self.cx.now;
         let config = &self.cx.config;
-        let is_side_request = |source: &Source| {
-            self.requests
-                .of(*source)
-                .is_some_and(|request| request.scope.mode == RequestMode::CachedOnly || request.speculative)
-        };
-        let kind = |download: &Download| {
-            let is_exclusive = download.accepts() == Accepts::RegistryOnly;
-            (
-                is_exclusive,
-                download.lease_from(),
-                download.next_upstream(config),
-                download.urgency(),
-            )
-        };
-        let joins = |download: &Download| {
-            (download.needs_source() || download.sources().iter().all(is_side_request))
-                && download.received.bytes == 0
-                && kind(download) == kind(first)
-                && self.may_merge(object, first, download)
-        };
-        // The read stops before a piece that a peer holds or has a lease for, because peers may have only some pieces
-        // of a group.
-        let joins = |piece: &u32| {
-            let at = object.at(*piece);
-            let is_held =
-                || self.directory.is_leased(at, now) || self.directory.holders(at).any(|peer| self.usable(peer));
-            self.downloads.is(at, joins) && !(matches!(cause, ReadCause::Home | ReadCause::Takeover) && is_held())
-        };
-        let last = if self.has_peers() {
-            (at.group() + 1) * GROUP
-        } else {
-            at.piece + MAX_READ_PIECES
-        };
-        let pieces = at.piece..(at.piece + 1..last).find(|piece| !joins(piece)).unwrap_or(last);
+
+        let pieces = self.pieces_of_read(at, first, cause);
         let upstream = first.next_upstream(config);
         let fresh = Received {
             bytes: 0,
@@ -87,7 +56,8 @@ impl Scheduler {
             },
             _ => fresh,
         };
-        let access @ Access { caller, .. } = Access {
+
+        let access = Access {
             caller: credential.caller(),
             object,
             origin: origin.clone(),
@@ -96,21 +66,18 @@ impl Scheduler {
         // If the registry may still refuse this read, the node may have to lease the piece and wait for the lease
         // holder. A node may wait only for peers of a smaller depth, so it announces the depth of a leasing home node
         // from the start, and not 0.
-        let depth = if is_authorized || (first.lease_from().is_some() && caller.is_some()) {
+        let depth = if is_authorized || (first.lease_from().is_some() && access.caller.is_some()) {
             0
         } else {
             lessor_depth(first)
         };
-        // `all` lets the read take the whole blob if the registry ignores the range. That is the task of one node, the
-        // keeper. Another node does it only if no peer is receiving the blob, or if it has waited too long for that
-        // peer.
-        let is_late = first.progress.elapsed(now) >= self.cx.config.registry_fallback_after;
-        let all = self.keeper(object).is_none() || (self.is_unranged(object) && (is_late || !self.is_held(object)));
+        let all = self.may_read_whole_blob(object, first);
         let for_readers = self
             .downloads
             .within(object, pieces.clone())
             .any(|(_, download)| download.has_readers());
         let authorizes = fresh.from.is_trusted() && (self.checks.contains(&access) || !(for_readers || is_authorized));
+
         let reading = RegistryReadId(self.cx.next_id());
         let size = self.catalog.get(object).size.any();
         let offset = resumed.bytes;
@@ -127,6 +94,7 @@ impl Scheduler {
             authorizes,
         };
         self.cx.emit(Command::Read(request.clone()));
+
         let stage = ReadStage::Requested;
         let urgency = first.urgency();
         let read = RegistryRead {
@@ -138,7 +106,6 @@ impl Scheduler {
             started: now,
             heard: now,
             began: now,
-
             cause,
         };
         if urgency == Urgency::Prefetch && upstream == Upstream::Registry {
@@ -146,6 +113,7 @@ impl Scheduler {
                 .prefetch
                 .charge(&self.cx, read.request.pieces.len() as u32);
         }
+
         for other in read.places() {
             self.end_race(other);
             self.downloads.assign(other, Source::Upstream(reading));
@@ -166,6 +134,59 @@ impl Scheduler {
         if self.passes_peers_over() {
             self.start_clock();
         }
+    }
+
+    /// Whether a read may take the whole blob if the registry ignores the range.
+    ///
+    /// That is the task of one node, the keeper. Another node does it only if no peer is receiving the blob, or if it
+    /// has waited too long for that peer.
+    fn may_read_whole_blob(&self, object: Object, first: &Download) -> bool {
+        let is_late = first.progress.elapsed(self.cx.now) >= self.cx.config.registry_fallback_after;
+        self.keeper(object).is_none() || (self.is_unranged(object) && (is_late || !self.is_held(object)))
+    }
+
+    /// Returns the pieces that one read fetches: that of `first`, and those after it that are read in the same way.
+    fn pieces_of_read(&self, at: Place, first: &Download, cause: ReadCause) -> Range<u32> {
+        let object = at.object;
+        let now = self.cx.now;
+        let config = &self.cx.config;
+        let is_side_request = |source: &Source| {
+            self.requests
+                .of(*source)
+                .is_some_and(|request| request.scope.mode == RequestMode::CachedOnly || request.speculative)
+        };
+        let kind = |download: &Download| {
+            let is_exclusive = download.accepts() == Accepts::RegistryOnly;
+            (
+                is_exclusive,
+                download.lease_from(),
+                download.next_upstream(config),
+                download.urgency(),
+            )
+        };
+        let is_compatible = |download: &Download| {
+            (download.needs_source() || download.sources().iter().all(is_side_request))
+                && download.received.bytes == 0
+                && kind(download) == kind(first)
+                && self.may_merge(object, first, download)
+        };
+        // The read stops before a piece that a peer holds or has a lease for, because peers may have only some pieces
+        // of a group.
+        let joins = |piece: &u32| {
+            let at = object.at(*piece);
+            let is_held =
+                || self.directory.is_leased(at, now) || self.directory.holders(at).any(|peer| self.usable(peer));
+            self.downloads.is(at, is_compatible)
+                && !(matches!(cause, ReadCause::Home | ReadCause::Takeover) && is_held())
+        };
+
+        let last = if self.has_peers() {
+            (at.group() + 1) * GROUP
+        } else {
+            at.piece + MAX_READ_PIECES
+        };
+        let end = (at.piece + 1..last).find(|piece| !joins(piece)).unwrap_or(last);
+        at.piece..end
     }
 
     fn read_cause(&mut self, at: Place) -> Option<ReadCause> {
@@ -231,7 +252,9 @@ impl Scheduler {
             .map(|read| (read.request.reading, read.places()))
             .collect();
         for (id, places) in waiting {
-            places.for_each(|at| self.give_way(id, at));
+            for at in places {
+                self.give_way(id, at);
+            }
         }
         self.downloads.wake_all();
         self.step(now, Event::Tick)
@@ -317,6 +340,7 @@ impl Scheduler {
         }
     }
 
+    /// Records that a read has received `got` bytes of `piece` so far.
     pub(super) fn read_bytes(&mut self, id: RegistryReadId, piece: u32, got: u32) {
         self.read_accepted(id);
         let Some(read) = self
@@ -342,14 +366,18 @@ impl Scheduler {
             return;
         };
         let more = (!are_first).then(|| got.saturating_sub(download.received.bytes));
-        (download.progress.last, download.received) = (self.cx.now, Received { bytes: got, from });
+        download.progress.last = self.cx.now;
+        download.received = Received { bytes: got, from };
         let others = if are_first {
             download.sources().to_vec()
         } else {
             Vec::new()
         };
+
         self.sample_throughput(more);
         self.note_bytes(self.peers.me, at.object, more.unwrap_or(got));
+
+        // Once trusted bytes arrive, the piece needs no other source.
         if are_first && from.is_trusted() {
             for source in others {
                 if source != Source::Upstream(id) {
@@ -380,9 +408,9 @@ impl Scheduler {
         read.stage = ReadStage::BetweenPieces;
         let object = read.request.object;
         let is_last = read.request.pieces.is_empty();
-        skipped
-            .chain([piece])
-            .for_each(|piece| self.downloads.unassign(object.at(piece), Source::Upstream(id)));
+        for piece in skipped.chain([piece]) {
+            self.downloads.unassign(object.at(piece), Source::Upstream(id));
+        }
         self.downloads.wake(object);
         if !self.catalog.has(object.at(piece)) {
             self.keep_read(object.at(piece), sum, provenance);
@@ -426,14 +454,16 @@ impl Scheduler {
         if let Some(piece) = read.receiving() {
             self.abort_uploads(object.at(piece));
         }
-        read.places()
-            .for_each(|at| self.downloads.unassign(at, Source::Upstream(id)));
+        for at in read.places() {
+            self.downloads.unassign(at, Source::Upstream(id));
+        }
         self.downloads.wake(object);
         if self.is_bulk(object) {
             // The number of open reads is limited across blobs, so downloads of other blobs may have been waiting for
             // this read to end.
             self.downloads.wake_all();
         }
+
         match read.request.upstream {
             Upstream::Mirror(index) => {
                 for at in read.places() {
@@ -460,9 +490,9 @@ impl Scheduler {
         if end == ReadEnd::Denied {
             self.checked(&read.request.access(), Verdict::Denied);
             let refused = self.readers.of(read.request.object, |reader| reader.refused);
-            refused
-                .into_iter()
-                .for_each(|want| self.fail_reader(want, Failure::Denied));
+            for want in refused {
+                self.fail_reader(want, Failure::Denied);
+            }
         }
         for at in read.places() {
             let Some(download) = self
@@ -494,6 +524,8 @@ impl Scheduler {
         }
     }
 
+    /// Handles the end of a registry read on a node with peers: returns its leases, starts a backoff if it failed, and
+    /// fails the pieces that have used up their retries.
     fn back_off_from_registry(&mut self, read: &RegistryRead, end: ReadEnd) {
         let &ReadRequest {
             object,
@@ -513,6 +545,7 @@ impl Scheduler {
             ReadEnd::RangesIgnored => !self.seems_public(object) && !self.is_held(object),
             _ => false,
         };
+
         let mut failures = 0;
         let mut hopeless = Vec::new();
         let mut lessors = BTreeSet::new();
@@ -533,7 +566,30 @@ impl Scheduler {
                 }
             }
         }
-        let blob = self.catalog.entry(object);
+
+        self.note_read_end(read, end, failures, is_own);
+
+        for (home, group) in lessors {
+            self.report(home, [((object, group), false)]);
+        }
+        for at in hopeless {
+            self.fail(at, Failure::Unavailable);
+        }
+        if self.registries.begins_to_fail_alone(origin, now) && read.stage == ReadStage::Requested {
+            for at in read.places() {
+                self.dismiss_unable_waiters(at);
+            }
+        }
+    }
+
+    /// Records what the end of a read says about the registry, the blob or the credential.
+    ///
+    /// `failures` is the highest count of failed reads among its pieces. `is_own` says that it used this node's own
+    /// credential at the blob's origin.
+    fn note_read_end(&mut self, read: &RegistryRead, end: ReadEnd, failures: u32, is_own: bool) {
+        let now = self.cx.now;
+        let origin = &read.request.origin;
+        let blob = self.catalog.entry(read.request.object);
         let backoff = |doublings: u32| BACKOFF * (1 << failures.min(doublings + 1)) / 2;
         match end {
             ReadEnd::Finished => {}
@@ -559,13 +615,6 @@ impl Scheduler {
                 }
                 self.checked(&read.request.access(), Verdict::Denied);
             }
-        }
-        lessors
-            .into_iter()
-            .for_each(|(home, group)| self.report(home, [((object, group), false)]));
-        hopeless.into_iter().for_each(|at| self.fail(at, Failure::Unavailable));
-        if self.registries.begins_to_fail_alone(origin, now) && read.stage == ReadStage::Requested {
-            read.places().for_each(|at| self.dismiss_unable_waiters(at));
         }
     }
 }

@@ -46,6 +46,7 @@ impl Scheduler {
             group,
             mode,
         };
+
         // A partial piece is resumed at a peer only if its first bytes came from peers too. The last received byte is
         // requested again, so that the request is not empty when all bytes have arrived and only the attestation is
         // missing.
@@ -59,10 +60,18 @@ impl Scheduler {
         } else {
             self.batch(at, first, scope)
         };
+
         let batch = || scope.places(mask).filter_map(|at| self.downloads.get(at));
         let blob = self.catalog.get(object);
         let origin = self.catalog.origin(object);
         let is_probe = mode == RequestMode::CachedOnly;
+        let ceiling = batch().map(Download::ceiling).min();
+        let below = match ceiling {
+            Some(_) if is_probe => 0,
+            Some(ceiling) if passes_over => ceiling.min(PASSES_OVER),
+            Some(ceiling) => ceiling,
+            None => 0,
+        };
         let request = PieceRequest {
             object,
             size: blob.size.any(),
@@ -71,18 +80,14 @@ impl Scheduler {
             mask,
             offset,
             mode,
-            below: batch()
-                .map(Download::ceiling)
-                .min()
-                .filter(|_| !is_probe)
-                .unwrap_or(0)
-                .min(if passes_over { PASSES_OVER } else { u8::MAX }),
+            below,
             urgency: first.urgency(),
             can_read: self.can_take_lease(at),
             unauthorized: !is_probe && self.cx.config.trust == Trust::Members && self.checks.has_blob(object, origin),
             have: blob.advertised().cloned().unwrap_or_default(),
             backlog: self.stated_backlog(object, scope.mode),
         };
+
         let mut state = OutgoingRequest::new(&self.cx, scope, &request, batch().any(Download::has_readers));
         state.speculative = speculative;
         let outgoing = self.requests.insert(&mut self.cx, state);
@@ -97,6 +102,7 @@ impl Scheduler {
                 }
             });
         }
+
         self.peers.health.requested(peer, mask.len());
         self.cx.emit(Command::Request {
             outgoing,
@@ -232,7 +238,7 @@ impl Scheduler {
         let Some(request) = self.heard(id) else { return };
         let scope = request.scope;
         let mask = frame.mask().and(request.mask());
-        let now = self.cx.now;
+
         // Some authorization checks are deferred in the hope that the peer declares the blob public. Its `Public` frame
         // would have come before any of these frames, so those checks now ask the registry.
         if scope.mode != RequestMode::CachedOnly
@@ -247,38 +253,19 @@ impl Scheduler {
             self.has_other_readers(id, scope, mask);
         }
         match frame {
-            Frame::Pending { depth, retry_after, .. } => {
-                // A lease holder counts as reading the registry whatever its depth, because it announces a depth
-                // above 0 while the registry may still refuse it.
-                let holds_lease = scope
-                    .places(mask)
-                    .any(|at| self.directory.is_leased_to(at, &scope.peer, now));
-                if let Some(request) = self.requests.get_mut(id) {
-                    request.promise = match depth {
-                        None => Promise::Queued,
-                        Some(depth) if (depth == 0 || holds_lease) && retry_after <= HELD_UP => Promise::Reading,
-                        Some(_) => Promise::Relaying,
-                    };
-                    if retry_after == HELD_UP {
-                        request.excuse(&self.cx);
-                    }
-                }
-                if depth.is_some() && self.bulk.is_wide(scope.object, now) {
-                    self.stop_counting_as_load(id);
-                }
-                if retry_after > 0 && depth == Some(0) && scope.is_to_home() {
-                    let wait = Duration::from_millis(retry_after.into());
-                    self.registries
-                        .backoff_reported(self.catalog.origin(scope.object), scope.peer, wait, now);
-                }
-                scope
-                    .places(mask)
-                    .for_each(|at| self.pending(id, scope.peer, at, depth));
-            }
+            Frame::Pending { depth, retry_after, .. } => self.kept_alive(id, scope, mask, depth, retry_after),
             Frame::Refer { holders, .. } => self.referred(id, scope, mask, &holders),
             Frame::Busy { holders, .. } => self.busy(id, scope, mask, &holders),
-            Frame::Gone { .. } | Frame::Denied { .. } => scope.places(mask).for_each(|at| self.missed(id, scope, at)),
-            Frame::Lease { .. } => scope.places(mask).for_each(|at| self.lease_offered(id, scope, at)),
+            Frame::Gone { .. } | Frame::Denied { .. } => {
+                for at in scope.places(mask) {
+                    self.missed(id, scope, at);
+                }
+            }
+            Frame::Lease { .. } => {
+                for at in scope.places(mask) {
+                    self.lease_offered(id, scope, at);
+                }
+            }
             Frame::Map(map) => {
                 if let Some(request) = self.requests.get_mut(id) {
                     request.streamed = map.coming.in_group(scope.group);
@@ -286,6 +273,38 @@ impl Scheduler {
                 self.mapped(scope, map);
             }
             Frame::Public { size, lasts } => self.declared_public(id, scope, size, Duration::from_secs(lasts.into())),
+        }
+    }
+
+    /// Handles a keepalive, by which a peer promises the pieces of `mask`. `retry_after` is in milliseconds.
+    fn kept_alive(&mut self, id: OutgoingId, scope: Scope, mask: Mask, depth: Option<u8>, retry_after: u32) {
+        let now = self.cx.now;
+        // A lease holder counts as reading the registry whatever its depth, because it announces a depth
+        // above 0 while the registry may still refuse it.
+        let holds_lease = scope
+            .places(mask)
+            .any(|at| self.directory.is_leased_to(at, &scope.peer, now));
+        if let Some(request) = self.requests.get_mut(id) {
+            request.promise = match depth {
+                None => Promise::Queued,
+                Some(depth) if (depth == 0 || holds_lease) && retry_after <= HELD_UP => Promise::Reading,
+                Some(_) => Promise::Relaying,
+            };
+            if retry_after == HELD_UP {
+                request.excuse(&self.cx);
+            }
+        }
+
+        if depth.is_some() && self.bulk.is_wide(scope.object, now) {
+            self.stop_counting_as_load(id);
+        }
+        if retry_after > 0 && depth == Some(0) && scope.is_to_home() {
+            let wait = Duration::from_millis(retry_after.into());
+            self.registries
+                .backoff_reported(self.catalog.origin(scope.object), scope.peer, wait, now);
+        }
+        for at in scope.places(mask) {
+            self.pending(id, scope.peer, at, depth);
         }
     }
 
@@ -298,7 +317,9 @@ impl Scheduler {
             return;
         };
         request.is_load = false;
-        (0..request.mask().len()).for_each(|_| self.peers.health.settled(request.scope.peer));
+        for _ in 0..request.mask().len() {
+            self.peers.health.settled(request.scope.peer);
+        }
         self.downloads.wake(request.scope.object);
     }
 
@@ -313,7 +334,9 @@ impl Scheduler {
             .get_mut(id)
             .is_some_and(|request| std::mem::take(&mut request.speculative));
         if speculated && Rule::Company.holds() {
-            scope.places(mask).for_each(|at| self.drop_unstarted_read(at));
+            for at in scope.places(mask) {
+                self.drop_unstarted_read(at);
+            }
         }
     }
 
@@ -454,7 +477,8 @@ impl Scheduler {
         }
         let blob = self.catalog.get(object);
         let sender = self.directory.neighbours_mut(object).entry(&self.cx, peer);
-        (sender.have, sender.coming) = (blob.bound(map.have), blob.bound(map.coming));
+        sender.have = blob.bound(map.have);
+        sender.coming = blob.bound(map.coming);
         self.peers.health.set_backlog(peer, map.backlog, now);
         for other in map.others {
             if !self.peers.health.quarantined(&other.peer, now) {
@@ -580,7 +604,9 @@ impl Scheduler {
             }
             End::Broken | End::Refused => self.mark_unreachable(scope.peer),
         }
-        scope.places(mask).for_each(|at| self.give_back(id, at, backoff));
+        for at in scope.places(mask) {
+            self.give_back(id, at, backoff);
+        }
     }
 
     pub(super) fn check_request(&mut self, id: OutgoingId) {
@@ -652,9 +678,9 @@ impl Scheduler {
         let stalled = self
             .requests
             .matching(|request| request.scope.peer == peer && request.is_stalled(&self.cx));
-        stalled
-            .into_iter()
-            .for_each(|id| self.cancel(id, Backoff::Failed(now + RETRY)));
+        for id in stalled {
+            self.cancel(id, Backoff::Failed(now + RETRY));
+        }
     }
 
     /// Removes a piece from those that a request still expects. Returns the request's peer, or `None` if the piece was
@@ -691,16 +717,14 @@ impl Scheduler {
     pub(super) fn cancel(&mut self, id: OutgoingId, backoff: Backoff) {
         let Some(request) = self.requests.get(id) else { return };
         self.cx.emit(Command::Cancel { outgoing: id });
-        request
-            .scope
-            .places(request.mask())
-            .for_each(|at| self.give_back(id, at, backoff));
+        for at in request.scope.places(request.mask()) {
+            self.give_back(id, at, backoff);
+        }
     }
 
     pub(super) fn cancel_where(&mut self, backoff: Backoff, test: impl Fn(&OutgoingRequest) -> bool) {
-        self.requests
-            .matching(test)
-            .into_iter()
-            .for_each(|id| self.cancel(id, backoff));
+        for id in self.requests.matching(test) {
+            self.cancel(id, backoff);
+        }
     }
 }

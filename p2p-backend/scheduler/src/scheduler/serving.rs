@@ -26,6 +26,7 @@ pub(super) const HELD_UP: u32 = 1;
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Scheduler {
+    /// Handles a peer's piece request: refuses it, or answers it as a home node or as a holder.
     pub(super) fn requested(&mut self, peer: Peer, incoming: IncomingId, request: PieceRequest) {
         let PieceRequest {
             object,
@@ -45,12 +46,14 @@ impl Scheduler {
         if mode == RequestMode::CachedOnly && request.below == PASSES_OVER {
             self.concede_race(object);
         }
+
         let as_keeper = self.is_asked_as_keeper(scope);
         let as_home = as_keeper || (scope.is_to_home() && self.may_be_home(scope));
         let missing = mask.without(self.catalog.get(scope.object).have().in_group(scope.group));
         let is_bulk = self.bulk.marked.take() == Some(incoming);
         let refusal = self.refusal(scope, &request, missing, as_home).or_else(|| {
-            (is_bulk && as_home && !self.admit_bulk(scope, missing)).then_some(Frame::Busy {
+            let is_busy = is_bulk && as_home && !self.admit_bulk(scope, missing);
+            is_busy.then_some(Frame::Busy {
                 mask,
                 holders: Vec::new(),
             })
@@ -59,6 +62,7 @@ impl Scheduler {
             self.cx.answer(incoming, frame);
             return self.cx.emit(Command::Close { incoming });
         }
+
         self.uploads.accept(incoming, scope, &request, now);
         if as_home {
             // A peer that asks for pieces that are leased to it has given up reading them, so its lease ends.
@@ -80,6 +84,10 @@ impl Scheduler {
             self.answer_as_holder(incoming, mask, missing);
         }
         self.uploads.close_if_done(&mut self.cx, incoming);
+        self.plan_first_keepalive(incoming);
+    }
+
+    fn plan_first_keepalive(&mut self, incoming: IncomingId) {
         if let Some(request) = self.uploads.get(incoming) {
             // If the peer has to wait for a download, its first keepalive is sent at once. That tells the peer its
             // depth, which it needs before other peers can wait at it in turn.
@@ -88,7 +96,7 @@ impl Scheduler {
             } else {
                 Duration::ZERO
             };
-            self.cx.set_timer(now + delay, Timer::Incoming(incoming));
+            self.cx.set_timer(self.cx.now + delay, Timer::Incoming(incoming));
         }
     }
 
@@ -146,7 +154,8 @@ impl Scheduler {
             self.peers.health.made_progress(&peer, self.cx.config.deadline * 2, now);
         }
         let neighbour = neighbours.entry(&self.cx, peer);
-        (neighbour.have, neighbour.coming) = (have, coming);
+        neighbour.have = have;
+        neighbour.coming = coming;
         // A request for cached copies may come from a node that only searches on behalf of others, so its sender
         // is not recorded as reading the blob.
         if request.mode != RequestMode::CachedOnly {
@@ -239,7 +248,9 @@ impl Scheduler {
                 .registries
                 .has_slow_route(self.catalog.origin(scope.object), self.cx.now)
         {
-            scope.places(mask).for_each(|at| self.make_way(at));
+            for at in scope.places(mask) {
+                self.make_way(at);
+            }
         }
         if self.lease_to_requester(id, mask.and(missing)) {
             mask = mask.and(cached);
@@ -362,7 +373,9 @@ impl Scheduler {
 
     pub(super) fn dismiss_waiters(&mut self, at: Place) {
         let waiters: Vec<IncomingId> = self.uploads.waiters(at).map(|(id, _)| id).collect();
-        waiters.into_iter().for_each(|id| self.dismiss(id, at));
+        for id in waiters {
+            self.dismiss(id, at);
+        }
     }
 
     /// Sends a keepalive, which tells a peer that its pieces will come.
@@ -384,6 +397,7 @@ impl Scheduler {
         if sending_since.is_some_and(|since| now.since(since) >= UPLOAD_TIMEOUT) {
             return self.abort(id);
         }
+
         // An empty report on another connection says that a response of the registry has stopped. A keepalive cannot
         // say so: none fits into the middle of a piece, and it does not tell a paused registry from a stuck route,
         // which the peer would race.
@@ -400,6 +414,7 @@ impl Scheduler {
         if has_stopped {
             self.report(scope.peer, []);
         }
+
         let mut next = now + self.cx.config.keepalive_interval;
         if sending_since.is_none() && (is_first || now >= due) {
             let mut by_depth = BTreeMap::<u8, Mask>::new();
@@ -416,11 +431,7 @@ impl Scheduler {
                     None => self.dismiss(id, at),
                 }
             }
-            let backoff = self
-                .registries
-                .backoff(self.catalog.origin(scope.object), now)
-                .unwrap_or(now)
-                .since(now);
+
             // The keepalive also says if the registry has stalled on these pieces or on those ahead of them, so that
             // the peer waits longer instead of reading the same registry itself.
             let is_late = scope
@@ -428,24 +439,8 @@ impl Scheduler {
                 .chain(self.uploads.ahead_of(id))
                 .any(|at| self.is_held_up(at, REGISTRY_LATE));
             let held_up = if is_late { HELD_UP } else { 0 };
-            let retry_after = u32::try_from(backoff.as_millis()).unwrap_or(u32::MAX).max(held_up);
-            // If this node cannot connect to the registry, it omits the depth. The peer then counts the wait against
-            // this node instead of the registry, and turns to another source sooner.
-            let is_cut_off = self.registries.is_out_of_reach(self.catalog.origin(scope.object), now);
-            for (depth, mask) in by_depth {
-                let reads = depth == 0
-                    || scope
-                        .places(mask)
-                        .any(|at| self.downloads.is(at, |download| download.read().is_some()));
-                self.cx.answer(
-                    id,
-                    Frame::Pending {
-                        mask,
-                        depth: Some(depth).filter(|_| !(is_cut_off && reads)),
-                        retry_after,
-                    },
-                );
-            }
+            self.promise_downloads(id, scope, by_depth, held_up);
+
             if !queued.is_empty() && now < due {
                 next = due;
             } else if !queued.is_empty() {
@@ -460,8 +455,37 @@ impl Scheduler {
                 );
             }
         }
+
         if self.uploads.get(id).is_some() {
             self.cx.set_timer(next, Timer::Incoming(id));
+        }
+    }
+
+    /// Sends one `Pending` frame for each depth of the pieces that are still being downloaded.
+    fn promise_downloads(&mut self, id: IncomingId, scope: Scope, by_depth: BTreeMap<u8, Mask>, held_up: u32) {
+        let now = self.cx.now;
+        let origin = self.catalog.origin(scope.object);
+        let backoff_end = self.registries.backoff(origin, now).unwrap_or(now);
+        let backoff_millis = u32::try_from(backoff_end.since(now).as_millis()).unwrap_or(u32::MAX);
+        let retry_after = backoff_millis.max(held_up);
+
+        // If this node cannot connect to the registry, it omits the depth. The peer then counts the wait against
+        // this node instead of the registry, and turns to another source sooner.
+        let is_cut_off = self.registries.is_out_of_reach(origin, now);
+        for (depth, mask) in by_depth {
+            let reads = depth == 0
+                || scope
+                    .places(mask)
+                    .any(|at| self.downloads.is(at, |download| download.read().is_some()));
+            let depth = if is_cut_off && reads { None } else { Some(depth) };
+            self.cx.answer(
+                id,
+                Frame::Pending {
+                    mask,
+                    depth,
+                    retry_after,
+                },
+            );
         }
     }
 
@@ -609,11 +633,12 @@ impl Scheduler {
     /// The connections on which it was being sent are closed. Requests that were only queued for it go back to waiting
     /// for its download.
     pub(super) fn abort_uploads(&mut self, at: Place) {
-        self.uploads.receivers(at).into_iter().for_each(|id| self.abort(id));
-        self.uploads
-            .dequeue(at)
-            .into_iter()
-            .for_each(|id| self.add_waiter(id, at));
+        for id in self.uploads.receivers(at) {
+            self.abort(id);
+        }
+        for id in self.uploads.dequeue(at) {
+            self.add_waiter(id, at);
+        }
     }
 
     fn abort(&mut self, incoming: IncomingId) {

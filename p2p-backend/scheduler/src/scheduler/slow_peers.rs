@@ -23,6 +23,7 @@ impl Scheduler {
         self.clock.start(&mut self.cx, &mut self.peers);
     }
 
+    /// Judges the peers whose responses are due, passes over the slow ones, and pings those that wait for a source.
     pub(super) fn run_clock(&mut self) {
         let round_trip = self.cx.timing.round_trip().unwrap_or(self.cx.config.peer_timeout);
         let mut awaited = BTreeSet::new();
@@ -38,9 +39,12 @@ impl Scheduler {
                         unanswered.insert(peer);
                     }
                 }
-                Wait::Upstream => _ = to_ping.insert(peer, object),
+                Wait::Upstream => {
+                    to_ping.insert(peer, object);
+                }
             }
         }
+
         let seen = Observation {
             awaited: &awaited,
             unanswered: &unanswered,
@@ -61,6 +65,7 @@ impl Scheduler {
                 self.ping(peer, object, 0);
             }
         }
+
         let reads_in_place_of_peer = self.passes_peers_over() && self.reads.iter().next().is_some();
         if reads_in_place_of_peer {
             self.hedge_stuck_reads();

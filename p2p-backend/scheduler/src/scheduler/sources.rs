@@ -221,6 +221,7 @@ impl Scheduler {
             let holder = self.best_holder(at)?;
             return takes_any_peer.then_some(Plan::Request(holder, RequestMode::Holder));
         }
+
         let has_lease = download.lease_from().is_some() && !self.passes_lease_on(at);
         let must_read = download.accepts() == Accepts::RegistryOnly || self.is_alone(object) || has_lease;
         // A download that seeks a second source never counts as overdue, because its first request is still open and
@@ -231,6 +232,7 @@ impl Scheduler {
             let plan = self.plan_read(at, candidates)?;
             return Some(if is_overdue { self.mark_fallback(at, plan) } else { plan });
         }
+
         // A node runs only one fallback read at a time. All nodes may be overdue at the same moment, and would
         // otherwise flood the registry.
         if is_overdue && self.reads.fallbacks() == 0 {
@@ -245,6 +247,7 @@ impl Scheduler {
         if not_before > now {
             return Some(Plan::Wait(not_before));
         }
+
         if takes_any_peer && let Some(holder) = self.best_holder(at) {
             return Some(Plan::Request(holder, RequestMode::Holder));
         }
@@ -259,6 +262,7 @@ impl Scheduler {
         if hedges {
             return self.plan_hedge(at);
         }
+
         if let Some(deadline) = self.peers.view_deadline(&self.cx) {
             return if now < deadline {
                 Some(Plan::Wait(deadline))
@@ -465,6 +469,7 @@ impl Scheduler {
         if !self.cx.config.reads(&origin) {
             return Some(Plan::Fail(Failure::Refused));
         }
+
         let provenance = Provenance::of(download.next_upstream(&self.cx.config), &self.cx.config);
         if !provenance.is_trusted() && self.known_size(&at.object).is_none() {
             // An untrusted mirror is not believed about the blob's size, so the read waits until the size is known.
@@ -477,6 +482,7 @@ impl Scheduler {
                 candidates,
             }));
         }
+
         if self.registries.has_bad_route(&origin, now) && self.can_leave_to_waiter(at) {
             return Some(Plan::Lease);
         }
@@ -486,11 +492,15 @@ impl Scheduler {
         if has_trial_lease && self.can_leave_to_waiter(at) {
             return Some(Plan::LeaseOnTrial(origin));
         }
+
         // A backoff that only one peer reports may concern that peer alone, so it delays neither a first home node nor
         // a lease holder.
         let is_unaffected = self.registries.registry_health(&origin, now) == RegistryHealth::Reported
             && (self.is_first_home(at) || self.downloads.is(at, |download| download.lease_from().is_some()));
         let download = self.downloads.get(at)?;
+        let is_overdue = download
+            .progress
+            .is_overdue(self.cx.config.registry_fallback_after, now);
         let backoff = if !is_unaffected && download.progress.elapsed(now) < REPORTED_BACKOFF_TTL {
             Registries::any_backoff
         } else {
@@ -499,21 +509,12 @@ impl Scheduler {
         let paused_until = self.catalog.get(at.object).registry.paused_until;
         let mut wait = backoff(&self.registries, &origin, now).max(Some(paused_until).filter(|until| *until > now));
         if wait.is_none() && download.urgency() == Urgency::Prefetch && Rule::Budget.holds() {
-            let homes = self.prefetching_homes(at.object);
-            wait = if self.is_bulk(at.object) && !self.bulk.limits(Urgency::Prefetch, now).prefetch_reads {
-                self.registries.prefetch.rate_limited_until(now)
-            } else {
-                self.registries
-                    .prefetch
-                    .acquire(&mut self.cx, homes, self.reads.prefetching())
-            };
+            wait = self.prefetch_wait(at.object);
         }
         if let Some(until) = wait {
             return Some(Plan::WaitForRegistry(until));
         }
-        let is_overdue = download
-            .progress
-            .is_overdue(self.cx.config.registry_fallback_after, now);
+
         match (credential, candidates.first()) {
             (Some(credential), _) => Some(Plan::Read(UpstreamRead {
                 origin,
@@ -522,6 +523,19 @@ impl Scheduler {
             })),
             (None, Some(peer)) => Some(Plan::Request(*peer, RequestMode::CachedOnly)),
             (None, None) => Some(Plan::SeekCredential { is_overdue }),
+        }
+    }
+
+    /// Asks the prefetch budget for a read. Returns until when the read must wait, or `None` if it may begin.
+    fn prefetch_wait(&mut self, object: Object) -> Option<Time> {
+        let now = self.cx.now;
+        let homes = self.prefetching_homes(object);
+        if self.is_bulk(object) && !self.bulk.limits(Urgency::Prefetch, now).prefetch_reads {
+            self.registries.prefetch.rate_limited_until(now)
+        } else {
+            self.registries
+                .prefetch
+                .acquire(&mut self.cx, homes, self.reads.prefetching())
         }
     }
 

@@ -25,6 +25,7 @@ use crate::view::Peer;
 const MAX_DEFERRAL: Duration = Duration::from_secs(1);
 
 impl Scheduler {
+    /// Registers a local reader, and begins or joins the downloads of its pieces.
     pub(super) fn want(
         &mut self,
         want: ReaderId,
@@ -43,6 +44,7 @@ impl Scheduler {
                 why: Failure::Forgotten,
             });
         }
+
         let blob = self.track(object);
         blob.size.learn(size);
         blob.offer_origin(&reader.access.origin, true);
@@ -50,12 +52,14 @@ impl Scheduler {
         self.abandon_beyond_end(object);
         self.authorize(want, &reader);
         self.readers.insert(want, reader);
+
         // Only the registry's own bytes prove a part of a blob; the digest proves the whole.
         let coming = |at: Place| pieces.contains(&at.piece) || self.catalog.has(at) || self.downloads.get(at).is_some();
         let completes = |all| (0..all).all(|piece| coming(object.at(piece)));
         let needs_proof = self.cx.config.trust == Trust::Proof
             && !terms.verifies
             && !self.catalog.get(object).size.pieces().is_some_and(completes);
+
         for at in pieces.map(|piece| object.at(piece)) {
             let registry_only = terms.no_peer || (needs_proof && !self.catalog.get(object).is_proved(at.piece));
             if registry_only {
@@ -92,11 +96,12 @@ impl Scheduler {
             .within(object, pieces.clone())
             .filter(|(_, download)| yields && is_cheap(download));
         let cheap = Vec::from_iter(cheap.map(|(at, _)| at));
-        self.downloads
-            .remove_reader(want, object, pieces)
-            .into_iter()
-            .for_each(|at| self.abandon(at));
-        cheap.into_iter().for_each(|at| self.abandon_unless_needed(at));
+        for at in self.downloads.remove_reader(want, object, pieces) {
+            self.abandon(at);
+        }
+        for at in cheap {
+            self.abandon_unless_needed(at);
+        }
         self.downloads.wake(object);
     }
 
@@ -309,6 +314,8 @@ impl Scheduler {
             return;
         };
         let beyond: Vec<Place> = self.downloads.within(object, end..).map(|(at, _)| at).collect();
-        beyond.into_iter().for_each(|at| self.abandon(at));
+        for at in beyond {
+            self.abandon(at);
+        }
     }
 }

@@ -38,7 +38,7 @@ impl Scheduler {
     /// Gives sources to the downloads of a blob, as far as the windows allow.
     pub(super) fn schedule(&mut self, object: Object) {
         let now = self.cx.now;
-        let mut is_full = None;
+        let mut full_for = None;
         let mut is_starved = false;
         let is_bulk = self.bulk.own_since(object, now).is_some();
         let mut pieces = self.downloads.in_need(object, now).into_iter();
@@ -51,24 +51,27 @@ impl Scheduler {
             let urgency = download.urgency();
             let hedges = download.wants_hedge();
             let is_owed = download.is_owed();
+
             // The piece that a reader needs next skips the window, which may be full of pieces that the reader needs
             // later.
             let skips_window = hedges || is_owed || self.downloads.is_next(at);
-            if is_full != Some(urgency) && !skips_window && self.has_peers() {
-                is_full = self.is_window_full(object, urgency).then_some(urgency);
+            if full_for != Some(urgency) && !skips_window && self.has_peers() {
+                full_for = self.is_window_full(object, urgency).then_some(urgency);
             }
             let may_spread = urgency == Urgency::Demand || (is_bulk && !self.bulk.limits(urgency, self.cx.now).window);
-            let lacks_room = !skips_window
-                && if is_full == Some(urgency) {
-                    !(may_spread && self.has_unused_source(at, urgency))
-                } else {
-                    is_bulk && self.exceeds_bulk_limits(at)
-                };
+            let lacks_room = if skips_window {
+                false
+            } else if full_for == Some(urgency) {
+                !(may_spread && self.has_unused_source(at, urgency))
+            } else {
+                is_bulk && self.exceeds_bulk_limits(at)
+            };
             // A blob with no download in progress needs a timer to try again. Other blobs occupy the connections,
             // and the end of their requests does not wake this blob.
             if lacks_room && self.downloads.fetching(object, Urgency::Prefetch) == 0 {
                 self.cx.set_timer(now + BUSY_RETRY, Timer::Retry(object));
             }
+
             let waits = lacks_room || (self.is_disk_behind && !is_owed);
             let has_room = || {
                 self.requests
@@ -79,6 +82,7 @@ impl Scheduler {
                 is_starved = true;
                 self.downloads.starve(object, urgency);
             }
+
             // Pieces that peers wait for go ahead even if the node's window is full.
             if waits || (is_starved && !is_owed) {
                 let long = self.cx.adaptive_timeout(2 * self.cx.config.deadline);

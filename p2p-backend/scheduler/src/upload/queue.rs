@@ -173,7 +173,9 @@ impl UploadQueue {
             .queued
             .iter()
             .filter(|(.., upload)| !self.stuck.contains(&upload.to));
-        queued.for_each(|(.., upload)| *pieces.entry(upload.to).or_default() += 1);
+        for (.., upload) in queued {
+            *pieces.entry(upload.to).or_default() += 1;
+        }
         pieces
     }
 
