@@ -32,7 +32,11 @@ pub fn own_dir(path: &Path) -> io::Result<()> {
 /// Warns if another user could change what is in a directory that the configuration names. It is used all the same.
 pub fn check_dir(path: &Path) {
     if let Some(flaw) = flaw(path) {
-        tracing::warn!(path = %path.display(), "state directory {flaw}, so another user can alter its files; use one that only this program's user can write to");
+        tracing::warn!(
+            path = %path.display(),
+            "state directory {flaw}, so another user can alter its files; use one that only this \
+             program's user can write to"
+        );
     }
 }
 

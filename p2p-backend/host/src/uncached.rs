@@ -190,7 +190,9 @@ fn write_direct(file: &File, parts: &[&[u8]], offset: u64) -> io::Result<()> {
         write_vectored(&direct, &blocks, start, ReadWriteFlags::empty())?;
     } else {
         let mut aligned = Buffer::with_capacity(tail - head);
-        blocks.iter().for_each(|part| aligned.extend_from_slice(part));
+        for part in blocks.iter() {
+            aligned.extend_from_slice(part);
+        }
         direct.write_all_at(&aligned, start)?;
     }
     write_buffered(file, &cut(parts, 0..head), offset)?;

@@ -209,6 +209,7 @@ impl Window {
         (self.size() / 2).max(self.bounds.first.min(self.size()))
     }
 
+    /// Widens, narrows or keeps the window, by comparing the rate of the last round with the rate before it.
     fn judge(&mut self, rate: f64, took: Duration) {
         let before = self.rate.unwrap_or(rate);
         let gain = rate / before;
@@ -222,14 +223,9 @@ impl Window {
                 if gain * 2.0 < growth {
                     self.settle(size / 2, false);
                 } else {
-                    self.widen(
-                        if is_quick && gain >= PROPORTIONAL * growth {
-                            4
-                        } else {
-                            2
-                        },
-                        took,
-                    );
+                    let is_proportional = gain >= PROPORTIONAL * growth;
+                    let factor = if is_quick && is_proportional { 4 } else { 2 };
+                    self.widen(factor, took);
                 }
             }
             // The first round includes the handshakes of new connections.

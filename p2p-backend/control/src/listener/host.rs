@@ -42,7 +42,8 @@ impl AllowedHosts {
             };
             if port == Some(listener.port()) && !self.admits(name) {
                 return Err(format!(
-                    "the Host {name:?} is refused on loopback, against DNS rebinding: use localhost, or put the name into `{}`\n",
+                    "the Host {name:?} is refused on loopback, against DNS rebinding: use localhost, or \
+                     put the name into `{}`\n",
                     self.key
                 ));
             }
