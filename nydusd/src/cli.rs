@@ -182,6 +182,8 @@ pub fn parse(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Res
     let mut command = Cli::command();
     let matches = command.try_get_matches_from_mut(args)?;
     let cli = Cli::from_arg_matches(&matches)?;
+
+    // The FUSE flags are valid without a subcommand. Before one they would be lost, so they are refused.
     let fuse = match cli.command {
         None => cli.fuse,
         Some(chosen) => {
@@ -203,6 +205,7 @@ pub fn parse(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Res
             }
         }
     };
+
     let mut reject = |kind, text: &str| Err(command.error(kind, format!("{text}\n")));
     if cli.global.id.is_some() != cli.global.supervisor.is_some() {
         return reject(
@@ -222,6 +225,7 @@ pub fn parse(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Res
             "the argument '--mountpoint <DIR>' is required",
         );
     };
+
     Ok(Action::Fuse(Box::new(Invocation {
         global: cli.global,
         fuse,

@@ -359,6 +359,8 @@ impl<B: Clone + Into<Backend>> Config<B> {
             // A store was checked with its document.
             _ => {}
         }
+
+        // The errors name the keys as the user's version of the format spells them.
         let (kind, files) = match self.dialect {
             Dialect::V1 => ("device.cache.type", "device.cache.config"),
             Dialect::V2 => ("cache.type", "cache.filecache"),
@@ -398,6 +400,7 @@ impl<B: Clone + Into<Backend>> Config<B> {
         serde_json::to_value(self.backend.clone().into()).unwrap_or_default()["config"].take()
     }
 
+    /// Renders the configuration as a version 2 document, with `table` as the settings of its backend.
     fn with_backend(&self, table: Value) -> Value {
         let kind = self.backend.clone().into().kind().name();
         let mut tables = json!({
@@ -405,6 +408,7 @@ impl<B: Clone + Into<Backend>> Config<B> {
             "http-proxy": null,
         });
         tables[kind] = table;
+
         let prefetch = json!({
             "enable": self.rafs.prefetch.enable,
             "threads": self.rafs.prefetch.threads,
@@ -427,6 +431,7 @@ impl<B: Clone + Into<Backend>> Config<B> {
             CacheKind::Fscache => ("fscache", Value::Null),
             CacheKind::None => ("dummycache", Value::Null),
         };
+
         json!({
             "version": 2,
             "id": self.id,

@@ -280,6 +280,7 @@ impl Daemon {
             },
             None => false,
         };
+
         self.0.ending.cancel();
         let ending = {
             let mut state = self.state();
@@ -296,6 +297,8 @@ impl Daemon {
             session.umount(DRAIN_TIMEOUT).await;
         }
         self.end_link(ending);
+
+        // Closing a store syncs it to disk, which must not delay the exit without limit.
         let stores: Vec<Store> = self.stores().values().cloned().collect();
         let closing = tokio::task::spawn_blocking(move || {
             for store in &stores {

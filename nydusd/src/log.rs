@@ -98,6 +98,8 @@ pub fn init(level: &str, file: Option<&Path>, rotation: u64) -> io::Result<Level
         .with(lines)
         .try_init()
         .map_err(io::Error::other)?;
+
+    // Log files that already exist get private permissions too.
     if let Some(path) = file.map(with_extension) {
         private::tighten(&path);
         match rotated(&path) {
@@ -109,6 +111,7 @@ pub fn init(level: &str, file: Option<&Path>, rotation: u64) -> io::Result<Level
             Err(error) => tracing::warn!(path = %path.display(), %error, "cannot list rotated logs"),
         }
     }
+
     std::panic::set_hook(Box::new(|info| {
         let trace = std::backtrace::Backtrace::force_capture();
         tracing::error!("{info}\n{trace}");

@@ -16,6 +16,7 @@ use nydusd::instance::AnySpec;
 use nydusd::{config, crashed, limits, log, server};
 use tokio::signal::unix::{SignalKind, signal};
 
+/// Runs the role that this process was started for: the holder of a FUSE connection, or the daemon.
 fn main() -> ExitCode {
     if let Some(exit) = nydus_package::generate_if_requested(cli::command) {
         return exit;
@@ -31,6 +32,7 @@ fn main() -> ExitCode {
         print(&failover::layouts(std::env::args_os().len() > 2));
         return ExitCode::SUCCESS;
     }
+
     let invocation = match cli::parse(std::env::args_os()) {
         Ok(Action::Fuse(invocation)) => invocation,
         Ok(Action::Unsupported(name)) => {
@@ -41,6 +43,7 @@ fn main() -> ExitCode {
         }
         Err(error) => nydus_package::usage::exit(error),
     };
+
     match start(&invocation, &role) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -273,6 +276,7 @@ fn initial_image(invocation: &Invocation) -> anyhow::Result<Option<(AnySpec, con
     let Some(bootstrap) = &fuse.bootstrap else {
         return Ok(None);
     };
+
     let mut extensions = config::Extensions::default();
     let parsed = match (&global.config, &fuse.localfs_dir) {
         (Some(path), _) => {
@@ -296,6 +300,7 @@ fn initial_image(invocation: &Invocation) -> anyhow::Result<Option<(AnySpec, con
         (None, None) => bail!("both --config and --localfs-dir are missing"),
     };
     parsed.warn();
+
     let prefetch_files = match &fuse.prefetch_files {
         None => None,
         Some(path) => {
@@ -310,6 +315,7 @@ fn initial_image(invocation: &Invocation) -> anyhow::Result<Option<(AnySpec, con
             )
         }
     };
+
     let mountpoint = fuse.virtual_mountpoint.clone();
     Ok(Some((
         AnySpec {

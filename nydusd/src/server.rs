@@ -194,6 +194,7 @@ enum Call {
 }
 
 impl Call {
+    /// Routes an HTTP request to its API call, and parses the call's arguments from the query and the body.
     fn parse(method: &Method, path: &str, query: &BTreeMap<String, String>, body: &[u8]) -> Result<Self, ApiError> {
         let bad_request = || ApiError::bad_request("BadRequest");
         let id = || query.get("id").cloned();
@@ -207,7 +208,9 @@ impl Call {
         let without_body = |call| if body.is_empty() { Ok(call) } else { Err(bad_request()) };
         let get = *method == Method::GET;
         let put = *method == Method::PUT;
+
         match path {
+            // These routes control the daemon and its upgrade.
             "/api/v1/daemon" | "/api/v2/daemon" if get => without_body(Self::Info {
                 mounts: path == "/api/v1/daemon",
             }),
@@ -220,9 +223,13 @@ impl Call {
             "/api/v1/daemon/fuse/takeover" if put => without_body(Self::TakeOver),
             "/api/v1/daemon/events" if get => without_body(Self::Events),
             "/api/v1/daemon/backend" if get => without_body(Self::Backend(mountpoint()?)),
+
+            // These routes mount and unmount images.
             "/api/v1/mount" if *method == Method::POST => Ok(Self::Mount(mountpoint()?, Box::new(parse_body(body)?))),
             "/api/v1/mount" if put => Ok(Self::Remount(mountpoint()?, Box::new(parse_body(body)?))),
             "/api/v1/mount" if *method == Method::DELETE => without_body(Self::Umount(mountpoint()?)),
+
+            // These routes serve metrics, runtime settings and traces.
             "/api/v1/metrics" if get => without_body(Self::FsMetrics(id())),
             "/api/v1/metrics/files" if get => without_body(Self::FilesMetrics {
                 id: id(),
@@ -240,6 +247,8 @@ impl Call {
             "/api/v1/profile" if get => without_body(Self::Profile(id())),
             "/api/v1/trace" if get => without_body(Self::Trace),
             "/api/v1/trace" if put => Ok(Self::SetTrace(parse_body::<TraceChange>(body)?.enable)),
+
+            // These routes work on cached data.
             "/api/v1/cache" if get => without_body(Self::Cache {
                 contents: query.get("contents").is_none_or(|it| it != "false"),
             }),
@@ -249,6 +258,8 @@ impl Call {
             "/api/v1/erofs" if *method == Method::POST => Ok(Self::MountErofs(parse_body(body)?)),
             "/api/v2/blobs" if put && !body.is_empty() => Ok(Self::PutBlob),
             "/api/v2/blobs" if *method == Method::DELETE => without_body(Self::DeleteBlob),
+
+            // A known route with a wrong method or body gets 400, and only an unknown route gets 404.
             "/api/v1/daemon"
             | "/api/v2/daemon"
             | "/api/v1/daemon/start"
@@ -392,12 +403,14 @@ async fn on_cache<T: Serialize>(work: impl FnOnce() -> io::Result<T> + Send + 's
         .map_err(|error| ApiError::internal(format!("Internal(\"{error}\")")))?
 }
 
+/// Carries out an API call, and turns the daemon's result into the reply or the error of that route.
 async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
     let no_content = |()| Reply::NoContent;
     let event = |context, result: Result<(), DaemonError>| {
         result.map(no_content).map_err(|error| ApiError::event(context, &error))
     };
     let mounted = |result: Result<(), DaemonError>| result.map(no_content).map_err(|error| ApiError::mount(&error));
+
     match call {
         Call::Info { mounts } => Reply::json(&daemon.info(mounts)),
         Call::SetLogLevel(level) => daemon
@@ -415,6 +428,8 @@ async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
         Call::Failures => Reply::json(&daemon.events().failures()),
         Call::Jobs => Reply::json(&daemon.jobs().report()),
         Call::Backend(mountpoint) => metrics::superblock(&daemon, &mountpoint),
+
+        // These calls change the mounted images.
         Call::Mount(at, request) => {
             mounted(run_with_timeout(&daemon, move |it| it.mount_request(&at, &request)).await?)
         }
@@ -422,6 +437,8 @@ async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
             mounted(run_with_timeout(&daemon, move |it| it.remount_request(&at, &request)).await?)
         }
         Call::Umount(at) => mounted(run_with_timeout(&daemon, move |it| it.umount(&at)).await?),
+
+        // These calls serve metrics, traces and runtime settings.
         Call::FsMetrics(id) => metrics::filesystem(&daemon, id.as_deref()),
         Call::FilesMetrics { id, latest } => metrics::files(&daemon, id.as_deref(), latest),
         Call::Pattern(id) => metrics::pattern(&daemon, id.as_deref()),
@@ -443,6 +460,8 @@ async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
         },
         Call::Config(id) => metrics::config(&daemon, id.as_deref()),
         Call::SetConfig(id, values) => metrics::set_config(&daemon, id.as_deref(), &values),
+
+        // These calls work on cached data.
         Call::Cache { contents } => on_cache(move || daemon.cache_report(contents)).await,
         Call::ChangeCache(change) => {
             let change = move |daemon: &Daemon| {
@@ -453,12 +472,10 @@ async fn execute(daemon: Daemon, call: Call) -> Result<Reply, ApiError> {
         }
         Call::PruneCache(prune) => on_cache(move || daemon.prune_cache(&prune)).await,
         Call::VerifyCache(verify) => on_cache(move || daemon.verify_cache(&verify)).await,
-        Call::MountErofs(request) => Reply::json(
-            &daemon
-                .mount_erofs(request)
-                .await
-                .map_err(|error| ApiError::mount(&error))?,
-        ),
+        Call::MountErofs(request) => {
+            let result = daemon.mount_erofs(request).await;
+            Reply::json(&result.map_err(|error| ApiError::mount(&error))?)
+        }
         Call::PutBlob | Call::DeleteBlob => Err(ApiError::new(
             StatusCode::NOT_IMPLEMENTED,
             "BlobObjects(DaemonAbnormal(Unsupported))",

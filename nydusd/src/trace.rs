@@ -167,6 +167,7 @@ impl Trace {
         let Some(log) = &*guard else {
             return json!({"traceEvents": [], "otherData": {"reads": 0}});
         };
+
         let began = log.began.unwrap_or_else(Instant::now);
         let mut events = Vec::new();
         let mut lanes = Lanes::default();
@@ -182,6 +183,7 @@ impl Trace {
                 },
             }));
         };
+
         let mut waits: Vec<&Span> = log.waits.iter().collect();
         waits.sort_by_key(|span| span.from);
         for span in &waits {
@@ -196,6 +198,8 @@ impl Trace {
                 span,
             );
         }
+
+        // The time that reads waited is split by activity. What no activity explains counts as `queue`.
         let mut sums: BTreeMap<&str, f64> = Activity::ALL.iter().map(|activity| (activity.name(), 0.0)).collect();
         let by_chunk = by_chunk(&log.work);
         let mut all = Duration::ZERO;
@@ -205,6 +209,7 @@ impl Trace {
                 *sums.entry(what.map_or("queue", Activity::name)).or_default() += time.as_secs_f64() * 1e3;
             }
         }
+
         json!({
             "traceEvents": events, "displayTimeUnit": "ms",
             "otherData": {"reads": waits.len(), "waited": all.as_secs_f64() * 1e3, "for": sums, "lost": log.lost},

@@ -7,6 +7,7 @@ use nydus_registry::config::{Mirror, Registry};
 
 use super::ConfigError;
 
+/// Checks the syntax of a registry backend's schemes, hosts, repository and mirrors. Empty values pass.
 /// `at` is the table's path, for errors.
 pub(super) fn check(registry: &Registry, at: &str) -> Result<(), ConfigError> {
     let wrong = |key: &str, value: &str, wanted: &str| {
@@ -15,6 +16,7 @@ pub(super) fn check(registry: &Registry, at: &str) -> Result<(), ConfigError> {
             format!("`{value}` is not {wanted}"),
         ))
     };
+
     for (key, scheme) in [
         ("scheme", &registry.scheme),
         ("blob_url_scheme", &registry.blob_url_scheme),
@@ -23,6 +25,7 @@ pub(super) fn check(registry: &Registry, at: &str) -> Result<(), ConfigError> {
             return wrong(key, scheme, "a supported scheme: use `http` or `https`");
         }
     }
+
     for (key, host) in [
         ("host", &registry.host),
         ("blob_redirected_host", &registry.blob_redirected_host),
@@ -35,6 +38,7 @@ pub(super) fn check(registry: &Registry, at: &str) -> Result<(), ConfigError> {
             );
         }
     }
+
     if !registry.repo.is_empty() && !is_repository(&registry.repo) {
         return wrong(
             "repo",

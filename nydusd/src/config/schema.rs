@@ -194,6 +194,7 @@ fn enabled() -> bool {
 }
 
 impl From<V1> for V2 {
+    /// Translates a version 1 document into the keys of version 2.
     fn from(v1: V1) -> Self {
         let V1Device {
             id,
@@ -201,6 +202,7 @@ impl From<V1> for V2 {
             external_backends,
             cache,
         } = v1.device;
+
         // A section without `enable` counts as unset.
         let prefetch = v1
             .fs_prefetch
@@ -213,6 +215,7 @@ impl From<V1> for V2 {
                 prefetch_all: given.prefetch_all,
                 stream_prefetch: given.stream_prefetch,
             });
+
         Self {
             version: 2,
             id,

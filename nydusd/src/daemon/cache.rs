@@ -175,6 +175,7 @@ impl Daemon {
         }
     }
 
+    /// Reports the usage of each cache directory, with its blobs and mounted images.
     /// Blocks. Without `contents` it has only limits, counters and `complete`, and no directory is read.
     pub(crate) fn cache_report(&self, contents: bool) -> io::Result<FullCacheReport> {
         let describe = |image: Arc<Instance>| {
@@ -189,6 +190,7 @@ impl Daemon {
             };
             (image.mountpoint().to_owned(), report)
         };
+
         let report = |(path, dir): (PathBuf, Arc<CacheDir>)| {
             let mut images = self.mounted(&dir).all();
             let complete = images
@@ -225,6 +227,7 @@ impl Daemon {
                 complete,
             })
         };
+
         let images = self.0.namespace.all();
         let failure = |image: &Arc<Instance>| Some((image.mountpoint().to_owned(), image.completion_failure()?));
         Ok(FullCacheReport {

@@ -65,6 +65,8 @@ fn extent(piece: u64) -> io::Result<Range<u64>> {
     Ok(end - PIECE..end)
 }
 
+/// Answers a request for a blob's cached data: lists its whole pieces, or returns one piece. A piece that is absent or
+/// fails its checksum yields no bytes.
 fn respond(images: &[Arc<Instance>], request: Request) -> io::Result<Vec<u8>> {
     let (Request::List { blob, .. } | Request::Read { blob, .. }) = &request;
     let blob: BlobId = blob.parse().map_err(io::Error::other)?;
@@ -85,6 +87,7 @@ fn respond(images: &[Arc<Instance>], request: Request) -> io::Result<Vec<u8>> {
             Vec::new()
         });
     };
+
     let cached = || -> io::Result<Option<CachedBlob>> {
         let loaded = image.load().map_err(io::Error::other)?;
         Ok(cached_blob(&loaded, &blob))

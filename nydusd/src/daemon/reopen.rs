@@ -143,8 +143,9 @@ impl Daemon {
             .map(drop)
     }
 
-    /// Returns whether the image needs another attempt.
+    /// Tries again to open an image that a takeover left lost or degraded. Returns whether it needs another attempt.
     fn retry(&self, old: &mut Reopened) -> anyhow::Result<bool> {
+        // An image that was unmounted or replaced meanwhile needs nothing more.
         if !self
             .0
             .namespace
@@ -153,6 +154,7 @@ impl Daemon {
         {
             return Ok(false);
         }
+
         if old.instance.is_some() {
             // Fails early, without reading the bootstrap, if something is still missing.
             let (spec, _) = old.image.saved_spec()?.spec()?;
@@ -164,7 +166,9 @@ impl Daemon {
                     .or_else(|_| std::fs::metadata(path).map(drop))?;
             }
         }
+
         let (instance, complete) = self.open_best_effort(&old.image)?;
+        // A degraded instance is only replaced by a complete one.
         if old.instance.is_some() && !complete {
             return Ok(true);
         }
@@ -176,6 +180,7 @@ impl Daemon {
         {
             return Ok(false);
         }
+
         self.enforce_cache_limits();
         tracing::info!(mountpoint = instance.mountpoint(), complete, "image reopened");
         instance.resume(&self.0.runtime);
@@ -194,6 +199,7 @@ impl Daemon {
             instance.inherit(image.progress);
             Arc::new(instance.with(extensions))
         };
+
         let mountpoint = &spec.mountpoint;
         let mut complete = true;
         let store = self.store(&spec.config).unwrap_or_else(|error| {
@@ -205,6 +211,8 @@ impl Daemon {
                 self.0.jobs.clone(),
             )
         });
+
+        // Only a backend error with CA files configured gets a second attempt, which uses their saved copies.
         let error = match self.open_in(spec.clone(), summary.clone(), &store) {
             Ok(instance) => return Ok((inherited(instance), complete)),
             Err(DaemonError::Instance(error))

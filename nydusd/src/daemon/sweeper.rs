@@ -25,6 +25,7 @@ pub(super) fn start(daemon: Weak<Inner>) {
     }
 }
 
+/// Does the images' periodic work until the daemon ends: starts due completions, sweeps each image, and saves progress.
 fn run(daemon: &Weak<Inner>) {
     let mut mounted = 0;
     let mut sweeps_since_release = u32::MAX;
@@ -33,6 +34,7 @@ fn run(daemon: &Weak<Inner>) {
         let Some(daemon) = daemon.upgrade().filter(|daemon| !daemon.ending.is_cancelled()) else {
             return;
         };
+
         let table = daemon.namespace.table();
         let now = Instant::now();
         let mut released = false;
@@ -52,6 +54,8 @@ fn run(daemon: &Weak<Inner>) {
         if progressed {
             daemon.namespace.save();
         }
+
+        // After a release or an unmount, the heap is trimmed at doubling intervals.
         let count = table.images().count();
         drop(table);
         released |= count < std::mem::replace(&mut mounted, count);

@@ -107,11 +107,13 @@ impl Daemon {
             state.reported = DaemonState::Running;
         }
         self.0.session_started.notify_one();
+
         self.save_changes_to(&requests);
         let starts = self.0.settings.supervisor.is_none();
         let link = Link::resume(inherited, &requests, holder, starts).map_err(failed)?;
         self.0.link.get_or_init(|| link);
         tracing::info!(images, requests = left, "took over the mounts of the previous nydusd");
+
         for instance in self.0.namespace.all() {
             instance.resume(&self.0.runtime);
         }

@@ -214,6 +214,8 @@ impl Holder {
         })
     }
 
+    /// Runs the holder's event loop, which watches nydusd and replaces it when it dies, until shutdown or a failed
+    /// failover.
     fn hold(mut self, signals: &SignalFd) -> io::Result<()> {
         let mut checked = Instant::now();
         loop {
@@ -236,6 +238,7 @@ impl Holder {
             if listener {
                 self.respond();
             }
+
             if self.server.is_none() && self.closing {
                 break;
             }
@@ -252,6 +255,7 @@ impl Holder {
                 }
                 self.start_successor();
             }
+
             if checked.elapsed() >= CHECK_INTERVAL {
                 checked = Instant::now();
                 self.check_health();
@@ -260,6 +264,7 @@ impl Holder {
                 }
             }
         }
+
         if let Some(path) = &self.path
             && let Err(error) = std::fs::remove_file(path)
         {
@@ -344,6 +349,7 @@ impl Holder {
             _ => "unknown".to_owned(),
         };
         let lived = server.since.elapsed();
+
         if !self.starts {
             // The supervisor starts the successor.
             tracing::info!(
@@ -359,6 +365,7 @@ impl Holder {
             tracing::info!(pid = server.pid.as_raw(), "nydusd stopped for an upgrade");
             return;
         }
+
         if server.serving {
             self.takeover = Takeover::Failover;
             tracing::warn!(
@@ -500,6 +507,7 @@ impl Holder {
         }
     }
 
+    /// Serves one request on the holder's socket. The reply is the holder's status, with the error if there was one.
     fn respond(&mut self) {
         let Some(listener) = &self.listener else { return };
         let received = listener.accept().and_then(|(stream, _)| {
@@ -522,6 +530,7 @@ impl Holder {
                 return;
             }
         };
+
         let mut error = None;
         match request {
             Request::Status => {}
@@ -534,6 +543,7 @@ impl Holder {
             }
             Request::Replace { program } => error = self.replace(&program).err().map(|error| error.to_string()),
         }
+
         let server = self.server.as_ref();
         let mut status = HolderStatus::new(
             server.map(|server| server.pid.as_raw()),

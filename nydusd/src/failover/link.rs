@@ -160,6 +160,7 @@ impl Link {
         loop {
             spec.requests.heartbeat();
             let outdated = self.outdated.load(Ordering::Acquire);
+            // `replaces` is the process ID of an outdated holder, or `None` if the holder is gone.
             let replaces = if self.poll_holder(if outdated { HEARTBEAT_MS / 20 } else { HEARTBEAT_MS }) {
                 match receive::<FromHolder>(&self.socket()) {
                     Ok((Some(_), _)) => continue,
@@ -185,6 +186,7 @@ impl Link {
             } else {
                 continue;
             };
+
             if self.ending.load(Ordering::Acquire) {
                 return;
             }
@@ -235,6 +237,8 @@ impl HolderSpec {
             .stdin(Stdio::from(remote))
             .process_group(0)
             .spawn()?;
+
+        // The holder gets what it needs to watch this process and to start a successor.
         let pid = std::process::id().cast_signed();
         let message = ToHolder::Hold {
             arguments: std::env::args_os()
@@ -248,6 +252,7 @@ impl HolderSpec {
         let process = shared::pidfd_open(pid)?;
         let given: [&dyn AsFd; 4] = [&self.device, self.requests.file(), &process, &program];
         send(&local, &message, &given)?;
+
         match receive(&local)? {
             (Some(FromHolder::Held), _) => {
                 reap(holder);

@@ -170,6 +170,7 @@ impl FileSystem for Filesystem {
         Ok(wanted)
     }
 
+    /// Resolves `name` in the directory `parent`.
     fn lookup(&self, _ctx: &Context, parent: u64, name: &CStr) -> io::Result<Entry> {
         let name = OsStr::from_bytes(name.to_bytes());
         // The kernel sends these only for file handles, and `..` only for a disconnected directory, which is never
@@ -181,6 +182,8 @@ impl FileSystem for Filesystem {
                 Err(FsError::Unmounted)
             }?);
         }
+
+        // The first closure handles a directory of an image, the second one of the mount tree above the images.
         self.image(
             Op::Lookup,
             parent,

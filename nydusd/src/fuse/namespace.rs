@@ -245,6 +245,26 @@ impl Table {
             .try_fold(ROOT.0, |node, name| self.nodes.get(&node)?.children.get(*name).copied())
     }
 
+    /// Returns the directory `name` in `parent`, and creates it if it is missing.
+    fn ensure_directory(&mut self, parent: u64, name: &OsStr) -> u64 {
+        if let Some(&child) = self.nodes.get(&parent).and_then(|pseudo| pseudo.children.get(name)) {
+            return child;
+        }
+
+        let child = self.next_node;
+        self.next_node += 1;
+        let pseudo = Pseudo {
+            parent,
+            name: name.to_owned(),
+            ..Pseudo::default()
+        };
+        self.nodes.insert(child, pseudo);
+        if let Some(parent) = self.nodes.get_mut(&parent) {
+            parent.children.insert(name.to_owned(), child);
+        }
+        child
+    }
+
     /// Allocates a mount index for `instance`, or for a view of it.
     fn allocate(&mut self, instance: &Instance) -> Option<MountIndex> {
         for _ in 0..=u16::MAX {
@@ -354,34 +374,14 @@ impl Namespace {
             let mut node = ROOT.0;
             let mut changed = vec![Changed::root()];
             for name in &path {
-                let known = table
-                    .nodes
-                    .get(&node)
-                    .and_then(|pseudo| pseudo.children.get(*name))
-                    .copied();
-                let child = match known {
-                    Some(child) => child,
-                    None => {
-                        let child = table.next_node;
-                        table.next_node += 1;
-                        let pseudo = Pseudo {
-                            parent: node,
-                            name: (*name).to_owned(),
-                            ..Pseudo::default()
-                        };
-                        table.nodes.insert(child, pseudo);
-                        if let Some(parent) = table.nodes.get_mut(&node) {
-                            parent.children.insert((*name).to_owned(), child);
-                        }
-                        child
-                    }
-                };
+                let child = table.ensure_directory(node, name);
                 changed = vec![Changed {
                     parent: NodeId(node),
                     name: (*name).to_owned(),
                 }];
                 node = child;
             }
+
             let index = match table.nodes.get(&node).and_then(|pseudo| pseudo.mount) {
                 Some(index) if table.mounts.contains_key(&index) => return Err(TreeError::Exists),
                 // A lost image keeps its index when it is mounted again.
@@ -471,7 +471,7 @@ impl Namespace {
         Ok((instance.ok_or(TreeError::Missing)?, changed))
     }
 
-    /// As [`Self::umount`], but also accepts a lost image.
+    /// Unmounts the image at `path`, even a lost one. Returns its instance, if any, and the entries to invalidate.
     pub(crate) fn remove(&self, path: &str) -> Result<(Option<Arc<Instance>>, Vec<Changed>), TreeError> {
         let path = components(path)?;
         self.change(|table| {
@@ -483,6 +483,8 @@ impl Namespace {
                 .ok_or(TreeError::Missing)?;
             let instance = table.mounts.remove(&index);
             table.lost.remove(&index);
+
+            // The image's views for user namespaces go with it.
             let gone = |view: &View| view.of == index;
             let views = table.views.values().filter(|view| gone(view));
             let mut changed: Vec<Changed> = views
@@ -495,6 +497,8 @@ impl Namespace {
                 .identities
                 .retain(|mount, _| *mount != index && !table.views.get(mount).is_some_and(gone));
             table.views.retain(|_, view| !gone(view));
+
+            // Directories that only led to this mount are removed, from the mountpoint upwards.
             if node == ROOT.0 {
                 changed.push(Changed::root());
             }

@@ -157,17 +157,21 @@ impl Requests {
             limit,
         };
         memory.word(0, header::HIGHEST).store(highest as u64, Release);
+
+        // The blocks between the pending requests are discarded.
         let mut from = 1;
         for end in open.iter().copied().chain([MAX_SLOTS + 1]) {
             discard(&memory, from..end)?;
             from = end + 1;
         }
+
         open.sort_unstable_by_key(|block| memory.unique(*block).load(Acquire));
         let requests = Arc::new(Self::with(memory, free));
         let open = open.into_iter().map(|block| {
             let memory = &requests.memory;
             let mut request = Box::new([0; REQUEST]);
             memory.copy(block, &mut request);
+            // Each request counts the deaths that it was pending at. Too many mark it as poisoned.
             let death = if by_fault { CRASH_WEIGHT } else { 1 };
             let deaths = memory.word(block, word::DEATHS).fetch_add(death, AcqRel) + death;
             let interrupted = memory.word(block, word::INTERRUPTED).load(Acquire) == memory.unique(block).load(Acquire);

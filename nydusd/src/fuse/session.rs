@@ -117,6 +117,7 @@ impl Session {
             needs_trim: AtomicBool::new(false),
             ended: sender,
         });
+
         let watched = shared.clone();
         if let Err(error) = std::thread::Builder::new()
             .name("fuse_watcher".to_owned())
@@ -127,6 +128,7 @@ impl Session {
                 "cannot start the thread that watches reads; killed readers wait until their deadline"
             );
         }
+
         for _ in 0..shared.options.threads.max(1) {
             shared.spawn();
         }

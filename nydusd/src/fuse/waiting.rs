@@ -136,11 +136,13 @@ impl Waiting {
         local: bool,
         now: Instant,
     ) -> Admission {
+        // A repeated read keeps the time of its first request.
         let first_request = match self.retries.check(&read, deadline * 2, now) {
             Repeat::Refused if !local => return Admission::Refused,
             Repeat::Since(first_request) => first_request,
             _ => now,
         };
+
         let waiter = Waiter {
             read,
             slot: slot.clone(),
@@ -157,6 +159,7 @@ impl Waiting {
             progress: now,
             recovery: None,
         });
+
         if local || image.has_thread_for(read.node, self.fetching) {
             image.begin(waiter, &mut self.fetching);
             Admission::Fetch
@@ -229,8 +232,9 @@ impl Waiting {
         }
     }
 
-    /// Checks all reads. `dying` has an entry for each signalled reader: whether it is dying, or `None` if it is not
-    /// visible.
+    /// Decides which waiting reads end, and which parked ones start to fetch.
+    ///
+    /// `dying` has an entry for each signalled reader: whether it is dying, or `None` if it is not visible.
     pub(super) fn review(
         &mut self,
         dying: &HashMap<u64, Option<bool>>,
@@ -249,10 +253,14 @@ impl Waiting {
                 }
                 end
             };
+
+            // A read that ends during its fetch is answered once, and stays listed.
             for waiter in image.fetching.values_mut().filter(|waiter| waiter.ended.is_none()) {
                 waiter.ended = end(waiter);
                 steps.extend(waiter.ended.map(|end| Step::Answer(waiter.read, end)));
             }
+
+            // Each parked read ends, starts to fetch, or returns to the queue in the same order.
             for left in (0..image.parked.len()).rev() {
                 let Some(mut waiter) = image.parked.pop_front() else {
                     break;

@@ -35,6 +35,7 @@ pub(crate) async fn run(ranges: Vec<BlobRange>, config: Prefetch, stop: Cancella
     let max = config.batch_size.clamp(MIN_MERGING, MAX_MERGING);
     let limiter = &tokio::sync::Mutex::new(RateLimiter::new(config.bandwidth_limit));
     let failures = &Failures::default();
+
     counters.prefetch_began.mark_once();
     let requests = stream::iter(ranges)
         .then(|range| split(range, max))
@@ -47,6 +48,8 @@ pub(crate) async fn run(ranges: Vec<BlobRange>, config: Prefetch, stop: Cancella
             if failures.are_too_many().await || !chunks.clone().any(|at| cached.is_missing(at)) {
                 return;
             }
+
+            // The request reserves its space in the cache. The first one that does not fit ends the prefetch.
             let missing = chunks.clone().filter(|&at| cached.is_missing(at));
             let size = missing
                 .map(|at| cached.layout.chunk(at).plain_len().next_multiple_of(BLOCK))
@@ -55,6 +58,7 @@ pub(crate) async fn run(ranges: Vec<BlobRange>, config: Prefetch, stop: Cancella
             if room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
                 return full.cancel();
             }
+
             let due = limiter.lock().await.reserve(Instant::now(), stored);
             tokio::time::sleep_until(due).await;
             failures
@@ -62,6 +66,7 @@ pub(crate) async fn run(ranges: Vec<BlobRange>, config: Prefetch, stop: Cancella
                 .await;
         },
     );
+
     tokio::select! {
         () = work => {}
         () = stop.cancelled() => {}

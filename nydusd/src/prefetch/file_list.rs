@@ -72,7 +72,7 @@ pub(super) fn ranks(image: &Image, named: &[Ino]) -> Result<Ranks, FormatError> 
     let mut ranks = Ranks::new();
     let mut files = Vec::new();
     let mut seen = HashSet::from([bootstrap.root()]);
-    // A stack.
+    // Directories are expanded depth-first. The stack is filled in reverse, so that files keep their order.
     let mut todo: Vec<Ino> = named.iter().copied().rev().collect();
     while let Some(ino) = todo
         .pop()
@@ -98,8 +98,9 @@ pub(super) fn ranks(image: &Image, named: &[Ino]) -> Result<Ranks, FormatError> 
     if files.is_empty() {
         return Ok(ranks);
     }
+
     let tables = Tables::of(image)?;
-    // The middle of a large program is mostly code that a start does not run.
+    // The middle of a large program is ranked last, because it is mostly code that a start does not run.
     let mut middles = Vec::new();
     let mut left = MAX_BYTES;
     for (ino, size) in files {

@@ -124,6 +124,7 @@ impl LargeFileReaders {
                 && cached.chunks(reader.until - 1..read.start).iter().all(continues_file)
         };
         let continues = |reader: &&Reader| reader.at <= read.end && (read.start <= reader.until || leads(reader));
+
         // The window of one reader may reach into the part of the next.
         let nearest = readers
             .iter()
@@ -141,6 +142,8 @@ impl LargeFileReaders {
             reader.has_waited |= waits;
             return true;
         };
+
+        // The reader advances, and is dropped at the end of its file or of the blob.
         let mut reader = readers.remove(index);
         self.origin(&(reader.at..read.end));
         reader.advance(blob, cached, read.end - 1, waits);
@@ -154,6 +157,8 @@ impl LargeFileReaders {
 }
 
 impl Reader {
+    /// Moves a sequential reader of a large file to chunk `to`, and requests the chunks ahead of it. `waits` tells
+    /// whether this read has to wait for data.
     fn advance(&mut self, blob: &Arc<Fetcher>, cached: &CachedBlob, to: usize, waits: bool) {
         let offset = |at: usize| cached.layout.chunk(at).stored.start;
         let consumed = offset(to).saturating_sub(offset(self.at));
@@ -167,6 +172,9 @@ impl Reader {
             window.advance(now, self.id, consumed, has_waited);
             (window.size(), window.share())
         });
+
+        // The distance ahead is limited by the room in the cache and the queue, by the reader's share of the window,
+        // and by how much it has read.
         let room = blob.context.dir.max_ahead().min(blob.queue.max_backlog()) / (size / share);
         let earned = AHEAD_FACTOR * cached.span_len([self.first, self.at]).max(MIN_REST / 2);
         // Readers that have stopped still have a share for a while.
@@ -178,6 +186,8 @@ impl Reader {
             true => own.min(usual),
             false => own.min(earned),
         });
+
+        // The request size adapts to the window, unless one is configured.
         let request = match blob.context.max_request {
             DEFAULT_REQUEST => {
                 let affordable = blob.queue.bulk_request_size().min(size / MIN_REQUESTS);
@@ -188,6 +198,7 @@ impl Reader {
             configured => configured,
         };
 
+        // After a failure or a move into another file, the requests start again at the reader's position.
         let has_left_file = self.until < self.at && !continues_file(cached.layout.chunk(self.until - 1));
         if self.has_failed.swap(false, Ordering::Relaxed) || self.until == self.at || has_left_file {
             self.until = self.at + 1;

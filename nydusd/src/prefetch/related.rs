@@ -224,10 +224,11 @@ impl Follower<'_> {
         let chunk_size = u64::from(self.image.bootstrap.chunk_size());
         let is_executable = attr.permissions & 0o111 != 0;
         let is_code = is_executable || self.catalog.index.is_library(file);
+
         match access {
             _ if self.is_profiled(file)? => {}
             Access::Opened(_) => {
-                // A shell names its built-in commands.
+                // A shell is no launcher, because the command names in it are its built-ins.
                 let may_launch = is_executable
                     && attr.size <= LAUNCHER
                     && !self.catalog.index.is_library(file)
@@ -235,17 +236,8 @@ impl Follower<'_> {
                 if may_launch && seen.launchers.insert(file) {
                     steps.push(Box::pin(self.helpers(file, attr.size)));
                 }
-                if let Some(directory) = self.catalog.index.directory_of_library(file)
-                    && self.image.worth() > MIN_WORTH
-                    && !seen.files.contains(&file)
-                    && !self.catalog.table.contains(&file)
-                {
-                    let opened = seen.libraries.entry(directory).or_insert(0);
-                    *opened += 1;
-                    if *opened == SCAN {
-                        steps.push(Box::pin(self.headers_in(directory)));
-                    }
-                }
+
+                self.detect_library_scan(file, seen, steps);
                 self.follow(file, seen, steps)?;
             }
             Access::Missed(_, offset) if attr.size > 2 * chunk_size && (is_code || attr.size <= WHOLE_DATA) => {
@@ -273,11 +265,30 @@ impl Follower<'_> {
         Ok(())
     }
 
+    /// Counts the libraries opened in the directory of `file`, and prefetches the headers there once a program seems to
+    /// open them all.
+    fn detect_library_scan<'f>(&'f self, file: Ino, seen: &mut Seen, steps: &FuturesUnordered<Step<'f>>) {
+        if let Some(directory) = self.catalog.index.directory_of_library(file)
+            && self.image.worth() > MIN_WORTH
+            && !seen.files.contains(&file)
+            && !self.catalog.table.contains(&file)
+        {
+            let opened = seen.libraries.entry(directory).or_insert(0);
+            *opened += 1;
+            if *opened == SCAN {
+                steps.push(Box::pin(self.headers_in(directory)));
+            }
+        }
+    }
+
+    /// Queues, once per file, the prefetch of what is likely to be read with it: a program's code and libraries, or the
+    /// other modules of its package.
     fn follow<'f>(&'f self, file: Ino, seen: &mut Seen, steps: &FuturesUnordered<Step<'f>>) -> Result<(), FollowError> {
         // The table predicts the parts and the successors of its files better.
         if !seen.files.insert(file) || self.catalog.table.contains(&file) || self.is_profiled(file)? {
             return Ok(());
         }
+
         let index = &self.catalog.index;
         let attr = self.image.bootstrap.attr(file)?;
         if self.catalog.accounts.contains(&file) {
@@ -287,6 +298,7 @@ impl Follower<'_> {
             steps.push(Box::pin(self.code(file, attr.size)));
             steps.push(Box::pin(self.libraries(file, attr.size)));
         }
+
         // The runtime reads the basics of every container.
         let is_basic = self.catalog.accounts.contains(&file) || self.catalog.basics.contains(&file);
         let Some(package) = index.package_of(file).filter(|_| !is_basic) else {
@@ -297,13 +309,16 @@ impl Follower<'_> {
             .entry(package)
             .and_modify(|count| *count += 1)
             .or_insert(1);
-        if reads == if matches!(package.1, Language::Other(_)) { 2 } else { 1 } {
+        let reads_needed = if matches!(package.1, Language::Other(_)) { 2 } else { 1 };
+        if reads == reads_needed {
             steps.push(Box::pin(self.modules(
                 package,
                 PACKAGE * self.image.worth(),
                 Relation::Package,
             )));
         }
+
+        // The second package that is read below one parent triggers the prefetch of its siblings.
         if let Some(parent) = index.parent_of(package).filter(|_| reads == 1)
             && *seen.children.entry(parent).and_modify(|count| *count += 1).or_insert(1) == 2
         {
@@ -334,6 +349,8 @@ impl Follower<'_> {
         } else {
             Vec::new()
         };
+
+        // In a binary, only a word before a NUL byte counts as a name.
         let is_in_name = |byte: &u8| byte.is_ascii_alphanumeric() || b"_.+-".contains(byte);
         let words = bytes
             .split_inclusive(|byte| !is_in_name(byte))
@@ -348,6 +365,8 @@ impl Follower<'_> {
         {
             helpers.push((self.image.bootstrap.attr(helper)?.size, helper));
         }
+
+        // The smallest programs get the budget first.
         helpers.sort_unstable();
         let mut left = HELPERS;
         let mut ranges = Vec::new();
@@ -358,6 +377,7 @@ impl Follower<'_> {
             }
             fits
         });
+
         for (size, helper) in &helpers {
             ranges.extend(self.image.ranges(*helper, 0..*size)?);
         }

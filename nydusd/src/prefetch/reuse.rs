@@ -22,11 +22,12 @@ const PASSES: usize = 2;
 /// Blobs about which the registry is asked at once.
 const MAX_OFFERS: usize = 4;
 
-/// Looks for donors of the chunks that `blobs` lack. Blocks.
+/// Looks for donors: other cached blobs from which the chunks that `blobs` lack can be copied. Blocks.
 pub(crate) fn scan(bootstrap: &Bootstrap<Vec<u8>>, blobs: &[Arc<Fetcher>]) {
     let Some((reuse, dir)) = reuse_of(blobs).zip(blobs.first().and_then(|blob| blob.context.dir.path())) else {
         return;
     };
+
     let wanted = || {
         let mut wanted = Wanted::default();
         for (index, blob) in (0u16..).zip(blobs) {
@@ -58,6 +59,7 @@ pub(crate) fn scan(bootstrap: &Bootstrap<Vec<u8>>, blobs: &[Arc<Fetcher>]) {
         }
         wanted
     };
+
     reuse.set_donors(Donors::scan(dir, reuse.repository, wanted).announced(&blobs[0].context.dir));
 }
 

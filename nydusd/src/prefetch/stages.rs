@@ -75,7 +75,8 @@ async fn with_shared_profile(
     }
 }
 
-/// Runs stages 1 to 3, and returns the ranges of stage 4.
+/// Prefetches what a start reads: the profile's chunks, the optimized ones, then the named files. Returns the ranges
+/// for the bulk prefetch that follows.
 async fn prefetch_startup(
     image: &Arc<Image>,
     forecast: &Forecast,
@@ -86,6 +87,7 @@ async fn prefetch_startup(
     if !streams && !config.enable {
         return Ok(Vec::new());
     }
+
     let profile = Arc::new(image.compute(Image::profile).await);
     let named = || {
         let profile = profile.clone();
@@ -98,12 +100,10 @@ async fn prefetch_startup(
             is_warm: false,
         };
         let has_profile = stages.stream(profile.clone(), 0).await;
-        stages
-            .stream(
-                image.compute(file_list::optimized).await?.into(),
-                config.bandwidth_limit,
-            )
-            .await;
+        let optimized = image.compute(file_list::optimized).await?;
+        stages.stream(optimized.into(), config.bandwidth_limit).await;
+
+        // The named files wait until a read misses the profile, or until the delay has passed.
         if has_profile && image.files.is_none() && !config.prefetch_all {
             tokio::select! {
                 () = forecast.first_unexpected_miss() => {}
@@ -115,6 +115,7 @@ async fn prefetch_startup(
         stages.stream(ranks.into(), config.bandwidth_limit).await;
         stages.warm_up(&[]);
     }
+
     if scope == Scope::Start {
         return Ok(Vec::new());
     }

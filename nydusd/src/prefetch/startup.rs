@@ -32,6 +32,7 @@ pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) 
     let room = wanted.first().map_or(0, |(blob, _)| blob.context.dir.max_ahead());
     let requests = plan(wanted, room);
     forecast.expect(request_numbers(&requests));
+
     let failures = &Failures::default();
     let places = requests
         .iter()
@@ -46,6 +47,8 @@ pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) 
         pieces: HashSet::new(),
         limiter: RateLimiter::new(rate),
     };
+
+    // The queue's permits limit the concurrency. Too many failures end the stream.
     let admitted = stream::unfold(queue, |mut queue| async move {
         if failures.are_too_many().await {
             return None;
@@ -64,6 +67,7 @@ pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) 
         };
         failures.note(&blob, outcome).await;
     });
+
     if tokio::time::timeout(MAX_DURATION, work).await.is_err() {
         tracing::debug!(after = ?MAX_DURATION, "start-up prefetch timed out");
     }

@@ -76,6 +76,7 @@ impl Windows {
     /// Returns the window after a read that missed or reached a mark. `stored` returns the stored size of a chunk, and
     /// `None` beyond the limit.
     pub(super) fn after(&mut self, read: Range<usize>, stored: impl Fn(usize) -> Option<u64>) -> Option<Window> {
+        // The read continues a stream or begins one. Either way, that stream moves to the front.
         let (from, sequential) = match self.continued_by(&read) {
             Some(at) => {
                 let mut stream = self.streams.remove(at);
@@ -98,6 +99,7 @@ impl Windows {
                 (read.end, false)
             }
         };
+
         self.jumps = if sequential { 0 } else { self.jumps + 1 };
         // Each random read of a large file would wait behind the unused neighbour of the last one.
         if self.jumps > MAX_STREAMS && stored(from)? > self.bytes / 2 {
@@ -107,17 +109,21 @@ impl Windows {
         if read.end <= self.streams[0].mark && (read.end..from).filter_map(&stored).sum::<u64>() >= MAX_AHEAD {
             return None;
         }
+
+        // The window takes chunks up to its byte budget. A sequential reader gets `self.chunks` whatever their size.
         let mut until = from;
         let mut bytes = 0;
         while let Some(size) = stored(until) {
             bytes += size;
             let count = until - from;
-            let wanted = bytes <= self.bytes && count < MAX_CHUNKS || sequential && count < self.chunks;
-            if !wanted {
+            let fits = bytes <= self.bytes && count < MAX_CHUNKS;
+            let is_guaranteed = sequential && count < self.chunks;
+            if !(fits || is_guaranteed) {
                 break;
             }
             until += 1;
         }
+
         if until > from {
             self.streams[0].mark = from;
         }

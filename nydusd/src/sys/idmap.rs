@@ -18,12 +18,15 @@ pub(crate) fn attach(source: &Path, at: &Path, users: &str, groups: &str) -> io:
     let namespace = namespace(users, groups)?;
     let source = c_path(source)?;
     let at = c_path(at)?;
+
     // SAFETY: the call reads the path, which outlives it, and returns a new descriptor.
     let tree = unsafe {
         let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
         let tree = check(syscall(libc::SYS_open_tree, libc::AT_FDCWD, source.as_ptr(), flags))?;
         OwnedFd::from_raw_fd(i32::try_from(tree).map_err(io::Error::other)?)
     };
+
+    // The clone gets its ID mapping while it is detached, and is then moved into place.
     let attributes = mount_attr {
         attr_set: libc::MOUNT_ATTR_IDMAP | libc::MOUNT_ATTR_RDONLY,
         attr_clr: 0,

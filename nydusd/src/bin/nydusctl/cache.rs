@@ -100,6 +100,7 @@ struct Outcome {
     failure: Option<String>,
 }
 
+/// Runs a subcommand of `nydusctl cache` on a survey of this node's caches and images, and prints its outcome.
 pub(super) async fn run(
     Options {
         places,
@@ -115,6 +116,7 @@ pub(super) async fn run(
     if !is_single {
         survey.add_host_mounts(&work_dir).await;
     }
+
     let is_about_mirror = matches!(command, Command::Pin { .. } | Command::Unpin { .. });
     for note in survey
         .notes
@@ -130,6 +132,7 @@ pub(super) async fn run(
         );
         bail!("no cache found: name its place with --sock, --root or --mirror-dir");
     }
+
     let mirror = places
         .mirror
         .as_deref()
@@ -162,6 +165,7 @@ pub(super) async fn run(
             prune::run(&survey, &goal).await
         }
     };
+
     json["notes"] = survey.notes.iter().map(|note| note.text.as_str()).collect();
     // A closed pipe must not hide the failure.
     let printed = terminal::output(&if raw { terminal::json(&json) } else { text });

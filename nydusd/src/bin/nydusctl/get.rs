@@ -69,6 +69,8 @@ struct Download<'a> {
     received: Cell<u64>,
 }
 
+/// Runs `nydusctl get`: downloads a file or directory through the mirror into a staging directory, and moves it to the
+/// output when it is complete.
 pub(super) async fn run(
     Options {
         url,
@@ -134,6 +136,7 @@ pub(super) async fn run(
     let total = listing.files.iter().map(|file| file.size).sum();
     let before = download.status().await.unwrap_or_default();
 
+    // Small and large files have separate limits of concurrency.
     let get = async |file: &File| {
         download
             .file(file)
@@ -171,6 +174,7 @@ pub(super) async fn run(
     let files = listing.files.len() as u64;
     let target = staging.finish(&listing)?;
     let took = begun.elapsed();
+
     terminal::output(&if raw {
         terminal::json(&json!({
             "url": listing.url, "path": target.to_string_lossy(), "files": files, "size": total, "received": received,
@@ -224,6 +228,7 @@ impl Download<'_> {
         }
     }
 
+    /// Downloads one file into the staging directory. Each attempt resumes behind the bytes that are there.
     async fn file(&self, file: &File) -> anyhow::Result<()> {
         let path = self.staging.path(&file.path);
         if file.path.ends_with('/') {
@@ -235,6 +240,7 @@ impl Download<'_> {
             .create(true)
             .mode(if file.executable { 0o777 } else { 0o666 })
             .open(&path)?;
+
         let mut retries = Retries::new();
         let mut tries = 1..TRIES;
         let mut starts_over = false;
@@ -249,6 +255,8 @@ impl Download<'_> {
                 retries.after(error, out.metadata()?.len()).await?;
                 continue;
             }
+
+            // A resumed file joins the bytes of several transfers, so it is hashed, and starts over on a mismatch.
             match file.sha256.as_ref().filter(|_| from > 0) {
                 Some(stated) if sha256(&path)?.to_string() != *stated => {
                     ensure!(

@@ -148,6 +148,7 @@ fn cache(metrics: &CacheMetrics) -> String {
     )
 }
 
+/// Formats a file system's read latencies and operation counters as text.
 fn filesystem(metrics: &FsMetrics) -> String {
     const PERIODS: [&str; 8] = ["<200us", "~1ms", "~20ms", "~50ms", "~500ms", "~1s", "~2s", "2s~"];
     const OPERATIONS: [&str; 15] = [
@@ -167,6 +168,7 @@ fn filesystem(metrics: &FsMetrics) -> String {
         "Forget",
         "BatchForget",
     ];
+
     let mut out = String::new();
     row(&mut out, "Read Latency:", PERIODS);
     row(&mut out, "Reads Count:", metrics.read_latency_dist);
@@ -177,6 +179,7 @@ fn filesystem(metrics: &FsMetrics) -> String {
         metrics.data_read,
         metrics.data_read / 1024 / 1024
     );
+
     let counters: Vec<String> = OPERATIONS
         .iter()
         .zip(metrics.fop_hits)

@@ -71,6 +71,8 @@ fn nodes(text: &str) -> Result<Nodes, &'static str> {
         .map_err(|_| "give a number from 1, or `all`")
 }
 
+/// Runs `nydusctl preheat`: asks the mirror to cache a URL on several nodes, and shows their progress. Fails if fewer
+/// nodes than wanted hold it in the end.
 pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
     let Options {
         url,
@@ -88,6 +90,7 @@ pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
     let image = image_of_manifest_url(&url).map(|name| format!("oci://{name}"));
     let mirror = login.log_in(place.mirror()?, image.as_ref().unwrap_or(&url)).await?;
     let url = filter.apply(&mirror, url).await?;
+
     let mut screen = Screen::new();
     let show = |line| {
         if let Line::Update(report) = line {
@@ -112,11 +115,14 @@ pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
         outcome => outcome?,
     };
     drop(screen);
+
     terminal::output(&if raw {
         terminal::json(&serde_json::to_value(&report)?)
     } else {
         describe(&report)
     })?;
+
+    // The layers are indexed even if some nodes have failed.
     let indexed = if indexes {
         index::build_all(&mirror, &report).await
     } else {
@@ -125,16 +131,7 @@ pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
     if report.complete() >= report.wanted {
         return indexed;
     }
-    let failures = report.nodes.iter().filter(|node| node.state != State::Complete);
-    let mut causes: Vec<String> = failures
-        .map(|node| format!("{}: {}", title(node), state(&node.state)))
-        .collect();
-    if causes.len() > 10 {
-        let more = causes.split_off(10).len();
-        causes.push(format!("and {more} more"));
-    }
-    let asked = report.nodes.iter().filter(|node| node.counts).count();
-    causes.extend((asked < report.wanted).then(|| format!("there are only {}", terminal::count(asked as u64, "node"))));
+    let mut causes = shortfall_causes(&report);
     causes.extend(indexed.err().map(|error| format!("{error:#}")));
     bail!(
         "only {} of {} nodes hold {}: {}",
@@ -143,6 +140,24 @@ pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
         report.url,
         causes.join("; ")
     )
+}
+
+/// Explains why too few nodes are complete: some have not finished, or too few exist.
+fn shortfall_causes(report: &Report) -> Vec<String> {
+    let failures = report.nodes.iter().filter(|node| node.state != State::Complete);
+    let mut causes: Vec<String> = failures
+        .map(|node| format!("{}: {}", title(node), state(&node.state)))
+        .collect();
+    if causes.len() > 10 {
+        let more = causes.split_off(10).len();
+        causes.push(format!("and {more} more"));
+    }
+
+    let asked = report.nodes.iter().filter(|node| node.counts).count();
+    if asked < report.wanted {
+        causes.push(format!("there are only {}", terminal::count(asked as u64, "node")));
+    }
+    causes
 }
 
 fn title(node: &NodeReport) -> String {

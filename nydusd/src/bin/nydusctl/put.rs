@@ -125,7 +125,8 @@ pub(super) async fn run(
     terminal::output(&if raw { terminal::json(&summary) } else { item.url })
 }
 
-/// Lists `path` as `name`. `above` are the directories that lead to it.
+/// Adds the files at and below `path` to `found`, under `name`. `above` has the device and inode of each ancestor, to
+/// detect loops of links.
 fn walk(
     path: &Path,
     name: String,
@@ -139,6 +140,7 @@ fn walk(
         found.len() < MAX_FILES,
         "there are more than {MAX_FILES} files; upload an archive of them"
     );
+
     if metadata.is_file() {
         let file = File {
             path: name,
@@ -149,6 +151,7 @@ fn walk(
         found.push((file, path.to_owned()));
         return Ok(());
     }
+
     ensure!(
         metadata.is_dir(),
         "{shown} is neither a file nor a directory; leave it out"
@@ -157,6 +160,7 @@ fn walk(
         !above.contains(&(metadata.dev(), metadata.ino())),
         "{shown} is a link to a directory above it; leave it out"
     );
+
     let prefix = if name.is_empty() { name } else { name + "/" };
     let before = found.len();
     above.push((metadata.dev(), metadata.ino()));
@@ -171,6 +175,8 @@ fn walk(
         walk(&entry.path(), format!("{prefix}{child}"), above, found)?;
     }
     above.pop();
+
+    // An empty directory is listed itself, with a trailing slash.
     if found.len() == before && !prefix.is_empty() {
         found.push((
             File {
@@ -195,14 +201,14 @@ async fn attempt(
         .iter()
         .filter_map(|(sha256, offset)| Some((sha256, *offset, by_hash.get(sha256)?)));
     let total: u64 = by_hash.values().map(|(_, size)| size).sum();
-    let sent = Arc::new(AtomicU64::new(
-        total
-            - missing
-                .clone()
-                .map(|(_, offset, (_, size))| size.saturating_sub(offset))
-                .sum::<u64>(),
-    ));
+    let left: u64 = missing
+        .clone()
+        .map(|(_, offset, (_, size))| size.saturating_sub(offset))
+        .sum();
+    let sent = Arc::new(AtomicU64::new(total - left));
     held.set(Some(sent.load(Ordering::Relaxed)));
+
+    // Each file resumes at the offset that the mirror has reported.
     let uploads = futures::stream::iter(missing).map(Ok).try_for_each_concurrent(
         CONCURRENCY,
         async |(sha256, offset, (path, size))| {
@@ -229,6 +235,8 @@ async fn attempt(
             Ok(())
         },
     );
+
+    // The timeout only redraws the meter; the uploads continue.
     let mut uploads = std::pin::pin!(uploads);
     let mut meter = Meter::new("uploaded");
     loop {

@@ -93,6 +93,7 @@ async fn sample(places: &Places, mirror: Option<&Mirror>) -> Sample {
     }
 }
 
+/// Runs `nydusctl top`: prints one sample, or on a terminal redraws the screen until it is interrupted.
 pub(super) async fn run(Options { once, places }: Options, sock: Option<PathBuf>, raw: bool) -> anyhow::Result<()> {
     let mut places = Places::find(places, sock)?;
     let mirror = places.mirror.take().map(|dir| Mirror::at(&dir));
@@ -124,6 +125,8 @@ pub(super) async fn run(Options { once, places }: Options, sock: Option<PathBuf>
         anyhow::ensure!(now.notes.is_empty(), "the result is incomplete: see the notes");
         return Ok(());
     }
+
+    // Rates come from the difference to the earlier sample.
     let mut earlier = None;
     loop {
         let screen = fit_terminal(&(draw(&now, earlier.as_ref(), MAX_ROWS) + "\n\nCtrl-C quits.")).concat();
@@ -159,6 +162,7 @@ fn section<const N: usize>(
     }
 }
 
+/// Renders one screen of `nydusctl top`: notes, the cluster, failed reads and this node's images.
 fn draw(sample: &Sample, earlier: Option<&Cluster>, most: usize) -> String {
     let Sample {
         cluster,
@@ -167,12 +171,14 @@ fn draw(sample: &Sample, earlier: Option<&Cluster>, most: usize) -> String {
         failures,
         notes,
     } = sample;
+
     let unshared = unshared
         .explain(has_chart())
         .into_iter()
         .map(|(what, fix)| [what, fix.to_owned()]);
     let unshared = section(["NOT COUNTED ABOVE", "FIX"], unshared, 0..0, most);
     let notes: String = notes.iter().map(|note| format!("Note: {}\n", escape(note))).collect();
+
     let unknown = |known: Option<String>| known.unwrap_or_else(|| "-".into());
     let images = images.iter().map(|(image, cached)| {
         let complete = image.complete.map(|is| if is { "yes" } else { "no" }.to_owned());
@@ -192,6 +198,7 @@ fn draw(sample: &Sample, earlier: Option<&Cluster>, most: usize) -> String {
         0..3,
         most,
     );
+
     let cluster = cluster
         .as_ref()
         .map(|cluster| draw_cluster(cluster, earlier, !failures.is_empty(), most))
@@ -210,6 +217,7 @@ fn draw(sample: &Sample, earlier: Option<&Cluster>, most: usize) -> String {
         0..2,
         most,
     );
+
     format!("{notes}{cluster}{unshared}{failures}{images}")
         .trim_matches('\n')
         .to_owned()

@@ -22,6 +22,7 @@ impl Filesystem {
         mut add: impl FnMut(DirEntry<'_>, NodeId) -> io::Result<bool>,
     ) -> io::Result<()> {
         let mut add = |entry: DirEntry<'_>, node| add(entry, node).map_err(FsError::Reply);
+        // Both closures need `add`: the first lists a directory of an image, the second one of the mount tree.
         let add = std::cell::RefCell::new(&mut add);
         self.image(
             op,

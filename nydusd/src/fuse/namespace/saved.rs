@@ -89,6 +89,7 @@ fn text(name: &OsStr) -> String {
 }
 
 impl Saved {
+    /// Captures the mount tree and its pending invalidations, so that a successor can restore the same node IDs.
     pub(crate) fn of(
         table: &Table,
         mode: Mode,
@@ -116,6 +117,7 @@ impl Saved {
             of: view.of.0,
             name: text(&view.name),
         };
+
         Ok(Self {
             mode,
             next_node: table.next_node,
@@ -168,6 +170,7 @@ impl Saved {
                 parent.children.insert(name.into(), node);
             }
         }
+
         let view = |saved: SavedView| {
             let (_, owners) = Owners::of_name(OsStr::new(&saved.name))?;
             let view = View {
@@ -177,6 +180,8 @@ impl Saved {
             };
             Some((MountIndex(saved.mount), view))
         };
+
+        // An image that was not reopened stays in the table as lost, and keeps its mount index.
         let lost = self
             .images
             .into_iter()
@@ -195,6 +200,7 @@ impl Saved {
             next_node: self.next_node,
             next_mount: self.next_mount,
         };
+
         let pending = self.pending_invalidations.into_iter();
         let pending = pending.map(|(parent, name)| Changed {
             parent: NodeId(parent),

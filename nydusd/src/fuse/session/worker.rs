@@ -121,6 +121,8 @@ impl Worker {
         })
     }
 
+    /// Reads and answers FUSE requests, until the connection ends or enough other threads are idle. Queued jobs go
+    /// first.
     fn run(mut self) {
         let shared = self.shared.clone();
         let mut request = [0; REQUEST];
@@ -136,6 +138,8 @@ impl Worker {
                 shared.idle.fetch_sub(1, Ordering::AcqRel);
                 break;
             }
+
+            // With a shared slot, the request is received into memory that a successor inherits.
             let slot: &Arc<Slot> =
                 own.get_or_insert_with(|| shared.slots.add(shared.requests.as_ref().map(Requests::take)));
             let result = match slot.shared_slot() {
@@ -146,6 +150,7 @@ impl Worker {
                 }),
             };
             let last = shared.idle.fetch_sub(1, Ordering::AcqRel) == 1;
+
             let len = match result {
                 Ok(len) => len,
                 // The request was interrupted before it was read, a signal arrived, or the wakeup was spurious.
@@ -159,16 +164,22 @@ impl Worker {
                     break;
                 }
             };
+
+            // The answer may block, so the last idle thread starts another to read the device.
             if last {
                 shared.spawn();
             }
+            // A parked read keeps its slot, and the thread takes a new one.
             if self.answer(slot, &mut request, len, false) == Outcome::Parked {
                 own = None;
             }
         }
+
         if let Some(slot) = own {
             shared.slots.remove(&slot);
         }
+
+        // The heap is trimmed only when the pool has shrunk to about its usual size.
         let quiet = shared.threads.fetch_sub(1, Ordering::Relaxed) <= shared.options.threads + 2 * SPARE_THREADS;
         if quiet && shared.needs_trim.swap(false, Ordering::Relaxed) {
             nydus_host::heap::trim();

@@ -57,10 +57,11 @@ impl RelatedFetcher {
         self.forecast.follow_files(true);
         let is_needed = relation <= Relation::Code || self.forecast.is_poor();
         let priority = if is_needed {
-            FetchPriority::Needed
+            FetchPriority::Needed(relation as u8)
         } else {
-            FetchPriority::Likely
-        }(relation as u8);
+            FetchPriority::Likely(relation as u8)
+        };
+
         let mut wanted = Vec::new();
         for BlobRange { blob, plain } in ranges {
             let cached = blob.cached().await?;
@@ -70,6 +71,8 @@ impl RelatedFetcher {
                     .map(|at| (blob.clone(), at)),
             );
         }
+
+        // Chunks that other cached blobs offer are copied. The rest is downloaded, as far as the cache has room.
         let (offered, wanted) = reuse::split(wanted).await;
         let mut room = wanted.first().map_or(0, |(blob, _)| blob.context.dir.max_ahead());
         let fits = |request: &ChunkRequest| {

@@ -72,11 +72,14 @@ pub(super) struct Index {
 }
 
 impl Index {
-    /// Walks the tree. Blocks.
+    /// Indexes the image's libraries, programs and modules, so that a read of one file can prefetch related ones.
+    /// Blocks.
     pub(super) fn of(bootstrap: &Bootstrap<Vec<u8>>) -> Result<Self, FormatError> {
         let mut index = Self::default();
         let root = bootstrap.root();
         let mut left = MAX_ENTRIES;
+
+        // The walk is breadth-first, so the file nearest to the root comes first among those of one name.
         let mut todo = VecDeque::from([(root, root, false)]);
         let mut seen = HashSet::from([root]);
         while let Some((directory, package, is_bin)) = todo.pop_front() {
@@ -87,6 +90,7 @@ impl Index {
                 let is_library = name.split('.').skip(1).any(|part| part == "so") || C_RUNTIME.contains(&name);
                 match entry.kind {
                     Kind::Directory if !seen.insert(entry.ino) => {}
+                    // Python's bytecode belongs to the package above its directory.
                     Kind::Directory if name == "__pycache__" => todo.push_back((entry.ino, package, false)),
                     Kind::Directory => {
                         todo.push_back((entry.ino, entry.ino, name == "bin" || name == "sbin"));
@@ -111,6 +115,9 @@ impl Index {
                             index.libraries.entry(name.into()).or_default().push(entry.ino);
                             index.library_directories.insert(entry.ino, directory);
                         }
+
+                        // A file of no known language is a program if it is executable, and is otherwise grouped by its
+                        // extension.
                         let mut language = Language::of(name);
                         if language.is_none() && !is_library {
                             if bootstrap.attr(entry.ino)?.permissions & 0o111 != 0 {
@@ -129,6 +136,7 @@ impl Index {
                 }
             }
         }
+
         // Compiled modules were found after their sources, but are the ones that are read.
         let compiled = index
             .modules

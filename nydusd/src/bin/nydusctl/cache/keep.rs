@@ -89,7 +89,7 @@ pub(super) async fn unpin(survey: &Survey, mirror: Mirror, typed: &str) -> anyho
     })
 }
 
-/// The mirror releases it and drops its own copy; then nydusd's goes as in `prune`.
+/// Runs `nydusctl cache rm`. The mirror releases the data and drops its copy, and then nydusd's copy is pruned.
 pub(super) async fn remove(survey: &Survey, mirror: Option<Mirror>, typed: &str) -> anyhow::Result<Outcome> {
     let selection = select::select(survey, typed);
     let url = url_of(survey, typed)?;
@@ -100,6 +100,8 @@ pub(super) async fn remove(survey: &Survey, mirror: Option<Mirror>, typed: &str)
             .map_err(anyhow::Error::from),
         None => Err(anyhow::anyhow!("there is no mirror")),
     };
+
+    // The mirror's error counts only for a URL that selects no image. Anything else is pruned without the mirror.
     let (mut selection, Removed { released, unreached }) = match (selection, released) {
         (Ok(selection), Err(_)) if !selection.images.is_empty() || !typed.contains("://") => {
             (selection, Removed::default())
@@ -114,7 +116,7 @@ pub(super) async fn remove(survey: &Survey, mirror: Option<Mirror>, typed: &str)
             released,
         ),
     };
-    // What it shares with other pinned or put data stays.
+    // Blobs that other pinned or uploaded data shares are kept.
     let kept = survey
         .items
         .iter()
@@ -122,6 +124,7 @@ pub(super) async fn remove(survey: &Survey, mirror: Option<Mirror>, typed: &str)
     for item in kept {
         selection.blobs.retain(|blob| !item.blobs.contains(blob));
     }
+
     let mut outcome = prune::run_after(survey, &Goal::Image(selection), released.freed).await;
     let removed = released.urls.iter().map(|url| format!("removed {url}"));
     let missed = unreached.iter().map(|node| {

@@ -209,6 +209,7 @@ fn list_images(survey: &Survey, now: u64, rows: &mut Vec<[String; 9]>) -> Vec<Va
             .names
             .iter()
             .filter(|name| !name.split_once('@').is_some_and(|(name, _)| has_tag(name)));
+
         let cached = Cached::of(survey, &image.blobs);
         let containers = image
             .containers
@@ -226,6 +227,7 @@ fn list_images(survey: &Survey, now: u64, rows: &mut Vec<[String; 9]>) -> Vec<Va
             now,
         ));
         rows.extend(names.map(|name| ["", name, "", "", "", "", "", "", ""].map(String::from)));
+
         images.push(json!({
             "id": image.id,
             "names": image.names,
@@ -250,6 +252,7 @@ fn list_items(survey: &Survey, now: u64, rows: &mut Vec<[String; 6]>) -> Vec<Val
     let is_loose = |item: &&Item| item.url.starts_with("http") && !item.pinned;
     let loose: Vec<&Item> = survey.items.iter().filter(is_loose).collect();
     let folds = loose.len() > MAX_BLOB_ROWS;
+
     for item in &survey.items {
         let Cached {
             nydusd,
@@ -273,6 +276,7 @@ fn list_items(survey: &Survey, now: u64, rows: &mut Vec<[String; 6]>) -> Vec<Val
         json["last_read"] = json!(last_read);
         items.push(json);
     }
+
     if folds {
         let Cached { nydusd, mirror, .. } = Cached::of(survey, loose.iter().flat_map(|item| &item.blobs));
         let name = format!("{} files of servers (see --raw)", loose.len());
@@ -313,6 +317,7 @@ fn row(
     ]
 }
 
+/// Formats a cache's row of the table: its usage, its limits and the free space of its disk.
 fn cache_row(
     Cache {
         kind,
@@ -341,6 +346,7 @@ fn cache_row(
         ],
         None => ["?"; 3].map(String::from),
     };
+
     let free = match disk.size {
         0 => "-".to_owned(),
         size => format!(

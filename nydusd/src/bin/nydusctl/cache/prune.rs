@@ -47,6 +47,7 @@ pub(super) async fn run(survey: &Survey, goal: &Goal) -> Outcome {
     run_after(survey, goal, 0).await
 }
 
+/// Prunes all caches towards `goal`, and reports what was freed and what was kept.
 /// The mirror has freed `by_mirror` bytes since the survey.
 pub(super) async fn run_after(survey: &Survey, goal: &Goal, by_mirror: u64) -> Outcome {
     let freed = |cache: &Cache| if cache.kind == Kind::Mirror { by_mirror } else { 0 };
@@ -58,6 +59,7 @@ pub(super) async fn run_after(survey: &Survey, goal: &Goal, by_mirror: u64) -> O
         errors: BTreeSet::new(),
     };
     let mut all: Vec<Progress<'_>> = survey.caches.iter().map(start).collect();
+
     let in_use = survey
         .images
         .iter()
@@ -68,6 +70,8 @@ pub(super) async fn run_after(survey: &Survey, goal: &Goal, by_mirror: u64) -> O
         Goal::Image(selection) => split_shared(survey, selection),
         Goal::Unused | Goal::Size(_) => Default::default(),
     };
+
+    // Each step prunes one kind of cache. To reach a size, unused blobs go before those of images in use.
     let unused = [
         (Kind::Nydusd, Scope::Unused(&in_use)),
         (Kind::Mirror, Scope::Unused(&in_use)),
@@ -86,13 +90,13 @@ pub(super) async fn run_after(survey: &Survey, goal: &Goal, by_mirror: u64) -> O
             *size,
         ),
     };
+
+    // The caches of a step share the excess that the earlier steps have left.
     for (kind, scope) in steps {
         let excess = all.iter().map(Progress::used).sum::<u64>().saturating_sub(size);
         let mut caches: Vec<_> = all.iter_mut().filter(|progress| progress.cache.kind == kind).collect();
-        let to = level(
-            &caches.iter().map(|progress| progress.used()).collect::<Vec<_>>(),
-            excess,
-        );
+        let sizes: Vec<_> = caches.iter().map(|progress| progress.used()).collect();
+        let to = level(&sizes, excess);
         for progress in &mut caches {
             // nydusd knows by itself what is unused.
             let is_blind = survey.hidden_images && (kind == Kind::Mirror || progress.cache.servers.is_empty());
@@ -107,6 +111,8 @@ pub(super) async fn run_after(survey: &Survey, goal: &Goal, by_mirror: u64) -> O
             }
         }
     }
+
+    // Once the size is reached, a blob that was kept is no failure.
     let size = matches!(goal, Goal::Size(_)).then_some(size);
     if size.is_some_and(|size| all.iter().map(Progress::used).sum::<u64>() <= size) {
         for progress in all.iter_mut() {
@@ -169,9 +175,12 @@ impl Progress<'_> {
             Scope::All => true,
         });
         blobs.sort_by_key(|id| cache.blobs[id].last_read);
+
+        // A directory that no daemon serves is pruned by deleting its files.
         if cache.servers.is_empty() {
             return self.delete(&blobs, to);
         }
+
         let requests = match (scope, cache.kind) {
             (Scope::All, _) => vec![Prune {
                 blobs: None,
@@ -192,6 +201,8 @@ impl Progress<'_> {
                 blobs.chunks(BLOBS_PER_REQUEST).map(request).collect()
             }
         };
+
+        // The daemon whose blobs have been idle for longest is asked first.
         let mut servers: Vec<_> = cache.servers.iter().enumerate().collect();
         servers.sort_by_key(|(_, server)| {
             server
@@ -266,6 +277,8 @@ async fn send(kind: Kind, client: &Client, request: &Prune) -> Result<Pruned, Cl
 /// Kept blobs that are named for each reason.
 const MAX_LISTED: usize = 10;
 
+/// Describes a finished prune as text and as JSON. `shared` maps each spared blob to an image that still uses it, and
+/// `size` is the size that was to be reached.
 fn report(all: &[Progress<'_>], shared: &BTreeMap<String, String>, size: Option<u64>) -> Outcome {
     let mut users: BTreeMap<&String, u64> = BTreeMap::new();
     for image in shared.values() {
@@ -275,6 +288,7 @@ fn report(all: &[Progress<'_>], shared: &BTreeMap<String, String>, size: Option<
         .iter()
         .map(|(image, blobs)| format!("kept {} that {image} uses", count(*blobs, "blob")))
         .collect();
+
     let mut caches = Vec::new();
     for progress @ Progress {
         cache: Cache { kind, path, .. },
@@ -313,6 +327,7 @@ fn report(all: &[Progress<'_>], shared: &BTreeMap<String, String>, size: Option<
     if all.is_empty() {
         lines.push("nothing is cached".to_owned());
     }
+
     let freed: u64 = all.iter().map(|it| it.freed).sum();
     let used: u64 = all.iter().map(Progress::used).sum();
     let is_done = all

@@ -26,6 +26,9 @@ pub(super) fn select(survey: &Survey, typed: &str) -> anyhow::Result<Selection> 
     let digits = typed.rsplit_once('@').map_or(typed, |(_, digest)| digest);
     let digits = digits.strip_prefix("sha256:").unwrap_or(digits);
     let is_digest = |id: &String| digits.len() >= MIN_DIGITS && id.trim_start_matches("sha256:").starts_with(digits);
+
+    // The first rule that matches decides: ID, name, digest, then abbreviated name. Several matches are ambiguous only
+    // if their blobs differ.
     let rules: [&dyn Fn(&Image) -> bool; 4] = [
         &|image| image.id.trim_start_matches('/') == typed.trim_start_matches('/') && !typed.is_empty(),
         &|image| image.names.iter().any(is_name),
@@ -47,12 +50,15 @@ pub(super) fn select(survey: &Survey, typed: &str) -> anyhow::Result<Selection> 
             blobs: first.blobs.clone(),
         });
     }
+
     if let Some(item) = item(survey, typed)? {
         return Ok(Selection {
             images: Vec::new(),
             blobs: item.blobs.clone(),
         });
     }
+
+    // The last possibility is the beginning of a blob's ID.
     let blobs: BTreeSet<String> = survey
         .caches
         .iter()

@@ -306,12 +306,17 @@ impl Survey {
         self.notes.push(Note { text, severity });
     }
 
+    /// Adds the images that the snapshotter at `root` has pulled, and the caches of its daemons. `system` is a second
+    /// socket to try.
     async fn ask_node(&mut self, root: &Path, system: Option<&Path>, cache: Option<&Path>) {
         let ask = async |socket: &Path| call::<Inventory>(&Client::new(socket), "/api/v1/images", None).await;
         let mut answer = ask(&root.join("socket/own.sock")).await;
         if let (Err(_), Some(system)) = (&answer, system) {
             answer = ask(system).await.or(answer);
         }
+
+        // If the snapshotter does not answer, the survey notes why, and still reads the daemons and the cache
+        // directory.
         let Inventory {
             root,
             cache,
@@ -341,6 +346,7 @@ impl Survey {
                 return self.read_directory(cache.unwrap_or(&root.join("cache")), None);
             }
         };
+
         self.answered += 1;
         self.images.extend(images.into_iter().map(
             |PulledImage {
@@ -362,6 +368,7 @@ impl Survey {
                 mount: None,
             },
         ));
+
         self.ask_root(&root).await;
         // A daemon that has not answered may have other limits, or none.
         self.read_directory(&cache, (!self.hidden_images).then_some(limits));
@@ -433,6 +440,7 @@ impl Survey {
             client: Client::new(socket).with_timeout(Duration::MAX),
             blobs: BTreeSet::new(),
         };
+
         for (mountpoint, mounted) in images {
             // The snapshotter mounts image N at `/N`, or at `/` in the daemon `image-N`.
             // A host mount goes by the name of its directory.
@@ -447,6 +455,7 @@ impl Survey {
             } else {
                 dedicated().unwrap_or(mountpoint.trim_start_matches('/'))
             };
+
             let at = self.images.iter().position(|image| image.id == id).unwrap_or_else(|| {
                 let id = id.to_owned();
                 let names = vec![name_of(&mounted.source)];
@@ -459,13 +468,16 @@ impl Survey {
                 });
                 self.images.len() - 1
             });
-            self.images[at].size = Some(mounted.blobs.values().fold(0, |sum, size| sum.saturating_add(*size)));
-            self.images[at].mount = Some((socket.to_owned(), mountpoint.clone()));
-            self.images[at].complete = complete.get(&mountpoint).copied();
-            self.images[at].reused = reused.get(&mountpoint).copied();
-            self.images[at].blobs.extend(mounted.blobs.keys().cloned());
+            let image = &mut self.images[at];
+            image.size = Some(mounted.blobs.values().fold(0, |sum, size| sum.saturating_add(*size)));
+            image.mount = Some((socket.to_owned(), mountpoint.clone()));
+            image.complete = complete.get(&mountpoint).copied();
+            image.reused = reused.get(&mountpoint).copied();
+            image.blobs.extend(mounted.blobs.keys().cloned());
             server.blobs.extend(mounted.blobs.into_keys());
         }
+
+        // Several daemons may share a directory. The first describes it, and the others add their blobs and read times.
         let Some(cache) = self.caches.iter_mut().find(|cache| cache.path == path) else {
             let kind = Kind::Nydusd;
             let limits = Some(limits);
@@ -494,13 +506,11 @@ impl Survey {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 resolved => resolved?,
             };
-            if self
-                .caches
-                .iter()
-                .any(|cache| cache.path.canonicalize().is_ok_and(|known| known == path))
-            {
+            let is_same = |cache: &Cache| cache.path.canonicalize().is_ok_and(|known| known == path);
+            if self.caches.iter().any(is_same) {
                 return Ok(None);
             }
+
             let files = nydusd::cache::usage(&path)?.into_iter();
             let blobs: BTreeMap<_, _> = files
                 .map(|files| {
@@ -525,12 +535,14 @@ impl Survey {
                 servers: Vec::new(),
             }))
         };
+
         match read() {
             Ok(cache) => self.caches.extend(cache),
             Err(error) => self.note(Severity::Failed, format!("cannot read {}: {error}", path.display())),
         }
     }
 
+    /// Adds the cache of the mirror whose socket is in `dir`, or a note that says why it is left out.
     async fn ask_mirror(&mut self, dir: &Path) {
         let client = Client::new(dir.join(socket::SOCKET));
         let at = dir.display();

@@ -17,6 +17,7 @@ use super::{BLOBS_PER_REQUEST, Outcome, short_id};
 /// The results for one cache, by file.
 type Files = BTreeMap<String, Verification>;
 
+/// Runs `nydusctl cache verify` on the selected blobs, or on all, and reports corrupt and unchecked data per cache.
 pub(super) async fn run(survey: &Survey, selection: Option<&Selection>) -> Outcome {
     let mut lines = Vec::new();
     let mut caches = Vec::new();
@@ -28,6 +29,7 @@ pub(super) async fn run(survey: &Survey, selection: Option<&Selection>) -> Outco
             .keys()
             .filter(|id| selection.is_none_or(|selection| selection.blobs.contains(*id)));
         let (files, errors) = verify(cache, &blobs.collect::<Vec<_>>()).await;
+
         let kind = cache.kind;
         let unit = if cache.kind == Kind::Nydusd { "chunk" } else { "piece" };
         for Verification {

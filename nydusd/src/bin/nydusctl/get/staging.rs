@@ -21,7 +21,7 @@ pub(super) struct Staging {
     is_file: bool,
 }
 
-/// Returns where a listing goes.
+/// Returns the absolute path that a download gets, and fails if what is there cannot be replaced.
 fn target_of(output: Option<PathBuf>, listing: &Listing) -> anyhow::Result<PathBuf> {
     let target = match output {
         None => PathBuf::from(&listing.name),
@@ -37,11 +37,14 @@ fn target_of(output: Option<PathBuf>, listing: &Listing) -> anyhow::Result<PathB
         }
         Some(path) => path,
     };
+
     let shown = target.display();
     let target = target.canonicalize().or_else(|_| std::path::absolute(&target))?;
     let Ok(found) = fs::symlink_metadata(&target) else {
         return Ok(target);
     };
+
+    // A file may replace a file, but a directory only an empty directory.
     if listing.is_file {
         ensure!(
             found.is_file(),

@@ -101,6 +101,7 @@ fn resolve(dir: &Path) -> anyhow::Result<PathBuf> {
         .unwrap_or(dir))
 }
 
+/// Mounts `url` at `dir` on the host: has the mirror make an image of it, and starts a nydusd for that image.
 pub(super) async fn mount(
     mirror: Mirror,
     login: &Login,
@@ -122,6 +123,7 @@ pub(super) async fn mount(
     };
     require_free()?;
     ensure!(dir.is_dir() || !dir.exists(), "{} is not a directory", dir.display());
+
     let template = load(template)?;
     let crate::image::Made { image, fits_twice } = crate::image::make(&mirror, url, filter).await?;
     if matches!(credential, Credential::Anonymous) && image.url.starts_with("hf://") {
@@ -133,6 +135,8 @@ pub(super) async fn mount(
     fs::create_dir_all(&dir).with_context(|| format!("could not make {}", dir.display()))?;
     let work_dir = WorkDir::open(work_dir).await?;
     require_free()?;
+
+    // The state directory is temporary until nydusd has started, so a failure removes it.
     let others = work_dir.states()?;
     let state = tempfile::Builder::new()
         .prefix(STATE_PREFIX)
@@ -142,7 +146,7 @@ pub(super) async fn mount(
         std::os::unix::fs::symlink(resolve(&dir)?, state.path().join("mountpoint"))?;
         private::write(&state.path().join("image.boot"), bootstrap)?;
         private::create_dir(&state.path().join("cache"))?;
-        // One of them may have another revision.
+        // The caches of the other mounts are linked, because one may hold another revision of the same files.
         for (number, other) in others.iter().enumerate() {
             let link = format!("cache/{}{number}", nydusd::cache::SIBLING);
             std::os::unix::fs::symlink(other.join("cache"), state.path().join(link))?;
@@ -153,6 +157,7 @@ pub(super) async fn mount(
         )?)
     };
     write().with_context(|| format!("could not prepare {}", state.path().display()))?;
+
     start(state.path(), &dir).await?;
     drop(state.keep());
     Ok(image)
@@ -262,6 +267,7 @@ async fn start(state: &Path, dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Undoes `nydusctl mount`: unmounts `dir`, waits for its nydusd to end, and deletes its state and cache.
 pub(crate) async fn umount(dir: &Path, work_dir: &Path) -> anyhow::Result<()> {
     let dir = resolve(dir)?;
     let work_dir = WorkDir::open(work_dir).await?;
@@ -275,6 +281,7 @@ pub(crate) async fn umount(dir: &Path, work_dir: &Path) -> anyhow::Result<()> {
             dir.display()
         )
     })?;
+
     // nydusd saves its profile after it has closed its socket, which would make the directory again. A zombie has no
     // `exe`.
     let pid = HolderClient::of(&state.join("api.sock"))
@@ -282,6 +289,7 @@ pub(crate) async fn umount(dir: &Path, work_dir: &Path) -> anyhow::Result<()> {
         .ok()
         .and_then(|status| status.pid);
     let is_running = || pid.is_some_and(|pid| fs::read_link(format!("/proc/{pid}/exe")).is_ok());
+
     match nix::mount::umount(&dir) {
         Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
         Err(Errno::EBUSY) => bail!(

@@ -49,6 +49,7 @@ pub(super) async fn build_all(mirror: &Mirror, report: &Report) -> anyhow::Resul
     Ok(())
 }
 
+/// Builds the index of a gzip layer with `nydus-image`, and uploads it to the mirror. Other blobs are skipped.
 async fn build(mirror: &Mirror, url: &str, layer: &str) -> anyhow::Result<()> {
     let mut body = mirror
         .get("/files/content", &[("url", url), ("object", layer)], 0)
@@ -56,8 +57,9 @@ async fn build(mirror: &Mirror, url: &str, layer: &str) -> anyhow::Result<()> {
         .into_body();
     let mut bytes = mirror::next(&mut body).await?;
     match bytes.as_deref().and_then(<[u8]>::first) {
+        // This is the first byte of gzip's magic number.
         Some(0x1f) => {}
-        // The image's configuration.
+        // A JSON object is the image's configuration.
         Some(b'{') => return Ok(()),
         _ => {
             terminal::note(&format!(
@@ -66,6 +68,8 @@ async fn build(mirror: &Mirror, url: &str, layer: &str) -> anyhow::Result<()> {
             return Ok(());
         }
     }
+
+    // The layer is piped to the `nydus-image` beside this program, or else to the one in `PATH`.
     let beside = std::env::current_exe()?.with_file_name("nydus-image");
     let scratch = tempfile::tempdir()?;
     let program = if beside.exists() { beside } else { "nydus-image".into() };
@@ -83,7 +87,7 @@ async fn build(mirror: &Mirror, url: &str, layer: &str) -> anyhow::Result<()> {
     let mut child = child.with_context(|| format!("could not start {}", program.display()))?;
     let mut stdin = child.stdin.take().context("no pipe to nydus-image")?;
     let feed = async move {
-        // A child that has ended says why.
+        // A failed write is ignored, because the child's exit status and output give the cause.
         while let Some(part) = bytes
             && stdin.write_all(&part).await.is_ok()
         {
@@ -98,6 +102,7 @@ async fn build(mirror: &Mirror, url: &str, layer: &str) -> anyhow::Result<()> {
         output.status,
         String::from_utf8_lossy(&output.stderr)
     );
+
     let built: Built = serde_json::from_slice(&output.stdout)?;
     ensure!(built.layer == layer, "it has arrived damaged");
     let Some(diff_id) = built.diff_id else {
@@ -107,6 +112,8 @@ async fn build(mirror: &Mirror, url: &str, layer: &str) -> anyhow::Result<()> {
         ));
         return Ok(());
     };
+
+    // The route states the index's digest and size.
     let index = input::read(&index, MAX_INDEX)?;
     let route = format!(
         "/indexes/{layer}/{diff_id}/{}/{}",
