@@ -141,6 +141,8 @@ pub fn number_blobs(tree: &mut Tree, canonical: &[u16], first: &[u16]) -> Vec<u1
         }
         todo.extend(directories.into_iter().rev());
     }
+
+    // With all new numbers known, a second pass rewrites the chunks.
     for id in nodes(tree) {
         if let NodeKind::Regular { chunks, .. } = &mut tree.node_mut(id).kind {
             for chunk in chunks {

@@ -178,6 +178,9 @@ impl<R: Read> Archive<R> {
             return Ok(None);
         }
         self.skip_body()?;
+
+        // Extension headers are collected until the entry's own: pax records (`x`), and GNU's long name (`L`) and link
+        // target (`K`).
         let mut records = Records::default();
         let mut long_name = None;
         let mut long_link = None;
@@ -427,6 +430,8 @@ impl<R: Read> Archive<R> {
             .sparse_size
             .ok_or_else(|| bad("a sparse file without its real size"))?;
         let mut map = sparse::Map::new(size);
+
+        // `number` reads one line, and takes whole blocks from the input so that the padding is consumed too.
         let mut block = [0; BLOCK];
         let mut used = BLOCK;
         let mut total = 0_u64;
@@ -452,6 +457,8 @@ impl<R: Read> Archive<R> {
                 }
             }
         };
+
+        // The map is a count, followed by the offset and length of each segment.
         let segments = number(self)?;
         for _ in 0..segments {
             let offset = number(self)?;

@@ -188,6 +188,7 @@ pub fn check_blob(info: &BlobInfo, table: Arc<ChunkTable>, mut stored: impl Read
         blob: info.id.to_string(),
         source,
     };
+
     // Chunks that the image does not refer to have no digest.
     let mut chunks: Vec<_> = table.all().iter().filter(|chunk| chunk.digest.is_some()).collect();
     chunks.sort_by_key(|chunk| (chunk.stored.start, chunk.stored.end, chunk.index));
@@ -206,6 +207,7 @@ pub fn check_blob(info: &BlobInfo, table: Arc<ChunkTable>, mut stored: impl Read
         buffer.resize(len, 0);
         stored.read_exact(&mut buffer[shared..]).map_err(failed)?;
         at = first.stored.end;
+
         let mut decoder = Decoder::default();
         for chunk in group {
             let verified = decoder.decode(chunk, &buffer).map(drop);
@@ -404,6 +406,7 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
         Ok(())
     }
 
+    /// Compares the directory `ino` with the next `left` entries of the source, which must come in the same order.
     fn directory(&mut self, ino: Ino, mut left: u64, path: &mut Vec<u8>) -> Result<(), VerifyError> {
         let metadata = |path: &[u8], source| VerifyError::Metadata {
             path: text(path),
@@ -422,6 +425,8 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
             if wanted.name != entry.name.as_bytes() {
                 return Err(unexpected());
             }
+
+            // A name that is listed must also be found by a lookup.
             let found = image.lookup(ino, entry.name).map_err(|source| metadata(path, source))?;
             if found != Some(entry.ino) {
                 return Err(differs(
@@ -431,12 +436,15 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
                     "it",
                 ));
             }
+
             let len = path.len();
             path.push(b'/');
             path.extend_from_slice(wanted.name);
             self.entry(entry.ino, &wanted, path)?;
             path.truncate(len);
         }
+
+        // Any entry that the source has left is missing from the image.
         if left == 0 {
             return Ok(());
         }
@@ -450,6 +458,7 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
         ))
     }
 
+    /// Checks that whole, verified chunks cover a file without gaps, and that their digests fold to `wanted`.
     fn content(&self, ino: Ino, size: u64, wanted: BodyDigest, path: &[u8]) -> Result<(), VerifyError> {
         let metadata = |source| VerifyError::Metadata {
             path: text(path),
@@ -478,6 +487,7 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
             at = extent.file.end;
             folded = fold(self.algorithm, folded, digest);
         }
+
         if at != size {
             return Err(differs(path, "bytes", at, size));
         }

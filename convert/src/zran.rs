@@ -307,11 +307,13 @@ impl<R: Read> Indexer<R> {
 
     /// Inflates into `into`. May return 0 before the end, for example at a block boundary.
     fn inflate(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        // A full buffer keeps only the window that later deflate data may refer to.
         if self.filled == self.plain.len() {
             self.plain.copy_within(OUTPUT_SIZE - WINDOW.., 0);
             self.filled = WINDOW;
         }
         self.refill()?;
+
         let wanted = into.len().min(self.plain.len() - self.filled);
         let mut flags = TINFL_FLAG_USING_NON_WRAPPING_OUTPUT_BUF | TINFL_FLAG_STOP_ON_BLOCK_BOUNDARY;
         if !self.ended {
@@ -325,15 +327,18 @@ impl<R: Read> Indexer<R> {
             self.filled,
             flags,
         );
+
         self.take(used);
         let output = &self.plain[self.filled..self.filled + produced];
         into[..produced].copy_from_slice(output);
         self.crc.update(output);
         self.filled += produced;
         self.plain_at += produced as u64;
+
         match status {
             TINFLStatus::Done => self.trailer()?,
             TINFLStatus::BlockBoundary => {
+                // Decoding can restart at a block boundary, given its leftover bits and the window before it.
                 let bits = self.inflater.block_boundary_state().map_or(0, |state| state.num_bits);
                 let member = usize::try_from(self.plain_at - self.member_at).unwrap_or(usize::MAX);
                 let window = self.plain[self.filled - WINDOW.min(self.filled).min(member)..self.filled].to_vec();

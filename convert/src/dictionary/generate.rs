@@ -77,7 +77,7 @@ impl DictionaryBuilder {
         Ok(())
     }
 
-    /// Selects the blobs. With a single image, all of its chunks count as shared.
+    /// Selects the blobs whose chunks several images share. With a single image, all of its chunks count as shared.
     ///
     /// # Errors
     ///
@@ -99,6 +99,8 @@ impl DictionaryBuilder {
                 .map(|chunk| chunk.stored.end - chunk.stored.start)
                 .sum()
         };
+
+        // The choice is greedy: blobs with the most shared bytes come first, and each must add a shared chunk.
         let mut ranked: Vec<_> = self.blobs.iter().map(|blob| (savings(&blob.1), blob)).collect();
         ranked.sort_by_key(|&(savings, _)| Reverse(savings));
         let mut covered = HashSet::new();
@@ -113,6 +115,7 @@ impl DictionaryBuilder {
                 });
             }
         }
+
         if blobs.len() > MAX_BLOBS {
             tracing::warn!(
                 left_out = blobs.len() - MAX_BLOBS,

@@ -81,6 +81,8 @@ fn plan(blobs: &[Candidate], limits: Limits) -> Vec<Action> {
     if blobs.len() < limits.layers_to_compact {
         return vec![Action::Keep; blobs.len()];
     }
+
+    // An unused blob is dropped, and an underused one is rewritten with only its used chunks.
     let mut actions = Vec::new();
     let mut small = Vec::new();
     for (index, blob) in blobs.iter().enumerate() {
@@ -98,6 +100,9 @@ fn plan(blobs: &[Candidate], limits: Limits) -> Vec<Action> {
             small.push((kind, size, index));
         }
     }
+
+    // Small blobs of one kind are merged, smallest first. `open` is the group being filled: its kind, its first blob
+    // and its size.
     small.sort_unstable();
     let mut open: Option<((u32, u32), usize, u64)> = None;
     for (kind, _, index) in small {
@@ -128,7 +133,8 @@ pub struct Request<'r, B = Config> {
     pub limits: Limits,
 }
 
-/// Compacts an image. Returns `None` if there is nothing to do.
+/// Drops an image's unused blobs, rewrites underused ones and merges small ones. Returns `None` if there is nothing to
+/// do.
 ///
 /// # Errors
 ///
@@ -147,6 +153,7 @@ pub fn compact(
         .map(|blob| &blob.id)
         .collect();
 
+    // Each blob is judged by the chunks that files still refer to.
     let mut used = HashSet::new();
     rewriter.each_chunk(|chunk| {
         used.insert(chunk);
@@ -177,6 +184,7 @@ pub fn compact(
     let version = rewriter.recipe.version;
     let mut contents = Contents::open(image, request.backend)?;
     let mut blobs: Vec<(BlobInfo, Vec<Chunk>)> = Vec::new();
+    // `moves` maps each chunk to its new place. A kept blob needs it too, because its number may change.
     let mut moves: HashMap<ChunkRef, ChunkRef> = HashMap::new();
     for (index, info) in infos.iter().enumerate() {
         let to = u16::try_from(blobs.len()).context("too many blobs")?;
@@ -187,13 +195,7 @@ pub fn compact(
                         blob: u16::try_from(index)?,
                         chunk: chunk.index,
                     };
-                    moves.insert(
-                        from,
-                        ChunkRef {
-                            blob: to,
-                            chunk: chunk.index,
-                        },
-                    );
+                    moves.insert(from, ChunkRef { blob: to, ..from });
                 }
                 blobs.push((info.clone(), chunks[index].clone()));
                 continue;
@@ -224,13 +226,8 @@ pub fn compact(
                 blob,
                 chunk: chunk.index,
             };
-            moves.insert(
-                from,
-                ChunkRef {
-                    blob: to,
-                    chunk: copy.copy_chunk(from)?,
-                },
-            );
+            let chunk = copy.copy_chunk(from)?;
+            moves.insert(from, ChunkRef { blob: to, chunk });
         }
         blobs.push(copy.finish()?);
     }

@@ -125,7 +125,8 @@ struct Packed<W> {
     chunks: Vec<Chunk>,
 }
 
-/// Builds an image.
+/// Builds an image from one source: packs its data into a blob, lays its tree over the parent's, and writes the
+/// bootstrap.
 pub fn create(request: &Request) -> anyhow::Result<Report> {
     let start = Instant::now();
     let mut trace = Trace::default();
@@ -152,6 +153,7 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
         _ => (None, request),
     };
 
+    // The chunks of the parent and of the chunk dictionary are referenced, and not stored again.
     let parent = match (&request.parent, &below) {
         (Some(path), Some(image)) => Some(parent(path, image, &mut dictionary, request.recipe)?),
         _ => None,
@@ -212,6 +214,7 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
     drop(tree);
     trace.took("dump_bootstrap", writing.elapsed());
 
+    // The blob is finished after the bootstrap, which it may contain.
     let mut ids: Vec<BlobId> = blobs.iter().map(|blob| blob.info.id.clone()).collect();
     if let Some(sealed) = sealed {
         let len = boot.len();
@@ -384,6 +387,7 @@ fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool,
     match request.source {
         Source::Reference => {
             let indexed = reference::read(open()?, Rules::Alone, chunk_size).with_context(context)?;
+            // The data stays in the original layer, so `out` gets only metadata.
             let mut sealed = Sealed::reference(out, request.form(), indexed.reference).context("writing the blob")?;
             let info = sealed.info().cloned();
             let chunks = sealed.take_chunks();

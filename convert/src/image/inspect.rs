@@ -98,6 +98,7 @@ impl Inspector {
         }
     }
 
+    /// Runs one command line of the inspector. A command yields either text or JSON.
     fn execute(&mut self, line: &str) -> anyhow::Result<(String, Value)> {
         let (command, argument) = line.trim().split_once(' ').unwrap_or((line.trim(), ""));
         let argument = argument.trim();
@@ -106,6 +107,7 @@ impl Inspector {
                 .parse::<u64>()
                 .map_err(|_| InspectError::Argument(format!("{command} expects a number, not `{argument}`")))
         };
+
         match command {
             "stats" => Ok((String::new(), json!({ "inodes_count": self.image.inode_count() }))),
             "blobs" => Ok((String::new(), self.blobs())),
@@ -215,6 +217,7 @@ impl Inspector {
         Ok(text)
     }
 
+    /// Runs the inspector's `stat` command, which describes a file's attributes and chunks.
     fn stat(&self, name: &str) -> anyhow::Result<String> {
         if name.is_empty() {
             return Err(InspectError::Argument("stat expects a file name".to_owned()).into());
@@ -225,6 +228,7 @@ impl Inspector {
         let attr = self.image.attr(ino)?;
         let mode = attr.kind.mode() | u32::from(attr.permissions);
         let name = path.file_name().unwrap_or(OsStr::new("/"));
+
         let mut text = format!(
             "\nInode Number:       {}\nName:               {name:?}\nSize:               {}\nParent:             {}\n",
             ino.0, attr.size, parent.0
@@ -246,6 +250,7 @@ impl Inspector {
             attr.mtime, attr.mtime_nsec
         )?;
         writeln!(text, "Blocks:             {}", attr.size.div_ceil(512))?;
+
         if attr.kind == Kind::Symlink {
             writeln!(text, "Symlink:            {:?}", self.image.readlink(ino)?)?;
         }
@@ -265,6 +270,7 @@ impl Inspector {
         Ok(text)
     }
 
+    /// Describes the chunks that are stored at `offset` of any blob, each with the files that use it.
     fn chunk(&self, offset: u64) -> anyhow::Result<String> {
         let mut text = String::new();
         let paths = self.paths()?;

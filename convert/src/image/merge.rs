@@ -295,6 +295,8 @@ impl Request {
         if let Some(id) = id.as_deref() {
             info.id = id.parse()?;
         }
+
+        // For a blob with separate metadata, the given digest and size describe the metadata and not the data.
         if let Some(digest) = self.blob_digests.get(index) {
             if separate {
                 info.meta_digest = digest.parse()?;
@@ -312,6 +314,7 @@ impl Request {
                 info.stored_size = size;
             }
         }
+
         if let Some(digest) = self.toc_digests.get(index) {
             info.toc_digest = digest.parse()?;
         }

@@ -38,7 +38,8 @@ pub struct Request<'r, B = Config> {
     pub output: &'r Path,
 }
 
-/// Optimizes an image. The new blob is the image's last, and is omitted if it would not help.
+/// Copies the chunks of the prefetch files into one new blob, so that a start reads them in sequence, and rewrites the
+/// bootstrap. The new blob is the image's last, and is omitted if it would not help.
 ///
 /// # Errors
 ///
@@ -52,6 +53,7 @@ pub fn optimize(
     if image.flags().has(Flags::TARFS) {
         bail!("cannot optimize a raw tar image: convert it without tar-tarfs");
     }
+
     let mut rewriter = Rewriter::of(&image)?;
     let (mut selected, whole) = select_chunks(&rewriter, request.hot);
     // Chunks that are already in a prefetch blob stay there.
@@ -74,6 +76,7 @@ pub fn optimize(
     if selected.is_empty() {
         tracing::warn!("no blob written: the prefetch files are not in the image, or already optimized");
     } else {
+        // The new blob is encrypted if any of its sources is, and aligned if all of its chunks were.
         let encrypt = selected
             .iter()
             .any(|from| blobs[usize::from(from.blob)].0.cipher.is_some());
@@ -94,6 +97,7 @@ pub fn optimize(
             blobs.push((info, chunks));
         }
     }
+
     // Other files with the same chunks use the new blob too.
     rewriter.remap(|from| Some(moves.get(&from).copied().unwrap_or(from)))?;
     rewriter.prefetch_first(whole);
@@ -104,6 +108,7 @@ pub fn optimize(
             chunks,
         })
         .collect();
+
     let output = BootstrapFile::Named(request.output);
     let path = output.persist(&mut rewriter.write(&output.spool_dir(), &entries)?)?;
     trace.took("optimize", writing.elapsed());

@@ -97,6 +97,7 @@ impl Counts {
             .iter()
             .map(|table| table.all().iter().map(|chunk| (chunk.index, chunk)).collect())
             .collect();
+
         let mut open = vec![Tree::ROOT];
         let mut counted = HashSet::new();
         while let Some(id) = open.pop() {

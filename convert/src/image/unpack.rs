@@ -92,6 +92,7 @@ impl<W: Write> Unpacker<'_, W> {
         Ok(children)
     }
 
+    /// Writes one inode as a tar entry. With `defers_acl`, its default ACL is left out.
     fn entry(&mut self, attr: Attr, path: &Path, defers_acl: bool) -> anyhow::Result<()> {
         let image = &self.contents.image;
         let mut name = path.as_os_str().as_bytes().to_vec();
@@ -109,6 +110,8 @@ impl<W: Write> Unpacker<'_, W> {
                 .collect(),
             ..Header::default()
         };
+
+        // Each further name of an inode becomes a hard link to the first.
         let first = if attr.nlink > 1 && attr.kind != Kind::Directory {
             self.names.get(&attr.ino).cloned()
         } else {
@@ -121,6 +124,7 @@ impl<W: Write> Unpacker<'_, W> {
             header.name = &name;
             return Ok(header.write(&mut self.out)?);
         }
+
         match attr.kind {
             Kind::Directory => {
                 name.push(b'/');
@@ -137,6 +141,7 @@ impl<W: Write> Unpacker<'_, W> {
             }
             Kind::CharDevice | Kind::BlockDevice => {
                 header.kind = if attr.kind == Kind::CharDevice { b'3' } else { b'4' };
+                // This splits Linux's 32-bit device number into major and minor.
                 header.device = (attr.rdev >> 8 & 0xfff, attr.rdev & 0xff | attr.rdev >> 12 & 0xf_ff00);
             }
             Kind::Fifo => header.kind = b'6',
@@ -145,6 +150,7 @@ impl<W: Write> Unpacker<'_, W> {
                 return Ok(());
             }
         }
+
         header.name = &name;
         header.write(&mut self.out)?;
         if attr.kind == Kind::Regular {

@@ -328,12 +328,15 @@ impl LayerBuilder {
         }
     }
 
+    /// Handles the whiteout entry named `base` in `dir`.
     fn whiteout(&mut self, dir: NodeId, base: OsString, entry: &Entry) -> Result<(), EntryError> {
         let opaque = base.as_bytes() == OPAQUE;
         let hidden = OsStr::from_bytes(&base.as_bytes()[WHITEOUT.len()..]).to_owned();
         if !opaque && matches!(hidden.as_bytes(), b"" | b"." | b"..") {
             return Err(EntryError::Whiteout);
         }
+
+        // The lowest layer has nothing below it, so its whiteouts are applied at once and not stored.
         match self.rules {
             Rules::Lowest if opaque => {
                 self.remove_implied(dir);
@@ -362,6 +365,8 @@ impl LayerBuilder {
             }
             Rules::Upper | Rules::Alone => {}
         }
+
+        // The whiteout stays in the tree as an empty file, for the merge to apply.
         let stat = self.stat(entry);
         let kind = NodeKind::Regular {
             size: 0,

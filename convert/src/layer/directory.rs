@@ -190,6 +190,7 @@ struct Scanner {
 }
 
 impl Scanner {
+    /// Adds everything below `path` to the tree, as the children of `dir`.
     fn directory(&mut self, dir: NodeId, path: &Path) -> Result<(), DirectoryError> {
         let read = |path: &Path, source| DirectoryError::Read {
             path: path.to_owned(),
@@ -210,6 +211,8 @@ impl Scanner {
             }
             children.insert(name.into(), id);
         }
+
+        // The opaque attribute of overlayfs becomes OCI's marker file, which the lowest layer does not need.
         let opaque = self
             .tree
             .node(dir)
@@ -232,6 +235,7 @@ impl Scanner {
                 children.insert(OsStr::from_bytes(OPAQUE).into(), self.tree.add(node));
             }
         }
+
         if let NodeKind::Directory(all) = &mut self.tree.node_mut(dir).kind {
             *all = children;
         }
@@ -246,6 +250,7 @@ impl Scanner {
         }
     }
 
+    /// Adds a node for the file at `path`, without its contents. The hard links of a regular file share one node.
     fn entry(&mut self, path: &Path, metadata: &fs::Metadata) -> io::Result<NodeId> {
         let kind = metadata.file_type();
         let is_linked = kind.is_file() && metadata.nlink() > 1;
@@ -253,6 +258,7 @@ impl Scanner {
         if is_linked && let Some(&id) = self.hard_links.get(&key) {
             return Ok(id);
         }
+
         let number = u32::try_from(metadata.rdev() & 0xffff_ffff).expect("32 bits");
         let node = if kind.is_dir() {
             NodeKind::Directory(BTreeMap::new())
@@ -272,6 +278,7 @@ impl Scanner {
                 chunks: ChunkList::new(),
             }
         };
+
         let xattrs = xattrs_of(path)?;
         let id = self.tree.add(Node {
             stat: stat_of(metadata),

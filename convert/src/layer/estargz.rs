@@ -155,6 +155,7 @@ impl Toc {
         if document.version != 1 {
             return Err(EstargzError::Version(document.version));
         }
+
         let mut toc = Self {
             items: Vec::new(),
             split_size: None,
@@ -174,6 +175,7 @@ impl Toc {
             let size = first.size;
             let mut parts = Vec::new();
             let entry = first.entry(number).map_err(entry_error)?;
+            // The entry of a file describes its first chunk, and `chunk` entries follow for the others.
             if entry.kind == EntryKind::Regular && size > 0 {
                 parts.push(first.part(0, size).map_err(entry_error)?);
                 let mut end = parts[0].len;
@@ -363,6 +365,7 @@ impl TocEntry {
             "chunk" => return Err("is a chunk of no file".to_owned()),
             other => return Err(format!("has the unknown type {other:?}")),
         };
+
         let mut xattrs = BTreeMap::new();
         for (name, value) in &self.xattrs {
             let value = value.as_deref().unwrap_or_default();
@@ -377,6 +380,7 @@ impl TocEntry {
                 parse_rfc3339(text).ok_or_else(|| format!("has the time {text:?}, which is not in RFC 3339 format"))?
             }
         };
+
         Ok(Entry {
             path: self.name.clone().into_bytes(),
             kind,
@@ -437,6 +441,7 @@ fn parse_rfc3339(text: &str) -> Option<(i64, u32)> {
     if marks.iter().any(|&(at, mark)| text.get(at..at + 1) != Some(mark)) {
         return None;
     }
+
     let year = number(0, 4)?;
     let month = number(5, 7)?;
     let day = number(8, 10)?;
@@ -446,6 +451,7 @@ fn parse_rfc3339(text: &str) -> Option<(i64, u32)> {
     if !(1..=12).contains(&month) || !(1..=31).contains(&day) || hour > 23 || minute > 59 || second > 60 {
         return None;
     }
+
     let mut rest = text.get(19..)?;
     let mut nanoseconds = 0;
     if let Some(fraction) = rest.strip_prefix('.') {
@@ -453,6 +459,7 @@ fn parse_rfc3339(text: &str) -> Option<(i64, u32)> {
         nanoseconds = format!("{:0<9}", &fraction[..digits.min(9)]).parse().ok()?;
         rest = &fraction[digits..];
     }
+
     let zone = match rest.as_bytes() {
         b"Z" => 0,
         [sign @ (b'+' | b'-'), hours @ ..] if hours.len() == 5 && hours[2] == b':' => {
@@ -462,6 +469,7 @@ fn parse_rfc3339(text: &str) -> Option<(i64, u32)> {
         }
         _ => return None,
     };
+
     // Days since 1970, counted in years that begin in March, so that the leap day is the last.
     let (year, month) = if month > 2 {
         (year, month - 3)

@@ -134,6 +134,8 @@ pub(crate) fn list(
     scan(input, chunk_size, reading, Scanner::steps)
 }
 
+/// Reads a layer once, while `entries` walks its tar. Returns the result of `entries`, the places of the chunks, and
+/// the digest of the uncompressed tar.
 fn scan<'s, R: Read, T>(
     input: R,
     chunk_size: u32,
@@ -147,6 +149,7 @@ fn scan<'s, R: Read, T>(
     if chunk_size > MAX_CHUNK_V2 {
         return Err(ReferenceError::ChunkSize(chunk_size));
     }
+
     let mut input = BufReader::with_capacity(256 << 10, Hashing::new(input));
     let start = input.fill_buf().map_err(|source| TarError::Read { at: 0, source })?;
     let (stream, compressor) = match compression.unwrap_or(LayerCompression::of(start)) {
@@ -163,11 +166,14 @@ fn scan<'s, R: Read, T>(
         }
         LayerCompression::Zstd => return Err(ReferenceError::Zstd),
     };
+
     let mut scanner = Scanner {
         store,
         ..Scanner::new(stream, chunk_size)
     };
     let entries = entries(&mut scanner)?;
+
+    // The readers are unwrapped in turn, and yield the tar's digest, the seek points and the layer's digest.
     let Scanner { archive, chunks, .. } = scanner;
     let (stream, tar) = archive.into_inner().finish();
     let (input, points) = match stream {
@@ -255,7 +261,7 @@ impl<R: Read> Scanner<'_, R> {
         }
     }
 
-    /// Reads all entries. With `hashed`, chunks are hashed and deduplicated.
+    /// Reads the tar into a tree, and cuts its files into chunks. With `hashed`, chunks are hashed and deduplicated.
     fn layer(&mut self, rules: Rules, hashed: bool) -> Result<(Layer, Vec<BodyDigest>), ReferenceError> {
         let mut builder = LayerBuilder::new(rules);
         loop {
@@ -273,6 +279,7 @@ impl<R: Read> Scanner<'_, R> {
             if !self.archive.is_whole() {
                 return Err(ReferenceError::Sparse(name));
             }
+
             let mut left = size;
             while left > 0 {
                 let len = left.min(u64::from(self.chunk_size));
@@ -291,6 +298,7 @@ impl<R: Read> Scanner<'_, R> {
                 ));
             }
         }
+
         self.archive.drain()?;
         Ok((builder.finish()?, std::mem::take(&mut self.bodies)))
     }
@@ -325,6 +333,7 @@ impl<R: Read> Scanner<'_, R> {
         }
     }
 
+    /// Reads the next `len` bytes of the file `body` as one chunk, and returns its index. Equal chunks share an index.
     fn chunk(&mut self, len: u64, body: BodyId) -> Result<ChunkIndex, ReferenceError> {
         let position = self.archive.position();
         let seeks = self.store.is_none();
@@ -339,12 +348,16 @@ impl<R: Read> Scanner<'_, R> {
             Stream::Gzip(indexer) if seeks => indexer.end_chunk(),
             _ => (Codec::Plain, position..position + len),
         };
+
+        // A duplicate still counts towards the digest of its file.
         let digest = Algorithm::Sha256.digest(&plain);
         let folded = &mut self.bodies[body.0];
         *folded = fold(Algorithm::Sha256, *folded, digest);
         if let Some(&index) = self.by_digest.get(&digest) {
             return Ok(index);
         }
+
+        // With a store, the chunk is written there. Otherwise it is referenced where it lies in the layer.
         let (codec, stored) = match &mut self.store {
             Some(store) => store(&plain).map_err(|source| {
                 StreamError::Pack(PackError::Write {

@@ -114,6 +114,7 @@ fn build_files(request: &Request) -> anyhow::Result<(PathBuf, Vec<String>)> {
         bootstrap != blob,
         "--name must not end in .blob, which is the blob's extension"
     );
+
     set_aside(&blob).with_context(|| format!("keeping {}", blob.display()))?;
     let parent = request
         .parent
@@ -123,6 +124,7 @@ fn build_files(request: &Request) -> anyhow::Result<(PathBuf, Vec<String>)> {
     // The new bootstrap may replace either file.
     let below = parent.as_deref().map(open).transpose()?;
     let shared = dictionary.as_deref().map(open).transpose()?;
+
     let report = create::create(&create::Request {
         source: Source::Directory(Whiteouts::Oci),
         path: request.source_dir.clone(),
@@ -139,6 +141,7 @@ fn build_files(request: &Request) -> anyhow::Result<(PathBuf, Vec<String>)> {
     })?;
     report.save(Some(&output_dir.join("output.json")))?;
 
+    // The image's own blob is the one that neither the parent nor the dictionary has.
     let image = open(&bootstrap)?;
     let is_known = |id: &BlobId| {
         below
@@ -208,6 +211,7 @@ fn compare(
         work_dir,
         ..
     } = BuildContext::for_digests(request.recipe, &request.output_dir)?;
+    // The packer writes to a sink, because only the tree and the digests are needed.
     let packer = Packer::new(&pool, recipe, &dictionary, Form::Plain, io::sink())?;
     let order = Order {
         prefetch: &[],
@@ -221,6 +225,8 @@ fn compare(
         recipe.chunk_size,
         packer,
     )?;
+
+    // The expected tree is the directory on top of the parent image, with the directory's own root attributes.
     let (merged, digests) = match parent {
         None => (
             overlay::Merged {
@@ -244,6 +250,8 @@ fn compare(
         }
     };
     let mut expected = Inventory::write(&work_dir, &merged.tree, &merged.contents(&digests))?;
+
+    // Only the new blob is read. The blobs of the parent and the dictionary are assumed to be correct.
     let mut blobs = Vec::new();
     for (number, info) in (0..).zip(image.blobs()) {
         let chunks = Arc::new(image.chunks(number)?);

@@ -66,7 +66,8 @@ pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Ver
     check_with(request, &Stores::default(), progress).await
 }
 
-/// Like [`check`], with object stores.
+/// Verifies each wanted platform of the target, and compares it with the source if there is one. This is [`check`] with
+/// object stores.
 pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress) -> anyhow::Result<Verdict> {
     let (found, index) = fetch::manifests(&request.place, request.target.target(), &request.wanted, true)
         .await
@@ -126,6 +127,7 @@ pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress)
     Ok(verdict)
 }
 
+/// Checks one platform's manifest and bootstrap, and compares its configuration and files with those of `source`.
 async fn check_image(
     request: &Request,
     stores: &Stores,
@@ -149,6 +151,8 @@ async fn check_image(
         None => None,
     };
     let build = BuildContext::for_digests(boot.as_ref().map(Recipe::of).unwrap_or_default(), &request.work_dir)?;
+
+    // Without a source, the plain layers are only read, which shows that they are intact.
     let Some((origin, source)) = source else {
         let (_, inputs) = Input::all(location, image).await?;
         files::of_layers(&build, location, None, &inputs, progress).await?;
@@ -216,6 +220,7 @@ async fn save_documents(
         let result = private::create_dir(path.parent().unwrap_or(dir)).and_then(|()| private::write(&path, bytes));
         result.with_context(|| format!("writing {}", path.display()))
     };
+
     for image in found {
         let bootstrap = fetch::split(image)?.0.last();
         let kind = if bootstrap.is_some() { "nydus" } else { "oci" };

@@ -45,7 +45,7 @@ pub async fn generate(request: &Request, progress: &Progress) -> anyhow::Result<
     generate_in(request, None, progress).await
 }
 
-/// Like [`generate`], with the sources' blobs in `store`, where they stay.
+/// Pushes a dictionary image of the blobs that the sources share, like [`generate`]. Blobs in `store` stay there.
 pub async fn generate_in(request: &Request, store: Option<&Bucket>, progress: &Progress) -> anyhow::Result<String> {
     if request.target.digest().is_some() {
         bail!("the target {} names a digest; name a tag", request.target);

@@ -168,6 +168,7 @@ async fn spool_changes(request: &Request, root: Option<PathBuf>) -> anyhow::Resu
         .context("the thread that reads the container's files failed")?
 }
 
+/// Converts the tar `changes` into a layer on top of `image`, pushes and tags the result, and returns its digest.
 async fn push(
     request: &Request,
     image: FetchedManifest,
@@ -195,6 +196,7 @@ async fn push(
         prefetch: Vec::new(),
         verify: true,
     };
+
     let destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
     let destination = Destination { store, ..destination };
     let build = BuildContext::of(&request).await?;
@@ -207,6 +209,7 @@ async fn push(
         upload_early: false,
         progress,
     };
+
     let converted = conversion.run(image, Some(changes), &mut Metrics::default()).await?;
     destination
         .tag(&converted.descriptor.media_type, &converted.bytes)

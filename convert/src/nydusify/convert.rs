@@ -57,7 +57,8 @@ pub async fn convert(request: &Request, progress: &Progress, metrics: &mut Metri
     convert_with(request, &Options::default(), progress, metrics).await
 }
 
-/// Like [`convert`], with options.
+/// Converts and pushes each wanted platform of the source, tags the result and returns its digest. This is [`convert`]
+/// with options.
 pub async fn convert_with(
     request: &Request,
     options: &Options,

@@ -112,7 +112,7 @@ pub async fn copy_with_referrers(
     Ok(copied.digest)
 }
 
-/// Returns the digest of the source, and what was tagged.
+/// Copies the wanted platforms and tags the result. Returns the digest of the source, and the tagged document.
 async fn copy_image(
     request: &Request,
     store: Option<&Bucket>,
@@ -143,6 +143,8 @@ async fn copy_image(
                 None => image(origin, &destination, found, work_dir, progress).await?,
             }
         }
+
+        // A single manifest is tagged itself. Several get a new index, with their attestations.
         match <[_; 1]>::try_from(found) {
             Ok([FetchedManifest { descriptor, bytes, .. }]) => {
                 name_omissions(index.as_ref(), &kept);
@@ -162,6 +164,7 @@ async fn copy_image(
             }
         }
     };
+
     destination.tag(&media_type, &bytes).await?;
     let digest = Descriptor::of(&media_type, &bytes).digest;
     Ok((
@@ -202,6 +205,7 @@ pub(super) async fn contents(
             }
             continue;
         }
+
         if indexes.len() > fetch::MAX_DEPTH {
             bail!(
                 "the source's image index has more than {} nested indexes, including {}",
@@ -219,6 +223,7 @@ pub(super) async fn contents(
         }
         indexes.push(document);
     }
+
     // A registry accepts an index only after its entries. The caller pushes the root.
     for index in indexes.iter().skip(1).rev() {
         destination.put(&index.digest, &index.media_type, &index.bytes).await?;
@@ -448,6 +453,7 @@ pub(super) async fn layers(
                 "{path} lacks data, which `docker save` omits; make it with `nydusify copy`"
             ));
         }
+
         let copy_blob = async |blob: &Descriptor| {
             let named = || format!("copying {blob}");
             destination.copy_blob(origin, blob, work_dir).await.with_context(named)

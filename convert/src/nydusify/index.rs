@@ -95,6 +95,7 @@ pub async fn index_with(
         ..Publisher::new(image, location, key, progress)?
     };
     let (found, _) = fetch::manifests(location, image.target(), wanted, false).await?;
+
     let mut indexed = Vec::new();
     for found in &found {
         ensure!(
@@ -114,6 +115,7 @@ pub async fn index_with(
             );
             continue;
         }
+
         let scratch = tempfile::tempdir_in(work_dir)
             .with_context(|| format!("writing to the work directory {}", work_dir.display()))?;
         let one = publisher.index(found, &config, scratch.path(), async || Ok(None)).await;
@@ -351,6 +353,8 @@ impl Run<'_> {
         self.scratch.join(layer.to_string())
     }
 
+    /// Indexes each distinct layer of one platform's image, and publishes the signed artifact that lists the indexes,
+    /// the startup files and the profile.
     async fn image(
         &self,
         found: &FetchedManifest,
@@ -370,7 +374,9 @@ impl Run<'_> {
             .buffer_unordered(CONCURRENCY)
             .try_collect()
             .await?;
+        // Layers finish in any order, and sorting makes the result repeatable.
         statements.sort_by_key(|statement| statement.layer);
+
         let merged = self.merge(&found.manifest.layers, diff_ids, &statements).await?;
         let startup = self.startup_files(&subject.digest, merged, earlier).await?;
 
@@ -411,6 +417,7 @@ impl Run<'_> {
         let tag = artifact
             .publish(&bytes, before.as_ref(), self.publisher.tagging)
             .await?;
+
         Ok(Indexed {
             platform,
             tag: tag.unwrap_or_default(),
@@ -426,7 +433,8 @@ impl Run<'_> {
         })
     }
 
-    /// Leaves a layer's index in the registry, and the registry's copy in the scratch directory.
+    /// Builds and pushes a layer's index, unless `earlier` has a usable one signed with this key. Either way, the
+    /// registry's copy is left in the scratch directory.
     async fn layer(&self, layer: &Descriptor, earlier: &Manifest) -> anyhow::Result<Statement> {
         let mut bar = self.progress.layer(&layer.digest, layer.size);
         if let Some(statement) = Statement::verified(earlier, sha256(&layer.digest)?, &[self.key.public()]) {
@@ -438,6 +446,8 @@ impl Run<'_> {
                 Err(error) => tracing::warn!(layer = layer.digest, "its earlier index is built again: {error:#}"),
             }
         }
+
+        // A layer that cannot be indexed as it is gets a second pass, which recompresses its chunks.
         bar.set_status("indexing");
         self.has_built.store(true, Ordering::Relaxed);
         let mut built = self.build(layer, false, &bar).await;
@@ -447,6 +457,7 @@ impl Run<'_> {
             built = self.build(layer, true, &bar).await;
         }
         let (statement, chunks) = built?;
+
         bar.set_status("pushing");
         let index = File::open(self.path(statement.layer)).context("reading the work directory")?;
         for (blob, file) in [(statement.index, index)]
@@ -457,6 +468,8 @@ impl Run<'_> {
                 .push(&descriptor(blob).digest, blob.size, &Arc::new(file))
                 .await?;
         }
+
+        // What the registry has stored is checked before the statement is returned for signing.
         self.read_back(&statement).await.context(READING_BACK)?;
         if let Some(chunks) = statement.chunks {
             bar.set_status("reading back");

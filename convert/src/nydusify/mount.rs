@@ -49,7 +49,8 @@ pub async fn mount(request: &Request, shutdown: impl Future<Output = ()>) -> any
     mount_from(request, None, shutdown).await
 }
 
-/// Like [`mount`], with the blobs in `store`.
+/// Mounts an image with a child nydusd until `shutdown`, like [`mount`]. `store` has the blobs, if the registry does
+/// not.
 pub async fn mount_from(
     request: &Request,
     store: Option<&Bucket>,
@@ -66,6 +67,8 @@ pub async fn mount_from(
     let bytes = readback::bootstrap_bytes(&request.place, bootstrap)
         .await
         .context("the bootstrap cannot be read")?;
+
+    // nydusd reads its bootstrap and configuration from files, which are private because of the credentials.
     let boot = request.work_dir.join("image.boot");
     let config = request.work_dir.join("nydusd.json");
     let backend = match store {
@@ -100,6 +103,7 @@ pub async fn mount_from(
         }
         () = shutdown => {}
     }
+
     if let Some(pid) = nydusd.id().and_then(|pid| i32::try_from(pid).ok()) {
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGTERM)
             .context("ending nydusd")?;

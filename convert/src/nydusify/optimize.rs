@@ -72,7 +72,8 @@ pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<
     optimize_in(request, None, progress).await
 }
 
-/// Like [`optimize()`], with the source's blobs in `store`, which receives the new one.
+/// Pushes a copy of an image with its prefetch files gathered in a new blob, like [`optimize()`]. If there is a
+/// `store`, it has the source's blobs and receives the new one.
 pub async fn optimize_in(request: &Request, store: Option<&Bucket>, progress: &Progress) -> anyhow::Result<String> {
     let files = PrefetchFile::list(&request.list).context("reading the prefetch files")?;
     let Location::Repository { client, name } = &request.origin else {
@@ -91,6 +92,7 @@ pub async fn optimize_in(request: &Request, store: Option<&Bucket>, progress: &P
         .position(|(name, _)| name == BOOTSTRAP)
         .map(|at| members.remove(at).1);
     let boot = boot.with_context(|| format!("the bootstrap layer holds no {BOOTSTRAP}"))?;
+
     let backend = match store {
         Some(bucket) => bucket.backend().clone(),
         None => Backend::from_parts(
@@ -110,6 +112,7 @@ pub async fn optimize_in(request: &Request, store: Option<&Bucket>, progress: &P
         }),
         ..destination
     };
+    // The target keeps all layers but the last, which is the bootstrap, and gains the new blob.
     let mut layers = found.manifest.layers[..found.manifest.layers.len() - 1].to_vec();
     if store.is_none() {
         copy::layers(&request.origin, &destination, &layers, &request.work_dir, progress).await?;
@@ -119,6 +122,7 @@ pub async fn optimize_in(request: &Request, store: Option<&Bucket>, progress: &P
     destination.end_data(&blob, &file, None).await?;
     layers.push(blob);
 
+    // The new bootstrap layer keeps the other members of the old one.
     members.insert(0, (BOOTSTRAP.to_owned(), bootstrap.clone()));
     members.retain(|(name, _)| name != LIST);
     if info.table.is_some() {
@@ -133,6 +137,7 @@ pub async fn optimize_in(request: &Request, store: Option<&Bucket>, progress: &P
     let bundle = bundle
         .await
         .context("the task that packs the bootstrap layer failed")??;
+
     let version = Recipe::of(&Bootstrap::open(&bootstrap[..])?).version;
     let mut config = fetch::config(&request.origin, &found.manifest.config).await?;
     let docker = found.manifest.media_type == names::DOCKER_MANIFEST;
@@ -148,6 +153,7 @@ pub async fn optimize_in(request: &Request, store: Option<&Bucket>, progress: &P
             .annotations
             .insert(names::ANNOTATION_PREFETCH_BLOB.into(), info.id.to_string());
     }
+
     let kinds = (
         found.manifest.media_type.as_str(),
         found.manifest.config.media_type.as_str(),
@@ -172,6 +178,7 @@ fn build(
         .tempdir_in(work_dir)
         .context("--work-dir")?;
     let output = dir.path().join("bootstrap");
+
     optimize::optimize(
         image,
         &optimize::Request {
@@ -181,6 +188,8 @@ fn build(
             output: &output,
         },
     )?;
+
+    // The new blob, if one was written, follows those that the image had.
     let bootstrap = std::fs::read(&output).context("reading the bootstrap back")?;
     let built = Bootstrap::open(&bootstrap[..]).context("reading the bootstrap back")?;
     let Some(info) = built.blobs().get(before).cloned() else {

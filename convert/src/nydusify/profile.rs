@@ -83,6 +83,7 @@ pub async fn attach(request: &Request, progress: &Progress) -> anyhow::Result<At
     let (found, image_index) = select(request, &request.location, document.clone()).await?;
     let scratch = scratch_in(&request.work_dir)?;
     let config = fetch::config(&request.location, &found.manifest.config).await?;
+
     let mut extent = (0, 0);
     let mut make = async || {
         let image = crate::image::open(&scratch.path().join(BOOTSTRAP))?;
@@ -90,6 +91,8 @@ pub async fn attach(request: &Request, progress: &Progress) -> anyhow::Result<At
         extent = (run.len(), stored_bytes(&image, &run)?);
         anyhow::Ok(profile::encode(&[run]))
     };
+
+    // A Nydus image is rewritten to hold its profile. An unconverted image gets it in the artifact with its indexes.
     let mut unindexed = Vec::new();
     let digest = if fetch::is_nydus(&found) {
         let tag = request.tag.as_deref().or(request.image.tag());
@@ -111,6 +114,7 @@ pub async fn attach(request: &Request, progress: &Progress) -> anyhow::Result<At
             .await?;
         document.digest.clone()
     };
+
     Ok(Attached {
         digest,
         chunks: extent.0,

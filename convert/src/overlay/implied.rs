@@ -19,6 +19,7 @@ pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Resu
     if layer.implied.is_empty() {
         return Ok(());
     }
+
     let mut dirs = Vec::new();
     collect(layer, (Tree::ROOT, Tree::ROOT), &mut Parts::new(), &mut dirs);
     // The state of directories before the layer listed them.
@@ -42,6 +43,8 @@ pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Resu
             (_, above) => above.map(implied_dir),
         };
 
+        // A directory that the layer never lists takes all attributes. One that it lists later only gains extended
+        // attributes.
         let default_acl = |node: &Node| node.xattrs.get(OsStr::new(acl::DEFAULT)).cloned();
         let default = match created {
             Some(created) => {

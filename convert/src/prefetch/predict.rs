@@ -204,6 +204,8 @@ impl Walk<'_> {
         self.push(references);
     }
 
+    /// Returns what a file needs when it runs: the libraries of an ELF file, or a script's interpreter and its imports
+    /// or commands.
     fn references(&mut self, invoked: &Path, real: &Path, id: NodeId, size: u64) -> Vec<Reference> {
         let interpreter = self.python(invoked, real);
         let Some(head) = self.files.contents.read(id, 0..size.min(64)) else {
@@ -213,6 +215,7 @@ impl Walk<'_> {
         if head.starts_with(elf::MAGIC) {
             return [self.linked(real, id), interpreter].concat();
         }
+
         let extension = real
             .extension()
             .and_then(|extension| extension.to_str())
@@ -224,6 +227,8 @@ impl Walk<'_> {
         let Some(text) = self.files.contents.read(id, 0..size) else {
             return Vec::new();
         };
+
+        // The extension tells the language, or else the last program of the `#!` line does.
         let interpreter = if is_script {
             shell::interpreter(&text)
         } else {

@@ -88,6 +88,7 @@ pub(crate) fn inherit(
             read.entry(without_versions(&file.path)).or_default().push(file);
         }
     })?;
+
     let mut chunks = Vec::new();
     let mut candidates = HashMap::<Vec<u8>, Vec<File>>::new();
     profile::visit_files(image, |file| {
@@ -97,6 +98,8 @@ pub(crate) fn inherit(
             candidates.entry(pattern).or_default().push(file);
         }
     })?;
+
+    // A chunk that is gone passes its rank to its counterparts in the file's successor.
     let kept: HashSet<ChunkKey> = chunks.iter().map(|(_, key)| *key).collect();
     for (pattern, candidates) in &candidates {
         let by_path: HashMap<&Path, &File> = candidates.iter().map(|file| (&*file.path, file)).collect();

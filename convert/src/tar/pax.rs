@@ -55,10 +55,12 @@ impl Records {
         Ok(records)
     }
 
+    /// Parses one pax record into its field. Unknown keys are ignored.
     fn take(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
         if key.is_empty() || key.contains(&0) {
             return Err("a pax record with an unusable key".to_owned());
         }
+
         let bad = || {
             format!(
                 "pax record `{}` has the value `{}`",
@@ -74,6 +76,7 @@ impl Records {
                 Ok(value.to_vec())
             }
         };
+
         if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {
             self.xattrs.insert(name.to_vec(), value.to_vec());
             return Ok(());

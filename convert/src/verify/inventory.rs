@@ -112,6 +112,7 @@ struct InventoryWriter<'t, W> {
 }
 
 impl<W: Write> InventoryWriter<'_, W> {
+    /// Writes the record of a node, and then those of everything below it, depth-first.
     fn entry(&mut self, name: &[u8], id: NodeId) -> io::Result<()> {
         let node = self.tree.node(id);
         let stat = &node.stat;
@@ -145,11 +146,14 @@ impl<W: Write> InventoryWriter<'_, W> {
                 .collect(),
             what,
         };
+
+        // Each record is preceded by its length.
         self.record.clear();
         self.record = postcard::to_extend(&entry, std::mem::take(&mut self.record)).map_err(io::Error::other)?;
         let len = u32::try_from(self.record.len()).map_err(io::Error::other)?;
         self.out.write_all(&len.to_le_bytes())?;
         self.out.write_all(&self.record)?;
+
         for (name, &child) in self.tree.children(id).into_iter().flatten() {
             self.entry(name.as_bytes(), child)?;
         }

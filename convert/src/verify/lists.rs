@@ -39,7 +39,7 @@ struct Comparison<'c> {
 }
 
 impl Comparison<'_> {
-    /// Compares the next entries, given their number in the image and in the source.
+    /// Compares the entries of one directory in both lists. `counts` has their number in the image and in the source.
     fn directory(&mut self, counts: (u64, u64), path: &mut Vec<u8>) -> Result<(), VerifyError> {
         for number in 0..counts.0.max(counts.1) {
             let found = (number < counts.0)
@@ -60,6 +60,8 @@ impl Comparison<'_> {
                 .map(Record::entry)
                 .transpose()
                 .map_err(VerifyError::Inventory)?;
+
+            // Both lists are sorted, so of two different names the smaller is missing from the other list.
             match (found, wanted) {
                 (Some(found), Some(wanted)) if found.name == wanted.name => self.entry(&found, &wanted, path)?,
                 (Some(found), wanted) if wanted.as_ref().is_none_or(|wanted| found.name < wanted.name) => {

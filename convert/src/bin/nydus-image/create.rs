@@ -171,6 +171,7 @@ fn reject_unsupported<'f>(flags: impl IntoIterator<Item = (&'f str, bool)>) -> a
     }
 }
 
+/// Derives the format and chunk settings from the flags, and rejects combinations that cannot be built.
 fn recipe(flags: &Create, source: Source) -> anyhow::Result<Recipe> {
     let chunk_size: ChunkSize = flags.chunk_size.as_deref().map_or(Ok(ChunkSize::DEFAULT), str::parse)?;
     let batch_size: BatchSize = flags.batch_size.parse()?;
@@ -195,6 +196,7 @@ fn recipe(flags: &Create, source: Source) -> anyhow::Result<Recipe> {
         encrypt: flags.encrypt,
         ..Recipe::default()
     };
+
     if flags.blob_cache_dir.is_some() {
         recipe.compressor = Compressor::None;
     }

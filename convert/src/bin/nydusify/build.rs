@@ -57,6 +57,7 @@ pub(crate) struct Build {
     nydus_image: Option<PathBuf>,
 }
 
+/// Runs `nydusify build`, which makes an image of a directory and optionally uploads it.
 pub(crate) async fn run(flags: &Build, progress: &Progress) -> anyhow::Result<()> {
     let from_environment = || {
         ["BOOTSTRAP", "IMAGE_NAME"]
@@ -100,6 +101,7 @@ pub(crate) async fn run(flags: &Build, progress: &Progress) -> anyhow::Result<()
     if !flags.backend_push && flags.backend.settings()?.is_some() {
         tracing::warn!("nothing is uploaded without --backend-push");
     }
+
     let built = build::build(&request, progress).await;
     let bootstrap = built.with_context(|| format!("building an image of {}", flags.source_dir.display()))?;
     tracing::info!(bootstrap, "built");

@@ -38,6 +38,7 @@ pub(crate) struct Check {
     target_backend: TargetBackend,
 }
 
+/// Runs `nydusify check`, which verifies an image and compares it with its source if one is given.
 pub(crate) async fn run(flags: &Check, progress: &Progress) -> anyhow::Result<()> {
     let stores = Stores {
         source: flags.source_backend.bucket()?,
@@ -59,6 +60,7 @@ pub(crate) async fn run(flags: &Check, progress: &Progress) -> anyhow::Result<()
         wanted: flags.platform.wanted(),
         work_dir: work_dir.path.clone(),
     };
+
     let checked = check::check_with(&request, &stores, progress).await;
     let endpoints: Vec<&Endpoint> = [Some(&target), source.as_ref()].into_iter().flatten().collect();
     match checked

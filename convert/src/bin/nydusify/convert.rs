@@ -226,6 +226,7 @@ impl IgnoredFlags {
     }
 }
 
+/// Runs `nydusify convert` in either direction, and saves its metrics if a report is wanted.
 pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<()> {
     let store = flags.backend.bucket()?.map(|bucket| Store {
         bucket,
@@ -350,6 +351,7 @@ impl Convert {
         };
         let chunk_size = self.fs_chunk_size.bytes();
         let batch_size = self.batch_size.bytes();
+
         let conflicts = [
             (self.oci_ref && version == Version::V5, "--oci-ref needs --fs-version 6"),
             (
@@ -372,6 +374,7 @@ impl Convert {
         if let Some((_, why)) = conflicts.into_iter().find(|(is_set, _)| *is_set) {
             bail!("{why}");
         }
+
         let (compressor, algorithm) = match self.oci_ref {
             // The original layers determine these.
             true => (Compressor::Gzip, Algorithm::Sha256),

@@ -96,6 +96,7 @@ impl Endpoint {
         }
     }
 
+    /// Creates the registry client for this endpoint, with the user's credential and a way to renew it.
     async fn repository(&self) -> anyhow::Result<Location> {
         let credential = account(self.name.registry()).await;
         let options = ClientOptions {
@@ -115,6 +116,7 @@ impl Endpoint {
         };
         let client = Client::for_reference(&self.name, options)
             .with_context(|| format!("creating the client for {}", self.name.registry()))?;
+
         let name = self.name.clone();
         // Docker Hub's login is not stored under the name of its host.
         client.renew_with(move |host| {
@@ -158,9 +160,12 @@ impl Endpoint {
                 "to trust {host}, name a folder with its CA as ca.crt with --cert-dir"
             ));
         }
+
         if !matches!(error.status()?.as_u16(), 401 | 403) {
             return None;
         }
+
+        // A refusal by another host gets no hint. This registry's challenge may name the scope that is needed.
         let mut scope = String::new();
         if let RegistryError::Refused(refusal) = &error {
             if !refusal.url.contains(&format!("://{}/", self.name.host())) {
@@ -178,6 +183,7 @@ impl Endpoint {
                 .map(|scope| format!(" with the scope `{scope}`"))
                 .unwrap_or_default();
         }
+
         let host = self.name.registry();
         if let Some(reason) = lock(&FAILED_LOOKUPS).get(host) {
             return Some(format!("{reason}; repair that, or run `docker login {host}`"));

@@ -206,6 +206,7 @@ fn shutdown() -> anyhow::Result<impl Future<Output = ()>> {
     })
 }
 
+/// Starts logging to the log file, or else to the terminal through `progress`.
 fn log_to(cli: &Cli, progress: &Progress) -> anyhow::Result<()> {
     let level = if cli.debug {
         "debug".to_owned()
@@ -218,6 +219,7 @@ fn log_to(cli: &Cli, progress: &Progress) -> anyhow::Result<()> {
         level => level,
     };
     let known = ["trace", "debug", "info", "warn", "error"].contains(&level);
+
     let filter = tracing_subscriber::EnvFilter::new(if known { level } else { "info" });
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_target(false);
     match &cli.log_file {
@@ -238,6 +240,8 @@ fn log_to(cli: &Cli, progress: &Progress) -> anyhow::Result<()> {
                 .init();
         }
     }
+
+    // This warning has to wait until the logger exists.
     if !known {
         tracing::warn!(level, "unknown log level, using info");
     }

@@ -210,6 +210,7 @@ async fn index_other_platforms(
     Ok(())
 }
 
+/// Runs `nydusify profile`, which attaches a startup profile to an image and indexes its other platforms.
 pub(crate) async fn run(flags: &Profile, progress: &Progress) -> anyhow::Result<()> {
     let image = &flags.image;
     let endpoint = flags.endpoint(image);
@@ -231,6 +232,7 @@ pub(crate) async fn run(flags: &Profile, progress: &Progress) -> anyhow::Result<
         source,
         work_dir: work_dir.path.clone(),
     };
+
     let attaching = async {
         let attached = profile::attach(&request, progress).await?;
         let indexed = index_other_platforms(flags, &request, &attached.unindexed, progress).await;
@@ -242,6 +244,7 @@ pub(crate) async fn run(flags: &Profile, progress: &Progress) -> anyhow::Result<
         attached = Box::pin(attaching) => attached,
         () = interrupted => Err(anyhow!("interrupted; run the command again")),
     };
+
     let attached = attached.map_err(|error| with_auth_hint(error, &[&endpoint]));
     let Attached {
         digest, chunks, bytes, ..

@@ -39,12 +39,14 @@ pub fn check(
         algorithm,
         digests: Vec::new(),
     };
+
     let mut trees = Vec::new();
     let mut diff_ids = Vec::new();
     for (digest, size) in layers {
         let rules = if trees.is_empty() { Rules::Lowest } else { Rules::Upper };
         let mut stored = Hashing::new(input.by_ref().take(*size));
         let parsed = comparison.read_layer(&mut stored, rules);
+        // The digest is checked before a parse error counts, because a damaged transfer proves nothing.
         io::copy(&mut stored, &mut io::sink()).context("reading a layer")?;
         ensure!(stored.digest() == *digest, "sha256:{digest} has arrived damaged");
         let (tree, diff_id) = match parsed {
@@ -59,6 +61,7 @@ pub fn check(
         trees.push(tree);
         diff_ids.push(diff_id);
     }
+
     let chain = |below, diff_id| Algorithm::Sha256.digest(format!("sha256:{below} sha256:{diff_id}").as_bytes());
     if diff_ids.into_iter().reduce(chain) != Some(chain_id) {
         return Ok(Some("its tar has another digest".to_owned()));

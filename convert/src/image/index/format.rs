@@ -104,6 +104,7 @@ impl Index {
         Ok(index)
     }
 
+    /// Reads a layer and builds its index: the tar's entries, the place of each chunk, and the seek points of gzip.
     /// If `reading` stores the chunks, the caller has to set their holder.
     pub(super) fn of_any_layer(layer: impl Read, reading: Reading<'_>) -> anyhow::Result<Self> {
         let spacing = reading.spacing;
@@ -127,6 +128,8 @@ impl Index {
                 offset,
             });
         }
+
+        // A read decompresses from a seek point, so a layer whose points lie too far apart is refused.
         for point in reference.points {
             let Container::Point(point) = Arc::unwrap_or_clone(point) else {
                 bail!("a chunk has no seek point")
@@ -156,6 +159,7 @@ impl Index {
                 window,
             });
         }
+
         let layer = reference.id.as_str().parse::<Digest>()?.0;
         let size = reference.stored_size;
         let holder = (reference.compressor != Compressor::Gzip).then_some(Holder { digest: layer, size });

@@ -59,7 +59,7 @@ pub(super) struct Upper {
     pub(super) userxattr: bool,
 }
 
-/// Writes the tar. `root` is the container's root directory, if it runs.
+/// Writes a container's changes as a layer's tar. `root` is the container's root directory, if it runs.
 pub(super) fn write(
     upper: &Upper,
     root: Option<&Path>,
@@ -76,6 +76,8 @@ pub(super) fn write(
     }
     included.sort_unstable();
     included.dedup_by(|inner, outer| inner.starts_with(outer));
+
+    // The first walk covers the upper directory of the overlay, except for the paths that a rule names.
     let overlay = Some(if upper.userxattr {
         "user.overlay."
     } else {
@@ -91,6 +93,8 @@ pub(super) fn write(
     };
     let dir = File::open(&upper.dir).with_context(|| format!("opening {}", upper.dir.display()))?;
     walk.children(&dir, Path::new("/"))?;
+
+    // Included paths are taken whole from the running container.
     walk.overlay = None;
     walk.skipped = excluded;
     for path in included {
@@ -98,6 +102,7 @@ pub(super) fn write(
         walk.whole(root, path)
             .with_context(|| format!("--with-path {}", path.display()))?;
     }
+
     for path in walk.unmatched {
         tracing::warn!(
             "--with-path '!{}' leaves nothing out: no file to commit has this path",
@@ -229,6 +234,7 @@ impl<W: Write> Walk<'_, W> {
                 .collect(),
             ..Header::default()
         };
+
         let kind = metadata.file_type();
         let key = (metadata.dev(), metadata.ino());
         let target;
@@ -250,6 +256,7 @@ impl<W: Write> Walk<'_, W> {
             header.kind = if kind.is_char_device() { b'3' } else { b'4' };
             header.device = (major(metadata.rdev()).try_into()?, minor(metadata.rdev()).try_into()?);
         }
+
         header.write(self.out).context(WRITING)?;
         let size = header.size;
         if size > 0 {
@@ -262,6 +269,8 @@ impl<W: Write> Walk<'_, W> {
             );
             write::pad(self.out, size).context(WRITING)?;
         }
+
+        // Later names of this inode become hard links to this one.
         if metadata.nlink() > 1 && !kind.is_dir() {
             self.links.entry(key).or_insert_with(|| path.to_owned());
         }

@@ -98,6 +98,7 @@ pub(crate) fn merge(
         }));
     }
 
+    // The dictionary's blobs are numbered after those of the layers.
     for known in dictionary.blobs() {
         blob_of.push(u16::try_from(blob_of.len()).context("an image has at most 65,535 blobs")?);
         blobs.push(Some(ImageBlob {
@@ -107,6 +108,7 @@ pub(crate) fn merge(
         }));
     }
 
+    // The image lists only the blobs that the merged tree still refers to.
     let mut merged = overlay::merge(layers)?;
     let order = bootstrap::number_blobs(&mut merged.tree, &blob_of, &[]);
     let mut used = Vec::new();
@@ -142,6 +144,7 @@ pub(crate) fn merge(
         ..Style::default()
     };
     let mut boot = bootstrap::write(work_dir, &merged.tree, &entries, recipe, prefetch, style)?;
+    // Verification needs the list of expected files, which goes to disk so that the tree can be freed.
     let source = match verify {
         true => Some(
             Inventory::write(work_dir, &merged.tree, &merged.contents(&bodies))

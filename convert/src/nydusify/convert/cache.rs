@@ -92,6 +92,8 @@ impl<'c> Cache<'c> {
         else {
             bail!("a build cache needs a registry")
         };
+
+        // This yields no records for a cache that does not exist yet, and `None` for an image that is no cache.
         let read = async {
             let exists = async || Ok(client.has_manifest(repository, name.target()).await?);
             if with_retry("looking for the build cache", exists).await?.is_none() {
@@ -114,6 +116,7 @@ impl<'c> Cache<'c> {
                 }
             }
         };
+
         match read.await {
             Ok(Some(records)) => Ok(Some(Self {
                 settings,
@@ -175,6 +178,7 @@ impl<'c> Cache<'c> {
         target: &Destination,
     ) -> Option<ConvertedLayer> {
         let record = self.records.iter().find(|record| record.key == key)?;
+
         let loading = async {
             let blob = Descriptor::blob(&record.digest, record.size);
             if !record.is_in_store {
@@ -195,6 +199,7 @@ impl<'c> Cache<'c> {
             let build = build.clone();
             tokio::task::spawn_blocking(move || load(&record, file, original, &build)).await?
         };
+
         match loading.await {
             Ok(converted) => {
                 lock(&self.used).push(record.clone());
@@ -258,6 +263,8 @@ impl<'c> Cache<'c> {
             .filter(|old| records.iter().all(|new| new.key != old.key));
         let older: Vec<_> = older.take(max_records - own).cloned().collect();
         records.extend(older);
+
+        // The blobs go first, because the cache's manifest refers to them.
         let cache = Destination::new(location.clone(), name.clone(), &target.location);
         let saving = async {
             for record in records[..own].iter().filter(|record| !record.is_in_store) {
@@ -294,6 +301,7 @@ fn load(
         Algorithm::Sha256.digest(&bytes).to_string() == record.bootstrap,
         "digest mismatch: its bootstrap differs"
     );
+
     let image = Bootstrap::open(bytes)?;
     let (layer, bodies) = base::adopt(
         Layer::of_image(&image)?,
@@ -301,6 +309,8 @@ fn load(
         &build.dictionary,
         build.recipe.algorithm,
     )?;
+
+    // The layer's own blob, if it has one, is the one that the dictionary lacks.
     let mut info = None;
     let mut chunks = Arc::new(ChunkTable::default());
     if let Some((number, own)) = (0..)
@@ -321,6 +331,7 @@ fn load(
         }
         info = Some(own.clone());
     }
+
     let digest = record.digest.trim_start_matches("sha256:").parse()?;
     Ok(ConvertedLayer {
         layer,

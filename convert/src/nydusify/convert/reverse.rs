@@ -51,6 +51,7 @@ pub async fn reverse(
     if target.digest().is_some() {
         bail!("the target {target} names a digest; name a tag");
     }
+
     let found = fetch::manifests(origin, source.target(), &request.wanted, true).await;
     let (mut found, index) = found.with_context(|| format!("reading {source}"))?;
     found.retain(fetch::is_nydus);
@@ -61,6 +62,7 @@ pub async fn reverse(
         index.as_ref(),
         &found.iter().map(|found| found.descriptor.clone()).collect::<Vec<_>>(),
     );
+
     let destination = Destination::new(request.destination.clone(), target.clone(), origin);
     let mut manifests = Vec::new();
     let blobs = Blobs::of(origin, store);
@@ -68,6 +70,8 @@ pub async fn reverse(
         fetch::restore_annotations(&mut found);
         manifests.push(image(request, (&blobs, &destination), found, progress, metrics).await?);
     }
+
+    // A single manifest is tagged itself. Several are pushed by digest, and their index is tagged.
     let (media_type, bytes) = match <[_; 1]>::try_from(manifests) {
         Ok([(descriptor, bytes)]) => (descriptor.media_type, bytes),
         Err(several) => {
@@ -87,7 +91,7 @@ pub async fn reverse(
     Ok(Descriptor::of(&media_type, &bytes).digest)
 }
 
-/// Pushes and verifies the layers and the configuration of one platform, and returns its manifest.
+/// Unpacks one platform's Nydus image into a gzip layer, pushes and verifies it, and returns the new manifest.
 async fn image(
     request: &Request,
     (blobs, destination): (&Blobs, &Destination),
@@ -106,6 +110,7 @@ async fn image(
     let mut diff_ids = fetch::diff_ids(&config, source.manifest.layers.len())?;
     let bootstrap = nydus.last().context("the source has no bootstrap")?;
     lost_profile::warn_of_reversed(request, bootstrap).await;
+
     let start = Instant::now();
     let downloaded = Downloaded::new((origin, blobs), bootstrap, work_dir, progress).await?;
     metrics.source_pull_elapsed += nanos(start.elapsed());
@@ -149,6 +154,7 @@ async fn image(
     destination.push_bytes(&config_descriptor.digest, config).await?;
     metrics.target_push_elapsed += nanos(start.elapsed());
 
+    // The pushed layer is read back, and its files are compared with those listed from the source.
     if listed.is_some() {
         let start = Instant::now();
         let location = &destination.location;

@@ -44,6 +44,7 @@ impl Copier<'_> {
                 seen.len() <= MAX_SUBJECTS,
                 "it has more than {MAX_SUBJECTS} manifests and referrers"
             );
+
             if subject.is_index() {
                 let index = fetch::document(&self.destination.location, &subject.digest).await?;
                 open.extend(fetch::parse_index(&index.bytes)?.manifests);
@@ -57,6 +58,8 @@ impl Copier<'_> {
                 let copied = self.copy_referrer(&subject.digest, &referrer).await;
                 open.push(copied.with_context(|| format!("copying the referrer {digest}"))?);
             }
+
+            // cosign attaches by tags that are derived from the subject's digest.
             for tag in COSIGN_SUFFIXES.map(|suffix| format!("{}.{suffix}", subject.digest.replace(':', "-"))) {
                 if let Some(attached) = origin.manifest(&tag).await? {
                     open.push(

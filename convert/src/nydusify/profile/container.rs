@@ -106,7 +106,7 @@ pub(super) struct Running<'c> {
 }
 
 impl Container {
-    /// Starts it on the files in `root`.
+    /// Starts the container with the OCI runtime, on the files in `root` and with the image's `config`.
     pub(super) async fn start(&self, config: &Value, root: &Path, bundle: &Bundle) -> anyhow::Result<Running<'_>> {
         let id = &bundle.id;
         let bundle = &bundle.path;
@@ -128,6 +128,8 @@ impl Container {
             self.runtime.display(),
             String::from_utf8_lossy(&made.stderr)
         );
+
+        // The runtime's default spec is completed with the image's process, mounts and network.
         let path = bundle.join("config.json");
         let mut spec: Value = serde_json::from_str(&input::read_text(&path, input::MAX_CONFIG)?)?;
         spec["process"] = self.process(&config["config"], root)?;
@@ -165,6 +167,7 @@ impl Container {
         })
     }
 
+    /// Builds the `process` section of the runtime spec from the image's configuration and the user's overrides.
     fn process(&self, config: &Value, root: &Path) -> anyhow::Result<Value> {
         let list = |key: &str| config[key].as_array().into_iter().flatten().filter_map(Value::as_str);
         let mut args = Vec::from_iter(self.command.iter().map(String::as_str));
@@ -174,6 +177,8 @@ impl Container {
             args.extend(list("Cmd"));
         }
         ensure!(!args.is_empty(), "it has no command: give one after --");
+
+        // A later variable replaces an earlier one: the defaults come first, then the image's, then the user's.
         let path = format!("PATH={DEFAULT_PATH}");
         let hostname = format!("HOSTNAME={HOSTNAME}");
         let mut env = Vec::<&str>::new();
@@ -188,6 +193,7 @@ impl Container {
                 env.push(variable);
             }
         }
+
         // A container inherits the limit of containerd's unit, while that of a shell is often 1,024.
         let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).context("reading the limit of open files")?;
         let open_files = hard_limit.min(MAX_OPEN_FILES);
@@ -355,6 +361,8 @@ impl Running<'_> {
             io::stderr()
                 .write_all(&part[..length])
                 .context("printing the container's output")?;
+
+            // The text may span two reads, so the end of the earlier output is kept.
             if let Some(text) = awaited {
                 recent.extend(&part[..length]);
                 if recent
@@ -366,6 +374,7 @@ impl Running<'_> {
                 recent.drain(..recent.len().saturating_sub(text.len()));
             }
         }
+
         let status = self.runtime.wait().await.context("waiting for the container")?;
         ensure!(
             status.success(),

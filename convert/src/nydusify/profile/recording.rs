@@ -122,6 +122,7 @@ impl Recording {
         let config = socket.with_file_name("nydusd.json");
         let log = socket.with_file_name("nydusd.log");
         private::write(&config, settings.to_string()).with_context(|| format!("writing {}", config.display()))?;
+
         let mut launch = Launch::new(&self.nydusd, mountpoint);
         launch.image(&directory.join(BOOTSTRAP), &config);
         launch

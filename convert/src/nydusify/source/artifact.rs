@@ -56,6 +56,7 @@ impl Group {
             !manifest.layers.is_empty(),
             "the source is an artifact without layers: push it with its files"
         );
+
         let mut paths = Paths::default();
         let mut parts = Vec::new();
         let mut total = 0_i64;
@@ -80,6 +81,7 @@ impl Group {
             }
             parts.push(part);
         }
+
         let paths = Arc::new(Mutex::new(paths));
         let groups = parts.chunks(parts.len().div_ceil(MAX_BLOBS));
         Ok(groups
@@ -262,6 +264,7 @@ enum Content {
 }
 
 impl Content {
+    /// Decides from its media type and annotations whether an artifact's layer is a tar to unpack or a single file.
     fn of(layer: &Descriptor) -> anyhow::Result<Self> {
         let model = layer.media_type.strip_prefix(MODEL_LAYER_PREFIX);
         let is_tar = match model.and_then(|rest| rest.rsplit('.').next()) {
@@ -279,6 +282,7 @@ impl Content {
         if is_tar {
             return Ok(Self::Tar);
         }
+
         let Some(path) = path_of(layer) else {
             bail!(
                 "it has no path: push it with the annotation {}",
@@ -345,6 +349,7 @@ impl Paths {
             .filter(|name| !matches!(*name, b"" | b"."))
             .collect();
         let is_directory = entry.kind == EntryKind::Directory;
+
         let faults = [
             (path.starts_with('/'), "is absolute"),
             (names.iter().any(|name| *name == b".."), "contains `..`"),
@@ -365,6 +370,9 @@ impl Paths {
         if let Some((_, fault)) = faults.into_iter().find(|(found, _)| *found) {
             bail!("the path {path:?} {fault}: push the file under another, relative path");
         }
+
+        // Each component is keyed by its parent's number and its name. An entry with another number than the new one
+        // was there before.
         let mut parent = 0;
         for (depth, name) in (1..).zip(&names) {
             let is_directory = is_directory || depth < names.len();

@@ -49,6 +49,7 @@ impl Base {
             let Rewriter {
                 tree, recipe, prefetch, ..
             } = Rewriter::of(&image)?;
+
             // In RAFS v6 each blob has its own compressor, and gzip is that of referenced layers.
             let is_referenced = recipe.version == Version::V6 && recipe.compressor == Compressor::Gzip;
             let compressor = if is_referenced {
@@ -61,6 +62,8 @@ impl Base {
                 search: wanted.search,
                 ..recipe
             };
+
+            // The image's chunks become a dictionary, so that further layers can refer to them.
             let mut dictionary = Dictionary::default();
             dictionary.add(&image, recipe)?;
             let implied = BTreeMap::new();
@@ -97,17 +100,17 @@ pub(crate) fn adopt(
     for (blob, info) in (0..).zip(image.blobs()) {
         let number = dictionary.find(info).unwrap_or(0);
         for chunk in image.chunks(blob)?.all() {
-            known.extend(chunk.digest.map(|digest| {
-                (
-                    ChunkRef {
-                        blob,
-                        chunk: chunk.index,
-                    },
-                    (number, digest),
-                )
-            }));
+            if let Some(digest) = chunk.digest {
+                let place = ChunkRef {
+                    blob,
+                    chunk: chunk.index,
+                };
+                known.insert(place, (number, digest));
+            }
         }
     }
+
+    // One pass over the files renumbers their blobs and folds the digests of their chunks.
     let mut digests = Vec::new();
     for id in nodes(&layer.tree) {
         let NodeKind::Regular { chunks, .. } = &mut layer.tree.node_mut(id).kind else {

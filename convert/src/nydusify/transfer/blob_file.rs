@@ -80,6 +80,8 @@ impl BlobFile {
         else {
             return Ok(());
         };
+
+        // The blob is fetched in fixed windows, and adjacent missing ones share a request.
         let mut present = lock(present);
         let missing: Vec<u64> = (range.start / WINDOW..range.end.div_ceil(WINDOW))
             .filter(|it| !present.contains(it))

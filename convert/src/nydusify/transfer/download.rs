@@ -65,6 +65,8 @@ pub(crate) async fn fetch(
             },
             Err(error) => error,
         };
+
+        // Only failures in a row count, because any received byte resets `attempt`.
         attempt += 1;
         if attempt >= MAX_ATTEMPTS || !failure.is_transient() {
             download.fail();
@@ -73,6 +75,7 @@ pub(crate) async fn fetch(
         tracing::warn!(digest = source.digest, at, error = %failure, "download interrupted; resuming");
         tokio::time::sleep(retry_delay(attempt, failure.retry_after())).await;
     }
+
     let found = format!("sha256:{}", hash.finish());
     if found != source.digest {
         bail!("digest mismatch: found {found}; the copy in {location} is corrupt, and has to be pushed again");

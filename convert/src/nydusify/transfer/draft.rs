@@ -37,6 +37,7 @@ impl Draft {
             layers.clear();
         }
         let diff_ids: Vec<String> = layers.iter().map(|layer| layer.digest.clone()).collect();
+
         let media_type = if docker {
             names::DOCKER_LAYER_GZIP
         } else {

@@ -247,6 +247,8 @@ impl PlatformFilter {
         }
     }
 
+    /// Selects the entries of `index` that match the wanted platforms most closely. With `nydus`, Nydus images count
+    /// too.
     pub(crate) fn choose(&self, index: &Index, nydus: bool) -> anyhow::Result<Vec<Descriptor>> {
         let images = || index.manifests.iter().filter(|entry| is_image_entry(entry, nydus));
         let offered = || {

@@ -335,6 +335,8 @@ impl Layout {
             digest: one.digest.clone(),
             generated: None,
         };
+
+        // An archive with a single image needs no matching name.
         match (named.as_slice(), index.manifests.as_slice()) {
             ([one], _) => Ok(root(one)),
             (_, [one]) => Ok(root(one)),
@@ -397,6 +399,7 @@ impl Layout {
             layers.push(serde_json::json!({ "mediaType": media_type, "digest": digest, "size": span.len() }));
             aliases.push((blob_name(&digest), layer.clone()));
         }
+
         let manifest = serde_json::json!({
             "schemaVersion": 2, "mediaType": names::DOCKER_MANIFEST, "layers": layers,
             "config": {"mediaType": names::DOCKER_CONFIG, "digest": config_digest, "size": config.len()},

@@ -425,6 +425,7 @@ impl Destination {
         let (Location::Repository { client, name }, Some(subject)) = (&self.location, &manifest.subject) else {
             return Ok(Referral::Done);
         };
+
         let digest = &descriptor.digest;
         let media_type = &descriptor.media_type;
         let listed = with_retry("pushing a referrer", async || {
@@ -439,6 +440,8 @@ impl Destination {
         {
             return Ok(Referral::Unconfirmed);
         }
+
+        // The registry keeps no list of referrers, so the client adds the manifest to the fallback index.
         let known = with_retry("listing referrers", async || {
             Ok(client.referrers(name, &subject.digest, None).await?)
         })
@@ -448,6 +451,7 @@ impl Destination {
         if index.manifests.iter().any(|entry| entry.digest == descriptor.digest) {
             return Ok(Referral::Done);
         }
+
         descriptor.platform = None;
         descriptor.artifact_type = manifest
             .artifact_type
@@ -455,12 +459,15 @@ impl Destination {
             .or(manifest.config.map(|it| it.media_type));
         descriptor.annotations = manifest.annotations.unwrap_or_default();
         index.media_type = names::OCI_INDEX.to_owned();
+
         // A registry refuses a list with an entry that was deleted.
         for entry in std::mem::take(&mut index.manifests) {
             let found = with_retry("checking a referrer", async || {
                 Ok(client.has_manifest(name, &entry.digest).await?)
             });
-            index.manifests.extend(found.await?.map(|_| entry.clone()));
+            if found.await?.is_some() {
+                index.manifests.push(entry.clone());
+            }
         }
         index.manifests.push(descriptor);
         let index = Bytes::from(serde_json::to_vec(&index).context("writing the list of referrers")?);

@@ -111,6 +111,7 @@ pub(crate) async fn compare(
     let slots = Semaphore::new(concurrency);
     let mut checked = checked;
     let before: Duration = checked.values().map(|checked| checked.cpu).sum();
+
     let blobs = image.blobs().iter().enumerate().map(|(number, info)| {
         let known = checked.remove(&info.id).filter(|known| known.matches(info));
         let image = Arc::clone(&image);
@@ -135,6 +136,7 @@ pub(crate) async fn compare(
         .await?
         .into_iter()
         .unzip();
+
     let shared = Arc::clone(&image);
     let (entries, comparing) = timed(move || verify::compare(&shared, &verified, &mut source, algorithm, mode)).await?;
     Ok((entries?, before + cpu.into_iter().sum::<Duration>() + comparing))
@@ -188,6 +190,8 @@ pub(crate) async fn blob(blobs: &Blobs, info: &BlobInfo, referenced: Arc<ChunkTa
                 cpu,
             });
         };
+
+        // The blob streams to the checker. A transient failure restarts both from the first byte.
         let sending = async {
             let mut stream = location.blob(&digest, None).await?;
             while let Some(bytes) = stream.next().await? {
@@ -201,6 +205,7 @@ pub(crate) async fn blob(blobs: &Blobs, info: &BlobInfo, referenced: Arc<ChunkTa
         let sent = sending.await;
         drop(download);
         let (checked, cpu) = checking.await.context("the verification task failed")??;
+
         match sent {
             Ok(()) => {
                 return Ok(CheckedBlob {

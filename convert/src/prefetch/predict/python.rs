@@ -204,6 +204,7 @@ pub(super) fn imports(text: &[u8], directory: &Path) -> Vec<Reference> {
             from: directory.to_owned(),
         }
     };
+
     let mut references = Vec::new();
     let mut lines = text.lines();
     while let Some(line) = lines.next().filter(|_| references.len() < MAX_REFERENCES) {
@@ -222,6 +223,8 @@ pub(super) fn imports(text: &[u8], directory: &Path) -> Vec<Reference> {
             if !is_name(from) {
                 continue;
             }
+
+            // A list of names in parentheses may continue over several lines.
             let mut names = names.split('#').next().unwrap_or_default().to_owned();
             let mut is_open = names.contains('(') && !names.contains(')');
             while is_open {
@@ -230,6 +233,7 @@ pub(super) fn imports(text: &[u8], directory: &Path) -> Vec<Reference> {
                 is_open = !next.contains(')');
                 names.push_str(next);
             }
+
             references.push(module(from));
             let dot = if from.ends_with('.') { "" } else { "." };
             let names = names

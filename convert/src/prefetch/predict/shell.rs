@@ -77,6 +77,7 @@ pub(super) fn commands(text: &[u8], directory: &Path, container: bool) -> Vec<Re
             Some(left) if references.len() < MAX_REFERENCES => left,
             _ => break,
         };
+
         let words: Vec<String> = command
             .split_whitespace()
             .map(|word| word.trim_matches(['"', '\'']).to_owned())
@@ -129,16 +130,21 @@ pub(super) fn simple_command(words: &[String], directory: &Path, container: bool
     let mut expects_program = true;
     let mut before = "";
     for word in words {
+        // The argument of `sh -c` is a script itself.
         if before == "-c" && container {
             references.extend(commands(word.as_bytes(), directory, true));
             before = word;
             continue;
         }
+
+        // Variables, globs, redirections and leading assignments name no file that is known in advance.
         let is_assignment = word.split_once('=').is_some_and(|(name, _)| !name.contains(['/', '-']));
         if word.is_empty() || word.contains(['$', '*', '<', '>']) || is_assignment && expects_program {
             before = word;
             continue;
         }
+
+        // `python -m` runs a module, or a package's `__main__`.
         if before == "-m" {
             references.push(Reference::Module {
                 name: word.clone(),
