@@ -3,7 +3,7 @@
 # outage -I|-D: begins or ends an outage of the registry and the hub.
 outage() { lab exec cp iptables "$1" INPUT -i br0 -p tcp --dport 5000:5002 -j DROP; }
 # reads_right POD DIR: reads DIR/data past the page cache.
-reads_right() { kubectl exec "$1" -- sh -c "set -o pipefail; dd if=$2/data bs=1M iflag=direct status=none | md5sum | sed s/-/data/ | cmp - $2/sum"; }
+reads_right() { kubectl exec "$1" -- sh -c "dd if=$2/data bs=1M iflag=direct status=none | md5sum | sed s/-/data/ | cmp - $2/sum"; }
 is_complete() { on "$1" 'nydusctl cache ls --raw' | jq -e --arg name "$2" 'any(.images[]; .complete and any(.names[]; contains($name)))'; }
 # Whether kubelet has no room to make on a node. The mirror's cache has to give way by itself.
 has_room() {
