@@ -304,7 +304,7 @@ impl Pins {
             if record.listed + linger < seconds_since_1970() && !record.digests().any(|(blob, _)| store.has(&blob)) {
                 self.ledger
                     .change(record.url.clone(), |record| {
-                        drop(record.take_if(|record| !record.keeps()))
+                        drop(record.take_if(|record| !record.keeps()));
                     })
                     .await?;
             }

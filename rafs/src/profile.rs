@@ -128,7 +128,7 @@ pub fn visit_files(bootstrap: &Bootstrap<Vec<u8>>, mut visit: impl FnMut(File)) 
     let mut keys = HashMap::new();
     for (blob, _) in (0u16..).zip(bootstrap.blobs()) {
         bootstrap.visit_chunks(blob, |chunk| {
-            keys.extend(key(&chunk).map(|key| ((blob, chunk.plain.start), key)))
+            keys.extend(key(&chunk).map(|key| ((blob, chunk.plain.start), key)));
         })?;
     }
     let mut directories = vec![(bootstrap.root(), PathBuf::from("/"))];

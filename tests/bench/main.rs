@@ -7,9 +7,9 @@
 //! [`small_files`], [`models`]), a [`reboot`], [`failover`], [`idle_images`], and the documented [`limits`].
 //!
 //! * `ROUNDS`: repetitions, 5 by default.
-//! *
-//!   `ONLY=starts,updates,rebuilt,six,preheat,plain,signed,bulk,cloud,cold,warm,conversion,swarm,crowds,uneven,sources,small_files,models,many_blobs,reboot,failover,idle,limits`: the parts to run. `large_model` ([`models::large`]) and `inference`
-//!   run only if they are named.
+//! * `ONLY`: the parts to run, with commas between them: starts, updates, rebuilt, six, preheat, plain, signed, bulk,
+//!   cloud, cold, warm, conversion, swarm, crowds, uneven, sources, small_files, models, many_blobs, reboot, failover,
+//!   idle, limits. `large_model` ([`models::large`]) and `inference` run only if they are named.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
 //! * `OTHER_NYDUSD`: a nydusd to compare with in `cold`, `updates` and `rebuilt` and, with `OTHER_SNAPSHOTTER`, in

@@ -137,20 +137,20 @@ fn wrong_type_error_names_key() {
     type Change = fn(&mut Value);
     let cases: [(&str, Change); 13] = [
         ("device.cache.config.work_dir", |d| {
-            d["device"]["cache"]["config"]["work_dir"] = json!(5)
+            d["device"]["cache"]["config"]["work_dir"] = json!(5);
         }),
         ("device.backend.config.dir", |d| {
-            d["device"]["backend"]["config"]["dir"] = json!({})
+            d["device"]["backend"]["config"]["dir"] = json!({});
         }),
         ("device.backend.type", |d| {
-            d["device"]["backend"]["type"] = json!("carrier-pigeon")
+            d["device"]["backend"]["type"] = json!("carrier-pigeon");
         }),
         ("device.backend", |d| {
-            drop(d["device"].as_object_mut().unwrap().remove("backend"))
+            drop(d["device"].as_object_mut().unwrap().remove("backend"));
         }),
         ("mode", |d| d["mode"] = json!("indirect")),
         ("fs_prefetch.threads_count", |d| {
-            d["fs_prefetch"] = json!({"enable": true, "threads_count": 0})
+            d["fs_prefetch"] = json!({"enable": true, "threads_count": 0});
         }),
         ("digest_validate", |d| d["digest_validate"] = json!("yes")),
         ("amplify_io", |d| d["amplify_io"] = json!(-1)),
@@ -158,7 +158,7 @@ fn wrong_type_error_names_key() {
         ("read_deadline", |d| d["read_deadline"] = json!(101)),
         ("fs_prefetch", |d| d["fs_prefetch"] = json!([])),
         ("device.cache.config", |d| {
-            d["device"]["cache"]["config"] = json!(["/cache"])
+            d["device"]["cache"]["config"] = json!(["/cache"]);
         }),
         ("device.backend.config.scheme", |d| {
             d["device"]["backend"] = json!({"type": "registry", "config": {"scheme": "htps"}});

@@ -259,7 +259,7 @@ const DAMAGES: [(&str, Damage); 9] = [
     ("a longer data file", |data, _| {
         open(data)
             .set_len(std::fs::metadata(data).unwrap().len() + 12_345)
-            .unwrap()
+            .unwrap();
     }),
     ("holes", |data, _| {
         for at in 0..8 {
@@ -280,7 +280,7 @@ const DAMAGES: [(&str, Damage); 9] = [
     ("half a map", |_, map| {
         open(map)
             .set_len(std::fs::metadata(map).unwrap().len() / 2 + 7)
-            .unwrap()
+            .unwrap();
     }),
     ("an empty map", |_, map| open(map).set_len(0).unwrap()),
     ("flipped bits in the map", |_, map| {

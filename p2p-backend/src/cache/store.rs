@@ -835,7 +835,7 @@ impl Store {
         let Some(pin) = self.held(&digest) else { return 0 };
         pieces.sort_unstable();
         let freed = pin.evict(&pieces, |gone| {
-            note(gone, gone.iter().map(|piece| pin.length(*piece)).sum())
+            note(gone, gone.iter().map(|piece| pin.length(*piece)).sum());
         });
         tracing::debug!(blob = %digest, pieces = pieces.len(), freed, "evicted");
         self.metrics.evictions.inc_by(pin.is_empty().into());

@@ -280,9 +280,9 @@ impl Joining {
         } else if self.problems.set(Subject::Names, &text) {
             // The name of a node that restarts may be missing for a moment.
             if alone && addresses.is_empty() {
-                tracing::warn!("{text}")
+                tracing::warn!("{text}");
             } else {
-                tracing::info!("{text}")
+                tracing::info!("{text}");
             }
         }
         addresses

@@ -254,6 +254,30 @@ impl ResumeVerifier {
         self.at = 0;
         Err(rejection)
     }
+
+    /// Whether the next bytes differ from what an earlier response has sent.
+    fn contradicts_prefix(&self, bytes: &[u8]) -> bool {
+        let start = self.at;
+        let end = self.at + bytes.len() as u64;
+        let differs = |(length, hash): &Prefix| {
+            let mut until_there = self.hash.clone();
+            until_there.update(&bytes[..(length - start) as usize]);
+            until_there.so_far() != *hash
+        };
+        let has_other_bytes = |(marked, sent): &Prefix| {
+            let mut here = (marked - OFFSET..end).zip(sent).filter(|(at, _)| *at >= start);
+            here.any(|(at, byte)| bytes[(at - start) as usize] != *byte)
+        };
+        self.prefixes
+            .iter()
+            .filter(|(length, _)| (start + 1..=end).contains(length))
+            .any(differs)
+            || self
+                .prefixes
+                .iter()
+                .filter(|(marked, _)| *marked >= OFFSET)
+                .any(has_other_bytes)
+    }
 }
 
 impl Verifier for ResumeVerifier {
@@ -286,30 +310,6 @@ impl Verifier for ResumeVerifier {
             });
         }
         Ok(())
-    }
-
-    /// Whether the next bytes differ from what an earlier response has sent.
-    fn contradicts_prefix(&self, bytes: &[u8]) -> bool {
-        let start = self.at;
-        let end = self.at + bytes.len() as u64;
-        let differs = |(length, hash): &Prefix| {
-            let mut until_there = self.hash.clone();
-            until_there.update(&bytes[..(length - start) as usize]);
-            until_there.so_far() != *hash
-        };
-        let has_other_bytes = |(marked, sent): &Prefix| {
-            let mut here = (marked - OFFSET..end).zip(sent).filter(|(at, _)| *at >= start);
-            here.any(|(at, byte)| bytes[(at - start) as usize] != *byte)
-        };
-        self.prefixes
-            .iter()
-            .filter(|(length, _)| (start + 1..=end).contains(length))
-            .any(differs)
-            || self
-                .prefixes
-                .iter()
-                .filter(|(marked, _)| *marked >= OFFSET)
-                .any(has_other_bytes)
     }
 }
 

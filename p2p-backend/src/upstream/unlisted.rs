@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
 use nydus_host::sync::lock;
-use nydus_registry::hosts::Host;
 use nydus_registry::http::Pools;
 use nydus_registry::registry::{Client, ClientOptions, RegistryError};
 

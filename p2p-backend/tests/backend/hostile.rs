@@ -42,7 +42,7 @@ impl PeerHandler for MaliciousPeer {
         let say = |record: Record| {
             sender
                 .try_send(Ok::<_, BrokenOff>(record.encode()))
-                .expect("there is room")
+                .expect("there is room");
         };
         let size = self.size.load(Ordering::SeqCst);
         if size > 0 && request.unauthorized {

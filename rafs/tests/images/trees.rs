@@ -230,9 +230,9 @@ pub(crate) fn trees() -> impl Strategy<Value = Tree> {
                     let id = tree.add(node(kind));
                     link(&mut tree, dir, name, id);
                     if is_directory {
-                        directories.push(id)
+                        directories.push(id);
                     } else {
-                        others.push(id)
+                        others.push(id);
                     }
                 }
             }

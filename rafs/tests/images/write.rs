@@ -9,9 +9,9 @@ use crate::fixtures::fixtures;
 /// Sorts the extended attributes of every inode, which upstream writes in random hash map order.
 fn sort_xattrs(bootstrap: &mut [u8]) {
     if bootstrap.starts_with(b"SFAR") {
-        sort_xattrs_v5(bootstrap)
+        sort_xattrs_v5(bootstrap);
     } else {
-        sort_xattrs_v6(bootstrap)
+        sort_xattrs_v6(bootstrap);
     }
 }
 

@@ -121,9 +121,9 @@ impl BasicAuthProxy {
     pub fn fail(&self, fault: Option<Fault>) {
         self.inner.state().fault = fault;
         if fault == Some(Fault::Down) {
-            self.throttle.block()
+            self.throttle.block();
         } else {
-            self.throttle.unblock()
+            self.throttle.unblock();
         }
     }
 

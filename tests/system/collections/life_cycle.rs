@@ -22,7 +22,7 @@ fn pinned_data_stays_until_unpinned() -> Result<()> {
     site.hub.push("o/large", &model(2, 6 * MIB));
     (0..6).for_each(|number| {
         site.files
-            .put(&format!("/public/f{number}"), &Content::noise(10 + number, 8 * MIB))
+            .put(&format!("/public/f{number}"), &Content::noise(10 + number, 8 * MIB));
     });
     let [mut node] = site.cluster(["quota = \"24MiB\""])?;
     let fill = |node: &Member, numbers: std::ops::Range<u64>| {

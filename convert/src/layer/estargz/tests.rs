@@ -152,10 +152,10 @@ fn invalid_toc_entries_are_reported() {
             drop(entries[0].as_object_mut().map(|entry| entry.remove("chunkDigest")));
         }),
         ("sha256 digest", "another digest", |entries| {
-            entries[1]["chunkDigest"] = json!("sha512:00")
+            entries[1]["chunkDigest"] = json!("sha512:00");
         }),
         ("in the middle", "an inner offset", |entries| {
-            entries[3]["innerOffset"] = json!(512)
+            entries[3]["innerOffset"] = json!(512);
         }),
         ("where others have", "uneven chunks", |entries| {
             entries[1]["chunkSize"] = json!(2048);
@@ -163,23 +163,23 @@ fn invalid_toc_entries_are_reported() {
         }),
         (", expected", "a gap", |entries| entries[1]["chunkOffset"] = json!(5000)),
         ("chunks of 8192", "a chunk is missing", |entries| {
-            drop(entries.remove(2))
+            drop(entries.remove(2));
         }),
         ("chunk of no file", "a chunk without its file", |entries| {
-            drop(entries.remove(0))
+            drop(entries.remove(0));
         }),
         ("of a layer with", "beyond the end", |entries| {
-            entries[3]["offset"] = json!(1_u64 << 40)
+            entries[3]["offset"] = json!(1_u64 << 40);
         }),
         ("16 MiB", "a huge file", |entries| entries[3]["size"] = json!(u64::MAX)),
         ("unknown type", "another kind", |entries| {
-            entries[3]["type"] = json!("door")
+            entries[3]["type"] = json!("door");
         }),
         ("RFC 3339", "no time", |entries| {
-            entries[3]["modtime"] = json!("yesterday")
+            entries[3]["modtime"] = json!("yesterday");
         }),
         ("base64", "an attribute", |entries| {
-            entries[3]["xattrs"] = json!({"user.a": "?"})
+            entries[3]["xattrs"] = json!({"user.a": "?"});
         }),
     ];
     for (expected, name, damage) in table {

@@ -152,9 +152,9 @@ fn random_evictions_give_no_wrong_byte() {
             wait::until("the quota holds", || allocated(dir.path()) <= sample.len() / 2).unwrap();
             evicted += fixture.dir().history().evicted.get();
             if rng.below(2) == 0 {
-                fixture.end(blobs.into())
+                fixture.end(blobs.into());
             } else {
-                fixture.kill(blobs.into())
+                fixture.kill(blobs.into());
             }
         }
         assert!(evicted > 0);

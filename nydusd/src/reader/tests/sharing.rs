@@ -73,9 +73,9 @@ fn conflicting_records_are_replaced() {
             );
             image.check(&blob, 0..image.len());
             if killed {
-                fixture.kill(vec![blob])
+                fixture.kill(vec![blob]);
             } else {
-                fixture.end(vec![blob])
+                fixture.end(vec![blob]);
             }
         }
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);

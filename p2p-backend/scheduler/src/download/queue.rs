@@ -183,7 +183,7 @@ impl Downloads {
             }
         });
         self.transition(at, |download| {
-            download.priority.urgency.0 = download.urgency().max(urgency)
+            download.priority.urgency.0 = download.urgency().max(urgency);
         });
         self.wake(at.object);
     }

@@ -150,7 +150,7 @@ fn assert_crowd_costs_at_most_two(repository: &str, count: usize, files: &[(Stri
     std::thread::scope(|scope| {
         nodes
             .iter()
-            .for_each(|node| drop(scope.spawn(|| download(url(node, "/hf/hub")))))
+            .for_each(|node| drop(scope.spawn(|| download(url(node, "/hf/hub")))));
     });
     let counted = hub.limit().counted;
     println!("{repository}: {count} nodes send {counted} requests, and one direct download {direct}");

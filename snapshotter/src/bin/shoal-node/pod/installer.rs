@@ -41,7 +41,7 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
     let name = node.to_owned();
     host::enter(move || set_up(&wanted, &name)).await?;
     say!("the node is set up");
-    let mut courier = Courier::default();
+    let courier = Courier::default();
     if settings.snapshotter.is_none() {
         let data_dir = mirror::data_dir(&settings).await?;
         courier.start_witness(data_dir.clone());

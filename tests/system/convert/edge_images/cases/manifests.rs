@@ -160,7 +160,7 @@ fn manifests() -> Vec<Case> {
         }),
         static_case("manifest without its own type", Same, |repo| {
             changed(repo, |manifest| {
-                drop(manifest.as_object_mut().map(|manifest| manifest.remove("mediaType")))
+                drop(manifest.as_object_mut().map(|manifest| manifest.remove("mediaType")));
             });
         }),
         static_case("manifest with unknown fields", Same, |repo| {
@@ -181,7 +181,7 @@ fn manifests() -> Vec<Case> {
         }),
         static_case("manifest without config", Refused("config"), |repo| {
             changed(repo, |manifest| {
-                drop(manifest.as_object_mut().map(|manifest| manifest.remove("config")))
+                drop(manifest.as_object_mut().map(|manifest| manifest.remove("config")));
             });
         }),
         static_case("manifest of an artifact", Refused("not a container image"), |repo| {
@@ -193,12 +193,12 @@ fn manifests() -> Vec<Case> {
         }),
         static_case("config of another type", Same, |repo| {
             changed(repo, |manifest| {
-                manifest["config"]["mediaType"] = "application/vnd.example+json".into()
+                manifest["config"]["mediaType"] = "application/vnd.example+json".into();
             });
         }),
         static_case("config missing", Refused("configuration"), |repo| {
             changed(repo, |manifest| {
-                manifest["config"]["digest"] = format!("sha256:{}", "3".repeat(64)).into()
+                manifest["config"]["digest"] = format!("sha256:{}", "3".repeat(64)).into();
             });
         }),
         static_case("config of another digest", Refused("digest"), |repo| {
@@ -215,7 +215,7 @@ fn manifests() -> Vec<Case> {
         }),
         static_case("layer missing", Refused("404"), |repo| {
             changed(repo, |manifest| {
-                manifest["layers"][0]["digest"] = format!("sha256:{}", "4".repeat(64)).into()
+                manifest["layers"][0]["digest"] = format!("sha256:{}", "4".repeat(64)).into();
             });
         }),
         static_case("layer of no size", Refused("manifest"), |repo| {
@@ -223,12 +223,12 @@ fn manifests() -> Vec<Case> {
         }),
         static_case("layer with a digest of another kind", Refused("sha512"), |repo| {
             changed(repo, |manifest| {
-                manifest["layers"][0]["digest"] = format!("sha512:{}", "5".repeat(128)).into()
+                manifest["layers"][0]["digest"] = format!("sha512:{}", "5".repeat(128)).into();
             });
         }),
         static_case("layer with a digest that is none", Refused("digest"), |repo| {
             changed(repo, |manifest| {
-                manifest["layers"][0]["digest"] = "sha256:../../x".into()
+                manifest["layers"][0]["digest"] = "sha256:../../x".into();
             });
         }),
         static_case("manifest that is a page", Refused("no manifest"), |repo| {
