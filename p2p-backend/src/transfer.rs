@@ -265,6 +265,20 @@ impl Driver {
         self.feed_all(state, []);
     }
 
+    /// Gives up a piece that crawls among many others if its callers have left. Completing all such pieces would keep
+    /// a collapsed link from those who still wait.
+    fn give_up_if_crawling(self: &Arc<Self>, object: Object, piece: u32, got: u64, took: Duration) {
+        if !stragglers::is_crawling(got, took) {
+            return;
+        }
+        let state = self.state();
+        let transfers = state.reads.len() + state.peer_requests.len();
+        drop(state);
+        if transfers > stragglers::FEW_TRANSFERS {
+            self.tell(|scheduler, now| scheduler.give_up_if_unwanted(now, object, piece));
+        }
+    }
+
     fn connecting(self: &Arc<Self>, outgoing: OutgoingId) {
         self.tell(|scheduler, now| scheduler.connecting(now, outgoing));
     }

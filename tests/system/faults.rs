@@ -5,4 +5,5 @@ mod corpora;
 mod corruption;
 mod fault_matrix;
 mod kills;
+mod link_collapse;
 mod outages;

@@ -34,6 +34,9 @@ const SCAN_PATIENCE: Duration = Duration::from_millis(20);
 /// Tries of a read that gets 403 beside prefetch, and the growth of the pause between them.
 const MAX_FORBIDDEN: u32 = 6;
 const FORBIDDEN_PAUSE: Duration = Duration::from_millis(250);
+/// On a collapsed link, the readers of a blob have only so many stored bytes in flight. Side by side they would all
+/// miss their deadline, and the start of another image with them.
+const COLLAPSED_DEMAND: u64 = 1 << 20;
 /// Stored bytes of one request to a source that ignores ranges.
 const WHOLE_BLOB_REQUEST: u64 = 64 << 20;
 /// The least that a round trip is worth. Guesses of this size pay at 200 Mbit/s and 20 ms, because the link idles while
@@ -68,6 +71,8 @@ pub(crate) struct Fetcher {
     /// Plain bytes that were requested for readers.
     filled: AtomicU64,
     filled_code: AtomicU64,
+    /// Has [`COLLAPSED_DEMAND`] permits.
+    demand_turns: Semaphore,
 }
 
 impl Fetcher {
@@ -102,6 +107,7 @@ impl Fetcher {
             fetches_whole: false.into(),
             filled: 0.into(),
             filled_code: 0.into(),
+            demand_turns: Semaphore::new(COLLAPSED_DEMAND as usize),
         }))
     }
 
@@ -198,7 +204,12 @@ impl Fetcher {
         let mut tries = 0;
         loop {
             let delivered = self.queue.delivered();
-            let outcome = self.fetch_from_blob(cached, chunks.clone()).await;
+            let outcome = tokio::select! {
+                biased;
+                outcome = self.fetch_from_blob(cached, chunks.clone()) => outcome,
+                // The read starts over, so that it takes turns with the others.
+                () = self.queue.collapse.notified() => continue,
+            };
             tries += 1;
             if tries == MAX_FORBIDDEN || !outcome.as_ref().is_err_and(is_forbidden) {
                 return outcome;
@@ -343,6 +354,25 @@ impl Fetcher {
         group: Vec<usize>,
         permit: Option<Permit>,
     ) -> Result<(), ReadError> {
+        let Some(class) = permit.as_ref().map(|permit| permit.class) else {
+            return self.request_group(group, None).await;
+        };
+        tokio::select! {
+            done = self.request_group(group.clone(), permit) => return done,
+            () = self.queue.collapsed() => {}
+        }
+
+        // The request was admitted for a much faster link, so its rest queues again in small parts.
+        let cached = self.cached().await?;
+        let stored = |at: &usize| cached.layout.chunk(*at).stored.clone();
+        for part in ranges::group(group, stored, SMALL_REQUEST) {
+            let permit = self.queue.admit(class, cached.span_len(part.iter().copied())).await;
+            Box::pin(self.request_group(part, Some(permit))).await?;
+        }
+        Ok(())
+    }
+
+    async fn request_group(self: &Arc<Self>, group: Vec<usize>, permit: Option<Permit>) -> Result<(), ReadError> {
         let cached = self.cached().await?;
         let priority = mirror_priority(permit.as_ref());
         let class = permit.as_ref().map_or(FetchPriority::Bulk, |permit| permit.class);
@@ -372,13 +402,8 @@ impl Fetcher {
                 None => tokio::time::sleep(TAKEOVER_DELAY).await,
             }
         };
-        let began = tokio::time::Instant::now();
         tokio::select! {
             done = transfers => done.map(drop),
-            // The error makes the caller narrow its window, and ask again.
-            () = self.queue.collapsed(), if permit.as_ref().is_some_and(Permit::is_bulk) => {
-                Err(ReadError::Deadline { blob: self.id().clone(), plain: span, after: began.elapsed() })
-            }
             // Dropping the transfers releases their claims to the reader.
             () = takeover => Ok(()),
             // A mirror may queue a request of low priority indefinitely, and the route has its own timeouts.
@@ -527,6 +552,12 @@ impl Fetcher {
         let priority = mirror_priority(permit);
         let plain = claims.iter().map(|claim| claim.chunk().plain_len()).sum();
         let stored = cached.span_len(claims.iter().map(Claim::at));
+        let mut turn = None;
+        if urgency == Urgency::Demand && self.queue.has_collapsed() {
+            let waiting = self.queue.wait();
+            let share = stored.min(COLLAPSED_DEMAND) as u32;
+            turn = Some((waiting, self.demand_turns.acquire_many(share).await));
+        }
         let fill = self.fill(permit.map(|permit| permit.class), plain, stored);
 
         let write_behind = &|intake| self.write_behind(intake);
@@ -542,7 +573,12 @@ impl Fetcher {
             fill,
             write_behind,
         };
+        let began = tokio::time::Instant::now();
         let fetched = transfer.run(claims, || self.fetch_whole(cached)).await?;
+        if turn.is_some() {
+            self.queue.note_turn(stored, began.elapsed());
+            self.restart_deadlines();
+        }
         if !self.has_fetched.swap(true, Ordering::Relaxed) {
             self.context.spawn(self.offer());
         }

@@ -10,7 +10,7 @@
 //! | otherwise | the same, but at least [`OPEN`] |
 //!
 //! The requests of a bulk transfer have a window of their own. They pass the queue while no reader competes and the
-//! process has memory for them. They give way to a reader if the link has become much too slow for that window.
+//! process has memory for them. All requests give way if the link has become much too slow for them.
 //!
 //! Only bulk prefetch has a low [`Priority`] at a mirror. It inherits a high one when its permit blocks a more urgent
 //! request here.
@@ -54,7 +54,7 @@ const READERS: Bounds = Bounds {
 };
 /// Half the time that a prefetch gives a mirror.
 const MAX_BACKLOG: Duration = Duration::from_millis(3750);
-/// A link has collapsed if bulk requests would take twice [`MAX_BACKLOG`] at the rate that it has had for this time.
+/// The time over which the rate of a link is measured to tell whether it has collapsed.
 const COLLAPSE_SAMPLE: Duration = Duration::from_secs(1);
 /// The bytes of all bulk requests of the process.
 static BULK_MEMORY: Semaphore = Semaphore::const_new(READERS.most as usize);
@@ -96,7 +96,8 @@ pub(crate) struct FetchQueue {
     state: Mutex<State>,
     window: Mutex<Window>,
     created: Instant,
-    collapse: Notify,
+    /// Signals that the link has just collapsed.
+    pub(super) collapse: Notify,
 }
 
 impl Default for FetchQueue {
@@ -131,6 +132,10 @@ struct State {
     outstanding: u64,
     /// The same for the permits that have passed the queue.
     bulk_outstanding: u64,
+    /// Requests have had to give way. Until the link is fast again, all of them queue as if readers competed.
+    has_collapsed: bool,
+    /// The bytes of the requests in a row that have been quick since then.
+    quick_bytes: u64,
     /// Total bytes received.
     delivered: u64,
     /// Total bytes of the requests that have ended.
@@ -238,8 +243,7 @@ impl FetchQueue {
         })
     }
 
-    /// Waits until a reader competes with far more bulk requests than the link can carry. All that wait return
-    /// together.
+    /// Waits until far more is requested than the link can carry. All that wait return together.
     pub(super) async fn collapsed(&self) {
         tokio::select! {
             () = self.collapse.notified() => {}
@@ -255,14 +259,23 @@ impl FetchQueue {
             let mut state = self.state();
             let arrived = state.delivered - before;
             // The wait for first bytes, or for a source that is silent, says nothing about the rate.
-            if was_flowing && arrived > 0 && state.is_contended() {
-                let backlog = COLLAPSE_SAMPLE.mul_f64(state.bulk_outstanding as f64 / arrived as f64);
-                if backlog > 2 * MAX_BACKLOG {
-                    return state.link.note_collapse(arrived, COLLAPSE_SAMPLE);
-                }
+            if was_flowing && arrived > 0 && state.is_overloaded(arrived) {
+                state.has_collapsed = true;
+                state.quick_bytes = 0;
+                return state.link.note_collapse(arrived, COLLAPSE_SAMPLE);
             }
             was_flowing |= arrived > 0;
         }
+    }
+
+    /// Whether the link has collapsed, and has not recovered since.
+    pub(super) fn has_collapsed(&self) -> bool {
+        self.state().has_collapsed
+    }
+
+    /// Takes a reader's request on a collapsed link. No prefetch may be running that would notice the recovery.
+    pub(super) fn note_turn(self: &Arc<Self>, bytes: u64, took: Duration) {
+        self.change(|state| state.note_speed(bytes, took));
     }
 
     pub(crate) fn wait(self: &Arc<Self>) -> Waiting<'_> {
@@ -275,7 +288,7 @@ impl FetchQueue {
         self.state().last_wait = None;
     }
 
-    /// Returns whether a reader waits or has waited recently.
+    /// Returns whether a reader waits or has waited recently, or the link has collapsed.
     pub(crate) fn is_contended(&self) -> bool {
         self.state().is_contended()
     }
@@ -343,7 +356,26 @@ impl FetchQueue {
 
 impl State {
     fn is_contended(&self) -> bool {
-        self.readers > 0 || self.last_wait.is_some_and(|at| at.elapsed() < RECENTLY)
+        self.has_collapsed || self.readers > 0 || self.last_wait.is_some_and(|at| at.elapsed() < RECENTLY)
+    }
+
+    /// Whether the requests in flight must give way on a link that carries `arrived` bytes in [`COLLAPSE_SAMPLE`].
+    fn is_overloaded(&self, arrived: u64) -> bool {
+        let outstanding = self.outstanding + self.bulk_outstanding;
+        let backlog = COLLAPSE_SAMPLE.mul_f64(outstanding as f64 / arrived as f64);
+        // Without a start that competes, they give way only if their own readers would reach the default deadline.
+        let limit = MAX_BACKLOG * if self.is_contended() { 2 } else { 8 };
+        !self.has_collapsed && outstanding > WIDE && backlog > limit
+    }
+
+    /// Ends a collapse after many quick requests. A few may have been hits in a mirror's cache.
+    fn note_speed(&mut self, bytes: u64, took: Duration) {
+        self.quick_bytes = if took < COLLAPSE_SAMPLE {
+            self.quick_bytes + bytes
+        } else {
+            0
+        };
+        self.has_collapsed &= self.quick_bytes < OPEN;
     }
 
     fn limit(&self, class: FetchPriority) -> u64 {
@@ -364,6 +396,9 @@ impl State {
             cancelled.remove();
         }
         let ((class, _), (bytes, _)) = self.queue.first_key_value()?;
+        if self.has_collapsed && self.readers > 0 && *class >= FetchPriority::ReadAhead {
+            return None;
+        }
         let fits = self.outstanding == 0 || self.outstanding + bytes <= self.limit(*class);
         // This also bounds the bytes that have arrived and are still to be decoded.
         if !fits || self.granted >= OPEN.max(3 * self.link.product()) {
@@ -414,6 +449,7 @@ impl Permit {
             if bytes > 0 && bytes == before {
                 state.requests -= usize::from(!self.is_bulk());
                 state.link.note_arrival(state.delivered - self.delivered_before, took);
+                state.note_speed(self.bytes, took);
                 if let Some(&first_byte) = self.first_byte.get().filter(|_| self.is_bulk()) {
                     state.link.note_bulk_response(self.bytes, first_byte, took);
                 }
@@ -497,10 +533,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn bulk_requests_give_way_only_to_a_reader_on_a_collapsed_link() {
+    async fn requests_give_way_on_a_collapsed_link_until_it_recovers() {
         for (rate, has_reader, gives_way) in [
             (QUARTER, true, true),
             (QUARTER, false, false),
+            (QUARTER / 4, false, true),
             (4 * QUARTER, true, false),
             (0, true, false),
         ] {
@@ -515,6 +552,14 @@ mod tests {
             }
             assert_eq!(collapsed.now_or_never().is_some(), gives_way, "{rate} {has_reader}");
             assert_eq!(queue.max_backlog() < 4 * QUARTER, gives_way);
+            let ahead = queue.admit(FetchPriority::ReadAhead, QUARTER).now_or_never();
+            assert_eq!(ahead.is_none(), gives_way && has_reader);
+
+            for _ in 0..OPEN / CONTENDED {
+                assert_eq!(queue.has_collapsed(), gives_way);
+                queue.note_turn(CONTENDED, COLLAPSE_SAMPLE / 10);
+            }
+            assert!(!queue.has_collapsed());
         }
     }
 

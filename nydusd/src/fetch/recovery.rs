@@ -92,6 +92,11 @@ impl Fetcher {
         *lock(&self.recovery.progress)
     }
 
+    /// Counts as such progress too. Readers that take turns on a collapsed link must not fail while the line moves.
+    pub(super) fn restart_deadlines(&self) {
+        *lock(&self.recovery.progress) = Some(Instant::now());
+    }
+
     /// Runs beside a reader's fetch of `chunks`. If that fetch takes long, this gets the chunks from an equivalent
     /// layer and returns them. It never completes if no such layer has them.
     pub(super) async fn recover_if_stalled(self: &Arc<Self>, cached: &CachedBlob, chunks: Range<usize>) -> ChunkBytes {

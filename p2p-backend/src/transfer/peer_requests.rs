@@ -66,6 +66,7 @@ struct PartialPiece {
     hash: Box<blake3::Hasher>,
     reported: usize,
     reported_at: Instant,
+    began: Instant,
     left: u32,
 }
 
@@ -298,6 +299,7 @@ impl Receiver {
             hash,
             reported: 0,
             reported_at: Instant::now(),
+            began: Instant::now(),
             left: length,
         });
         true
@@ -325,6 +327,10 @@ impl Receiver {
                 piece,
                 got,
             });
+            if coming.left > 0 {
+                self.driver
+                    .give_up_if_crawling(self.object, piece, got.into(), coming.began.elapsed());
+            }
         }
         true
     }

@@ -287,6 +287,7 @@ impl Transfer {
             }
 
             let start = body.at;
+            let began = Instant::now();
             let mut _expected = None;
             timer.begin();
             while body.at < extent.end {
@@ -321,6 +322,13 @@ impl Transfer {
                 self.deliver(piece, at - extent.start, bytes.clone(), at == start);
                 if body.at == extent.end {
                     self.let_readers_go_first(at == start).await;
+                } else {
+                    self.driver.give_up_if_crawling(
+                        self.request.object,
+                        piece,
+                        body.at - extent.start,
+                        began.elapsed(),
+                    );
                 }
                 hash.update(&bytes);
             }

@@ -58,7 +58,8 @@ pub enum Disconnect {
 #[derive(Debug)]
 struct Inner {
     target: String,
-    speed: LinkSpeed,
+    bits_per_second: AtomicU64,
+    round_trip: Duration,
     requests: AtomicU64,
     bytes: AtomicU64,
     /// Bytes from clients, headers included.
@@ -99,7 +100,8 @@ impl ThrottlingProxy {
         let host = listener.local_addr()?.to_string();
         let inner = Arc::new(Inner {
             target: target.to_owned(),
-            speed,
+            bits_per_second: speed.bits_per_second.into(),
+            round_trip: speed.round_trip,
             requests: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
             uploaded: AtomicU64::new(0),
@@ -116,6 +118,11 @@ impl ThrottlingProxy {
         let accepting = Arc::clone(&inner);
         std::thread::spawn(move || accept(&listener, &accepting));
         Ok(Self { host, inner })
+    }
+
+    /// Changes the bandwidth of a limited link, also for open connections.
+    pub fn set_rate(&self, bits_per_second: u64) {
+        self.inner.bits_per_second.store(bits_per_second, Ordering::Relaxed);
     }
 
     /// Returns the traffic so far.
@@ -243,7 +250,7 @@ fn relay(client: &Arc<TcpStream>, inner: &Arc<Inner>) -> io::Result<()> {
     };
     let result = copy(&server, client, inner, |bytes| {
         if awaiting_response.swap(false, Ordering::Relaxed) {
-            std::thread::sleep(inner.speed.round_trip);
+            std::thread::sleep(inner.round_trip);
         }
         inner.bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         inner.transmit(&inner.free_at[1], bytes.len());
@@ -303,10 +310,10 @@ impl Inner {
 
     /// Sleeps until `bytes` have crossed the link.
     fn transmit(&self, free_at: &Mutex<Instant>, bytes: usize) {
-        if self.speed.bits_per_second == 0 {
+        if self.bits_per_second.load(Ordering::Relaxed) == 0 {
             return;
         }
-        let time = Duration::from_secs_f64(bytes as f64 * 8.0 / self.speed.bits_per_second as f64);
+        let time = Duration::from_secs_f64(bytes as f64 * 8.0 / self.bits_per_second.load(Ordering::Relaxed) as f64);
         let done = {
             let mut free_at = lock(free_at);
             // A real link would have kept sending while this thread overslept.

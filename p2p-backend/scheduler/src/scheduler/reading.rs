@@ -235,6 +235,17 @@ impl Scheduler {
         })
     }
 
+    /// Ends the download of a piece that no reader or peer waits for, although it has begun to arrive or is leased.
+    pub fn give_up_if_unwanted(&mut self, now: Time, object: Object, piece: u32) -> Vec<Command> {
+        self.advance(now);
+        let at = object.at(piece);
+        let has_no_readers = self.downloads.is(at, |download| !download.has_readers());
+        if has_no_readers && self.uploads.waiters(at).next().is_none() {
+            self.abandon(at);
+        }
+        self.cx.take_commands()
+    }
+
     /// Tells the scheduler that this node cannot connect to the registry of `origin` in time. Peers then read in its
     /// place, if they can.
     pub fn cannot_connect(&mut self, now: Time, origin: &Origin) -> Vec<Command> {
