@@ -17,6 +17,14 @@ fn index_covers_guarantees_with_existing_tests() -> Result<()> {
         .lines()
         .filter_map(|line| Some(line.strip_prefix("- **")?.split_once('.')?.0))
         .collect();
+    for line in semantics.lines().filter(|line| line.starts_with("- **")) {
+        if let Some((_, name)) = line.strip_suffix("`).").and_then(|line| line.rsplit_once("(`")) {
+            ensure!(
+                index.split_whitespace().any(|word| word == name),
+                "promises.txt lacks {name}"
+            );
+        }
+    }
     let mut tested = BTreeSet::new();
     for line in index.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let words: Vec<&str> = line.split_whitespace().collect();

@@ -222,7 +222,8 @@ impl Probe<'_> {
         .await
     }
 
-    /// Sends HEAD without following redirects; none if the answer is inconclusive.
+    /// Asks with HEAD whether the caller may read the content, and how large it is. It follows no redirect, and returns
+    /// `None` if the answer is inconclusive.
     async fn head(self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Option<Consent>, RegistryError> {
         if call.blob.is_some() && link.redirects.load(Ordering::Relaxed) {
             return Ok(None);

@@ -208,6 +208,8 @@ impl Remote for Arc<Source> {
                 locator,
                 credential,
             };
+
+            // The file is public, so the account is used only if an anonymous read is limited or refused.
             if credential.is_reserve {
                 match Box::pin(
                     FileRead {
