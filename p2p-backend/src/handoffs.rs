@@ -23,7 +23,7 @@ use nydus_host::space::Size;
 use nydus_scheduler::grid::PIECE;
 
 use crate::cache::document::seconds_since_1970;
-use crate::cache::store::Store;
+use crate::cache::store::{Store, displace_idle_data};
 use crate::collections::ledger::Ledger;
 use crate::collections::lister::Lister;
 use crate::collections::put::PutId;
@@ -103,6 +103,18 @@ impl QuotaShare {
             }));
         }
         self.bytes = size;
+
+        // Receiving what cannot be kept would only evict other data.
+        let retained = store.retained_bytes();
+        if retained + size > store.retainable() {
+            let remedy = store.remedy_to_retain(retained + size);
+            let state = format!(
+                "no room for {} beside {} of pins and uploads",
+                Size(size),
+                Size(retained)
+            );
+            return Err(Error::NoRoom(format!("{state}; {remedy}")));
+        }
         Ok(())
     }
 }
@@ -203,7 +215,15 @@ impl Handoffs {
     }
 
     async fn receive(&self, body: Body, claim: &mut QuotaShare) -> Result<Incoming, Error> {
-        claim.grow_to(body.size_hint().lower())?;
+        let stated = body.size_hint().lower();
+        let store = self.store.clone();
+        // Handoffs may take only half of the room.
+        let needed = stated.saturating_add(stated.max(store.retained_bytes()));
+        if !store.can_keep(needed) {
+            self.tasks.blocking(move || displace_idle_data(&store, needed)).await;
+        }
+        claim.grow_to(stated)?;
+
         let store = self.store.clone();
         let mut incoming = self.tasks.blocking(move || Incoming::create(store)).await?;
         let mut body = body.into_data_stream();

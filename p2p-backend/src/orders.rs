@@ -18,7 +18,7 @@ use nydus_scheduler::wire::MAX_ORIGIN;
 use nydus_scheduler::{Access, Object, Peer};
 use serde::{Deserialize, Serialize};
 
-use crate::cache::store::Store;
+use crate::cache::store::{Store, displace_idle_data};
 use crate::cluster::{DocumentRequest, PeerRoute};
 use crate::names::Names;
 use crate::origin::{Origin, shortened, split_hash};
@@ -28,6 +28,7 @@ use crate::scope::Scopes;
 use crate::services::Services;
 use crate::settings::source::Kind;
 use crate::sources::Snapshot;
+use crate::tasks::Tasks;
 use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::filling::Fill;
@@ -142,11 +143,13 @@ pub(crate) struct Worker {
     scopes: Arc<Scopes>,
     peers: Arc<Peers>,
     sources: Vec<Arc<Source>>,
+    tasks: Tasks,
 }
 
 impl Worker {
     pub(crate) fn new(services: &Services) -> Arc<Self> {
         Arc::new(Self {
+            tasks: services.tasks.clone(),
             driver: services.driver.clone(),
             store: services.store.clone(),
             upstreams: services.upstreams.clone(),
@@ -226,6 +229,10 @@ impl Worker {
         }: Order,
         admit: impl Fn(Part) -> F,
     ) -> Result<(), String> {
+        if !self.store.can_keep(total) {
+            let store = self.store.clone();
+            self.tasks.blocking(move || displace_idle_data(&store, total)).await;
+        }
         if !self.store.can_keep(total) {
             let fix = self.store.remedy(total);
             let total = Size(total);

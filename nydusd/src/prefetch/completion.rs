@@ -1,5 +1,6 @@
 //! Fetches all that an image lacks, behind every other request and without evicting data in use.
 
+use std::fs::{File, TryLockError};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,6 +68,7 @@ pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64) -> Result<(), Incompl
         return Err(no_room());
     }
 
+    let _turn = take_turn(dir).await;
     let begin = Instant::now();
     let mut limiter = RateLimiter::new(rate);
     let mut window = Window::new(BOUNDS);
@@ -119,6 +121,25 @@ pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64) -> Result<(), Incompl
     } else {
         Ok(())
     }
+}
+
+/// Waits until no other daemon completes an image in `dir`: each would count on the same free space.
+async fn take_turn(dir: &CacheDir) -> Option<File> {
+    let path = dir.path().filter(|_| dir.limits().follows_kubelet())?;
+    let lock = async {
+        let directory = File::open(path)?;
+        loop {
+            match directory.try_lock() {
+                Ok(()) => return Ok(directory),
+                Err(TryLockError::WouldBlock) => tokio::time::sleep(ROOM_POLL).await,
+                Err(TryLockError::Error(error)) => return Err(error),
+            }
+        }
+    };
+    // A directory that was deleted comes back with the first chunk.
+    lock.await
+        .inspect_err(|error| tracing::debug!(%error, "cannot lock the cache for a completion"))
+        .ok()
 }
 
 /// Returns the smallest range that has all chunks of `group`.

@@ -4,6 +4,7 @@
 //! passed through uncached. Every write measures the disk, because other programs fill it too. Eviction looks at all
 //! pieces, and so frees a batch at a time.
 
+mod ballast;
 mod inspection;
 pub(crate) mod renaming;
 mod upkeep;
@@ -37,6 +38,7 @@ use super::pieces::{PIECE, PieceClaim, PieceSource, Sum};
 use super::quota;
 use crate::counters::Metrics;
 
+pub(crate) use ballast::displace_idle_data;
 pub(crate) use inspection::Inspector;
 pub(crate) use upkeep::{Caretaker, Condition};
 
@@ -137,6 +139,9 @@ pub(crate) struct Store {
     /// The same for the warning that retained blobs break `keep_free`.
     warned_of_retained: AtomicBool,
     awaited: Mutex<Awaited>,
+    /// The bytes of the [`ballast`], and the lock of the one caller that has any.
+    ballast: AtomicU64,
+    displacing: Mutex<()>,
     losses: OnceLock<mpsc::UnboundedSender<Loss>>,
     metrics: Arc<Metrics>,
 }
@@ -164,6 +169,8 @@ impl Store {
             retained: Mutex::default(),
             warned_of_retained: AtomicBool::new(false),
             awaited: Mutex::default(),
+            ballast: AtomicU64::new(0),
+            displacing: Mutex::default(),
             losses: OnceLock::new(),
             metrics,
         };
@@ -543,9 +550,13 @@ impl Store {
         let used = self.used();
         let disk = Disk::of(&self.dir.path).inspect_err(|error| tracing::debug!(%error, "could not measure the disk"));
         let Ok(disk) = disk else { return *lock(&self.space) };
+        let hard = quota::budget(self.limits, disk, used).hard;
+        // The ballast must not displace this cache's own data, because the request that it is for may yet be refused.
+        let ballast = self.ballast.load(Ordering::Relaxed);
+        let soft = quota::budget(self.limits, disk, used + ballast).soft.min(hard);
         let space = Space {
             disk,
-            budget: quota::budget(self.limits, disk, used),
+            budget: Budget { soft, hard },
             awaited: self.room_for_awaited(disk),
         };
         *lock(&self.space) = space;
@@ -648,7 +659,6 @@ impl Store {
         };
         // The order of the terms matters: a piece is counted as used before its reservation ends.
         let needed = || more + reserved() + self.used();
-        let used = self.used();
         let mut at_most = needed();
         let is_critical = disk.is_below(self.limits.min_free) && at_most > budget.hard;
 
@@ -667,12 +677,12 @@ impl Store {
             let (freed, took_used) = self.evict_sparing(recent, at_most, budget, slack, |_| true);
             at_most = at_most.saturating_sub(freed);
 
-            let is_for_disk = budget.hard < quota::of(self.limits, disk);
+            // With the default limits it is normal that the mirror's copies give way.
+            let is_for_disk = !self.limits.follows_kubelet() && budget.hard < quota::of(self.limits, disk);
             if is_for_disk && (took_used || is_critical) && !self.warned.swap(true, Ordering::Relaxed) {
-                let remedy = self.limits.remedy(Data::Shared, disk, used, at_most + freed);
                 tracing::warn!(
-                    path = %self.data_dir.path.display(), available = disk.available, %remedy,
-                    "disk nearly full: evicting also from blobs that are being read"
+                    path = %self.data_dir.path.display(), available = disk.available, min_free = %self.limits.min_free,
+                    "disk nearly full: evicting also from blobs that are being read; free some space, or lower min_free"
                 );
             }
         } else if !self.is_short_of_disk(2 * batch(disk.size)) {
@@ -869,6 +879,7 @@ impl Store {
         if all <= before {
             return None;
         }
+        displace_idle_data(self, all);
         let Space { disk, budget, .. } = self.measure();
         let more = Size(all - before);
         let most = quota::retainable(self.limits, disk);
@@ -918,6 +929,11 @@ impl Store {
         }
         self.limits
             .remedy(self.retained_as(bytes), disk, self.used(), needed_room(bytes))
+    }
+
+    /// Returns the bytes of the retained blobs.
+    pub(crate) fn retained_bytes(&self) -> u64 {
+        cost(&self.retained())
     }
 
     /// Returns about how many bytes may be retained in all; never blocks.

@@ -66,3 +66,38 @@ fn preheat_stays_or_names_a_limit_that_would_do() -> Result<()> {
     node.restart()?;
     node.run(&["preheat", "hf://o/large"]).map(drop)
 }
+
+#[test]
+#[ignore = "quiet: the mirror gives nydusd a few seconds"]
+fn idle_data_of_nydusd_gives_way_to_a_preheat() -> Result<()> {
+    if !met(NEEDS) {
+        return Ok(());
+    }
+    let mut site = Site::new("busy-idle")?;
+    site.hub.push("o/small", &model(1, 1000));
+    site.hub.push("o/fits", &model(2, 18 * MIB));
+    let (node, disk) = join(&mut site)?;
+    node.run(&["mount", "hf://o/small", "here"])?;
+    let state = node
+        .entries("mounts")
+        .into_iter()
+        .find(|name| name.starts_with("mount-"))
+        .context("a mount")?;
+    let cache = node.dir.join("mounts").join(state).join("cache");
+    for number in 0..15 {
+        std::fs::write(cache.join(format!("{number:064}.blob.data")), vec![1; MIB as usize])?;
+    }
+    // This request makes nydusd measure its directory, and so find these blobs without an image.
+    let socket = cache.with_file_name("api.sock");
+    let mut report = Command::new("curl");
+    run(report
+        .args(["-fsS", "-XPUT", "-d{}", "http://nydusd/api/v1/cache", "--unix-socket"])
+        .arg(socket))?;
+    ensure!(disk.free()? < 17.0);
+    // It spares data for its first three seconds.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+
+    node.run(&["preheat", "hf://o/fits"])?;
+    ensure!(disk.free()? > 15.0);
+    Ok(())
+}
