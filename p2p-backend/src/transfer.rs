@@ -9,6 +9,7 @@ pub(crate) mod abandonment;
 mod authorize;
 mod background_hash;
 pub(crate) mod blob_reader;
+mod congestion;
 pub(crate) mod context;
 mod expiry;
 pub(crate) mod filling;
@@ -103,6 +104,7 @@ pub(crate) struct Driver {
     delayed_writes: DelayedWrites,
     connect_checks: ConnectChecks,
     usual_times: stragglers::UsualTimes,
+    congestion: congestion::Congestion,
 
     proofs_changed: Notify,
     /// The blobs of which a reader got wrong bytes, until they are checked or dropped.
@@ -152,6 +154,7 @@ impl Driver {
             delayed_writes: DelayedWrites::new(),
             connect_checks: ConnectChecks::default(),
             usual_times: stragglers::UsualTimes::default(),
+            congestion: congestion::Congestion::default(),
             proofs_changed: Notify::new(),
             refuting: Mutex::default(),
             drained: Notify::new(),
@@ -263,20 +266,6 @@ impl Driver {
             self.execute(state, command);
         }
         self.feed_all(state, []);
-    }
-
-    /// Gives up a piece that crawls among many others if its callers have left. Completing all such pieces would keep
-    /// a collapsed link from those who still wait.
-    fn give_up_if_crawling(self: &Arc<Self>, object: Object, piece: u32, got: u64, took: Duration) {
-        if !stragglers::is_crawling(got, took) {
-            return;
-        }
-        let state = self.state();
-        let transfers = state.reads.len() + state.peer_requests.len();
-        drop(state);
-        if transfers > stragglers::FEW_TRANSFERS {
-            self.tell(|scheduler, now| scheduler.give_up_if_unwanted(now, object, piece));
-        }
     }
 
     fn connecting(self: &Arc<Self>, outgoing: OutgoingId) {
@@ -542,7 +531,7 @@ impl Driver {
         let (id, event) = state.add_reader(reader, Some(pin));
         if context.is_bulk {
             state.scheduler.set_bulk(self.now(), object, true);
-        } else if context.verifies && context.urgency == Urgency::Demand && !context.whole {
+        } else if context.is_for_start() {
             state.windows.start_waits(self.now());
         }
         state.piece_budget.add(context, claims.iter().map(PieceClaim::inflight));

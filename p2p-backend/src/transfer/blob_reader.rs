@@ -49,6 +49,8 @@ pub(crate) struct RangeReader {
     end: u64,
     held: BTreeMap<u64, PieceSubscription>,
     far: ReadAhead,
+    /// It fetches one piece at a time, because a start needs the link.
+    gives_way: bool,
     expiry: Option<Expiry>,
     /// Keeps the next pieces in the cache until they are read.
     hold: Hold,
@@ -105,6 +107,7 @@ impl RangeReader {
             end,
             held,
             far,
+            gives_way: false,
             hold,
             looked: None,
             refetched,
@@ -141,7 +144,7 @@ impl RangeReader {
     /// Returns how long its next bytes may be queued: behind demand, or in a busy cluster behind later pieces of a long
     /// range.
     pub(crate) fn patience(&self) -> Option<Duration> {
-        let reads_far_ahead = self.far.is_on() && self.left() > WINDOW * PIECE;
+        let reads_far_ahead = (self.far.is_on() || self.gives_way) && self.left() > WINDOW * PIECE;
         (self.context.whole || reads_far_ahead || self.context.urgency == Urgency::Prefetch)
             .then(|| self.driver.upstreams.whole_blob())
     }
@@ -164,10 +167,18 @@ impl RangeReader {
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Arc<UpstreamError>> {
         let expiry = self.expiry.clone();
         let piece = self.at / PIECE;
-        tokio::select! {
-            biased;
-            next = self.next_bytes() => next,
-            Some(refusal) = async { expiry?.blocks(piece).await } => Err(refusal),
+        let driver = self.driver.clone();
+        loop {
+            let may_give_way = self.far.is_on() && !self.context.is_for_start();
+            tokio::select! {
+                biased;
+                next = self.next_bytes() => return next,
+                Some(refusal) = async { expiry.clone()?.blocks(piece).await } => return Err(refusal),
+                () = driver.congestion.begun(), if may_give_way => {}
+            }
+            self.far.stop();
+            self.held.retain(|number, _| *number == piece || self.needs_proof);
+            self.gives_way = true;
         }
     }
 
@@ -437,7 +448,12 @@ impl RangeReader {
         // Ignore failures from before this reader started.
         self.held.retain(|_, subscription| !subscription.failed());
 
-        let end = (piece + WINDOW).min((self.end - 1) / PIECE + 1);
+        if self.gives_way && !self.driver.congestion.is_on() {
+            self.gives_way = false;
+            self.far = ReadAhead::new(&self.driver, &self.pin, &self.context, self.at, self.end);
+        }
+        let window = if self.gives_way { 1 } else { WINDOW };
+        let end = (piece + window).min((self.end - 1) / PIECE + 1);
         self.drop_reported(piece, end);
 
         let mut next = piece;
@@ -486,7 +502,7 @@ impl RangeReader {
                     if room == 0 && next > piece {
                         break;
                     }
-                    for (number, subscription) in self.launch(next, room.max(1)) {
+                    for (number, subscription) in self.launch(next, if self.gives_way { 1 } else { room.max(1) }) {
                         self.refetched = self.refetched.max(number + 1);
                         self.held.insert(number, subscription);
                     }

@@ -57,6 +57,11 @@ impl FetchContext {
         })
     }
 
+    /// Whether the caller is a nydusd whose container waits for a few bytes, as it does during its start.
+    pub(super) fn is_for_start(&self) -> bool {
+        self.verifies && self.urgency == Urgency::Demand && !self.whole && !self.is_bulk
+    }
+
     /// Returns the name of the object in the cache.
     pub(crate) fn digest(&self) -> Digest {
         self.access.object.0

@@ -13,6 +13,7 @@ use nydus_scheduler::wire::Message as _;
 use nydus_scheduler::{Object, Peer};
 use tokio::task::AbortHandle;
 
+use super::congestion::Arrival;
 use super::inflight::Draft;
 use super::{Driver, DriverState};
 use crate::cluster::{Answer, Record, Records, RequestError, SignedAttestation};
@@ -36,6 +37,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub(super) struct PeerRequest {
     to: Peer,
+    pub(super) object: Object,
     task: AbortHandle,
     /// Complete pieces that the scheduler has yet to accept or reject.
     pub(super) arrived: HashMap<u32, Arrived>,
@@ -66,7 +68,7 @@ struct PartialPiece {
     hash: Box<blake3::Hasher>,
     reported: usize,
     reported_at: Instant,
-    began: Instant,
+    arrival: Arrival,
     left: u32,
 }
 
@@ -115,7 +117,8 @@ impl Requester {
             size_at_peer: None,
             coming: None,
         };
-        let is_bulk = state.scheduler.requests_in_bulk(request.object);
+        let object = request.object;
+        let is_bulk = state.scheduler.requests_in_bulk(object);
         let task = self.driver.tasks.spawn(async move {
             if own.reads(&request) {
                 tokio::time::sleep(REGISTRY_FIRST).await;
@@ -142,6 +145,7 @@ impl Requester {
             outgoing,
             PeerRequest {
                 to,
+                object,
                 task,
                 arrived: HashMap::new(),
             },
@@ -299,7 +303,7 @@ impl Receiver {
             hash,
             reported: 0,
             reported_at: Instant::now(),
-            began: Instant::now(),
+            arrival: Arrival::begin(self.object, piece),
             left: length,
         });
         true
@@ -328,8 +332,7 @@ impl Receiver {
                 got,
             });
             if coming.left > 0 {
-                self.driver
-                    .give_up_if_crawling(self.object, piece, got.into(), coming.began.elapsed());
+                coming.arrival.review(&self.driver, got.into());
             }
         }
         true

@@ -103,14 +103,19 @@ impl ReadAhead {
             plan.add_reader(id);
         }
     }
-}
 
-impl Drop for ReadAhead {
-    fn drop(&mut self) {
+    /// Cancels all that is being fetched ahead, and fetches no more.
+    pub(super) fn stop(&mut self) {
         let Some(plan) = self.plan.take() else { return };
         let state = &mut *self.driver.state();
         for id in plan.finish(&mut state.windows) {
             self.driver.unwant(state, id);
         }
+    }
+}
+
+impl Drop for ReadAhead {
+    fn drop(&mut self) {
+        self.stop();
     }
 }

@@ -20,6 +20,7 @@ use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::authorize::supported;
+use super::congestion::Arrival;
 use super::context::FetchContext;
 use super::filling::Fill;
 use super::inflight::{Entry, Owner};
@@ -287,7 +288,7 @@ impl Transfer {
             }
 
             let start = body.at;
-            let began = Instant::now();
+            let arrival = Arrival::begin(self.request.object, piece);
             let mut _expected = None;
             timer.begin();
             while body.at < extent.end {
@@ -323,12 +324,7 @@ impl Transfer {
                 if body.at == extent.end {
                     self.let_readers_go_first(at == start).await;
                 } else {
-                    self.driver.give_up_if_crawling(
-                        self.request.object,
-                        piece,
-                        body.at - extent.start,
-                        began.elapsed(),
-                    );
+                    arrival.review(&self.driver, body.at - extent.start);
                 }
                 hash.update(&bytes);
             }

@@ -15,6 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::congestion::Arrival;
 use super::context::FetchContext;
 use super::registry_reads::{Body, Transfer};
 use crate::origin::error::UpstreamError;
@@ -218,9 +219,11 @@ async fn read_range(
         Some(body) => body,
         None => read.open(range.clone(), Some(size)).await?.ok_or_else(ignored)?.1,
     };
+    let arrival = Arrival::begin(read.request.object, read.request.pieces.start);
     while body.at < range.end {
         let at = body.at;
         let bytes = read.next(&mut body, range.end).await?;
+        arrival.protect_start(&read.driver, body.at - range.start);
         // A slice would hold its connection's whole buffer for seconds.
         read.deliver(
             read.request.pieces.start,

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use nydus_host::sync::lock;
 use nydus_scheduler::Object;
-use nydus_scheduler::grid::PIECE;
 use tokio::time::{Instant, timeout_at};
 
 /// A step may take so many times as long as usual. The trial of a wider window on a full link accounts for four.
@@ -19,16 +18,6 @@ const MIN_LIMIT: Duration = Duration::from_secs(1);
 const MAX_REPEATS: u32 = 2;
 /// A blob without reads for this long is forgotten.
 const MEMORY: Duration = Duration::from_secs(60);
-
-/// A piece crawls if it is going to take longer than this, which is half the time that nydusd gives a mirror.
-const CRAWL: Duration = Duration::from_millis(7500);
-/// So many transfers are completed in any case, so that a caller that reconnects on a slow link gets further.
-pub(super) const FEW_TRANSFERS: usize = 2;
-
-/// Whether a piece crawls of which `got` bytes have arrived in the time `took`.
-pub(super) fn is_crawling(got: u64, took: Duration) -> bool {
-    took >= MIN_LIMIT && took > CRAWL.mul_f64(got as f64 / PIECE as f64)
-}
 
 /// What a read waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

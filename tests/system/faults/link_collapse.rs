@@ -37,7 +37,23 @@ fn read_part(path: &Path, content: &[u8], part: usize) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "quiet: bounds the bytes that cross a link in a few seconds"]
-async fn requests_for_the_fast_link_give_way_to_a_start() -> Result<()> {
+async fn readers_of_a_large_file_give_way_to_a_start() -> Result<()> {
+    start_after_collapse(Load::Readers, 12).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "quiet: bounds the bytes that cross a link in a few seconds"]
+async fn ordinary_pull_gives_way_to_a_start() -> Result<()> {
+    start_after_collapse(Load::Pull, 7).await
+}
+
+/// What keeps the link busy.
+enum Load {
+    Readers,
+    Pull,
+}
+
+async fn start_after_collapse(load: Load, max_mib: u64) -> Result<()> {
     if !met(&[Need::Root, Need::Fuse, Need::Program("docker-registry")]) {
         return Ok(());
     }
@@ -75,8 +91,18 @@ async fn requests_for_the_fast_link_give_way_to_a_start() -> Result<()> {
 
     let path = &mounted.path.join("large");
     let large = &large;
+    let blob = &image.manifest["layers"][0];
+    let digest = blob["digest"].as_str().unwrap_or_default();
+    let pull = || {
+        let answer = mirror.get(&format!("/v2/app/blobs/{digest}?ns={}", link.host), &[])?;
+        ensure!(answer.status == 200 && blob["size"] == answer.body.len());
+        Ok(())
+    };
     std::thread::scope(|scope| {
-        let readers = [0, 1, 2, 3].map(|part| scope.spawn(move || read_part(path, large, part)));
+        let readers = match load {
+            Load::Readers => Vec::from_iter((0..4).map(|part| scope.spawn(move || read_part(path, large, part)))),
+            Load::Pull => vec![scope.spawn(pull)],
+        };
         wait::promptly("half of the file", || link.traffic().bytes > 2 * PART as u64)?;
         link.set_rate(FAST / 80);
         let before = link.traffic();
@@ -88,7 +114,10 @@ async fn requests_for_the_fast_link_give_way_to_a_start() -> Result<()> {
             reader.join().expect("a reader does not panic")?;
         }
         ensure!(read? == small);
-        ensure!(crossed <= 12 * MIB as u64, "1 MiB has waited behind {crossed} bytes");
+        ensure!(
+            crossed <= max_mib * MIB as u64,
+            "1 MiB has waited behind {crossed} bytes"
+        );
         Ok(())
     })
 }
