@@ -206,11 +206,8 @@ mod tests {
         let jobs = Jobs::default();
         let future = jobs.track(async {});
         let closure = jobs.track_blocking(|| running(&jobs));
-        assert!(
-            jobs.report()
-                .running
-                .contains_key(&format!("{}:{}", file!(), line!() - 1))
-        );
+        let place = format!("{}:{}", file!(), line!() - 1);
+        assert!(jobs.report().running.contains_key(&place));
         assert_eq!(closure(), 2);
         assert_eq!(running(&jobs), 1);
         drop(future);
