@@ -134,7 +134,7 @@ async fn cache_yields_to_other_programs() {
     let blobs = [5, 6, 7].map(|seed| blob(&origin, 6 * MIB, seed));
     let node = Node::with_extra(
         config(&data, &[&origin], "prefetch = true"),
-        ExtraConfig::default(),
+        ExtraConfig::parse("min_free = \"16%\"", Path::new("test")).unwrap(),
         origin.host.clone(),
     )
     .await;
