@@ -435,11 +435,13 @@ fn corrupt_peer_reaches_no_reader_and_loses_trust() {
     let content = random_bytes(24_000_000);
     let path = blob_path("some/repo", &content);
     let registry = MockRegistry::with_blob(&content);
-    let nodes = cluster(&registry, 3);
+    let mut nodes = cluster(&registry, 3);
+    assert!(nodes[2].get(&path) == (200, content.to_vec()));
+    // Peer ids are random, so one node may be home to all groups. It would have nothing to ask for.
+    nodes[..2].sort_by_cached_key(|node| node.metric("nydus_p2p_swarm_sent_bytes_total"));
     let [reader, others @ ..] = &nodes[..] else {
         panic!("three nodes")
     };
-    assert!(others[0].get(&path) == (200, content.to_vec()));
     // Corrupts on disk the pieces that these processes have verified once.
     for node in others {
         let data = node
