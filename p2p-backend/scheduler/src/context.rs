@@ -82,6 +82,18 @@ impl Context {
         self.timers.insert((at, timer));
     }
 
+    /// Has the waiting downloads of a blob planned again at `at`, or earlier.
+    ///
+    /// One retry plans all of them, and each that still waits asks for the next. A timer for each request would
+    /// therefore repeat for as long as any download waits.
+    pub(crate) fn retry_by(&mut self, at: Time, object: Object) {
+        let retry = Timer::Retry(object);
+        let mut earlier = self.timers.range(..=(at, retry));
+        if !earlier.any(|(_, timer)| *timer == retry) {
+            self.set_timer(at, retry);
+        }
+    }
+
     /// The earliest first.
     pub(crate) fn timers(&self) -> impl Iterator<Item = &(Time, Timer)> {
         self.timers.iter()
@@ -89,9 +101,33 @@ impl Context {
 
     /// A timer that a handler sets for the past fires in the next step, so a mistake cannot make a step endless.
     pub(crate) fn take_due(&mut self) -> BTreeSet<(Time, Timer)> {
+        if self.timers.first().is_none_or(|(at, _)| *at > self.now) {
+            return BTreeSet::new();
+        }
         let later = self
             .timers
             .split_off(&(self.now + Duration::from_micros(1), Timer::Outgoing(OutgoingId(0))));
         std::mem::replace(&mut self.timers, later)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retries_of_a_blob_do_not_multiply() {
+        let after = |millis| Time::default() + Duration::from_millis(millis);
+        let mut cx = Context::new(Config::default(), 0, after(0));
+        let blob = Object(nydus_rafs::Digest([1; 32]));
+        let other = Object(nydus_rafs::Digest([2; 32]));
+        for millis in 10..100 {
+            cx.retry_by(after(millis), blob);
+        }
+        cx.retry_by(after(5), blob);
+        cx.retry_by(after(20), other);
+
+        let times: Vec<Time> = cx.timers().map(|(at, _)| *at).collect();
+        assert_eq!(times, [after(5), after(10), after(20)]);
     }
 }

@@ -198,7 +198,7 @@ impl Scheduler {
     fn wait(&mut self, at: Place, until: Time) {
         if self.downloads.get(at).is_some() {
             self.downloads.update(at, Download::wait_for_peers);
-            self.cx.set_timer(until, Timer::Retry(at.object));
+            self.cx.retry_by(until, at.object);
         }
     }
 

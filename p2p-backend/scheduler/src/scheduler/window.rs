@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::context::Timer;
 use crate::download::BUSY_RETRY;
 use crate::grid::Object;
 use crate::place::Place;
@@ -69,7 +68,7 @@ impl Scheduler {
             // A blob with no download in progress needs a timer to try again. Other blobs occupy the connections,
             // and the end of their requests does not wake this blob.
             if lacks_room && self.downloads.fetching(object, Urgency::Prefetch) == 0 {
-                self.cx.set_timer(now + BUSY_RETRY, Timer::Retry(object));
+                self.cx.retry_by(now + BUSY_RETRY, object);
             }
 
             let waits = lacks_room || (self.is_disk_behind && !is_owed);
