@@ -147,6 +147,11 @@ impl Registries {
         self.backoff(origin, now - RECOVERY).is_some()
     }
 
+    /// Whether this node or a peer is in backoff from a registry, or was within the last `RECOVERY`.
+    pub(crate) fn has_failed_anywhere(&self, origin: &Origin, now: Time) -> bool {
+        self.any_backoff(origin, now - RECOVERY).is_some()
+    }
+
     /// Whether this node's reads of a registry have just begun to fail, while no peer reports a failure.
     pub(crate) fn begins_to_fail_alone(&self, origin: &Origin, now: Time) -> bool {
         self.has_trial_lease(origin, now)
@@ -178,7 +183,8 @@ impl Registries {
         *left = MAX_TRIAL_LEASES.min(*left + count);
     }
 
-    pub(crate) fn backoff_reported(&mut self, origin: &Origin, by: Peer, wait: Duration, now: Time) {
+    /// Records that a home node waits for a registry. `backoff` is `None` if that registry is merely late.
+    pub(crate) fn backoff_reported(&mut self, origin: &Origin, by: Peer, backoff: Option<Duration>, now: Time) {
         let registry = self.entry(origin);
         if now.since(std::mem::replace(&mut registry.reported_at, now)) >= RECOVERY {
             registry.witnesses.clear();
@@ -186,7 +192,8 @@ impl Registries {
         registry
             .witnesses
             .extend((registry.witnesses.len() < BACKOFF_QUORUM).then_some(by));
-        registry.reported = registry.reported.max(Some(now + wait.min(MAX_BACKOFF)));
+        let end = backoff.map(|wait| now + wait.min(MAX_BACKOFF));
+        registry.reported = registry.reported.max(end);
     }
 
     /// Returns the end of the current backoff if one of this node's own reads has caused it. Backoffs that peers report

@@ -299,9 +299,9 @@ impl Scheduler {
             self.stop_counting_as_load(id);
         }
         if retry_after > 0 && depth == Some(0) && scope.is_to_home() {
-            let wait = Duration::from_millis(retry_after.into());
+            let backoff = (retry_after > HELD_UP).then(|| Duration::from_millis(retry_after.into()));
             self.registries
-                .backoff_reported(self.catalog.origin(scope.object), scope.peer, wait, now);
+                .backoff_reported(self.catalog.origin(scope.object), scope.peer, backoff, now);
         }
         for at in scope.places(mask) {
             self.pending(id, scope.peer, at, depth);

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::clock::{AwaitedPeer, Observation, TICK};
+use crate::clock::{AwaitedPeer, Observation};
 use crate::download::{Backoff, OutgoingRequest, Promise, RETRY, RegistryRead, Wait};
 use crate::grid::Object;
 use crate::place::{Place, Scope};
@@ -77,11 +77,12 @@ impl Scheduler {
 
     fn wait_of(&self, request: &OutgoingRequest, round_trip: Duration) -> Wait {
         let object = request.scope.object;
+        let origin = self.catalog.origin(object);
         match request.wait(&self.cx, round_trip, self.peers.view().members().len()) {
             _ if self.is_unranged(object) => Wait::Usual,
-            // A peer that waits for the registry is not timed during a backoff, because this node could not read the
-            // registry in its place anyway.
-            Wait::Upstream if self.is_in_backoff(object) => Wait::Usual,
+            // A peer that waits for a failing registry is not timed, because this node could not read the registry in
+            // its place anyway. That includes the attempts between two backoffs.
+            Wait::Upstream if self.registries.has_failed_anywhere(origin, self.cx.now) => Wait::Usual,
             wait => wait,
         }
     }
@@ -201,11 +202,8 @@ impl Scheduler {
     /// Whether a backoff from the registry of a blob is in force, be it this node's own or one that a peer has
     /// reported.
     pub(super) fn is_in_backoff(&self, object: Object) -> bool {
-        // Peers signal a registry that is merely late as a backoff of 1 ms. To exclude those, only a backoff that lasts
-        // beyond the next tick counts.
-        self.registries
-            .any_backoff(self.catalog.origin(object), self.cx.now + TICK)
-            .is_some()
+        let origin = self.catalog.origin(object);
+        self.registries.any_backoff(origin, self.cx.now).is_some()
     }
 
     /// Whether the known holders of a piece are all passed over as slow, or the home node has referred this node to a

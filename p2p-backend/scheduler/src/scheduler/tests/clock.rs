@@ -152,6 +152,24 @@ fn rate_limit_of_a_second_read_is_obeyed() {
 }
 
 #[test]
+fn home_is_not_pinged_between_its_backoffs() {
+    for (backoff, is_pinged) in [(0, true), (100, false)] {
+        let (mut scheduler, outgoing, _, piece) = asking();
+        let mut commands = Vec::new();
+        for turn in 0..20 {
+            let frame = Frame::Pending {
+                mask: Mask::of(piece),
+                depth: Some(0),
+                retry_after: if turn == 0 { backoff } else { 0 },
+            };
+            let now = at(START + 1 + turn * 100);
+            commands.extend(answering(&mut scheduler, now, Event::Framed { outgoing, frame }));
+        }
+        assert_eq!(!asks(&commands).is_empty(), is_pinged, "{commands:?}");
+    }
+}
+
+#[test]
 fn home_believes_a_lost_race_only_if_its_read_is_late() {
     for (after, is_late) in [(10, false), (500, true)] {
         let mut scheduler = settled(3);
