@@ -17,7 +17,7 @@ mod tags;
 mod upstreams;
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use http::{HeaderMap, Method};
@@ -72,6 +72,7 @@ struct Node {
     quit: CancellationToken,
     running: JoinHandle<()>,
     jobs: jobs::Jobs,
+    store: Weak<Store>,
     client: reqwest::Client,
 }
 
@@ -110,6 +111,7 @@ impl Node {
         let [at, health, metrics] = mirror.addresses().map(Option::unwrap);
         let quit = CancellationToken::new();
         let jobs = mirror.services.tasks.jobs().clone();
+        let store = Arc::downgrade(&mirror.services.store);
         let running = tokio::spawn(mirror.run(quit.clone()));
         Self {
             at,
@@ -119,6 +121,7 @@ impl Node {
             quit,
             running,
             jobs,
+            store,
             client: reqwest::Client::builder().no_proxy().build().unwrap(),
         }
     }

@@ -49,6 +49,11 @@ impl Fixture {
     /// Starts a mirror, and reads from it as nydusd does.
     async fn read(&self, config: &str) -> Node {
         let node = Node::start(self.dir.path(), &self.origin, config).await;
+        self.read_from(&node).await;
+        node
+    }
+
+    async fn read_from(&self, node: &Node) {
         // The pieces of the first request may arrive before the mirror has admitted its caller.
         for end in [MIB, READ * MIB] {
             let request = node
@@ -58,7 +63,6 @@ impl Fixture {
             let (_, _, bytes) = send(request.header("Range", format!("bytes=0-{}", end - 1))).await;
             assert!(bytes == self.content[..end]);
         }
-        node
     }
 
     fn written_pieces(&self) -> usize {
@@ -94,6 +98,18 @@ async fn stop_writes_the_pieces_that_wait_for_nydusd() {
 async fn pieces_of_an_older_nydusd_are_written() {
     let fixture = Fixture::new(None).await;
     fixture.read("").await.settle().await;
+    assert_eq!(fixture.written_pieces(), READ);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pieces_of_pins_and_uploads_are_written() {
+    let fixture = Fixture::new(Some(|_| Presence::Cached)).await;
+    let node = Node::start(fixture.dir.path(), &fixture.origin, "").await;
+    let digest = fixture.path.rsplit(':').next().unwrap().parse().unwrap();
+    let retained = [(digest, fixture.content.len() as u64)];
+    node.store.upgrade().unwrap().retain(retained.into());
+    fixture.read_from(&node).await;
+    node.settle().await;
     assert_eq!(fixture.written_pieces(), READ);
 }
 
