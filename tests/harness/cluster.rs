@@ -288,10 +288,10 @@ impl Cluster {
 
     /// Returns the nodes' scheduler and source counters, for failure messages.
     pub fn decisions(&self) -> String {
+        let subjects = ["swarm_decisions", "p2p_source", "registry_pieces", "slow_peers"];
         let describe = |node: usize| {
             let metrics = self.mirror(node).and_then(Mirror::metrics).unwrap_or_default();
-            let is_shown =
-                |name: &str| name.starts_with("nydus_p2p_swarm_decisions") || name.starts_with("nydus_p2p_source");
+            let is_shown = |name: &str| subjects.iter().any(|subject| name.contains(subject));
             let shown = metrics.samples().iter().filter(|sample| is_shown(&sample.name));
             let lines = shown.map(|sample| format!("{}{:?} {}", sample.name, sample.labels, sample.value));
             format!(
