@@ -5,8 +5,8 @@
 //! * No cycle of waits: a node that lets peers wait for a download tells them its depth (0 if it reads the registry).
 //!   It then waits only for peers whose depth is smaller than any that it has announced.
 //! * Every wait ends: requests time out, and a download without progress falls back to the registry.
-//! * Referrals end: after a requester has been referred to other holders twice, the home node has to send the bytes
-//!   itself.
+//! * Referrals end: after a requester has been referred to other holders twice, the home node queues it for the bytes.
+//!   Only a peer that has just got them from that queue can take it over.
 //! * A peer's piece is not cached, served or forwarded before its hash has matched.
 
 mod announcing;

@@ -606,25 +606,27 @@ impl Scheduler {
         for (id, scope) in self.uploads.queued_for(at).into_iter().rev() {
             let load = self.peers.health.load(&holder, now);
             let is_idler = u32::from(self.uploads.backlog()) >= load.saturating_add(self.cx.config.backlog);
-            if is_idler && scope.mode == RequestMode::Home && self.may_refer(&holder, scope) {
-                self.uploads.dequeue_one(id, at);
-                self.peers.health.add_backlog(holder, 1, now);
-                let holders = vec![Holder {
-                    peer: holder,
-                    have: at.mask(),
-                    coming: Mask::NONE,
-                    backlog: 0,
-                }];
-                self.cx.answer(
-                    id,
-                    Frame::Refer {
-                        mask: at.mask(),
-                        holders,
-                    },
-                );
-                self.cx.emit(Command::Count(Incident::Referral));
-                self.uploads.close_if_done(&mut self.cx, id);
+            if !is_idler || !scope.is_to_home() || !self.may_refer(&holder, scope) {
+                continue;
             }
+            self.uploads.dequeue_one(id, at);
+            self.peers.health.add_backlog(holder, 1, now);
+            let mask = at.mask();
+            let holders = vec![Holder {
+                peer: holder,
+                have: mask,
+                coming: Mask::NONE,
+                backlog: 0,
+            }];
+            // A whole crowd uses up its referrals while a piece is late. Such peers would take another referral for a
+            // failure of this node, but they follow the holders that come with `Busy`.
+            let frame = match scope.mode {
+                RequestMode::NoReferral => Frame::Busy { mask, holders },
+                _ => Frame::Refer { mask, holders },
+            };
+            self.cx.answer(id, frame);
+            self.cx.emit(Command::Count(Incident::Referral));
+            self.uploads.close_if_done(&mut self.cx, id);
         }
     }
 

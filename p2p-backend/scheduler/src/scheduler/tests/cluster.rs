@@ -286,6 +286,39 @@ fn excess_uploads_per_piece_queue() {
 }
 
 #[test]
+fn home_hands_over_peers_that_take_no_referral() {
+    let now = at(100_000);
+    let crowd: Vec<Peer> = (1..=12).map(other).collect();
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(now, view(&crowd));
+    let restored = Event::Restored {
+        object: OBJECT,
+        size: Some(PIECE),
+        pieces: [(0, protocol::PieceAttestation { by: ME, sum: [0; 32] })].into(),
+        sealed: true,
+    };
+    scheduler.step(now, restored);
+    for (number, peer) in (1..).zip(crowd) {
+        let request = PieceRequest {
+            mask: Mask::of(0),
+            ..request(OBJECT, ORIGIN, 0, RequestMode::NoReferral, Urgency::Demand)
+        };
+        scheduler.step(now, asked(peer, number, request));
+    }
+
+    let incoming = IncomingId(1);
+    let commands = scheduler.step(at(100_005), Event::Sent { incoming, piece: 0 });
+    let names_first_receiver = |command: &Command| match command {
+        Command::Answer {
+            frame: Frame::Busy { holders, .. },
+            ..
+        } => holders[0].peer == other(1),
+        _ => false,
+    };
+    assert!(commands.iter().any(names_first_receiver), "{commands:?}");
+}
+
+#[test]
 fn unusable_lease_causes_backoff() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1)]));
