@@ -57,7 +57,7 @@ impl World<'_> {
                 },
             );
         }
-        if sickness.is_some() {
+        if self.is_sick_or_slow(node) {
             self.read_by_sick_nodes
                 .extend(pieces.clone().map(|piece| (object, piece)));
         }

@@ -223,16 +223,18 @@ impl World<'_> {
         }
     }
 
-    /// Returns the bytes of the pieces that a sick or slow node is the home of, or that a sick node has begun to read.
+    pub(crate) fn is_sick_or_slow(&self, node: usize) -> bool {
+        self.nodes[node].sickness.is_some() || self.scenario.slow == Some(self.up[node].rate)
+    }
+
+    /// Returns the bytes of the pieces that a sick or slow node is the home of, or has begun to read.
     pub(crate) fn bytes_of_sick_nodes(&self) -> u64 {
         let mut pieces = self.read_by_sick_nodes.clone();
-        let is_sick =
-            |node: usize| self.nodes[node].sickness.is_some() || self.scenario.slow == Some(self.up[node].rate);
         for name in
             (0..self.scenario.objects).filter(|_| self.scenario.sickness.is_some() || self.scenario.slow.is_some())
         {
             let home = |piece: &u32| number(&self.view.homes(&peer(0), &object(name), piece / GROUP).all[0]);
-            let at_home = (0..self.scenario.pieces).filter(|piece| is_sick(home(piece)));
+            let at_home = (0..self.scenario.pieces).filter(|piece| self.is_sick_or_slow(home(piece)));
             pieces.extend(at_home.map(|piece| (name, piece)));
         }
         pieces.len() as u64 * PIECE
