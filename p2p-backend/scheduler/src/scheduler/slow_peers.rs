@@ -15,6 +15,8 @@ use crate::view::Peer;
 /// At most one member in this many is passed over. If more seem slow, the likely cause is this node or the registry,
 /// and not those peers.
 const MEMBERS_PER_SLOW_PEER: usize = 4;
+/// The driver keeps this many connections to a peer for piece requests.
+const PEER_CONNECTIONS: usize = 8;
 
 impl Scheduler {
     /// Starts the clock that times peers. It ticks while a request to a peer is open, or while this node has a read
@@ -80,11 +82,18 @@ impl Scheduler {
         let origin = self.catalog.origin(object);
         match request.wait(&self.cx, round_trip, self.peers.view().members().len()) {
             _ if self.is_unranged(object) => Wait::Usual,
+            _ if self.waits_for_connection(request) => Wait::Usual,
             // A peer that waits for a failing registry is not timed, because this node could not read the registry in
             // its place anyway. That includes the attempts between two backoffs.
             Wait::Upstream if self.registries.has_failed_anywhere(origin, self.cx.now) => Wait::Usual,
             wait => wait,
         }
+    }
+
+    /// Whether a request has not left this node yet, because others occupy all connections to its peer.
+    fn waits_for_connection(&self, request: &OutgoingRequest) -> bool {
+        let is_occupant = |other: &&OutgoingRequest| other.scope.peer == request.scope.peer && other.is_answered();
+        !request.is_answered() && self.requests.iter().filter(is_occupant).count() >= PEER_CONNECTIONS
     }
 
     /// Whether a request has waited for its first answer, or for one step of its handshake, for longer than a busy link
