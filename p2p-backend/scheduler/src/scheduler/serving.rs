@@ -614,10 +614,16 @@ impl Scheduler {
     /// The home node of several groups would otherwise still be uploading when all other links are idle.
     fn hand_over(&mut self, at: Place, holder: Peer) {
         let now = self.cx.now;
-        for (id, scope) in self.uploads.queued_for(at).into_iter().rev() {
+        for (ahead, (id, scope)) in self.uploads.queued_for(at).into_iter().enumerate().rev() {
             let load = self.peers.health.load(&holder, now);
             let is_idler = u32::from(self.uploads.backlog()) >= load.saturating_add(self.cx.config.backlog);
-            if !is_idler || !scope.is_to_home() || !self.may_refer(&holder, scope) {
+            let may_leave = match scope.mode {
+                RequestMode::Home => true,
+                // Holders have turned this peer away twice, so it keeps a place near the front.
+                RequestMode::NoReferral => ahead >= self.cx.config.backlog as usize,
+                RequestMode::Holder | RequestMode::CachedOnly => false,
+            };
+            if !is_idler || !may_leave || !self.may_refer(&holder, scope) {
                 continue;
             }
             self.uploads.dequeue_one(id, at);
