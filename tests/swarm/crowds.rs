@@ -333,7 +333,7 @@ fn small_crowd_is_nearly_as_fast_as_direct_reads() {
             seconds: seed_limit * direct,
             ..Limits::of(&scenario)
         };
-        let outcomes = assert_limits(&scenario, seeds(1, 5), limits);
+        let outcomes = assert_limits(&scenario, seeds(8, 20), limits);
         let ratios: Vec<f64> = outcomes
             .iter()
             .map(|(_, outcome)| outcome.slowest_seconds() / direct)
