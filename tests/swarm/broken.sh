@@ -69,7 +69,7 @@ rule introductions 10 3 "lie: MadeUp" stranded
 rule company 10 3 crowd "from the registry"
 rule offset 20 5 "registry down" "resumes piece"
 rule stallhedge 10 20 "lie: Promises" "until the slowest"
-tested piecetime sole_holder_of_a_large_blob_is_kept_when_its_disk_pauses
+rule piecetime 10 43 "registry slows down" "until the slowest"
 tested chainhedge killed_homes_bound_egress
 tested stutter one_sick_node_slows_no_other
 tested pings one_sick_node_slows_no_other

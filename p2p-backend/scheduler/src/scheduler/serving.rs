@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::leasing::lessor_depth;
 use crate::access::Access;
 use crate::context::Timer;
-use crate::download::{Accepts, Download, Source};
+use crate::download::{Accepts, Source};
 use crate::grid::{Mask, Object, PIECE};
 use crate::place::{Place, Scope};
 use crate::port::{Command, Incident, IncomingId, Order};
@@ -437,7 +437,7 @@ impl Scheduler {
             let is_late = scope
                 .places(waiting)
                 .chain(self.uploads.ahead_of(id))
-                .any(|at| self.is_held_up(at, REGISTRY_LATE) || self.outlasts_deadline(at));
+                .any(|at| self.is_held_up(at, REGISTRY_LATE));
             let held_up = if is_late { HELD_UP } else { 0 };
             self.promise_downloads(id, scope, by_depth, held_up);
 
@@ -504,17 +504,6 @@ impl Scheduler {
             }),
         };
         self.downloads.is(at, |download| download.sources().iter().any(is_late))
-    }
-
-    /// Whether the read of a piece is delivering, but has run for so long that the waiting peers are about to give up.
-    fn outlasts_deadline(&self, at: Place) -> bool {
-        let Some(Source::Upstream(id)) = self.downloads.get(at).and_then(Download::read) else {
-            return false;
-        };
-        self.reads.get(id).is_some_and(|read| {
-            let age = self.cx.now.since(read.started);
-            read.receiving().is_some() && age + REGISTRY_LATE >= self.cx.config.deadline
-        })
     }
 
     /// Whether a piece waits for a response of the registry that has begun and then paused, at this node or at the peer
