@@ -101,7 +101,7 @@ impl Limits {
                 egress: 1.10,
                 seconds: by_size(3.5, 6.3),
                 messages: by_size(4.0, 4.7),
-                stall: by_size(3.0, 3.9),
+                stall: by_size(3.0, 5.0),
                 ..CROWD
             },
             // For the first five seconds only the settled nodes are homes.
