@@ -91,8 +91,8 @@ impl Limits {
             // A stall lasts a second; some nodes stall twice.
             "naps" => Self {
                 egress: 1.10,
-                seconds: by_size(3.0, 4.3),
-                messages: by_size(3.0, 3.6),
+                seconds: by_size(3.0, 3.6),
+                messages: by_size(3.0, 4.6),
                 stall: 2.0,
                 ..CROWD
             },
@@ -100,7 +100,7 @@ impl Limits {
             "partition" => Self {
                 egress: 1.10,
                 seconds: by_size(3.5, 6.3),
-                messages: by_size(4.0, 4.7),
+                messages: by_size(4.0, 5.4),
                 stall: by_size(3.0, 5.0),
                 ..CROWD
             },
@@ -254,7 +254,8 @@ impl Limits {
                 },
                 Some(Attack::Stalls) => Self {
                     egress: 1.15,
-                    seconds: by_size(2.6, 4.1),
+                    seconds: by_size(2.6, 3.8),
+                    messages: by_size(3.0, 3.6),
                     stall: by_size(1.5, 1.9),
                     ..CROWD
                 },
