@@ -163,11 +163,10 @@ impl Side {
             .arg(&self.containerd.socket)
             .arg("--config")
             .arg(self.dir.join("config.toml")))?;
-        // With its first call, containerd makes itself known to the snapshotter.
-        run(self
-            .containerd
-            .ctr()
-            .args(["snapshots", "--snapshotter", "nydus", "prepare", "first"]))?;
+        // With its first call, containerd makes itself known to the snapshotter. It has been dialing since its start,
+        // and pauses for a second if it has met the socket between `bind` and `listen`.
+        let prepare = ["snapshots", "--snapshotter", "nydus", "prepare", "first"];
+        snapshotter.wait_until(|| run(self.containerd.ctr().args(prepare)).is_ok())?;
         let table = self.dir.join("p2p/hosts.json");
         mirror.until("containerd's hosts", || {
             std::fs::read_to_string(&table).is_ok_and(|text| text.contains(&mirror.listen))
