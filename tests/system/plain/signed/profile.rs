@@ -69,10 +69,10 @@ async fn prefetched(site: &Site, name: &str, image: &str, setup: &Setup) -> Resu
     node.cri().await?.pull(image).await?;
     output(&node, image, "true")?;
     until(&node, || Ok((site.link.traffic() - before).bytes > HOT))?;
-    let found = run(Command::new("find")
-        .arg(&node.dir)
-        .args(["-xdev", "-name", profile::FILE_NAME]))?;
-    let path = Path::new(found.trim());
+    // A walk of the tree would enter the container's snapshot, which containerd may be collecting.
+    let pattern = format!("ls snap/snapshots/*/fs/image/{}", profile::FILE_NAME);
+    let found = run(Command::new("sh").args(["-c", &pattern]).current_dir(&node.dir))?;
+    let path: &Path = &node.dir.join(found.trim());
     let ranks = profile::ranks(profile::decode(&std::fs::read(path)?).context("an invalid profile")?);
     let mut files = Vec::new();
     profile::visit_files(
