@@ -383,23 +383,6 @@ impl Route {
         };
         let first = request.with_progress(&show);
         let later = request.with_progress(&note);
-        let attempt = |place: Place, is_first: bool| {
-            let request = if is_first { &first } else { &later };
-            async move {
-                let route = match &place {
-                    Place::Own => Ok(self),
-                    Place::Other(other) => other.route(&self.0.options, deadline).await,
-                };
-                let outcome = match route {
-                    Ok(route) => route
-                        .request_own(blob, request, urgency, deadline)
-                        .await
-                        .map(|reply| (reply, route.clone())),
-                    Err(error) => Err(error),
-                };
-                (place, outcome)
-            }
-        };
 
         let mut started = Vec::new();
         let mut running = FuturesUnordered::new();
@@ -412,7 +395,8 @@ impl Route {
             let in_time = Instant::now() < deadline;
             match alternatives.next(blob, request.avoid(), &started) {
                 Some(place) if in_time || started.is_empty() => {
-                    running.push(attempt(place.clone(), started.is_empty()));
+                    let watched = if started.is_empty() { &first } else { &later };
+                    running.push(self.request_at(place.clone(), blob, watched, urgency, deadline));
                     started.push(place);
                 }
                 None if in_time && outdated && lookup.is_terminated() => {
@@ -446,6 +430,29 @@ impl Route {
                 () = stalled, if !running.is_empty() => outdated = true,
             }
         }
+    }
+
+    /// Reads from one location. Returns that location with the outcome, and with a reply the route that gave it.
+    async fn request_at(
+        &self,
+        place: Place,
+        blob: &BlobId,
+        request: &SourceRequest<'_>,
+        urgency: Urgency,
+        deadline: Instant,
+    ) -> (Place, Result<(Reply, Self), SourceError>) {
+        let route = match &place {
+            Place::Own => Ok(self),
+            Place::Other(other) => other.route(&self.0.options, deadline).await,
+        };
+        let outcome = match route {
+            Ok(route) => route
+                .request_own(blob, request, urgency, deadline)
+                .await
+                .map(|reply| (reply, route.clone())),
+            Err(error) => Err(error),
+        };
+        (place, outcome)
     }
 
     /// Returns when the running attempts are too slow, so that another location should be tried beside them.

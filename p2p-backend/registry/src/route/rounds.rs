@@ -1,5 +1,6 @@
 //! The retry loop of a read: source order, backoff and deadline.
 
+use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,56 @@ const PREFETCH_ROUNDS: u32 = 2;
 
 /// The request for a late answer begins after this fraction of the first-byte timeout.
 const LATE_DELAY_DIVISOR: u32 = 10;
+
+/// What a read carries from one round to the next.
+struct RetryState {
+    urgency: Urgency,
+    /// The time that a request spends in a mirror's queue is added to it.
+    deadline: Instant,
+    /// The error to report if the read gives up.
+    last: Option<RegistryError>,
+    may_drop_token: bool,
+}
+
+/// How the sources have failed in one round.
+#[derive(Default)]
+struct Round {
+    /// The number of the registry's hosts that may yet serve the blob, including those that are down now.
+    undecided: usize,
+    refusals: Vec<Failure>,
+    /// The number of malformed responses.
+    garbled: usize,
+    /// The first host that stayed silent.
+    late: Option<Arc<RouteSource>>,
+    /// The hosts that may have refused an expired token, and when each was asked.
+    token_suspects: Vec<(Arc<RouteSource>, Instant)>,
+    /// The hosts that may hide the blob from this credential.
+    hiding: Vec<Arc<str>>,
+    has_host_failed: bool,
+}
+
+impl Round {
+    fn new(sources: &Sources) -> Self {
+        Self {
+            undecided: sources.all().iter().filter(|source| source.last).count(),
+            ..Self::default()
+        }
+    }
+
+    /// Records whether `error` points to a late host, an expired token or a hidden blob.
+    fn note_symptoms(&mut self, source: &Arc<RouteSource>, error: &RegistryError, sent: Instant, may_drop_token: bool) {
+        if matches!(error, RegistryError::Http(HttpError::Silent { .. })) && !source.is_mirror() {
+            self.late.get_or_insert(source.clone());
+        }
+        // Not every registry refuses an expired token with 401.
+        if source.last && may_drop_token && matches!(error.status().map(u16::from), Some(400 | 403 | 404)) {
+            self.token_suspects.push((source.clone(), sent));
+        }
+        if source.may_hide(error) {
+            self.hiding.push(Arc::clone(source.name()));
+        }
+    }
+}
 
 impl Route {
     /// Tries the sources in rounds until one succeeds, one fails permanently, or the deadline passes.
@@ -94,123 +145,59 @@ impl Route {
         blob: &BlobId,
         request: &SourceRequest<'_>,
         urgency: Urgency,
-        mut deadline: Instant,
+        deadline: Instant,
     ) -> Result<Reply, Failure> {
-        let mut last: Option<RegistryError> = None;
+        let mut retry = RetryState {
+            urgency,
+            deadline,
+            last: None,
+            may_drop_token: true,
+        };
         let mut backoff = BACKOFF.0;
         let mut malformed = 0;
-        let mut may_drop_token = true;
-        for round in 1_u32.. {
+        for number in 1_u32.. {
             sources.note_traffic();
             let credentials = sources.credentials_seen();
-            let chosen = sources.choose(request.avoid());
-            let count = chosen.len();
-            // This counts the registry's hosts that may yet serve the blob, including those that are down now.
-            let mut undecided = sources.all().iter().filter(|source| source.last).count();
-            let mut refusals = Vec::new();
-            let mut garbled = 0;
-            let mut late = None;
-            let mut token_suspects = Vec::new();
-            let mut hiding = Vec::new();
-            let mut has_host_failed = false;
-
-            for (index, source) in chosen.into_iter().enumerate() {
-                let now = Instant::now();
-                // A slow source must leave time for the next one.
-                let is_last = index + 1 == count;
-                let limit = deadline.saturating_duration_since(now) / if is_last { 1 } else { 2 };
-                let (outcome, queued) = attempt(&source, &sources.repository, blob, request, limit).await;
-                deadline += queued;
-                let succeeded = matches!(outcome, Ok(Ok(_)));
-                let counters = &self.0.options.counters;
-                counters.attempt(request.length(), now.elapsed(), succeeded);
-
-                let error = match outcome {
-                    Ok(Ok(answer)) => {
-                        self.note_success(sources, &source, request);
-                        return Ok((answer, Arc::clone(source.name()), source.is_mirror()));
-                    }
-                    Ok(Err(error)) => error,
-                    Err(_) => {
-                        source.failed(FailureCost::Timeout);
-                        let silent = HttpError::Silent {
-                            host: source.name().to_string(),
-                            proxy: None,
-                            limit: now.elapsed(),
-                        };
-                        last = last.or(Some(silent.into()));
-                        if is_last || limit.is_zero() {
-                            return Err(Failure::Deadline(last));
-                        }
-                        continue;
-                    }
-                };
-
-                tracing::debug!(source = %source.name(), %blob, %error, "blob source request failed");
-                if matches!(error, RegistryError::Http(HttpError::Silent { .. })) && !source.is_mirror() {
-                    late.get_or_insert(source.clone());
-                }
-                // Not every registry refuses an expired token with 401.
-                if source.last && may_drop_token && matches!(error.status().map(u16::from), Some(400 | 403 | 404)) {
-                    token_suspects.push((source.clone(), now));
-                }
-                if source.may_hide(&error) {
-                    hiding.push(Arc::clone(source.name()));
-                }
-
-                match source.classify(&error, urgency) {
-                    RetryAction::Retry => {}
-                    RetryAction::RetryBriefly => garbled += 1,
-                    RetryAction::Stop(failure) if !source.last => return Err(failure(error)),
-                    RetryAction::Stop(failure) => {
-                        refusals.push(failure(error.clone()));
-                        undecided = undecided.saturating_sub(1);
-                        if undecided == 0 {
-                            break;
-                        }
-                    }
-                }
-                // In a closed network the later hosts always fail, which explains nothing.
-                if !has_host_failed {
-                    last = Some(error);
-                }
-                has_host_failed |= source.last;
-            }
-            if late.is_some() {
-                sources.late.send_replace(late);
-            }
+            let mut round = match self.try_sources(sources, blob, request, &mut retry).await? {
+                ControlFlow::Break(reply) => return Ok(reply),
+                ControlFlow::Continue(round) => round,
+            };
 
             // Once per read, old tokens that may have caused a refusal are dropped, and the round is repeated.
-            token_suspects.retain(|(source, sent)| source.client.drop_old_tokens(*sent));
-            if !token_suspects.is_empty() {
-                may_drop_token = false;
+            round
+                .token_suspects
+                .retain(|(source, sent)| source.client.drop_old_tokens(*sent));
+            if !round.token_suspects.is_empty() {
+                retry.may_drop_token = false;
                 continue;
             }
 
             // A denial takes precedence over other refusals, because a newer credential may overcome it.
-            let refusal = refusals
+            let refusal = round
+                .refusals
                 .into_iter()
                 .min_by_key(|failure| !matches!(failure, Failure::Denied(_)));
-            if matches!(refusal, Some(Failure::Denied(_))) && sources.has_newer_credential(credentials, deadline).await
+            if matches!(refusal, Some(Failure::Denied(_)))
+                && sources.has_newer_credential(credentials, retry.deadline).await
             {
                 continue;
             }
-            if refusal.is_some() && sources.uncover(blob, &hiding, credentials, deadline).await {
+            if refusal.is_some() && sources.uncover(blob, &round.hiding, credentials, retry.deadline).await {
                 continue;
             }
-            if let Some(refusal) = refusal.filter(|_| undecided == 0) {
+            if let Some(refusal) = refusal.filter(|_| round.undecided == 0) {
                 return Err(refusal);
             }
 
-            malformed += u32::from(garbled > 0 && garbled >= undecided);
+            malformed += u32::from(round.garbled > 0 && round.garbled >= round.undecided);
             sources.note_round(false);
             let is_exhausted =
-                malformed >= MALFORMED_ROUNDS || (urgency == Urgency::Prefetch && round >= PREFETCH_ROUNDS);
-            if is_exhausted && let Some(error) = last {
+                malformed >= MALFORMED_ROUNDS || (urgency == Urgency::Prefetch && number >= PREFETCH_ROUNDS);
+            if is_exhausted && let Some(error) = retry.last {
                 return Err(Failure::Unavailable(error));
             }
 
-            let wait = Self::wait_between_rounds(sources, backoff, deadline, &mut last)?;
+            let wait = Self::wait_between_rounds(sources, backoff, retry.deadline, &mut retry.last)?;
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 () = sources.revived() => {}
@@ -218,6 +205,77 @@ impl Route {
             backoff = (backoff * 2).min(BACKOFF.1);
         }
         unreachable!("the rounds end by a return")
+    }
+
+    /// Runs one round. Breaks with the first answer; without one, returns how the sources have failed.
+    async fn try_sources(
+        &self,
+        sources: &Arc<Sources>,
+        blob: &BlobId,
+        request: &SourceRequest<'_>,
+        retry: &mut RetryState,
+    ) -> Result<ControlFlow<Reply, Round>, Failure> {
+        let chosen = sources.choose(request.avoid());
+        let count = chosen.len();
+        let mut round = Round::new(sources);
+
+        for (index, source) in chosen.into_iter().enumerate() {
+            let now = Instant::now();
+            // A slow source must leave time for the next one.
+            let is_last = index + 1 == count;
+            let limit = retry.deadline.saturating_duration_since(now) / if is_last { 1 } else { 2 };
+            let (outcome, queued) = attempt(&source, &sources.repository, blob, request, limit).await;
+            retry.deadline += queued;
+            let succeeded = matches!(outcome, Ok(Ok(_)));
+            let counters = &self.0.options.counters;
+            counters.attempt(request.length(), now.elapsed(), succeeded);
+
+            let error = match outcome {
+                Ok(Ok(answer)) => {
+                    self.note_success(sources, &source, request);
+                    let reply = (answer, Arc::clone(source.name()), source.is_mirror());
+                    return Ok(ControlFlow::Break(reply));
+                }
+                Ok(Err(error)) => error,
+                Err(_) => {
+                    source.failed(FailureCost::Timeout);
+                    let silent = HttpError::Silent {
+                        host: source.name().to_string(),
+                        proxy: None,
+                        limit: now.elapsed(),
+                    };
+                    retry.last = retry.last.take().or(Some(silent.into()));
+                    if is_last || limit.is_zero() {
+                        return Err(Failure::Deadline(retry.last.take()));
+                    }
+                    continue;
+                }
+            };
+
+            tracing::debug!(source = %source.name(), %blob, %error, "blob source request failed");
+            round.note_symptoms(&source, &error, now, retry.may_drop_token);
+            match source.classify(&error, retry.urgency) {
+                RetryAction::Retry => {}
+                RetryAction::RetryBriefly => round.garbled += 1,
+                RetryAction::Stop(failure) if !source.last => return Err(failure(error)),
+                RetryAction::Stop(failure) => {
+                    round.refusals.push(failure(error.clone()));
+                    round.undecided = round.undecided.saturating_sub(1);
+                    if round.undecided == 0 {
+                        break;
+                    }
+                }
+            }
+            // In a closed network the later hosts always fail, which explains nothing.
+            if !round.has_host_failed {
+                retry.last = Some(error);
+            }
+            round.has_host_failed |= source.last;
+        }
+        if round.late.is_some() {
+            sources.late.send_replace(round.late.take());
+        }
+        Ok(ControlFlow::Continue(round))
     }
 
     /// Returns how long to wait before the next round. Fails with the `last` error if the deadline leaves no time
