@@ -221,70 +221,41 @@ impl Bound {
 
     /// The same, but `handler` gets only what concerns pieces.
     pub(crate) fn start_with(self, handler: Arc<dyn PeerHandler>, routes: PeerRoutes) -> Result<Node, NodeError> {
-        let Self {
-            config,
-            identity,
-            peer_cache,
-            keys,
-            tls,
-            listener,
-            socket,
-            gossip,
-        } = self;
+        let configured = SocketAddr::new(self.config.listen.ip(), self.address().port());
+        let address = self.config.advertise.unwrap_or(configured);
+        let mdns = self.start_mdns(address);
+        let addressing = Addressing::of(self.config.listen, self.config.advertise);
+        let me = self.own_member(address, addressing);
 
-        let port = listener
-            .local_addr()
-            .map_or(config.listen.port(), |address| address.port());
-        let mut address = config.advertise.unwrap_or(SocketAddr::new(config.listen.ip(), port));
-        let mdns = config
-            .mdns
-            .then(|| Mdns::start(identity.peer(), address, config.listen, keys.clone()))
-            .transpose();
-        let mdns = mdns.unwrap_or_else(|error| {
-            // The node runs without it, because mDNS only provides hints.
-            tracing::warn!(%error, "could not start mDNS discovery; see swarm.mdns, and list members in swarm.seeds");
-            None
-        });
-        let addressing = Addressing::of(config.listen, config.advertise);
-        if addressing != Addressing::Fixed {
-            address.set_ip(addressing.guess());
-        }
-
-        let mut me = Member::new(
-            identity.peer(),
-            address,
-            &config.zone,
-            identity.boot(),
-            identity.generation(),
-        );
-        me.gossip = gossip.port;
-        let sealer = Sealer::new(&identity, &keys)?;
-        let opener = Opener::new(identity.peer(), keys.clone());
+        let sealer = Sealer::new(&self.identity, &self.keys)?;
+        let opener = Opener::new(self.identity.peer(), self.keys.clone());
         let members = Members::start(Start {
             me,
-            socket,
+            socket: self.socket,
             sealer,
             opener,
-            capacity: config.most_members,
+            capacity: self.config.most_members,
         });
 
         let linker = Linker {
-            identity: identity.clone(),
-            keys,
-            tls,
+            identity: self.identity.clone(),
+            keys: self.keys,
+            tls: self.tls,
         };
         let pool = Pool::new(linker.clone());
         let receiver = handler.clone();
-        let gossip = gossip.start(members.clone(), move |from, text| receiver.gossiped(from, text));
+        let gossip = self
+            .gossip
+            .start(members.clone(), move |from, text| receiver.gossiped(from, text));
 
         let problems = Problems::default();
         let forming = Forming::begin();
         let formed = forming.formed.clone();
         let joining = Joining {
             forming,
-            identity: identity.clone(),
-            discovery: Discovery::new(config.seeds, mdns),
-            peer_cache,
+            identity: self.identity.clone(),
+            discovery: Discovery::new(self.config.seeds, mdns),
+            peer_cache: self.peer_cache,
             pool: pool.clone(),
             members: members.clone(),
             gossip: gossip.clone(),
@@ -304,13 +275,13 @@ impl Bound {
             connections: Mutex::default(),
             handshakes: Mutex::default(),
         });
-        let serving = tokio::spawn(server.run(listener, quit.clone()));
+        let serving = tokio::spawn(server.run(self.listener, quit.clone()));
         let joining = tokio::spawn(joining.run());
 
         let started = Instant::now();
         let serving = Mutex::new(Some(serving));
         Ok(Node {
-            identity,
+            identity: self.identity,
             pool,
             members,
             gossip,
@@ -321,6 +292,37 @@ impl Bound {
             joining,
             serving,
         })
+    }
+
+    /// Announces `address` by mDNS, if the configuration asks for that.
+    fn start_mdns(&self, address: SocketAddr) -> Option<Mdns> {
+        let mdns = self
+            .config
+            .mdns
+            .then(|| Mdns::start(self.identity.peer(), address, self.config.listen, self.keys.clone()))
+            .transpose();
+        mdns.unwrap_or_else(|error| {
+            // The node runs without it, because mDNS only provides hints.
+            tracing::warn!(%error, "could not start mDNS discovery; see swarm.mdns, and list members in swarm.seeds");
+            None
+        })
+    }
+
+    /// Returns this node's entry in the member list.
+    fn own_member(&self, mut address: SocketAddr, addressing: Addressing) -> Member {
+        if addressing != Addressing::Fixed {
+            address.set_ip(addressing.guess());
+        }
+
+        let mut me = Member::new(
+            self.identity.peer(),
+            address,
+            &self.config.zone,
+            self.identity.boot(),
+            self.identity.generation(),
+        );
+        me.gossip = self.gossip.port;
+        me
     }
 }
 

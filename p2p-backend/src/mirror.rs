@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cache::auth_file::AuthCacheFile;
 use crate::cache::data_dir::DELIVERIES;
 use crate::cache::store::Store;
-use crate::cluster::{Bound, NodeError};
+use crate::cluster::{Bound, Node, NodeError};
 use crate::counters::Metrics;
 use crate::handoffs::Handoffs;
 use crate::orders::Order;
@@ -180,26 +180,10 @@ impl Mirror {
     async fn of_settings(settings: Settings) -> Result<Self, MirrorError> {
         fallback_dns::enable();
         let metrics = Arc::new(Metrics::new());
-        let limits = space::Limits {
-            quota: settings.quota,
-            ..settings.limits
-        };
-        let dir = settings.data_dir.clone();
-        let for_store = metrics.clone();
-        let store = tokio::task::spawn_blocking(move || Store::open(&dir, limits, for_store)).await;
-        let store = store.map_err(|join| StoreError::Io {
-            path: settings.data_dir.clone(),
-            source: std::io::Error::other(join),
-        });
-        let store = store??;
+        let store = open_store(&settings, &metrics).await?;
 
-        let mut secret = [0; 32];
-        let mut id = [0; 8];
-        let mut random = std::fs::File::open("/dev/urandom").map_err(MirrorError::Random)?;
-        random
-            .read_exact(&mut secret)
-            .and_then(|()| random.read_exact(&mut id))
-            .map_err(MirrorError::Random)?;
+        let secret = random_bytes::<32>()?;
+        let id = random_bytes::<8>()?;
         let id = hex::encode(id) + if settings.swarm.is_some() { CLUSTER_HOP } else { "" };
         let links = Links::new(&settings, id.clone(), &metrics)?;
         let swarm = match settings.swarm.clone() {
@@ -232,11 +216,7 @@ impl Mirror {
             Some(address) => Some(listen("pod_listen", address).await?),
             None => None,
         };
-        let listeners = [
-            listen("listen", settings.listen).await?,
-            listen("health_listen", settings.health_listen).await?,
-            listen("metrics_listen", settings.metrics_listen).await?,
-        ];
+        let listeners = bind_listeners(&settings).await?;
         let health = Health {
             listen: listeners[0].local_addr().unwrap_or(settings.listen),
             data_dir: settings.data_dir.clone(),
@@ -244,22 +224,10 @@ impl Mirror {
 
         let features = Features::open(&services, &settings, parser, health.listen).await;
         let TimeLimits { drain, stall, .. } = settings.timeouts;
-        let rules = settings.proxy.rules.clone();
-        let password = Password::read(&settings.proxy)?;
+        let front = new_front(&services, &settings, &features)?;
         Ok(Self {
-            features: features.clone(),
-            front: Arc::new(Front {
-                proxy: features.proxy.clone(),
-                sources: Sources::new(&services, &features.catalog),
-                handoffs: Handoffs::new(&services, &settings, &features.collections, &features.puts),
-                catalog: features.catalog.clone(),
-                metrics: services.metrics.clone(),
-                models: features.registry.clone(),
-                logins: features.logins.clone(),
-                rules,
-                password,
-                relays_challenges: settings.relay_challenges,
-            }),
+            features,
+            front,
             shows_private_names: settings.show_private_names,
             warnings: warnings(&settings),
             health,
@@ -303,14 +271,7 @@ impl Mirror {
         }
         nydus_host::private::check_dir(&self.health.data_dir);
 
-        let node = self.swarm.and_then(|bound| {
-            let failed = |error| tracing::error!(%error, "could not start the swarm; this node runs without peers");
-            let routes = self.features.peer_routes(services);
-            bound
-                .start_with(Arc::new(driver.uploader()), routes)
-                .map_err(failed)
-                .ok()
-        });
+        let node = self.swarm.and_then(|bound| start_node(bound, services, &self.features));
         driver.start(node).await;
 
         let Services { peers, documents, .. } = services.clone();
@@ -332,16 +293,12 @@ impl Mirror {
             .pod_listener
             .map(|listener| (listener, front.routes(Listener::Pods)));
         let health = health_routes(self.health.clone());
-        let metrics = metrics_routes(services, proxy);
-        let metrics = metrics.merge(status::page::routes(
-            self.features.status.clone(),
+        let metrics = metrics_routes(services, proxy).merge(status_routes(
+            services,
+            &self.features,
             self.shows_private_names,
+            in_cluster,
         ));
-        let metrics = if in_cluster {
-            metrics.merge(overview(&Overview::new(services)))
-        } else {
-            metrics
-        };
 
         let mut serving = JoinSet::new();
         let listeners = [(mirror, answers), (healthy, health), (numbers, metrics)]
@@ -357,20 +314,7 @@ impl Mirror {
             });
         }
 
-        let keeping = async {
-            loop {
-                tokio::time::sleep(SAVE_INTERVAL).await;
-                save_grants(driver, services.keys, self.auth_file.clone()).await;
-            }
-        };
-        tokio::select! {
-            () = quit.cancelled() => {}
-            () = keeping => {}
-            () = upkeep.data_dir_lost(), if is_state_directory(&self.health.data_dir) => {
-                tracing::warn!("data_dir was deleted; stopping, so that systemd makes it again");
-                quit.cancel();
-            }
-        }
+        wait_for_end(services, &self.auth_file, &upkeep, &self.health.data_dir, &quit).await;
 
         control.abort();
         // Its socket must be gone before another mirror can take the directory.
@@ -378,16 +322,112 @@ impl Mirror {
         // The whole shutdown has one deadline, because the service manager has one too.
         let end = tokio::time::Instant::now() + self.drain;
         driver.leave(end).await;
-        let drained = async { while serving.join_next().await.is_some() {} };
-        if tokio::time::timeout_at(end, drained).await.is_err() {
-            tracing::warn!(
-                after = ?self.drain,
-                "drain timeout: aborting the open requests; raise timeouts.drain to let them finish"
-            );
-            serving.shutdown().await;
-        }
+        drain_requests(&mut serving, end, self.drain).await;
         services.close(end).await;
         save_grants(driver, services.keys, self.auth_file.clone()).await;
+    }
+}
+
+async fn open_store(settings: &Settings, metrics: &Arc<Metrics>) -> Result<Arc<Store>, StoreError> {
+    let limits = space::Limits {
+        quota: settings.quota,
+        ..settings.limits
+    };
+    let dir = settings.data_dir.clone();
+    let for_store = metrics.clone();
+    let store = tokio::task::spawn_blocking(move || Store::open(&dir, limits, for_store)).await;
+    store.map_err(|join| StoreError::Io {
+        path: settings.data_dir.clone(),
+        source: std::io::Error::other(join),
+    })?
+}
+
+fn random_bytes<const N: usize>() -> Result<[u8; N], MirrorError> {
+    let mut bytes = [0; N];
+    let mut random = std::fs::File::open("/dev/urandom").map_err(MirrorError::Random)?;
+    random.read_exact(&mut bytes).map_err(MirrorError::Random)?;
+    Ok(bytes)
+}
+
+/// Binds the addresses for requests, `/healthy` and `/metrics`.
+async fn bind_listeners(settings: &Settings) -> Result<[TcpListener; 3], MirrorError> {
+    Ok([
+        listen("listen", settings.listen).await?,
+        listen("health_listen", settings.health_listen).await?,
+        listen("metrics_listen", settings.metrics_listen).await?,
+    ])
+}
+
+fn new_front(services: &Services, settings: &Settings, features: &Features) -> Result<Arc<Front>, PrepareError> {
+    let rules = settings.proxy.rules.clone();
+    let password = Password::read(&settings.proxy)?;
+    Ok(Arc::new(Front {
+        proxy: features.proxy.clone(),
+        sources: Sources::new(services, &features.catalog),
+        handoffs: Handoffs::new(services, settings, &features.collections, &features.puts),
+        catalog: features.catalog.clone(),
+        metrics: services.metrics.clone(),
+        models: features.registry.clone(),
+        logins: features.logins.clone(),
+        rules,
+        password,
+        relays_challenges: settings.relay_challenges,
+    }))
+}
+
+/// Joins the cluster. A failure is logged, and leaves this node without peers.
+fn start_node(bound: Bound, services: &Services, features: &Features) -> Option<Node> {
+    let failed = |error| tracing::error!(%error, "could not start the swarm; this node runs without peers");
+    let routes = features.peer_routes(services);
+    bound
+        .start_with(Arc::new(services.driver.uploader()), routes)
+        .map_err(failed)
+        .ok()
+}
+
+/// Saves the grants at intervals, until `quit` or until systemd has to make `data_dir` again.
+async fn wait_for_end(
+    services: &Services,
+    auth_file: &AuthCacheFile,
+    upkeep: &Upkeep,
+    data_dir: &Path,
+    quit: &CancellationToken,
+) {
+    let keeping = async {
+        loop {
+            tokio::time::sleep(SAVE_INTERVAL).await;
+            save_grants(&services.driver, services.keys, auth_file.clone()).await;
+        }
+    };
+    tokio::select! {
+        () = quit.cancelled() => {}
+        () = keeping => {}
+        () = upkeep.data_dir_lost(), if is_state_directory(data_dir) => {
+            tracing::warn!("data_dir was deleted; stopping, so that systemd makes it again");
+            quit.cancel();
+        }
+    }
+}
+
+/// Lets the open requests finish until `end`, and aborts the rest. `limit` is the timeout that the log names.
+async fn drain_requests(serving: &mut JoinSet<()>, end: tokio::time::Instant, limit: Duration) {
+    let drained = async { while serving.join_next().await.is_some() {} };
+    if tokio::time::timeout_at(end, drained).await.is_err() {
+        tracing::warn!(
+            after = ?limit,
+            "drain timeout: aborting the open requests; raise timeouts.drain to let them finish"
+        );
+        serving.shutdown().await;
+    }
+}
+
+/// Serves the status page, and in a cluster the overview.
+fn status_routes(services: &Services, features: &Features, shows_private_names: bool, in_cluster: bool) -> Router {
+    let page = status::page::routes(features.status.clone(), shows_private_names);
+    if in_cluster {
+        page.merge(overview(&Overview::new(services)))
+    } else {
+        page
     }
 }
 

@@ -67,6 +67,14 @@ const JOINING: Duration = Duration::from_secs(30);
 /// The state that the caller is shown.
 pub(crate) type Shown = Arc<Mutex<Report>>;
 
+/// The nodes that may take part in a preheat.
+struct Candidates {
+    own: Option<Member>,
+    /// Whether this node, which reads in any case, is one of those asked for.
+    counts: bool,
+    others: Vec<Member>,
+}
+
 struct Run<'r> {
     preheater: &'r Preheater,
     orders: Vec<Order>,
@@ -176,42 +184,11 @@ impl Preheater {
         self.peers.await_joining(JOINING).await;
         self.lister.prepare_for_outage(&listing, &caller).await?;
 
-        let (own, mut others) = self.peers.members();
-        let is_in_zone = |zone: &str| asked.zone.as_deref().is_none_or(|wanted| wanted == zone);
-        let mut counts = is_in_zone(own.as_ref().map_or("", |own| &own.zone));
-        let zones: BTreeSet<Box<str>> = others.iter().chain(&own).map(|member| member.zone.clone()).collect();
-        others.retain(|member| is_in_zone(&member.zone) && member.standing != Standing::Leaving);
-        if !names.is_empty() {
-            counts &= named::retain(&self.peers, names, own.as_ref(), &mut others).await?;
-        }
-        if others.is_empty() && !counts {
-            let zone = asked.zone.as_deref().unwrap_or_default();
-            return Err(Error::Invalid(format!(
-                "no node is in the zone {zone:?}; the cluster has {zones:?}"
-            )));
-        }
-        // A repeated preheat finds the same order of nodes, and another collection gets another order.
-        let id = listing.id();
-        others.sort_by_cached_key(|member| *blake3::keyed_hash(&member.peer().0, &id.0).as_bytes());
-
+        let Candidates { own, counts, others } = self.candidates(asked, names, &listing).await?;
         let wanted = asked
             .nodes
             .map_or(others.len() + usize::from(counts), |nodes| nodes.get() as usize);
-        let address = own.map(|own| own.address.to_string()).unwrap_or_default();
-        let nodes = vec![NodeReport {
-            name: host_name(),
-            address,
-            counts,
-            done: 0,
-            state: State::Running,
-        }];
-        *lock(report) = Report {
-            url: listing.url(),
-            size: listing.size(),
-            wanted,
-            nodes,
-            plain_blobs: Vec::new(),
-        };
+        *lock(report) = first_report(&listing, own, counts, wanted);
 
         let read = watch::Sender::new(Some(0));
         let pause = Pause::default();
@@ -243,6 +220,28 @@ impl Preheater {
         let url = &report.url;
         tracing::info!(url, size = report.size, complete, wanted, "preheat ended");
         Ok(report)
+    }
+
+    /// Returns the nodes that match the zone and the names. Fails if there is none.
+    async fn candidates(&self, asked: &Preheat, names: &[String], listing: &Listing) -> Result<Candidates, Error> {
+        let (own, mut others) = self.peers.members();
+        let is_in_zone = |zone: &str| asked.zone.as_deref().is_none_or(|wanted| wanted == zone);
+        let mut counts = is_in_zone(own.as_ref().map_or("", |own| &own.zone));
+        let zones: BTreeSet<Box<str>> = others.iter().chain(&own).map(|member| member.zone.clone()).collect();
+        others.retain(|member| is_in_zone(&member.zone) && member.standing != Standing::Leaving);
+        if !names.is_empty() {
+            counts &= named::retain(&self.peers, names, own.as_ref(), &mut others).await?;
+        }
+        if others.is_empty() && !counts {
+            let zone = asked.zone.as_deref().unwrap_or_default();
+            return Err(Error::Invalid(format!(
+                "no node is in the zone {zone:?}; the cluster has {zones:?}"
+            )));
+        }
+        // A repeated preheat finds the same order of nodes, and another collection gets another order.
+        let id = listing.id();
+        others.sort_by_cached_key(|member| *blake3::keyed_hash(&member.peer().0, &id.0).as_bytes());
+        Ok(Candidates { own, counts, others })
     }
 
     /// Refuses a put, and a listing for which the pins and uploads of this node leave no room.
@@ -281,6 +280,25 @@ impl Preheater {
         {
             self.naming.publish_if_public(registry, repository, revision);
         }
+    }
+}
+
+/// Returns the report of a preheat in which only this node has begun.
+fn first_report(listing: &Listing, own: Option<Member>, counts: bool, wanted: usize) -> Report {
+    let address = own.map(|own| own.address.to_string()).unwrap_or_default();
+    let nodes = vec![NodeReport {
+        name: host_name(),
+        address,
+        counts,
+        done: 0,
+        state: State::Running,
+    }];
+    Report {
+        url: listing.url(),
+        size: listing.size(),
+        wanted,
+        nodes,
+        plain_blobs: Vec::new(),
     }
 }
 

@@ -146,6 +146,13 @@ pub(super) fn read_manifest(bytes: &[u8]) -> Result<Manifest, Error> {
     text::from_json(bytes).map_err(|error| Error::Invalid(format!("its manifest is malformed: {error}")))
 }
 
+/// The manifest of an image or an artifact, as received and as parsed.
+struct ChosenManifest {
+    bytes: Bytes,
+    manifest: Manifest,
+    is_from_index: bool,
+}
+
 /// Lists what a registry has.
 #[derive(Debug)]
 pub(crate) struct Artifacts {
@@ -253,16 +260,17 @@ impl Artifacts {
         Err(error)
     }
 
-    pub(super) async fn list_artifact(
+    /// Follows image indexes from `revision` down to the manifest for the caller's platform.
+    async fn choose_manifest(
         &self,
         registry: &str,
         repo: &str,
         revision: &str,
         caller: &Caller,
-    ) -> Result<Listing, Error> {
+    ) -> Result<ChosenManifest, Error> {
         let mut bytes = self.manifest(registry, repo, revision, caller).await?;
         let mut manifest = read_manifest(&bytes)?;
-        let is_index = !manifest.manifests.is_empty();
+        let is_from_index = !manifest.manifests.is_empty();
         for _ in 0..MAX_NESTING {
             if manifest.manifests.is_empty() {
                 break;
@@ -283,6 +291,25 @@ impl Artifacts {
                 "its manifest lists neither images nor layers; push it again".into(),
             ));
         }
+        Ok(ChosenManifest {
+            bytes,
+            manifest,
+            is_from_index,
+        })
+    }
+
+    pub(super) async fn list_artifact(
+        &self,
+        registry: &str,
+        repo: &str,
+        revision: &str,
+        caller: &Caller,
+    ) -> Result<Listing, Error> {
+        let ChosenManifest {
+            bytes,
+            manifest,
+            is_from_index,
+        } = self.choose_manifest(registry, repo, revision, caller).await?;
 
         let origin = Origin::Registry { registry, repo };
         let Manifest { config, layers, .. } = manifest;
@@ -306,7 +333,7 @@ impl Artifacts {
             .is_some_and(|config| IMAGE_CONFIGS.contains(&&*config.media_type));
         if let (Some(wanted), Some(config)) = (&caller.platform, &config)
             && is_image
-            && !is_index
+            && !is_from_index
             && config.size.is_some_and(|size| size <= MAX_MANIFEST as u64)
         {
             let config = self.reader.read_all(&file("config", config)?, caller).await?;
@@ -320,13 +347,7 @@ impl Artifacts {
             .collect::<Option<Result<_, Error>>>()
             .filter(|_| !is_image)
         {
-            let listing = Listing::new(address, repo, Shape::Directory, files?)?;
-            listing
-                .files
-                .iter()
-                .try_for_each(|file| check_title(&file.path))
-                .map_err(Error::Invalid)?;
-            return Ok(listing);
+            return list_directory(address, repo, files?);
         }
 
         // Anything else is listed as blobs, by their digests.
@@ -352,6 +373,17 @@ impl Artifacts {
         listing.unreadable = unreadable.map(|layer| layer.media_type.clone());
         Ok(listing)
     }
+}
+
+/// Lists `files` as a directory. Fails if one of their paths is not a valid title.
+fn list_directory(address: Address, repo: &str, files: Vec<File>) -> Result<Listing, Error> {
+    let listing = Listing::new(address, repo, Shape::Directory, files)?;
+    listing
+        .files
+        .iter()
+        .try_for_each(|file| check_title(&file.path))
+        .map_err(Error::Invalid)?;
+    Ok(listing)
 }
 
 /// Fails unless the configuration of an image names the wanted platform.

@@ -96,25 +96,8 @@ impl Front {
     async fn answer(self: Arc<Self>, mut request: Request, listener: Listener, is_local: bool) -> Response {
         let is_tunnel = request.method() == Method::CONNECT;
         let is_proxied = is_proxied(&request);
-        let theirs = request.headers_mut().remove(PROXY_AUTHORIZATION);
-        // containerd and nydusd on this machine need no password.
-        if let Some(password) = self.password.as_ref().filter(|_| is_proxied || !is_local)
-            && !theirs.is_some_and(|theirs| password.accepts(&theirs))
-        {
-            return self.ask_for_password();
-        }
-        if listener == Listener::Node && !is_proxied && request.headers().contains_key(FOLLOWED) {
-            return self.refuse(
-                StatusCode::FORBIDDEN,
-                "a source has linked or redirected to a mirror's `listen`; use its `pod_listen`",
-            );
-        }
-        // A startup profile is all that a caller can store without a token.
-        if request.method() == Method::PUT && !is_local && request.uri().path().contains("/profiles/") {
-            return self.refuse(
-                StatusCode::FORBIDDEN,
-                "startup profiles are taken only from this machine",
-            );
+        if let Some(refusal) = self.check_access(&mut request, listener, is_local, is_proxied) {
+            return refusal;
         }
 
         if !is_proxied && !is_tunnel && Handoffs::serves(request.uri()) {
@@ -163,6 +146,42 @@ impl Front {
         }
 
         let has_realm = self.catalog.hubs().next().is_some() && !is_proxied && !is_tunnel;
+        self.answer_as_registry(request, has_login, has_realm).await
+    }
+
+    /// Takes the proxy password out of a request. Returns the refusal if the caller may not make that request.
+    fn check_access(
+        &self,
+        request: &mut Request,
+        listener: Listener,
+        is_local: bool,
+        is_proxied: bool,
+    ) -> Option<Response> {
+        let theirs = request.headers_mut().remove(PROXY_AUTHORIZATION);
+        // containerd and nydusd on this machine need no password.
+        if let Some(password) = self.password.as_ref().filter(|_| is_proxied || !is_local)
+            && !theirs.is_some_and(|theirs| password.accepts(&theirs))
+        {
+            return Some(self.ask_for_password());
+        }
+        if listener == Listener::Node && !is_proxied && request.headers().contains_key(FOLLOWED) {
+            return Some(self.refuse(
+                StatusCode::FORBIDDEN,
+                "a source has linked or redirected to a mirror's `listen`; use its `pod_listen`",
+            ));
+        }
+        // A startup profile is all that a caller can store without a token.
+        if request.method() == Method::PUT && !is_local && request.uri().path().contains("/profiles/") {
+            return Some(self.refuse(
+                StatusCode::FORBIDDEN,
+                "startup profiles are taken only from this machine",
+            ));
+        }
+        None
+    }
+
+    /// Answers a registry request. With `has_realm`, the mirror's own realm may answer it or add its challenge.
+    async fn answer_as_registry(&self, request: Request, has_login: bool, has_realm: bool) -> Response {
         let guarded = Guarded {
             default_registry: self.proxy.parser.default_registry.is_some(),
             mirrored_pulls: !self.relays_challenges,

@@ -103,35 +103,16 @@ impl Admission {
         content: &ContentRequest,
         first: Option<Range<u64>>,
     ) -> Result<(u64, Held), Failure> {
-        let ContentRequest {
-            context,
-            mark,
-            admitted,
-            ..
-        } = content;
-        if let Some(size) = admitted {
+        let context = &content.context;
+        if let Some(size) = &content.admitted {
             return Ok((*size, Held::new()));
         }
-        let count = |result| self.metrics.checks.get_or_create(&CheckLabel { result }).inc();
         let cached = self.store.held(&context.digest()).map(|pin| pin.size());
-        let facts = |registry, recorded| {
-            self.driver.auth_cache(|cache, now| {
-                let [own, mark, anonymous] = [context.access.caller, *mark, ANONYMOUS_TOKEN]
-                    .map(|caller| cache.lookup(&context.access.by(caller), now));
-                Facts {
-                    registry,
-                    own,
-                    mark,
-                    anonymous,
-                    cached,
-                    recorded,
-                }
-            })
-        };
+        let facts = |registry, recorded| self.facts(content, registry, cached, recorded);
 
         let mut known = facts(Word::Unasked, None);
         if let Decision::Remembered(size) = known.decide() {
-            count("remembered");
+            self.count_check("remembered");
             self.outages.probe_content(context, size);
             return Ok((size, Held::new()));
         }
@@ -146,7 +127,7 @@ impl Admission {
         if let Decision::Earlier(size) = in_outage.decide()
             && self.is_silent(content)
         {
-            count("unknown_but_known_before");
+            self.count_check("unknown_but_known_before");
             return Ok((size, Held::new()));
         }
 
@@ -163,32 +144,63 @@ impl Admission {
             known.recorded = self.records.public_size(context).await;
         }
 
-        match (checked, known.decide()) {
+        self.conclude(context, checked, known.decide())
+    }
+
+    /// Adds the grants that apply to the caller at this moment to what else is known.
+    fn facts(&self, content: &ContentRequest, registry: Word, cached: Option<u64>, recorded: Option<u64>) -> Facts {
+        let ContentRequest { context, mark, .. } = content;
+        self.driver.auth_cache(|cache, now| {
+            let [own, mark, anonymous] = [context.access.caller, *mark, ANONYMOUS_TOKEN]
+                .map(|caller| cache.lookup(&context.access.by(caller), now));
+            Facts {
+                registry,
+                own,
+                mark,
+                anonymous,
+                cached,
+                recorded,
+            }
+        })
+    }
+
+    /// Carries out the decision that follows a check at the registry.
+    fn conclude(
+        &self,
+        context: &Arc<FetchContext>,
+        checked: <Check as Future>::Output,
+        decision: Decision,
+    ) -> Result<(u64, Held), Failure> {
+        match (checked, decision) {
             (Ok(granted), _) => {
-                count("granted");
+                self.count_check("granted");
                 self.outages.probe_content(context, granted.0);
                 Ok(granted)
             }
             (Err(error), Decision::Refused) => {
-                count("denied");
+                self.count_check("denied");
                 Err(Failure::Upstream(error))
             }
             (Err(error), Decision::Earlier(size)) => {
                 if error.is_timeout() {
                     self.note_silence(context.registry());
                 }
-                count("unknown_but_known_before");
+                self.count_check("unknown_but_known_before");
                 tracing::debug!(%error, path = context.path, "registry unavailable; using a stale grant");
                 Ok((size, Held::new()))
             }
             (Err(error), _) => {
-                count("unknown");
+                self.count_check("unknown");
                 match *error {
                     UpstreamError::Busy { .. } | UpstreamError::Unlisted { .. } => Err(Failure::Upstream(error)),
                     _ => Err(Failure::Unchecked(error)),
                 }
             }
         }
+    }
+
+    fn count_check(&self, result: &'static str) {
+        self.metrics.checks.get_or_create(&CheckLabel { result }).inc();
     }
 
     /// Takes from a caller what the registry's answer to its own request ends.

@@ -30,6 +30,36 @@ struct Login {
     used: Instant,
 }
 
+impl Login {
+    /// Gets the header with which `client` reads `path`. A new client first makes a request to meet the challenge.
+    async fn obtain(client: Client, repository: &str, path: &str, is_new: bool) -> Result<Self, RegistryError> {
+        let mut call = Call::new(
+            Method::HEAD,
+            client.url(path.trim_start_matches('/')).await?,
+            repository,
+            Access::Pull,
+        );
+        call.headers.insert(ACCEPT, ANY_MANIFEST.clone());
+        call.is_tentative = path.rsplit('/').nth(1) == Some("blobs");
+        if is_new {
+            match client.call(&call).await {
+                // The read itself shows whether the login is good.
+                Err(RegistryError::Refused(_)) if call.is_tentative => {}
+                // A login that has met no challenge in an outage would never get a token.
+                Ok(answer) if answer.status().is_server_error() || answer.status() == StatusCode::TOO_MANY_REQUESTS => {
+                    return Err(client.refusal(&Method::HEAD, answer).await);
+                }
+                answer => drop(answer?),
+            }
+        }
+        Ok(Self {
+            last: client.authorization(&call).await?,
+            client,
+            used: Instant::now(),
+        })
+    }
+}
+
 /// Registry, repository and caller.
 type Key = (String, String, Option<[u8; 32]>);
 
@@ -100,32 +130,7 @@ impl Logins {
             let client = known
                 .as_ref()
                 .map_or_else(|| own.as_user(credential), |known| Ok(known.client.clone()))?;
-            let mut call = Call::new(
-                Method::HEAD,
-                client.url(path.trim_start_matches('/')).await?,
-                repository,
-                Access::Pull,
-            );
-            call.headers.insert(ACCEPT, ANY_MANIFEST.clone());
-            call.is_tentative = path.rsplit('/').nth(1) == Some("blobs");
-            if known.is_none() {
-                match client.call(&call).await {
-                    // The read itself shows whether the login is good.
-                    Err(RegistryError::Refused(_)) if call.is_tentative => {}
-                    // A login that has met no challenge in an outage would never get a token.
-                    Ok(answer)
-                        if answer.status().is_server_error() || answer.status() == StatusCode::TOO_MANY_REQUESTS =>
-                    {
-                        return Err(client.refusal(&Method::HEAD, answer).await);
-                    }
-                    answer => drop(answer?),
-                }
-            }
-            Ok::<_, RegistryError>(Login {
-                last: client.authorization(&call).await?,
-                client,
-                used: Instant::now(),
-            })
+            Login::obtain(client, repository, path, known.is_none()).await
         };
 
         match Box::pin(attempt).await {

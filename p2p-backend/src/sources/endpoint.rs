@@ -85,6 +85,15 @@ struct Opened {
     trickle: Option<Box<Trickle>>,
 }
 
+/// Whether the request has no `If-Range`, or one that names a validator of `answer`.
+fn if_range_holds(request: &Request, answer: &Response) -> bool {
+    let validators = [ETAG, LAST_MODIFIED].map(|name| answer.headers().get(name).cloned());
+    request
+        .headers
+        .get(IF_RANGE)
+        .is_none_or(|theirs| validators.iter().flatten().any(|own| own == theirs))
+}
+
 /// Serves the files of one source.
 #[derive(Debug)]
 pub(super) struct Endpoint {
@@ -156,12 +165,7 @@ impl Endpoint {
                 return self.pass_through(request, &file, answer, permit).await;
             };
 
-            let validators = [ETAG, LAST_MODIFIED].map(|name| answer.headers().get(name).cloned());
-            let is_same = request
-                .headers
-                .get(IF_RANGE)
-                .is_none_or(|theirs| validators.iter().flatten().any(|own| own == theirs));
-            let asked = request.header(RANGE).filter(|_| is_same);
+            let asked = request.header(RANGE).filter(|_| if_range_holds(request, &answer));
             match self
                 .open_range(&file, access, size, asked, request.headers.contains_key(BULK))
                 .await
@@ -169,19 +173,9 @@ impl Endpoint {
                 Ok((opened, is_partial)) => {
                     // This check follows the first bytes: if a node has read them from this repository, the hub need
                     // not be asked.
-                    if deliveries::in_doubt(&file.document).is_some() {
-                        let known = Some(file.document.clone());
-                        let (document, credential) =
-                            hub::describe(&self.source, &file.locator, &request.credential, known).await?;
-                        let document = successful(document)?;
-                        if (document.object(), document.head.size) != (file.document.object(), Some(size)) {
-                            file = File {
-                                document,
-                                credential,
-                                ..file
-                            };
-                            continue;
-                        }
+                    if let Some(changed) = self.find_change(request, &file, size).await? {
+                        file = changed;
+                        continue;
                     }
                     if is_partial {
                         if prefetch::is_wanted(&request.headers, self.prefetch) {
@@ -194,20 +188,44 @@ impl Endpoint {
                 }
                 // The file or the rights to it may have changed since its document.
                 Err(Failure::Upstream(error)) if !is_last_try && is_about_file(&error) => {
-                    let question = self.source.about_file(&file.locator, &file.credential);
-                    let before = Some(file.document);
-                    let key = self.source.key(&file_name(&file.locator), &file.credential);
-                    let answer = self
-                        .source
-                        .flight(key, question, before)
-                        .await
-                        .map_err(|_| Failure::Upstream(error))?;
-                    file.document = successful(answer)?;
+                    file = self.describe_again(file, error).await?;
                     is_last_try = true;
                 }
                 Err(failure) => return Err(failure),
             }
         }
+    }
+
+    /// Asks the hub about a file whose delivery is in doubt. Returns the file as it is now if its hash or size differs.
+    async fn find_change(&self, request: &Request, file: &File, size: u64) -> Result<Option<File>, Failure> {
+        if deliveries::in_doubt(&file.document).is_none() {
+            return Ok(None);
+        }
+        let known = Some(file.document.clone());
+        let (document, credential) = hub::describe(&self.source, &file.locator, &request.credential, known).await?;
+        let document = successful(document)?;
+        if (document.object(), document.head.size) == (file.document.object(), Some(size)) {
+            return Ok(None);
+        }
+        Ok(Some(File {
+            document,
+            locator: file.locator.clone(),
+            credential,
+        }))
+    }
+
+    /// Renews the document of a file whose read has failed with `error`. Fails with that if the source gives no answer.
+    async fn describe_again(&self, mut file: File, error: Arc<UpstreamError>) -> Result<File, Failure> {
+        let question = self.source.about_file(&file.locator, &file.credential);
+        let before = Some(file.document);
+        let key = self.source.key(&file_name(&file.locator), &file.credential);
+        let answer = self
+            .source
+            .flight(key, question, before)
+            .await
+            .map_err(|_| Failure::Upstream(error))?;
+        file.document = successful(answer)?;
+        Ok(file)
     }
 
     fn attach_body(&self, answer: &mut Response, opened: Opened, permit: OwnedSemaphorePermit) {

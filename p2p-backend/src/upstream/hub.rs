@@ -125,25 +125,8 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
         .map(|entry| (entry.hash, entry.size));
 
     let asked = Instant::now();
-    let mut commit = None;
-    let mut etag = None;
-    let mut size = None;
-    let mut states_hash = false;
-    // The redirect describes the file. The ETag of its target has 64 digits too, but is not the sha256.
-    let note = |response: &reqwest::Response| {
-        let text = |name| header_text(response, name);
-        commit = text(COMMIT).or(commit.take());
-        // Without a commit it may be the redirect of a renamed repository, which anyone gets.
-        let (listed_etag, listed_size) = listed.clone().filter(|_| commit.is_some()).unzip();
-        etag = text("x-linked-etag").or(etag.take()).or(listed_etag);
-        states_hash |= text("x-linked-etag").is_some();
-        size = text("x-linked-size")
-            .and_then(|size| size.parse().ok())
-            .or(size)
-            .or(listed_size);
-        // Any other redirect may lead to a refusal or to a login page.
-        commit.is_some() && states_hash && size.is_some()
-    };
+    let mut stated = Redirects::default();
+    let note = |response: &reqwest::Response| stated.note(response, listed.as_ref());
     let response = source
         .client
         .send_until(Outgoing::new(Method::HEAD, source.url(locator, None)), credential, note)
@@ -151,20 +134,12 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
 
     let mut document = describe(&response);
     let target = location(&response);
-    // A file of a repository may be a web page, but then the hub describes it.
-    let is_described = document.header(COMMIT).is_some() || (commit.is_some() && states_hash);
-    if !is_described && response.status().is_success() {
-        let stated = length(response.headers());
-        if is_page(response.headers())
-            || (commit.is_none() && may_be_message(response.headers()))
-            || size.zip(stated).is_some_and(|(size, stated)| size != stated)
-        {
-            let reason = "answers with a web page or another size in place of the file; is its `url` that of a hub?";
-            return Err(source.client.invalid(reason).into());
-        }
+    if stated.is_other_content(&response, &document) {
+        let reason = "answers with a web page or another size in place of the file; is its `url` that of a hub?";
+        return Err(source.client.invalid(reason).into());
     }
 
-    let commit = document.header(COMMIT).map(str::to_owned).or(commit);
+    let commit = document.header(COMMIT).map(str::to_owned).or(stated.commit);
     if let Some(target) = &target {
         source.hub.cdns.note(target);
         document = Document::default();
@@ -174,20 +149,10 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
     let url = target.unwrap_or_else(|| response.url().clone());
 
     if document.status().is_success() {
-        let text = |name| header_text(&response, name);
-        let etag = etag
-            .or_else(|| text("x-linked-etag"))
-            .or_else(|| text(ETAG.as_str()))
-            .unwrap_or_default();
-        let etag = etag.trim_start_matches("W/").trim_matches('"');
-        let no_hash = || {
-            source
-                .client
-                .invalid("states no sha256 or git id for the file; is its `url` that of a hub?")
-        };
-        document.head.object = Some(object_of(etag).ok_or_else(no_hash)?.0.0);
-        document.set_header(ETAG.as_str(), Some(format!("\"{etag}\"")));
-        let size = size.or_else(|| text("x-linked-size")?.parse().ok());
+        set_hash(source, &mut document, &response, stated.etag)?;
+        let size = stated
+            .size
+            .or_else(|| header_text(&response, "x-linked-size")?.parse().ok());
         let size = match size.or(length(response.headers()).filter(|length| *length > 0)) {
             None => successful(source.client.probe(&url, credential).await?)?.head.size,
             size => size,
@@ -205,6 +170,70 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
         document,
         url,
     })
+}
+
+/// What the redirects on the way to a file say about it. The ETag of their target has 64 digits too, but is not the
+/// sha256.
+#[derive(Default)]
+struct Redirects {
+    commit: Option<String>,
+    etag: Option<String>,
+    size: Option<u64>,
+    states_hash: bool,
+}
+
+impl Redirects {
+    /// Takes in one redirect, and returns whether the file is now described. `listed` is its hash and size in a tree.
+    fn note(&mut self, response: &reqwest::Response, listed: Option<&(String, u64)>) -> bool {
+        let text = |name| header_text(response, name);
+        self.commit = text(COMMIT).or(self.commit.take());
+        // Without a commit it may be the redirect of a renamed repository, which anyone gets.
+        let (listed_etag, listed_size) = listed.filter(|_| self.commit.is_some()).cloned().unzip();
+        self.etag = text("x-linked-etag").or(self.etag.take()).or(listed_etag);
+        self.states_hash |= text("x-linked-etag").is_some();
+        self.size = text("x-linked-size")
+            .and_then(|size| size.parse().ok())
+            .or(self.size)
+            .or(listed_size);
+        // Any other redirect may lead to a refusal or to a login page.
+        self.commit.is_some() && self.states_hash && self.size.is_some()
+    }
+
+    /// Whether the last response is a success that has something else in place of the file.
+    fn is_other_content(&self, response: &reqwest::Response, document: &Document) -> bool {
+        // A file of a repository may be a web page, but then the hub describes it.
+        let is_described = document.header(COMMIT).is_some() || (self.commit.is_some() && self.states_hash);
+        if is_described || !response.status().is_success() {
+            return false;
+        }
+        let stated = length(response.headers());
+        is_page(response.headers())
+            || (self.commit.is_none() && may_be_message(response.headers()))
+            || self.size.zip(stated).is_some_and(|(size, stated)| size != stated)
+    }
+}
+
+/// Sets the object and the ETag of `document`, from the `etag` of the redirects or else from the last response.
+fn set_hash(
+    source: &Source,
+    document: &mut Document,
+    response: &reqwest::Response,
+    etag: Option<String>,
+) -> Result<(), SourceError> {
+    let text = |name| header_text(response, name);
+    let etag = etag
+        .or_else(|| text("x-linked-etag"))
+        .or_else(|| text(ETAG.as_str()))
+        .unwrap_or_default();
+    let etag = etag.trim_start_matches("W/").trim_matches('"');
+    let no_hash = || {
+        source
+            .client
+            .invalid("states no sha256 or git id for the file; is its `url` that of a hub?")
+    };
+    document.head.object = Some(object_of(etag).ok_or_else(no_hash)?.0.0);
+    document.set_header(ETAG.as_str(), Some(format!("\"{etag}\"")));
+    Ok(())
 }
 
 fn header_text(response: &reqwest::Response, name: &str) -> Option<String> {

@@ -19,7 +19,8 @@ use super::way::Way;
 use crate::counters::{Metrics, NameLabel};
 use crate::origin::Origin;
 use crate::origin::error::UpstreamError;
-use crate::settings::{ANY_REGISTRY, PrepareError, Settings, canonical};
+use crate::settings::source::SourceConfig;
+use crate::settings::{ANY_REGISTRY, PrepareError, Registry, Settings, canonical};
 
 /// The least timeout for the headers of a source: an index may be a cache that fetches a file before it answers.
 const FIRST_BYTE: Duration = Duration::from_secs(60);
@@ -57,111 +58,130 @@ struct Follower {
     own_url: Option<url::Url>,
 }
 
+fn timeouts(settings: &Settings, first_byte: Duration) -> Timeouts {
+    Timeouts {
+        connect: settings.timeouts.connect,
+        first_byte,
+        stall: settings.timeouts.stall,
+    }
+}
+
 impl Links {
     /// Makes clients for what `settings` names; opens no connection. `id` identifies this mirror in hop lists.
     pub(crate) fn new(settings: &Settings, id: String, metrics: &Metrics) -> Result<Self, PrepareError> {
-        let times = &settings.timeouts;
         let traffic: [Arc<Traffic>; 2] = Default::default();
-        let limits = |first_byte| Timeouts {
-            connect: times.connect,
-            first_byte,
-            stall: times.stall,
-        };
         let pools = Pools::default();
 
         let mirrors = mirror_links(settings, &pools, &traffic[0])?;
 
-        let mut registries = BTreeMap::new();
-        let mut schemes = BTreeMap::new();
-        let mut places = BTreeMap::new();
-        let mut unlisted = None;
-        let mut followers = BTreeMap::new();
-        for registry in &settings.registries {
-            let name = registry.name.clone();
-            let credential = match &registry.lend {
-                Some(account) => account.credential().map_err(|source| PrepareError::Password {
-                    of: name.clone(),
-                    path: account.password_file.clone(),
-                    source,
-                })?,
-                None => Credential::Anonymous,
-            };
-            let options = ClientOptions {
-                tls: Tls {
-                    skip_verify: registry.skip_verify,
-                    ca_cert_files: registry.ca_files.clone(),
-                },
-                timeouts: limits(times.first_byte_registry),
-                proxy: Proxy::Environment,
-                credential,
-                traffic: traffic[1].clone(),
-                ..ClientOptions::default()
-            };
-            if name == ANY_REGISTRY {
-                unlisted = Some(Unlisted::new(options).map_err(|source| PrepareError::Client { of: name, source })?);
-                continue;
-            }
-
-            let Some(url) = &registry.url else { continue };
-            let follower = Follower {
-                options: ClientOptions {
-                    reach: Reach::NotLinkLocal,
-                    pools: pools.clone(),
-                    ..options.clone()
-                },
-                own_url: (!settings.follows_hosts(registry)).then(|| url.clone()),
-            };
-            followers.insert(name.clone(), follower);
-            let link = Link::new(
-                name.clone(),
-                new_client(&pools, &name, url, options)?.below(url),
-                true,
-                registry.lend.is_some(),
-            );
-            schemes.insert(name.clone(), if url.scheme() == "https" { "https" } else { "http" });
-            let place = url.host_str().map(str::to_owned).zip(url.port_or_known_default());
-            places.extend(place.map(|place| (place, name.clone())));
-            registries.insert(name, link.into());
-        }
-
-        for source in &settings.sources {
-            let Ok(url) = source.url() else { continue };
-            let options = ClientOptions {
-                tls: Tls {
-                    skip_verify: source.skip_verify,
-                    ca_cert_files: source.ca_files.clone(),
-                },
-                timeouts: limits(times.first_byte_registry.max(FIRST_BYTE)),
-                ..ClientOptions::default()
-            };
-            let name = format!("source {}", source.name);
-            let mut link = Link::new(name.clone(), new_client(&pools, &name, &url, options)?, true, false);
-            link.received = Some(metrics.fetched.get_or_create(&NameLabel::new(&source.name)).clone());
-            // A client with `http_proxy` mostly has `https_proxy` too. A tunnel reaches all of a host, so only a
-            // source that covers its whole host gets one.
-            let allows_tunnel = url.scheme() == "https" && url.path() == "/" && !settings.proxy.rules.is_empty();
-            let place = url.host_str().map(str::to_owned).zip(url.port_or_known_default());
-            if allows_tunnel && let Some(place) = place {
-                places.entry(place).or_insert_with(|| Origin::upstream_of(&source.name));
-            }
-            registries.insert(Origin::upstream_of(&source.name), link.into());
-        }
-
-        Ok(Self {
+        let mut links = Self {
             id,
             mirrors,
-            registries,
-            followers,
+            registries: BTreeMap::new(),
+            followers: BTreeMap::new(),
             followed: Mutex::default(),
             table: Mutex::default(),
             listen: settings.listen,
             pools,
-            unlisted,
-            schemes,
+            unlisted: None,
+            schemes: BTreeMap::new(),
             traffic,
-            places,
-            whole_blob: times.whole_blob,
-        })
+            places: BTreeMap::new(),
+            whole_blob: settings.timeouts.whole_blob,
+        };
+        for registry in &settings.registries {
+            links.add_registry(settings, registry)?;
+        }
+        for source in &settings.sources {
+            links.add_source(settings, source, metrics)?;
+        }
+        Ok(links)
+    }
+
+    fn add_registry(&mut self, settings: &Settings, registry: &Registry) -> Result<(), PrepareError> {
+        let name = registry.name.clone();
+        let credential = match &registry.lend {
+            Some(account) => account.credential().map_err(|source| PrepareError::Password {
+                of: name.clone(),
+                path: account.password_file.clone(),
+                source,
+            })?,
+            None => Credential::Anonymous,
+        };
+        let options = ClientOptions {
+            tls: Tls {
+                skip_verify: registry.skip_verify,
+                ca_cert_files: registry.ca_files.clone(),
+            },
+            timeouts: timeouts(settings, settings.timeouts.first_byte_registry),
+            proxy: Proxy::Environment,
+            credential,
+            traffic: self.traffic[1].clone(),
+            ..ClientOptions::default()
+        };
+        if name == ANY_REGISTRY {
+            self.unlisted = Some(Unlisted::new(options).map_err(|source| PrepareError::Client { of: name, source })?);
+            return Ok(());
+        }
+
+        let Some(url) = &registry.url else { return Ok(()) };
+        let follower = Follower {
+            options: ClientOptions {
+                reach: Reach::NotLinkLocal,
+                pools: self.pools.clone(),
+                ..options.clone()
+            },
+            own_url: (!settings.follows_hosts(registry)).then(|| url.clone()),
+        };
+        self.followers.insert(name.clone(), follower);
+        let link = Link::new(
+            name.clone(),
+            new_client(&self.pools, &name, url, options)?.below(url),
+            true,
+            registry.lend.is_some(),
+        );
+        self.schemes
+            .insert(name.clone(), if url.scheme() == "https" { "https" } else { "http" });
+        let place = url.host_str().map(str::to_owned).zip(url.port_or_known_default());
+        self.places.extend(place.map(|place| (place, name.clone())));
+        self.registries.insert(name, link.into());
+        Ok(())
+    }
+
+    fn add_source(
+        &mut self,
+        settings: &Settings,
+        source: &SourceConfig,
+        metrics: &Metrics,
+    ) -> Result<(), PrepareError> {
+        let Ok(url) = source.url() else { return Ok(()) };
+        let options = ClientOptions {
+            tls: Tls {
+                skip_verify: source.skip_verify,
+                ca_cert_files: source.ca_files.clone(),
+            },
+            timeouts: timeouts(settings, settings.timeouts.first_byte_registry.max(FIRST_BYTE)),
+            ..ClientOptions::default()
+        };
+        let name = format!("source {}", source.name);
+        let mut link = Link::new(
+            name.clone(),
+            new_client(&self.pools, &name, &url, options)?,
+            true,
+            false,
+        );
+        link.received = Some(metrics.fetched.get_or_create(&NameLabel::new(&source.name)).clone());
+        // A client with `http_proxy` mostly has `https_proxy` too. A tunnel reaches all of a host, so only a
+        // source that covers its whole host gets one.
+        let allows_tunnel = url.scheme() == "https" && url.path() == "/" && !settings.proxy.rules.is_empty();
+        let place = url.host_str().map(str::to_owned).zip(url.port_or_known_default());
+        if allows_tunnel && let Some(place) = place {
+            self.places
+                .entry(place)
+                .or_insert_with(|| Origin::upstream_of(&source.name));
+        }
+        self.registries.insert(Origin::upstream_of(&source.name), link.into());
+        Ok(())
     }
 
     /// Reads registries at these hosts from now on. `lend` is called before a registry is read with an account, a
