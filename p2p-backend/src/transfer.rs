@@ -2,13 +2,12 @@
 //!
 //! Events go to [`Scheduler::step`] under one lock, and its commands are begun there in order, without waiting. What
 //! takes time is a task that ends in further events: `registry_reads` (with `sparse`), `peer_requests`, `uploads`,
-//! `authorize`, `storing` (with `offloading`). Local callers come in through `blob_reader`. A node without `[swarm]`
+//! `authorize`, `storing` (with `offloading`). Local callers come in through `range_reader`. A node without `[swarm]`
 //! runs all of this with an empty view.
 
 pub(crate) mod abandonment;
 mod authorize;
 mod background_hash;
-pub(crate) mod blob_reader;
 mod congestion;
 pub(crate) mod context;
 mod expiry;
@@ -17,6 +16,7 @@ mod inflight;
 mod offloading;
 mod peer_requests;
 mod piece_budget;
+pub(crate) mod range_reader;
 pub(crate) mod rate_limit;
 mod reach;
 mod read_ahead;

@@ -33,6 +33,7 @@ const LAYERED: &[(&str, &str)] = &[
     ("collections::upkeep", "mirror::features"),
     ("sources::files::s3", "upstream::source::s3"),
     ("sources::relay", "sources::endpoint"),
+    ("transfer::blob_reader", "transfer::range_reader"),
     ("transfer::documents", "peers"),
     ("transfer::storing", "transfer::verification"),
     ("transfer::upkeep", "mirror::upkeep"),

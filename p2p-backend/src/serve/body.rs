@@ -10,7 +10,7 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::origin::error::UpstreamError;
-use crate::transfer::blob_reader::RangeReader;
+use crate::transfer::range_reader::RangeReader;
 
 /// Waits for a reader's first bytes, at most for `limit`: an error before them can still become a status.
 pub(crate) async fn first_bytes(

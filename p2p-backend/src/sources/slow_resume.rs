@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::resume::{Journal, SentPrefixes};
 use crate::serve::body;
-use crate::transfer::blob_reader::RangeReader;
+use crate::transfer::range_reader::RangeReader;
 
 /// The hub's client waits for ten seconds.
 const INTERVAL: Duration = Duration::from_secs(2);
