@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use nydus_rafs::blob::format::features;
 use nydus_rafs::blob::write::{Form, Options};
 use nydus_rafs::tree::ChunkRef;
-use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk};
+use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk, Version};
 use nydus_registry::{Backend, Config};
 
 use super::contents::Contents;
@@ -153,25 +153,7 @@ pub fn compact(
         .map(|blob| &blob.id)
         .collect();
 
-    // Each blob is judged by the chunks that files still refer to.
-    let mut used = HashSet::new();
-    rewriter.each_chunk(|chunk| {
-        used.insert(chunk);
-    });
-    let mut candidates = Vec::new();
-    let mut chunks = Vec::new();
-    for (number, info) in (0..).zip(image.blobs()) {
-        let table = image.chunks(number)?;
-        let is_used = |chunk: &&Chunk| {
-            used.contains(&ChunkRef {
-                blob: number,
-                chunk: chunk.index,
-            })
-        };
-        let own: Vec<Chunk> = table.all().iter().filter(is_used).cloned().collect();
-        candidates.push(candidate(info, &own, shared.contains(&info.id)));
-        chunks.push(own);
-    }
+    let (candidates, chunks) = survey(&image, &rewriter, &shared)?;
     trace.took("load_tree_from_bootstrap", start.elapsed());
 
     let actions = plan(&candidates, request.limits);
@@ -183,54 +165,7 @@ pub fn compact(
     let infos = image.blobs().to_vec();
     let version = rewriter.recipe.version;
     let mut contents = Contents::open(image, request.backend)?;
-    let mut blobs: Vec<(BlobInfo, Vec<Chunk>)> = Vec::new();
-    // `moves` maps each chunk to its new place. A kept blob needs it too, because its number may change.
-    let mut moves: HashMap<ChunkRef, ChunkRef> = HashMap::new();
-    for (index, info) in infos.iter().enumerate() {
-        let to = u16::try_from(blobs.len()).context("too many blobs")?;
-        let members: Vec<u16> = match actions[index] {
-            Action::Keep => {
-                for chunk in &chunks[index] {
-                    let from = ChunkRef {
-                        blob: u16::try_from(index)?,
-                        chunk: chunk.index,
-                    };
-                    moves.insert(from, ChunkRef { blob: to, ..from });
-                }
-                blobs.push((info.clone(), chunks[index].clone()));
-                continue;
-            }
-            action @ Action::Into(leader) if leader == index => (0..)
-                .zip(&actions)
-                .filter(|&(_, other)| *other == action)
-                .map(|(number, _)| number)
-                .collect(),
-            Action::Drop | Action::Into(_) => continue,
-        };
-
-        // The used chunks of all members are copied into one new blob.
-        let chunks = || {
-            members
-                .iter()
-                .flat_map(|&blob| chunks[usize::from(blob)].iter().map(move |chunk| (blob, chunk)))
-        };
-        let aligned = chunks().all(|(_, chunk)| chunk.plain.start.is_multiple_of(PAGE));
-        let options = Options {
-            version,
-            aligned,
-            ..Options::new(Form::Plain, info.compressor, info.algorithm)
-        };
-        let mut copy = Copy::begin(&mut contents, options, request.blob_dir)?;
-        for (blob, chunk) in chunks() {
-            let from = ChunkRef {
-                blob,
-                chunk: chunk.index,
-            };
-            let chunk = copy.copy_chunk(from)?;
-            moves.insert(from, ChunkRef { blob: to, chunk });
-        }
-        blobs.push(copy.finish()?);
-    }
+    let Compacted { blobs, moves } = write_blobs(&mut contents, &infos, &chunks, &actions, version, request.blob_dir)?;
 
     rewriter.remap(|from| moves.get(&from).copied())?;
     let entries: Vec<Blob<'_>> = blobs
@@ -252,6 +187,99 @@ pub fn compact(
         rewriter.recipe.compressor,
         trace,
     )))
+}
+
+/// Returns each blob's description for [`plan`], and its chunks that files still refer to.
+fn survey(
+    image: &Bootstrap<Vec<u8>>,
+    rewriter: &Rewriter,
+    shared: &HashSet<&BlobId>,
+) -> anyhow::Result<(Vec<Candidate>, Vec<Vec<Chunk>>)> {
+    let mut used = HashSet::new();
+    rewriter.each_chunk(|chunk| {
+        used.insert(chunk);
+    });
+    let mut candidates = Vec::new();
+    let mut chunks = Vec::new();
+    for (number, info) in (0..).zip(image.blobs()) {
+        let table = image.chunks(number)?;
+        let is_used = |chunk: &&Chunk| {
+            used.contains(&ChunkRef {
+                blob: number,
+                chunk: chunk.index,
+            })
+        };
+        let own: Vec<Chunk> = table.all().iter().filter(is_used).cloned().collect();
+        candidates.push(candidate(info, &own, shared.contains(&info.id)));
+        chunks.push(own);
+    }
+    Ok((candidates, chunks))
+}
+
+/// The blobs of a compacted image.
+struct Compacted {
+    blobs: Vec<(BlobInfo, Vec<Chunk>)>,
+    /// The new place of each chunk. A kept blob needs it too, because its number may change.
+    moves: HashMap<ChunkRef, ChunkRef>,
+}
+
+/// Carries out the action of each blob. `chunks` has the used chunks of each.
+fn write_blobs(
+    contents: &mut Contents,
+    infos: &[BlobInfo],
+    chunks: &[Vec<Chunk>],
+    actions: &[Action],
+    version: Version,
+    blob_dir: &Path,
+) -> anyhow::Result<Compacted> {
+    let mut blobs: Vec<(BlobInfo, Vec<Chunk>)> = Vec::new();
+    let mut moves: HashMap<ChunkRef, ChunkRef> = HashMap::new();
+    for (index, info) in infos.iter().enumerate() {
+        let to = u16::try_from(blobs.len()).context("too many blobs")?;
+        let members: Vec<u16> = match actions[index] {
+            Action::Keep => {
+                for chunk in &chunks[index] {
+                    let from = ChunkRef {
+                        blob: u16::try_from(index)?,
+                        chunk: chunk.index,
+                    };
+                    moves.insert(from, ChunkRef { blob: to, ..from });
+                }
+                blobs.push((info.clone(), chunks[index].clone()));
+                continue;
+            }
+            action @ Action::Into(leader) if leader == index => (0..)
+                .zip(actions)
+                .filter(|&(_, other)| *other == action)
+                .map(|(number, _)| number)
+                .collect(),
+            Action::Drop | Action::Into(_) => continue,
+        };
+
+        // The used chunks of all members are copied into one new blob.
+        let chunks = || {
+            members
+                .iter()
+                .flat_map(|&blob| chunks[usize::from(blob)].iter().map(move |chunk| (blob, chunk)))
+        };
+        let aligned = chunks().all(|(_, chunk)| chunk.plain.start.is_multiple_of(PAGE));
+        let options = Options {
+            version,
+            aligned,
+            ..Options::new(Form::Plain, info.compressor, info.algorithm)
+        };
+        let mut copy = Copy::begin(contents, options, blob_dir)?;
+        for (blob, chunk) in chunks() {
+            let from = ChunkRef {
+                blob,
+                chunk: chunk.index,
+            };
+            let chunk = copy.copy_chunk(from)?;
+            moves.insert(from, ChunkRef { blob: to, chunk });
+        }
+        blobs.push(copy.finish()?);
+    }
+    Ok(Compacted { blobs, moves })
 }
 
 /// Describes a blob for [`plan`]. One that is shared with the chunk dictionary must not be rewritten.

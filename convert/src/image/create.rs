@@ -130,41 +130,15 @@ struct Packed<W> {
 pub fn create(request: &Request) -> anyhow::Result<Report> {
     let start = Instant::now();
     let mut trace = Trace::default();
-    let mut dictionary = Dictionary::default();
     let below = request.parent.as_deref().map(open).transpose()?;
 
-    // An eStargz layer is already cut into chunks, so its table of contents decides the chunk size.
-    let (toc, request) = match request.source {
-        Source::Toc { chunk_size, .. } => {
-            let toc = read_toc(&request.path)?;
-            let wanted = chunk_size.or_else(|| below.as_ref().map(Bootstrap::chunk_size));
-            let recipe = Recipe {
-                chunk_size: toc.chunk_size(wanted)?,
-                ..request.recipe
-            };
-            (
-                Some(toc),
-                &Request {
-                    recipe,
-                    ..request.clone()
-                },
-            )
-        }
-        _ => (None, request),
+    let (toc, recipe) = toc_and_recipe(request, below.as_ref())?;
+    let request = &Request {
+        recipe,
+        ..request.clone()
     };
 
-    // The chunks of the parent and of the chunk dictionary are referenced, and not stored again.
-    let parent = match (&request.parent, &below) {
-        (Some(path), Some(image)) => Some(parent(path, image, &mut dictionary, request.recipe)?),
-        _ => None,
-    };
-    drop(below);
-    if let Some(path) = &request.dictionary {
-        let image = open(path)?;
-        let context = || format!("using {} as a chunk dictionary", path.display());
-        dictionary.add(&image, request.recipe).with_context(context)?;
-    }
-    let dictionary = Arc::new(dictionary);
+    let (parent, dictionary) = load_known_chunks(request, below)?;
 
     let (out, blob_dir) = open_blob(&request.blob)?;
     let lowest = parent.is_none();
@@ -175,12 +149,7 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
         chunks,
     } = match (toc, request.source) {
         (Some(toc), Source::Toc { data_size, image, .. }) => {
-            let rules = match (image, lowest) {
-                (false, _) => Rules::Alone,
-                (true, true) => Rules::Lowest,
-                (true, false) => Rules::Upper,
-            };
-            layer_of_toc(request, toc, rules, data_size)?
+            layer_of_toc(request, toc, toc_rules(image, lowest), data_size)?
         }
         _ => read(request, &dictionary, lowest, BufWriter::with_capacity(256 << 10, out))?,
     };
@@ -189,7 +158,6 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
     trace.took("build_tree", start.elapsed());
 
     let writing = Instant::now();
-    let inline = request.bootstrap == BootstrapTarget::Inline;
     let mark_implied = !matches!(request.source, Source::Toc { image: true, .. });
     let (tree, used) = merge_with_parent(layer, parent, &dictionary, mark_implied)?;
     let own = info.as_ref().map(|info| Blob {
@@ -198,55 +166,14 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
     });
     let blobs = blob_table(used, own.as_ref(), &dictionary)?;
 
-    patterns::warn_of_unmatched(&request.prefetch, &tree);
-    let prefetch = if request.prefetch_policy == PrefetchPolicy::Table {
-        &request.prefetch[..]
-    } else {
-        &[]
-    };
-    let tarfs = request.source == Source::RawTar;
-    let style = Style {
-        repeatable: request.repeatable,
-        tarfs,
-        merged: false,
-    };
-    let mut boot = bootstrap::write(&request.spool_dir(), &tree, &blobs, request.recipe, prefetch, style)?;
+    let mut boot = write_bootstrap(request, &tree, &blobs)?;
     drop(tree);
     trace.took("dump_bootstrap", writing.elapsed());
 
     // The blob is finished after the bootstrap, which it may contain.
     let mut ids: Vec<BlobId> = blobs.iter().map(|blob| blob.info.id.clone()).collect();
     if let Some(sealed) = sealed {
-        let len = boot.len();
-        let finished = boot.read().and_then(|boot| sealed.finish_from(boot, len));
-        let Finished {
-            out, size, builder_id, ..
-        } = finished.context("writing the blob")?;
-        let out = out
-            .into_inner()
-            .map_err(io::IntoInnerError::into_error)
-            .context("writing the blob")?;
-        // An inlined bootstrap has a placeholder for the ID of the blob, or of the object with the chunk table.
-        let name: BlobId = match &info {
-            Some(info) if request.source != Source::Reference && !inline => info.id.clone(),
-            _ => builder_id.into(),
-        };
-        for id in &mut ids {
-            if id.as_str() == BlobInfo::PLACEHOLDER {
-                *id = BlobId::clone(&name);
-            }
-        }
-
-        if let (BlobTarget::Cache(dir), Output::Named(file)) = (&request.blob, &out) {
-            if let Some(info) = &info {
-                let layer = (request.source == Source::Reference)
-                    .then(|| File::open(&request.path))
-                    .transpose()?;
-                cache::persist(dir, layer.as_ref().unwrap_or(file), file, info, &chunks)?;
-            }
-        } else {
-            persist_blob(out, blob_dir, &name, size > 0)?;
-        }
+        finish_blob(request, sealed, &mut boot, own.as_ref(), blob_dir, &mut ids)?;
     }
 
     let bootstrap_path = persist_bootstrap(request, &mut boot)?;
@@ -261,6 +188,114 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
         request.recipe.compressor,
         trace,
     ))
+}
+
+/// Reads the table of contents of an eStargz source. Such a layer is already cut into chunks, so it decides the chunk
+/// size of the recipe.
+fn toc_and_recipe(
+    request: &Request,
+    below: Option<&Bootstrap<Vec<u8>>>,
+) -> anyhow::Result<(Option<estargz::Toc>, Recipe)> {
+    let Source::Toc { chunk_size, .. } = request.source else {
+        return Ok((None, request.recipe));
+    };
+    let toc = read_toc(&request.path)?;
+    let wanted = chunk_size.or_else(|| below.map(Bootstrap::chunk_size));
+    let recipe = Recipe {
+        chunk_size: toc.chunk_size(wanted)?,
+        ..request.recipe
+    };
+    Ok((Some(toc), recipe))
+}
+
+/// Loads the parent and the chunk dictionary, whose chunks are referenced and not stored again.
+fn load_known_chunks(
+    request: &Request,
+    below: Option<Bootstrap<Vec<u8>>>,
+) -> anyhow::Result<(Option<Parent>, Arc<Dictionary>)> {
+    let mut dictionary = Dictionary::default();
+    let parent = match (&request.parent, &below) {
+        (Some(path), Some(image)) => Some(parent(path, image, &mut dictionary, request.recipe)?),
+        _ => None,
+    };
+    drop(below);
+    if let Some(path) = &request.dictionary {
+        let image = open(path)?;
+        let context = || format!("using {} as a chunk dictionary", path.display());
+        dictionary.add(&image, request.recipe).with_context(context)?;
+    }
+    Ok((parent, Arc::new(dictionary)))
+}
+
+/// Returns the rules for an eStargz layer. Unless it becomes an image, it keeps its whiteouts for a later merge.
+fn toc_rules(image: bool, lowest: bool) -> Rules {
+    match (image, lowest) {
+        (false, _) => Rules::Alone,
+        (true, true) => Rules::Lowest,
+        (true, false) => Rules::Upper,
+    }
+}
+
+/// Spools the bootstrap, with the prefetch table and the style that the request asks for.
+fn write_bootstrap(request: &Request, tree: &Tree, blobs: &[Blob<'_>]) -> anyhow::Result<SpooledBootstrap> {
+    patterns::warn_of_unmatched(&request.prefetch, tree);
+    let prefetch = if request.prefetch_policy == PrefetchPolicy::Table {
+        &request.prefetch[..]
+    } else {
+        &[]
+    };
+    let tarfs = request.source == Source::RawTar;
+    let style = Style {
+        repeatable: request.repeatable,
+        tarfs,
+        merged: false,
+    };
+    let boot = bootstrap::write(&request.spool_dir(), tree, blobs, request.recipe, prefetch, style)?;
+    Ok(boot)
+}
+
+/// Finishes and stores the new blob, and replaces its placeholder in `ids` with its name.
+fn finish_blob(
+    request: &Request,
+    sealed: Sealed<BufWriter<Output>>,
+    boot: &mut SpooledBootstrap,
+    own: Option<&Blob<'_>>,
+    blob_dir: Option<&Path>,
+    ids: &mut [BlobId],
+) -> anyhow::Result<()> {
+    let len = boot.len();
+    let finished = boot.read().and_then(|boot| sealed.finish_from(boot, len));
+    let Finished {
+        out, size, builder_id, ..
+    } = finished.context("writing the blob")?;
+    let out = out
+        .into_inner()
+        .map_err(io::IntoInnerError::into_error)
+        .context("writing the blob")?;
+
+    // An inlined bootstrap has a placeholder for the ID of the blob, or of the object with the chunk table.
+    let inline = request.bootstrap == BootstrapTarget::Inline;
+    let name: BlobId = match own {
+        Some(own) if request.source != Source::Reference && !inline => own.info.id.clone(),
+        _ => builder_id.into(),
+    };
+    for id in ids {
+        if id.as_str() == BlobInfo::PLACEHOLDER {
+            *id = BlobId::clone(&name);
+        }
+    }
+
+    if let (BlobTarget::Cache(dir), Output::Named(file)) = (&request.blob, &out) {
+        if let Some(own) = own {
+            let layer = (request.source == Source::Reference)
+                .then(|| File::open(&request.path))
+                .transpose()?;
+            cache::persist(dir, layer.as_ref().unwrap_or(file), file, &own.info, own.chunks)?;
+        }
+    } else {
+        persist_blob(out, blob_dir, &name, size > 0)?;
+    }
+    Ok(())
 }
 
 fn read_toc(path: &Path) -> anyhow::Result<estargz::Toc> {

@@ -81,17 +81,7 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
     }
     let parent = request.parent.as_deref().map(open).transpose()?;
 
-    // The lowest image decides the settings, and all layers must be compatible with them.
-    let (recipe, flags) = parent
-        .iter()
-        .chain(&images)
-        .next()
-        .map(settings)
-        .context("nothing to merge")?;
-    for image in &images {
-        let (own, own_flags) = settings(image);
-        check_compatible(recipe, flags, own, own_flags)?;
-    }
+    let (recipe, flags) = shared_settings(parent.as_ref(), &images)?;
 
     let dictionary = load_dictionary(request, parent.as_ref(), recipe)?;
     let mut parts = Vec::new();
@@ -108,33 +98,7 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
     trace.took("load_tree_from_bootstrap", start.elapsed());
 
     let writing = Instant::now();
-    let mut layers = Vec::new();
-    let mut blobs = Vec::new();
-    let mut canonical = Vec::new();
-    let mut by_id: HashMap<BlobId, u16> = HashMap::new();
-    let known = dictionary.blobs().iter().map(|blob| (None, Some(blob.clone())));
-    let parts = parts.into_iter().map(|part| (Some(part.layer), part.blob));
-
-    // A blob that occurs several times gets the number of its first occurrence.
-    for (index, (layer, blob)) in parts.chain(known).enumerate() {
-        let index = u16::try_from(index).context("at most 65,535 layers can be merged")?;
-        canonical.push(
-            blob.as_ref()
-                .map_or(index, |blob| *by_id.entry(blob.info.id.clone()).or_insert(index)),
-        );
-        layers.extend(layer);
-        blobs.push(blob);
-    }
-
-    let mut merged = overlay::merge(layers)?;
-    let mut used = Vec::new();
-    for index in bootstrap::number_blobs(&mut merged.tree, &canonical, &[]) {
-        used.push(
-            blobs[usize::from(index)]
-                .take()
-                .context("a file refers to a layer without data")?,
-        );
-    }
+    let (merged, used) = merge_layers(parts, &dictionary)?;
     let entries: Vec<Blob<'_>> = used
         .iter()
         .map(|blob| Blob {
@@ -163,6 +127,59 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
 
     let ids: Vec<BlobId> = used.into_iter().map(|blob| blob.info.id).collect();
     Ok(Report::new(Some(&path), &ids, recipe.version, recipe.compressor, trace))
+}
+
+/// Returns the settings of the lowest image, and checks that all layers are compatible with them.
+fn shared_settings(
+    parent: Option<&Bootstrap<Vec<u8>>>,
+    images: &[Bootstrap<Vec<u8>>],
+) -> anyhow::Result<(Recipe, Flags)> {
+    let (recipe, flags) = parent
+        .into_iter()
+        .chain(images)
+        .next()
+        .map(settings)
+        .context("nothing to merge")?;
+    for image in images {
+        let (own, own_flags) = settings(image);
+        check_compatible(recipe, flags, own, own_flags)?;
+    }
+    Ok((recipe, flags))
+}
+
+/// Merges the trees, and returns the result with the blobs that it still refers to, in the order of their numbers.
+fn merge_layers(
+    parts: Vec<LoadedLayer>,
+    dictionary: &Dictionary,
+) -> anyhow::Result<(overlay::Merged, Vec<DictionaryBlob>)> {
+    let mut layers = Vec::new();
+    let mut blobs = Vec::new();
+    let mut canonical = Vec::new();
+    let mut by_id: HashMap<BlobId, u16> = HashMap::new();
+    let known = dictionary.blobs().iter().map(|blob| (None, Some(blob.clone())));
+    let parts = parts.into_iter().map(|part| (Some(part.layer), part.blob));
+
+    // A blob that occurs several times gets the number of its first occurrence.
+    for (index, (layer, blob)) in parts.chain(known).enumerate() {
+        let index = u16::try_from(index).context("at most 65,535 layers can be merged")?;
+        canonical.push(
+            blob.as_ref()
+                .map_or(index, |blob| *by_id.entry(blob.info.id.clone()).or_insert(index)),
+        );
+        layers.extend(layer);
+        blobs.push(blob);
+    }
+
+    let mut merged = overlay::merge(layers)?;
+    let mut used = Vec::new();
+    for index in bootstrap::number_blobs(&mut merged.tree, &canonical, &[]) {
+        used.push(
+            blobs[usize::from(index)]
+                .take()
+                .context("a file refers to a layer without data")?,
+        );
+    }
+    Ok((merged, used))
 }
 
 /// Collects the blobs that layers may refer to besides their own: those of the parent and of the chunk dictionary.

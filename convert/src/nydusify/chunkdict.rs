@@ -51,42 +51,12 @@ pub async fn generate_in(request: &Request, store: Option<&Bucket>, progress: &P
         bail!("the target {} names a digest; name a tag", request.target);
     }
 
-    let mut builder = DictionaryBuilder::default();
-    let mut template = None;
-    // The location of each blob.
-    let mut locations: HashMap<BlobId, &Location> = HashMap::new();
-    for (location, name) in &request.sources {
-        let context = || format!("reading {name}");
-        let (found, _) = fetch::manifests(location, name.target(), &request.wanted, true)
-            .await
-            .with_context(context)?;
-        let mut images = found
-            .iter()
-            .filter_map(|found| Some((found, bootstrap_layer(found)?)))
-            .peekable();
-        if images.peek().is_none() {
-            bail!("{name} is not a nydus image: convert it first");
-        }
-        for (found, bootstrap) in images {
-            let image = readback::bootstrap(location, bootstrap).await.with_context(context)?;
-            for blob in image.blobs() {
-                locations.entry(blob.id.clone()).or_insert(location);
-            }
-            let adding = tokio::task::spawn_blocking(move || builder.add(&image).map(|()| builder));
-            builder = adding
-                .await
-                .context("the task that reads the chunks failed")?
-                .with_context(|| format!("using {name}"))?;
-            if template.is_none() {
-                template = Some((
-                    fetch::config(location, &found.manifest.config).await?,
-                    found.manifest.media_type.clone(),
-                ));
-            }
-        }
-    }
-
-    let (mut config, media_type) = template.context("a dictionary needs at least one image")?;
+    let Survey {
+        builder,
+        locations,
+        mut config,
+        media_type,
+    } = read_sources(request).await?;
     let shared = builder.choose()?;
     if shared.blobs.is_empty() {
         tracing::warn!("the images have no chunk in common: the dictionary is empty");
@@ -134,6 +104,62 @@ pub async fn generate_in(request: &Request, store: Option<&Bucket>, progress: &P
     let (descriptor, bytes) = draft.manifest(kinds, None, annotations)?;
     destination.tag(&descriptor.media_type, &bytes).await?;
     Ok(descriptor.digest)
+}
+
+/// What the source images contribute to a dictionary.
+struct Survey<'r> {
+    builder: DictionaryBuilder,
+    /// The location of each blob.
+    locations: HashMap<BlobId, &'r Location>,
+    /// The configuration of the first image.
+    config: serde_json::Value,
+    /// The media type of the first image's manifest.
+    media_type: String,
+}
+
+/// Reads the bootstrap of each wanted platform of each source.
+async fn read_sources(request: &Request) -> anyhow::Result<Survey<'_>> {
+    let mut builder = DictionaryBuilder::default();
+    let mut template = None;
+    let mut locations: HashMap<BlobId, &Location> = HashMap::new();
+    for (location, name) in &request.sources {
+        let context = || format!("reading {name}");
+        let (found, _) = fetch::manifests(location, name.target(), &request.wanted, true)
+            .await
+            .with_context(context)?;
+        let mut images = found
+            .iter()
+            .filter_map(|found| Some((found, bootstrap_layer(found)?)))
+            .peekable();
+        if images.peek().is_none() {
+            bail!("{name} is not a nydus image: convert it first");
+        }
+        for (found, bootstrap) in images {
+            let image = readback::bootstrap(location, bootstrap).await.with_context(context)?;
+            for blob in image.blobs() {
+                locations.entry(blob.id.clone()).or_insert(location);
+            }
+            let adding = tokio::task::spawn_blocking(move || builder.add(&image).map(|()| builder));
+            builder = adding
+                .await
+                .context("the task that reads the chunks failed")?
+                .with_context(|| format!("using {name}"))?;
+            if template.is_none() {
+                template = Some((
+                    fetch::config(location, &found.manifest.config).await?,
+                    found.manifest.media_type.clone(),
+                ));
+            }
+        }
+    }
+
+    let (config, media_type) = template.context("a dictionary needs at least one image")?;
+    Ok(Survey {
+        builder,
+        locations,
+        config,
+        media_type,
+    })
 }
 
 /// Copies a blob from `location` to the target, and returns it as a layer.

@@ -15,12 +15,13 @@ pub mod reverse;
 use std::time::Instant;
 
 use anyhow::{Context as _, bail};
+use bytes::Bytes;
 use nydus_rafs::Algorithm;
 use nydus_registry::store::Bucket;
 
 pub use self::cache::BuildCache;
 use self::cache::Cache;
-use self::conversion::Conversion;
+use self::conversion::{Conversion, Converted};
 use self::marker::UploadMarker;
 use self::request::nanos;
 pub use self::request::{Metrics, Request};
@@ -35,7 +36,7 @@ pub use super::transfer::fetch::PlatformFilter as Wanted;
 use super::transfer::progress::Progress;
 use super::transfer::push::Destination;
 use super::transfer::store::{Blobs, Store};
-use crate::oci::{Descriptor, Platform, names};
+use crate::oci::{Descriptor, Index, Platform, names};
 
 /// The further arguments of [`convert_with`].
 #[derive(Debug, Clone, Default)]
@@ -75,14 +76,8 @@ pub async fn convert_with(
         .with_context(|| format!("reading {}", request.source))?;
     metrics.source_pull_elapsed = nanos(start.elapsed());
 
-    if found.iter().any(|found| artifact::is_artifact(&found.manifest)) {
-        reject_image_flags(request)?;
-    }
-    let found = found
-        .into_iter()
-        .map(|found| artifact::per_platform(found, &request.wanted));
-    let found = found.collect::<anyhow::Result<Vec<_>>>()?;
-    let mut kept: Vec<_> = found.iter().flatten().map(|found| found.descriptor.clone()).collect();
+    let found = per_platform(request, found)?;
+    let mut kept: Vec<_> = found.iter().map(|found| found.descriptor.clone()).collect();
 
     let build = BuildContext::of(request).await?;
     let cache = match &options.cache {
@@ -104,15 +99,12 @@ pub async fn convert_with(
 
     let mut manifests = Vec::new();
     let mut originals = Vec::new();
-    for mut found in found.into_iter().flatten() {
+    for mut found in found {
         if request.merge_platform {
             copy_original(request, &destination, &mut found, progress).await?;
             originals.push(found.descriptor.clone());
         }
-        let context = match found.descriptor.platform.as_ref().map(Platform::to_string) {
-            Some(platform) if !platform.is_empty() => format!("converting {platform}"),
-            _ => "converting".to_owned(),
-        };
+        let context = error_context(&found.descriptor);
         let build = build.clone();
         let cache = cache.as_ref();
         let conversion = Conversion {
@@ -148,21 +140,8 @@ pub async fn convert_with(
     kept.extend_from_slice(&attestations);
     copy::name_omissions(index.as_ref(), &kept);
 
-    // A single manifest is tagged itself. Several are pushed by digest, and their index is tagged.
-    let (media_type, bytes) = match (manifests.as_slice(), originals.is_empty()) {
-        ([one], true) => (one.descriptor.media_type.clone(), one.bytes.clone()),
-        (several, _) => {
-            for one in several {
-                destination
-                    .put(&one.descriptor.digest, &one.descriptor.media_type, &one.bytes)
-                    .await?;
-            }
-            // The originals come first: clients without Nydus support take the first match for their platform.
-            let converted = several.iter().map(|one| index_entry(request, &one.descriptor));
-            let entries = originals.into_iter().chain(converted).chain(attestations).collect();
-            join(entries, index, request.oci || request.merge_platform)?
-        }
-    };
+    let (media_type, bytes) =
+        manifest_or_index(request, &destination, &manifests, originals, attestations, index).await?;
 
     lost_profile::warn_of_replaced(request, &kept).await;
     destination.tag(&media_type, &bytes).await?;
@@ -174,6 +153,53 @@ pub async fn convert_with(
     }
     metrics.target_push_elapsed += nanos(pushing.elapsed());
     Ok(format!("sha256:{}", Algorithm::Sha256.digest(&bytes)))
+}
+
+/// Returns the manifests to convert, with an artifact expanded to the wanted platforms.
+fn per_platform(request: &Request, found: Vec<fetch::FetchedManifest>) -> anyhow::Result<Vec<fetch::FetchedManifest>> {
+    if found.iter().any(|found| artifact::is_artifact(&found.manifest)) {
+        reject_image_flags(request)?;
+    }
+    let found = found
+        .into_iter()
+        .map(|found| artifact::per_platform(found, &request.wanted));
+    let found = found.collect::<anyhow::Result<Vec<_>>>()?;
+    Ok(found.into_iter().flatten().collect())
+}
+
+/// Names the conversion of one manifest in an error.
+fn error_context(manifest: &Descriptor) -> String {
+    match manifest.platform.as_ref().map(Platform::to_string) {
+        Some(platform) if !platform.is_empty() => format!("converting {platform}"),
+        _ => "converting".to_owned(),
+    }
+}
+
+/// Returns the media type and the bytes to tag. A single manifest is tagged itself. Several are pushed by digest here,
+/// and their index is tagged.
+async fn manifest_or_index(
+    request: &Request,
+    destination: &Destination,
+    manifests: &[Converted],
+    originals: Vec<Descriptor>,
+    attestations: Vec<Descriptor>,
+    index: Option<Index>,
+) -> anyhow::Result<(String, Bytes)> {
+    if let [one] = manifests
+        && originals.is_empty()
+    {
+        return Ok((one.descriptor.media_type.clone(), one.bytes.clone()));
+    }
+    for one in manifests {
+        destination
+            .put(&one.descriptor.digest, &one.descriptor.media_type, &one.bytes)
+            .await?;
+    }
+
+    // The originals come first: clients without Nydus support take the first match for their platform.
+    let converted = manifests.iter().map(|one| index_entry(request, &one.descriptor));
+    let entries = originals.into_iter().chain(converted).chain(attestations).collect();
+    join(entries, index, request.oci || request.merge_platform)
 }
 
 /// Rejects the flags that do not apply to an artifact.

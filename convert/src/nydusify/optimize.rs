@@ -87,11 +87,7 @@ pub async fn optimize_in(request: &Request, store: Option<&Bucket>, progress: &P
     let mut members = readback::members(&request.origin, layer)
         .await
         .context("the bootstrap cannot be read")?;
-    let boot = members
-        .iter()
-        .position(|(name, _)| name == BOOTSTRAP)
-        .map(|at| members.remove(at).1);
-    let boot = boot.with_context(|| format!("the bootstrap layer holds no {BOOTSTRAP}"))?;
+    let boot = take_bootstrap(&mut members)?;
 
     let backend = match store {
         Some(bucket) => bucket.backend().clone(),
@@ -128,37 +124,66 @@ pub async fn optimize_in(request: &Request, store: Option<&Bucket>, progress: &P
     if info.table.is_some() {
         members.push(table_file(&info, &BlobFile::complete(file, size))?);
     }
-    members.push((LIST.to_owned(), request.list.clone()));
-    let bundle = tokio::task::spawn_blocking({
-        let work_dir = request.work_dir.clone();
-        let members = members.into_iter().map(|(name, bytes)| Member::new(name, bytes));
-        move || bundle::pack_in(&work_dir, members.collect())
-    });
-    let bundle = bundle
-        .await
-        .context("the task that packs the bootstrap layer failed")??;
+    let bundle = pack_bootstrap_layer(request, members).await?;
 
     let version = Recipe::of(&Bootstrap::open(&bootstrap[..])?).version;
     let mut config = fetch::config(&request.origin, &found.manifest.config).await?;
     let docker = found.manifest.media_type == names::DOCKER_MANIFEST;
     let mut draft = Draft::complete(&destination, layers, (&bundle, None), version, docker, &mut config).await?;
     if let Some(built) = draft.layers.last_mut() {
-        built.annotations = layer
-            .annotations
-            .clone()
-            .into_iter()
-            .chain(std::mem::take(&mut built.annotations))
-            .collect();
-        built
-            .annotations
-            .insert(names::ANNOTATION_PREFETCH_BLOB.into(), info.id.to_string());
+        annotate_bootstrap_layer(built, layer, &info);
     }
 
+    tag_manifest(&destination, draft, found).await
+}
+
+/// Removes the bootstrap from the members of its layer, and returns it.
+fn take_bootstrap(members: &mut Vec<(String, Vec<u8>)>) -> anyhow::Result<Vec<u8>> {
+    let boot = members
+        .iter()
+        .position(|(name, _)| name == BOOTSTRAP)
+        .map(|at| members.remove(at).1);
+    boot.with_context(|| format!("the bootstrap layer holds no {BOOTSTRAP}"))
+}
+
+/// Packs `members` and the list of prefetch files.
+async fn pack_bootstrap_layer(
+    request: &Request,
+    mut members: Vec<(String, Vec<u8>)>,
+) -> anyhow::Result<bundle::Bundle<Arc<File>>> {
+    members.push((LIST.to_owned(), request.list.clone()));
+    let bundle = tokio::task::spawn_blocking({
+        let work_dir = request.work_dir.clone();
+        let members = members.into_iter().map(|(name, bytes)| Member::new(name, bytes));
+        move || bundle::pack_in(&work_dir, members.collect())
+    });
+    bundle.await.context("the task that packs the bootstrap layer failed")?
+}
+
+/// Gives the new bootstrap layer the annotations of the old one that it lacks, and names the prefetch blob.
+fn annotate_bootstrap_layer(built: &mut Descriptor, old: &Descriptor, prefetch_blob: &BlobInfo) {
+    built.annotations = old
+        .annotations
+        .clone()
+        .into_iter()
+        .chain(std::mem::take(&mut built.annotations))
+        .collect();
+    built
+        .annotations
+        .insert(names::ANNOTATION_PREFETCH_BLOB.into(), prefetch_blob.id.to_string());
+}
+
+/// Tags the new manifest, which has the media types and annotations of the source's, and returns its digest.
+async fn tag_manifest(
+    destination: &Destination,
+    draft: Draft,
+    source: &fetch::FetchedManifest,
+) -> anyhow::Result<String> {
     let kinds = (
-        found.manifest.media_type.as_str(),
-        found.manifest.config.media_type.as_str(),
+        source.manifest.media_type.as_str(),
+        source.manifest.config.media_type.as_str(),
     );
-    let (descriptor, bytes) = draft.manifest(kinds, None, found.manifest.annotations.clone())?;
+    let (descriptor, bytes) = draft.manifest(kinds, None, source.manifest.annotations.clone())?;
     destination.tag(&descriptor.media_type, &bytes).await?;
     Ok(descriptor.digest)
 }

@@ -15,10 +15,12 @@ use crate::allocator;
 use crate::bootstrap::{self, Blob, SpooledBootstrap, Style};
 use crate::bundle::{self, Member};
 use crate::dictionary::Dictionary;
+use crate::layer::Layer;
 use crate::nydusify::source::base::Base;
 use crate::nydusify::source::layer::ConvertedLayer;
 use crate::nydusify::transfer::blob_file::BlobFile;
 use crate::overlay;
+use crate::pack::BodyDigest;
 use crate::prefetch::{patterns, predict};
 use crate::recipe::Recipe;
 use crate::spool::Spool;
@@ -60,65 +62,18 @@ pub(crate) fn merge(
     out: Spool,
     verify: bool,
 ) -> anyhow::Result<Merge> {
-    let mut layers = Vec::new();
-    let mut bodies = Vec::new();
-    let mut blobs: Vec<Option<ImageBlob>> = Vec::new();
-    let mut by_digest: HashMap<Digest, u16> = HashMap::new();
-    // The blob number of each layer: two layers may produce the same blob.
-    let mut blob_of = Vec::new();
-    let mut inherited = Vec::new();
-
-    // The base is the lowest layer. It has no blob of its own, because its blobs are in the dictionary.
-    if let Some(Base { files, members, .. }) = base {
-        layers.push(files.0);
-        bodies.push(files.1);
-        blob_of.push(0);
-        blobs.push(None);
-        inherited = members;
-    }
-
-    for built in built {
-        let ConvertedLayer {
-            layer,
-            bodies: layer_bodies,
-            info,
-            chunks,
-            file,
-            digest,
-            ..
-        } = built;
-        layers.push(layer);
-        bodies.push(layer_bodies);
-        let index = u16::try_from(blob_of.len()).context("an image has at most 65,535 layers")?;
-        blob_of.push(*by_digest.entry(digest).or_insert(index));
-        blobs.push(info.map(|info| ImageBlob {
-            info: with_final_digest(info, digest),
-            chunks,
-            built: Some(file),
-        }));
-    }
-
-    // The dictionary's blobs are numbered after those of the layers.
-    for known in dictionary.blobs() {
-        blob_of.push(u16::try_from(blob_of.len()).context("an image has at most 65,535 blobs")?);
-        blobs.push(Some(ImageBlob {
-            info: known.info.clone(),
-            chunks: Arc::new(ChunkTable::new(known.chunks.clone())),
-            built: None,
-        }));
-    }
+    let Stack {
+        layers,
+        bodies,
+        mut blobs,
+        blob_of,
+        inherited,
+    } = stack_layers(base, built, dictionary)?;
 
     // The image lists only the blobs that the merged tree still refers to.
     let mut merged = overlay::merge(layers)?;
     let order = bootstrap::number_blobs(&mut merged.tree, &blob_of, &[]);
-    let mut used = Vec::new();
-    for index in order {
-        used.push(
-            blobs[usize::from(index)]
-                .take()
-                .context("a file refers to a layer without data")?,
-        );
-    }
+    let used = take_blobs(&mut blobs, order)?;
     let entries: Vec<Blob<'_>> = used
         .iter()
         .map(|blob| Blob {
@@ -162,6 +117,87 @@ pub(crate) fn merge(
     tokio::task::spawn_blocking(move || drop(built));
     let known = known.into_iter().map(|blob| blob.info).collect();
     Ok(Merge { bundle, known, source })
+}
+
+/// The layers of an image, lowest first, and the blobs that they may refer to.
+struct Stack {
+    layers: Vec<Layer>,
+    bodies: Vec<Vec<BodyDigest>>,
+    blobs: Vec<Option<ImageBlob>>,
+    /// The blob number of each layer: two layers may produce the same blob.
+    blob_of: Vec<u16>,
+    /// The members of the base's bootstrap layer.
+    inherited: Vec<(String, Vec<u8>)>,
+}
+
+/// Puts the converted layers on the base, and numbers their blobs and those of the dictionary.
+fn stack_layers(base: Option<Base>, built: Vec<ConvertedLayer>, dictionary: &Dictionary) -> anyhow::Result<Stack> {
+    let mut layers = Vec::new();
+    let mut bodies = Vec::new();
+    let mut blobs: Vec<Option<ImageBlob>> = Vec::new();
+    let mut by_digest: HashMap<Digest, u16> = HashMap::new();
+    let mut blob_of = Vec::new();
+    let mut inherited = Vec::new();
+
+    // The base is the lowest layer. It has no blob of its own, because its blobs are in the dictionary.
+    if let Some(Base { files, members, .. }) = base {
+        layers.push(files.0);
+        bodies.push(files.1);
+        blob_of.push(0);
+        blobs.push(None);
+        inherited = members;
+    }
+
+    for built in built {
+        let ConvertedLayer {
+            layer,
+            bodies: layer_bodies,
+            info,
+            chunks,
+            file,
+            digest,
+            ..
+        } = built;
+        layers.push(layer);
+        bodies.push(layer_bodies);
+        let index = u16::try_from(blob_of.len()).context("an image has at most 65,535 layers")?;
+        blob_of.push(*by_digest.entry(digest).or_insert(index));
+        blobs.push(info.map(|info| ImageBlob {
+            info: with_final_digest(info, digest),
+            chunks,
+            built: Some(file),
+        }));
+    }
+
+    // The dictionary's blobs are numbered after those of the layers.
+    for known in dictionary.blobs() {
+        blob_of.push(u16::try_from(blob_of.len()).context("an image has at most 65,535 blobs")?);
+        blobs.push(Some(ImageBlob {
+            info: known.info.clone(),
+            chunks: Arc::new(ChunkTable::new(known.chunks.clone())),
+            built: None,
+        }));
+    }
+    Ok(Stack {
+        layers,
+        bodies,
+        blobs,
+        blob_of,
+        inherited,
+    })
+}
+
+/// Takes the blobs with the numbers in `order`.
+fn take_blobs(blobs: &mut [Option<ImageBlob>], order: Vec<u16>) -> anyhow::Result<Vec<ImageBlob>> {
+    let mut used = Vec::new();
+    for index in order {
+        used.push(
+            blobs[usize::from(index)]
+                .take()
+                .context("a file refers to a layer without data")?,
+        );
+    }
+    Ok(used)
 }
 
 /// Predicts the files that `command` reads at its start. Only the data of blobs that were built here can be read.

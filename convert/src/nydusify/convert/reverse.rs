@@ -20,7 +20,7 @@ use crate::hashing::Hashing;
 use crate::image::contents::Contents;
 use crate::image::unpack;
 use crate::nydusify::copy;
-use crate::nydusify::source::files::{self, Downloaded};
+use crate::nydusify::source::files::{self, Downloaded, Listed};
 use crate::nydusify::source::layer::{BuildContext, Input};
 use crate::nydusify::transfer::draft::{self, join};
 use crate::nydusify::transfer::fetch::{self, FetchedManifest};
@@ -120,17 +120,7 @@ async fn image(
     bar.set_status("unpacking");
     let build = BuildContext::for_digests(Recipe::default(), work_dir)?;
     let out = build.spool()?;
-    let recipe = build.recipe;
-    let verify = *verify;
-    let unpacking = downloaded.read(move |contents| {
-        let mut listed = verify.then(|| files::list(contents, recipe)).transpose()?;
-        match &mut listed {
-            Some((layer, _)) => drop_unrepresentable(&mut layer.tree),
-            None => drop_unrepresentable(&mut Tree::read(&contents.image)?),
-        }
-        Ok((pack(contents, out)?, listed))
-    });
-    let ((file, digest, diff_id), listed) = unpacking.await?;
+    let ((file, digest, diff_id), listed) = unpack_layer(downloaded, out, build.recipe, *verify).await?;
     metrics.conversion_elapsed += nanos(start.elapsed());
 
     let start = Instant::now();
@@ -154,21 +144,8 @@ async fn image(
     destination.push_bytes(&config_descriptor.digest, config).await?;
     metrics.target_push_elapsed += nanos(start.elapsed());
 
-    // The pushed layer is read back, and its files are compared with those listed from the source.
-    if listed.is_some() {
-        let start = Instant::now();
-        let location = &destination.location;
-        let pushed = [Input::Layer {
-            layer: Box::new(layer.clone()),
-            diff_id,
-        }];
-        let mut expected = files::of_layers(&build, location, listed, &[], progress).await?;
-        let mut found = files::of_layers(&build, location, None, &pushed, progress)
-            .await
-            .context(VERIFY_FAILED)?;
-        let entries = compare_lists(&mut found, &mut expected, CompareMode::Everything).context(VERIFY_FAILED)?;
-        metrics.verify_elapsed += nanos(start.elapsed());
-        tracing::info!(entries, "pushed image verified: it equals the source");
+    if let Some(listed) = listed {
+        verify_layer(&build, destination, &layer, diff_id, listed, progress, metrics).await?;
     } else {
         tracing::warn!("pushed image not verified (--no-verify)");
     }
@@ -180,10 +157,66 @@ async fn image(
     metrics.source_image_size += total_size(&source.manifest.layers);
     metrics.target_image_size += total_size(&layers);
 
+    plain_manifest(source, media_type, config_descriptor, layers)
+}
+
+/// A gzip layer's file, digest and diff ID.
+type GzipLayer = (Arc<File>, Digest, Digest);
+
+/// Writes the image's files to `out` as a gzip layer. Also lists them if the result is to be verified.
+async fn unpack_layer(
+    downloaded: Downloaded,
+    out: Spool,
+    recipe: Recipe,
+    verify: bool,
+) -> anyhow::Result<(GzipLayer, Option<Listed>)> {
+    let unpacking = downloaded.read(move |contents| {
+        let mut listed = verify.then(|| files::list(contents, recipe)).transpose()?;
+        match &mut listed {
+            Some((layer, _)) => drop_unrepresentable(&mut layer.tree),
+            None => drop_unrepresentable(&mut Tree::read(&contents.image)?),
+        }
+        Ok((pack(contents, out)?, listed))
+    });
+    unpacking.await
+}
+
+/// Reads the pushed layer back, and compares its files with those listed from the source.
+async fn verify_layer(
+    build: &BuildContext,
+    destination: &Destination,
+    layer: &Descriptor,
+    diff_id: String,
+    listed: Listed,
+    progress: &Progress,
+    metrics: &mut Metrics,
+) -> anyhow::Result<()> {
+    let start = Instant::now();
+    let location = &destination.location;
+    let pushed = [Input::Layer {
+        layer: Box::new(layer.clone()),
+        diff_id,
+    }];
+    let mut expected = files::of_layers(build, location, Some(listed), &[], progress).await?;
+    let mut found = files::of_layers(build, location, None, &pushed, progress)
+        .await
+        .context(VERIFY_FAILED)?;
+    let entries = compare_lists(&mut found, &mut expected, CompareMode::Everything).context(VERIFY_FAILED)?;
+    metrics.verify_elapsed += nanos(start.elapsed());
+    tracing::info!(entries, "pushed image verified: it equals the source");
+    Ok(())
+}
+
+/// Returns the new manifest, which keeps the source's annotations except those of Nydus.
+fn plain_manifest(
+    source: FetchedManifest,
+    media_type: &str,
+    config: Descriptor,
+    layers: Vec<Descriptor>,
+) -> anyhow::Result<(Descriptor, Bytes)> {
     let mut annotations = source.manifest.annotations;
     annotations.retain(|key, _| !key.starts_with("containerd.io/snapshot/nydus-"));
     let media_type = media_type.to_owned();
-    let config = config_descriptor;
     let manifest = Manifest {
         schema_version: 2,
         media_type,
@@ -225,7 +258,7 @@ fn serialize(manifest: &Manifest, source: Descriptor) -> anyhow::Result<(Descrip
 }
 
 /// Writes the files as a gzip layer, and returns it with its digest and diff ID.
-fn pack(contents: &mut Contents, out: Spool) -> anyhow::Result<(Arc<File>, Digest, Digest)> {
+fn pack(contents: &mut Contents, out: Spool) -> anyhow::Result<GzipLayer> {
     let context = "writing to the work directory (set by --work-dir)";
     let mut tar = Hashing::new(Gzip::new(Hashing::new(out)).context(context)?);
     unpack::layer(contents, &mut tar)?;
