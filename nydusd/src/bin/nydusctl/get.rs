@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _};
-use nydus_control::socket::collections::{File, Named, Status, check_paths, check_title};
+use nydus_control::socket::collections::{File, Listing, Named, Status, check_paths, check_title};
 use nydus_host::space::Size;
 use nydus_rafs::{Digest, Sha256};
 use serde_json::json;
@@ -85,33 +85,12 @@ pub(super) async fn run(
     let mirror = login.log_in(place.mirror()?, &url).await?;
     let begun = Instant::now();
     let listing = mirror::warn_of(filter.list(&mirror, &url).await?);
-    check_paths(listing.files.iter().map(|file| &*file.path))
-        .and(check_paths([&*listing.name]))
-        .map_err(anyhow::Error::msg)?;
-    // A mirror of an earlier release passes any title on.
-    if listing.url.starts_with("oci://") {
-        listing
-            .files
-            .iter()
-            .try_for_each(|file| check_title(&file.path))
-            .map_err(anyhow::Error::msg)?;
-    }
+    check_names(&listing)?;
 
     // A wrong --digest fails before the download if the listing states a hash, and otherwise after it.
     let stated = listing.files.first().and_then(|file| file.sha256.clone());
-    let mismatch =
-        |found: &str, wanted: Digest| format!("{} has sha256:{found}, and --digest is sha256:{wanted}", listing.url);
     if let Some(wanted) = digest {
-        ensure!(
-            listing.is_file,
-            "{} is a directory, and --digest is the hash of one file; name a commit or digest in the URL",
-            listing.url
-        );
-        if let Some(stated) = &stated
-            && *stated != wanted.to_string()
-        {
-            bail!(mismatch(stated, wanted));
-        }
+        check_stated_digest(&listing, stated.as_deref(), wanted)?;
     }
     let staging = Staging::open(output, &listing)?;
 
@@ -136,6 +115,67 @@ pub(super) async fn run(
     let total = listing.files.iter().map(|file| file.size).sum();
     let before = download.status().await.unwrap_or_default();
 
+    download_all(&download, &listing, total, before).await?;
+
+    if let Some(wanted) = digest
+        && stated.is_none()
+    {
+        check_downloaded_digest(&staging, &listing, wanted)?;
+    }
+
+    let from_peers = download.share(before).await;
+    let received = download.received.get();
+    let files = listing.files.len() as u64;
+    let target = staging.finish(&listing)?;
+    let took = begun.elapsed();
+
+    terminal::output(&if raw {
+        terminal::json(&json!({
+            "url": listing.url, "path": target.to_string_lossy(), "files": files, "size": total, "received": received,
+            "seconds": took.as_secs_f64(), "percent_from_peers": from_peers,
+        }))
+    } else {
+        summary(&target, files, total, present, received, took, from_peers)
+    })
+}
+
+/// Checks the names in a listing before they become local paths.
+fn check_names(listing: &Listing) -> anyhow::Result<()> {
+    check_paths(listing.files.iter().map(|file| &*file.path))
+        .and(check_paths([&*listing.name]))
+        .map_err(anyhow::Error::msg)?;
+    // A mirror of an earlier release passes any title on.
+    if listing.url.starts_with("oci://") {
+        listing
+            .files
+            .iter()
+            .try_for_each(|file| check_title(&file.path))
+            .map_err(anyhow::Error::msg)?;
+    }
+    Ok(())
+}
+
+fn mismatch(listing: &Listing, found: &str, wanted: Digest) -> String {
+    format!("{} has sha256:{found}, and --digest is sha256:{wanted}", listing.url)
+}
+
+/// Checks that the listing is of one file, and states no other hash than `wanted`.
+fn check_stated_digest(listing: &Listing, stated: Option<&str>, wanted: Digest) -> anyhow::Result<()> {
+    ensure!(
+        listing.is_file,
+        "{} is a directory, and --digest is the hash of one file; name a commit or digest in the URL",
+        listing.url
+    );
+    if let Some(stated) = stated
+        && stated != wanted.to_string()
+    {
+        bail!(mismatch(listing, stated, wanted));
+    }
+    Ok(())
+}
+
+/// Downloads all files and shows the progress. A failure that leaves nothing to resume discards the staging directory.
+async fn download_all(download: &Download<'_>, listing: &Listing, total: u64, before: Status) -> anyhow::Result<()> {
     // Small and large files have separate limits of concurrency.
     let get = async |file: &File| {
         download
@@ -155,49 +195,48 @@ pub(super) async fn run(
         never = download.show(total, before) => match never {},
     };
     if fetched.is_err() && download.present.get() == 0 {
-        staging.discard()?;
+        download.staging.discard()?;
     }
     fetched?;
+    Ok(())
+}
 
-    if let Some(wanted) = digest
-        && stated.is_none()
-    {
-        let found = sha256(&staging.path(&listing.files[0].path))?;
-        if found != wanted {
-            staging.discard()?;
-            bail!(mismatch(&found.to_string(), wanted));
-        }
+/// Hashes the downloaded file, and discards it on a mismatch.
+fn check_downloaded_digest(staging: &Staging, listing: &Listing, wanted: Digest) -> anyhow::Result<()> {
+    let found = sha256(&staging.path(&listing.files[0].path))?;
+    if found != wanted {
+        staging.discard()?;
+        bail!(mismatch(listing, &found.to_string(), wanted));
     }
+    Ok(())
+}
 
-    let from_peers = download.share(before).await;
-    let received = download.received.get();
-    let files = listing.files.len() as u64;
-    let target = staging.finish(&listing)?;
-    let took = begun.elapsed();
-
-    terminal::output(&if raw {
-        terminal::json(&json!({
-            "url": listing.url, "path": target.to_string_lossy(), "files": files, "size": total, "received": received,
-            "seconds": took.as_secs_f64(), "percent_from_peers": from_peers,
-        }))
+/// Describes a finished download in one line. `present` is the number of bytes that an earlier run had left.
+fn summary(
+    target: &Path,
+    files: u64,
+    total: u64,
+    present: u64,
+    received: u64,
+    took: Duration,
+    from_peers: Option<u64>,
+) -> String {
+    let resumed = if present > 0 {
+        format!(", resumed at {}", Size(present))
     } else {
-        let resumed = if present > 0 {
-            format!(", resumed at {}", Size(present))
-        } else {
-            String::new()
-        };
-        let peers = from_peers
-            .map(|share| format!(", {share} % from peers"))
-            .unwrap_or_default();
-        let path = escape(&target.to_string_lossy());
-        let speed = speed(received, took);
-        format!(
-            "{path}: {}, {} in {:.1} s{resumed}, {speed}{peers}",
-            count(files, "file"),
-            Size(total),
-            took.as_secs_f64()
-        )
-    })
+        String::new()
+    };
+    let peers = from_peers
+        .map(|share| format!(", {share} % from peers"))
+        .unwrap_or_default();
+    let path = escape(&target.to_string_lossy());
+    let speed = speed(received, took);
+    format!(
+        "{path}: {}, {} in {:.1} s{resumed}, {speed}{peers}",
+        count(files, "file"),
+        Size(total),
+        took.as_secs_f64()
+    )
 }
 
 impl Download<'_> {

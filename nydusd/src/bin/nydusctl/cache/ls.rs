@@ -89,23 +89,10 @@ fn refuted(survey: &Survey) -> Option<String> {
 /// Builds the tables of images, items and caches, and the same as JSON.
 fn list(survey: &Survey, now: u64) -> Outcome {
     let all: BTreeSet<&String> = survey.caches.iter().flat_map(|cache| cache.blobs.keys()).collect();
-    let owned: BTreeSet<&String> = survey
-        .images
-        .iter()
-        .map(|image| &image.blobs)
-        .chain(survey.sources.values())
-        .flatten()
-        .collect();
     let named: BTreeSet<&String> = survey.items.iter().flat_map(|item| &item.blobs).collect();
-    let owned = &owned | &named;
-    let mut others: Vec<_> = all
-        .difference(&owned)
-        .map(|id| (*id, Cached::of(survey, [*id])))
-        .collect();
-    others.sort_by_key(|(_, cached)| std::cmp::Reverse(cached.nydusd.unwrap_or(0) + cached.mirror.unwrap_or(0)));
+    let others = other_blobs(survey, &all, &named);
     let total = Cached::of(survey, all.iter().copied());
 
-    let blobs_row = |name: &str, cached: &Cached| row("", name, String::new(), cached, Default::default(), now);
     let mut rows = vec![
         [
             "ID",
@@ -121,34 +108,9 @@ fn list(survey: &Survey, now: u64) -> Outcome {
         .map(String::from),
     ];
     let images = list_images(survey, now, &mut rows);
-
-    let mut sources = Vec::new();
-    for (name, blobs) in &survey.sources {
-        let cached = Cached::of(survey, blobs);
-        let unnamed: Vec<&String> = blobs.iter().filter(|blob| !named.contains(blob)).collect();
-        if !unnamed.is_empty() {
-            let name = format!("source {name} ({})", count(unnamed.len() as u64, "file"));
-            rows.push(blobs_row(&name, &Cached::of(survey, unnamed)));
-        }
-        sources.push(json!({ "name": name, "mirror": cached.mirror, "last_read": cached.last_read, "blobs": blobs }));
-    }
-
-    let owner = if survey.hidden_images {
-        "no known image"
-    } else {
-        "no image"
-    };
-    let (shown, rest) = others.split_at(others.len().min(MAX_BLOB_ROWS));
-    rows.extend(
-        shown
-            .iter()
-            .map(|(id, cached)| blobs_row(&format!("blob {} ({owner})", short_id(id)), cached)),
-    );
-    if !rest.is_empty() {
-        let name = format!("{} ({owner})", count(rest.len() as u64, "more blob"));
-        rows.push(blobs_row(&name, &Cached::of(survey, rest.iter().map(|(id, _)| *id))));
-    }
-    let mut last = blobs_row("total (shared blobs once)", &total);
+    let sources = list_sources(survey, &named, now, &mut rows);
+    list_other_blobs(survey, &others, now, &mut rows);
+    let mut last = blobs_row("total (shared blobs once)", &total, now);
     last[5].clear();
     rows.push(last);
 
@@ -162,36 +124,103 @@ fn list(survey: &Survey, now: u64) -> Outcome {
         table(&item_rows, 1..5) + "\n\n"
     };
 
-    let blob = |(id, cached): &(&String, Cached)| {
-        json!({
-            "id": id,
-            "nydusd": cached.nydusd,
-            "mirror": cached.mirror,
-            "last_read": cached.last_read,
-        })
-    };
-    let cache = |cache: &Cache| {
-        json!({
-            "cache": cache.kind,
-            "path": cache.path.to_string_lossy(),
-            "used": cache.used,
-            "limits": cache.limits,
-            "disk": cache.disk,
-        })
-    };
     let json = json!({
         "images": images,
         "items": items,
         "sources": sources,
-        "other_blobs": others.iter().map(blob).collect::<Vec<_>>(),
+        "other_blobs": others.iter().map(blob_json).collect::<Vec<_>>(),
         "total": total,
-        "caches": survey.caches.iter().map(cache).collect::<Vec<_>>(),
+        "caches": survey.caches.iter().map(cache_json).collect::<Vec<_>>(),
     });
     Outcome {
         text: format!("{}\n\n{item_table}{}", table(&rows, 2..), table(&caches, 1..6)),
         json,
         failure: refuted(survey),
     }
+}
+
+/// Returns the blobs that belong to no image, source or item, the largest first. `named` has the blobs of the items.
+fn other_blobs<'a>(
+    survey: &'a Survey,
+    all: &BTreeSet<&'a String>,
+    named: &BTreeSet<&'a String>,
+) -> Vec<(&'a String, Cached)> {
+    let owned: BTreeSet<&String> = survey
+        .images
+        .iter()
+        .map(|image| &image.blobs)
+        .chain(survey.sources.values())
+        .flatten()
+        .collect();
+    let owned = &owned | named;
+    let mut others: Vec<_> = all
+        .difference(&owned)
+        .map(|id| (*id, Cached::of(survey, [*id])))
+        .collect();
+    others.sort_by_key(|(_, cached)| std::cmp::Reverse(cached.nydusd.unwrap_or(0) + cached.mirror.unwrap_or(0)));
+    others
+}
+
+/// Returns the row of some blobs that are not an image.
+fn blobs_row(name: &str, cached: &Cached, now: u64) -> [String; 9] {
+    row("", name, String::new(), cached, Default::default(), now)
+}
+
+/// Adds a row for each source with blobs that no item names, and returns the JSON of all sources.
+fn list_sources(survey: &Survey, named: &BTreeSet<&String>, now: u64, rows: &mut Vec<[String; 9]>) -> Vec<Value> {
+    let mut sources = Vec::new();
+    for (name, blobs) in &survey.sources {
+        let cached = Cached::of(survey, blobs);
+        let unnamed: Vec<&String> = blobs.iter().filter(|blob| !named.contains(blob)).collect();
+        if !unnamed.is_empty() {
+            let name = format!("source {name} ({})", count(unnamed.len() as u64, "file"));
+            rows.push(blobs_row(&name, &Cached::of(survey, unnamed), now));
+        }
+        sources.push(json!({ "name": name, "mirror": cached.mirror, "last_read": cached.last_read, "blobs": blobs }));
+    }
+    sources
+}
+
+/// Adds a row for each of the first [`MAX_BLOB_ROWS`] blobs, and one for the rest.
+fn list_other_blobs(survey: &Survey, others: &[(&String, Cached)], now: u64, rows: &mut Vec<[String; 9]>) {
+    let owner = if survey.hidden_images {
+        "no known image"
+    } else {
+        "no image"
+    };
+    let (shown, rest) = others.split_at(others.len().min(MAX_BLOB_ROWS));
+    rows.extend(
+        shown
+            .iter()
+            .map(|(id, cached)| blobs_row(&format!("blob {} ({owner})", short_id(id)), cached, now)),
+    );
+    if !rest.is_empty() {
+        let name = format!("{} ({owner})", count(rest.len() as u64, "more blob"));
+        rows.push(blobs_row(
+            &name,
+            &Cached::of(survey, rest.iter().map(|(id, _)| *id)),
+            now,
+        ));
+    }
+}
+
+fn blob_json((id, cached): &(&String, Cached)) -> Value {
+    json!({
+        "id": id,
+        "nydusd": cached.nydusd,
+        "mirror": cached.mirror,
+        "last_read": cached.last_read,
+    })
+}
+
+fn cache_json(cache: &Cache) -> Value {
+    json!({
+        "cache": cache.kind,
+        "path": cache.path.to_string_lossy(),
+        "used": cache.used,
+        "limits": cache.limits,
+        "disk": cache.disk,
+    })
 }
 
 /// Adds the rows of all images, with one more for each further name, and returns their JSON.
