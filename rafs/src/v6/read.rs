@@ -45,6 +45,17 @@ struct Inode {
     attr: Attr,
 }
 
+/// The fields of an inode of either size, not yet checked.
+struct InodeFields {
+    mode: u16,
+    xattr_count: u16,
+    union: u32,
+    /// The size of the inode itself, in bytes.
+    len: u64,
+    /// Lacks what follows from `mode` and `union`.
+    attr: Attr,
+}
+
 impl<'a> Image<'a> {
     /// Returns the ranges of `blobs` on the device.
     pub(crate) fn device(self, blobs: &[BlobInfo]) -> Result<Device, FormatError> {
@@ -72,64 +83,19 @@ impl<'a> Image<'a> {
     }
 
     fn inode(self, ino: Ino) -> Result<Inode, FormatError> {
-        let at = ino
-            .0
-            .checked_mul(SLOT)
-            .and_then(|offset| offset.checked_add(self.layout.meta));
-        let at = at.ok_or(FormatError::Truncated {
-            what: "inode",
-            at: u64::MAX,
-            len: self.bytes.len(),
-        })?;
+        let at = self.inode_offset(ino)?;
         let format = self.bytes.read::<zerocopy::little_endian::U16>("inode", at)?.get();
         if format >> 4 != 0 {
             return Err(invalid("inode", at, format!("format {format:#x} is unknown")));
         }
 
-        // An inode has a compact form of 32 bytes, without a time, or an extended form of 64 bytes.
-        let ids = self.layout.flags.has(Flags::EXPLICIT_IDS);
-        let base = Attr {
-            ino,
-            kind: Kind::Regular,
-            permissions: 0,
-            nlink: 0,
-            uid: None,
-            gid: None,
-            rdev: 0,
-            size: 0,
-            mtime: 0,
-            mtime_nsec: 0,
-        };
-        let (mode, xattr_count, union, len, mut attr);
-        if format & EXTENDED != 0 {
-            let inode: &ExtendedInode = self.bytes.read("inode", at)?;
-            mode = inode.mode.get();
-            xattr_count = inode.xattr_count.get();
-            union = inode.union.get();
-            len = 64;
-            attr = Attr {
-                nlink: inode.nlink.get(),
-                uid: ids.then_some(inode.uid.get()),
-                gid: ids.then_some(inode.gid.get()),
-                size: inode.size.get(),
-                mtime: inode.mtime.get(),
-                mtime_nsec: inode.mtime_nsec.get(),
-                ..base
-            };
-        } else {
-            let inode: &CompactInode = self.bytes.read("inode", at)?;
-            mode = inode.mode.get();
-            xattr_count = inode.xattr_count.get();
-            union = inode.union.get();
-            len = 32;
-            attr = Attr {
-                nlink: u32::from(inode.nlink.get()),
-                uid: ids.then_some(u32::from(inode.uid.get())),
-                gid: ids.then_some(u32::from(inode.gid.get())),
-                size: u64::from(inode.size.get()),
-                ..base
-            };
-        }
+        let InodeFields {
+            mode,
+            xattr_count,
+            union,
+            len,
+            mut attr,
+        } = self.inode_fields(ino, at, format)?;
 
         attr.kind = Kind::from_mode(u32::from(mode))
             .ok_or_else(|| invalid("inode", at + 4, format!("mode {mode:#o} has no file type")))?;
@@ -157,6 +123,68 @@ impl<'a> Image<'a> {
             union,
             attr,
         })
+    }
+
+    fn inode_offset(self, ino: Ino) -> Result<u64, FormatError> {
+        let at = ino
+            .0
+            .checked_mul(SLOT)
+            .and_then(|offset| offset.checked_add(self.layout.meta));
+        at.ok_or(FormatError::Truncated {
+            what: "inode",
+            at: u64::MAX,
+            len: self.bytes.len(),
+        })
+    }
+
+    /// Reads an inode in its compact form of 32 bytes, without a time, or its extended form of 64 bytes.
+    fn inode_fields(self, ino: Ino, at: u64, format: u16) -> Result<InodeFields, FormatError> {
+        let ids = self.layout.flags.has(Flags::EXPLICIT_IDS);
+        let base = Attr {
+            ino,
+            kind: Kind::Regular,
+            permissions: 0,
+            nlink: 0,
+            uid: None,
+            gid: None,
+            rdev: 0,
+            size: 0,
+            mtime: 0,
+            mtime_nsec: 0,
+        };
+        if format & EXTENDED != 0 {
+            let inode: &ExtendedInode = self.bytes.read("inode", at)?;
+            Ok(InodeFields {
+                mode: inode.mode.get(),
+                xattr_count: inode.xattr_count.get(),
+                union: inode.union.get(),
+                len: 64,
+                attr: Attr {
+                    nlink: inode.nlink.get(),
+                    uid: ids.then_some(inode.uid.get()),
+                    gid: ids.then_some(inode.gid.get()),
+                    size: inode.size.get(),
+                    mtime: inode.mtime.get(),
+                    mtime_nsec: inode.mtime_nsec.get(),
+                    ..base
+                },
+            })
+        } else {
+            let inode: &CompactInode = self.bytes.read("inode", at)?;
+            Ok(InodeFields {
+                mode: inode.mode.get(),
+                xattr_count: inode.xattr_count.get(),
+                union: inode.union.get(),
+                len: 32,
+                attr: Attr {
+                    nlink: u32::from(inode.nlink.get()),
+                    uid: ids.then_some(u32::from(inode.uid.get())),
+                    gid: ids.then_some(u32::from(inode.gid.get())),
+                    size: u64::from(inode.size.get()),
+                    ..base
+                },
+            })
+        }
     }
 
     pub(crate) fn attr(self, ino: Ino) -> Result<Attr, FormatError> {
