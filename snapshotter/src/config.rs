@@ -237,32 +237,77 @@ impl Config {
 
     fn resolve(cli: &Cli, table: Table) -> Result<(Settings, Vec<String>), ConfigError> {
         let (keys, mut warnings) = Keys::check(table)?;
-        let path = |flag: &Option<PathBuf>, key: &str, default: &str| {
-            flag.clone().unwrap_or_else(|| keys.text(key).unwrap_or(default).into())
+        let config = Self::from_keys(cli, &keys, &mut warnings)?;
+
+        let providers = provider_paths(&keys)?;
+        let sync_remove = keys.flag("snapshot.sync_remove").unwrap_or(false);
+        let containerd = keys
+            .text("containerd.address")
+            .map(|text| text.strip_prefix("unix://").unwrap_or(text).into());
+        let kubernetes = kubernetes_settings(&keys)?;
+        let plain = plain_options(cli, &keys)?;
+        let mirror = keys.text("mirror.data_dir").unwrap_or(MIRROR_DIR).into();
+        let hosts = hosts::Options {
+            directories: keys.text("remote.mirrors_config.dir").unwrap_or_default().to_owned(),
+            lends: keys.flag("mirror.lend_hosts").unwrap_or(false),
+            // A snapshotter at another address may belong to another containerd.
+            containerd: (config.address == Path::new(ADDRESS)).then(|| IMAGE_SERVICE.into()),
         };
-        let root = path(&cli.root, "root", ROOT);
+        let shares_content = keys.flag("mirror.share_content").unwrap_or(true);
+        let helper = path_setting(
+            cli.nydus_overlayfs_path.as_deref(),
+            &keys,
+            "snapshot.nydus_overlayfs_path",
+            "nydus-overlayfs",
+        );
+        let helper = (keys.flag("snapshot.enable_nydus_overlayfs") == Some(true))
+            .then(|| helper_name(&helper))
+            .transpose()?;
+        let settings = Settings {
+            config,
+            sync_remove,
+            providers,
+            containerd,
+            kubernetes,
+            plain,
+            mirror,
+            shares_content,
+            helper,
+            hosts,
+        };
+        Ok((settings, warnings))
+    }
+
+    /// Resolves the part of the settings that is in [`Config`].
+    fn from_keys(cli: &Cli, keys: &Keys, warnings: &mut Vec<String>) -> Result<Self, ConfigError> {
+        let root = path_setting(cli.root.as_deref(), keys, "root", ROOT);
         check_root(&root)?;
-        let address = path(&cli.address, "address", ADDRESS);
+        let address = path_setting(cli.address.as_deref(), keys, "address", ADDRESS);
         check_socket("address", &address)?;
 
-        let mode = daemon_mode(cli, &keys, &mut warnings)?;
-        let recovery = recovery_policy(&keys)?;
-        let threads = fuse_threads(&keys)?;
-        let log_rotation = log_rotation(&keys)?;
-        let log_level = log_level(cli, &keys)?;
-        let log_to = log_destination(cli, &keys, &root);
-        let system = system_socket(&keys)?;
+        let mode = daemon_mode(cli, keys, warnings)?;
+        let recovery = recovery_policy(keys)?;
+        let threads = fuse_threads(keys)?;
+        let log_rotation = log_rotation(keys)?;
+        let log_level = log_level(cli, keys)?;
+        let log_to = log_destination(cli, keys, &root);
+        let system = system_socket(keys)?;
         let image_service = keys.flag("remote.auth.enable_cri_keychain").unwrap_or(false).then(|| {
             keys.text("remote.auth.image_service_address")
                 .unwrap_or(IMAGE_SERVICE)
                 .into()
         });
-        let config = Self {
+        Ok(Self {
             address,
-            owner: owner(&keys, "uid", "gid")?,
+            owner: owner(keys, "uid", "gid")?,
             log_to,
             log_level,
-            template: path(&cli.nydusd_config, "daemon.nydusd_config", NYDUSD_CONFIG),
+            template: path_setting(
+                cli.nydusd_config.as_deref(),
+                keys,
+                "daemon.nydusd_config",
+                NYDUSD_CONFIG,
+            ),
             nydusd: cli
                 .nydusd
                 .clone()
@@ -284,45 +329,13 @@ impl Config {
             skip_verify: keys.flag("remote.skip_ssl_verify").unwrap_or(false),
             image_service,
             root,
-        };
-
-        let providers = provider_paths(&keys)?;
-        let sync_remove = keys.flag("snapshot.sync_remove").unwrap_or(false);
-        let containerd = keys
-            .text("containerd.address")
-            .map(|text| text.strip_prefix("unix://").unwrap_or(text).into());
-        let kubernetes = kubernetes_settings(&keys)?;
-        let plain = plain_options(cli, &keys)?;
-        let mirror = keys.text("mirror.data_dir").unwrap_or(MIRROR_DIR).into();
-        let hosts = hosts::Options {
-            directories: keys.text("remote.mirrors_config.dir").unwrap_or_default().to_owned(),
-            lends: keys.flag("mirror.lend_hosts").unwrap_or(false),
-            // A snapshotter at another address may belong to another containerd.
-            containerd: (config.address == Path::new(ADDRESS)).then(|| IMAGE_SERVICE.into()),
-        };
-        let shares_content = keys.flag("mirror.share_content").unwrap_or(true);
-        let helper = path(
-            &cli.nydus_overlayfs_path,
-            "snapshot.nydus_overlayfs_path",
-            "nydus-overlayfs",
-        );
-        let helper = (keys.flag("snapshot.enable_nydus_overlayfs") == Some(true))
-            .then(|| helper_name(&helper))
-            .transpose()?;
-        let settings = Settings {
-            config,
-            sync_remove,
-            providers,
-            containerd,
-            kubernetes,
-            plain,
-            mirror,
-            shares_content,
-            helper,
-            hosts,
-        };
-        Ok((settings, warnings))
+        })
     }
+}
+
+/// Returns the path from a flag, or else from the file's `key`, or else the default.
+fn path_setting(flag: Option<&Path>, keys: &Keys, key: &str, default: &str) -> PathBuf {
+    flag.map_or_else(|| keys.text(key).unwrap_or(default).into(), Path::to_path_buf)
 }
 
 /// Checks `fs_driver`, and returns the mode that follows from it and `daemon_mode`.

@@ -27,15 +27,16 @@ use crate::config::{self, Config, Settings, find_program};
 use crate::daemons::{self, Daemons, template};
 use crate::hosts::Watcher;
 use crate::jobs;
+use crate::kubernetes;
 use crate::layout::Layout;
 use crate::meta::Meta;
 use crate::repositories::Address;
 use crate::snapshots::cache::Cache;
 use crate::snapshots::estargz::Indexer;
-use crate::snapshots::plain::PlainImages;
 use crate::snapshots::plain::mirror::Mirror;
 use crate::snapshots::plain::registries;
 use crate::snapshots::plain::sharing::Sharing;
+use crate::snapshots::plain::{self, PlainImages};
 use crate::snapshots::{self, Snapshots, overlay};
 use crate::status::full_text;
 
@@ -54,125 +55,17 @@ pub async fn serve(config: Config) -> Result<()> {
 /// # Errors
 /// If a file is missing or an address is unavailable. No daemon has been started then.
 pub async fn serve_all(settings: Settings) -> Result<()> {
-    let Settings {
-        mut config,
-        sync_remove,
-        providers,
-        containerd,
-        kubernetes,
-        plain,
-        mirror,
-        shares_content,
-        helper,
-        hosts,
-    } = settings;
     let sockets = nydusd::activation::sockets().context("receiving sockets from systemd")?;
     let mut terminate = signal(SignalKind::terminate()).context("catching SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("catching SIGINT")?;
 
-    let layout = prepare_root(&mut config)?;
-    let template = load_template(&config)?;
-    let nydusd = nydusd(&config)?;
-    let meta = Arc::new(Meta::open(&layout.records()).context("opening the snapshot database")?);
-
-    let (work_dir, exclusive) = work_dir(&config, &template, &layout);
-    let lent = providers
-        .as_ref()
-        .map(|[config, programs]| Arc::new(Providers::new(config, programs)));
-    let keychain = Keychain::with_providers(providers.map(|[config, programs]| Providers::new(&config, &programs)));
-    let settings = daemon_settings(&config, nydusd, &work_dir, &keychain);
-    let indexer = indexer(&config, &template, &layout, &work_dir, &keychain)?;
-    let daemons = Daemons::new(layout.clone(), settings, template, meta.clone());
-
-    // Bind these first, so that a conflict is reported before any nydusd is started or adopted.
-    let metrics_listener = bind_metrics(&config).await?;
-    let system_listener = match &config.system {
-        Some((address, owner)) => Some(server::bind(address, *owner).await.context("serving system.address")?),
-        None => None,
-    };
-
-    let hosts = Watcher::start(hosts, layout.hosts(), mirror.clone(), daemons.repositories().caller());
-    tokio::spawn(trim_heap_periodically());
-    if let Some(providers) = lent {
-        lend_providers(providers, mirror.clone());
-    }
-    tokio::spawn(daemons::failures::keep_reporting(daemons.clone(), mirror.clone()));
-
-    let repositories = daemons.repositories().clone();
-    let mirror = Mirror::at(&mirror);
-    let is_indexing = plain.cluster_index;
-    let plain = PlainImages::start(
-        plain,
-        indexer.clone(),
-        mirror.clone(),
-        layout.clone(),
-        meta.clone(),
-        daemons.clone(),
-    );
-    jobs::spawn(registries::keep_reporting(mirror.clone(), repositories.changes()));
-    if shares_content || is_indexing {
-        let name = shares_content.then(|| Name::of(layout.root()));
-        let sharing = Sharing {
-            mirror,
-            meta: meta.clone(),
-            plain: plain.clone(),
-            name,
-        };
-        jobs::spawn(sharing.run(repositories.changes()));
-    }
-    jobs::spawn(repositories.clone().follow(Address {
-        configured: containerd,
-        fallback: config.image_service.clone(),
-    }));
-
-    if kubernetes.watches_secrets {
-        tokio::spawn(keychain.secrets().clone().watch(kubernetes.kubeconfig.clone()));
-    }
-    let event_target = kubernetes.event_node.map(|node| (kubernetes.kubeconfig, node));
-    if let Some((kubeconfig, node)) = event_target.clone() {
-        tokio::spawn(events::report(daemons.clone(), meta.clone(), kubeconfig, node));
-    }
-
-    let cache = Arc::new(Cache::new(work_dir, exclusive));
-    let metrics = Arc::new(Metrics::default());
-    let snapshots = Snapshots::with_options(
-        meta.clone(),
-        layout.clone(),
-        overlay::probe(),
-        config.volatile,
-        daemons.clone(),
-        cache.clone(),
-        snapshots::Options {
-            indexer: config.estargz.then_some(indexer),
-            plain: Some(plain),
-            watcher: Some(hosts),
-            helper,
-        },
-    );
-    snapshots.wait_for_removals(sync_remove);
-    start_layer_fetches(&snapshots);
-
-    let sources = Sources {
-        daemons: daemons.clone(),
-        meta,
-        layout,
-        metrics: metrics.clone(),
-        cache,
-    };
-    let sizes = Arc::new(ImageSizes::new(sources.clone(), snapshots.clone()));
-    tokio::spawn(crate::api::refuted::watch(sources.clone(), event_target));
-    // This socket opens before any nydusd starts, because its first read may need a new credential.
-    serve_own_socket(sources.clone()).await?;
-    if let Some((listener, address)) = metrics_listener.zip(config.metrics.clone()) {
-        tokio::spawn(server::serve_metrics(
-            listener,
-            address,
-            system_api::metrics(sources.clone()),
-        ));
-    }
-    if let Some(listener) = system_listener {
-        tokio::spawn(axum::serve(listener, system_api::system(sources)).into_future());
-    }
+    let components = start_components(settings).await?;
+    let Components {
+        config,
+        daemons,
+        snapshots,
+        ..
+    } = &components;
 
     let activated = server::activated_listener(&config.address, sockets).context("using the socket from systemd")?;
     let owned = activated.is_none();
@@ -182,26 +75,18 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     };
     // Recovery continues in the background: containerd drops images from CRI's list if the snapshotter is unreachable,
     // and plain images need no nydusd.
-    start_recovery(&daemons, &snapshots).await;
-    let service = containerd_snapshots::server(Arc::new(Service::new(snapshots.clone(), metrics)));
+    start_recovery(daemons, snapshots).await;
+    let service = containerd_snapshots::server(Arc::new(Service::new(snapshots.clone(), components.metrics.clone())));
     tracing::info!(address = %config.address.display(), root = %config.root.display(), "snapshotter is ready");
     notify_ready();
 
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let v1 = config.image_service.clone().map(|socket| {
-        ImageService::<false>::new(socket, keychain.clone())
-            .with_sizes(&sizes)
-            .with_downloads(&snapshots)
-    });
-    let alpha = config.image_service.clone().map(|socket| {
-        ImageService::<true>::new(socket, keychain)
-            .with_sizes(&sizes)
-            .with_downloads(&snapshots)
-    });
+    let v1 = image_service::<false>(&components);
+    let alpha = image_service::<true>(&components);
     let router = tonic::transport::Server::builder().add_service(service);
     let connections = UnixListenerStream::new(listener).map(|accepted| {
         if let Ok(stream) = &accepted {
-            repositories.record_caller(stream);
+            daemons.repositories().record_caller(stream);
         }
         accepted.map(Connection::new)
     });
@@ -236,6 +121,190 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
         tracing::debug!(%error, "cannot delete socket");
     }
     tracing::info!("stopped");
+    Ok(())
+}
+
+/// The running components that serve containerd's calls.
+struct Components {
+    config: Config,
+    keychain: Keychain,
+    daemons: Daemons,
+    snapshots: Snapshots,
+    sizes: Arc<ImageSizes>,
+    metrics: Arc<Metrics>,
+}
+
+/// Opens the root, and starts the background tasks and every API but containerd's.
+async fn start_components(settings: Settings) -> Result<Components> {
+    let Settings {
+        mut config,
+        sync_remove,
+        providers,
+        containerd,
+        kubernetes,
+        plain,
+        mirror,
+        shares_content,
+        helper,
+        hosts,
+    } = settings;
+    let layout = prepare_root(&mut config)?;
+    let template = load_template(&config)?;
+    let nydusd = nydusd(&config)?;
+    let meta = Arc::new(Meta::open(&layout.records()).context("opening the snapshot database")?);
+
+    let (work_dir, exclusive) = work_dir(&config, &template, &layout);
+    let lent = providers
+        .as_ref()
+        .map(|[config, programs]| Arc::new(Providers::new(config, programs)));
+    let keychain = Keychain::with_providers(providers.map(|[config, programs]| Providers::new(&config, &programs)));
+    let settings = daemon_settings(&config, nydusd, &work_dir, &keychain);
+    let indexer = indexer(&config, &template, &layout, &work_dir, &keychain)?;
+    let daemons = Daemons::new(layout.clone(), settings, template, meta.clone());
+
+    // Bind these first, so that a conflict is reported before any nydusd is started or adopted.
+    let metrics_listener = bind_metrics(&config).await?;
+    let system_listener = match &config.system {
+        Some((address, owner)) => Some(server::bind(address, *owner).await.context("serving system.address")?),
+        None => None,
+    };
+
+    let hosts = Watcher::start(hosts, layout.hosts(), mirror.clone(), daemons.repositories().caller());
+    tokio::spawn(trim_heap_periodically());
+    if let Some(providers) = lent {
+        lend_providers(providers, mirror.clone());
+    }
+    tokio::spawn(daemons::failures::keep_reporting(daemons.clone(), mirror.clone()));
+
+    let plain = start_plain_images(plain, shares_content, &mirror, &indexer, &layout, &meta, &daemons);
+    jobs::spawn(daemons.repositories().clone().follow(Address {
+        configured: containerd,
+        fallback: config.image_service.clone(),
+    }));
+
+    let event_target = start_kubernetes_tasks(kubernetes, &keychain, &daemons, &meta);
+
+    let cache = Arc::new(Cache::new(work_dir, exclusive));
+    let metrics = Arc::new(Metrics::default());
+    let snapshots = Snapshots::with_options(
+        meta.clone(),
+        layout.clone(),
+        overlay::probe(),
+        config.volatile,
+        daemons.clone(),
+        cache.clone(),
+        snapshots::Options {
+            indexer: config.estargz.then_some(indexer),
+            plain: Some(plain),
+            watcher: Some(hosts),
+            helper,
+        },
+    );
+    snapshots.wait_for_removals(sync_remove);
+    start_layer_fetches(&snapshots);
+
+    let sources = Sources {
+        daemons: daemons.clone(),
+        meta,
+        layout,
+        metrics: metrics.clone(),
+        cache,
+    };
+    let sizes = Arc::new(ImageSizes::new(sources.clone(), snapshots.clone()));
+    tokio::spawn(crate::api::refuted::watch(sources.clone(), event_target));
+    serve_http_apis(&config, sources, metrics_listener, system_listener).await?;
+    Ok(Components {
+        config,
+        keychain,
+        daemons,
+        snapshots,
+        sizes,
+        metrics,
+    })
+}
+
+/// Returns the proxy of one version of CRI's image service, if the proxy is enabled.
+fn image_service<const ALPHA: bool>(components: &Components) -> Option<ImageService<ALPHA>> {
+    let socket = components.config.image_service.clone()?;
+    let service = ImageService::<ALPHA>::new(socket, components.keychain.clone());
+    Some(
+        service
+            .with_sizes(&components.sizes)
+            .with_downloads(&components.snapshots),
+    )
+}
+
+/// Starts the lazy loading of plain images, and the tasks that tell the mirror of this node's registries and content.
+fn start_plain_images(
+    options: plain::Options,
+    shares_content: bool,
+    mirror_dir: &Path,
+    indexer: &Indexer,
+    layout: &Layout,
+    meta: &Arc<Meta>,
+    daemons: &Daemons,
+) -> Arc<PlainImages> {
+    let repositories = daemons.repositories();
+    let mirror = Mirror::at(mirror_dir);
+    let is_indexing = options.cluster_index;
+    let plain = PlainImages::start(
+        options,
+        indexer.clone(),
+        mirror.clone(),
+        layout.clone(),
+        meta.clone(),
+        daemons.clone(),
+    );
+    jobs::spawn(registries::keep_reporting(mirror.clone(), repositories.changes()));
+    if shares_content || is_indexing {
+        let name = shares_content.then(|| Name::of(layout.root()));
+        let sharing = Sharing {
+            mirror,
+            meta: meta.clone(),
+            plain: plain.clone(),
+            name,
+        };
+        jobs::spawn(sharing.run(repositories.changes()));
+    }
+    plain
+}
+
+/// Starts to watch secrets and to report events, where enabled. Returns the kubeconfig and the node for events.
+fn start_kubernetes_tasks(
+    settings: kubernetes::Settings,
+    keychain: &Keychain,
+    daemons: &Daemons,
+    meta: &Arc<Meta>,
+) -> Option<(PathBuf, String)> {
+    if settings.watches_secrets {
+        tokio::spawn(keychain.secrets().clone().watch(settings.kubeconfig.clone()));
+    }
+    let event_target = settings.event_node.map(|node| (settings.kubeconfig, node));
+    if let Some((kubeconfig, node)) = event_target.clone() {
+        tokio::spawn(events::report(daemons.clone(), meta.clone(), kubeconfig, node));
+    }
+    event_target
+}
+
+/// Serves the snapshotter's own socket, the metrics and the system API in the background.
+async fn serve_http_apis(
+    config: &Config,
+    sources: Sources,
+    metrics_listener: Option<tokio::net::TcpListener>,
+    system_listener: Option<tokio::net::UnixListener>,
+) -> Result<()> {
+    // This socket opens before any nydusd starts, because its first read may need a new credential.
+    serve_own_socket(sources.clone()).await?;
+    if let Some((listener, address)) = metrics_listener.zip(config.metrics.clone()) {
+        tokio::spawn(server::serve_metrics(
+            listener,
+            address,
+            system_api::metrics(sources.clone()),
+        ));
+    }
+    if let Some(listener) = system_listener {
+        tokio::spawn(axum::serve(listener, system_api::system(sources)).into_future());
+    }
     Ok(())
 }
 

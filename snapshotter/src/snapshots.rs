@@ -48,6 +48,7 @@ use crate::jobs;
 use crate::labels::{self, Content, IdMap, Labels, Layer};
 use crate::layout::Layout;
 use crate::meta::{HIDDEN, Kind, Meta, Record};
+use crate::repositories::origins::Origin;
 use crate::repositories::{Repositories, chain_id};
 use crate::status::SnapshotError;
 use crate::usage::{self, Usage};
@@ -289,13 +290,8 @@ impl Snapshots {
         let Inner { skipper, images, .. } = &*self.inner;
         check_not_empty("key", &key)?;
         self.inner.runtime.refresh().await;
-        // Only the snapshotter may set this label.
         let mut labels = labels;
-        labels.remove(labels::STARGZ_LAYER);
-        let origin = match unpacked_chain_id(&key, &labels) {
-            Some(chain_id) => self.inner.pulls.confirm(&key, &chain_id, &mut labels).await,
-            None => None,
-        };
+        let origin = self.confirm_labels(&key, &mut labels).await;
         let is_confirmed = origin.is_some();
         let layer = self.layer_of(&parent, &labels).await?;
         self.note_request(&key, &parent, &layer, &labels).await?;
@@ -370,6 +366,16 @@ impl Snapshots {
             inner.mounts(&record, &layer, &chain, lower.as_ref())
         })
         .await
+    }
+
+    /// Cleans the caller's labels. Returns the origin of a pulled layer if it is confirmed.
+    async fn confirm_labels(&self, key: &str, labels: &mut Labels) -> Option<Origin> {
+        // Only the snapshotter may set this label.
+        labels.remove(labels::STARGZ_LAYER);
+        match unpacked_chain_id(key, labels) {
+            Some(chain_id) => self.inner.pulls.confirm(key, &chain_id, labels).await,
+            None => None,
+        }
     }
 
     /// Announces a pulled layer to the keychain and the TLS probe. Refuses to unpack a bare Nydus blob.

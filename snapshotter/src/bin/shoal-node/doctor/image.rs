@@ -152,24 +152,12 @@ async fn format(
         return Some("Nydus");
     }
 
-    let is_estargz = manifest.layers.first().is_some_and(has_toc);
     let saved = found.check(
         NotLazy::saved(&Layout::new(&config.root), digest),
         "check the snapshotter's root",
     )?;
-    if is_estargz && config.estargz && services::program(config.nydus_image.as_deref(), "nydus-image").is_some() {
-        let is_vetoed = matches!(saved, Some(NotLazy::Stored | NotLazy::ForeignHandler(_)))
-            || matches!(
-                settings.forecaster().forecast(None, image, digest, manifest).await,
-                Err(NotLazy::ForeignHandler(_))
-            );
-        if !is_vetoed {
-            return Some(if manifest.layers.iter().all(has_toc) {
-                "eStargz"
-            } else {
-                "its lower layers, eStargz"
-            });
-        }
+    if let Some(format) = estargz_format(image, selected, saved.as_ref(), settings).await {
+        return Some(format);
     }
 
     let (_, detects) = settings.lazy_plain_images();
@@ -184,20 +172,8 @@ async fn format(
         },
     };
 
-    match has_lazy_layers(node, manifest).await {
-        Ok(true) => {
-            if reason != NotLazy::Unasked {
-                found.note(format!("without them it would not: {reason}"));
-                found.note("such layers are downloaded after its pull");
-            }
-            return Some("by layers that are lazy on this node already");
-        }
-        Ok(false) => {}
-        // containerd and the snapshotter have their own findings.
-        Err(error) => found.note(format!(
-            "its layers on this node were not checked: {}",
-            text::report(&*error)
-        )),
+    if reuses_lazy_layers(found, node, manifest, &reason).await {
+        return Some("by layers that are lazy on this node already");
     }
 
     // The image may have been signed since this node pulled it.
@@ -222,6 +198,53 @@ async fn format(
     }
     report_not_lazy(found, image, selected, settings, verdict, reason);
     None
+}
+
+/// Returns the name of the format if the image, or its lower layers, are read lazily as eStargz.
+async fn estargz_format(
+    image: &Reference,
+    selected: &Selected,
+    saved: Option<&NotLazy>,
+    settings: &Settings,
+) -> Option<&'static str> {
+    let Selected { manifest, digest, .. } = selected;
+    let config = &settings.config;
+    let is_estargz = manifest.layers.first().is_some_and(has_toc);
+    if is_estargz && config.estargz && services::program(config.nydus_image.as_deref(), "nydus-image").is_some() {
+        let is_vetoed = matches!(saved, Some(NotLazy::Stored | NotLazy::ForeignHandler(_)))
+            || matches!(
+                settings.forecaster().forecast(None, image, digest, manifest).await,
+                Err(NotLazy::ForeignHandler(_))
+            );
+        if !is_vetoed {
+            return Some(if manifest.layers.iter().all(has_toc) {
+                "eStargz"
+            } else {
+                "its lower layers, eStargz"
+            });
+        }
+    }
+    None
+}
+
+/// Returns whether the image has layers that are lazy on this node already, and notes why it depends on them.
+async fn reuses_lazy_layers(found: &mut Findings, node: &Node, manifest: &Manifest, reason: &NotLazy) -> bool {
+    match has_lazy_layers(node, manifest).await {
+        Ok(true) => {
+            if *reason != NotLazy::Unasked {
+                found.note(format!("without them it would not: {reason}"));
+                found.note("such layers are downloaded after its pull");
+            }
+            return true;
+        }
+        Ok(false) => {}
+        // containerd and the snapshotter have their own findings.
+        Err(error) => found.note(format!(
+            "its layers on this node were not checked: {}",
+            text::report(&*error)
+        )),
+    }
+    false
 }
 
 /// Whether a layer is eStargz.
