@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-/// Concurrent piece requests; further ones wait.
-const MAX_REQUESTS: usize = 8;
+use nydus_scheduler::port::PEER_CONNECTIONS;
+
 /// Microseconds after which an idle connection is not used again.
 const IDLE_TIMEOUT: u64 = 8_000_000;
 
@@ -21,7 +21,7 @@ pub struct Pool {
 impl Pool {
     /// Returns whether a call may begin; if not, [`Self::release`] returns it later.
     pub(crate) fn admit(&mut self, call: u64) -> bool {
-        let has_room = self.requests < MAX_REQUESTS;
+        let has_room = self.requests < PEER_CONNECTIONS;
         if has_room {
             self.requests += 1;
         } else {

@@ -18,6 +18,10 @@ use std::time::Duration;
 pub use command::{Command, ReadRequest};
 pub use event::Event;
 
+/// The driver's connections to one peer for piece requests. Each is occupied until its response ends, and further
+/// requests wait.
+pub const PEER_CONNECTIONS: usize = 8;
+
 /// A request to a peer, numbered by the scheduler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OutgoingId(pub u64);

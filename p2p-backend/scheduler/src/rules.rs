@@ -95,6 +95,8 @@ pub(crate) enum Rule {
     /// A first holder is compared with the best recent pace. All pieces come from that holder, so the usual pace only
     /// reflects its own speed.
     BestPace,
+    /// A request that waits for a free connection does not count against its peer.
+    Connections,
 }
 
 impl Rule {

@@ -13,6 +13,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use nydus_host::sync::lock;
+use nydus_scheduler::port::PEER_CONNECTIONS;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
@@ -22,8 +23,6 @@ use super::peer::Peer;
 use super::routes::{DEMAND, DOCUMENT, KEEP, LOCATE, OFFER, PREHEAT, SUMMARY};
 use super::server::{MEMBER, PIECE_REQUEST, REPORT};
 
-/// Connections per peer for piece requests, each occupied until its response ends. All other requests have eight more.
-const MAX_PER_PEER: usize = 8;
 /// Shorter than the server's idle timeout of 10 s, so that a connection about to close is not reused.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -70,7 +69,7 @@ impl Default for Slot {
     fn default() -> Self {
         Self {
             idle: Vec::new(),
-            requests: Arc::new(Semaphore::new(MAX_PER_PEER)),
+            requests: Arc::new(Semaphore::new(PEER_CONNECTIONS)),
             reports: Arc::new(Semaphore::new(1)),
             offers: Arc::new(Semaphore::new(1)),
             documents: Arc::new(Semaphore::new(2)),
@@ -158,7 +157,7 @@ impl Pool {
     /// Drops idle connections to former members.
     pub(super) fn forget(&self, is_member: impl Fn(&Peer) -> bool) {
         self.slots()
-            .retain(|peer, slot| is_member(peer) || slot.requests.available_permits() < MAX_PER_PEER);
+            .retain(|peer, slot| is_member(peer) || slot.requests.available_permits() < PEER_CONNECTIONS);
     }
 
     /// Sends a piece request; `own` is this node's member record, if the peer may lack it.

@@ -8,6 +8,7 @@ use crate::clock::{AwaitedPeer, Observation};
 use crate::download::{Backoff, OutgoingRequest, Promise, RETRY, RegistryRead, Wait};
 use crate::grid::Object;
 use crate::place::{Place, Scope};
+use crate::port::PEER_CONNECTIONS;
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
 use crate::view::Peer;
@@ -15,8 +16,6 @@ use crate::view::Peer;
 /// At most one member in this many is passed over. If more seem slow, the likely cause is this node or the registry,
 /// and not those peers.
 const MEMBERS_PER_SLOW_PEER: usize = 4;
-/// The driver keeps this many connections to a peer for piece requests.
-const PEER_CONNECTIONS: usize = 8;
 
 impl Scheduler {
     /// Starts the clock that times peers. It ticks while a request to a peer is open, or while this node has a read
@@ -82,7 +81,7 @@ impl Scheduler {
         let origin = self.catalog.origin(object);
         match request.wait(&self.cx, round_trip, self.peers.view().members().len()) {
             _ if self.is_unranged(object) => Wait::Usual,
-            _ if self.waits_for_connection(request) => Wait::Usual,
+            _ if Rule::Connections.holds() && self.waits_for_connection(request) => Wait::Usual,
             // A peer that waits for a failing registry is not timed, because this node could not read the registry in
             // its place anyway. That includes the attempts between two backoffs.
             Wait::Upstream if self.registries.has_failed_anywhere(origin, self.cx.now) => Wait::Usual,
