@@ -2,8 +2,10 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, Result, ensure};
 use nix::mount::{MntFlags, umount2};
 
 /// A temporary directory. Its path is short, because it holds Unix sockets.
@@ -67,4 +69,32 @@ fn unmount_below(dir: &Path) {
             println!("could not unmount {}: {error}", point.display());
         }
     }
+}
+
+/// Returns the one file below `dir` that `is_wanted` accepts, without entering other file systems.
+///
+/// Unlike `find`, this does not fail if a daemon removes a directory meanwhile.
+pub fn only_file(dir: &Path, is_wanted: impl Fn(&Path, &fs::Metadata) -> bool) -> Result<PathBuf> {
+    let device = dir.metadata()?.dev();
+    let mut found = Vec::new();
+    let mut pending = vec![dir.to_owned()];
+    while let Some(path) = pending.pop() {
+        let mut visit = || -> io::Result<()> {
+            let metadata = path.symlink_metadata()?;
+            if metadata.is_dir() && metadata.dev() == device {
+                for entry in path.read_dir()? {
+                    pending.push(entry?.path());
+                }
+            } else if metadata.is_file() && is_wanted(&path, &metadata) {
+                found.push(path.clone());
+            }
+            Ok(())
+        };
+        match visit() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => result.with_context(|| format!("could not read {}", path.display()))?,
+        }
+    }
+    ensure!(found.len() == 1, "expected one file below {}: {found:?}", dir.display());
+    Ok(found.remove(0))
 }

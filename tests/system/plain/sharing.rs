@@ -1,6 +1,7 @@
 //! What containerd has is shared.
 
 use nydus_tests::node::containerd::Containerd;
+use nydus_tests::scratch::only_file;
 
 use super::*;
 
@@ -108,10 +109,9 @@ async fn damaged_and_private_content_is_not_served() -> Result<()> {
     first.mirror.crash()?;
     first.cri().await?.pull_as(&image, USER, PASSWORD).await?;
     first.snapshotter.crash()?;
-    let stored = run(std::process::Command::new("find")
-        .arg(&first.containerd.dir)
-        .args(["-name", &digest(&layers[1])]))?;
-    std::fs::write(stored.trim(), vec![1; layers[1].gzip.len()])?;
+    let name = digest(&layers[1]);
+    let stored = only_file(&first.containerd.dir, |path, _| path.ends_with(&name))?;
+    std::fs::write(stored, vec![1; layers[1].gzip.len()])?;
     first.mirror.restart()?;
     first.restart_snapshotter()?;
     await_log(&first, "does not match its digest", 1)?;

@@ -13,7 +13,7 @@ use nydus_tests::node::cri::{Container, Cri};
 use nydus_tests::node::{Node, Setup};
 use nydus_tests::process::{bin, nydusify, run};
 use nydus_tests::registry::Registry;
-use nydus_tests::scratch::Scratch;
+use nydus_tests::scratch::{Scratch, only_file};
 use serde_json::{Value, json};
 
 const MIB: u64 = 1 << 20;
@@ -314,11 +314,10 @@ async fn cache_commands_cover_both_caches() -> Result<()> {
         .file_name()
         .and_then(|name| name.to_str()?.get(..64))
         .context("a blob's name")?;
-    let found =
-        run(Command::new("find")
-            .arg(node.dir.join("p2p"))
-            .args(["-path", &format!("*{blob}*"), "-size", "+4M"]))?;
-    damage(Path::new(found.trim()))?;
+    let mirrored = only_file(&node.dir.join("p2p"), |path, metadata| {
+        path.to_string_lossy().contains(blob) && metadata.len() > 4 << 20
+    })?;
+    damage(&mirrored)?;
     expect(&node, "verify site", 0, &[])?;
     expect(&node, "verify job", 1, &["1 chunk corrupt", "1 piece corrupt"])?;
     expect(&node, "verify", 0, &[])?;

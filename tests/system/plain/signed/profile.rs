@@ -1,12 +1,12 @@
 //! `nydusify profile`: a startup profile travels with a converted image, or with a signed index.
 
-use std::path::Path;
 use std::process::Command;
 
 use nydus_rafs::{Bootstrap, profile};
 use nydus_test_support::registry::descriptor;
 use nydus_tests::image::rawtar::symlink;
 use nydus_tests::process::{bin, nydusify};
+use nydus_tests::scratch::only_file;
 
 use super::*;
 
@@ -69,10 +69,7 @@ async fn prefetched(site: &Site, name: &str, image: &str, setup: &Setup) -> Resu
     node.cri().await?.pull(image).await?;
     output(&node, image, "true")?;
     until(&node, || Ok((site.link.traffic() - before).bytes > HOT))?;
-    // A walk of the tree would enter the container's snapshot, which containerd may be collecting.
-    let pattern = format!("ls snap/snapshots/*/fs/image/{}", profile::FILE_NAME);
-    let found = run(Command::new("sh").args(["-c", &pattern]).current_dir(&node.dir))?;
-    let path: &Path = &node.dir.join(found.trim());
+    let path = &only_file(&node.dir, |path, _| path.ends_with(profile::FILE_NAME))?;
     let ranks = profile::ranks(profile::decode(&std::fs::read(path)?).context("an invalid profile")?);
     let mut files = Vec::new();
     profile::visit_files(

@@ -1,17 +1,15 @@
 //! The files that the image's command reads become the prefetch table.
 
 use nydus_rafs::Bootstrap;
+use nydus_tests::scratch::only_file;
 
 use super::*;
 
 /// Pulls the first image of a node, and returns the length of its prefetch table.
 async fn prefetched(node: &Node, image: &str) -> Result<usize> {
     node.cri().await?.pull(image).await?;
-    let path =
-        run(std::process::Command::new("find")
-            .arg(&node.dir)
-            .args(["-xdev", "-path", "*/fs/image/image.boot"]))?;
-    let bytes = std::fs::read(path.trim()).with_context(|| node.snapshotter.log())?;
+    let path = only_file(&node.dir, |path, _| path.ends_with("fs/image/image.boot"));
+    let bytes = std::fs::read(path.with_context(|| node.snapshotter.log())?)?;
     Ok(Bootstrap::open(bytes)?.prefetch()?.len())
 }
 
