@@ -281,11 +281,12 @@ impl Limits {
                     stall: 6.0,
                     ..CROWD
                 },
+                // A flooding home node fills its own link, and then sends only keepalives for the pieces it lacks.
                 Some(Attack::Floods) => Self {
                     egress: 1.15,
                     seconds: by_size(5.0, 8.0),
                     messages: 5.0,
-                    stall: by_size(1.5, 1.7),
+                    stall: by_size(1.5, 4.0),
                     ..CROWD
                 },
                 Some(_) => Self {
