@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use clap::Parser;
 use nydus_swarm::sickness::{Case, Sickness};
@@ -58,74 +59,96 @@ fn main() -> ExitCode {
     if options.sick {
         return sick(&options);
     }
-    let mut scenarios = vec![Scenario::crowd(options.nodes)];
-    if let Some(name) = &options.scenario {
-        scenarios = Scenario::all(options.nodes)
-            .into_iter()
-            // This is slow for many nodes, so it must be selected by name.
-            .chain((!name.is_empty() || options.nodes <= 10).then(|| Scenario::many_objects(options.nodes)))
-            .chain(
-                Scenario::benches(options.nodes)
-                    .into_iter()
-                    .filter(|_| !name.is_empty()),
-            )
-            .chain((!name.is_empty()).then(|| Scenario::cloud(options.nodes, 4096)))
-            .chain((!name.is_empty()).then(|| Scenario::uneven(options.nodes, 100, Sickness::Slow(5))))
-            .filter(|scenario| scenario.name.contains(name.as_str()))
-            .collect();
-    }
-    let mut bad = 0;
-    for mut scenario in scenarios {
+    let mut failures = 0;
+    for mut scenario in selected_scenarios(&options) {
         scenario.rate = options.rate.unwrap_or(scenario.rate);
         scenario.segment = options.segment.unwrap_or(scenario.segment);
         scenario.pieces = options.pieces.unwrap_or(scenario.pieces);
         scenario.trace = options.trace;
-        for seed in options.first..options.first + options.seeds {
-            let begin = std::time::Instant::now();
-            let outcome = scenario.run(seed);
-            outcome.trace.iter().for_each(|line| println!("{line}"));
-            println!(
-                "{:20} seed {seed}: egress {:.3} (least {:.3}) slowest {:.2} s median {:.2} last {:.2} stall {:.2} msgs {:.2} busiest {} reqs {} ({} throttled, {} at once) uploaded {} {:?} {:?} in {:.1?}",
-                scenario.name,
-                outcome.egress_ratio(),
-                outcome.least_egress(),
-                outcome.slowest_seconds(),
-                outcome.median as f64 / 1e6,
-                outcome.last as f64 / 1e6,
-                outcome.longest_stall as f64 / 1e6,
-                outcome.messages_per_piece(),
-                outcome.busiest,
-                outcome.requests,
-                outcome.refused,
-                outcome.open_requests,
-                outcome.max_uploaded >> 20,
-                outcome.causes,
-                outcome.events,
-                begin.elapsed()
-            );
-            if options.kinds {
-                println!("  {:?}", outcome.kinds);
-            }
-            if scenario.connection_rate.is_some() {
-                println!(
-                    "  the second half used {:.0} % of the link",
-                    100.0 * scenario.link_used(&outcome)
-                );
-            }
-            if scenario.zones > 1 {
-                println!("  {:.2} times the bytes went between zones", outcome.crossings());
-            }
-            if scenario.urgent > 0 {
-                println!("  demand reads finished after {:.2} s", outcome.urgent as f64 / 1e6);
-            }
-            let exceeded = Limits::of(&scenario).exceeded(&outcome);
-            for violation in outcome.violations.iter().chain(&exceeded) {
-                println!("  WRONG: {violation}");
-            }
-            bad += outcome.violations.len() + exceeded.len();
+        failures += run_seeds(&scenario, &options);
+    }
+    if failures > 0 {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    }
+}
+
+fn selected_scenarios(options: &Options) -> Vec<Scenario> {
+    let nodes = options.nodes;
+    let Some(name) = &options.scenario else {
+        return vec![Scenario::crowd(nodes)];
+    };
+    let mut scenarios = Scenario::all(nodes);
+    // This is slow for many nodes, so it must be selected by name.
+    if !name.is_empty() || nodes <= 10 {
+        scenarios.push(Scenario::many_objects(nodes));
+    }
+    if !name.is_empty() {
+        scenarios.extend(Scenario::benches(nodes));
+        scenarios.push(Scenario::cloud(nodes, 4096));
+        scenarios.push(Scenario::uneven(nodes, 100, Sickness::Slow(5)));
+    }
+    scenarios.retain(|scenario| scenario.name.contains(name.as_str()));
+    scenarios
+}
+
+/// Runs and prints each seed, and returns the number of broken invariants and limits.
+fn run_seeds(scenario: &Scenario, options: &Options) -> usize {
+    let limits = Limits::of(scenario);
+    let mut failures = 0;
+    for seed in options.first..options.first + options.seeds {
+        let begin = Instant::now();
+        let outcome = scenario.run(seed);
+        print_run(scenario, seed, &outcome, begin.elapsed(), options);
+
+        let exceeded = limits.exceeded(&outcome);
+        for violation in outcome.violations.iter().chain(&exceeded) {
+            println!("  WRONG: {violation}");
+            failures += 1;
         }
     }
-    if bad > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    failures
+}
+
+fn print_run(scenario: &Scenario, seed: u64, outcome: &Outcome, took: Duration, options: &Options) {
+    for line in &outcome.trace {
+        println!("{line}");
+    }
+    println!(
+        "{:20} seed {seed}: egress {:.3} (least {:.3}) slowest {:.2} s median {:.2} last {:.2} stall {:.2} \
+         msgs {:.2} busiest {} reqs {} ({} throttled, {} at once) uploaded {} {:?} {:?} in {took:.1?}",
+        scenario.name,
+        outcome.egress_ratio(),
+        outcome.least_egress(),
+        outcome.slowest_seconds(),
+        outcome.median as f64 / 1e6,
+        outcome.last as f64 / 1e6,
+        outcome.longest_stall as f64 / 1e6,
+        outcome.messages_per_piece(),
+        outcome.busiest,
+        outcome.requests,
+        outcome.refused,
+        outcome.open_requests,
+        outcome.max_uploaded >> 20,
+        outcome.causes,
+        outcome.events,
+    );
+    if options.kinds {
+        println!("  {:?}", outcome.kinds);
+    }
+    if scenario.connection_rate.is_some() {
+        println!(
+            "  the second half used {:.0} % of the link",
+            100.0 * scenario.link_used(outcome)
+        );
+    }
+    if scenario.zones > 1 {
+        println!("  {:.2} times the bytes went between zones", outcome.crossings());
+    }
+    if scenario.urgent > 0 {
+        println!("  demand reads finished after {:.2} s", outcome.urgent as f64 / 1e6);
+    }
 }
 
 fn sick(options: &Options) -> ExitCode {
