@@ -1,7 +1,7 @@
 //! Cost limits per scenario: those of the fault-free crowd, raised where a fault costs more.
 //!
-//! They hold for the seeds that `crowds.rs` runs. docs/dev/simulator.md names other seeds that are known to exceed
-//! them.
+//! Most lie just above the worst of twenty runs, so up to one new run in twenty exceeds them by chance. They hold for
+//! every seed that `crowds.rs` runs. The soak allows each scenario one [outlier](Limits::for_outlier).
 
 use crate::attack::Attack;
 use crate::{Outcome, Scenario};
@@ -35,6 +35,9 @@ pub const CROWD: Limits = Limits {
 
 /// Seconds without a byte on the slowest links, where later pieces overtake the next one.
 const MAX_PAUSE: f64 = 15.0;
+
+/// An outlier may cost this multiple of the usual limits.
+const OUTLIER_FACTOR: f64 = 4.0 / 3.0;
 
 impl Limits {
     /// Returns the limits of a scenario.
@@ -319,6 +322,18 @@ impl Limits {
             stall: MAX_PAUSE,
             crossings,
             ..CROWD
+        }
+    }
+
+    /// Returns the limits of the rare run that may exceed these. Of the egress, only the repeated reads may grow.
+    #[must_use]
+    pub fn for_outlier(&self) -> Self {
+        Self {
+            egress: 1.0 + (self.egress - 1.0) * OUTLIER_FACTOR,
+            seconds: self.seconds * OUTLIER_FACTOR,
+            messages: self.messages * OUTLIER_FACTOR,
+            stall: self.stall * OUTLIER_FACTOR,
+            ..*self
         }
     }
 
