@@ -110,8 +110,9 @@ test-all: setup
 test-table:
 	@tests/all.py --table
 
+# The shell only splits FILTER into words.
 hunt: clients
-	tests/hunt.py $(STAGE:%=--stage=%) $(ROUNDS:%=--rounds=%) $(BUSY:%=--busy=%) $(FILTER)
+	set -f; tests/hunt.py $(STAGE:%=--stage=%) $(ROUNDS:%=--rounds=%) $(BUSY:%=--busy=%) $$FILTER
 
 # Times and steps can be changed: see the top of the script.
 soak: setup

@@ -4,6 +4,7 @@
 import argparse
 import os
 import shlex
+import shutil
 import sys
 import tempfile
 from pathlib import Path
@@ -26,6 +27,8 @@ def main() -> int:
     options, selection = parser.parse_known_args()
     if options.rounds < 1 or options.busy < 0:
         parser.error("--rounds must be at least 1, and --busy at least 0")
+    if "--list" in selection:
+        parser.error("--list runs no test; pass it to tests/run.py instead")
     if options.stage and selection:
         parser.error(f"a stage selects its own tests: leave out --stage or `{shlex.join(selection)}`")
 
@@ -43,13 +46,21 @@ def main() -> int:
     print(f"hunt: building, and then {options.rounds} rounds beside {options.busy} busy threads; the logs are in {logs}", flush=True)
     build_log = logs / "build.log"
     if execute(preparation, PREPARATION_SECONDS, build_log, environment, ROOT):
-        sys.exit(build_log.read_text(errors="replace").strip())
+        complaint = build_log.read_text(errors="replace").strip()
+        shutil.rmtree(logs)
+        sys.exit(complaint)
+    for line in build_log.read_text(errors="replace").splitlines():
+        if line.startswith("warning: "):
+            print(line, flush=True)
     hunt = Hunt(commands, environment, logs)
     try:
         hunt.run(options.rounds, options.busy)
     finally:
         print(hunt.report())
-    return int(bool(hunt.failures))
+    if hunt.failures:
+        return 1
+    shutil.rmtree(logs)
+    return 0
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ from runner.change import change_since
 from runner.execution import Executor, Outcome
 from runner.marks import skipped_checks
 from runner.process import TARGET, run_main
-from runner.selection import select, selection_parser
+from runner.selection import select, selection_parser, unused_filters
 from runner.times import Times
 
 # Most tests wait for other programs or for timers.
@@ -63,6 +63,8 @@ def main() -> int:
     else:
         built = build_tests()
     tests = select(built, options)
+    for complaint in unused_filters(built, options):
+        print(f"warning: {complaint}", file=sys.stderr)
     if not tests:
         sys.exit("tests: no test is selected; `tests/run.py --marks all --list` shows all programs and tests")
     if options.list:

@@ -15,6 +15,7 @@ from .results import STAGE_SECONDS, execute
 
 # As tests/run.py, cargo and the Kubernetes lab report a failure.
 FAILURE = re.compile(r"^(?:test (.+?) \.\.\.|(scene .+?):) FAILED", re.MULTILINE)
+ALL_SKIPPED = re.compile(r"^tests: 0 passed, 0 failed", re.MULTILINE)
 
 
 @contextlib.contextmanager
@@ -52,6 +53,8 @@ class Hunt:
         output = log.read_text(errors="replace")
         self.rounds += 1
         self.skipped.update(skipped_checks(output))
+        if ALL_SKIPPED.search(output):
+            failed_commands.append("every selected test was skipped")
         if failed_commands:
             named = {test or scene for test, scene in FAILURE.findall(output)}
             for name in named or failed_commands:

@@ -28,6 +28,18 @@ def select(tests: list[Test], options: argparse.Namespace) -> list[Test]:
     return list(filter(is_selected, core_tests(tests) if options.core else tests))
 
 
+def unused_filters(tests: list[Test], options: argparse.Namespace) -> list[str]:
+    """Explains each filter that is mistyped, or that matches only tests with other marks."""
+    complaints: list[str] = []
+    for text in options.filters:
+        marks = {test.mark for test in tests if text in test.name}
+        if not marks:
+            complaints.append(f"no test has {text!r} in its name")
+        elif marks.isdisjoint(options.marks):
+            complaints.append(f"the tests with {text!r} in their names need `--marks {','.join(sorted(marks))}`")
+    return complaints
+
+
 def _marks(text: str) -> list[Mark]:
     try:
         return list(Mark) if text == "all" else [Mark(word) for word in text.split(",")]

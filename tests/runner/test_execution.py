@@ -13,6 +13,7 @@ from .execution import Executor, Outcome
 from .hunting import Hunt, busy_threads
 from .marks import Mark
 from .process import Exit
+from .selection import selection_parser, unused_filters
 from .times import Times
 
 # The name of each test is its code.
@@ -71,6 +72,17 @@ class ExecutionTest(unittest.TestCase):
         hunt = Hunt([script], {**os.environ, "HERE": str(self.directory)}, self.directory)
         hunt.run(rounds=4, busy=0)
         self.assertRegex(hunt.report(), r"(?s)^2 of 4: p often.*1 of 4: p rare.*1 of 4: status 7.*3 of 4 rounds have failed$")
+
+    def test_hunt_of_skipped_tests_fails(self):
+        hunt = Hunt(["echo 'tests: 0 passed, 0 failed, 1 skipped'"], os.environ, self.directory)
+        hunt.run(rounds=1, busy=0)
+        self.assertIn("1 of 1: every selected test was skipped", hunt.report())
+
+    def test_filters_without_effect_are_explained(self):
+        tests = self.named("plain") + self.named("timed", mark=Mark.QUIET)
+        typo, marked = unused_filters(tests, selection_parser().parse_args(["plain", "plian", "timed"]))
+        self.assertIn("'plian'", typo)
+        self.assertIn("--marks quiet", marked)
 
     def test_busy_threads_end_with_the_hunt(self):
         with self.assertRaises(KeyboardInterrupt), busy_threads(2) as pids:
