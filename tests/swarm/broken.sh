@@ -59,7 +59,7 @@ rule grant 10 3 strangers "unauthorized reader"
 rule silence 10 3 "lie: Stalls" "until the slowest"
 rule promises 10 5 "lie: Promises" "without a byte"
 rule clock 10 5 "lie: Drips" "until the slowest"
-rule lease 10 20 "unused leases" "until the slowest"
+rule lease 10 20 "unused leases" "without a byte"
 rule withdraw 60 5 "late eviction" "deleted it"
 rule evidence 20 10 "lie: FalseAttestation" quarantine
 rule busy 100 1 "busy homes" "from the registry"
