@@ -70,7 +70,7 @@ rule company 10 3 crowd "from the registry"
 rule offset 20 5 "registry down" "resumes piece"
 rule stallhedge 10 20 "lie: Promises" "until the slowest"
 rule piecetime 10 43 "registry slows down" "until the slowest"
-tested chainhedge killed_homes_bound_egress
+rule chainhedge 100 17 "lie: Promises" "without a byte"
 tested stutter one_sick_node_slows_no_other
 tested pings one_sick_node_slows_no_other
 tested pacerestart links_that_all_slow_down_cost_a_group_for_each_node
