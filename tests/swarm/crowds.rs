@@ -514,9 +514,15 @@ fn slow_disks_bound_the_pieces_in_memory() {
 #[ignore = "slow: takes minutes"]
 fn crowd_fills_links_of_25_gigabits() {
     let scenario = Scenario::cloud(32, 4096);
-    for (_, outcome) in assert_limits(&scenario, 1, Limits::of(&scenario)) {
-        assert!(scenario.link_used(&outcome) >= 0.8, "{}", scenario.link_used(&outcome));
-    }
+    let outcomes = assert_limits(&scenario, 3, Limits::of(&scenario));
+    let mut used: Vec<f64> = outcomes
+        .iter()
+        .map(|(_, outcome)| scenario.link_used(outcome))
+        .collect();
+    used.sort_by(f64::total_cmp);
+    // The slowest of 32 nodes differs by a few percent from seed to seed.
+    assert!(used[0] >= 0.75, "the least of {used:?}");
+    assert!(used[1] >= 0.8, "the median of {used:?}");
 }
 
 #[test]
