@@ -56,6 +56,8 @@ pub(crate) struct Collections {
 }
 
 impl Collections {
+    /// Loads the ledger, which records pins and uploads, and builds the components that list, read and write files.
+    ///
     /// Call it before the upkeep starts, which would evict what the ledger retains.
     pub(crate) async fn open(
         services: &Services,

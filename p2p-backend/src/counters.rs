@@ -205,6 +205,8 @@ impl Metrics {
             "Blobs that are complete and matched their sha256",
             self.finished.clone(),
         );
+
+        // In both pairs the second name is that of an earlier release, which stays exported.
         for name in ["digest_mismatch_blobs", "refuted_blobs"] {
             registry.register(
                 name,

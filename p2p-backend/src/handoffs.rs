@@ -68,15 +68,19 @@ struct QuotaShare {
 }
 
 impl QuotaShare {
-    /// Handoffs may take half of the room for pins and uploads.
+    /// Raises this upload's share of the quota to `size`. Handoffs may take half of the room for pins and uploads.
     fn grow_to(&mut self, size: u64) -> Result<(), Error> {
         let Handoffs {
             store, ledger, claimed, ..
         } = &*self.handoffs;
+
+        // A minimum cost per file bounds the number of records.
         let size = size.max(LEAST_COST);
         if size <= self.bytes {
             return Ok(());
         }
+
+        // Finished handoffs (`kept`) and running uploads (`claimed`) share the quota.
         let records = ledger.records();
         let kept = records.iter().filter(|record| record.is_handoff && record.keeps());
         let kept: u64 = kept
@@ -214,10 +218,12 @@ impl Handoffs {
         }
     }
 
+    /// Writes a request's body to a temporary file, and charges its bytes to `claim` as they arrive.
     async fn receive(&self, body: Body, claim: &mut QuotaShare) -> Result<Incoming, Error> {
         let stated = body.size_hint().lower();
         let store = self.store.clone();
-        // Handoffs may take only half of the room.
+
+        // The file must fit beside the pins and uploads, and into the half of the room that handoffs may take.
         let needed = stated.saturating_add(stated.max(store.retained_bytes()));
         if !store.can_keep(needed) {
             self.tasks.blocking(move || displace_idle_data(&store, needed)).await;
@@ -264,6 +270,7 @@ impl Handoffs {
         tokio::spawn(keeping).await.map_err(std::io::Error::other)?
     }
 
+    /// Stores a received file as an upload that expires after `lifetime`, and returns the name by which pods read it.
     async fn keep(&self, incoming: Incoming, lifetime: Duration) -> Result<String, Error> {
         let sha256 = incoming.sha256().to_string();
         let size = incoming.size();
@@ -274,12 +281,14 @@ impl Handoffs {
             ..api::File::default()
         };
         let put = api::Put {
+            // A random name makes the upload's ID impossible to guess.
             name: hex::encode(rand::random::<[u8; 16]>()),
             is_file: false,
             files: vec![file],
             expires: seconds_since_1970() + lifetime.as_secs() + 1,
             replicas: 1,
         };
+
         let upload = self.puts.begin_put(put).await?;
         if let Some(offset) = upload.missing.get(&sha256) {
             self.puts
@@ -287,6 +296,8 @@ impl Handoffs {
                 .await?;
         }
         let url = self.puts.finish_put(&upload.id, &Progress::default()).await?.url;
+
+        // The mark makes the upload count toward the quota of handoffs.
         self.ledger
             .change(url.clone(), |record| {
                 if let Some(record) = record {
@@ -297,6 +308,7 @@ impl Handoffs {
         Ok(url.trim_start_matches("put://").to_owned())
     }
 
+    /// Serves the file that a pod has handed off under the name in the request's path.
     async fn get(&self, request: &Parts) -> Result<Response, Error> {
         let unknown =
             || Error::Missing("no file has this name; give the whole name that its upload has returned".into());
@@ -304,16 +316,20 @@ impl Handoffs {
             .and_then(|name| name.parse().ok())
             .ok_or_else(unknown)?;
         self.ledger.require_alive(&id)?;
+
         let listing = self
             .lister
             .recall(&id.address().to_string(), &mut Caller::node())
             .await?;
+
+        // A handoff is one file with a fixed path. Uploads of any other shape are not served to pods.
         let [file] = &listing.files[..] else {
             return Err(unknown());
         };
         if file.path != FILE {
             return Err(unknown());
         }
+
         let range = request.headers.get(RANGE).and_then(|range| range.to_str().ok());
         if let Wanted::Unsatisfiable = Wanted::of(range, file.size) {
             let size = [(CONTENT_RANGE, format!("bytes */{}", file.size))];
@@ -322,8 +338,10 @@ impl Handoffs {
         if file.size == 0 {
             return Ok(StatusCode::OK.into_response());
         }
+
         let mut answer = self.reader.content_of(file, &Caller::node(), request).await?;
-        // It has the name of the blob, which is not the file's sha256.
+
+        // This header has the blob's name in the cache, which is not the file's sha256.
         answer.headers_mut().remove(CONTENT_DIGEST);
         Ok(answer)
     }

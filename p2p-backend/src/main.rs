@@ -111,14 +111,17 @@ fn run() -> anyhow::Result<()> {
         writeln!(std::io::stdout(), "the configuration is good")?;
         return Ok(());
     }
+
     let colors = std::io::IsTerminal::is_terminal(&std::io::stderr());
     tracing_subscriber::fmt()
         .with_env_filter(tracing_subscriber::EnvFilter::try_new(config.log_filter())?)
         .with_writer(move || OneLine::with_colors(std::io::stderr(), colors))
         .with_ansi(colors)
         .init();
+
     raise_limit();
-    // Each further one would retain a piece or two.
+
+    // Each further malloc arena would retain the memory of a piece or two.
     nydus_host::heap::limit_arenas(2);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .thread_keep_alive(THREAD_KEEP_ALIVE)
@@ -158,6 +161,7 @@ async fn feed_watchdog() {
     }
 }
 
+/// Runs the mirror until SIGTERM or SIGINT, and waits for its shutdown.
 async fn serve(config: Config, extra: ExtraConfig) -> anyhow::Result<()> {
     // This starts before the cache is opened, which may take longer than the watchdog waits.
     tokio::spawn(feed_watchdog());

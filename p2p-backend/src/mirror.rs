@@ -177,6 +177,7 @@ impl Mirror {
         Box::pin(Self::of_settings(Settings::new(config, extra))).await
     }
 
+    /// Opens the cache, restores the saved state and binds all listeners, without serving them yet.
     async fn of_settings(settings: Settings) -> Result<Self, MirrorError> {
         fallback_dns::enable();
         let metrics = Arc::new(Metrics::new());
@@ -184,6 +185,8 @@ impl Mirror {
 
         let secret = random_bytes::<32>()?;
         let id = random_bytes::<8>()?;
+
+        // Forwarded requests carry this ID, which reveals loops. Its suffix marks a node of a cluster.
         let id = hex::encode(id) + if settings.swarm.is_some() { CLUSTER_HOP } else { "" };
         let links = Links::new(&settings, id.clone(), &metrics)?;
         let swarm = match settings.swarm.clone() {
@@ -202,8 +205,12 @@ impl Mirror {
             .await
             .unwrap_or_default();
         let has_run_before = saved.is_some();
+
+        // Saved grants identify callers by keyed hashes, so they are valid only with the saved secret.
         let (secret, grants) = saved.unwrap_or((secret, Vec::new()));
         let services = Services::open(&settings, store, links, identity, metrics, AuthKeys(secret)).await?;
+
+        // Data of an earlier release is migrated before any request could lay claim to it.
         if has_run_before {
             migrate(&services, auth_file.clone(), secret).await;
         }
@@ -274,6 +281,7 @@ impl Mirror {
         let node = self.swarm.and_then(|bound| start_node(bound, services, &self.features));
         driver.start(node).await;
 
+        // The records that the migration has made at this start can go to peers only after this node has joined.
         let Services { peers, documents, .. } = services.clone();
         services.tasks.spawn(async move {
             jobs::idle(peers.await_joining(JOIN_LIMIT)).await;

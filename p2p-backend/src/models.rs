@@ -135,6 +135,7 @@ impl Models {
         self.store.remedy_with_copy(listing.size())
     }
 
+    /// Builds the Nydus image of a listing. Fails if `wanted` is not the digest of one of its parts.
     async fn image_of(
         self: &Arc<Self>,
         listing: &Arc<Listing>,
@@ -143,11 +144,14 @@ impl Models {
         progress: &Progress,
     ) -> Result<Image, Error> {
         check_fits_image(listing)?;
-        // A manifest or a tree can name any blob, and the sums of a blob open it in nydusd's cache.
+
+        // A manifest or a tree can name any blob, and a blob's checksums suffice to read it from nydusd's cache. So the
+        // caller must be authorized for every file.
         if let Address::Artifact { .. } | Address::Hub { .. } = listing.address {
             Box::pin(self.reader.admit_all(listing, caller)).await?;
         }
 
+        // The image needs the checksum of every piece. Reading all files for them is the last resort.
         let image = match self.known_sums(listing).await {
             Some(sums) => self.build(listing, sums).await?,
             None => match self.image_of_peers(listing, caller, wanted).await {
@@ -159,6 +163,7 @@ impl Models {
             },
         };
 
+        // Later requests name only a digest, and must find the revision by it.
         let parts: Vec<Digest> = image.parts().map(|part| part.digest).collect();
         self.revisions.note_image(&listing.address, &parts).await;
         match wanted.filter(|wanted| image.part(wanted).is_none()) {
@@ -205,6 +210,8 @@ impl Models {
         }
         let theirs = self.documents.hint_of_peers(key_of(&id)).await?;
         let image = self.build(listing, theirs.body.clone()).await.ok()?;
+
+        // A matching digest confirms the checksums, so they need no signature.
         if let Some(wanted) = wanted {
             return image.part(wanted).is_some().then_some(image);
         }
@@ -217,6 +224,8 @@ impl Models {
             layer: image.layer.digest.to_string(),
             is_refuted: false,
         };
+
+        // A peer that has once signed false checksums is not believed again.
         let records = self.ledger.records();
         if records
             .iter()
@@ -226,7 +235,7 @@ impl Models {
             return None;
         }
 
-        // Without a record a restart would forget the proof.
+        // The checksums are verified later in the background. Without a record, a restart would forget that.
         let noted = self
             .ledger
             .update(listing, move |record| {
@@ -237,6 +246,8 @@ impl Models {
             tracing::debug!(url, %error, "a peer's checksums are not used");
             return None;
         }
+
+        // That verification reads the files with this caller's credential.
         lock(&self.callers).insert(url, caller.clone());
         Some(image)
     }
@@ -253,6 +264,8 @@ impl Models {
         }
     }
 
+    /// Starts the task that reads and hashes all files of a listing, or returns the one that is running. The task ends
+    /// early when no caller has asked for it for a while.
     fn start_proof(self: &Arc<Self>, listing: &Arc<Listing>, caller: &Caller, urgency: Urgency) -> Arc<Proof> {
         let id = listing.id();
         let mut running = lock(&self.running);
@@ -273,6 +286,7 @@ impl Models {
         let listing = listing.clone();
         let caller = caller.clone();
         self.tasks.spawn(async move {
+            // A container is about to read the files of a pull, so they may take the room for data in use.
             let is_awaited = urgency == Urgency::Demand && own.store.expect_reader(&listing.blobs());
             let abandoned = async || {
                 while let Some(left) = { ABANDONED.checked_sub(lock(&task.asked).elapsed()) } {
@@ -300,6 +314,7 @@ impl Models {
             };
             match &outcome {
                 Ok(sums) => {
+                    // Peers can reuse the checksums, and those that this node took from peers can now be checked.
                     own.publish(&id, sums).await;
                     own.judge(&listing, sums).await;
                     tracing::info!(url = listing.url(), "the files of an image match their hashes");
@@ -307,6 +322,7 @@ impl Models {
                 Err(error) => tracing::warn!(url = listing.url(), %error, "could not read the files of an image"),
             }
 
+            // Checksums that could not be written to disk stay in memory while callers ask for them.
             let is_kept = outcome.is_ok() && !own.documents.disk().has(&key_of(&id));
             // A caller that starts over after a failure must not find this proof again.
             if !is_kept {
@@ -322,6 +338,7 @@ impl Models {
         proof
     }
 
+    /// Waits until all files of a listing are verified, reports the progress, and returns their pieces' checksums.
     async fn await_proof(
         self: &Arc<Self>,
         listing: &Arc<Listing>,
@@ -331,6 +348,7 @@ impl Models {
         let mut proof = self.start_proof(listing, caller, Urgency::Demand);
         let mut outcome = proof.outcome.subscribe();
         loop {
+            // The shared task ends unless a caller keeps asking for it.
             *lock(&proof.asked) = Instant::now();
             progress.set(proof.progress.get());
             let ended = outcome.borrow_and_update().clone();
@@ -361,7 +379,8 @@ impl Models {
         Ok(())
     }
 
-    /// Compares the pending claims about a listing with its proved sums.
+    /// Compares the checksums that this node took from peers for a listing with the verified `sums`, and distrusts the
+    /// peers that signed others.
     async fn judge(self: &Arc<Self>, listing: &Arc<Listing>, sums: &Bytes) {
         let url = listing.url();
         let Some(record) = self.ledger.get(&url).filter(|record| record.awaits_proof()) else {
@@ -370,6 +389,8 @@ impl Models {
         let Ok(image) = self.build(listing, sums.clone()).await else {
             return;
         };
+
+        // The layer contains all checksums, so its digest stands for them.
         let layer = image.layer.digest.to_string();
         for claim in record
             .claims
@@ -386,6 +407,8 @@ impl Models {
                  `nydusctl cache ls` names them: stop them, and remove the image"
             );
         }
+
+        // Confirmed claims are dropped. False ones stay on record, to identify their images and their signers.
         let judged = self.ledger.update(listing, move |record| {
             let claims = std::mem::take(&mut record.claims)
                 .into_iter()
@@ -463,6 +486,7 @@ impl Models {
             bootstrap: Some(bootstrap),
         } = listing.shape
         else {
+            // The URL names no Nydus image, so the mirror builds one.
             return Ok(self
                 .image(&listing, caller, wanted.as_ref(), &Progress::default())
                 .await?
@@ -470,6 +494,7 @@ impl Models {
                 .layer
                 .bytes);
         };
+
         let file = listing.find(bootstrap).filter(|file| file.size <= MAX_LAYER);
         let file = file.ok_or_else(|| {
             Error::Invalid(format!(
@@ -478,6 +503,8 @@ impl Models {
             ))
         })?;
         let layer = self.reader.read_all(file, caller).await?;
+
+        // A layer without gzip's magic number is a plain tar.
         if !layer.starts_with(b"\x1f\x8b") {
             return Ok(layer.into());
         }

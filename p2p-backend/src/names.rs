@@ -107,8 +107,11 @@ impl Name {
 }
 
 impl Table {
+    /// Records that `blobs` belong to the display name `text`, and evicts other names if the table is full.
     fn note(&mut self, key: Key, rank: Rank, text: &str, blobs: impl IntoIterator<Item = (Digest, u64)>) -> &mut Name {
         let name = self.names.entry(key).or_insert_with(|| Name { key, ..Name::default() });
+
+        // Only a full name replaces an earlier text.
         if name.text.is_empty() || (rank == Rank::Full && name.text != text && name.text != shortened(text)) {
             name.text = shortened(text);
             name.rank = rank;
@@ -121,6 +124,8 @@ impl Table {
                 self.is_changed = true;
             }
         }
+
+        // The least recently used name goes first, but that of large content counts as more recent.
         while self.names.len() > MAX_NAMES || self.blobs > MAX_BLOBS {
             let worth = |name: &&Name| {
                 name.used

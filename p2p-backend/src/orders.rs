@@ -218,7 +218,8 @@ impl Worker {
         Ok(context)
     }
 
-    /// `admit` gives the context in which a part is read.
+    /// Fetches or verifies the blobs that one order of a preheat or a seeding names. `admit` gives the context in which
+    /// a part is read.
     pub(crate) async fn carry_out<F: Future<Output = Result<FetchContext, String>>>(
         self: &Arc<Self>,
         Order {
@@ -229,6 +230,7 @@ impl Worker {
         }: Order,
         admit: impl Fn(Part) -> F,
     ) -> Result<(), String> {
+        // `total` is the size of the whole preheat. Idle data of nydusd may give way to it.
         if !self.store.can_keep(total) {
             let store = self.store.clone();
             self.tasks.blocking(move || displace_idle_data(&store, total)).await;
@@ -241,6 +243,8 @@ impl Worker {
                 "no room for {total} in a cache of {room}, of which a tenth is a reserve; {fix}"
             ));
         }
+
+        // To serve a model during an outage, this node must also know the commit of its branch.
         if let Some(snapshot) = snapshot {
             self.catch_up(&snapshot).await;
         }
@@ -250,6 +254,7 @@ impl Worker {
             let context = part.pieces.is_some().then(|| admit(part.clone()));
             async move {
                 match context {
+                    // Seeding needs only one copy in the cluster, so it skips the pieces that a peer holds.
                     Some(context) if unless_held => own.take_unheld(&part, context.await?).await,
                     Some(context) => {
                         let context = FetchContext {
@@ -258,6 +263,7 @@ impl Worker {
                         };
                         own.take(&part, context).await
                     }
+                    // A part without pieces asks whether the whole blob is cached and matches its hash.
                     None => own.confirm(&part).await,
                 }
             }
@@ -299,6 +305,7 @@ impl Worker {
         Ok(())
     }
 
+    /// Fetches the pieces of a part into the cache, at prefetch priority.
     async fn take(self: &Arc<Self>, part: &Part, context: FetchContext) -> Result<(), String> {
         // As for nydusd, attested pieces suffice: the hash of the whole follows.
         let context = Arc::new(FetchContext {
@@ -311,13 +318,17 @@ impl Worker {
             .store
             .pin(context.digest(), part.size)
             .ok_or("a blob is being read with another size")?;
+
+        // The blob may be cached under another name than its digest, which is therefore recorded.
         pin.note_stated(context.stated());
         let pieces = part.pieces.clone().unwrap_or_default();
         let limit = self.upstreams.whole_blob();
-        // What is cached already must not make room for the rest.
+
+        // Cached pieces count as just used, so that they are not evicted to make room for the rest.
         for piece in pieces.clone() {
             pin.touch(piece);
         }
+
         match tokio::time::timeout(
             limit * 2,
             self.driver

@@ -58,7 +58,9 @@ impl Pins {
         })
     }
 
-    /// Gives the blobs of each record the names that its origin's scope demands, so that a pin keeps what callers read.
+    /// Renames the blobs of each record to their current names in the cache, so that a pin keeps what callers read.
+    ///
+    /// A blob from an untrusted origin has a name that is scoped to that origin.
     pub(crate) async fn scope_records(&self) {
         for record in self.ledger.records() {
             let origin = match self.addresses.parse(&record.url, &mut Caller::node()) {
@@ -100,7 +102,7 @@ impl Pins {
         }
     }
 
-    /// Returns the cached and the kept items, and the blobs of each source. Blocks.
+    /// Lists the cached, pinned and uploaded collections for the operator, and the blobs of each source. Blocks.
     pub(crate) fn items(&self) -> (Vec<Item>, BTreeMap<String, BTreeSet<String>>) {
         let store = &self.store;
         let mut by_source = BTreeMap::<String, BTreeSet<String>>::new();
@@ -119,6 +121,7 @@ impl Pins {
             .flat_map(|item| item.blobs.clone())
             .collect();
 
+        // Files that clients have downloaded directly have no record, and are found by their cached metadata.
         for document in self.documents.disk().files() {
             let Some(blob) = self
                 .scopes
@@ -139,10 +142,12 @@ impl Pins {
             else {
                 continue;
             };
+            // All files of one revision of a model form one item.
             if let Address::Hub { path, .. } = &mut address {
                 path.clear();
             }
             let url = address.to_string();
+            // A blob that a record already shows gets no second item.
             if !recorded.contains(&blob) || items.contains_key(&url) {
                 let item = items
                     .entry(url.clone())
@@ -169,8 +174,11 @@ impl Pins {
                 "the end of the pin is in the past; give another --ttl".into(),
             ));
         }
+
+        // The record is named by a commit or a digest. The alias lets the user unpin by the URL that was typed.
         let alias = self.addresses.parse(url, &mut caller.clone())?.0.to_string();
         let pinned = async {
+            // The reservation protects the blobs from eviction until the record does.
             let _reservation = self.ledger.reserve(listing.blobs()).await?;
             self.reader.fetch(listing, caller, progress).await?;
             let documents = self.lister.prepare_for_outage(listing, caller).await?;
@@ -260,14 +268,19 @@ impl Pins {
         })
     }
 
+    /// Ends a record's pin and its upload if their times have passed, and evicts the blobs of an expired upload.
     pub(crate) async fn expire(&self, record: &Record) -> Result<(), Error> {
         let now = seconds_since_1970();
         let is_over = move |end: Option<u64>| end.is_some_and(|end| end <= now);
+
+        // `expires` is the end of an upload. Past that, one that only a pin keeps waits for the end of the pin.
         if !(is_over(record.pinned_until)
             || (is_over(record.expires) && (record.replica.is_some() || record.pinned_until.is_none())))
         {
             return Ok(());
         }
+
+        // The times are checked again under the ledger's lock, because the pin may have been extended meanwhile.
         let changed = self.ledger.change(record.url.clone(), move |record| {
             if let Some(record) = record.as_mut()
                 && is_over(record.pinned_until)
@@ -292,10 +305,12 @@ impl Pins {
         changed
     }
 
-    /// Fetches again what a kept collection has lost, and forgets one that has left the cache.
+    /// Fetches again what a pinned or uploaded collection has lost, and forgets any other that has left the cache.
     pub(crate) async fn refill(self: &Arc<Self>, record: &Record) -> Result<(), Error> {
         let store = &self.store;
         if !record.keeps() {
+            // A record of checksums taken from peers stays longer, because it tells which images are unverified or
+            // false.
             let linger = if record.claims.is_empty() {
                 LINGER
             } else {
@@ -312,6 +327,7 @@ impl Pins {
             .digests()
             .all(|(blob, size)| store.is_asleep(&blob) || store.held(&blob).is_some_and(|pin| pin.stored() == size))
         {
+            // Some blob is incomplete. A sleeping one is whole on disk, and only not loaded.
             let listing = self.lister.resolve(&record.url, &mut Caller::node()).await?;
             if listing.blobs() != record.digests().collect() {
                 return Err(Error::Changed(record.url.clone()));
@@ -320,29 +336,33 @@ impl Pins {
                 .fetch(&listing, &Caller::node(), &Progress::default())
                 .await?;
         } else if record.url.starts_with("hf://") && record.listed + RENEWAL < seconds_since_1970() {
+            // A hub's cached metadata serves an outage only for a limited time.
             return self.renew(&record.url).await;
         }
         Ok(())
     }
 
-    /// Asks about the commit alone: news of its branch would lead clients away from the pinned files.
+    /// Refreshes the hub metadata that a pinned model needs during an outage.
+    ///
+    /// It asks about the commit alone: news of its branch would lead clients away from the pinned files.
     async fn renew(&self, url: &str) -> Result<(), Error> {
         let caller = &mut Caller::node();
         let renewed = async {
             let listing = self.lister.resolve(url, caller).await?;
             let documents = self.lister.prepare_for_outage(&listing, caller).await?;
-            // That renews the word that the repository has its files. One that it has lost must not cost the pin the
-            // others.
+            // Authorizing a file renews the record that the repository has it. Errors are ignored, so that one lost
+            // file does not keep the others from being renewed.
             for file in listing.distinct() {
                 drop(self.reader.admit(file, caller).await);
             }
             Ok(documents)
         };
         let documents = match renewed.await {
-            // Only a caller's token opens it.
+            // A private model needs a caller's token, which the mirror does not keep.
             Err(Error::Unauthorized(_) | Error::Forbidden(_) | Error::Missing(_)) => Vec::new(),
             documents => documents?,
         };
+
         let note = move |record: &mut Record| {
             record.listed = seconds_since_1970();
             record.documents.extend(documents.iter().map(ToString::to_string));

@@ -84,7 +84,8 @@ struct Run<'r> {
     pause: Pause,
 }
 
-/// An empty order, which finds the nodes that cannot take part; then the pieces; then the confirmations.
+/// Splits a preheat into requests of limited size. The first is empty, and finds the nodes that cannot take part. The
+/// next ones fetch pieces, and the last ones, whose parts name no pieces, verify whole files.
 fn orders(listing: &Listing) -> Vec<Order> {
     let part = |file: &File, pieces| Part {
         digest: file.object.0.0,
@@ -99,6 +100,7 @@ fn orders(listing: &Listing) -> Vec<Order> {
             .step_by(step as usize)
             .map(move |start| part(file, Some(start..all.min(start + step))))
     });
+
     let empty = Order {
         total: listing.size(),
         unless_held: false,
@@ -110,6 +112,7 @@ fn orders(listing: &Listing) -> Vec<Order> {
         ..empty.clone()
     }];
     for part in pieces.chain(listing.distinct().map(|file| part(file, None))) {
+        // Fetching and verifying run as separate phases, so no order mixes them.
         let takes = |order: &&mut Order| {
             order
                 .parts
@@ -164,8 +167,10 @@ impl Preheater {
         })
     }
 
-    /// Ends when every node has succeeded or failed. Fails only if nothing could begin. Without `names`, any node may
-    /// take part.
+    /// Brings the files at a URL onto this node and others. Without `names`, any node may take part.
+    ///
+    /// It ends when every node has succeeded or failed, and fails only if it cannot begin or this node cannot read
+    /// them.
     pub(crate) async fn preheat(
         self: &Arc<Self>,
         asked: &Preheat,
@@ -177,6 +182,8 @@ impl Preheater {
         let resolve = |mut caller: Caller| {
             Box::pin(async move { Ok((self.lister.resolve(&asked.url, &mut caller).await?, caller)) })
         };
+
+        // A caller without a credential may borrow one from the node's credential providers.
         let ((named, caller), loan) = self.providers.with_loan(&asked.url, caller, resolve).await?;
         let listing = self.lister.with_signed_indexes(&named, &caller).await;
         self.check_keepable(&listing)?;
@@ -184,6 +191,7 @@ impl Preheater {
         self.peers.await_joining(JOINING).await;
         self.lister.prepare_for_outage(&listing, &caller).await?;
 
+        // This node reads in any case. `counts` says whether it is also one of the nodes that were asked for.
         let Candidates { own, counts, others } = self.candidates(asked, names, &listing).await?;
         let wanted = asked
             .nodes
@@ -202,6 +210,8 @@ impl Preheater {
         let places = others.len().min(wanted - usize::from(counts));
         let others = Mutex::new(others);
         let followers = join_all((0..places).map(|_| run.fill_place(&others)));
+
+        // This node reads from the origin and the others follow it. All pause while readers on one wait for pieces.
         let (read, _) = tokio::select! {
             done = join(run.read(&listing, &caller, &loan), followers) => done,
             never = run.pause.control() => match never {},
@@ -210,6 +220,8 @@ impl Preheater {
         read.map_err(|why| Error::Unavailable(format!("{}: this node could not read it: {why}", listing.address)))?;
 
         let mut report = lock(report).clone();
+
+        // nydusctl needs the layers of a plain image to build their indexes.
         if listing.shape == (Shape::Layers { bootstrap: None }) {
             report.plain_blobs = named
                 .distinct()
@@ -314,8 +326,8 @@ async fn persist<F: Future<Output = Result<(), State>>>(attempt: impl Fn() -> F)
 }
 
 impl Run<'_> {
-    /// Has the node with this position in the report carry out all orders. `done` is told each, and returns how many
-    /// may run.
+    /// Runs all orders of the preheat through `attempt`, and shows the progress in row `node` of the report. `done` is
+    /// called with each finished order, and returns how many may then run at once.
     async fn follow<F: Future<Output = Result<(), State>>>(
         &self,
         node: usize,
@@ -368,6 +380,7 @@ impl Run<'_> {
         state
     }
 
+    /// Carries out all orders on this node, which alone has the caller's credential for the origin.
     async fn read(&self, listing: &Listing, caller: &Caller, loan: &Loan) -> Result<(), String> {
         let own = self.preheater;
         // Each part is admitted anew, because tokens expire.
@@ -381,14 +394,18 @@ impl Run<'_> {
         let attempt = |at: usize| async move {
             let outcome = own.worker.carry_out(self.orders[at].clone(), admit).await;
             if outcome.is_err() {
+                // A password from a credential provider may have expired.
                 loan.renew().await;
             }
             outcome.map_err(State::Failed)
         };
 
         let begin = Instant::now();
+
+        // The window adapts the number of concurrent orders to the speed of the origin.
         let mut window = Window::new(BOUNDS);
         let done = |at: usize| {
+            // Other nodes may now get this order, because the cluster has its pieces.
             self.read.send_replace(Some(at + 1));
             window.advance(begin.elapsed(), 0, self.orders[at].bytes(), true);
             if self.orders[at]
@@ -398,7 +415,7 @@ impl Run<'_> {
             {
                 window.narrow(begin.elapsed());
             }
-            // An order with many parts has many requests, or many blobs to hash.
+            // An order with many parts already has many requests, or many blobs to hash, so no window applies.
             let is_large = |order: &Order| order.bytes() > 0 && order.parts.len() <= 2;
             if self.orders.get(at + 1).is_some_and(is_large) {
                 (window.size() / MAX_BYTES) as usize
@@ -415,6 +432,7 @@ impl Run<'_> {
         };
         match state {
             State::Failed(why) => {
+                // This stops the other nodes.
                 self.read.send_replace(None);
                 Err(why)
             }
@@ -464,6 +482,7 @@ impl Run<'_> {
                 nodes.len() - 1
             };
             let mut read = self.read.subscribe();
+            // `None` means that this node could not read the origin, so no candidate can finish.
             let has_failed = async move { read.wait_for(Option::is_none).await.is_ok() };
             tokio::select! {
                 state = self.follow(node, |at| self.send(node, &member, at), |_| IN_FLIGHT) => {
@@ -487,9 +506,11 @@ impl Run<'_> {
         answer.is_ok_and(|answer| *answer == [1])
     }
 
+    /// Has `member`, which is row `node` of the report, carry out order number `at`.
     async fn send(&self, node: usize, member: &Member, at: usize) -> Result<(), State> {
         let failed = |why: &str| State::Failed(why.to_owned());
-        // The first order fetches nothing.
+
+        // The member gets no credential, so this node must have fetched the pieces. The first order fetches nothing.
         if self
             .read
             .subscribe()
@@ -499,6 +520,8 @@ impl Run<'_> {
         {
             return Err(failed("the preheat has ended"));
         }
+
+        // The order names blobs by their digests, because each node derives its own cache names.
         let order =
             serde_json::to_vec(&self.orders[at].clone().unscoped()).map_err(|error| failed(&error.to_string()))?;
         let asked = self.preheater.peers.ask_member(member, ORDER, order.into(), MAX_ANSWER);
@@ -508,6 +531,7 @@ impl Run<'_> {
             Ok(Err(error)) => return Err(failed(&format!("it {error}"))),
             Err(_) => return Err(failed("it does not finish a request")),
         };
+
         let Answer { name, failure } = answer;
         lock(self.report).nodes[node].name = name;
         failure.map_or(Ok(()), |why| Err(State::Failed(why)))

@@ -137,12 +137,14 @@ impl Proxy {
         })
     }
 
+    /// Answers a registry request or a CONNECT, turns a failure into a response, and counts the status.
     pub(crate) async fn answer(self: Arc<Self>, request: Request) -> Response {
         let head = request.method() == Method::HEAD;
         let method = request.method().clone();
         let path = request.uri().path().to_owned();
         let namespace = containerd::namespace(request.uri()).and_then(|name| HeaderValue::try_from(name).ok());
         let resumes = renewal::resumes_with_token(request.headers());
+
         let mut failed = None;
         let (kind, outcome, challenger) = if request.method() == Method::CONNECT {
             ("other", self.tunnels.tunnel(request).await, None)
@@ -156,13 +158,18 @@ impl Proxy {
             tracing::debug!(%method, path, status = %failure.status(), %failure, "refused");
             failure.answer(head, resource(&path))
         });
+
+        // containerd renews a token that has expired during a download only if the challenge names an error.
         if resumes {
             renewal::blame_token(answer.headers_mut());
         }
+
+        // The caller repeats this host with its token, so that the token goes to no other host of the registry.
         answer.headers_mut().extend(challenger.map(|name| (CHALLENGER, name)));
         if let Some(namespace) = namespace {
             answer.headers_mut().insert(NAMESPACE, namespace);
         }
+
         // Alerts count failures, whatever containerd is told instead.
         let code = failed.unwrap_or(answer.status()).as_u16();
         self.metrics
@@ -207,11 +214,13 @@ impl Proxy {
         };
         match outcome {
             Ok(mut answer) => {
+                // containerd can resume one request at its next host, but not the parts of a parallel download.
                 containerd::keep_on_one_request(&request.headers, &mut answer);
                 Ok(answer)
             }
             Err(failure) => {
                 let way = self.upstreams.links().way(&canonical(&registry));
+                // After a timeout, a second wait is worthwhile only if a known digest of the tag could then be served.
                 let has_record = match self.parser.read(&request.method, &request.uri, &request.headers) {
                     Ok(parsed) if failure.upstream_error().is_some_and(UpstreamError::is_timeout) => {
                         Box::pin(self.manifests.has_record(&parsed)).await
@@ -242,7 +251,7 @@ impl Proxy {
         answer
     }
 
-    /// Returns the kind of request, its outcome, and the host whose challenge that is.
+    /// Parses and serves a request. Returns its kind for the metrics, its outcome, and for a 401 the host that sent it.
     async fn respond(
         self: &Arc<Self>,
         request: &Parts,
@@ -273,6 +282,7 @@ impl Proxy {
                 let answer = self.execute(&parsed, &request.headers, body, permit).await;
                 let answer = match answer {
                     Ok(answer) => Ok(answer),
+                    // During an outage, what the mirror has learned earlier may still answer the request.
                     Err(failure) => self.recover(&parsed, failure).await,
                 };
                 answer.and_then(|answer| apply_preconditions(&request.headers, answer))
@@ -280,6 +290,7 @@ impl Proxy {
             Err(_) => Err(Failure::Overloaded),
         };
 
+        // The operator's status shows which pulls go past the mirror, and which images the blobs belong to.
         self.watch_for_tokens(&parsed, outcome.as_ref().err());
         self.note_pull(&parsed, &outcome);
         if let Ok(answer) = &outcome {
@@ -395,11 +406,14 @@ impl Proxy {
         body: Option<Body>,
         permit: OwnedSemaphorePermit,
     ) -> Result<Response, Failure> {
+        // Grants are kept under hashes of the token, and of the mark, which identifies a credential across its tokens.
         let caller = parsed
             .authorization
             .as_ref()
             .map(|value| self.keys.caller(value.as_bytes()));
         let mark = parsed.mark.as_ref().map(|mark| self.keys.mark(mark.as_bytes()));
+
+        // Only `/v2/` can come without a registry.
         let Some(registry) = parsed.registry.as_deref() else {
             return Ok(ping());
         };
@@ -445,6 +459,7 @@ impl Proxy {
                     .manifest(&content(repo, digest, "manifests"), headers)
                     .await
             }
+            // A caller that may read a blob of the repository may read and replace its startup profile.
             Target::Profile { repo, digest } => match body {
                 Some(body) => self.profiles.put_profile(&content(repo, digest, "blobs"), body).await,
                 None => self.profiles.profile(&content(repo, digest, "blobs")).await,
@@ -495,6 +510,7 @@ impl Proxy {
         copy_headers(&upstream.headers, names, &mut answer);
 
         if !parsed.head {
+            // The stream owns the permit, so that the request counts as open until its body ends.
             let rest = stream::try_unfold((self.clone(), upstream, permit), async |mut state| {
                 let next = state.0.upstreams.next(&mut state.1).await;
                 let next: Option<Bytes> = next.map_err(|error| std::io::Error::other(error.to_string()))?;

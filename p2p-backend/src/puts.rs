@@ -73,9 +73,11 @@ impl Puts {
         })
     }
 
-    /// Makes room for files, and returns those that are still needed. It may be repeated.
+    /// Reserves room for an upload, and returns the files that are still needed with the offsets at which to resume.
     pub(crate) async fn begin_put(&self, put: api::Put) -> Result<api::Upload, Error> {
         self.check_terms(&put)?;
+
+        // The real ID is the hash of an index that exists only after the upload, so this is a placeholder.
         let address = PutId {
             hash: [0; 20],
             size: 0,
@@ -101,6 +103,7 @@ impl Puts {
             }
         }
 
+        // The ID follows from the request, so a repeated request continues the same upload.
         let id = blake3::hash(&serde_json::to_vec(&put).map_err(std::io::Error::from)?).to_hex()[..32].to_owned();
         lock(&self.uploads).insert(
             id.clone(),
@@ -182,6 +185,7 @@ impl Puts {
             );
         }
 
+        // The index lists the files with their checksums, and its hash names the upload.
         let files = upload
             .listing
             .describe()?
@@ -201,7 +205,8 @@ impl Puts {
         })
         .map_err(std::io::Error::from)?;
         let mut put = name_of(&index, expires)?;
-        // The same files with the same end would get a name that stays removed.
+
+        // The same files with the same expiry would get a name that stays removed. A newline changes the hash.
         while self.ledger.removals.contains(&put) {
             index.push(b'\n');
             put = name_of(&index, expires)?;
@@ -214,6 +219,7 @@ impl Puts {
                 .await?;
             self.writer.store(&put.index(), 0, index.into()).await?;
             let listing = self.lister.list(&put.address(), &Caller::node()).await?;
+            // The files are here already. This checks that they are whole, and syncs them to disk.
             self.reader
                 .fetch(&listing, &Caller::node(), &Progress::default())
                 .await?;
@@ -230,6 +236,7 @@ impl Puts {
                 .into_keys()
                 .chain([put.index().object.0])
                 .collect();
+            // The upload's reservation would keep the blobs from being deleted.
             drop(upload);
             self.ledger.delete(blobs).await;
         }

@@ -36,7 +36,7 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    /// Loads documents and names; opens no connection.
+    /// Builds the services that all front ends share, and loads cached metadata and display names. Opens no connection.
     pub(crate) async fn open(
         settings: &Settings,
         store: Arc<Store>,

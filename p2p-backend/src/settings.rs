@@ -129,7 +129,7 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Joins the two public halves. Flags and programs may have changed their fields since the file was read.
+    /// Merges `Config` and `ExtraConfig`. Flags and programs may have changed their fields since the file was read.
     pub(crate) fn new(config: Config, extra: ExtraConfig) -> Self {
         let Timeouts {
             connect,
@@ -140,6 +140,8 @@ impl Settings {
             drain,
         } = config.timeouts;
         let whole_blob = extra.whole_blob;
+
+        // Without a quota in the file it grows with the disk, unless a flag or a program has changed the default.
         let follows_disk = extra.quota_follows_disk && config.quota == quota::LEAST;
         Self {
             listen: config.listen,
@@ -193,6 +195,7 @@ impl Settings {
         file.proxy.check()?;
         file.handoff.iter().try_for_each(HandoffConfig::check)?;
 
+        // Defaults later hide which URLs and `[swarm]` keys the file has set, so that is recorded here.
         let with_url = file
             .registries
             .iter()

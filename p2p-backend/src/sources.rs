@@ -101,14 +101,15 @@ impl Sources {
         }
     }
 
-    /// Without `proxied`, the request's path names the source.
+    /// Answers and counts a request for a hub, a package index or a file server. `proxied` is the file that an HTTP
+    /// proxy request asks for; otherwise the path names the source.
     pub(crate) async fn answer(
         &self,
         request: axum::extract::Request,
         listener: Listener,
         proxied: Option<Proxied>,
     ) -> Response {
-        // Without the query, which may be a signature.
+        // The log omits the query, which may be a signature.
         let method = request.method().clone();
         let path = request.uri().path().to_owned();
         let kind = if proxied.is_some() {
@@ -136,6 +137,7 @@ impl Sources {
         answer
     }
 
+    /// Finds the source that a request names, and hands the request to the front end for its kind.
     async fn respond(
         &self,
         request: axum::extract::Request,
@@ -153,22 +155,28 @@ impl Sources {
         if endpoint.source.kind != kind {
             return Err(Failure::Source(name.to_owned()));
         }
+
+        // Pods have a limit of their own, so that they cannot crowd out the node's requests.
         let requests = if listener == Listener::Pods {
             &self.pod_requests
         } else {
             &self.requests
         };
         let permit = requests.clone().try_acquire_owned().map_err(|_| Failure::Overloaded)?;
+
+        // The listener decides whether a caller without a credential reads with the source's shared account.
         let mut request = Request::new(&parts, rest, endpoint.source.client.lends(listener))?;
         let is_shared = proxied.as_ref().is_none_or(|proxied| proxied.is_shared);
         if let Some(Proxied { query, filter, .. }) = proxied {
             request.query = query;
             request.credential.filter = filter;
         }
+
         match kind {
             Kind::HuggingFace => Box::pin(hub::answer(endpoint, &request, body, permit)).await,
             _ if !request.is_read() => Err(Failure::Method),
             Kind::PyPi => Box::pin(index::answer(endpoint, &request, permit)).await,
+            // A proxied download that no rule sends through the cluster is passed on uncached.
             Kind::Files if !is_shared => {
                 Box::pin(files::relay(endpoint, &request, uncached::Reason::Rule, permit)).await
             }

@@ -156,6 +156,8 @@ impl Status {
         last.insert((until, collected)).1.clone()
     }
 
+    /// Asks the members for their summaries, and builds the cluster's status with and without private names. `earlier`
+    /// has the nodes of the previous status.
     async fn collect(self: &Arc<Self>, earlier: &[Node]) -> Collected {
         let time = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         let (own, mut others) = self.peers.members();
@@ -206,6 +208,7 @@ impl Status {
         self.tasks.blocking(join).await
     }
 
+    /// Asks a ready member for its summary. A failure becomes the node's state in the report.
     async fn ask(&self, member: &Member) -> Reported {
         let node = describe(member);
         if node.state != NodeState::Ready {
@@ -255,7 +258,7 @@ impl Status {
             .collect()
     }
 
-    /// Blocks: it visits every cached blob.
+    /// Summarizes this node's traffic, problems, cache and transfers. Blocks, because it visits every cached blob.
     fn sum_up(&self) -> Summary {
         let metrics = &self.metrics;
         let traffic = self.traffic();
@@ -288,6 +291,8 @@ impl Status {
                     is_prefetch,
                     reads_origin,
                 });
+
+        // Some images may have turned out to be public, so that their names can be shown.
         self.naming.settle_names();
         Summary {
             name: host_name(),

@@ -82,6 +82,7 @@ impl fmt::Display for Address {
                 path,
             } => {
                 write!(f, "hf://{repository}@{}{}", revision.replace('/', "%2F"), below(path))?;
+                // The first configured hub is the default, so its URLs need not name it.
                 if *is_first {
                     Ok(())
                 } else {
@@ -182,6 +183,7 @@ impl Addresses {
         })
     }
 
+    /// Returns the address of `path` at the hub `name`, by default the first configured one.
     fn hub(&self, name: Option<&str>, repository: String, revision: &str, path: &str) -> Result<Address, Error> {
         let first = self.catalog.hubs().next();
         let found = self.catalog.hubs().find(|hub| name.is_none_or(|name| name == *hub));
@@ -224,7 +226,7 @@ impl Addresses {
         })
     }
 
-    /// None if the repository is not one of a collection.
+    /// Parses the repository of one of this mirror's own images. Returns none if it is not that of a collection.
     pub(crate) fn of_image(&self, repository: &str) -> Option<Result<Address, Error>> {
         match repository.split('/').collect::<Vec<_>>()[..] {
             ["put", id] => Some(Ok(Address::Put {
@@ -233,6 +235,7 @@ impl Addresses {
             })),
             ["model", named, ref rest @ ..] if !rest.is_empty() => {
                 let mut registries = self.parser.registries.iter();
+                // A repository name allows no colon, so a dash stands before the registry's port.
                 let registry = registries.find(|registry| registry.replace(':', "-") == named)?.clone();
                 Some(Ok(Address::Artifact {
                     registry,
@@ -241,8 +244,10 @@ impl Addresses {
                 }))
             }
             ["hf", source, ref rest @ ..] if !rest.is_empty() && self.catalog.hubs().any(|hub| hub == source) => {
+                // The name is `ORG/NAME`, or `datasets/ORG/NAME` and the like. One more part is the revision.
                 let length = if OTHER_KINDS.contains(&rest[0]) { 3 } else { 2 };
                 let parts = rest.split_at_checked(length).filter(|(_, revision)| revision.len() < 2);
+                // An image name allows no capitals, so the parts are decoded to the hub's spelling.
                 let plain = parts.and_then(|(name, revision)| {
                     let name = name
                         .iter()
@@ -280,7 +285,10 @@ impl Addresses {
         Ok(parsed)
     }
 
+    /// Parses a URL by its scheme, and moves its query into the caller's credential. Also returns the digest if the URL
+    /// names an image of this mirror by one.
     fn read(&self, url: &str, caller: &mut Caller) -> Result<(Address, Option<Digest>), Error> {
+        // Errors omit the account and the query, which may be secrets.
         let shown = without_userinfo(url.split('?').next().unwrap_or_default()).into_owned();
         let invalid = |fix: &str| Error::Invalid(format!("{shown:?}: {fix}"));
         let unknown = || invalid("no source of this mirror has it; add a [[source]] whose url is a beginning of it");
@@ -291,6 +299,7 @@ impl Addresses {
             "hf" => self.read_hf(rest, invalid)?,
             "oci" => {
                 let reference: Reference = rest.parse().map_err(|error| Error::Invalid(format!("{error}")))?;
+                // An image of this mirror stands for the collection from which it was made.
                 if self.is_own(reference.registry()) {
                     let address = self.of_image(reference.repository()).ok_or_else(|| invalid(NAMES))??;
                     let digest = reference
@@ -338,12 +347,14 @@ impl Addresses {
                     return Err(invalid("give the account as a credential, and not in the URL"));
                 }
                 let Some((source, spelling)) = self.catalog.source_of(&url) else {
+                    // A URL outside all sources may still be that of a manifest in a registry.
                     let image = image.ok_or_else(unknown)?;
                     return self.parse(&format!("oci://{image}"), caller);
                 };
                 let locator = path::canonical(&spelling).ok_or_else(unknown)?;
                 let fix = "write a hub's repository as hf://ORG/MODEL, or name a file below /resolve/";
                 let address = self.of_locator(source, &locator).ok_or_else(|| invalid(fix))?;
+                // A presigned URL has its signature in the query, and that may cover the path as it was spelled.
                 if let Address::File { .. } = address {
                     caller.credential.query = url.query().filter(|query| !query.is_empty()).map(Into::into);
                     caller.credential.spelling = Some(spelling.into());
@@ -377,6 +388,7 @@ impl Addresses {
             ));
         }
 
+        // A model is `ORG/NAME`. Other repositories begin with their kind, as in `datasets/ORG/NAME`.
         let length = if OTHER_KINDS.iter().any(|kind| rest.starts_with(&format!("{kind}/"))) {
             3
         } else {

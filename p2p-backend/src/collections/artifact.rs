@@ -200,7 +200,7 @@ impl Artifacts {
             .document(registry, repo, &format!("referrers/{digest}"), caller)
             .await
         {
-            // Registries without the referrers API refuse it in many ways.
+            // Registries without the referrers API refuse it in many ways. Their list has the tag `sha256-HEX`.
             Err(_) => self.manifest(registry, repo, &digest.replace(':', "-"), caller).await,
             listed => listed,
         };
@@ -209,6 +209,7 @@ impl Artifacts {
             listed => read_manifest(&listed?)?.manifests,
         };
         artifacts.retain(|entry| entry.artifact_type == signed_index::ARTIFACT_TYPE);
+
         let mut files = Vec::new();
         for artifact in artifacts.into_iter().rev().take(MAX_SIGNED) {
             match self
@@ -226,6 +227,7 @@ impl Artifacts {
         Ok(files)
     }
 
+    /// Reads a manifest or a list of referrers through this mirror's registry front end, logged in as the caller.
     async fn document(&self, registry: &str, repository: &str, route: &str, caller: &Caller) -> Result<Bytes, Error> {
         let path = format!("/v2/{repository}/{route}");
         let mut request = http::Request::get(&path)
@@ -248,9 +250,12 @@ impl Artifacts {
         if head.status.is_success() {
             return Ok(body);
         }
+
         let said = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
         let said = said["errors"][0]["message"].as_str().unwrap_or_default();
         let error = Error::of_status(head.status, format!("the registry returned {} ({said})", head.status));
+
+        // After a 401 the cached login is dropped, because the registry may have begun to ask for a token.
         self.logins.log_out(
             registry,
             repository,
@@ -298,6 +303,7 @@ impl Artifacts {
         })
     }
 
+    /// Lists the files of an OCI artifact, or the blobs of an image, under the digest of its manifest.
     pub(super) async fn list_artifact(
         &self,
         registry: &str,
@@ -331,6 +337,8 @@ impl Artifacts {
         let is_image = config
             .as_ref()
             .is_some_and(|config| IMAGE_CONFIGS.contains(&&*config.media_type));
+
+        // Without an image index, only the configuration shows whether the image is for the wanted platform.
         if let (Some(wanted), Some(config)) = (&caller.platform, &config)
             && is_image
             && !is_from_index
@@ -361,14 +369,17 @@ impl Artifacts {
         let mut files = Vec::new();
         for (digest, blob) in blobs {
             let file = file(digest, blob)?;
-            // Any other error is reported when the layer is read.
+            // A foreign layer may be stored outside the registry. Any other error is reported when it is read.
             if is_foreign(blob) && matches!(Box::pin(self.reader.admit(&file, caller)).await, Err(Error::Missing(_))) {
                 tracing::debug!(%address, digest, "passing over a foreign layer that the registry does not hold");
             } else {
                 files.push(file);
             }
         }
+
         let mut listing = Listing::new(address, repo, Shape::Layers { bootstrap }, files)?;
+
+        // A layer that cannot be converted matters only if the image has no Nydus bootstrap yet.
         let unreadable = unconvertible(config.as_ref(), &layers).filter(|_| bootstrap.is_none());
         listing.unreadable = unreadable.map(|layer| layer.media_type.clone());
         Ok(listing)

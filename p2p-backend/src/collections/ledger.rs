@@ -125,10 +125,12 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// Blocks.
+    /// Reads the records of all collections, and protects their pinned and uploaded blobs from eviction. Blocks.
     pub(crate) fn load(store: Arc<Store>, tasks: Tasks) -> Arc<Self> {
         let dir = store.dir().with_file_name("collections");
         let mut records = BTreeMap::new();
+
+        // The file `new` is left over from an interrupted write.
         for path in std::fs::read_dir(&dir)
             .into_iter()
             .flatten()
@@ -147,6 +149,7 @@ impl Ledger {
                 }
             }
         }
+
         let removals = Removals::load(dir.with_file_name("removed"));
         let ledger = Self {
             store,
@@ -210,21 +213,27 @@ impl Ledger {
         }
     }
 
-    /// Changes the record of a URL, which is none if there is none. Blocks.
+    /// Creates, changes or deletes the record of a URL, on disk and in memory. `change` sees none for no record.
+    /// Blocks.
     fn change_now(&self, url: &str, change: impl FnOnce(&mut Option<Record>)) -> io::Result<()> {
+        // This lock serializes all changes.
         let mut reservations = lock(&self.reservations);
         let before = self.get(url);
         let mut record = before.as_deref().cloned();
         change(&mut record);
-        // A repair or a pin may end after the removal.
+
+        // A repair or a pin that finishes after an upload was removed must not bring its record back.
         record.take_if(|record| record.put().is_some_and(|id| self.removals.contains(&id)));
         if record.as_ref() == before.as_deref() {
             return Ok(());
         }
+
+        // Only a pin or a replica keeps blobs from eviction, so only its record is worth a sync.
         let kept = before.is_some_and(|it| it.keeps());
         let keeps = record.as_ref().is_some_and(Record::keeps);
         let written = self.write(url, record.as_ref(), kept || keeps);
-        // On a full disk a pin must still end.
+
+        // A release takes effect even if the write has failed, because a pin must end on a full disk too.
         if written.is_ok() || (kept && !keeps) || record.is_none() {
             match record {
                 Some(record) => lock(&self.records).insert(url.to_owned(), record.into()),
@@ -237,13 +246,17 @@ impl Ledger {
         written
     }
 
+    /// Replaces the file of a URL's record atomically, or deletes it. With `syncs` the change survives a power loss.
     fn write(&self, url: &str, record: Option<&Record>, syncs: bool) -> io::Result<()> {
         let path = self.dir.join(blake3::hash(url.as_bytes()).to_string());
         let new = self.dir.join("new");
+
+        // Without the lock, the data directory may belong to another mirror.
         if !self.store.is_locked() {
             return Err(io::Error::other("the directory is not in use"));
         }
         private::own_dir(&self.dir)?;
+
         match record {
             None => std::fs::remove_file(path).or_else(|error| {
                 if error.kind() == io::ErrorKind::NotFound {
@@ -261,6 +274,7 @@ impl Ledger {
                 std::fs::rename(new, path)?;
             }
         }
+
         if syncs {
             std::fs::File::open(&self.dir)?.sync_all()
         } else {

@@ -87,7 +87,8 @@ impl Lister {
         }
     }
 
-    /// Returns the URL of some of the files at a hub's URL. It keeps a branch, which a pin needs for an outage.
+    /// Returns a URL that selects only `paths` among the files at a hub's URL. It names the branch and not the commit,
+    /// because a pin needs the branch during an outage.
     pub(crate) async fn choose(
         self: &Arc<Self>,
         url: &str,
@@ -102,6 +103,8 @@ impl Lister {
         if listing.shape == Shape::File {
             return Ok(url.to_owned());
         }
+
+        // The selection is encoded as positions among all files of the repository, and `listing` may lack some.
         let Snapshot {
             source,
             repository,
@@ -128,6 +131,7 @@ impl Lister {
                 listing.address
             )));
         }
+
         let word = choice::word_of(&listed, |path| chosen.contains(path));
         Ok(listing.address.at(&format!("{revision}--{word}")).to_string())
     }
@@ -166,6 +170,7 @@ impl Lister {
         Ok(listing)
     }
 
+    /// Lists the files at an address by asking its origin.
     async fn list_anew(self: &Arc<Self>, address: &Address, caller: &Caller) -> Result<Listing, Error> {
         match address {
             Address::Hub {
@@ -177,7 +182,8 @@ impl Lister {
             } => {
                 let credential = self.catalog.credential(source, &caller.credential, caller.listener)?;
                 let mut missing = None;
-                // A branch may have `--` in its own name. The first reading that names something counts.
+                // In `REVISION--WORD` the word selects files, but a branch may have `--` in its own name. So each split
+                // is tried, and the first that names something counts.
                 let splits = revision.match_indices("--").take(MAX_READINGS);
                 let mut readings = Vec::from_iter(splits.map(|(at, _)| (&revision[..at], Some(&revision[at + 2..]))));
                 readings.push((revision, None));
@@ -204,6 +210,7 @@ impl Lister {
                     let files = files.into_iter().map(|file| File::of_source(source, file)).collect();
                     match self.select(address, snapshot, word, path, files) {
                         Err(error @ Error::Missing(_)) => missing = Some(error),
+                        // Anyone may list a gated repository, so the right to read it is checked separately.
                         listing => return self.admitted(listing?, caller).await,
                     }
                 }
@@ -250,7 +257,8 @@ impl Lister {
         }
     }
 
-    /// Keeps the files of a commit that `word`, or else the key `weights`, selects at `path`.
+    /// Lists the files of a commit at `path`, narrowed by the `word` of `REVISION--WORD`, or else by the hub's setting
+    /// `weights`.
     fn select(
         &self,
         address: &Address,
@@ -261,6 +269,8 @@ impl Lister {
     ) -> Result<Listing, Error> {
         let listed = Vec::from_iter(files.iter().map(|file| file.path.clone()));
         let listed = BTreeSet::from_iter(listed.iter().map(String::as_str));
+
+        // A word is either an encoded set of files, or a text that the wanted weight files have in their paths.
         let choice = word.filter(|word| choice::is_choice(word));
         if let Some(choice) = choice {
             let chosen = choice::chosen(choice, &listed)?;
@@ -292,12 +302,15 @@ impl Lister {
             );
         }
 
+        // The user is warned of the parts of the model that are left without weights.
         let selection = word
             .as_ref()
             .map_or_else(|| "the key `weights`".to_owned(), |word| format!("`--{word}`"));
         let lost = omissions::of_weights(&all, &files, path, &selection);
         let with_word = |word: &str| address.at(&format!("{}--{word}", snapshot.commit));
         let is_chosen_by_key = word.is_none() && files.len() < count;
+
+        // Another cluster may have another `weights`, so this revision spells out the selected files.
         let exact_revision = is_chosen_by_key.then(|| {
             let kept = BTreeSet::from_iter(files.iter().map(|file| &*file.path));
             format!(
@@ -308,6 +321,7 @@ impl Lister {
         });
         let all_weights = is_chosen_by_key.then(|| with_word(weights::ALL).to_string());
 
+        // The listing is named by the commit, because a branch may move.
         let fixed = word.as_deref().map_or_else(|| address.at(&snapshot.commit), with_word);
         let mut listing = Listing::below(fixed, &snapshot.repository, path, files)?;
         listing.omissions.warnings.extend(lost.into_iter().chain(odd));

@@ -105,6 +105,7 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
+    /// Validates the paths and sizes of `files`, sorts them, and indexes them by content hash.
     pub(crate) fn new(address: Address, name: &str, shape: Shape, mut files: Vec<File>) -> Result<Self, Error> {
         api::check_paths(files.iter().map(|file| &*file.path)).map_err(Error::Invalid)?;
         files.sort_by(|one, other| one.path.cmp(&other.path));
@@ -123,6 +124,7 @@ impl Listing {
                 )));
             }
         }
+
         let name = name
             .trim_end_matches('/')
             .rsplit('/')

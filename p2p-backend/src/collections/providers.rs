@@ -68,8 +68,8 @@ impl Providers {
         Some(value)
     }
 
-    /// Runs `attempt` for a caller. If a registry refuses one that has no credential, runs it again with that of a
-    /// provider.
+    /// Runs `attempt` for a caller. If a registry refuses one that has no credential, runs it again with a password
+    /// from the node's credential providers. The returned `Loan` renews that password.
     pub(crate) async fn with_loan<T, F: Future<Output = Result<T, Error>>>(
         self: &Arc<Self>,
         url: &str,
@@ -100,6 +100,7 @@ impl Providers {
             } else if let Err(Error::Unauthorized(text) | Error::Forbidden(text)) = &mut outcome
                 && self.questions.is_polled()
             {
+                // The hint is given only where a program runs the providers, which its polling shows.
                 *text += "; no credential provider of the node has issued a password, and the snapshotter's log says \
                     why if one has failed";
             }

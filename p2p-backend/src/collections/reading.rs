@@ -75,7 +75,7 @@ impl Reader {
         })
     }
 
-    /// Returns the context with which the caller may read a file.
+    /// Authorizes the caller for a file at its origin, and returns the context with which to read it.
     pub(crate) async fn admit(&self, file: &File, caller: &Caller) -> Result<FetchContext, Error> {
         let access = |caller| Access {
             caller,
@@ -91,13 +91,16 @@ impl Reader {
 
         let (context, size) = match Origin::parse(&file.origin) {
             Origin::Source { name: PUT_SOURCE, .. } => {
-                // As a private blob it is never read speculatively from its origin, which does not exist.
+                // An upload has no origin. A placeholder caller marks it private, which prevents speculative reads from
+                // one.
                 let context = context(access(Some([0; 32])))?;
+                // `held` finds a cached blob only after it has been loaded from disk.
                 self.driver.wake(file.object.0).await;
+                // After a digest mismatch a blob is read only from its registry, but an upload has only peers.
                 if let Some(pin) = self.store.held(&file.object.0) {
                     pin.registry_only.store(false, Ordering::Relaxed);
                 }
-                // The size of an index is a caller's claim.
+                // The size of an upload's index comes from the name that the caller gave, so it may be false.
                 if self
                     .store
                     .held(&file.object.0)
@@ -128,12 +131,14 @@ impl Reader {
                 };
                 let size = self.blobs.admit_blob(&context).await.map_err(Error::from);
                 if let Err(error) = &size {
+                    // A 401 drops the cached login, because the registry may have begun to ask for a token.
                     self.logins.log_out(registry, repo, theirs, error.status());
                 }
                 (context, size?)
             }
         };
 
+        // The origin may have replaced the file since it was listed.
         if (context.access.object, size) == (file.object, file.size) {
             Ok(context)
         } else {
@@ -206,9 +211,11 @@ impl Reader {
             .map_err(|failure| explain(file, failure.into()))
     }
 
+    /// Counts the cached bytes of a listing, and how many of them came from peers and from the origin.
     pub(crate) fn status(&self, listing: &Listing) -> Status {
         let mut status = Status::default();
         for file in listing.distinct() {
+            // A sleeping blob is complete on disk but not loaded, so the source of its bytes is unknown.
             let asleep = || {
                 self.store
                     .is_asleep(&file.object.0)
@@ -286,6 +293,7 @@ impl Reader {
         let mut tries = 1..TRIES;
         loop {
             let (pin, context) = self.open(file, caller, urgency).await?;
+            // A blob that has already matched its hash need not be read again.
             if let Verification::Sums(sums) = Verification::of_proved(&pin).unwrap_or(Verification::None) {
                 progress.done.fetch_add(file.size, Ordering::Relaxed);
                 return Ok(sums.concat());
@@ -303,6 +311,8 @@ impl Reader {
             };
             match self.read(&pin, &context, take).await {
                 Ok(()) => return Ok(sums),
+                // A peer may have sent wrong bytes, and the next read then takes the origin's. A file of several pieces
+                // that has failed in its first is not read again.
                 Err(Error::Unavailable(error) | Error::Mismatch(error))
                     if read + PIECE >= file.size.min(2 * PIECE) && tries.next().is_some() =>
                 {
@@ -314,7 +324,7 @@ impl Reader {
         }
     }
 
-    /// Returns the sums of all files, in the order of [`Listing::distinct`].
+    /// Verifies all files against their hashes, and returns their pieces' sums in the order of [`Listing::distinct`].
     pub(crate) async fn prove(
         &self,
         listing: &Listing,
@@ -328,12 +338,15 @@ impl Reader {
             sums.map(|sums| (file.object, sums))
                 .map_err(|error| error.about(format_args!("{:?}", file.path)))
         };
+
+        // Small files mostly wait for the origin's latency, so more of them are read at once.
         let (small, large): (Vec<File>, Vec<File>) = listing.distinct().cloned().partition(|file| file.size <= PIECE);
         let all = |files, at_once| futures::stream::iter(files).map(prove).buffer_unordered(at_once);
         let sums: HashMap<Object, Vec<u8>> =
             futures::stream::select(all(small, SMALL_CONCURRENCY), all(large, CONCURRENCY))
                 .try_collect()
                 .await?;
+
         Ok(listing
             .distinct()
             .flat_map(|file| &sums[&file.object])
@@ -341,8 +354,10 @@ impl Reader {
             .collect())
     }
 
-    /// Brings all files of a listing, which are retained, onto this node's disk.
+    /// Brings all files of a listing onto this node's disk, verified and synced. The caller protects them from
+    /// eviction.
     pub(crate) async fn fetch(&self, listing: &Listing, caller: &Caller, progress: &Progress) -> Result<(), Error> {
+        // Pieces that only nydusd's cache holds are dropped, so that the mirror fetches its own copy.
         let store = self.store.clone();
         let blobs = listing.blobs();
         self.tasks
@@ -352,7 +367,10 @@ impl Reader {
                 }
             })
             .await;
+
         self.prove(listing, caller, Urgency::Demand, progress).await?;
+
+        // A verified file may still lack pieces on disk, because a read succeeds without caching them.
         for file in listing.distinct() {
             let (pin, context) = self.open(file, caller, Urgency::Demand).await?;
             if let Err(Some(error)) = self
@@ -370,6 +388,7 @@ impl Reader {
                 )));
             }
         }
+
         let dir = self.store.dir().to_owned();
         Ok(self
             .tasks

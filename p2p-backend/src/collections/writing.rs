@@ -41,12 +41,14 @@ impl Writer {
         pin.ok_or_else(|| Error::Invalid(format!("{:?} has the sha256 of a file of another size", file.path)))
     }
 
+    /// Writes an uploaded body into the cache from piece `first` on. Fails unless the file then matches its hash.
     pub(crate) async fn store(&self, file: &File, first: u64, body: Body) -> Result<(), Error> {
         let pin = self.pin_of(file).await?;
         let mut body = body.into_data_stream();
         let mut buffer = BytesMut::new();
         let changed =
             || Error::Invalid("its bytes do not match the stated size and sha256; was it changed meanwhile?".into());
+
         let mut writing = None;
         for piece in first..pin.pieces() {
             let length = pin.length(piece) as usize;
@@ -59,7 +61,7 @@ impl Writer {
             let driver = self.driver.clone();
             let pin = pin.clone();
             let bytes = buffer.split_to(length).freeze();
-            // The next piece arrives meanwhile.
+            // The write runs in the background, so that the next piece arrives meanwhile.
             let next = tokio::task::spawn_blocking(move || driver.insert(&pin, piece, &bytes));
             if let Some(previous) = writing.replace(next) {
                 written(previous).await?;
@@ -68,6 +70,8 @@ impl Writer {
         if let Some(last) = writing {
             written(last).await?;
         }
+
+        // The body must end at the stated size.
         let rest = tokio::time::timeout(IDLE, body.try_any(|bytes| std::future::ready(!bytes.is_empty()))).await;
         if buffer.is_empty() && matches!(rest, Ok(Ok(false))) && self.driver.checker().is_whole(&pin).await {
             Ok(())

@@ -40,7 +40,9 @@ const LAYERED: &[(&str, &str)] = &[
     ("transfer::upstream", "upstream"),
 ];
 
-/// Puts directives for today's modules before `filter`, whose own therefore win. Doing it twice changes nothing.
+/// Extends a log filter that names modules of earlier releases to the modules that log those lines today.
+///
+/// The new directives come before those of `filter`, which therefore win. Doing it twice changes nothing.
 pub(crate) fn with_moved_targets(filter: &str) -> String {
     let mut added = Vec::new();
     for directive in filter
@@ -65,6 +67,8 @@ pub(crate) fn with_moved_targets(filter: &str) -> String {
         }
         added.extend(targets.into_iter().map(|target| format!("{target}{rest},")));
     }
+
+    // The paths above are those of release 0.1.1, and a second table maps them to today's.
     let layered = with_layered_targets(&(added.concat() + filter));
     added.extend(layered);
     added.retain(|directive| !filter.contains(directive));

@@ -110,11 +110,14 @@ impl Control {
         }
     }
 
+    /// Builds the operator API of the control socket.
     fn routes(&self, services: &Services, features: Arc<Features>) -> Router {
         let listed = features.pins.clone();
         let status = features.status.clone();
         let informed = status.clone();
         let failures = async move |body: Bytes| parse(&body).map(|reported| informed.update_failures(reported));
+
+        // The epoch changes with each start and each prune, which tells the snapshotter that blobs may be gone.
         let epoch = Arc::new(AtomicU64::new(rand::random::<u32>().into()));
         let asked = epoch.clone();
         let raised = epoch;
@@ -123,6 +126,7 @@ impl Control {
             raised.fetch_add(1, Ordering::Relaxed);
             pruned
         };
+
         let mut router = Router::new()
             .route("/cache", get(move |services| list(services, listed)))
             .route(
@@ -217,7 +221,9 @@ fn listed_as(name: String, stated: &HashMap<Digest, Digest>) -> String {
         .map_or(name, Digest::to_string)
 }
 
-/// Lists scoped blobs under the digests by which images and indexes name them. Copies in several scopes add up.
+/// Renames the blobs of a cache report to the digests by which images and indexes know them.
+///
+/// A blob from an untrusted origin is cached under a name scoped to that origin. The disk usage of such copies adds up.
 fn by_digests(mut cache: Cache, services: &Services) -> Cache {
     let stated = stated(services);
     for (name, digest) in &stated {
@@ -232,6 +238,7 @@ fn by_digests(mut cache: Cache, services: &Services) -> Cache {
         }
         cache.blobs.insert(digest.to_string(), copy);
     }
+
     for blobs in cache
         .items
         .iter_mut()
@@ -258,12 +265,15 @@ fn with_copies(mut digests: HashSet<Digest>, stated: &HashMap<Digest, Digest>) -
     digests
 }
 
+/// Evicts the named blobs, or prunes the whole cache, and reports the freed bytes and the blobs that had to stay.
 async fn prune(State(services): State<Services>, body: Bytes) -> Reply {
     let Prune { blobs, to } = parse(&body)?;
     let blobs = digests(blobs)?;
     json_from_blocking(move || {
+        // The operator names blobs by digest, but copies from untrusted origins are cached under other names.
         let stated = stated(&services);
         let blobs = blobs.map(|blobs| with_copies(blobs, &stated));
+        // A prune of the whole cache also frees unused download spools and cached metadata.
         services.upstreams.close_idle(blobs.is_none());
         let documents = if blobs.is_none() {
             services.documents.disk().prune(to)

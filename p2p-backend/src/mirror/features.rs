@@ -72,7 +72,7 @@ pub(super) struct Features {
 }
 
 impl Features {
-    /// `listen` is the bound address for requests.
+    /// Builds the components that answer callers, peers and the operator. `listen` is the bound address for requests.
     pub(super) async fn open(
         services: &Services,
         settings: &Settings,
@@ -94,6 +94,8 @@ impl Features {
         let preheater = Preheater::new(services, &collections, &proxy, &catalog, &worker);
         let indexes = Indexes::new(services, &collections, &proxy);
         let status = Status::new(services, &proxy, registries);
+
+        // The cache name of a blob depends on the configuration, which may have changed since it was pinned.
         pins.scope_records().await;
         Arc::new(Self {
             hosts,
@@ -136,13 +138,16 @@ impl Features {
         tasks.spawn_service(self.replicas.clone().follow_removals());
     }
 
+    /// Performs one maintenance duty at its interval, for every record of the ledger. Never returns.
     async fn repeat(self: Arc<Self>, duty: Duty, tasks: Tasks) {
+        // A record that keeps failing is logged only once.
         let mut failing = HashSet::new();
         loop {
             idle(tokio::time::sleep(duty.interval())).await;
             for record in self.collections.ledger.records() {
                 let done = match duty {
                     Duty::Expire => self.pins.expire(&record).await,
+                    // An image that was made from a peer's checksums has yet to be verified on this node.
                     Duty::Repair if record.awaits_proof() => Box::pin(self.models.follow_claim(&record.url)).await,
                     Duty::Repair => Box::pin(self.replicas.repair(&record)).await,
                     Duty::Refill => Box::pin(self.pins.refill(&record)).await,

@@ -103,6 +103,8 @@ impl Front {
         if !is_proxied && !is_tunnel && Handoffs::serves(request.uri()) {
             return Box::pin(self.handoffs.answer(request)).await;
         }
+
+        // Some requests of containerd are meant for the next host in its `hosts.toml`.
         if listener == Listener::Node
             && !is_proxied
             && let Some(answer) = self.proxy.turn_away(&mut request)
@@ -110,8 +112,10 @@ impl Front {
             return answer;
         }
 
+        // A token of the mirror's own token service only wraps the caller's login, which is unwrapped here.
         let has_login = own_realm::take_login(request.headers_mut());
         if is_proxied && !is_tunnel {
+            // A client with `http_proxy` also sends its token requests here, if the registry's own host issues them.
             if listener == Listener::Node {
                 let finding = Box::pin(self.proxy.realms.find(request.method(), request.uri()));
                 if let Some(realm) = finding.await {
@@ -124,6 +128,8 @@ impl Front {
                 Err(why) => return self.refuse(StatusCode::FORBIDDEN, &why),
             }
         }
+
+        // Pods may use the sources, but not the registries.
         if listener == Listener::Pods || Sources::serves(request.uri()) {
             return self.sources.answer(request, listener, None).await;
         }
@@ -141,10 +147,13 @@ impl Front {
         if self.models.serves(&request) {
             return Box::pin(self.models.clone().answer(request)).await;
         }
+
+        // podman, CRI-O and skopeo name the registry in the path.
         if let Some(prefixed) = Prefixed::of(&self.proxy.parser, &request) {
             return Box::pin(prefixed.answer(request, self.proxy.clone(), &self.logins)).await;
         }
 
+        // With a hub, a client's login may be a hub token, which must not go to a registry's token service.
         let has_realm = self.catalog.hubs().next().is_some() && !is_proxied && !is_tunnel;
         self.answer_as_registry(request, has_login, has_realm).await
     }
@@ -164,12 +173,15 @@ impl Front {
         {
             return Some(self.ask_for_password());
         }
+
+        // A mirror marks the links and redirects that it follows, so that a source cannot pose as a caller on the node.
         if listener == Listener::Node && !is_proxied && request.headers().contains_key(FOLLOWED) {
             return Some(self.refuse(
                 StatusCode::FORBIDDEN,
                 "a source has linked or redirected to a mirror's `listen`; use its `pod_listen`",
             ));
         }
+
         // A startup profile is all that a caller can store without a token.
         if request.method() == Method::PUT && !is_local && request.uri().path().contains("/profiles/") {
             return Some(self.refuse(
@@ -220,11 +232,14 @@ impl Front {
         self.metrics.requests.get_or_create(&labels).inc();
     }
 
+    /// Rewrites the URL of an HTTP proxy request by the first matching rule, and finds the registry or file server that
+    /// it names. Fails with the text of the refusal if none is configured.
     fn apply_rules(&self, request: &Request, listener: Listener) -> Result<Destination, String> {
         let asked = Url::parse(&request.uri().to_string()).map_err(|error| format!("the URL is malformed: {error}"))?;
         let rule = self.rules.iter().find(|rule| rule.matches(&asked));
         let url = rule.map_or_else(|| Some(asked.clone()), |rule| rule.rewrite(&asked));
         let url = url.ok_or("the `redirect` of the matching rule gives no URL; correct it")?;
+
         let is_for_registry = |uri: &Uri| self.proxy.parser.read(request.method(), uri, request.headers()).is_ok();
         if let Some(uri) = url
             .as_str()
@@ -234,6 +249,8 @@ impl Front {
         {
             return Ok(Destination::Uri(uri));
         }
+
+        // Dragonfly's header sends a download through the cluster although no rule matches.
         let is_forced = request
             .headers()
             .get(USE_P2P)
@@ -247,6 +264,7 @@ impl Front {
                 is_shared: rule.map_or(is_forced, |rule| !rule.direct),
             }));
         }
+
         // A client with a proxy may name the mirror's own routes, and those of registries have their own refusals.
         if Sources::serves(request.uri()) || request.uri().path().starts_with("/v2") {
             return Ok(Destination::Uri(request.uri().clone()));

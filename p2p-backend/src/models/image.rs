@@ -68,16 +68,22 @@ pub(crate) struct Image {
 }
 
 impl Image {
-    /// `sums` are those of the files in the order of [`Listing::distinct`].
+    /// Builds an OCI image whose only layer is the bootstrap of a listing. `sums` are the checksums of the files'
+    /// pieces, in the order of [`Listing::distinct`].
     pub(super) fn new(listing: &Listing, sums: &[u8]) -> Result<Self, Error> {
         let (bootstrap, version) = bootstrap(listing, sums)?;
         let layer = Part::new(LAYER, archive(&bootstrap));
+
+        // The JSON is spelled out, because users pin the digest and its bytes must be the same in every release.
         let labels = format!(
             r#""annotations":{{"{BOOTSTRAP}":"true","containerd.io/snapshot/nydus-fs-version":"{}"}},"#,
             version.number()
         );
+
         let mut others = Vec::new();
         let mut entries = Vec::new();
+
+        // containerd refuses an image of another architecture, so each gets a manifest for the same layer.
         for architecture in ARCHITECTURES {
             let platform = format!(r#""architecture":"{architecture}","os":"linux""#);
             let config = Part::new(
@@ -95,6 +101,8 @@ impl Image {
             entries.push(manifest.descriptor("", &format!(r#""platform":{{{platform}}},"#)));
             others.extend([manifest, config]);
         }
+
+        // The digest must not depend on how a selection of files was named.
         let revision = json!({"org.opencontainers.image.revision": choice::without_choice(listing.address.revision())});
         let index = format!(
             r#"{{"annotations":{revision},"manifests":[{}],"mediaType":"{INDEX}","schemaVersion":2}}"#,
@@ -124,6 +132,7 @@ pub(super) fn by_file<'a>(listing: &'a Listing, mut sums: &'a [u8]) -> Option<Ve
         .collect()
 }
 
+/// Writes the RAFS metadata of a listing. Each distinct file is one uncompressed blob, with its pieces as chunks.
 fn bootstrap(listing: &Listing, sums: &[u8]) -> Result<(Vec<u8>, Version), Error> {
     let mut blobs = Vec::new();
     let mut tables = Vec::new();
@@ -169,6 +178,7 @@ fn bootstrap(listing: &Listing, sums: &[u8]) -> Result<(Vec<u8>, Version), Error
                 )
             });
         }
+        // A path that ends with a slash is an empty directory.
         if !name.is_empty() {
             let chunk = |index| ChunkRef {
                 blob: numbers[&file.object],
@@ -190,6 +200,7 @@ fn bootstrap(listing: &Listing, sums: &[u8]) -> Result<(Vec<u8>, Version), Error
         }
     }
 
+    // RAFS v6 can address fewer blobs than v5.
     let version = if blobs.len() > MAX_V6_BLOBS {
         Version::V5
     } else {

@@ -105,10 +105,11 @@ impl ModelRegistry {
         }
     }
 
+    /// Answers a request for one of this mirror's own images, with errors in the registry protocol's format.
     pub(crate) async fn answer(self: Arc<Self>, request: Request) -> Response {
         let (request, _) = request.into_parts();
         let answer = self.respond(&request).await.unwrap_or_else(|error| {
-            // A client shows no body of an answer to HEAD.
+            // Clients resolve a manifest with HEAD, whose answer has no body, so only the log can show the cause.
             if request.uri.path().contains("/manifests/") && !matches!(error, Error::Unauthorized(_) | Error::Busy(_)) {
                 tracing::warn!(path = request.uri.path(), %error, "could not make an image");
             }
@@ -127,6 +128,7 @@ impl ModelRegistry {
             let body = Json(json!({"errors": [{"code": code, "message": format!("nydus-p2p: {error}")}]}));
             (error.status(), header.map(|header| [header]), body).into_response()
         });
+
         self.metrics
             .requests
             .get_or_create(&ResponseLabels {
@@ -137,6 +139,7 @@ impl ModelRegistry {
         answer
     }
 
+    /// Routes a registry request to the manifest or blob of an image that this mirror builds.
     async fn respond(self: &Arc<Self>, request: &Parts) -> Result<Response, Error> {
         if !matches!(request.method, Method::GET | Method::HEAD) {
             return Ok(StatusCode::METHOD_NOT_ALLOWED.into_response());
@@ -144,6 +147,7 @@ impl ModelRegistry {
         let missing = || Error::Missing(format!("{} is not served; {NAMES}", request.uri.path()));
         let [repository, verb, reference] = match request.uri.path() {
             "/v2" | "/v2/" => return Ok(ping()),
+            // The snapshotter asks here which layers were made from a peer's false checksums.
             REFUTED => {
                 return Ok(Json(
                     self.ledger
@@ -158,6 +162,8 @@ impl ModelRegistry {
         };
 
         let address = self.addresses.of_image(repository).ok_or_else(missing)??;
+
+        // Images are for pods, so a pull may use only the shared accounts that pods may use.
         let caller = Caller::new(&request.headers, Listener::Pods);
         let digest = reference
             .strip_prefix("sha256:")
@@ -167,6 +173,7 @@ impl ModelRegistry {
                 self.part(&address.tagged(reference), None, &caller, request).await
             }
             ("manifests", Some(digest)) => {
+                // The image is built from a revision, which a request by digest does not name.
                 let address = self.revisions.with_digest(address, &digest).await;
                 self.part(&address, Some(&digest), &caller, request).await
             }
@@ -175,7 +182,7 @@ impl ModelRegistry {
         }
     }
 
-    /// Answers with the part `wanted` of an image, or else with its index.
+    /// Answers with the manifest, configuration or layer of an image that has the digest `wanted`, or else its index.
     async fn part(
         self: &Arc<Self>,
         address: &Address,
@@ -189,6 +196,8 @@ impl ModelRegistry {
                 .image(&self.lister.list(address, caller).await?, caller, wanted, &progress)
                 .await
         };
+
+        // containerd gives up on headers after 30 s, but asks again after 429. The files are still read meanwhile.
         let (image, _) = tokio::time::timeout(PATIENCE, image).await.map_err(|_| {
             let (done, total) = progress.get();
             Error::Busy(format!(
@@ -204,6 +213,8 @@ impl ModelRegistry {
         Ok(part_response(part, request))
     }
 
+    /// Serves a blob of a built image: a file, the bootstrap layer or a configuration. The request names no revision,
+    /// so one that has the blob must be found.
     async fn blob(
         self: &Arc<Self>,
         address: &Address,
@@ -212,17 +223,23 @@ impl ModelRegistry {
         request: &Parts,
     ) -> Result<Response, Error> {
         let repository = address.image_repository();
+
+        // A recent listing in memory saves asking the origin.
         if let Some(listing) = self
             .lister
             .listed(|listing| listing.find(object).is_some() && listing.address.image_repository() == repository)
         {
             return self.file(&listing, object, caller, request).await;
         }
+
+        // Each line records an image of this repository: its revision, a tab, and the digests of its parts.
         let lines = self.revisions.lines(address, Some(&object.0)).await;
         if let Some(revision) = revision_of(&lines, &object.0) {
             return self.part(&address.at(revision), Some(&object.0), caller, request).await;
         }
-        // The mirror has restarted under a mount, whose branch may have moved since.
+
+        // The mirror has restarted under a mount, whose branch may have moved since. So all recorded revisions are
+        // tried, after an explicit revision but before the default one.
         let mut revisions: Vec<&str> = lines.iter().filter_map(|line| Some(line.split_once('\t')?.0)).collect();
         revisions.insert(
             if address.is_default() { revisions.len() } else { 0 },
@@ -239,6 +256,7 @@ impl ModelRegistry {
                     return self.file(&listing, object, caller, request).await;
                 }
                 Err(error @ Error::Unauthorized(_)) => return Err(error),
+                // A revision may be gone. Only for an upload does the error say more, such as that it has expired.
                 Err(Error::Missing(_) | Error::Invalid(_)) if !matches!(address, Address::Put { .. }) => {}
                 Err(error) => failure = error,
                 Ok(_) => {}
@@ -247,6 +265,7 @@ impl ModelRegistry {
         Err(failure)
     }
 
+    /// Authorizes the caller for a file of a listing, and serves it as a data blob.
     async fn file(
         self: &Arc<Self>,
         listing: &Listing,
@@ -262,8 +281,11 @@ impl ModelRegistry {
                 .map_err(|error| error.about(&listing.address))?;
         }
         let context = self.reader.admit(file, caller).await?;
+
+        // A pending verification of private files needs this reader's credential.
         self.models.note_reader(listing, caller);
 
+        // nydusd is about to evict its copy, and asks whether the origin still has the file.
         let confirms = request.method == Method::HEAD && headers.contains_key(CONFIRM);
         if confirms && let Origin::Source { name, locator } = Origin::parse(&file.origin) {
             // The replicas of a put never evict it.
@@ -278,7 +300,7 @@ impl ModelRegistry {
         }
 
         let context = FetchContext {
-            // A replica would drop its piece, and has no origin to read it from.
+            // An upload cannot bypass peers: a replica would drop its piece, and has no origin to read it from.
             no_peer: headers.contains_key(NO_PEER) && object.check() != Check::Put,
             verifies: headers.contains_key(VERIFIES),
             whole: request.method == Method::GET

@@ -94,6 +94,7 @@ impl Seeder {
         lock(&self.requests).remove(&request);
     }
 
+    /// Makes sure that some node of the cluster holds `ranges` of a blob, for an outage of its registry.
     async fn fetch(&self, ranges: &[Range<u64>], context: &FetchContext, size: u64) -> Result<(), String> {
         let Worker { driver, store, .. } = &*self.worker;
         let digest = context.stated();
@@ -104,6 +105,7 @@ impl Seeder {
             {
                 continue;
             }
+            // Readers that wait for pieces go first, for a limited time.
             if driver.has_demand() {
                 let _late = tokio::time::timeout(MAX_YIELD, self.worker.watch_demand(true)).await;
             }
@@ -114,6 +116,7 @@ impl Seeder {
                 origin: context.access.origin.to_string(),
                 pieces: Some(pieces),
             };
+            // The group's home node knows its holders, so it is asked first. It may fail, as for lack of a token.
             match self.order(group, &part).await {
                 Ok(()) => continue,
                 Err(why) => tracing::debug!(%digest, group, why, "seeding a group here"),

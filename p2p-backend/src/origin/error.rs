@@ -115,6 +115,7 @@ impl UpstreamError {
                 by,
                 reason: error.to_string(),
             },
+            // Only a registry with an entry of its own may have an address that is not public.
             RegistryError::Http(error) if error.is_not_public() => Self::Unlisted { by },
             RegistryError::Http(source) => Self::Unreachable { by, source },
             RegistryError::Token { .. } if error.status() == Some(StatusCode::TOO_MANY_REQUESTS) => Self::Busy {

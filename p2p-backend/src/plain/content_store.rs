@@ -42,7 +42,8 @@ impl ContentStore {
         self.tasks.blocking(move || own.adopt_now(&blob)).await
     }
 
-    /// Blocks.
+    /// Lets this cache serve a blob from containerd's content store, in place of its own copy. Returns true if the
+    /// request must be repeated with the checksums of the pieces. Blocks.
     fn adopt_now(&self, blob: &StoredBlob) -> io::Result<bool> {
         let digest = blob
             .digest
@@ -51,10 +52,15 @@ impl ContentStore {
             .filter(|digest| Object(*digest).check() == Check::Sha256);
         let digest = digest.ok_or_else(|| io::Error::other("give a sha256 of 64 hex digits"))?;
         self.offload_copies(blob, &digest)?;
+
+        // A blob that the operator has deleted must not come back, and a pinned one keeps its own copy. A sleeping blob
+        // is small and already cached.
         let is_wanted = !self.driver.eraser().is_forgotten(&digest) && !self.store.retained().contains_key(&digest);
         if !is_wanted || blob.size == 0 || self.store.is_asleep(&digest) || !self.store.is_locked() {
             return Ok(false);
         }
+
+        // A verified copy supplies the checksums, so containerd's need not be read.
         let cached = self
             .store
             .held(&digest)
@@ -67,12 +73,15 @@ impl ContentStore {
                 pin.adopt(blob.daemon, &sums).map(|()| false)
             };
         }
+
         let Some(sums) = &blob.sums else { return Ok(true) };
         let last = self.read_whole(blob, digest, sums)?;
         let pin = self
             .store
             .pin(digest, blob.size)
             .ok_or_else(|| io::Error::other("it is being read with another size"))?;
+
+        // A blob of one piece is copied, because its file is all that records it.
         if pin.is_small() {
             self.driver.insert(&pin, 0, &last)?;
         } else {

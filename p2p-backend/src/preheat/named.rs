@@ -50,6 +50,7 @@ pub(super) async fn retain(
     own: Option<&Member>,
     others: &mut Vec<Member>,
 ) -> Result<bool, Error> {
+    // Gossip carries no host names, so each member is asked for its own.
     let ask = |member: Member| async move {
         (
             host_of(peers, &member)
@@ -64,6 +65,7 @@ pub(super) async fn retain(
         .collect()
         .await;
     nodes.push((host_name(), own.map(|own| own.address.ip())));
+
     let is_unknown = |typed: &&String| !nodes.iter().any(|(host, address)| is_called(typed, host, *address));
     if let Some(unknown) = names.iter().find(is_unknown) {
         let known = Vec::from_iter(nodes.iter().take(MAX_SHOWN).map(|(host, _)| host));
@@ -72,6 +74,8 @@ pub(super) async fn retain(
             nodes.len()
         )));
     }
+
+    // `nodes` has the order of `others`, with this node last.
     let mut verdicts = nodes
         .iter()
         .map(|(host, address)| names.iter().any(|typed| is_called(typed, host, *address)));

@@ -104,19 +104,25 @@ impl Admission {
         first: Option<Range<u64>>,
     ) -> Result<(u64, Held), Failure> {
         let context = &content.context;
+
+        // Another front end has already authorized the caller.
         if let Some(size) = &content.admitted {
             return Ok((*size, Held::new()));
         }
         let cached = self.store.held(&context.digest()).map(|pin| pin.size());
         let facts = |registry, recorded| self.facts(content, registry, cached, recorded);
 
+        // A fresh grant saves asking the registry.
         let mut known = facts(Word::Unasked, None);
         if let Decision::Remembered(size) = known.decide() {
             self.count_check("remembered");
+            // A background probe learns whether the content is public, which matters in a later outage.
             self.outages.probe_content(context, size);
             return Ok((size, Held::new()));
         }
 
+        // If the registry's last check timed out, a stale grant or the cluster's record of a public image applies at
+        // once, so that not every request waits for a timeout.
         if known.earlier().is_none() && lock(&self.silent).contains_key(context.registry()) {
             known.recorded = self.records.public_size(context).await;
         }
@@ -131,6 +137,7 @@ impl Admission {
             return Ok((size, Held::new()));
         }
 
+        // A caller of the whole blob waits longer for the registry, unless it has a stale grant to fall back on.
         let waits_for_whole = context.whole && known.earlier().is_none();
         let checked = self.check_in_time(content, first, waits_for_whole).await;
         let word = match &checked {
@@ -140,6 +147,8 @@ impl Admission {
         };
         // A refusal of another request may have ended the caller's grants meanwhile.
         known = facts(word, known.recorded);
+
+        // The registry has failed and the caller has no grant, but the image may be recorded as public.
         if known.decide() == Decision::Unknown {
             known.recorded = self.records.public_size(context).await;
         }
@@ -174,6 +183,7 @@ impl Admission {
         match (checked, decision) {
             (Ok(granted), _) => {
                 self.count_check("granted");
+                // A background probe learns whether the content is public, which matters in a later outage.
                 self.outages.probe_content(context, granted.0);
                 Ok(granted)
             }
@@ -183,6 +193,7 @@ impl Admission {
             }
             (Err(error), Decision::Earlier(size)) => {
                 if error.is_timeout() {
+                    // Further requests then use their stale grants without waiting.
                     self.note_silence(context.registry());
                 }
                 self.count_check("unknown_but_known_before");
@@ -210,16 +221,18 @@ impl Admission {
             .auth_cache(|cache, now| ends.apply(cache, &context.access, mark, now));
     }
 
-    /// Times out with the headers timeout, unless the caller wants the whole blob and has no grant to fall back on.
+    /// Checks the caller's access at the registry. The headers timeout applies unless `waits_for_whole`.
     async fn check_in_time(
         self: &Arc<Self>,
         content: &ContentRequest,
         first: Option<Range<u64>>,
         waits_for_whole: bool,
     ) -> <Check as Future>::Output {
+        // A caller that can ask the registry itself fails at once if the mirror's last connection has timed out.
         if content.has_own_way {
             self.reachability.check(content.context.registry())?;
         }
+
         let begun = Instant::now();
         let limit = self.headers_within;
         let check = self.check(content, first.clone());
@@ -230,6 +243,7 @@ impl Admission {
             };
             return tokio::time::timeout(limit, check).await.map_err(silent)?;
         }
+
         let is_early = || begun.elapsed() < self.upstreams.whole_blob() / 2;
         match check.await {
             // The shared check belonged to a caller with a shorter timeout.
@@ -261,16 +275,20 @@ impl Admission {
         true
     }
 
-    /// Callers share a check, so that only the first fetches pieces before the registry has answered.
+    /// Starts or joins the check of a caller's access at the registry. Callers share it, so that only the first fetches
+    /// pieces before the registry has answered.
     fn check(self: &Arc<Self>, content: &ContentRequest, first: Option<Range<u64>>) -> Shared<Check> {
         let this = self.clone();
         let context = content.context.clone();
         let mark = content.mark;
         let mut checks = lock(&self.checks);
+
+        // Two mirrors that ask each other must not share a check, and a demand must not wait for that of a prefetch.
         let key = (context.key, context.hops.clone(), context.no_peer, context.urgency);
         if let Some(check) = checks.get(&key).and_then(WeakShared::upgrade) {
             return check;
         }
+
         let own_key = key.clone();
         let check = async move {
             let answer = this.driver.authorizer().authorize(&context, first).await;
@@ -282,6 +300,7 @@ impl Admission {
                 lock(&this.silent).remove(context.registry());
             }
             match (&answer, mark) {
+                // The mark identifies the credential, so its grant still serves when an outage prevents new tokens.
                 (Ok(_), Some(mark)) => {
                     this.driver
                         .auth_cache(|cache, now| cache.extend_to_mark(&context.access, mark, now));
@@ -292,6 +311,8 @@ impl Admission {
             lock(&this.checks).remove(&own_key);
             answer
         };
+
+        // The table holds weak references, so that a check ends when its last caller leaves.
         let check = check.boxed().shared();
         checks.retain(|_, other| other.upgrade().is_some());
         checks.extend(check.downgrade().map(|weak| (key, weak)));

@@ -119,16 +119,21 @@ impl Blobs {
         self.blob(&content, &request.headers, permit).await
     }
 
+    /// Authorizes and answers GET or HEAD for a blob, with ranges, preconditions and nydusd's extensions of HEAD.
     pub(super) async fn blob(
         &self,
         content: &ContentRequest,
         headers: &HeaderMap,
         permit: OwnedSemaphorePermit,
     ) -> Result<Response, Failure> {
+        // The caller is about to evict its copy, and asks whether the upstream still has the blob.
         if content.head && headers.contains_key(CONFIRM) {
             return self.confirm(content).await;
         }
+
         let begun = Instant::now();
+
+        // A request that only lists the cached ranges is no reason to load the blob from disk.
         let lists = content.head && headers.contains_key(CACHED);
         if !lists {
             self.driver.wake(content.context.digest()).await;
@@ -138,7 +143,11 @@ impl Blobs {
         let etag = etag(&content.context.stated());
         // If a precondition fails, the answer is replaced, and needs only its headers.
         let holds = Precondition::of(headers, Some(&etag)) == Precondition::Holds;
+
+        // HEAD with `AWAITED` fetches its range too, which raises the priority of a prefetch of the same bytes.
         let fetches = holds && (!content.head || headers.contains_key(AWAITED));
+
+        // A range that is already certain can be fetched while the access is checked.
         let first = if fetches && !headers.contains_key(IF_RANGE) {
             begins(asked)
         } else {
@@ -148,6 +157,8 @@ impl Blobs {
 
         let mut answer = self.describe_blob(content, &etag, lists);
         let response_headers = answer.headers_mut();
+
+        // `SEED` asks that some node of the cluster hold these ranges. The caller asks again while that is pending.
         if content.head
             && let Some(seed) = headers.get(SEED)
             && let Some(ranges) = seed.to_str().ok().and_then(parse_ranges)
@@ -157,6 +168,7 @@ impl Blobs {
         {
             response_headers.insert(SEED, HeaderValue::from_static(SEED_PENDING));
         }
+
         if content.head || !holds {
             if fetches && let Wanted::Part(range) = Wanted::of(asked, size) {
                 self.fetch(content, size, range, held, begun).await?;
@@ -246,6 +258,7 @@ impl Blobs {
         fetched.unwrap_or(Ok(())).map_err(Failure::Upstream)
     }
 
+    /// Streams a range of a blob to an authorized caller. `held` has the pieces that are already in flight for it.
     async fn body(
         &self,
         content: &ContentRequest,
@@ -259,6 +272,8 @@ impl Blobs {
             return Err(Failure::Size);
         };
         let context = content.context.clone();
+
+        // Pieces that this nydusd caches too can later be read from it, which frees their space here.
         if let Some(daemon) = content.daemon {
             pin.note_daemon(daemon);
         }
@@ -268,6 +283,8 @@ impl Blobs {
         }
 
         let prefetches = content.prefetches && range.end - range.start < size;
+
+        // Only a whole blob can be compared with its digest, and a caller that verifies the data needs no check.
         let is_verified = range == (0..size) && !context.verifies;
         let verification = if is_verified {
             Verification::of_whole(&pin)
@@ -279,6 +296,7 @@ impl Blobs {
             reader.prefetch_rest();
         }
 
+        // The headers wait for the first bytes, because until then an error can still become a status.
         let limit = if content.context.whole {
             self.upstreams.whole_blob()
         } else {

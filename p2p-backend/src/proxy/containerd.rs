@@ -46,7 +46,10 @@ impl Containerd {
         })
     }
 
-    /// Returns what takes the place of a failure's usual answer, if anything does.
+    /// Returns the answer that containerd gets in place of a failure's usual one, if any.
+    ///
+    /// containerd tries its next host after any failure but reports only one, so a 502 of the mirror would hide what
+    /// the registry says. `has_record` says whether a digest of the tag is known for an outage.
     pub(super) fn step_aside(
         self,
         request: &Parts,
@@ -65,6 +68,7 @@ impl Containerd {
                 let has_tried = request.headers.contains_key(AUTHORIZATION);
                 let gives_tokens = challenges.iter().any(|challenge| is_bearer(Some(challenge)));
                 let is_denial = matches!(*status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
+                // containerd may succeed at the registry with an account that the mirror is not given.
                 let account_may_help = way.has_unlent_account && is_denial && (has_tried || !gives_tokens);
                 if !(resolves && account_may_help) {
                     return Some(relay(request, failure, *status));
@@ -76,17 +80,20 @@ impl Containerd {
             Some(UpstreamError::Broken { status, .. }) if !resolves => return Some(relay(request, failure, *status)),
             // The next host gets the same status, and containerd retries there.
             Some(UpstreamError::Busy { .. } | UpstreamError::Broken { .. } | UpstreamError::Silent { .. }) => {}
-            // containerd would wait once more, which only a tag's record is worth, unless `dial_timeout` keeps that
-            // short.
+            // After a redirect containerd would wait once more. Only a known digest of the tag is worth that, unless
+            // `dial_timeout` keeps the wait short.
             Some(error) if error.is_timeout() && !has_record && (self.is_version_1 || !resolves) => {}
             // The further ranges of a parallel download would come back here.
             _ if self.came_back || request.headers.contains_key(RANGE) => {}
             _ => {
+                // containerd is sent to the registry, so that it reports the failure in its own words.
                 if let Some(redirect) = detour(&request.uri, way) {
                     return Some(redirect);
                 }
             }
         }
+
+        // These answers rank lowest in containerd's report: a 404 in version 1, and else a failed request.
         if resolves && self.is_version_1 {
             return Some(StatusCode::NOT_FOUND.into_response());
         }

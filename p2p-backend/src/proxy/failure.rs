@@ -165,6 +165,8 @@ impl Failure {
             Self::Precondition => ours = false,
             Self::Request(_) | Self::Unchecked(_) | Self::Size | Self::Overloaded => {}
         }
+
+        // On this header, callers fall back to the registry.
         if ours {
             headers.insert("x-dragonfly-error-type", HeaderValue::from_static("proxy"));
         }

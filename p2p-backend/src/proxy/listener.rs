@@ -55,6 +55,7 @@ impl StallGuard {
             self.blocked = None;
             return wrote;
         }
+
         let blocked = self.blocked.get_or_insert_with(|| {
             self.check.as_mut().reset(Instant::now() + self.stall / CHECKS);
             Blocked {
@@ -62,6 +63,8 @@ impl StallGuard {
                 since: Instant::now(),
             }
         });
+
+        // A socket becomes writable only in large steps, so the kernel's count of unread bytes tells slow from stalled.
         loop {
             ready!(self.check.as_mut().poll(context));
             let unread = unread(self.stream.local_addr()?, self.stream.peer_addr()?)

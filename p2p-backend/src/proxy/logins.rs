@@ -40,6 +40,8 @@ impl Login {
             Access::Pull,
         );
         call.headers.insert(ACCEPT, ANY_MANIFEST.clone());
+
+        // public.ecr.aws answers HEAD for a blob with 401 although the token is good.
         call.is_tentative = path.rsplit('/').nth(1) == Some("blobs");
         if is_new {
             match client.call(&call).await {
@@ -85,8 +87,8 @@ impl Logins {
         })
     }
 
-    /// Returns the header with which a caller with the header `theirs` reads a repository. `path` is something that it
-    /// is about to read there.
+    /// Exchanges a caller's `Authorization`, `theirs`, for the one that the registry accepts for a repository. `path`
+    /// is something that the caller is about to read there.
     pub(crate) async fn log_in(
         &self,
         registry: &str,
@@ -99,8 +101,11 @@ impl Logins {
             .links()
             .registry_client(registry)
             .ok_or_else(|| LoginError(StatusCode::BAD_REQUEST, format!("{registry} is not configured")))?;
+
+        // A client has one login for this mirror, and a hub's token must not reach a registry.
         let theirs = self.upstreams.meant_for(registry, theirs);
         let account = match theirs.map(|value| value.to_str().unwrap_or_default().strip_prefix("Basic ")) {
+            // Without a shared account (`lend`), a caller that has no credential gets an anonymous token.
             None if !lends => "",
             Some(Some(account)) => account,
             // The caller has a token, or reads with the lent account.
@@ -111,6 +116,7 @@ impl Logins {
         let credential = nydus_registry::Credential::from_auth(account)
             .map_err(|error| LoginError(StatusCode::BAD_REQUEST, error.to_string()))?;
 
+        // A registry may have several hosts, and the login is for the one that challenges this request.
         let head = upstream::Call {
             method: Method::HEAD,
             registry,
@@ -121,7 +127,7 @@ impl Logins {
         };
         let own = match Box::pin(self.upstreams.challenger(&head)).await {
             Ok(Some(challenger)) => challenger,
-            // The read that follows meets the same failure, and reports it.
+            // Either no login is needed, or the read that follows meets the same failure and reports it.
             Ok(None) | Err(_) => return Ok(known.and_then(|known| known.last)),
         };
 
@@ -135,9 +141,10 @@ impl Logins {
 
         match Box::pin(attempt).await {
             Ok(login) => Ok(self.remember(key, login)),
+            // During an outage the caller's cached grants are found by its last token.
             Err(error) if error.is_transient() => Ok(known.and_then(|known| known.last)),
             Err(error) => {
-                // Its last token would go on opening the cache in an outage.
+                // A refused login is dropped, because its last token would go on opening the cache in an outage.
                 if Ends::of_login(&error).is_repository() {
                     lock(&self.logins).remove(&key);
                 }
@@ -202,9 +209,12 @@ impl Logins {
                 Err(error) => tracing::debug!(%error, registry, repo, "could not get a token for a caller"),
             }
         }
+
         let answer = proxy.clone().answer(request).await;
         if let Some((registry, repo, theirs, has_token)) = logged_in {
+            // This drops the login only after a 401: the registry may have begun to ask for a token.
             self.log_out(registry, repo, theirs, answer.status());
+            // The status page names only public images, and a read with a token does not show whether this is one.
             if let Some(Ok(digest)) = answer
                 .headers()
                 .get(CONTENT_DIGEST)

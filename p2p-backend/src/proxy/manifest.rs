@@ -144,6 +144,7 @@ impl Manifests {
             .then_some(kept)
     }
 
+    /// Serves a manifest by its digest: from memory if the caller is authorized, and else from the upstreams.
     pub(super) async fn manifest(
         self: &Arc<Self>,
         content: &ContentRequest,
@@ -158,12 +159,15 @@ impl Manifests {
             self.reachability.note(call.registry, Some(error));
             self.admission.note_refusal(&content.context, content.mark, error);
         };
+
+        // A caller that can ask the registry itself does not wait for one whose last connection has timed out.
         let reachable = if content.has_own_way {
             self.reachability.check(call.registry)
         } else {
             Ok(())
         };
 
+        // With `no_peer` the caller demands bytes that come directly from the registry.
         let mut kept = lock(&self.cache)
             .get(&content.context.digest())
             .filter(|_| !content.context.no_peer);
@@ -196,6 +200,8 @@ impl Manifests {
             .await
             .inspect_err(note)?;
         self.reachability.note(call.registry, None);
+
+        // The answer authorizes this caller. A background probe learns whether any caller may have it in an outage.
         let size = manifest.body.len() as u64;
         self.driver
             .auth_cache(|cache, now| cache.grant(&content.context.access, Some(size), now));
@@ -203,6 +209,8 @@ impl Manifests {
         Ok(manifest_response(&manifest, content.head, &answer))
     }
 
+    /// Resolves a tag at the registry, or during an outage by its last known digest. `caller` identifies the token, and
+    /// `mark` the credential behind it.
     pub(super) async fn tag(
         self: &Arc<Self>,
         parsed: &ParsedRequest,
@@ -223,6 +231,9 @@ impl Manifests {
         };
         let request = TagRequest::new(call, parsed.head, caller);
         let begun = Instant::now();
+
+        // containerd need not wait for a known connection failure again. `came_back` means that its own attempt at the
+        // registry has just failed too.
         let known = match parsed.containerd {
             Some(containerd) if containerd.came_back => self.reachability.last_error(registry),
             Some(_) => self.reachability.check(registry).err(),
@@ -239,7 +250,8 @@ impl Manifests {
         }
     }
 
-    /// Waits nearly as long as containerd would, if the tag has a record: a slow registry is not down.
+    /// Resolves a tag for containerd. If a stale digest would be served after a timeout, it waits nearly as long as
+    /// containerd would: a slow registry is not down.
     async fn ask_patiently(
         self: &Arc<Self>,
         parsed: &ParsedRequest,
@@ -259,13 +271,16 @@ impl Manifests {
         if let Ok(outcome) = tokio::time::timeout(self.first_byte, &mut first).await {
             return outcome;
         }
+
+        // With no digest to fall back on, the usual timeout applies.
         if !self.has_record(parsed).await {
             return Err(UpstreamError::Silent {
                 by: request.call.registry.to_owned(),
                 limit: self.first_byte,
             });
         }
-        // Only the first request may be stuck.
+
+        // A second request runs beside the first, in case only that one is stuck.
         let second = waiting(patience);
         tokio::select! {
             outcome = first => outcome,
@@ -281,6 +296,7 @@ impl Manifests {
         self.reachability.note(request.call.registry, outcome.as_ref().err());
         match &outcome {
             Ok(answer) => {
+                // A background probe learns whether the tag is public, for a later outage, unless that is known.
                 if let Some(digest) = digest_of(answer.headers())
                     && !(self.outages.is_fresh(&anonymous.access)
                         && self.outages.is_fresh(&self.access_to(&anonymous, digest)))
@@ -299,6 +315,7 @@ impl Manifests {
                     };
                     lock(&self.tags).note(gone_key(&request.key), gone);
                 }
+                // The kind of refusal decides which of the caller's cached grants are revoked.
                 let ends = Ends::of(error, request.call.authorization);
                 self.driver
                     .auth_cache(|cache, now| ends.apply(cache, &request.access, mark, now));
@@ -325,6 +342,7 @@ impl Manifests {
         let registry = request.call.registry;
         let way = self.upstreams.links().way(registry);
         let is_outage = |error: &UpstreamError| {
+            // containerd first tries the registry itself, in case only the mirror lacks a route to it.
             let awaits_detour = stale::awaits_detour(error, parsed.containerd, &way);
             stale::is_shared_outage(error, parsed.containerd, &way) && !awaits_detour
         };
@@ -365,6 +383,8 @@ impl Manifests {
         let Some((digest, answer)) = self.last_known(parsed, request, &error).await else {
             return Err(error);
         };
+
+        // The snapshotter or the installer objects if containerd has a newer digest, or can reach the registry.
         if let (Some(_), Target::Tag { repo, tag }) = (parsed.containerd, &parsed.target) {
             let question = Question {
                 registry: registry.to_owned(),
@@ -420,7 +440,8 @@ impl Manifests {
         }
     }
 
-    /// Checks whether an anonymous token may resolve a tag that a caller with a token has requested.
+    /// Checks in the background whether an anonymous token may resolve a tag that a caller with a token has requested.
+    /// If so, any caller gets the tag during an outage.
     fn probe_tag(self: &Arc<Self>, request: &TagRequest<'_>) {
         if !is_bearer(request.call.authorization) {
             return;
@@ -489,6 +510,7 @@ impl Manifests {
         answer: &HeaderMap,
         asked: Instant,
     ) -> Result<(), UpstreamError> {
+        // Only a mirror's stale answer has an age. It is backdated, so that it cannot replace a newer answer.
         let age = age_of(answer);
         let asked = asked.checked_sub(age.unwrap_or_default());
         let resolution = asked.map(|asked| Resolution {
@@ -503,6 +525,7 @@ impl Manifests {
                 reason,
             });
         }
+
         self.driver.auth_cache(|cache, now| {
             cache.grant(&request.access, None, now);
             if let Some(Descriptor { digest, size, .. }) = descriptor {
@@ -552,7 +575,7 @@ impl Manifests {
         Some(manifest_response(&manifest, parsed.head, &stale_headers(age)))
     }
 
-    /// Returns the recorded manifest that a request is for, and the record's age.
+    /// Returns the requested manifest from the cluster's records of public images, and the record's age.
     async fn public_manifest(&self, parsed: &ParsedRequest) -> Option<(Manifest, Duration)> {
         let (repo, reference) = match &parsed.target {
             Target::Tag { repo, tag } => (repo, tag.clone()),
@@ -567,6 +590,7 @@ impl Manifests {
         let digest = Algorithm::Sha256.digest(&record.body);
         let is_current = match &parsed.target {
             Target::Manifest { digest: wanted, .. } => *wanted == digest,
+            // This node may have seen the tag move or vanish since the record was made.
             _ => !self.knows_better([registry, repo, &reference], &digest, record.age()?),
         };
         let media_type = record.header_value(MEDIA_TYPE)?;
@@ -654,6 +678,7 @@ impl Manifests {
         self.manifest_via(Upstream::Registry, call, digest).await
     }
 
+    /// Fetches a manifest from one upstream, validates it, and caches it. Also returns the upstream's headers.
     async fn manifest_via(
         &self,
         via: Upstream,
@@ -685,6 +710,8 @@ impl Manifests {
         if stated.is_some_and(|stated| stated.starts_with("sha256:") && stated != format!("sha256:{found}")) {
             return Err(invalid("the manifest does not match the digest in its header"));
         }
+
+        // A login page or a proxy may answer with 200, and for a tag no digest would reveal that.
         let media_type = match answer.headers.get(CONTENT_TYPE) {
             Some(_) if is_page(&answer.headers) => return Err(invalid("answers with a web page")),
             _ if digest.is_none() && may_be_message(&answer.headers) && !is_manifest(&body) => {
@@ -701,6 +728,8 @@ impl Manifests {
             media_type,
             body: body.freeze(),
         };
+
+        // A manifest of an unlisted registry is cached apart, under a name that is scoped to that registry.
         let object = self
             .scopes
             .object(&format!("{}/{}", call.registry, call.repo), Object(found));

@@ -63,8 +63,10 @@ impl Naming {
         }
     }
 
-    /// Asks in the background whether a manifest, named by its digest, needs no credential. For callers whose token the
-    /// mirror has got: their repositories have challenged no request, so the probes of `outage` pass them by.
+    /// Asks in the background whether a manifest needs no credential, and if so lets the status page name its image.
+    ///
+    /// It serves callers whose token the mirror has got. Their repositories have challenged no request, so the probes
+    /// of `outage` pass them by.
     pub(crate) fn publish_if_public(self: &Arc<Self>, registry: &str, repo: &str, digest: &str) {
         let Some(parsed) = digest
             .strip_prefix("sha256:")
@@ -76,6 +78,7 @@ impl Naming {
         if !self.names.should_ask(key) {
             return;
         }
+
         let own = self.clone();
         let path = format!("/v2/{repo}/manifests/{digest}");
         let [registry, repo] = [registry, repo].map(str::to_owned);

@@ -124,7 +124,7 @@ impl Outages {
     }
 
     /// Remembers the challenge to a request for a manifest without Authorization, and repeats it in place of an
-    /// outage's error.
+    /// outage's error. containerd begins each pull with such a request, and needs the challenge to go on.
     pub(super) fn challenge_in_outage(&self, parsed: &ParsedRequest, failure: Failure) -> Failure {
         let (Some(registry), None, Target::Tag { repo, .. } | Target::Manifest { repo, .. }) =
             (&parsed.registry, &parsed.authorization, &parsed.target)
@@ -134,6 +134,7 @@ impl Outages {
         let (Failure::Upstream(error) | Failure::Unchecked(error)) = &failure else {
             return failure;
         };
+
         let origin = format!("{registry}/{repo}");
         let challenger = self.upstreams.challenger_name(registry, repo);
         let mut repositories = lock(&self.repositories);
@@ -149,6 +150,7 @@ impl Outages {
             | UpstreamError::Broken { .. }
             | UpstreamError::Unreachable { .. }
             | UpstreamError::Silent { .. } => {
+                // A challenge holds only for the host that sent it, and the registry's hosts may have changed.
                 if let Some(known) = repositories
                     .0
                     .get(&origin)
@@ -172,7 +174,7 @@ impl Outages {
         failure
     }
 
-    /// Ends what is public in a repository that has refused a caller without a credential, and offers it no token.
+    /// Stops treating a repository as public when it has refused a caller without a credential.
     pub(super) async fn note_failure(&self, parsed: &ParsedRequest, failure: &Failure) {
         let (Some(registry), None, Failure::Upstream(error)) = (&parsed.registry, &parsed.authorization, failure)
         else {
@@ -185,9 +187,13 @@ impl Outages {
         let UpstreamError::Refused { challenges, .. } = &**error else {
             return;
         };
+
         let ends = Ends::of(error, None);
+
+        // Public repositories send a Bearer challenge too, so a refusal with one proves nothing.
         if ends.is_repository() && !challenges.iter().any(|challenge| is_bearer(Some(challenge))) {
             let origin = format!("{registry}/{repo}").into();
+            // The whole repository is affected, so the object is a placeholder.
             self.end_public(
                 &Access {
                     caller: ANONYMOUS_TOKEN,
@@ -240,7 +246,8 @@ impl Outages {
         });
     }
 
-    /// Runs the probe of an access in the background, after the earlier ones of its repository.
+    /// Queues `probe`, which asks whether an anonymous token may read some content, so that any caller can get it
+    /// during an outage. The probes of a repository run one at a time, and pause after a refusal or a failure.
     pub(super) fn probe(
         self: &Arc<Self>,
         access: Access,
@@ -249,6 +256,7 @@ impl Outages {
     ) {
         let turn = {
             let mut repositories = lock(&self.repositories);
+            // Only a repository that has sent a challenge has an entry, and needs probes.
             let Some(repository) = repositories.0.get_mut(split_hash(&access.origin).0) else {
                 return;
             };
@@ -258,8 +266,10 @@ impl Outages {
             }
             probes.turn.clone()
         };
+
         let this = self.clone();
         self.tasks.spawn(async move {
+            // The flag says whether the last probed tag was public. Other content is probed only in that case.
             let mut is_open = turn.lock().await;
             let is_due = lock(&this.repositories)
                 .probes(&access)

@@ -52,9 +52,15 @@ pub(crate) struct OwnRealm {
 }
 
 impl OwnRealm {
-    /// None if the request is to get its registry's challenge. `has_login` if it has brought a token of this realm.
+    /// Builds the challenge that sends a client to the mirror's own token service, so that its login, which may be a
+    /// hub's token, does not reach a registry's.
+    ///
+    /// Returns none if the request is to get its registry's challenge. `has_login` means that it has brought a token of
+    /// this service.
     pub(crate) fn of(request: &Request, has_login: bool, guarded: Guarded) -> Option<Self> {
         let query = request.uri().query().unwrap_or_default().as_bytes();
+
+        // containerd's resolver adds `ns` when it uses the mirror as a host of `hosts.toml`.
         let is_guarded = if url::form_urlencoded::parse(query).any(|(key, _)| key == "ns") {
             guarded.mirrored_pulls
         } else {
@@ -64,6 +70,7 @@ impl OwnRealm {
         if !is_guarded || request.headers().contains_key(REGISTRY) {
             return None;
         }
+
         let text = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
         let host: Authority = request
             .uri()

@@ -70,7 +70,8 @@ impl PublicRecords {
         })
     }
 
-    /// Returns false if the registry has failed, and is to be asked again.
+    /// Records which parts of an image in containerd's store are public, so that any node can serve them during an
+    /// outage. Returns false if the registry has failed, and is to be asked again.
     pub(crate) async fn record_if_public(&self, image: &StoredImage) -> bool {
         let manifest = |text| {
             let digest = Algorithm::Sha256.digest(str::as_bytes(text));
@@ -100,6 +101,7 @@ impl PublicRecords {
             .map(|text| manifest(text))
             .chain(image.blobs.iter().filter_map(blob));
 
+        // The status page shows the image's name to everyone only once it is published below.
         let names = &self.names;
         let origin = format!("{}/{}", canonical(&image.registry), image.repository);
         let note = |(at, text): (usize, &String)| {
@@ -128,7 +130,10 @@ impl PublicRecords {
         true
     }
 
-    /// Returns whether the content is public; none if the registry has failed.
+    /// Asks the registry whether a tag, manifest or blob is public, and records the answer for the cluster. Returns
+    /// that answer, or none if the registry has failed.
+    ///
+    /// With `is_refused` a manifest of the image was already refused, and the registry is not asked.
     async fn record(&self, image: &StoredImage, content: &Content<'_>, is_refused: bool) -> Option<bool> {
         let repo = &image.repository;
         let kind = if content.manifest.is_some() {
@@ -137,6 +142,8 @@ impl PublicRecords {
             "blobs"
         };
         let path = format!("/v2/{repo}/{kind}/{}", content.reference);
+
+        // The request parser validates the names, and rejects a registry that is not configured.
         let uri = format!("{path}?ns={}", image.registry).parse().ok();
         let parsed = uri.and_then(|uri| self.parser.read(&Method::HEAD, &uri, &HeaderMap::new()).ok());
         let Some(registry) = parsed.and_then(|parsed| parsed.registry) else {
@@ -146,6 +153,8 @@ impl PublicRecords {
         let origin = format!("{registry}/{repo}");
         let key = key_of(&origin, &content.reference);
         let before = self.newest_record(key).await;
+
+        // A recent record is reused, unless it says public and the repository has refused an anonymous caller since.
         let closed = self.closed_at(&origin).await;
         let is_same = |before: &&Document| {
             before.head.object == Some(content.digest.0)
@@ -198,6 +207,8 @@ impl PublicRecords {
         if granted.as_ref().is_some_and(|headers| !confirms(headers)) {
             return Some(false);
         }
+
+        // Some registries report an unknown length as zero.
         let granted = granted.filter(|headers| length(headers).is_none_or(|size| size == 0 || size == content.size));
         let document = new_record(content, granted.is_some());
         self.documents.keep(key, &document, before.as_ref()).await;

@@ -60,7 +60,8 @@ impl Realms {
         }
     }
 
-    /// Records the realms in a registry's refusal.
+    /// Records the token services that a registry's challenge names on its own host. The HTTP proxy relays token
+    /// requests only to these.
     pub(super) fn note(&self, registry: &str, error: &UpstreamError) {
         let UpstreamError::Refused {
             by,
@@ -70,12 +71,15 @@ impl Realms {
         else {
             return;
         };
+
+        // Only a listed registry itself may name one, and no mirror in between.
         if by != registry || !self.parser.lists(registry) {
             return;
         }
         let Some((client, _)) = self.upstreams.links().registry_client(registry) else {
             return;
         };
+
         let headers: HeaderMap = offered.iter().map(|value| (WWW_AUTHENTICATE, value.clone())).collect();
         let realms = challenges(&headers)
             .into_iter()
@@ -116,6 +120,8 @@ impl Realms {
         })
     }
 
+    /// Passes a client's token request to the registry's token service, with the client's own credential and no
+    /// caching.
     pub(super) async fn relay(&self, realm: Realm, request: Request) -> Result<Response, Failure> {
         let Realm { registry, url } = realm;
         let Some((client, _)) = self.upstreams.links().registry_client(&registry) else {

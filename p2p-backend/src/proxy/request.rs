@@ -153,6 +153,7 @@ pub(crate) struct RequestParser {
 }
 
 impl RequestParser {
+    /// Parses a registry request, and refuses one that this mirror does not serve.
     pub(crate) fn read(&self, method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<ParsedRequest, Refused> {
         let target = target(uri.path(), uri.query());
         let head = match *method {
@@ -169,10 +170,13 @@ impl RequestParser {
         if registry.is_none() && target != Target::Ping {
             return Err(Refused::NoRegistry);
         }
+
+        // Each mirror adds its ID to a request that it forwards, which reveals loops.
         let hops = hops(headers);
         if hops.len() >= MAX_HOPS || hops.contains(&self.id) {
             return Err(Refused::Loop);
         }
+
         let secret = |name| {
             let mut value: HeaderValue = headers.get(name).cloned()?;
             value.set_sensitive(true);
@@ -259,6 +263,7 @@ pub(super) fn hops(headers: &HeaderMap) -> Vec<String> {
         .collect()
 }
 
+/// Parses `/v2/REPOSITORY/VERB/REFERENCE`. Returns none unless every part is valid, because it enters an upstream URL.
 fn target(path: &str, query: Option<&str>) -> Option<Target> {
     let rest = match path.strip_prefix("/v2") {
         Some("" | "/") => return Some(Target::Ping),
@@ -275,6 +280,8 @@ fn target(path: &str, query: Option<&str>) -> Option<Target> {
     if !is_repo(&repo) {
         return None;
     }
+
+    // Content with a digest other than sha256 is `Other`, which is forwarded without caching.
     match verb {
         "blobs" => match sha256(last) {
             Some(digest) => Some(Target::Blob { repo, digest }),

@@ -53,6 +53,7 @@ fn queue(own: SocketAddr, other: SocketAddr, offset: usize) -> io::Result<Option
         .map(|bytes| u32::from_ne_bytes(*bytes)))
 }
 
+/// Encodes the `sock_diag(7)` query for the TCP socket from `own` to `other`: an `nlmsghdr` and an `inet_diag_req_v2`.
 fn request(own: SocketAddr, other: SocketAddr) -> Vec<u8> {
     let address = |address: SocketAddr| match address.ip().to_canonical() {
         IpAddr::V4(address) => [&address.octets()[..], &[0; 12]].concat(),

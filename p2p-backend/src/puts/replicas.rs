@@ -143,8 +143,12 @@ impl Replicas {
             .map(Bytes::from)
     }
 
+    /// Answers a peer that asks this node to hold a replica of an upload. The first request starts the download, and
+    /// the peer repeats it to poll the progress.
     async fn hold(self: &Arc<Self>, id: PutId, replica: Replica) -> Result<Answer, Error> {
         let url = id.address().to_string();
+
+        // A node that has the replica only updates its list of holders.
         if self.ledger.get(&url).is_some_and(|record| record.replica.is_some()) {
             self.ledger
                 .change(url, |record| {
@@ -182,6 +186,8 @@ impl Replicas {
         let Some(failure) = fetch.failure.get().cloned() else {
             return Ok(Answer::Fetching(done));
         };
+
+        // A failure is reported once, so that the next request starts over.
         fetching.remove(&id);
         Ok(Answer::Failed(failure))
     }
@@ -234,6 +240,7 @@ impl Replicas {
             })
             .await;
         let freed = self.remove(id).await?;
+
         let mut reached = BTreeSet::from_iter(self.peers.peer().map(|me| me.0));
         for (peer, answer) in answers {
             match answer {
@@ -247,7 +254,10 @@ impl Replicas {
             }
             reached.insert(peer.0);
         }
+
         let mut known = self.peers.lost_members().await;
+
+        // If no node knows the holders, any member that has vanished may be one.
         if holders.is_empty() {
             holders.extend(known.iter().map(|member| member.peer().0));
         }
@@ -331,9 +341,12 @@ impl Replicas {
         let mut candidates = self.rank_candidates(id, before.as_ref());
         let me = self.peers.peer().map(|me| me.0);
         let others = usize::from(wanted).saturating_sub(1);
+
+        // Each chosen peer has a count of its unanswered requests in a row.
         let mut chosen = Vec::<(Peer, u32)>::new();
         let mut reasons = BTreeSet::new();
 
+        // Each round polls the chosen peers, and the next one replaces those that have failed or stay silent.
         let replica = loop {
             chosen.extend(
                 std::iter::from_fn(|| candidates.pop())
@@ -420,6 +433,8 @@ impl Replicas {
             .map(|(peer, _)| peer.0)
             .chain([me.0])
             .collect();
+
+        // An absent holder still counts for a while, because it may only be restarting.
         let left: Vec<&[u8; 32]> = {
             let mut absent = lock(&self.absent);
             absent.retain(|peer, _| !members.contains(peer));
@@ -431,6 +446,7 @@ impl Replicas {
                 .filter(|peer| members.contains(*peer) || !is_lost(peer))
                 .collect()
         };
+
         let wanted = usize::from(replica.wanted);
         if left.len() >= wanted
             || members.len() < wanted

@@ -53,6 +53,7 @@ pub fn from_dragonfly(path: &Path) -> Result<String, ConfigError> {
     )
 }
 
+/// Translates the YAML of Dragonfly's dfdaemon, which came from `path`, into the text of a `nydus-p2p.toml`.
 pub(crate) fn translate(text: &str, path: &Path) -> Result<String, ConfigError> {
     let wrong = |reason: String| ConfigError::Value {
         key: path.display().to_string(),
@@ -73,6 +74,7 @@ pub(crate) fn translate(text: &str, path: &Path) -> Result<String, ConfigError> 
         let fix = "give dfdaemon's own file; of a ConfigMap or a chart's values, the part with `proxy` and `download`";
         return Err(wrong(format!("it has none of dfdaemon's sections; {fix}")));
     };
+
     let mut translation = Translation {
         left: yaml,
         out: Table::new(),
@@ -83,6 +85,8 @@ pub(crate) fn translate(text: &str, path: &Path) -> Result<String, ConfigError> 
     translation.registry()?;
     translation.rules()?;
     let text = translation.print();
+
+    // Parsing the result makes sure that the mirror accepts it.
     let result = Path::new("its translation");
     Config::parse(&text, result)?.checked()?;
     ExtraConfig::parse(&text, result)?;
@@ -170,6 +174,7 @@ impl Translation {
         };
     }
 
+    /// Translates dfdaemon's listen addresses, proxy account, log level and cluster membership.
     fn listeners(&mut self) -> Result<(), ConfigError> {
         for (own, default, ips, ports) in [
             (
@@ -255,6 +260,7 @@ impl Translation {
         Ok(())
     }
 
+    /// Translates dfdaemon's rate limits, disk limits and prefetch switch, each of which has several spellings.
     fn limits(&mut self) -> Result<(), ConfigError> {
         for (own, keys) in [
             (
@@ -293,6 +299,8 @@ impl Translation {
                 }
             }
         }
+
+        // dfdaemon limits the used share of the disk, and `keep_free` is the rest.
         let used = [
             "gc.policy.distHighThresholdPercent",
             "gc.policy.diskHighThresholdPercent",
@@ -314,6 +322,7 @@ impl Translation {
         Ok(())
     }
 
+    /// Translates dfdaemon's `registryMirror` into the default registry and its entry.
     fn registry(&mut self) -> Result<(), ConfigError> {
         self.notes
             .push("add a [[registry]] for each further registry that callers name".into());
@@ -348,6 +357,7 @@ impl Translation {
         Ok(())
     }
 
+    /// Translates dfdaemon's proxy rules, and adds a source for each host that they name.
     fn rules(&mut self) -> Result<(), ConfigError> {
         let Some((key, all)) = self.take(&["proxy.rules", "proxy.proxies"]) else {
             return Ok(());
@@ -391,6 +401,7 @@ impl Translation {
                 rule.insert("filtered_query_params".into(), names.into());
             }
 
+            // The mirror is no open proxy, so a rule works only if its host is configured as a source.
             let origin = match redirect {
                 Some(to) if to.contains("://") => Url::parse(&to).ok().filter(|url| !authority(url).contains('$')),
                 Some(host) => Url::parse(&format!("http://{host}")).ok(),
@@ -405,6 +416,7 @@ impl Translation {
                     };
                     origins.insert((authority(&url), scheme));
                 }
+                // A rule for image blobs concerns registries, which need no source.
                 None if regex.contains("blobs/sha256") => {}
                 None => self.notes.push(format!(
                     "the rule {regex:?} applies only to configured hosts: add a \
@@ -414,6 +426,8 @@ impl Translation {
             rules.push(rule);
             left.insert(at.to_string(), theirs);
         }
+
+        // The keys that remain are reported as having no equivalent.
         self.left[key] = left.into();
         self.set("proxy.rule", rules);
         self.file_sources(origins);

@@ -44,6 +44,7 @@ fn regex<'de, D: Deserializer<'de>>(from: D) -> Result<Regex, D::Error> {
 }
 
 impl ProxyConfig {
+    /// Validates the account and the redirects of the `[proxy]` section.
     pub(super) fn check(&self) -> Result<(), ConfigError> {
         let value = |key: &str, reason: String| {
             Err(ConfigError::Value {
@@ -60,6 +61,7 @@ impl ProxyConfig {
         if self.username.as_ref().is_some_and(|name| name.contains(':')) {
             return value("username", "basic authentication allows no colon in it".into());
         }
+
         let has_account = |rule: &&Rule| Url::parse(&rule.redirect).is_ok_and(|url| url.authority().contains('@'));
         if let Some(rule) = self.rules.iter().find(has_account) {
             return value(
@@ -70,6 +72,8 @@ impl ProxyConfig {
                 ),
             );
         }
+
+        // A redirect without a slash replaces only host and port, so any URL serves to test it.
         let example = Url::parse("http://example/").expect("a URL");
         match self
             .rules

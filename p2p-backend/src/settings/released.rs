@@ -458,6 +458,7 @@ impl ExtraConfig {
     }
 }
 
+/// Validates the URL of an upstream. Errors name the setting `key`.
 fn usable(url: &Url, key: &str) -> Result<(), ConfigError> {
     let value = |reason: String| {
         Err(ConfigError::Value {

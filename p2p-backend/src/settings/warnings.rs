@@ -3,7 +3,7 @@
 use super::source::Kind;
 use super::{ANY_REGISTRY, Settings};
 
-/// Returns a line for the log about each.
+/// Returns a log line for each setting that weakens security or has no effect.
 pub(crate) fn warnings(settings: &Settings) -> Vec<String> {
     let mut lines = unverified_upstreams(settings);
     let lends =

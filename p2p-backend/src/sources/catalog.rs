@@ -86,7 +86,7 @@ impl Catalog {
             .map(|source| &*source.client.name)
     }
 
-    /// Returns what a source is shown for a caller. A hub takes the password of an account as the token.
+    /// Returns the credential that is sent to a source for a caller. A hub takes an account's password as the token.
     pub(crate) fn credential(
         &self,
         name: &str,
@@ -108,6 +108,8 @@ impl Catalog {
             .and_then(token);
         let authorization = for_hub.or_else(|| theirs.authorization.clone());
         let query = theirs.query.clone();
+
+        // The source's shared account is only for a caller with neither a header nor a presigned query.
         let is_lent = source.client.lends(listener) && authorization.is_none() && query.is_none();
         Ok(Credential {
             authorization,

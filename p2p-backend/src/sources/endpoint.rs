@@ -128,7 +128,7 @@ impl Endpoint {
         })
     }
 
-    /// Answers GET or HEAD.
+    /// Answers GET or HEAD for a file that the caller may read. It starts over if the file has changed at the source.
     pub(super) async fn download(
         &self,
         request: &Request,
@@ -152,6 +152,7 @@ impl Endpoint {
             answer
                 .headers_mut()
                 .extend(size.map(|size| (CONTENT_LENGTH, size.into())));
+            // Only a file with a size and a content ID can be cached in pieces. Any other is passed through.
             let shared = self.shared(&file);
             if shared.is_some() {
                 answer
@@ -171,8 +172,8 @@ impl Endpoint {
                 .await
             {
                 Ok((opened, is_partial)) => {
-                    // This check follows the first bytes: if a node has read them from this repository, the hub need
-                    // not be asked.
+                    // A hub's tree may list a file that the repository does not have. That check follows the first
+                    // bytes: if a node has read them from this repository, the hub need not be asked.
                     if let Some(changed) = self.find_change(request, &file, size).await? {
                         file = changed;
                         continue;
@@ -286,6 +287,8 @@ impl Endpoint {
 
         let begun = Instant::now();
         let Object(digest) = access.object;
+
+        // A cached copy is loaded first, because a verified one refutes any other size that the source states.
         self.driver.wake(digest).await;
         self.driver
             .agreed_size(access.object, size, &self.source.client.label())?;
@@ -295,11 +298,14 @@ impl Endpoint {
                 .client
                 .invalid("states another size for a file that is being read; try again")
         })?;
+
+        // A file that keeps failing its hash is refused for a while, because a client would retry for ever.
         if !pin.proved() && self.sent.of(&digest).is_some_and(|record| record.is_hopeless()) {
             return Err(Failure::Corrupt);
         }
         pin.note_stated(crate::scope::stated(&access.origin, access.object));
 
+        // An open-ended range resumes a download, so it is verified like the whole file.
         let whole = range == (0..size) || is_open_ended(asked);
         let context = Arc::new(FetchContext {
             whole,
@@ -310,6 +316,8 @@ impl Endpoint {
             Some(opened) => (opened, is_partial),
             None => (self.verified(&pin, &context, 0..size), false),
         };
+
+        // The headers wait for the first bytes, because until then an error can still become a status.
         if opened.first.is_none() && opened.trickle.is_none() {
             let limit = self.source.timeouts.headers.saturating_sub(begun.elapsed());
             opened.first = body::first_bytes(&mut opened.reader, limit)
@@ -351,6 +359,7 @@ impl Endpoint {
         context: &Arc<FetchContext>,
         range: Range<u64>,
     ) -> Result<Option<Opened>, Failure> {
+        // A bounded range is no resumed download, and is not compared with the file's hash.
         if !context.whole {
             return Ok(Some(Opened {
                 reader: self.reader(pin, context, range.clone()),
@@ -359,20 +368,24 @@ impl Endpoint {
                 trickle: None,
             }));
         }
+
         let is_wrong = || range.start > 0 && self.sent.of(&pin.digest()).is_some_and(|record| record.is_wrong);
         if is_wrong() {
             return Ok(None);
         }
+
+        // To hash the file, the reader may begin at its first byte. The `early` bytes before the range are discarded.
         let mut opened = self.verified(pin, context, range.clone());
         let wanted = range.end - range.start;
         let end = tokio::time::Instant::now() + self.source.timeouts.headers;
         while let early @ 1.. = opened.reader.left().saturating_sub(wanted) {
+            // The client would time out, so it gets single bytes of its range while the hash catches up.
             if tokio::time::Instant::now() >= end {
                 let reader = |part| self.reader(pin, context, part);
                 opened.trickle = Some(Trickle::new(&self.sent, pin.digest(), range, reader).into());
                 break;
             }
-            // Cached bytes are ready at once.
+            // Cached bytes are ready at once, so without a yield this loop would starve other tasks.
             tokio::task::yield_now().await;
             match tokio::time::timeout_at(end, opened.reader.next()).await {
                 Ok(Ok(Some(bytes))) => {
@@ -450,7 +463,10 @@ impl Endpoint {
         let resolved = self.source.resolve(&file.locator, &file.credential).await?;
         let url = resolved.url;
         let document = successful(resolved.document)?;
+
+        // The operator is told why the file is not cached.
         Reason::of(self.source.kind, &document).report(self, request);
+
         let hash = document
             .object()
             .zip(document.head.size)
@@ -459,6 +475,8 @@ impl Endpoint {
         let size = document.head.size.unwrap_or_default();
         let is_bounded =
             matches!(Wanted::of(asked, size), Wanted::Part(part) if part != (0..size)) && !is_open_ended(asked);
+
+        // With no hash to verify, the request goes to the source as it is.
         if hash.is_none() {
             let response = self
                 .source
@@ -468,7 +486,7 @@ impl Endpoint {
             return Ok(self.relay(response, None, permit));
         }
 
-        // A resume gets the whole, because its beginning cannot be checked.
+        // A resumed download gets the whole file, because the beginning that the client has cannot be checked.
         let range = request.headers.get(RANGE).cloned().filter(|_| is_bounded);
         let response = self
             .source
@@ -514,10 +532,14 @@ impl Endpoint {
             locator: locator.to_owned(),
             credential,
         };
+
+        // An empty file may have no hash or ETag, and gets a placeholder ID so that it is not refused as uncacheable.
         if file.document.head.size == Some(0) {
             file.document.head.object.get_or_insert(Object::unchecked(&[]).0.0);
         }
         let (access, size) = self.shared(&file).ok_or(Failure::Unshared)?;
+
+        // A cached copy is loaded first, because a verified one refutes any other size that the source states.
         self.driver.wake(access.object.0).await;
         self.driver
             .agreed_size(access.object, size, &self.source.client.label())?;

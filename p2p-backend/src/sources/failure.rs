@@ -108,18 +108,21 @@ impl Failure {
         }
     }
 
+    /// Returns the error response. A source's own refusal or failure is relayed.
     pub(super) fn answer(&self) -> Response {
         let text = format!("nydus-p2p: {self}");
         let mut answer = Response::new(Body::from(format!("{text}\n")));
         let headers = answer.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-        // A hub's clients print it, also for HEAD.
+
+        // A hub's clients print this header, also for HEAD.
         headers.extend(
             text.parse()
                 .ok()
                 .map(|text| (http::HeaderName::from_static("x-error-message"), text)),
         );
+
         match self {
             // The text is ours, unless the source has one.
             Self::Answer(document) if document.is_failure() && document.body.is_empty() => {
@@ -143,7 +146,7 @@ impl Failure {
                 } => {
                     headers.insert(RETRY_AFTER, after.as_secs().into());
                 }
-                // Some releases of the hub's client read only the second.
+                // Some releases of the hub's client read only `RateLimit`, and not `Retry-After`.
                 UpstreamError::Limited { kind, wait, .. } => {
                     headers.insert(RETRY_AFTER, wait.as_secs().into());
                     let limit = format!("\"{kind}\";r=0;t={}", wait.as_secs()).parse().ok();

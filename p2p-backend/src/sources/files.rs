@@ -41,6 +41,7 @@ fn credential(request: &Request) -> Credential {
     }
 }
 
+/// Serves a file of an HTTP or S3 server through the cache, or relays the request if that is not possible.
 pub(super) async fn answer(
     endpoint: &Endpoint,
     request: &Request,
@@ -51,8 +52,9 @@ pub(super) async fn answer(
     let credential = credential(request);
     let document = describe(source, &locator, &credential, request.revalidates).await?;
     let is_relayed = match request.method {
-        // The URL may be signed for HEAD alone.
+        // The URL may be signed for HEAD alone, so the refusal of the mirror's own request proves nothing.
         http::Method::HEAD => document.head.is_refusal && credential.query.is_some(),
+        // A file without a content ID, as for lack of a strong ETag, cannot be cached.
         _ => !document.head.is_refusal && document.object().is_none(),
     };
     if is_relayed {

@@ -33,6 +33,7 @@ pub(super) use listing::{describe, list, split};
 /// Bytes of a request for `paths-info`.
 const MAX_FORM: usize = 4 << 20;
 
+/// Routes a request for a Hugging Face hub. Only reads are served, two of which use POST.
 pub(super) async fn answer(
     endpoint: &Endpoint,
     request: &Request,
@@ -54,6 +55,7 @@ pub(super) async fn answer(
         Route::Tree(place) => api::tree(lookup, place).await,
         Route::Refs(main) => refs::answer(lookup, main).await,
         Route::Commits(place) => {
+            // The branch is replaced by its commit, so that the history agrees with this node's other answers.
             let revision = &api::Settled::of(lookup, place).await?.revision;
             let path = Place { revision, ..place }.api("commits");
             relay::answer(endpoint, request, &path, None, permit).await

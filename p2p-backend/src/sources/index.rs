@@ -59,7 +59,8 @@ async fn download_file(
     let locator = request.path["files/".len()..].to_owned();
     let credential = request.credential.clone();
     let document = successful(describe_file(source, &locator, &credential, request.revalidates).await?)?;
-    // Other indexes let a file be uploaded again.
+
+    // Some indexes let a file be uploaded again, so it is immutable only if the index says so too.
     let lasts = document.head.is_immutable
         && document
             .header(CACHE_CONTROL.as_str())

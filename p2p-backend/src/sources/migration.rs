@@ -18,7 +18,7 @@ use crate::services::Services;
 use crate::upstream::hub::route::Route;
 use crate::upstream::hub::{deliveries, listed};
 
-/// Moves the packages that are cached under their sha256 into their scopes.
+/// Renames the packages that an earlier release has cached under their sha256 to names that are scoped to their links.
 ///
 /// Call it once, after the documents and the names are loaded, and before any caller could add a document. Blocks.
 pub(crate) fn move_packages(services: &Services) {
@@ -38,9 +38,12 @@ pub(crate) fn move_packages(services: &Services) {
         let object = scopes.object_of(&document).unwrap_or(stated);
         *claims.entry(stated).or_default().entry(object).or_default() |= document.head.is_public;
     }
+
     let others = names.blobs_of(|name| !name.starts_with(PACKAGES));
     let mut moved = 0;
     for (stated, objects) in claims {
+        // An index can state any hash, and it is unknown which link delivered the bytes. So a blob moves only if it is
+        // no image layer or model too, and has one link or only public ones. Otherwise private bytes could leak.
         let is_only_package = !objects.contains_key(&stated) && !others.contains(&key(&[&stated.0.0]));
         let has_one_audience = objects.len() == 1 || objects.values().all(|is_public| *is_public);
         if !(is_only_package && has_one_audience) {
@@ -61,8 +64,8 @@ pub(crate) fn move_packages(services: &Services) {
     tracing::debug!(moved, "cached packages moved into their scopes");
 }
 
-/// Records the deliveries of the cached LFS files that only a tree has named, so that they still open in an outage.
-/// Returns the keys of the new documents.
+/// Records that the LFS files which an earlier release has cached came from the repositories that list them. Without
+/// such a record a file is not served during an outage of the hub. Returns the keys of the new records.
 ///
 /// Call it once, as [`move_packages`]. A blob that arrives later may be another caller's.
 pub(crate) fn infer_deliveries(services: &Services) -> Vec<Digest> {
@@ -73,6 +76,8 @@ pub(crate) fn infer_deliveries(services: &Services) -> Vec<Digest> {
         sources,
         ..
     } = services;
+
+    // Only LFS files need a record: a tree can list an LFS hash whose content the repository never had.
     let mut files = BTreeMap::<Object, Vec<Document>>::new();
     for document in documents.disk().files() {
         if let Some(object) = document
@@ -82,6 +87,8 @@ pub(crate) fn infer_deliveries(services: &Services) -> Vec<Digest> {
             files.entry(object).or_default().push(document);
         }
     }
+
+    // The display names show which other images and models use each blob.
     let names = names.all();
     let mut names_of = HashMap::<Key, Vec<&Name>>::new();
     for name in &names {
@@ -89,12 +96,16 @@ pub(crate) fn infer_deliveries(services: &Services) -> Vec<Digest> {
             names_of.entry(*blob).or_default().push(name);
         }
     }
+
     let mut keys = Vec::new();
     for (object, files) in files {
         let names = names_of.get(&key(&[&object.0.0])).map_or(&[][..], Vec::as_slice);
+        // A repository could list the hash of another's private file. So all users of the blob must be public, or be
+        // the same repository.
         if !has_one_audience(&files, names) {
             continue;
         }
+        // Only metadata that the earlier release derived from a tree is in doubt, and not the hub's own answers.
         for file in files.iter().filter(|file| listed::is_guessed(file)) {
             let source = sources.iter().find(|source| source.client.name == file.head.source);
             if let (Some(source), Some(Route::File(place))) = (source, file.header(LOCATOR).map(Route::of)) {

@@ -26,7 +26,8 @@ pub(super) struct Request {
 }
 
 impl Request {
-    /// `rest` is the end of the path, after the source's name.
+    /// Parses a request to a source. `rest` is the end of the path, after the source's name. With `lends`, a caller
+    /// without a credential reads with the source's shared account.
     pub(super) fn new(parts: &Parts, rest: &str, lends: bool) -> Result<Self, Failure> {
         let text = |name| parts.headers.get(name).and_then(|value| value.to_str().ok());
         let mut authorization = parts.headers.get(AUTHORIZATION).cloned();
@@ -42,6 +43,8 @@ impl Request {
             .unwrap_or_default()
             .split(',')
             .map(str::trim);
+
+        // Links in answers must lead back to the mirror by the address that the caller has used.
         let host = parts
             .uri
             .authority()
@@ -58,6 +61,7 @@ impl Request {
             .strip_suffix(rest)
             .unwrap_or_default()
             .trim_end_matches('/');
+
         Ok(Self {
             method: parts.method.clone(),
             path: path::canonical(rest).ok_or(Failure::Path)?,

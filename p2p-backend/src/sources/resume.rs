@@ -122,7 +122,9 @@ impl SentPrefixes {
         });
     }
 
-    /// Writes the file at once: responses also break off when the daemon ends, and then no task would run.
+    /// Changes the record of the unverified bytes that clients got of an object, and saves all records.
+    ///
+    /// It writes the file at once: responses also break off when the daemon ends, and then no task would run.
     fn update(&self, digest: &Digest, change: impl FnOnce(&mut Record)) {
         let mut records = lock(&self.records);
         let now = seconds_since_1970();
@@ -130,12 +132,16 @@ impl SentPrefixes {
         let record = records.entry(digest.0).or_default();
         change(record);
         record.changed = now;
+
+        // With too many prefixes to check, the object counts as wrong. It is then not resumed, and needs none of them.
         record.is_wrong |= record.prefixes.len() > MAX_PREFIXES;
         if record.is_wrong {
             record.prefixes.clear();
         } else if record.prefixes.is_empty() && record.mismatches == 0 {
             records.remove(&digest.0);
         }
+
+        // Records of wrong bytes are evicted last, because they keep clients from resuming a corrupt file.
         if records.len() > MAX_OBJECTS
             && let Some((&oldest, _)) = records
                 .iter()
@@ -143,6 +149,7 @@ impl SentPrefixes {
         {
             records.remove(&oldest);
         }
+
         let new = self.path.with_extension("new");
         let bytes = postcard::to_allocvec(&*records).expect("numbers can be encoded");
         if let Err(error) = private::write(&new, bytes).and_then(|()| fs::rename(&new, &self.path)) {
@@ -281,9 +288,12 @@ impl ResumeVerifier {
 }
 
 impl Verifier for ResumeVerifier {
+    /// Hashes the next bytes of the file, and compares them with what interrupted responses have sent.
     fn verify(&mut self, bytes: &[u8]) -> Result<(), Rejection> {
         let start = self.at;
         let end = self.at + bytes.len() as u64;
+
+        // Some client may hold a wrong beginning. A resumed download must then fail, while a whole one can go on.
         if self.contradicts_prefix(bytes) {
             self.sent.note_wrong(&self.digest);
             if self.range.start > 0 {
@@ -300,9 +310,13 @@ impl Verifier for ResumeVerifier {
         }
 
         self.at = end;
+
+        // The journal is written before the bytes are sent, in case the mirror is killed.
         if let Some(prefix) = self.unverified() {
             self.journal.note(&prefix);
         }
+
+        // The whole file has matched its hash, which confirms the prefixes that were compared on the way.
         if end == self.range.end && self.sent.of(&self.digest).is_some() {
             self.sent.update(&self.digest, |record| {
                 record.mismatches = 0;

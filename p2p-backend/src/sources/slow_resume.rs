@@ -123,11 +123,12 @@ impl SlowResume {
         )
     }
 
-    /// Returns one byte, or all the rest once the hash has caught up. `heard` is the time of the reader's last bytes.
+    /// Returns one byte, which keeps the client of a resumed download waiting while the file's beginning is hashed, or
+    /// all the rest once the hash has caught up. `heard` is the time of the reader's last bytes.
     async fn next_part(mut self, mut heard: Instant) -> io::Result<(Body, Option<(Self, Instant)>)> {
         let patience = self.reader.patience().unwrap_or_default().max(self.stall);
         loop {
-            // Cached bytes are ready at once.
+            // Cached bytes are ready at once, so without a yield this loop would starve other tasks.
             tokio::task::yield_now().await;
             let hashing = tokio::time::timeout_at(heard + patience, self.reader.next());
             let hashed = tokio::select! {
@@ -140,6 +141,7 @@ impl SlowResume {
                 hashed = hashing => hashed?.map_err(io::Error::other)?,
             };
             heard = Instant::now();
+            // The bytes that were sent ahead must equal the hashed ones. What remains is new to the client.
             let first = self
                 .trickle
                 .compare(hashed.ok_or(io::ErrorKind::UnexpectedEof)?, self.reader.left())?;

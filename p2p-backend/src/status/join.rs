@@ -22,6 +22,8 @@ fn sum(values: impl Iterator<Item = u64>) -> u64 {
     values.fold(0, u64::saturating_add)
 }
 
+/// Merges the nodes' summaries into the cluster's status: which node holds and fetches how much of each image or model.
+/// Private names are hidden unless `shows_private`.
 pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
     let names = merge(all);
     let shown = |name: &Name| (name.is_public || shows_private).then(|| name.text.clone());
@@ -76,6 +78,7 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
         transfers.extend(running.into_values());
 
         let mut texts = summary.problems.clone();
+        // Failed reads are a node's first problem. Their images are reported apart, because they may be private.
         if let Some(first) = texts
             .first_mut()
             .filter(|_| shows_private && !summary.unreadable.is_empty())
@@ -126,7 +129,7 @@ fn slow_nodes(all: &[Reported]) -> Vec<Problem> {
     };
     let witnesses: Vec<Vec<usize>> = all.iter().map(witnesses_of).collect();
     let problem = |(node, own): (usize, &Vec<usize>)| {
-        // To a slow node all others seem slow.
+        // To a slow node all others seem slow, so a witness with more complaints against itself does not count.
         let peers = match own
             .iter()
             .filter(|witness| witnesses[**witness].len() <= own.len())
@@ -166,7 +169,8 @@ fn nodes(all: &[Reported]) -> Vec<Node> {
     all.iter().map(describe).collect()
 }
 
-/// Returns each name once. A repository keeps only the blobs that no image has, and the last name has all the rest.
+/// Merges the display names that the nodes have for blobs. A repository keeps only the blobs that no image has, and a
+/// last entry collects the blobs without a name.
 fn merge(all: &[Reported]) -> Vec<Name> {
     let mut merged = BTreeMap::<Key, Name>::new();
     for name in all.iter().flat_map(|one| &one.summary.names) {
@@ -178,14 +182,17 @@ fn merge(all: &[Reported]) -> Vec<Name> {
         known.is_public |= name.is_public;
         known.blobs.extend(&name.blobs);
     }
+
     let (mut repositories, mut names): (Vec<Name>, Vec<Name>) =
         merged.into_values().partition(|name| name.rank == Rank::Repository);
     let mut named: HashSet<Key> = names.iter().flat_map(|name| name.blobs.keys()).copied().collect();
     for name in repositories.iter_mut() {
         name.blobs.retain(|blob, _| named.insert(*blob));
     }
-    // What is left of most is a configuration, which is no layer.
+
+    // Most repositories are left with only an image configuration, which is too small to be worth a row.
     names.extend(repositories.into_iter().filter(|name| name.size() >= MIN_SIZE));
+
     let mut rest = Name::default();
     rest.text = UNNAMED.into();
     rest.is_public = true;

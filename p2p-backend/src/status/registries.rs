@@ -60,7 +60,8 @@ impl Registries {
         };
     }
 
-    /// Judges the registries of containerd's images, and `others`.
+    /// Finds the registries whose pulls do not go through this mirror, by cause. It checks those of containerd's
+    /// images, and `others`.
     pub(crate) fn unshared(&self, others: &[String]) -> Unshared {
         let mut unshared = Unshared::default();
         let pulled = lock(&self.pulled).clone();
@@ -77,6 +78,7 @@ impl Registries {
             if !self.proxy.parser.admits(&registry) {
                 unshared.unlisted.insert(registry);
             } else if !hosts.iter().any(|host| !host.is_ignored_by_cri && is_own(host)) {
+                // The mirror is not among containerd's hosts. A `hosts.toml` with k3s's `rewrite` is left alone.
                 let rewrites = hosts.iter().any(|host| host.rewrites);
                 let reason = if rewrites {
                     &mut unshared.rewritten
@@ -89,8 +91,10 @@ impl Registries {
                 .find(|host| !is_own(host))
                 .is_some_and(|first| first.is_stripped)
             {
+                // containerd has a client certificate or headers for the registry that the mirror is not given.
                 unshared.unlent.insert(registry);
             } else {
+                // The settings are right, but recent pulls may still have gone past the mirror.
                 self.add_passes(&registry, &mut unshared);
             }
         }

@@ -43,6 +43,7 @@ struct Revision {
     gated: Option<Value>,
 }
 
+/// Returns the cacheable request for a hub's description of a revision.
 pub(super) fn about_revision(
     source: &Arc<Source>,
     request: &Request,
@@ -51,6 +52,8 @@ pub(super) fn about_revision(
     credential: &Credential,
 ) -> Question {
     let own = source.clone();
+
+    // A request that names no revision keeps its path, but shares the cache entry of the default branch.
     let is_unnamed = Route::of(&request.path) == Route::Revision { place, is_named: false };
     let path = if is_unnamed {
         request.path.clone()
@@ -76,9 +79,11 @@ pub(super) fn about_revision(
                     .invalid(format!("its answer is not the JSON of a hub: {error}"))
             };
             let Revision { sha, siblings, gated } = serde_json::from_slice(&document.body).map_err(malformed)?;
+            // Later lookups read these facts from the headers, without parsing the body.
             document.set_header(COMMIT, sha.filter(|sha| is_commit(sha)));
             document.set_header(SMALL, siblings.filter(|all| all.len() < PAGE).map(|_| String::new()));
             document.set_header(HAS_GATE, gated.map(|gate| (gate != false).to_string()));
+            // The answer about a branch also describes its commit, and is cached for that as immutable.
             if let Some(commit) = commit_of(&document).filter(|commit| *commit != place.revision) {
                 own.keep_lasting(
                     &name(&place.root_at(commit).api("revision"), query),
@@ -88,6 +93,7 @@ pub(super) fn about_revision(
                 .await;
             }
         }
+        // An answer about a commit is marked immutable. Any answer updates the branch's commit and the caller's rights.
         classify(&mut document, is_commit(place.revision));
         learn(&own, place, &theirs, &document, asked).await;
         Ok(document)
@@ -169,14 +175,18 @@ fn tree_query(query: Option<&str>) -> &str {
     canonical
 }
 
+/// Answers a request for one page of a repository's file tree.
 pub(super) async fn tree(lookup: Lookup<'_>, place: Place<'_>) -> Result<Response, Failure> {
+    // A tree states no commit, so the branch is resolved first.
     let settled = Settled::of(lookup, place).await?;
     let place = Place {
         revision: &settled.revision,
         ..place
     };
     let query = tree_query(lookup.request.query.as_deref());
-    // Clients do without the fields that `expand` adds.
+
+    // During an outage, a first page is derived from the cached whole tree. Clients do without the fields that `expand`
+    // adds.
     let of_whole = async {
         let whole = lookup
             .copies()
@@ -194,7 +204,10 @@ pub(super) async fn tree(lookup: Lookup<'_>, place: Place<'_>) -> Result<Respons
             of_whole.boxed(),
         )
         .await?;
+
     let mut answer = settled.respond(&document);
+
+    // A client would follow the hub's own link to the next page past the mirror.
     link_next(
         &mut answer,
         lookup.request,
@@ -216,8 +229,11 @@ fn paths_of(form: &[u8]) -> BTreeSet<String> {
     serde_json::from_slice(form).map_or_else(|_| fields.collect(), |Asked { paths }| paths)
 }
 
+/// Answers a POST that asks for the tree entries of the paths in `form`.
 pub(super) async fn paths_info(lookup: Lookup<'_>, place: Place<'_>, form: Bytes) -> Result<Response, Failure> {
     let Lookup { source, request } = lookup;
+
+    // The answer states no commit, so the branch is resolved first.
     let settled = Settled::of(lookup, place).await?;
     let place = Place {
         revision: &settled.revision,
@@ -225,6 +241,8 @@ pub(super) async fn paths_info(lookup: Lookup<'_>, place: Place<'_>, form: Bytes
     };
     let url = source.url(&place.api("paths-info"), request.query.as_deref());
     let kind = request.headers.get(CONTENT_TYPE).cloned();
+
+    // The answer depends on the body, so the cache key includes its hash.
     let name = format!("{url} {kind:?} {}", blake3::hash(&form));
     let outgoing = Outgoing {
         body: Some(form.clone()),
@@ -238,6 +256,7 @@ pub(super) async fn paths_info(lookup: Lookup<'_>, place: Place<'_>, form: Bytes
         Question::new(name.clone(), credential, move |_| async move {
             let mut document = own.client.receive(outgoing, &theirs).await?.document;
             if let Route::PathsInfo(place) = Route::of(&path) {
+                // A refusal revokes what the hub has earlier allowed this caller in the repository.
                 refusals::note(&own, place, &theirs, &document).await;
             }
             if document.status().is_success() {
@@ -250,6 +269,8 @@ pub(super) async fn paths_info(lookup: Lookup<'_>, place: Place<'_>, form: Bytes
             Ok(document)
         })
     };
+
+    // During an outage, the entries are taken from the cached whole tree.
     let of_whole = async {
         let paths = Some(paths_of(&form)).filter(|paths| !paths.is_empty())?;
         let whole = lookup.copies().tree(place).await?;

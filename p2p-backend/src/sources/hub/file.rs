@@ -42,6 +42,7 @@ pub(super) async fn answer(
     }
 }
 
+/// Answers GET or HEAD for a file of a hub's repository, at the commit that its revision resolves to.
 async fn serve(
     endpoint: &Endpoint,
     request: &Request,
@@ -55,6 +56,8 @@ async fn serve(
     let document = successful(lookup.about(Subject::File, place).await?)?;
     let credential = lookup.reader_of(&document);
     let locator = permanent(place, &document).unwrap_or_else(|| place.locator());
+
+    // Clients refuse a plain download if HEAD states too large a size, so it is omitted. Older ones need a size.
     let is_vast = document.head.size.is_some_and(|size| size > MAX_STATED_SIZE);
     let needs_size = client_version(request).is_some_and(|version| version < ACCEPTS_NO_SIZE);
     if is_vast && needs_size && request.method == Method::HEAD {
@@ -65,7 +68,8 @@ async fn serve(
         );
         return relay::answer(endpoint, request, &locator, None, permit).await;
     }
-    // Clients send their GET there, so that they get this file also if the branch moves after HEAD.
+
+    // Clients send their GET to this `Location`, so that they get this file also if the branch moves after HEAD.
     let pinned = request
         .base
         .as_ref()

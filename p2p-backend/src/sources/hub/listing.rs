@@ -86,6 +86,7 @@ async fn revision_of(lookup: Lookup<'_>, place: Place<'_>) -> Result<Document, F
     Ok(successful(answer)?)
 }
 
+/// Resolves a revision to its commit and lists that page by page. Also returns the cache names of the hub's answers.
 async fn contents(source: &Arc<Source>, place: Place<'_>, credential: &Credential) -> Result<Contents, Failure> {
     let request = &Request {
         revalidates: true,
@@ -95,6 +96,7 @@ async fn contents(source: &Arc<Source>, place: Place<'_>, credential: &Credentia
     let answer = revision_of(lookup, place).await?;
     let commit = commit_of(&answer).ok_or_else(|| source.client.invalid("names no commit for the revision"))?;
     let root = place.root_at(commit);
+
     let mut next = Some(WHOLE.to_owned());
     let mut rows = Vec::new();
     let mut documents = vec![name(&root.api("revision"), None)];
@@ -105,6 +107,7 @@ async fn contents(source: &Arc<Source>, place: Place<'_>, credential: &Credentia
         rows.extend(tree::rows(&page).map(|row| row.map(str::to_owned)));
         documents.push(question(credential).name);
         next = page.header(tree::NEXT).map(str::to_owned);
+        // Empty pages would never reach the limit of files, so the loop might not end.
         if next.is_some() && rows.len() == before {
             return Err(source
                 .client
@@ -155,8 +158,8 @@ pub(in crate::sources) async fn list(
 }
 
 impl Snapshot {
-    /// Gets the documents with which the commit loads during an outage, and returns their keys with that of the
-    /// revision.
+    /// Caches the hub's answers that clients need to load the commit during an outage. Returns their keys with that of
+    /// the branch, so that a pin can keep them.
     pub(crate) async fn prepare_for_outage(
         &self,
         source: &Arc<Source>,
@@ -173,6 +176,9 @@ impl Snapshot {
         } = contents(source, root, credential).await?;
         let anonymous = &Credential::default();
         let request = &Request::own(String::new(), credential);
+
+        // Access to one file behind the gate proves the right to the whole commit. So files are asked about until there
+        // is such a grant, beginning with those that a gate would protect.
         rows.retain(|[name, ..]| path::canonical(name).is_some());
         rows.sort_by_cached_key(|[name, ..]| !consent::protects(name));
         for [name, ..] in rows.iter().take(MAX_SINGLE) {
@@ -184,7 +190,7 @@ impl Snapshot {
                 break;
             }
             let locator = Place { path: name, ..root }.locator();
-            // Only the hub's own answer gives a grant.
+            // Cached copies are rejected, because only the hub's own answer gives a grant.
             let question = |credential: &Credential| source.about_file(&locator, credential).accepting(|_| false);
             documents.push(file_name(&locator));
             let answer = Lookup { source, request }
@@ -195,7 +201,8 @@ impl Snapshot {
                 break;
             }
         }
-        // Were the refusal evicted, what it has ended would hold again.
+
+        // The last refusal is kept too: were it evicted, the grants that it has revoked would hold again.
         documents.extend([gate::name(root), refusals::name(root)]);
         let keys = documents
             .iter()
@@ -214,8 +221,8 @@ impl Snapshot {
             .collect())
     }
 
-    /// Asks the hub about a peer's snapshot if this node would not serve it during an outage: it knows the revision as
-    /// another commit, or `takes_peers` is false.
+    /// Asks the hub about a model that a peer preheats, if this node would not serve it during an outage: it knows the
+    /// branch at another commit, or does not trust the metadata of peers (`takes_peers` is false).
     pub(crate) async fn catch_up(&self, source: &Arc<Source>, takes_peers: bool) -> Result<(), Failure> {
         let any = locator_in(&self.repository, &self.revision)?;
         let branch = root_of(&any)?;
@@ -223,11 +230,14 @@ impl Snapshot {
         if takes_peers && known.is_none_or(|known| known == State::At(self.commit.clone())) {
             return Ok(());
         }
+
         let anonymous = &Credential::default();
         let Contents { commit, rows, .. } = contents(source, branch, anonymous).await?;
         self.prepare_for_outage(source, anonymous).await?;
+
         let is_lfs = |hash| object_of(hash).is_some_and(deliveries::needs_delivery);
-        // This node takes no peer's word for what the repository has delivered.
+
+        // A tree may list LFS files that the repository lacks. Without trust in peers, this node asks about each.
         for [name, ..] in rows
             .iter()
             .filter(|[_, hash, _]| !takes_peers && is_lfs(hash))

@@ -61,6 +61,8 @@ impl<'l> Lookup<'l> {
         derived: BoxFuture<'_, Option<Document>>,
     ) -> Outcome {
         let Self { source, request } = self;
+
+        // A cached answer no longer counts once the hub has refused its caller in this repository.
         let refusals = Refusals::of(source, place, &request.credential).await;
         let question = |credential| question(credential).accepting(move |copy| refusals.spare(About::Listing, copy));
         let own = question(&request.credential).revalidated(request.revalidates);
@@ -68,6 +70,8 @@ impl<'l> Lookup<'l> {
             return source.document_or(own, derived).await;
         }
 
+        // Clients send their token for public repositories too, but only an anonymous answer can be shared. It will not
+        // do if it is a refusal, or a tree whose hashes the hub has masked.
         let anonymous = &Credential::default();
         let public = || question(anonymous).revalidated(request.revalidates);
         let suffices = |document: &Document| !document.head.is_refusal && !tree::is_masked(document);
@@ -79,11 +83,14 @@ impl<'l> Lookup<'l> {
         if let Some(fresh) = source.reuse(&own, private.as_ref()) {
             return Ok(fresh);
         }
+
+        // The anonymous request is skipped if only the account got a full answer last time.
         let is_known_private = private.is_some() && before.is_some_and(|before| !suffices(&before));
         if !is_known_private && let Some(document) = source.current(public()).await.filter(suffices) {
             return Ok(document);
         }
 
+        // In an outage, no answer is derived from public data once the hub has refused the anonymous request.
         let public = public();
         let earlier = async {
             let is_refused = source
@@ -147,10 +154,12 @@ impl<'l> Lookup<'l> {
             .filter(|_| is_commit(place.revision) || !self.request.revalidates)
     }
 
-    /// Returns a document for which the hub need not be asked.
+    /// Returns the metadata of a file or a revision from fresh cache entries; none if the hub must be asked.
     async fn held(self, subject: Subject<'_>, place: Place<'_>, credential: &Credential) -> Option<Document> {
         let source = self.source;
         let commit = self.fresh_commit(place).await?;
+
+        // A stored refusal, under the branch or under its commit, overrides whatever else is cached.
         let is_refusal = |stored: &Option<Document>| stored.as_ref().is_some_and(|it| it.head.is_refusal);
         if commit != place.revision
             && is_refusal(
@@ -170,10 +179,13 @@ impl<'l> Lookup<'l> {
         if is_refusal(&stored) {
             return None;
         }
+
+        // An entry that an earlier release has derived from a tree does not prove the caller's right, and is ignored.
         match (
             source.reuse(&question, stored.as_ref().filter(|it| !listed::is_guessed(it))),
             subject,
         ) {
+            // The commit's tree has the file's hash and size, which saves a request.
             (None, Subject::File) => listed::describe(source, place, credential, stored.as_ref()).await,
             (fresh, _) => fresh,
         }
@@ -195,12 +207,14 @@ impl<'l> Lookup<'l> {
         }
     }
 
-    /// Gets what lets one listed file prove the caller's right to all of its commit. None unless the hub was asked for
-    /// the file.
+    /// Asks the hub about one file in a way that proves the caller's right to all files of its commit, which then need
+    /// no request each. Returns none unless the hub was asked for the file.
     async fn prepare_proof(self, place: Place<'_>) -> Option<()> {
         let Self { source, request } = self;
         let credential = &request.credential;
         let anonymous = &Credential::default();
+
+        // A file that a gated repository shows to anyone, such as its README, proves nothing.
         let commit = self
             .fresh_commit(place)
             .await
@@ -209,11 +223,14 @@ impl<'l> Lookup<'l> {
             revision: &commit,
             ..place
         };
+
+        // The proof helps only if a cached tree lists the file, and the hub's verdict is not known yet.
         listed::find(source, place, credential).await?;
         if gate::verdict(source, place, credential).await.is_some() {
             return None;
         }
 
+        // The description of the commit says whether the repository is gated, and whether it is public.
         for asker in [anonymous, credential] {
             if gate::revision(source, place, credential).await.is_none() {
                 source
@@ -229,12 +246,14 @@ impl<'l> Lookup<'l> {
             true => return None,
         };
 
+        // Cached copies are rejected, because only the hub's own answer gives a grant.
         let steps = Vec::from_iter(
             askers
                 .iter()
                 .map(|it| source.about_file(&place.locator(), it).accepting(|_| false)),
         );
-        // The caller's requests for other files wait for this one.
+
+        // The steps run as one request named after the commit, so the caller's requests for other files wait for it.
         let own = source.clone();
         let passing = Question::new(
             format!("passing {}", gate::name(place)),
@@ -273,13 +292,14 @@ impl<'l> Lookup<'l> {
         Ok(answer)
     }
 
-    /// Returns the document of a file or a revision, or the hub's refusal.
+    /// Returns the metadata of a file or a revision, from the cache if that is fresh, or the hub's refusal.
     pub(super) fn about(self, subject: Subject<'l>, place: Place<'l>) -> BoxFuture<'l, Outcome> {
         async move {
             let credential = &self.request.credential;
             if let Some(held) = self.held_for_caller(subject, place).await {
                 return Ok(held);
             }
+            // Once one file has proved the caller's right to the commit, the cached tree answers for all files.
             if let Subject::File = subject
                 && self.prepare_proof(place).boxed().await.is_some()
                 && let Some(held) = self.held_for_caller(subject, place).await
@@ -288,6 +308,7 @@ impl<'l> Lookup<'l> {
             }
 
             let branch = Branch::of(self.source, place);
+            // During an outage, the answer is derived from what is cached about the branch's last known commit.
             let derived = async {
                 let names = [
                     name(&place.root_at(place.revision).api("revision"), None),
@@ -313,7 +334,7 @@ impl<'l> Lookup<'l> {
             };
 
             match (branch.known().await, commit_of(&document)) {
-                // A later request was answered first.
+                // A later request was answered first and has seen the branch move, so this answer is outdated.
                 (Some(State::At(newer)), Some(stated)) if newer != stated && !is_commit(place.revision) => {
                     self.about(
                         subject,

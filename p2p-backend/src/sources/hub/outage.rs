@@ -70,19 +70,25 @@ impl Copies<'_> {
         Some(pages)
     }
 
+    /// Returns a file's metadata during an outage: the cached answer, or else one derived from the commit's tree.
     pub(super) async fn file(self, place: Place<'_>) -> Option<Document> {
         let name = file_name(&place.locator());
         if let Some(file) = self.get(place, About::File(place.path), &name).await {
             return Some(file);
         }
+
         let tree = self.tree(place).await?;
         let Some(row) = tree.iter().find_map(|page| page.row(place.path)) else {
             return Some(no_entry(&tree, place.revision));
         };
+
+        // Anyone may list a gated repository, so the caller also needs a grant. A masked tree has no usable hashes.
         let grant = self
             .get(place, About::File(""), &gate::name(place))
             .await
             .filter(|_| !tree.iter().any(tree::is_masked))?;
+
+        // A refusal of this very file overrides the grant for its commit.
         let holder = if grant.head.is_public {
             &Credential::default()
         } else {

@@ -50,6 +50,7 @@ fn commits(body: &[u8]) -> serde_json::Result<BTreeMap<String, String>> {
         .collect())
 }
 
+/// Returns the cacheable request for a repository's branches and tags. Its answer updates the commit of each branch.
 fn about(Lookup { source, request }: Lookup<'_>, credential: &Credential) -> Question {
     let own = source.clone();
     let theirs = credential.clone();
@@ -68,6 +69,7 @@ fn about(Lookup { source, request }: Lookup<'_>, credential: &Credential) -> Que
                 .receive(Outgoing::new(Method::GET, url), &theirs)
                 .await?
                 .document;
+            // A refusal revokes what the hub has earlier allowed this caller in the repository.
             refusals::note(&own, main, &theirs, &document).await;
             if document.status().is_success() {
                 let malformed = |error| {
@@ -75,11 +77,12 @@ fn about(Lookup { source, request }: Lookup<'_>, credential: &Credential) -> Que
                         .invalid(format!("its answer is not the JSON of a hub: {error}"))
                 };
                 let now = commits(&document.body).map_err(malformed)?;
-                // The earlier answer may be a refusal, which lists nothing.
+                // Branches that only the earlier answer lists are recorded as gone. A refusal lists none.
                 let mut all = before.and_then(|before| commits(&before.body).ok()).unwrap_or_default();
                 all.extend(now.clone());
                 for revision in all.keys() {
                     let branch = Branch::of(&own, main.root_at(revision));
+                    // Of a long list, only `main` and the branches that this node knows are recorded.
                     if all.len() <= MAX_NEW || revision == main.revision || branch.known().await.is_some() {
                         branch.note(now.get(revision).map(String::as_str), &theirs, asked).await;
                     }
@@ -90,7 +93,7 @@ fn about(Lookup { source, request }: Lookup<'_>, credential: &Credential) -> Que
     )
 }
 
-/// Returns a list with what this node has heard since; none if that changes nothing.
+/// Updates a cached list of branches with the commits that this node has heard of since; none if that changes nothing.
 async fn updated(source: &Source, main: Place<'_>, document: &Document) -> Option<String> {
     let stored: Value = serde_json::from_slice(&document.body).ok()?;
     let mut groups = stored.clone();
@@ -118,14 +121,16 @@ async fn updated(source: &Source, main: Place<'_>, document: &Document) -> Optio
     (groups != stored).then(|| groups.to_string())
 }
 
+/// Answers a request for a repository's branches and tags.
 pub(super) async fn answer(lookup: Lookup<'_>, main: Place<'_>) -> Result<Response, Failure> {
+    // During an outage without a cached list, the answer has only `main` at its last known commit.
     let only_main = async {
         let names = [name(&main.api("revision"), None)];
         let commit = Branch::of(lookup.source, main)
             .in_outage(&names, &lookup.request.credential)
             .await?;
         let branch = json!({ "name": "main", "ref": "refs/heads/main", TARGET: commit });
-        // It shows that the caller may see the repository.
+        // A cached tree shows that the caller may see the repository.
         let tree = lookup.copies().tree(main.root_at(&commit)).await?;
         Some(derived(
             &tree,
@@ -135,6 +140,8 @@ pub(super) async fn answer(lookup: Lookup<'_>, main: Place<'_>) -> Result<Respon
     let mut document = lookup
         .ask(main, |credential| about(lookup, credential), only_main.boxed())
         .await?;
+
+    // A branch may have moved since the list was cached. The hub's ETag does not fit the updated body.
     if document.status().is_success()
         && let Some(body) = updated(lookup.source, main, &document).await
     {

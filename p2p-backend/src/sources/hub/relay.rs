@@ -31,6 +31,7 @@ pub(super) fn is_bucket_query(path: &str) -> bool {
     )
 }
 
+/// Passes a request to the hub without caching, and records what the answer says of branches and access rights.
 pub(super) async fn answer(
     endpoint: &Endpoint,
     request: &Request,
@@ -39,7 +40,8 @@ pub(super) async fn answer(
     permit: OwnedSemaphorePermit,
 ) -> Result<Response, Failure> {
     let source = &endpoint.source;
-    // These routes would show the account itself.
+
+    // The mirror's shared account is not used, because these routes would reveal the account itself.
     let credential = Credential {
         is_lent: false,
         ..request.credential.clone()
@@ -50,7 +52,7 @@ pub(super) async fn answer(
         ..outgoing.with(CONTENT_TYPE, request.headers.get(CONTENT_TYPE).cloned())
     };
 
-    // A redirect describes its file.
+    // The hub describes a file in the headers of its redirect, so these are collected on the way.
     let mut stated = HeaderMap::new();
     let mut note = |response: &reqwest::Response| {
         if response.url().origin() == source.client.url.origin() {
@@ -62,6 +64,7 @@ pub(super) async fn answer(
     let response = source.client.send_until(outgoing, &credential, &mut note).await?;
     note(&response);
 
+    // A `/raw/` path names a revision and a file as a `/resolve/` path does, so it is parsed as one.
     let as_file = request.path.replacen("/raw/", "/resolve/", 1);
     let commit = stated
         .get(COMMIT)
@@ -74,9 +77,11 @@ pub(super) async fn answer(
         refusals::note(source, place, &credential, &describe(&response)).await;
     }
     if as_file.contains("/resolve") && response.status().is_success() {
+        // The operator is told that a download has bypassed the cache.
         Reason::Route.report(endpoint, request);
     }
 
+    // A client would follow the hub's own link to the next page past the mirror.
     let next = next_query(response.headers());
     let mut answer = endpoint.relay(response, None, permit);
     answer.headers_mut().extend(stated);
