@@ -173,6 +173,7 @@ impl Bound {
             Ok(read) => read?,
             Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
         };
+
         let address = config.listen;
         let failed = |protocol| {
             move |source| NodeError::Listen {
@@ -186,6 +187,7 @@ impl Bound {
         // If the OS chose the TCP port, UDP uses the same one.
         let address = listener.local_addr().map_err(failed("TCP"))?;
         let socket = UdpSocket::bind(address).await.map_err(failed("UDP"))?;
+
         let address = config.gossip_listen;
         let dual_stack = address.is_ipv6() || config.listen.is_ipv6();
         let bound = gossip::Bound::bind(&identity, &config.zone, config.gossip_members, address, dual_stack).await;
@@ -219,7 +221,8 @@ impl Bound {
         self.start_with(handler, routes)
     }
 
-    /// The same, but `handler` gets only what concerns pieces.
+    /// Starts membership, gossip, the peer server and the task that joins the cluster. `handler` gets the messages
+    /// about pieces, and `routes` the other requests of peers.
     pub(crate) fn start_with(self, handler: Arc<dyn PeerHandler>, routes: PeerRoutes) -> Result<Node, NodeError> {
         let configured = SocketAddr::new(self.config.listen.ip(), self.address().port());
         let address = self.config.advertise.unwrap_or(configured);
@@ -227,6 +230,7 @@ impl Bound {
         let addressing = Addressing::of(self.config.listen, self.config.advertise);
         let me = self.own_member(address, addressing);
 
+        // The sealer encrypts membership packets under the cluster key, and the opener decrypts them.
         let sealer = Sealer::new(&self.identity, &self.keys)?;
         let opener = Opener::new(self.identity.peer(), self.keys.clone());
         let members = Members::start(Start {
@@ -237,6 +241,7 @@ impl Bound {
             capacity: self.config.most_members,
         });
 
+        // The linker authenticates the TCP connections between nodes, both outgoing and incoming.
         let linker = Linker {
             identity: self.identity.clone(),
             keys: self.keys,

@@ -176,8 +176,10 @@ fn run_helper(helper: &str, server: &str) -> Result<Credential, String> {
         }
         return Err(format!("{program} failed: {:.500}", stderr.trim()));
     }
+
     let HelperResponse { username, secret } =
         text::from_json(&output.stdout).map_err(|error| format!("the helper {program}: invalid response: {error}"))?;
+    // The user name `IDENTITY` marks the secret as a refresh token.
     Ok(match username.as_str() {
         IDENTITY if secret.is_empty() => Credential::Anonymous,
         IDENTITY => Credential::Identity(secret),
@@ -295,6 +297,7 @@ pub mod docker_config {
         /// Tries the registry's credential helper, then the default one, then the file itself.
         pub(super) fn credential(&self, registry: &str) -> Result<Credential, String> {
             let helper = entry(&self.cred_helpers, registry).map(|(name, helper)| (helper, name.as_str()));
+            // Docker Hub has several names, and credential helpers know it by the last one.
             let server = if HUB.contains(&registry) {
                 HUB[HUB.len() - 1]
             } else {
@@ -309,6 +312,8 @@ pub mod docker_config {
                     Err(reason) => drop(first_error.get_or_insert(reason)),
                 }
             }
+
+            // A helper's failure is reported only if the file has no credential either.
             let stored = entry(&self.auths, registry).and_then(|(_, entry)| entry.as_ref());
             match (
                 stored.map_or(Ok(Credential::Anonymous), Entry::credential)?,

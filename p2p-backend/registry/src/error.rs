@@ -142,6 +142,7 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
+    /// Turns the failure into the error that a read of `blob` at `place` reports, with a suggested fix if there is one.
     pub(crate) fn into_error(self, kind: BackendKind, place: String, blob: BlobId, after: Duration) -> SourceError {
         let advice = if kind == BackendKind::Registry {
             advice

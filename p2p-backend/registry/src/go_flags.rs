@@ -34,8 +34,9 @@ pub fn truth(text: &str) -> Option<bool> {
     }
 }
 
-/// Rewrites `args`, which start with the program name. `takes` is called for the arguments in order, and returns `None`
-/// for an unknown flag. Fails if a boolean flag has a non-boolean value.
+/// Rewrites Go-style flags (`-name`, `-name=true`) in `args`, which start with the program name, to GNU style. `takes`
+/// is called for the arguments in order, and returns `None` for an unknown flag. Fails if a boolean flag has a
+/// non-boolean value.
 pub fn normalized(
     args: impl IntoIterator<Item = OsString>,
     mut takes: impl FnMut(Word<'_>) -> Option<Takes>,
@@ -88,6 +89,7 @@ pub fn normalized(
             },
             (Some(takes), value) => {
                 kept.push(format!("--{body}").into());
+                // The next argument is this flag's value, and must not be rewritten even if it looks like a flag.
                 if takes == Takes::Value && value.is_none() {
                     kept.extend(args.next());
                 }

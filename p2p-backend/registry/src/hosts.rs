@@ -104,7 +104,10 @@ impl Hosts {
         {
             hosts.pop();
         }
+
+        // Hosts without the `pull` capability are the last resort, because containerd fetches by digest from all hosts.
         hosts.sort_by_key(|host| !host.pulls);
+        // The table names its CA bundles, so each name is replaced by the certificates of that bundle.
         for Certificates { authorities, .. } in hosts.iter_mut().map(|host| &mut host.certificates) {
             *authorities = authorities
                 .iter()
@@ -116,7 +119,8 @@ impl Hosts {
         for host in hosts.iter_mut() {
             host.proxy.clone_from(&self.proxy);
         }
-        // containerd needs no settings for a registry on this machine.
+
+        // Like containerd, this accepts plain HTTP or any certificate from a registry on this machine.
         if Url::parse(&format!("https://{registry}")).is_ok_and(|url| is_loopback(&url)) {
             for own in hosts.iter_mut().filter(|host| host.root.is_none()) {
                 own.has_either_scheme = true;

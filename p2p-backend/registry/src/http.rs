@@ -214,6 +214,7 @@ impl fmt::Debug for Http {
 }
 
 impl Http {
+    /// Creates a client. `contents` holds the PEM text of each of the options' `ca_cert_files`.
     fn new(
         options: HttpOptions,
         contents: &[Vec<u8>],
@@ -224,6 +225,7 @@ impl Http {
     ) -> Result<Self, HttpError> {
         // A process has one provider; the first one installed wins, and any will do.
         drop(rustls::crypto::ring::default_provider().install_default());
+
         let mut authorities = RootCertStore::empty();
         for (path, pem) in options.tls.ca_cert_files.iter().zip(contents) {
             authorities::read(pem, &mut authorities).map_err(|reason| HttpError::Certificates {
@@ -235,9 +237,12 @@ impl Http {
         let config = |skip_verify| {
             authorities::config(authorities.clone(), skip_verify).map_err(|error| HttpError::Client(error.to_string()))
         };
+
+        // A tunnel's proxy is always verified, and is shown no client certificate.
         let proxy_tls = config(false)?;
         let mut tls = config(options.tls.skip_verify)?;
         tls.client_auth_cert_resolver = certificates.resolver().map_err(HttpError::Client)?;
+
         let proxied = matches!(options.proxy, Proxy::Url(_));
         let environment = Environment::of_process().inheriting(inherited);
         let http = Self(Arc::new(Inner {
@@ -304,9 +309,12 @@ impl Http {
             .await
     }
 
+    /// Sends a request, and waits at most `limit` for its headers. `own` is the host that has directed this client to
+    /// the request's URL.
     async fn send_once(&self, own: Option<&Url>, request: Request, limit: Duration) -> Result<Response, HttpError> {
         let url = request.url().clone();
         let kind = self.permitted_kind(own, &url).await?;
+        // A host that the operator has named is recorded, so that a caller can test whether it is late or unreachable.
         if kind != Kind::Remote && !self.0.is_public_only && self.0.options.proxy == Proxy::Environment {
             contact::note(self, &url);
         }
@@ -316,6 +324,9 @@ impl Http {
             Method::GET | Method::HEAD => request.try_clone(),
             _ => None,
         };
+
+        // A lane is a connection pool, and each request of a bulk transfer has one to itself. If a server has recently
+        // left new connections waiting, that pool is a `fresh` one, which keeps no idle connection.
         let bulk = Bulk::current();
         let lane = match bulk {
             Some(_) if self.0.lanes.are_queued() => self
@@ -326,6 +337,7 @@ impl Http {
             None => self.lane(kind)?,
         };
 
+        // This guard retires the pool if it is dropped after a long wait, because the connection may be dead.
         let wait = lane.wait(limit);
         let sending = async {
             let error = match lane.client.execute(request).await {
@@ -336,6 +348,8 @@ impl Http {
                         // same wait.
                         lane.retire();
                     }
+
+                    // The server may limit connections, so a failed bulk request closes the idle shared ones.
                     lane.make_room();
                     self.failure(&url, kind, &error)
                 }
@@ -365,7 +379,10 @@ impl Http {
         if let Some(bulk) = bulk {
             bulk.note(response.status());
         }
+
+        // The response holds the pool, so that no other bulk request takes it while the body is read.
         response.extensions_mut().insert(lane.answered());
+        // The headers are copied, so that a cached value does not keep the connection's read buffer allocated.
         detach(response.headers_mut());
         Ok(response)
     }
@@ -380,6 +397,8 @@ impl Http {
             Proxy::Environment => self.0.environment.proxy_for(url).is_some(),
             Proxy::Url(_) => true,
         });
+
+        // A client for public addresses uses no proxy, because it could not check what the proxy connects to.
         if self.0.is_public_only && (kind.is_proxied() || !is_public_url(url)) {
             let reason = public::NOT_PUBLIC.to_owned();
             return Err(HttpError::Connect {
@@ -390,7 +409,8 @@ impl Http {
             });
         }
 
-        // A remote host must not direct this client to a service on this machine.
+        // A remote host (`own`) must not direct this client to a service on this machine. `Kind::Remote` also refuses
+        // names that resolve to loopback.
         let is_restricted = self.0.options.reach != Reach::Everywhere && !self.0.is_public_only && !kind.is_proxied();
         if let Some(own) = own.filter(|own| is_restricted && own.origin() != url.origin())
             && !self.is_local(own).await
@@ -499,6 +519,7 @@ impl Http {
         self.0.lanes.get(kind, || self.build(kind, Tuning::SHARED))
     }
 
+    /// Builds the client behind one connection pool.
     fn build(&self, kind: Kind, tuning: Tuning) -> Result<reqwest::Client, HttpError> {
         let refuse = |error: reqwest::Error| HttpError::Client(root_cause(&error));
         let HttpOptions {
@@ -525,6 +546,7 @@ impl Http {
             .http2_keep_alive_interval(Duration::from_secs(5))
             .http2_keep_alive_timeout(timeouts.stall)
             .tls_backend_preconfigured(self.0.tls.clone());
+
         builder = match proxy {
             _ if !kind.is_proxied() => builder.no_proxy(),
             Proxy::Direct => builder.no_proxy(),
@@ -537,6 +559,8 @@ impl Http {
         if let Some(socket) = &self.0.socket {
             builder = builder.unix_socket(socket.clone());
         }
+
+        // A fresh pool keeps no idle connection, so that each request opens a new one.
         if kind == kind.fresh() {
             builder = builder.pool_max_idle_per_host(0);
         }

@@ -90,6 +90,7 @@ impl LocalFs {
         joined(asking.await, self, blob)
     }
 
+    /// Opens the configured blob file, or the blob in the first directory that has it. Reports the first error.
     fn find(&self, blob: &BlobId) -> Result<(File, PathBuf), SourceError> {
         let name = blob.as_str();
         let candidates: Vec<PathBuf> = match &self.blob_file {

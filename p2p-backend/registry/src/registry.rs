@@ -269,6 +269,7 @@ impl Client {
             .with_headers_for_tokens())
     }
 
+    /// Creates a client from its parts, without any I/O. `objects` is set if the host is an object store.
     fn assemble(
         host: &str,
         http: Http,
@@ -402,6 +403,7 @@ impl Client {
         self.0.endpoint.url(base, path)
     }
 
+    /// Decides between HTTPS and plain HTTP, probing the host if the settings allow both, and returns its base URL.
     async fn find_base(&self) -> Result<Url, RegistryError> {
         let https = base_url("https", &self.0.host)?;
         let plain = base_url("http", &self.0.host)?;
@@ -416,6 +418,7 @@ impl Client {
                     Ok(https)
                 }
             }
+            // A remote host may fall back to plain HTTP only with `skip_verify`, and never with a credential.
             Scheme::Auto if !self.0.http.skips_verification() => Ok(https),
             Scheme::Auto => {
                 let probe = Request::new(Method::GET, join(&https, "v2/")?);

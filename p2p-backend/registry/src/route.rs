@@ -343,6 +343,8 @@ impl Route {
         let Some(sources) = self.registry() else {
             return Ok(served);
         };
+
+        // Each of the registry's other hosts gets one try, because the host that sent corrupt bytes moves to the end.
         for _ in 1..sources.all().iter().filter(|source| !source.is_mirror()).count() {
             if is_valid(&served.bytes) {
                 break;
@@ -353,6 +355,7 @@ impl Route {
         Ok(served)
     }
 
+    /// Reads a range from any location of the blob. An empty range needs no request.
     async fn read_bytes(
         &self,
         blob: &BlobId,
@@ -419,6 +422,7 @@ impl Route {
     ) -> Result<Reply, SourceError> {
         let began = Instant::now();
         let length = request.length();
+        // A reply consists of the response, the name of its source, and whether that source is a mirror.
         let size = |size| (SourceResponse::Size(size), self.place().into(), false);
         let local = match (&self.0.backend, request) {
             (Backend::Remote(sources), _) => {
@@ -428,6 +432,7 @@ impl Route {
                 }
                 return reply;
             }
+            // A local backend has no stream. For a whole blob it returns the size, and the caller reads it in ranges.
             (Backend::LocalFs(local), SourceRequest::Size | SourceRequest::Whole { .. }) => {
                 return local.size(blob).await.map(size);
             }
@@ -435,6 +440,7 @@ impl Route {
                 return memory.size(blob).await.map(size);
             }
             (Backend::LocalFs(local), SourceRequest::Bytes { range, .. }) => local.read(blob, range.clone()).await,
+            // The memory backend injects faults for tests, so it may hang or return too few bytes.
             (Backend::Memory(memory), SourceRequest::Bytes { range, .. }) => {
                 match timeout_at(deadline, memory.read(blob, range.clone())).await {
                     Ok(Ok(bytes)) if bytes.len() as u64 != length => Err(SourceError::Outside {

@@ -196,7 +196,7 @@ pub fn manifest(
     manifest_with_profile(subject, statements, startup, None, key)
 }
 
-/// Like [`manifest`], with a profile.
+/// Like [`manifest`], builds the OCI manifest that attaches signed layers to `subject`, and adds a startup profile.
 pub fn manifest_with_profile(
     subject: &Value,
     statements: &[Statement],
@@ -212,11 +212,13 @@ pub fn manifest_with_profile(
     layers.extend(startup.map(|files| files.list.signed(STARTUP_TYPE, key, &files.message())));
     let mut annotations = json!({KEY: key.public().id()});
     if let Some(StartupProfile { image, blob, revision }) = profile {
+        // Replaced referrers stay listed, so the revision tells readers which one is the newest.
         annotations[REVISION] = revision.to_string().into();
         let mut layer = blob.signed(PROFILE_TYPE, key, &StartupProfile::message(image, blob));
         layer["annotations"][REVISION] = annotations[REVISION].clone();
         layers.push(layer);
     }
+
     let manifest = json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.manifest.v1+json",

@@ -182,6 +182,9 @@ impl Clock {
         let patience = self.patience(cx);
         let heard = peers.health.last_ran(&peer);
         let silence = cx.now.since(heard.max(asked));
+
+        // The limits of a pause grow with `measured`, the part of the patience that is due to the network and to `lag`,
+        // the lateness of this node's own timers.
         let timeout = cx.config.peer_timeout;
         let measured = patience.saturating_sub(timeout);
         let is_long_pause = silence >= timeout + measured / 2;
@@ -192,7 +195,10 @@ impl Clock {
             peers.lateness.note_pause(peer, heard, is_long_pause, cx.now);
             return peers.lateness.stutters(&peer) && Rule::Stutter.holds();
         }
+
+        // A peer that has been quiet for a keepalive interval may be starting a pause, so its debt is not judged yet.
         let may_be_pausing = cx.now.since(heard) >= cx.config.keepalive_interval;
+
         // Without a comparison, the pace is only a guess. A peer is judged by that guess only if no other transfer is
         // open that could correct it.
         let has_yardstick = self.can_compare(cx, peers) || is_only_source;

@@ -115,15 +115,20 @@ impl ReadAhead {
     pub fn new(reading: Reading, is_in_cluster: bool, windows: &mut Windows) -> Option<Self> {
         let Range { start, end } = reading.bytes;
         let is_long = end - start > Bounds::MIRROR.least;
+        // From here on, `end` counts pieces. A last piece that the range covers only in part is not fetched ahead.
         let end = if end == reading.size {
             end.div_ceil(PIECE)
         } else {
             end / PIECE
         };
+
+        // In a cluster even a short range gains, because its pieces then come from more home nodes at once.
         let gains = is_long || (reading.reads_all && is_in_cluster);
         if !gains || end == 0 {
             return None;
         }
+
+        // The count serves as the caller's ID. Only a long range gets a share of its registry's window.
         windows.callers += 1;
         Some(Self {
             readers: VecDeque::new(),
@@ -162,6 +167,8 @@ impl ReadAhead {
         if self.position.is_some_and(|last| piece / step <= last / step) {
             return changes;
         }
+
+        // Pieces that are fetched ahead go to the disk, so none are fetched while the cache cannot store them.
         let can_store = cache.can_store();
         if can_store {
             changes.recent = self.adapt_distance(scheduler, windows, cache, now, piece);
@@ -170,12 +177,14 @@ impl ReadAhead {
         }
         self.position = Some(piece);
 
+        // Each of `readers` wants one range of pieces, and is removed when the caller has passed that range.
         while let Some(&(id, end)) = self.readers.front()
             && (end <= piece || !can_store)
         {
             self.readers.pop_front();
             changes.passed.push(id);
         }
+
         let until = self.end.min((piece + self.distance) / step * step);
         let first = (self.next.max(piece + 1)..until).find(|piece| cache.is_absent(*piece));
         changes.wanted = first.map(|first| first..until);
@@ -211,8 +220,10 @@ impl ReadAhead {
     ) -> Option<u64> {
         let object = self.reading.object;
         let usual = if scheduler.has_peers() { DISTANCE } else { 0 };
+        // The read-ahead takes at most a quarter of the cache's free space.
         let most = self.reading.room / PIECE / 4;
         let has_waited = std::mem::take(&mut self.has_waited);
+
         // A caller that only reads cached pieces must not widen the window, because its speed says nothing about the
         // network.
         let fetches = has_waited || !self.readers.is_empty() || !cache.is_ready((piece + DISTANCE).min(self.end - 1));
@@ -225,6 +236,9 @@ impl ReadAhead {
 
         let elapsed = now.since(Time(0));
         let consumed = self.position.map_or(0, |last| piece - last) * PIECE;
+
+        // While a starting container waits for pieces, this transfer yields the link. Its speed in that time says
+        // nothing about the window, which therefore skips these bytes.
         let yields = elapsed < windows.yield_until;
         let window = windows.of(&self.reading.registry, elapsed);
         if yields {
@@ -235,12 +249,14 @@ impl ReadAhead {
             window.narrow(elapsed);
         }
 
+        // The callers divide the free space in the same proportion as the window.
         let room = most * window.share() / window.size();
         let distance = if yields {
             usual
         } else {
             room.min(window.share() / PIECE).max(usual)
         };
+
         // The blob is a bulk transfer while the distance is above the usual one, or while pieces are outstanding from a
         // time when it was.
         scheduler.set_bulk(now, object, distance.max(self.next.saturating_sub(piece)) > usual);

@@ -298,6 +298,7 @@ impl Scheduler {
         self.compensate_stall(now.since(due));
     }
 
+    /// Passes an event of the driver to its handler.
     fn handle(&mut self, event: Event) {
         match event {
             Event::Tick => {}
@@ -367,6 +368,7 @@ impl Scheduler {
             Event::RangesIgnored { object } => self.spooling(object),
             Event::ReadAccepted { reading } => self.read_accepted(reading),
             Event::ReadBytes { reading, piece, got } => self.read_bytes(reading, piece, got),
+            // A second read, which races a late peer, is tracked apart from the ordinary reads.
             Event::ReadPiece { reading, sum, .. } if self.is_second_read(reading) => self.second_read_arrived(sum),
             Event::ReadEnded { reading, end } if self.is_second_read(reading) => self.second_read_failed(end),
             Event::ReadPiece { reading, piece, sum } => self.read_piece(reading, piece, sum),
@@ -495,21 +497,27 @@ impl Scheduler {
         // A reader's authorization check may have been deferred because a read of the registry would answer it as well.
         // Ending this download may stop that read, so the check may have to run now.
         self.checks.run_deferred(&mut self.cx, object, false);
+
         let blob = self.catalog.entry(object);
         let is_first = blob.have().is_empty();
         blob.insert(piece);
+        // A blob that is now complete is compared with its digest.
         if blob.needs_verification() {
             self.cx.emit(Command::Verify { object });
         }
+
+        // Readers that do not verify get the piece if a member's signature suffices, or if this node has its own proof.
         if self.cx.config.trust == Trust::Members || blob.is_proved(piece) {
             self.cx.emit(Command::Trust {
                 object,
                 pieces: at.pieces(),
             });
         }
+
         self.end_download(at);
         self.downloads.wake(object);
         self.uploads.enqueue_waiters(at);
+        // The summary that is broadcast to the cluster lists the cached blobs, which now include this one.
         if is_first {
             self.announcements.plan_summary(&mut self.cx);
         }

@@ -88,14 +88,19 @@ impl View {
     pub fn next(&self, mut members: Vec<Member>, now: Time) -> Self {
         members.sort_by_key(|member| member.peer);
         members.dedup_by_key(|member| member.peer);
+        // The weights are the members' inputs to the rendezvous hash that ranks home nodes.
         let weights = members.iter().map(|member| seed(&member.peer.0)).collect();
+        // A member becomes a home node only after its join has propagated, unless too few members are that old.
         let settled = |member: &Member| member.home && now.since(member.since) >= Self::SETTLE;
         let few = members.iter().filter(|member| settled(member)).count() < SMALL_CLUSTER;
         let is_home = |member: &Member| if few { member.home } else { settled(member) };
+
         let mut sizes = BTreeMap::<Zone, usize>::new();
         for member in &members {
             *sizes.entry(member.zone).or_default() += usize::from(is_home(member));
         }
+
+        // Zone homes are chosen within a pool. Small zones share one pool, and a large zone is split by peer ID.
         let pool = |member: &Member| match sizes.get(&member.zone).copied().unwrap_or(0) {
             ..SMALL_ZONE => u64::MAX,
             size => {
@@ -103,6 +108,7 @@ impl View {
                 (u64::from(member.zone.0) << 16) | ((seed(&member.peer.0) >> 7) % parts)
             }
         };
+
         let duties = members
             .iter()
             .map(|member| Duty {

@@ -215,6 +215,7 @@ impl PieceRequest {
 }
 
 impl Message for PieceRequest {
+    /// Encodes a piece request. New fields come last, where older nodes ignore them.
     fn put(&self, to: &mut Vec<u8>) {
         to.extend(self.object.0.0);
         to.extend(self.size.unwrap_or(u64::MAX).to_le_bytes());
@@ -230,6 +231,9 @@ impl Message for PieceRequest {
         to.push(self.below);
         to.push(u8::from(self.urgency == Urgency::Demand));
         to.push(u8::from(self.can_read));
+
+        // An older node would take the name of a scoped object for a SHA-256 digest, and find its pieces wrong. The
+        // placeholder makes it deny the request, while newer nodes read the real origin from the end.
         put_origin(
             if self.object.is_scoped() {
                 NO_SOURCE
@@ -245,6 +249,7 @@ impl Message for PieceRequest {
         }
     }
 
+    /// Decodes and validates a piece request.
     fn take(from: &mut Bytes<'_>) -> Result<Self, WireError> {
         let object = from.object()?;
         let size = Some(from.u64()?).filter(|size| *size != u64::MAX);
@@ -254,9 +259,12 @@ impl Message for PieceRequest {
         if mask.is_empty() {
             return Err(WireError::Field("mask"));
         }
+
+        // An offset resumes one interrupted piece, and must lie within it.
         if offset > 0 && (mask.len() > 1 || u64::from(offset) >= PIECE) {
             return Err(WireError::Field("offset"));
         }
+
         let mode = match from.u8()? {
             0 => RequestMode::Holder,
             1 => RequestMode::Home,
@@ -276,6 +284,7 @@ impl Message for PieceRequest {
         let backlog = from.u8()?;
         // Optional: older nodes omit it during a rolling update.
         let unauthorized = !from.is_at_end() && from.flag("unauthorized")?;
+        // For a scoped object, the first origin is only a placeholder that makes older nodes deny the request.
         let origin = if object.is_scoped() && !from.is_at_end() {
             from.origin(MAX_SCOPED_ORIGIN)?
         } else {
@@ -308,6 +317,7 @@ impl Frame {
 }
 
 impl Message for Frame {
+    /// Encodes a frame as its kind, a mask of pieces, and the fields of that kind.
     fn put(&self, to: &mut Vec<u8>) {
         let mut simple = |kind, mask: &Mask| to.extend([kind, mask.bits()]);
         match self {
@@ -317,6 +327,7 @@ impl Message for Frame {
                 retry_after,
             } => {
                 simple(0, mask);
+                // Zero stands for no depth, so a depth is sent plus one.
                 to.push(depth.map_or(0, |depth| depth.saturating_add(1)));
                 to.extend(retry_after.to_le_bytes());
             }
@@ -349,16 +360,19 @@ impl Message for Frame {
                 simple(7, &Mask::NONE);
                 to.extend(size.to_le_bytes());
                 to.extend(lasts.to_le_bytes());
+                // Receivers ignore the frame without this byte, which says that the registry's answer was final.
                 to.push(FINAL_ANSWER);
             }
         }
     }
 
+    /// Decodes a frame from its kind, a mask of pieces, and the fields of that kind.
     fn take(from: &mut Bytes<'_>) -> Result<Self, WireError> {
         let kind = from.u8()?;
         let mask = from.mask()?;
         Ok(match kind {
             0 => {
+                // Zero stands for no depth, so a depth is sent plus one.
                 let depth = from.u8()?.checked_sub(1);
                 let retry_after = from.u32()?;
                 Self::Pending {

@@ -64,6 +64,7 @@ impl Discovery {
                 )),
             }
         }
+
         let mut all: BTreeSet<SocketAddr> = self.mdns.iter().flat_map(Mdns::addresses).collect();
         let lookups = self
             .seeds
@@ -83,6 +84,8 @@ impl Discovery {
                 "seed `{seed}` does not resolve: {reason}; check swarm.seeds and DNS"
             ));
         }
+
+        // The next round builds a new resolver, and so picks up a changed /etc/resolv.conf.
         if !failures.is_empty() {
             self.resolver = None;
         }

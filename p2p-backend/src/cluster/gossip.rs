@@ -336,6 +336,7 @@ struct Task {
 }
 
 impl Task {
+    /// Publishes the messages of `outbox`, delivers those of peers, and keeps the connections in step with the members.
     async fn run(mut self, mut outbox: mpsc::Receiver<(Audience, Bytes)>, on_message: impl Fn(Peer, &[u8])) {
         let mut redial = tokio::time::interval(REDIAL_INTERVAL);
         let mut changes = true;
@@ -352,9 +353,11 @@ impl Task {
                     }
                 },
                 changed = self.table.changed(), if changes => {
+                    // A closed channel is always ready, so this branch is then disabled.
                     changes = changed.is_ok();
                     self.sync_members();
-                    // A mass join changes the neighbours many times a second.
+                    // A mass join changes the neighbours many times a second, so a node with enough links waits for the
+                    // next tick.
                     if self.dialled.len() < LINKS {
                         self.sync_links();
                     }
@@ -378,13 +381,14 @@ impl Task {
                 .ok()
                 .map(|at| table[at].address)
         };
-        // A connection from or to an address that is gone looks open for many minutes.
+        // A connection from or to an old address looks open for many minutes, so it is closed when either end moves.
         let moved = |peer: &Peer| address(&before, peer) != address(&table, peer);
         let own_moved = moved(&self.me);
         self.members.retain(|id, peer| {
             let stays = address(&table, peer).is_some();
             if !stays {
                 self.mesh.behaviour_mut().allowed.disallow_peer(*id);
+                // A former member has the cluster key, so its refused connections deserve no warning.
                 self.former.push_front(*id);
                 self.former.truncate(MAX_REJECTED);
             } else if (own_moved || moved(peer)) && self.mesh.is_connected(id) {
@@ -392,6 +396,7 @@ impl Task {
             }
             stays
         });
+
         for peer in table
             .iter()
             .map(Member::peer)
@@ -402,6 +407,8 @@ impl Task {
                 self.members.insert(id, peer);
             }
         }
+
+        // These times limit each author's rate of messages, and are of no use after the interval.
         self.last_message.retain(|_, at| at.elapsed() < MIN_INTERVAL);
     }
 
@@ -432,6 +439,8 @@ impl Task {
                 Err(error) => tracing::debug!(%error, %at, "gossip dial failed"),
             }
         }
+
+        // The connection to a former neighbour lingers, so that the mesh can move to the new one first.
         for (connection, _) in self.dialled.iter().filter(|(_, link)| now - link.wanted >= LINGER) {
             self.mesh.close_connection(*connection);
         }
@@ -463,6 +472,7 @@ impl Task {
         now - peer.since >= JOIN_GRACE
     }
 
+    /// Handles an event of libp2p: delivers a message, or records a change of the connections.
     fn handle_event(&mut self, event: SwarmEvent<MeshBehaviourEvent>, on_message: &impl Fn(Peer, &[u8])) {
         match event {
             SwarmEvent::Behaviour(MeshBehaviourEvent::Gossip(gossipsub::Event::Message {
@@ -470,6 +480,7 @@ impl Task {
                 message_id,
                 message,
             })) => {
+                // Gossipsub forwards a message only after it has been reported as valid.
                 let acceptance = self.deliver(&message, on_message);
                 let gossip = &mut self.mesh.behaviour_mut().gossip;
                 let _ = gossip.report_message_validation_result(&message_id, &propagation_source, acceptance);
@@ -480,6 +491,7 @@ impl Task {
                 error,
                 ..
             } => {
+                // A joining node is refused until it is known, so only one that keeps trying causes a warning.
                 if peer_id.is_some_and(|id| self.record_rejection(id)) && self.rejection_log.now() {
                     tracing::warn!(
                         from = %send_back_addr, peer = ?peer_id,
@@ -541,6 +553,8 @@ fn neighbours<'t>(table: &'t Table, me: &Peer, large: usize) -> Vec<&'t Member> 
     if me.standing == Standing::Joining {
         return Vec::new();
     }
+
+    // A member whose gossip port is unreachable announces port 0.
     let listens = |member: &&Member| member.gossip != 0 && member.standing == Standing::Ready;
     let concerns = |member: &&Member| !large || member.zone == me.zone;
     let all = table
@@ -550,13 +564,15 @@ fn neighbours<'t>(table: &'t Table, me: &Peer, large: usize) -> Vec<&'t Member> 
     let Some(own) = all.iter().position(|member| member.peer() == me.peer()) else {
         return Vec::new();
     };
-    // At least 2, which keeps the distances apart.
+
+    // The base is at least 2, so that the rounded distances differ.
     let base = (all.len() as f64).powf(1.0 / LINKS as f64).max(2.0);
     let distances = std::iter::successors(Some(1.0), |distance| Some(distance * base));
     let distances = distances
         .map(|distance| distance.round() as usize)
         .take_while(|distance| *distance < all.len());
     let near = distances.map(|distance| all[(own + distance) % all.len()]);
+
     let behind = table[place..].iter().chain(&table[..place]).filter(listens);
     let beyond = behind.filter(|member| large && member.zone != me.zone).take(1);
     near.take(LINKS).chain(beyond).collect()

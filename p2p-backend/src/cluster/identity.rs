@@ -123,7 +123,8 @@ impl Identity {
             }
         };
 
-        // Another cache id than the recorded one begins a new generation.
+        // A cache id other than the recorded one means that the cache was lost or replaced. The new generation makes
+        // peers forget what this node held.
         let cache = data_dir.join("blobs/id");
         let id = match input::read_text(&cache, input::MAX_CONFIG) {
             Ok(id) => id.trim().to_owned(),
@@ -177,6 +178,8 @@ impl Identity {
             private::write(&path, &file.cache).map_err(failed(&path))?;
             *new_cache = false;
         }
+
+        // Every start raises the boot counter, so an equal counter means that the file is up to date.
         let path = data_dir.join("identity");
         let current = IdentityFile {
             boot: self.boot(),

@@ -185,6 +185,7 @@ impl Joining {
         let mut absent = Vec::new();
         let mut unreachable = None;
         while tried.len() <= MAX_CANDIDATES + 2 * SAMPLE {
+            // A peer that has joined through this node goes first, because the first node may know no other to ask.
             let mut next = self
                 .members
                 .contact()
@@ -210,6 +211,7 @@ impl Joining {
             }
         }
 
+        // This node is confirmed once a member has answered it at its advertised address.
         if self.is_confirmed() {
             self.history.unreachable = 0;
             self.problems.clear(Subject::Seeds);
@@ -229,6 +231,7 @@ impl Joining {
         let table = self.members.table();
         let others = table.iter().filter(|member| member.peer() != own.peer());
         let mut others: Vec<&Member> = others.collect();
+        // The members' addresses are saved, so that they can be tried after a restart or a partition.
         self.peer_cache
             .note(
                 &others
@@ -237,6 +240,7 @@ impl Joining {
                     .collect::<Vec<_>>(),
             )
             .await;
+
         others.shuffle(&mut self.rng);
         others.sort_by_key(|member| member.standing != Standing::Ready);
         let mut current: Vec<SocketAddr> = others.iter().map(|member| canonical(member.address)).collect();
@@ -244,20 +248,24 @@ impl Joining {
         let mut former = self.peer_cache.addresses();
         former.retain(|address| !current.contains(address) && !named.contains(address));
         named.retain(|address| *address != own.address);
+        // A confirmed node looks only for nodes that are missing from its list: new ones, or those across a partition.
         if self.is_confirmed() {
             named.retain(|address| !current.contains(address));
             current.clear();
         }
+
         // The order varies between nodes and rounds, to spread the load.
         named.shuffle(&mut self.rng);
         former.shuffle(&mut self.rng);
-        // IPv4 first, so that the nodes of a dual-stack network choose the same family.
+        // Routable addresses come first, and among them IPv4, so that dual-stack nodes choose the same family.
         named.sort_by_cached_key(|address| (source_towards(address.ip()).is_none(), address.is_ipv6()));
         let [named, current, former] = [(named, MAX_CANDIDATES), (current, SAMPLE), (former, SAMPLE)]
             .map(|(addresses, most)| addresses.into_iter().take(most));
         current.chain(named).chain(former).collect()
     }
 
+    /// Returns the seeds' addresses in the IP families that this node listens on, and reports failures as a problem.
+    /// `alone` says that no other member is known.
     async fn resolve_seeds(&mut self, alone: bool) -> Vec<SocketAddr> {
         let (mut addresses, mut failures) = self.discovery.addresses().await;
         let foreign = addresses
@@ -274,11 +282,12 @@ impl Joining {
                 self.members.own().address.port()
             ));
         }
+
         let text = failures.join(". ");
         if failures.is_empty() {
             self.problems.clear(Subject::Names);
         } else if self.problems.set(Subject::Names, &text) {
-            // The name of a node that restarts may be missing for a moment.
+            // The name of a restarting node may be missing for a moment, so only a node without any contact warns.
             if alone && addresses.is_empty() {
                 tracing::warn!("{text}");
             } else {
@@ -304,6 +313,7 @@ impl Joining {
         } else {
             self.problems.clear(Subject::Seeds);
         }
+
         // The network may have come up or changed since the last guess.
         let guess = self.addressing != Addressing::Fixed && self.members.table().len() == 1;
         let ip = if guess {
@@ -317,19 +327,21 @@ impl Joining {
         tried == 0 && self.problems.list().is_empty()
     }
 
-    /// A peer answered, but cannot reach this node.
+    /// Handles a round in which a peer answered but could not reach this node. If that recurs, this node stops counting
+    /// as ready, and reports the problem.
     async fn note_unreachable(&mut self, error: &JoinError) {
         self.problems.clear(Subject::Seeds);
         self.history.unreachable += 1;
         let restarted = self.identity.boot() > 1;
         if matches!(error, JoinError::NoUdp { .. }) && restarted && !self.history.boot_from_clock {
-            // Members of the first release drop the packets of a restored disk without saying which boot they know.
-            // The clock is ahead of any count.
+            // A restored disk has an old boot counter, so members drop this node's packets as replays. Those of the
+            // first release do not say which counter they know, but the Unix time is ahead of any.
             self.history.boot_from_clock = true;
             let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
             self.raise_boot(u32::try_from(now).unwrap_or(0).max(self.identity.boot()))
                 .await;
         }
+
         // The first node of a cluster has an open port if it receives a newcomer's packets; the newcomer reports its
         // own problem.
         let others_ready = self
@@ -341,6 +353,7 @@ impl Joining {
             > 1;
         let first = self.members.own().standing == Standing::Ready && !others_ready;
         let peers_fault = matches!(error, JoinError::NoUdp { .. }) && first && self.members.contact().heard;
+        // A single failure may be due to a restart of that peer.
         if self.history.unreachable < 2 || peers_fault {
             return tracing::debug!("{error}");
         }
@@ -350,23 +363,31 @@ impl Joining {
         }
     }
 
+    /// Fetches the member list from the peer at `address`, and joins its cluster.
     async fn join_via(&mut self, address: SocketAddr) -> Result<(), JoinError> {
         let answer = self.request(address, MEMBERS, String::new()).await;
+        // While the cluster is forming, any address that accepts a connection is noted as a running node.
         if !(self.forming.formed.is_reached() || matches!(answer, Err(RequestError::Link(LinkError::Connect(_))))) {
             self.history.listening.push(address);
         }
+
         let (peer, answer) = answer.map_err(|e| self.failed(address, &e))?;
         let malformed = || JoinError::NoPeer("malformed member list".into());
+        // `seen` is this node's IP address as the peer sees it.
         let (seen, list) = postcard::take_from_bytes::<IpAddr>(&answer).map_err(|_| malformed())?;
         let records = read_list(list).ok_or_else(malformed)?;
         let confirmed = self.is_confirmed();
         let known = self.members.table().binary_search_by_key(&peer, Member::peer).is_ok();
+        // The list may show that another node uses this node's id, or that this node's boot counter is behind.
         self.check_own_records(&records).await?;
         let found = self.members.apply(list).await.ok_or_else(malformed)?;
         let other = found
             .iter()
             .find(|member| member.peer() == peer)
             .ok_or_else(malformed)?;
+
+        // Before this node counts as ready, the peer must reach it over TCP, and a member must answer it over UDP. A
+        // working member skips that, unless the peer is new to it.
         if !(confirmed && known) {
             let own = self.members.own();
             let at = self
@@ -501,6 +522,7 @@ impl Joining {
                 }
                 true
             }
+            // This status says that the member could not connect to the port.
             Err(RequestError::Status {
                 status: StatusCode::FAILED_DEPENDENCY,
                 text,
@@ -510,7 +532,7 @@ impl Joining {
             }
             Err(error) => {
                 tracing::debug!(%by, %error, "gossip port not checked");
-                // Members of the first release do not know the request.
+                // Members of the first release refuse the request as unknown, which needs no retry.
                 matches!(error, RequestError::Status { .. })
             }
         }

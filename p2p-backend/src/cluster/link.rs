@@ -101,6 +101,8 @@ impl Linker {
         self.connect_with(address, expected, &|| ()).await
     }
 
+    /// Connects to a peer, and both prove that they have the cluster key. `on_step` is called after each step of the
+    /// handshake, as a sign that the peer is alive.
     pub(super) async fn connect_with(
         &self,
         address: SocketAddr,
@@ -132,13 +134,14 @@ impl Linker {
         let handshake = TlsConnector::from(tls.client.clone()).connect(name, stream);
         let result = tokio::time::timeout(TIMEOUT, handshake).await;
         let mut stream = result.unwrap_or_else(|_| Err(timed_out())).map_err(LinkError::Tls)?;
+        // The proof covers keying material of this TLS session, so that it cannot be relayed to another.
         let (_, session) = stream.get_ref();
         let exported = session.export_keying_material([0; 32], tls::EXPORTED, None);
         let channel = channel(session.peer_certificates(), exported)?;
         on_step();
         let peer = proof::connect(&mut stream, &self.identity, &self.keys, channel, expected).await;
         let peer = peer.map_err(|error| match error {
-            // Both ends have TLS.
+            // The TLS handshake has succeeded, so a disconnect must not be reported as a mismatch of the TLS settings.
             ProofError::Io(error) if is_disconnect(&error) => LinkError::Tls(error),
             error => error.into(),
         })?;
@@ -152,9 +155,11 @@ impl Linker {
     /// Authenticates an incoming connection.
     pub(super) async fn accept(&self, mut stream: TcpStream) -> Result<Link, LinkError> {
         stream.set_nodelay(true).map_err(LinkError::Connect)?;
+        // With megabytes of unsent data, uploads would seem to end at once, and later frames would wait behind them.
         socket2::SockRef::from(&stream)
             .set_tcp_notsent_lowat(MAX_UNSENT)
             .map_err(LinkError::Connect)?;
+
         let Some(tls) = &self.tls else {
             let plain = Channel {
                 peer: None,
@@ -166,10 +171,12 @@ impl Linker {
                 stream: Box::new(stream),
             });
         };
+
         let timed_out = || io::Error::new(io::ErrorKind::TimedOut, format!("no handshake within {TIMEOUT:?}"));
         let stream = BufReader::with_capacity(READ_BUFFER, stream);
         let result = tokio::time::timeout(TIMEOUT, TlsAcceptor::from(tls.server.clone()).accept(stream)).await;
         let mut stream = result.unwrap_or_else(|_| Err(timed_out())).map_err(LinkError::Tls)?;
+        // The proof of the cluster key covers keying material of this TLS session, so that it cannot be relayed.
         let (_, session) = stream.get_ref();
         let exported = session.export_keying_material([0; 32], tls::EXPORTED, None);
         let channel = channel(session.peer_certificates(), exported)?;

@@ -85,8 +85,10 @@ impl Mdns {
             daemon.disable_interface(IfKind::All)?;
             daemon.enable_interface(IfKind::Addr(listen.ip()))?;
         }
+
         let name = peer.to_string();
         let host = format!("{name}.local.");
+        // The key's fingerprint lets nodes ignore other clusters on the same network.
         let fingerprint = keys.own().fingerprint().to_string();
         let properties = &[(KEY, fingerprint)][..];
         let service = if address.ip().is_unspecified() {
@@ -96,6 +98,7 @@ impl Mdns {
         };
         let name = service.get_fullname().to_owned();
         daemon.register(service)?;
+
         let peers = Arc::new(DiscoveredPeers::default());
         tokio::spawn(listen_to(daemon.browse(SERVICE)?, peers.clone(), keys, name.clone()));
         Ok(Self { daemon, name, peers })

@@ -205,6 +205,7 @@ impl Pool {
         request: Request<Full<Bytes>>,
         on_step: OnStep<'_>,
     ) -> Result<Answer, RequestError> {
+        // The permit limits the connections to this peer, and is held until the response has been read.
         let permits = self.permits_for(peer, request.uri().path());
         let permit = permits.acquire_owned().await.expect("the semaphore is never closed");
 

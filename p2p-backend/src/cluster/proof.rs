@@ -204,11 +204,13 @@ pub(super) async fn accept(
     channel: Channel,
 ) -> Result<Peer, ProofError> {
     let exchange = async {
+        // While the guard lives, this node recognizes the nonce as its own, and so notices if it has dialled itself.
         let (ours, _guard) = Hello::ours(identity)?;
         stream.write_all(&ours.bytes()).await?;
         let theirs = Hello::read(stream).await?;
         let proof = Proof::read(stream).await?;
         check_peer(&channel, theirs.peer)?;
+        // Each side proves the cluster key over both greetings and the TLS session, so a proof cannot be replayed.
         let transcript = Transcript::new(&ours, &theirs, &channel.exported);
         let key = keys.find(proof.fingerprint);
         let (status, outcome) = match key {
@@ -225,6 +227,7 @@ pub(super) async fn accept(
             Some(_) if theirs.peer == identity.peer() => (Status::SamePeer, Err(ProofError::SamePeer(theirs.peer))),
             Some(_) => (Status::Member, Ok(theirs.peer)),
         };
+
         let mut answer = vec![status as u8];
         // Uses the client's key, which may be this node's second one.
         transcript.prove("server", identity, key.unwrap_or(keys.own()), &channel, &mut answer);
@@ -248,6 +251,7 @@ pub(super) async fn connect(
     let exchange = async {
         let theirs = Hello::read(stream).await?;
         check_peer(&channel, theirs.peer)?;
+        // This node has dialled itself. Its id with an unknown nonce is another node with a copy of its identity.
         if theirs.peer == identity.peer() && identity.owns_nonce(&theirs.nonce) {
             // The server side sees only a closed connection, and does not warn.
             return Err(ProofError::Ourselves);
@@ -260,6 +264,7 @@ pub(super) async fn connect(
         }
 
         let (ours, _guard) = Hello::ours(identity)?;
+        // Each side proves the cluster key over both greetings and the TLS session, so a proof cannot be replayed.
         let transcript = Transcript::new(&theirs, &ours, &channel.exported);
         let mut message = ours.bytes();
         transcript.prove("client", identity, keys.own(), &channel, &mut message);

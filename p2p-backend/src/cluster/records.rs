@@ -117,8 +117,9 @@ impl Records {
         self.left == 0 && self.buffer.is_empty() && self.part.is_empty()
     }
 
-    /// Returns the next record, or none until there is another part.
+    /// Returns the next record, or `None` until the next part of the response body has arrived.
     pub fn read(&mut self) -> Result<Option<Record>, RecordError> {
+        // The data of a piece follows its header unframed, and is passed on without a copy.
         if self.left > 0 {
             let take = self.part.len().min(self.left as usize);
             if take == 0 {
@@ -131,6 +132,8 @@ impl Records {
         let Some(kind) = self.buffer.first().or(self.part.first()).copied() else {
             return Ok(None);
         };
+
+        // A header is the kind byte and one or three `u32`. An attestation adds its signer, hash and signature.
         let head = match kind {
             MESSAGE | INTRODUCTION => 5,
             PIECE => 13,

@@ -196,11 +196,13 @@ impl Opener {
         self.own = Some(sealer.prefix);
     }
 
-    /// Returns a packet's sender and plaintext.
+    /// Authenticates and decrypts a packet in place, rejects replays, and returns its sender and plaintext.
     pub(super) fn open<'p>(&mut self, packet: &'p mut [u8]) -> Result<(Peer, &'p [u8]), Dropped> {
         if packet.len() < OVERHEAD || packet[0] != VERSION {
             return Err(Dropped::Foreign);
         }
+
+        // This node may get its own packets, because the member list can hold an earlier boot of it at this address.
         if self
             .own
             .is_some_and(|own| packet[..BOOT_AT] == own[..BOOT_AT] && packet[SALT_AT..NUMBER_AT] == own[SALT_AT..])
@@ -231,13 +233,17 @@ impl Opener {
                     Ok((peer, text))
                 }
             }
+            // The sender is new, has restarted or has changed its cluster key, so its packet key must be derived.
             known => {
-                // The same boot and salt under the other cluster key counts as newer.
+                // A packet is outdated if its boot counter is lower than the known one, or equal with another salt.
+                // `ahead` is then the counter that its sender must reach. A change of the cluster key alone is
+                // accepted.
                 let later = known.as_ref().filter(|sender| {
                     sender.boot > boot
                         || (sender.boot == boot && sender.prefix[SALT_AT..NUMBER_AT] != header[SALT_AT..NUMBER_AT])
                 });
                 let ahead = later.map(|sender| sender.boot.max(boot.saturating_add(1)));
+                // Without room to track another sender, its replays could not be detected.
                 if known.is_none() && self.senders.len() >= MAX_SENDERS {
                     return Err(Dropped::Replayed);
                 }
@@ -245,6 +251,7 @@ impl Opener {
                 let key = sender_key(key, header);
                 let text = key.open_in_place(nonce(number), Aad::from(&*header), body);
                 let text = text.map_err(|_| Dropped::Forged)?;
+                // These errors make the node act, so they are reported only for an authentic packet.
                 if peer == self.me {
                     return Err(Dropped::DuplicateId);
                 }

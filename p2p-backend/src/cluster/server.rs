@@ -178,10 +178,13 @@ impl Server {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::debug!(%error, "accept failed on swarm.listen");
+                    // An error such as a lack of file descriptors would recur at once, and make this loop spin.
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
                 }
             };
+
+            // Unauthenticated connections have a separate limit, so that they cannot use up the members' `permits`.
             let Some(waiting) = pending.for_handshake(from.ip()) else {
                 continue;
             };
@@ -215,6 +218,8 @@ impl Server {
             }
             return;
         };
+
+        // When handshake slots run out, a newer connection may take this one's, which must then close.
         let accepted = tokio::select! {
             accepted = self.linker.accept(stream) => accepted,
             () = waiting.displaced() => return,
@@ -228,6 +233,7 @@ impl Server {
         drop((handshake, waiting));
 
         let limit = CONNECTIONS.count() as usize;
+        // A crowded server turns keep-alive off, so that idle connections do not use up the limit.
         let is_crowded = permits.available_permits() < limit / 2;
         let Ok(_permit) = permits.try_acquire_owned() else {
             if self.failure_log().limit.now() {
@@ -262,17 +268,20 @@ impl Server {
         }
     }
 
+    /// Routes a request of an authenticated peer. `seen` is its source address, which it is told with the member list.
     async fn answer(&self, from: Peer, seen: IpAddr, request: Request<Incoming>) -> Response<Reply> {
         if request.method() != Method::POST {
             return status(StatusCode::METHOD_NOT_ALLOWED, "only POST");
         }
         let path = request.uri().path().to_owned();
+        // A new peer is added to the member list at once, so that nodes that are referred to it can find it.
         self.add_requester(from, request.headers().get(MEMBER)).await;
         let body = tokio::time::timeout(BODY_TIMEOUT, Limited::new(request.into_body(), MAX_BODY).collect()).await;
         let Ok(Ok(body)) = body else {
             return status(StatusCode::BAD_REQUEST, "the body is too long, too slow or broken");
         };
         let body = body.to_bytes();
+
         match path.as_str() {
             PIECE_REQUEST => match self.handler.requested(from, &body) {
                 Ok(parts) => Response::new(Reply::Parts(parts)),

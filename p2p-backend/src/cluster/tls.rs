@@ -40,6 +40,7 @@ pub(super) struct Tls {
 }
 
 impl Tls {
+    /// Configures mutual TLS 1.3 without resumption, with the node's raw Ed25519 key in place of a certificate.
     pub(super) fn new(identity: &Identity) -> Result<Self, Error> {
         let mut suites = provider::default_provider();
         // Target CPUs accelerate AES; 128 bits are as safe here and 10 % faster.
@@ -48,13 +49,16 @@ impl Tls {
             provider::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
         ];
         let suites = Arc::new(suites);
+        // The constants are the fixed DER prefixes of an Ed25519 private and public key.
         let key = PrivatePkcs8KeyDer::from([&PKCS8[..], identity.seed()].concat());
         let key = suites.key_provider.load_private_key(key.into())?;
         let shown = CertificateDer::from([&SPKI[..], &identity.peer().0].concat());
         let key = Arc::new(CertifiedKey::new(vec![shown], key));
+        // TLS accepts any key that the peer possesses. Membership is proved afterwards, with the cluster key.
         let verifier = Arc::new(AnyKey {
             algorithms: suites.signature_verification_algorithms,
         });
+
         let mut server = ServerConfig::builder_with_provider(suites.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_client_cert_verifier(verifier.clone())
@@ -62,6 +66,7 @@ impl Tls {
         server.alpn_protocols = vec![ALPN.to_vec()];
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
+
         let mut client = ClientConfig::builder_with_provider(suites)
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()

@@ -72,6 +72,7 @@ pub(super) fn config(own: RootCertStore, skip_verify: bool) -> Result<ClientConf
 }
 
 impl Authorities {
+    /// Returns the verifier for the configured and the system's CA certificates, which are loaded at the first call.
     fn loaded(&self) -> Result<&Verifier, Error> {
         let read = || {
             let mut all = self.own.clone();
@@ -100,6 +101,7 @@ impl Authorities {
 }
 
 impl ServerCertVerifier for Authorities {
+    /// Verifies a certificate in the usual way, but also accepts one that is itself among the trusted roots.
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

@@ -67,7 +67,7 @@ impl CertificateFile {
 }
 
 impl Certificates {
-    /// Reads and checks a file.
+    /// Reads, checks and adds a file of CA certificates, or a client certificate with its key.
     pub fn add(&mut self, file: &CertificateFile) -> Result<(), HttpError> {
         let unusable = |path: &Path, reason: String| HttpError::Certificates {
             path: path.to_owned(),

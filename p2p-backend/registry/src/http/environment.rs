@@ -153,6 +153,7 @@ fn proxy_url(text: &str) -> Option<Url> {
 }
 
 impl Exemption {
+    /// Parses one entry of `NO_PROXY`: `*`, a CIDR network, or an address or domain with an optional port.
     fn parse(entry: &str) -> Option<Self> {
         let entry = entry.trim().to_lowercase();
         if entry == "*" {
@@ -166,6 +167,8 @@ impl Exemption {
                 port: None,
             });
         }
+
+        // An IPv6 address has colons of its own, so it has a port only in the form `[address]:port`.
         let (host, port) = match entry.rsplit_once(':') {
             Some((host, port)) if !host.contains(':') => (host, port),
             _ => entry
@@ -173,6 +176,7 @@ impl Exemption {
                 .and_then(|rest| rest.split_once("]:"))
                 .unwrap_or((&entry, "")),
         };
+
         let ascii = |name: &str| match Host::parse(name) {
             Ok(Host::Domain(name)) => Some(name),
             _ => None,

@@ -97,6 +97,7 @@ impl Lanes {
         make: impl FnOnce() -> Result<reqwest::Client, E>,
     ) -> Result<Lane, E> {
         let mut all = lock(&self.unshared);
+        // A pool is free if this list holds the only reference to it.
         let free = all
             .iter()
             .find(|(own, client)| *own == kind && Arc::strong_count(client) == 1);

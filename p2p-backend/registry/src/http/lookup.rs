@@ -44,6 +44,7 @@ pub(super) async fn look_up(name: &str, port: u16) -> io::Result<Vec<SocketAddr>
 }
 
 impl Fallback {
+    /// Resolves `name` with the `system` lookup and with the fallback name servers. The preferred one has a head start.
     async fn beside(
         &self,
         system: impl Future<Output = io::Result<Vec<SocketAddr>>>,
@@ -53,8 +54,10 @@ impl Fallback {
         let began = Instant::now();
         let is_preferred = lock(&self.preferred_until).is_some_and(|until| began < until);
         let own = async {
+            // This block starts only when it is first polled, so a late start means that the system has not answered.
             let is_system_silent = began.elapsed() >= HEAD_START;
             let found = (self.resolve)(name.to_owned()).await?;
+            // The fallback goes first for a while, because each silent lookup holds a thread until it times out.
             if is_system_silent {
                 tracing::warn!(name, "DNS does not answer; using the fallback name servers");
                 *lock(&self.preferred_until) = Some(Instant::now() + DEMOTION);

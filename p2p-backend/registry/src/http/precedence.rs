@@ -39,6 +39,8 @@ struct Open {
 }
 
 impl Precedence {
+    /// Sends a request to a server that may limit concurrent requests. If it is refused while bulk requests are open
+    /// there, it is repeated when one of them ends.
     pub(super) async fn send<F: Future<Output = Result<Response, HttpError>>>(
         &self,
         mut request: Request,
@@ -47,9 +49,12 @@ impl Precedence {
         let host = self.host(authority(request.url()));
         let bulk = Bulk::current();
         if bulk.is_some() {
-            // A series of refusals must not hold it up for good.
+            // A bulk request lets the refused ones go first, each of which holds a receiver of `refused`. The timeout
+            // keeps a series of refusals from blocking it forever.
             let _ = tokio::time::timeout(MAX_WAIT, host.refused.closed()).await;
         }
+
+        // A bulk transfer that adapts its concurrency has to see the refusal, so its requests are not repeated here.
         let may_repeat = request.method().is_safe() && bulk.as_ref().is_none_or(Bulk::is_fixed);
         let mut waiting = None;
         let mut repeats = 0;
@@ -60,13 +65,17 @@ impl Precedence {
             let open = bulk.is_some().then(|| Open::new(&host));
             let mut others = host.open.subscribe();
             let mut response = send(request).await?;
+            // A bulk request counts as open until its response is dropped.
             if let Some(mut open) = open.filter(|_| response.status().is_success()) {
                 open.is_served = true;
                 response.extensions_mut().insert(Arc::new(open));
             }
+
             let Some(again) = again.filter(|_| is_overload(response.status())) else {
                 return Ok(response);
             };
+
+            // No bulk request is open or has just ended, so none can have caused the refusal.
             if *others.borrow() == 0 && !others.borrow().has_changed() {
                 return Ok(response);
             }

@@ -66,11 +66,13 @@ impl Http {
         Ok(stream)
     }
 
+    /// Opens a `CONNECT` tunnel through `proxy` to the host of `url`.
     async fn connect_through(&self, proxy: &Url, url: &Url, headers: HeaderMap) -> Result<Box<dyn Stream>, Failure> {
         let stream: Box<dyn Stream> = match proxy.scheme() {
             "http" => Box::new(self.connect(proxy).await?),
             "https" => {
                 let mut tls = self.0.proxy_tls.clone();
+                // The tunnel speaks HTTP/1.1, so the proxy must not negotiate HTTP/2.
                 tls.alpn_protocols.clear();
                 let name = ServerName::try_from(host(proxy).to_owned())?;
                 Box::new(
@@ -81,6 +83,7 @@ impl Http {
             }
             scheme => return Err(format!("{scheme} proxies are not supported").into()),
         };
+
         let target: Uri = url.as_str().parse()?;
         // The matcher decodes the proxy's user and password.
         let intercept = Matcher::builder()
@@ -88,6 +91,7 @@ impl Http {
             .build()
             .intercept(&target)
             .ok_or("invalid proxy URL")?;
+        // `Tunnel` expects a connector, so it gets one that hands out the open stream once.
         let mut stream = Some(TokioIo::new(stream));
         let connector = tower::service_fn(move |_| {
             std::future::ready(stream.take().ok_or_else(|| io::Error::other("connected twice")))

@@ -32,7 +32,7 @@ pub fn challenges(headers: &HeaderMap) -> Vec<Challenge> {
         .collect()
 }
 
-/// Returns the supported challenges of one header, in order.
+/// Returns the supported challenges of one `WWW-Authenticate` header, in order.
 fn parse(text: &str) -> Vec<Challenge> {
     let mut found: Vec<(String, Vec<(String, String)>)> = Vec::new();
     let mut rest = text;
@@ -51,7 +51,7 @@ fn parse(text: &str) -> Vec<Challenge> {
         }
         let after = rest.trim_start();
         match after.strip_prefix('=') {
-            // `Basic =`: an `=` is part of a parameter only if parameters are possible here.
+            // A word before `=` is a parameter of the latest scheme. Any other word begins a new challenge.
             Some(value) if !found.is_empty() => {
                 rest = value.trim_start();
                 let value = take_value(&mut rest);

@@ -149,6 +149,7 @@ impl BlobStream {
                 };
             };
             self.traffic.count_bytes(piece.len());
+            // The response may begin before the requested range, as it does if the server ignores ranges.
             let skipped = self.skip.min(piece.len() as u64);
             self.skip -= skipped;
             drop(piece.split_to(usize::try_from(skipped).expect("not longer than a piece in memory")));
@@ -397,8 +398,11 @@ impl Client {
                     tracing::debug!(target = %loggable(&target), %error, "asking the registry where the blob is now");
                 }
             }
+
+            // The target may be a signed URL that has expired, so it is forgotten and the registry is asked again.
             self.0.targets.drop_if(&key, &target);
         }
+
         let first = self.call(call).await?;
         let redirected = is_redirect(first.status());
         let response = self.follow(call, first).await?;
@@ -457,6 +461,7 @@ impl Client {
         Ok(bytes.freeze())
     }
 
+    /// Builds the request for a blob or a range of it, at a registry or an object store.
     async fn blob_call<'c>(
         &self,
         method: Method,
@@ -472,6 +477,7 @@ impl Client {
             }
         };
         let mut call = Call::new(method, url, repository, self.access());
+        // Some registries fetch or scan a whole blob before they answer, so its first byte may take longer.
         if request.range.is_none() && call.method == Method::GET {
             call.patience = Some(Duration::from_secs(self.0.whole_blob_timeout.load(Ordering::Relaxed)));
         }
@@ -482,6 +488,7 @@ impl Client {
             call.who = AuthIdentity::Caller(Some(given.clone()));
         }
         if let Some(range) = &request.range {
+            // An HTTP range includes its last byte, and so cannot be empty.
             let last = range.end.checked_sub(1).filter(|last| *last >= range.start);
             let last = last.ok_or_else(|| RegistryError::Name(format!("bytes {range:?}")))?;
             let value = HeaderValue::try_from(format!("bytes={}-{last}", range.start));
@@ -491,6 +498,7 @@ impl Client {
         Ok(call)
     }
 
+    /// Checks a response's headers against the request, and wraps its body in a stream of exactly the requested bytes.
     fn stream(&self, response: Response, request: &BlobRequest) -> Result<BlobStream, RegistryError> {
         let url = loggable(response.url());
         let body = head::plan_body(

@@ -131,22 +131,29 @@ impl Client {
     /// Sends an authenticated request and answers challenges. Returns any response but a 401.
     #[doc(hidden)]
     pub async fn call(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
+        // Each host has a separate login. It is the client's "own" unless the URL is at another host, such as a
+        // redirect target. An object store has no challenges, and gets signed requests instead.
         let login = self.login_at(&call.url);
         if let Some(objects) = self.objects().filter(|_| login.is_own()) {
             return Box::pin(objects.call(self, call)).await;
         }
+
+        // After a denial, the call is repeated once with a newer credential, unless the caller has supplied its own.
         let mut may_renew = call.who == AuthIdentity::Ours;
         loop {
             let sent = Instant::now();
             let outcome = self.call_as(&login, call).await;
             let is_denied = match &outcome {
+                // Some registries refuse a tentative HEAD request although the credential is good.
                 Ok(_) | Err(RegistryError::Refused(_)) if call.is_tentative => false,
-                // Storage that has never challenged refuses an expired URL.
+                // A redirect target that has never asked for a login refuses an expired URL, not the credential.
                 Ok(_) if !login.is_own() && lock(login.schemes()).is_empty() => false,
                 Ok(response) => response.status() == StatusCode::FORBIDDEN,
                 Err(error) => is_denial(error),
             };
+
             if !(is_denied && may_renew && Box::pin(self.renew(&login, sent)).await) {
+                // The host is recorded, so that an error can say where a login is needed.
                 if !login.is_own() {
                     *lock(&self.0.logins.denier) = is_denied.then(|| authority(&call.url));
                 }
@@ -162,7 +169,8 @@ impl Client {
         let mut renewed = false;
         let mut tried_mark_alone = false;
         for last in [false, false, true] {
-            // A mirror may accept the mark without a token; if it does not, the token is requested again.
+            // The mark is a hash of the credential, by which a mirror can recognize the caller while the token service
+            // is down. If the mirror does not accept it alone, the token is requested again.
             let has_mark = !tried_mark_alone && login.is_own() && self.mark().is_some();
             let proof = if is_anonymous {
                 Ok(Authorization::None)
@@ -178,6 +186,7 @@ impl Client {
             };
 
             let mut request = self.request(call, proof.header());
+            // A mirror relays the challenges of several hosts, and has to be told which of them this token is for.
             if let Authorization::Token(.., Some(challenger)) = &proof {
                 request.headers_mut().insert(CHALLENGER, challenger.clone());
             }
@@ -187,6 +196,7 @@ impl Client {
                 return Ok(response);
             }
 
+            // Some registries refuse a tentative HEAD request although the token is good, so the token is kept.
             if call.is_tentative && proof.header().is_some() {
                 return Err(self.refusal(&call.method, response).await);
             }
@@ -293,6 +303,7 @@ impl Client {
         call: &Call<'_>,
         is_optional: bool,
     ) -> Result<Authorization, RegistryError> {
+        // A caller's own header goes only to the registry, and never to a redirect target.
         if let AuthIdentity::Caller(given) = &call.who
             && login.is_own()
         {
@@ -301,6 +312,8 @@ impl Client {
         if let Some(value) = login.identity().static_bearer() {
             return Ok(Authorization::Static(value));
         }
+
+        // The scheme is that of the host's last challenge. Before the first one, requests are anonymous.
         let wanted = lock(login.schemes())
             .get(&(call.repository.to_owned(), call.access.clone()))
             .cloned();
@@ -311,7 +324,8 @@ impl Client {
                 .basic()
                 .map_or(Authorization::None, Authorization::Basic)),
             Some(AuthScheme::Token(key, named)) => {
-                // Only if both hosts are on loopback may the token service be there.
+                // The token service may be on loopback only if the challenger is. A remote registry therefore counts as
+                // the challenger, even if the call goes to another host.
                 let challenger = self.0.base.get().filter(|base| !is_loopback(base)).unwrap_or(&call.url);
                 // Boxed: this rare future would enlarge every request.
                 let token = Box::pin(login.identity().token(&key, challenger, is_optional)).await;
@@ -333,7 +347,8 @@ impl Client {
         let url = loggable(response.url());
         let status = response.status();
         let headers = response.headers();
-        // The mirror relays these, and its caller sends its password to the token service that they name.
+        // Only the registry's own challenges are kept, and not a redirect target's. A mirror relays them, and its
+        // caller sends its password to the token service that they name.
         let challenges = headers
             .get_all(WWW_AUTHENTICATE)
             .iter()
@@ -357,6 +372,8 @@ impl Client {
             by_mirror,
             body,
         };
+
+        // An object store's XML error is cut to its code and message, because the rest has the session token.
         if self.objects().is_some() {
             crate::store::summarize(&mut refusal);
         }
@@ -404,6 +421,8 @@ fn choose(login: &Login<'_>, headers: &HeaderMap, call: &Call<'_>) -> Option<Aut
                 scopes.retain(|scope| !scope.starts_with(&less));
                 scopes.extend(own);
             }
+
+            // The scopes are part of the token's cache key, so their order must not matter.
             scopes.sort_unstable();
             scopes.dedup();
             let key = TokenKey {

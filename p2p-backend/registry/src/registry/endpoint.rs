@@ -80,11 +80,13 @@ impl Client {
     #[doc(hidden)]
     pub fn for_host(registry: &str, host: &Host, mut options: ClientOptions) -> Result<Self, RegistryError> {
         let url = host.url();
+        // A host other than the registry itself may mirror several registries, so it is told which one is meant.
         let endpoint = Endpoint {
             root: url.as_ref().map(|url| url.path().trim_end_matches('/').to_owned()),
             namespace: host.is_foreign_to(registry).then(|| namespace(registry)),
             has_either_scheme: host.has_either_scheme && (url.is_some() || options.scheme != Scheme::Http),
         };
+
         match url.as_ref().map(Url::scheme) {
             Some("https") => options.scheme = Scheme::Https,
             Some(_) => options.scheme = Scheme::Http,
@@ -95,6 +97,7 @@ impl Client {
             .pools
             .with(host.certificates.clone())
             .inheriting(host.proxy.clone());
+
         for (name, value) in &host.headers {
             let (Ok(name), Ok(mut value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) else {
                 return Err(HttpError::Client(format!("the header {name:?} of hosts.toml cannot be sent")).into());
@@ -103,6 +106,7 @@ impl Client {
             options.headers.append(name, value);
         }
         let client = Self::new(&url.as_ref().map_or_else(|| registry.to_owned(), authority), options)?;
+        // The headers of hosts.toml go to the host's token service too.
         Ok(client.at(endpoint).with_headers_for_tokens())
     }
 

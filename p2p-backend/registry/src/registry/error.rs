@@ -37,6 +37,8 @@ impl fmt::Display for Refusal {
         if let Some(wait) = self.retry_after {
             write!(f, ", retry after {} s", wait.as_secs())?;
         }
+
+        // A registry explains a refusal in the JSON format of the OCI distribution specification.
         #[derive(serde::Deserialize)]
         struct Errors {
             errors: Vec<Explanation>,

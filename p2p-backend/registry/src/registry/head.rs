@@ -109,6 +109,7 @@ pub(super) fn plan_body(
         };
     };
 
+    // A 200 in reply to a range request means that the server has ignored the range.
     if status == StatusCode::OK {
         return plan_whole_body(length, requested);
     }

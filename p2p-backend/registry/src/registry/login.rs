@@ -114,6 +114,8 @@ impl Client {
         let Some(lookup) = self.0.logins.lookup.get() else {
             return false;
         };
+
+        // No credential is looked up for a remote host without TLS, unless plain HTTP was configured.
         let is_safe = |url: &Url| url.scheme() == "https" || is_loopback(url) || self.0.scheme == Scheme::Http;
         let (url, renewal) = match login {
             Login::Own(_) => (self.0.base.get(), &self.0.logins.renewal),
@@ -122,7 +124,9 @@ impl Client {
         let Some(url) = url.filter(|url| is_safe(url)) else {
             return false;
         };
+
         let mut renewal = renewal.lock().await;
+        // A lookup that ended after the request was sent is recent enough, and is not repeated.
         if renewal.asked.is_none_or(|asked| asked < sent) {
             let host = if login.is_own() {
                 self.0.host.clone()

@@ -141,10 +141,12 @@ impl Client {
             Some(page) => page,
             None => (self.referrers_by_tag(repository, digest).await?, None),
         };
+
         let mut all = index.manifests().clone();
         while let Some(query) = next {
             url.set_query(Some(&query));
             let page = self.referrers_page(repository, url.clone()).await?;
+            // The list is bounded and only its last page may be empty, so that a registry cannot page forever.
             let is_sound =
                 |(page, next): &Page| all.len() < MAX_REFERRERS && (next.is_none() || !page.manifests().is_empty());
             let reason = format!("with a broken page, or more than {MAX_REFERRERS} referrers");
@@ -156,6 +158,7 @@ impl Client {
             next = page.1;
         }
         index.set_manifests(all);
+
         if let Some(kind) = artifact_type {
             // The filter is optional for registries.
             let kept = index.manifests().iter().filter(|entry| match entry.artifact_type() {

@@ -97,12 +97,14 @@ impl FromStr for Reference {
     }
 }
 
+/// Parses `[registry/]repository[:tag][@digest]`, with Docker's defaults: `docker.io`, `library/` and `latest`.
 fn read(text: &str) -> Result<Reference, &'static str> {
     let (text, digest) = match text.split_once('@') {
         Some((text, digest)) if is_digest(digest) => (text, Some(digest)),
         Some(_) => return Err("a digest is `sha256:` and 64 hexadecimal digits, or one of sha384 or sha512"),
         None => (text, None),
     };
+
     // A colon before the last slash is that of a port.
     let last = text.rfind('/').map_or(0, |slash| slash + 1);
     let (name, tag) = match text[last..].split_once(':') {
@@ -110,6 +112,7 @@ fn read(text: &str) -> Result<Reference, &'static str> {
         Some(_) => return Err("a tag has up to 128 letters, digits, `_`, `.` and `-`, and begins with no `.` or `-`"),
         None => (text, None),
     };
+
     let (registry, repository) = match name.split_once('/') {
         Some((registry, repository)) if is_registry(registry) => (registry, repository),
         _ => ("docker.io", name),
@@ -119,6 +122,7 @@ fn read(text: &str) -> Result<Reference, &'static str> {
     } else {
         registry
     };
+
     if !repository.split('/').all(is_component) {
         return Err("a repository has lower-case letters and digits, and `.`, `_`, `__` or `-` between them");
     }
@@ -131,6 +135,7 @@ fn read(text: &str) -> Result<Reference, &'static str> {
     if repository.len() > MAX_REPOSITORY_LEN {
         return Err("a repository has 255 characters at most");
     }
+
     let latest = (tag.is_none() && digest.is_none()).then_some("latest");
     let tag = tag.or(latest).map(str::to_owned);
     let digest = digest.map(str::to_owned);

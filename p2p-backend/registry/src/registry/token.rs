@@ -246,6 +246,7 @@ impl Identity {
             (state.credential.clone(), state.get_only.contains(&key.realm))
         };
         let sends_secret = matches!(credential, Credential::Basic { .. } | Credential::Identity(_));
+        // A challenge must not downgrade a secret to plain HTTP, except to a token service on this machine.
         let needs_tls = key.from_tls || (self.tls_only && !self.hosts.is_plain(&key.realm));
         if sends_secret && needs_tls && key.realm.scheme() != "https" && !is_loopback(&key.realm) {
             return Err(RegistryError::WouldLeak {
@@ -253,6 +254,7 @@ impl Identity {
             });
         }
 
+        // A refresh token can only be sent in the OAuth 2 form of a POST.
         if let Credential::Identity(_) = credential {
             return self.post(key, challenger, &credential).await;
         }
@@ -279,6 +281,7 @@ impl Identity {
             return Err(error);
         }
         let token = self.get(key, challenger, &credential).await?;
+        // POST is skipped from now on only if the service has rejected it, because other failures may be temporary.
         if error
             .status()
             .is_some_and(|status| status.is_client_error() || status.is_redirection())
@@ -307,6 +310,7 @@ impl Identity {
         self.read(Method::POST, response).await
     }
 
+    /// Requests a token with GET, as in Docker's token protocol. A password is sent as basic authentication.
     async fn get(&self, key: &TokenKey, challenger: &Url, credential: &Credential) -> Result<Token, RegistryError> {
         let mut url = key.realm.clone();
         {
@@ -322,6 +326,7 @@ impl Identity {
                 query.append_pair("account", user);
             }
         }
+
         let mut request = Request::new(Method::GET, url);
         request
             .headers_mut()
@@ -329,11 +334,14 @@ impl Identity {
         if let Some(basic) = credential.basic_header() {
             request.headers_mut().insert(AUTHORIZATION, secret(&basic)?);
         }
+
+        // The settings of a configured host, such as its headers and certificates, may apply to this service too.
         let http = self.hosts.prepare(&mut request).unwrap_or_else(|| self.http.clone());
         let response = Box::pin(ask_token_service(&http, &self.traffic, challenger, request)).await?;
         self.read(Method::GET, response).await
     }
 
+    /// Turns the response of a token service into a token or an error.
     async fn read(&self, method: Method, response: Response) -> Result<Token, RegistryError> {
         let url = loggable(response.url());
         let status = response.status();
@@ -350,6 +358,7 @@ impl Identity {
                 body: body.slice(..body.len().min(super::MAX_ERROR_BODY)),
             })));
         }
+
         let form = |reason: &str| RegistryError::Form {
             url: url.clone(),
             reason: reason.to_owned(),

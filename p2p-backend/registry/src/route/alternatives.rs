@@ -178,6 +178,8 @@ impl Alternatives {
             if tokio::time::timeout(STALL_TIMEOUT, self.look_up(blob)).await.is_err() {
                 tracing::warn!("the local blobs of an image were not listed in time; reading them from its backend");
             }
+
+            // A read starts where its blob was last served, so each local blob is recorded as served by its directory.
             let Known { others, served, .. } = &mut *lock(&self.known);
             let mut found = Vec::new();
             for (other, blobs) in others
@@ -225,8 +227,10 @@ impl Alternatives {
         moved
     }
 
-    /// Updates the list; concurrent reads share one lookup. The old list stays if it fails.
+    /// Updates the list of the image's other locations. Concurrent reads share one lookup, and the old list stays if it
+    /// fails.
     async fn look_up(&self, blob: &BlobId) {
+        // An equivalent layer can replace the blob, but only once this read has failed, so the wait is kept short.
         let has_equivalent = lock(&self.known)
             .equivalents
             .iter()
@@ -239,6 +243,7 @@ impl Alternatives {
 
         let started = Instant::now();
         let mut last_lookup = self.last_lookup.lock().await;
+        // A lookup that is newer than this call makes another needless. Otherwise lookups are `interval` apart.
         match *last_lookup {
             Some(last) if last >= started => return,
             Some(last) => tokio::time::sleep_until(last + interval).await,
@@ -372,6 +377,8 @@ impl Route {
         let Some(alternatives) = &self.0.alternatives else {
             return self.request_own(blob, request, urgency, deadline).await;
         };
+
+        // If a local directory has the blob, this makes it the first location to try.
         alternatives.start_locally(blob).await;
 
         // The caller sees the bytes of the first attempt only: those of two at once would be mixed.
@@ -392,6 +399,7 @@ impl Route {
         // Whether to look up more locations once the known ones are started.
         let mut outdated = true;
         loop {
+            // Each pass starts one more location, after an attempt has failed or stalled. Stalled attempts go on.
             let in_time = Instant::now() < deadline;
             match alternatives.next(blob, request.avoid(), &started) {
                 Some(place) if in_time || started.is_empty() => {
@@ -417,6 +425,8 @@ impl Route {
                         rejected = Some(reply);
                     }
                     Ok((reply, route)) => {
+                        // Later reads start at this location. A read that only followed the preference does not renew
+                        // it, because another read may have found that location corrupt meanwhile.
                         let was_preferred = request.avoid() == Avoid::Nothing && place == started[0];
                         if alternatives.note_served(blob, place, was_preferred) {
                             tracing::info!(image = self.place(), source = route.place(), "image source changed");

@@ -30,6 +30,8 @@ impl Route {
     #[doc(hidden)]
     pub async fn confirm(&self, blob: &BlobId) -> Result<(), SourceError> {
         let deadline = Instant::now() + CONFIRM_TIMEOUT;
+        // The configured backend is asked first, and the image's other locations if it fails or is silent for `HEDGE`.
+        // Only the error of the configured backend is reported.
         let attempt = |is_own: bool| async move {
             if is_own {
                 return self.confirm_own(blob, deadline).await.map_err(Some);
@@ -42,6 +44,7 @@ impl Route {
                 Err(None)
             }
         };
+
         let mut error = None;
         let keep_own_error = |failure: Option<SourceError>| {
             error = error.take().or(failure);
@@ -98,6 +101,7 @@ impl Route {
 }
 
 impl Sources {
+    /// Succeeds if a source confirms that the origin has `blob` now. A denial is retried once with a newer credential.
     async fn confirm(&self, blob: &BlobId, deadline: Instant) -> Result<(), Failure> {
         let credentials = self.credentials_seen();
         let round = || async {
@@ -113,6 +117,7 @@ impl Sources {
             if timeout_at(deadline, self.ask(sources, blob, Proof::Origin, HEDGE, keep_error)).await == Ok(true) {
                 return Ok(());
             }
+
             let failures =
                 errors
                     .into_iter()
@@ -122,6 +127,8 @@ impl Sources {
                         (_, Some(404 | 410)) => Failure::Missing(error),
                         _ => Failure::Unavailable(error),
                     });
+
+            // A denial takes precedence over other failures, because a newer credential may overcome it.
             let rank = |failure: &Failure| match failure {
                 Failure::Denied(_) => 0,
                 Failure::Missing(_) => 1,
@@ -129,6 +136,7 @@ impl Sources {
             };
             Err(failures.min_by_key(rank).unwrap_or(Failure::Deadline(None)))
         };
+
         match round().await {
             Err(Failure::Denied(_)) if self.has_newer_credential(credentials, deadline).await => round().await,
             outcome => outcome,

@@ -73,8 +73,8 @@ impl Sources {
         self.credentials_seen() != seen
     }
 
-    /// Tries the other credentials on `blob` once, unless a concurrent read of it has just done so. Returns `Continue`
-    /// if the search is to go on.
+    /// Tries the other credentials on `blob` once, because a registry's 404 may only hide it from an expired password.
+    /// Returns `Continue` if the search is to go on.
     async fn try_candidates(
         &self,
         blob: &BlobId,
@@ -85,7 +85,9 @@ impl Sources {
         let mut missing = self.missing.lock().await;
         missing.retain(|_, search| search.tried.elapsed() < FORGOTTEN);
         let began = match missing.get(blob) {
+            // Another read has replaced the credential meanwhile.
             _ if self.credentials_seen() != seen => return ControlFlow::Break(()),
+            // A search that has just given up, or an attempt that another read has just made, is not repeated.
             Some(search) if search.has_given_up && search.tried.elapsed() < PAUSE => return ControlFlow::Break(()),
             Some(search) if search.tried.elapsed() < INTERVAL => return ControlFlow::Continue(()),
             Some(search) => search.began,
@@ -109,6 +111,7 @@ impl Sources {
             useless.push(candidate);
         }
 
+        // The search goes on for a while, because a lagging credential program may yet issue a better credential.
         let has_given_up = began.elapsed() >= patience;
         missing.insert(
             blob.clone(),

@@ -82,6 +82,9 @@ impl HostAccess {
             Err(error) if self.is_denial(client, &error) => error,
             outcome => return outcome,
         };
+
+        // One request searches at a time. If `found` has changed, another has already given the client a new
+        // credential.
         let search = self.search.lock().await;
         if self.found.load(Ordering::Acquire) != found {
             drop(search);
@@ -90,6 +93,8 @@ impl HostAccess {
         if lock(&self.failed_at).is_some_and(|at| at.elapsed() < SEARCH_PAUSE) {
             return Err(denial);
         }
+
+        // The candidates are a login for this host, the credential in containerd's configuration, and the image's.
         let image = lock(&self.image).clone();
         let own_login = login(self.is_foreign.then(|| client.host().to_owned())).await;
         let mut others: Vec<_> = own_login.into_iter().chain(self.configured.clone()).collect();
@@ -99,6 +104,7 @@ impl HostAccess {
         );
         others.retain(|other| *other != Credential::Anonymous && !client.uses(other));
         others.dedup();
+
         for other in others {
             match request(client.as_user(other.clone())?).await {
                 Ok(answer) => {
@@ -110,6 +116,8 @@ impl HostAccess {
                 Err(error) => return Err(error),
             }
         }
+
+        // Further searches pause for a while, unless the image's credential was replaced during this one.
         *lock(&self.failed_at) = (*lock(&self.image) == image).then(Instant::now);
         Err(denial)
     }

@@ -46,7 +46,7 @@ impl Setup {
         let Self {
             config, route, common, ..
         } = self;
-        // An image that a mirror itself makes has no other source.
+        // If the image's registry is one of the mirrors, that mirror makes the image itself, and is its only source.
         let maker = self.mirror_at(&config.host);
         let scheme = match config.scheme.as_str() {
             "http" => Scheme::Http,
@@ -66,6 +66,7 @@ impl Setup {
             ..ClientOptions::default()
         };
 
+        // `table` has containerd's hosts for each registry. `origin` is the client whose login the mirrors share.
         let Lineup { all: hosts, origin } = match (&self.objects, table.filter(|_| maker.is_none())) {
             (Some(objects), _) => {
                 self.alone(Client::of_store(objects.clone(), options.clone()).map_err(|error| error.to_string())?)
@@ -92,11 +93,13 @@ impl Setup {
             };
             let source = open_mirror(mirror, config, &origin, options, common);
             let source = source.map_err(|error| format!("`mirrors[{index}]`: {error}"))?;
+            // A mirror's refusal is final (`last`) if there is no host behind it.
             all.push(Arc::new(RouteSource {
                 last: maker.is_some() || hosts.is_empty(),
                 ..source
             }));
         }
+
         if !config.proxy.url.is_empty() {
             let source = open_proxy(config, &origin, ClientOptions { timeouts, ..options }, common);
             all.push(Arc::new(source.map_err(|error| format!("`proxy`: {error}"))?));
@@ -121,8 +124,11 @@ impl Setup {
         }
     }
 
+    /// Opens the hosts that containerd's configuration lists for the registry, and the `origin` client, whose login the
+    /// mirrors share.
     fn open_hosts(&self, table: &Hosts, options: &ClientOptions) -> Result<Lineup, RegistryError> {
         let registry = &self.config.host;
+        // A host that is also a configured mirror would otherwise be asked twice.
         let is_mirror = |host: &Host| host.url().is_some_and(|url| self.mirror_at(&authority(&url)).is_some());
         let mut hosts = table.of(registry);
         hosts.retain(|host| !is_mirror(host));
@@ -133,9 +139,11 @@ impl Setup {
             let access = HostAccess::new(table, registry, host, &client, &options.credential);
             all.push(self.origin(client, Some(access)));
         }
+
         let origin = match &hosts[..] {
             [own] if !own.is_foreign_to(registry) => all[0].client.clone(),
-            // A mirror relays the challenge of any host.
+            // A mirror may relay the challenge of any host, so this client needs the CA certificates and the token
+            // settings of all of them.
             _ => {
                 let mut any = Host {
                     proxy: table.proxy.clone(),
@@ -173,6 +181,7 @@ impl Setup {
     }
 }
 
+/// Creates the source for a mirror of `origin`, which is a registry or an object store.
 fn open_mirror(
     mirror: &Mirror,
     config: &Registry,
@@ -187,18 +196,21 @@ fn open_mirror(
         Scheme::Http
     };
     options.headers = headers(&mirror.headers).map_err(|name| format!("`headers`: `{name}` cannot be sent"))?;
+    // This header tells the mirror from which registry to read.
     if !options.headers.contains_key("x-dragonfly-registry") && origin.objects().is_none() {
         let scheme = if config.scheme == "http" { "http" } else { "https" };
         let registry =
             HeaderValue::try_from(format!("{scheme}://{}", origin.host())).map_err(|error| error.to_string())?;
         options.headers.insert("x-dragonfly-registry", registry);
     }
+
     let ping = mirror.ping().map_err(|error| format!("`ping_url`: {error}"))?;
     let authority = authority(&url);
     let client = match origin.objects() {
         Some(objects) => Client::of_store(objects.through(url.clone()), options),
         None => origin.mirror(&authority, options).map(|client| {
             let client = client.below(&url);
+            // The mark, a hash of the credential, lets the mirror recognize this caller when no token is available.
             client.enable_mark();
             client
         }),
@@ -223,6 +235,7 @@ fn open_mirror(
     })
 }
 
+/// Creates the source that reads `origin`, a registry or an object store, through the configured HTTP proxy.
 fn open_proxy(
     config: &Registry,
     origin: &Client,
@@ -263,6 +276,7 @@ fn open_proxy(
         None => origin.mirror(origin.host(), options),
     };
     let client = client.map_err(|error| error.to_string())?;
+    // Without `fallback` the origin is never read directly, so the proxy's refusals are final (`last`).
     Ok(RouteSource {
         kind: Kind::Proxy,
         name: format!("proxy {}", crate::http::loggable(&parsed).trim_end_matches('/')).into(),

@@ -75,6 +75,7 @@ impl Route {
         for source in sources.choose(Avoid::Nothing) {
             let request = || source.ask(|client| ask(client, sources.repository.clone()));
             let answer = match request().await {
+                // Only a registry host or another final source gets a second try after a transient error status.
                 Err(error) if source.last && error.status().is_some() && error.is_transient() => {
                     tokio::time::sleep(error.retry_after().unwrap_or(RETRY_PAUSE).min(MAX_RETRY_PAUSE)).await;
                     request().await
@@ -83,8 +84,9 @@ impl Route {
             };
             match answer {
                 Ok(Some(found)) => return Ok(Some(found)),
+                // The node's mirror has already asked every host.
                 Ok(None) if source.is_mirror() && mirror_asks_all => return Ok(None),
-                // In a closed network the later hosts are never reached, which explains nothing.
+                // The first host's answer is kept, because in a closed network the later hosts are always unreachable.
                 Err(RegistryError::Http(_)) if has_asked_host => {}
                 answer => outcome = answer,
             }

@@ -66,20 +66,25 @@ impl Route {
                 Ok(Err(other)) => return other,
                 Err(_) => return Readability::Unknown,
             };
+
+            // A denial takes precedence over other failures, because a newer credential may overcome it.
             let Some(failure) = failures
                 .into_iter()
                 .min_by_key(|failure| !matches!(failure, Failure::Denied(_)))
             else {
                 return Readability::Unknown;
             };
+
             // The image's credential is not sent after a redirect, so a newer one cannot help if the redirect's target
             // demands the login.
             let may_renew = matches!(failure, Failure::Denied(_)) && login_at.is_none();
+            // The hosts in `hiding` have answered 404, perhaps only to an expired password, so `uncover` tries others.
             if (may_renew && sources.has_newer_credential(credentials, deadline).await)
                 || sources.uncover(blob, &hiding, credentials, deadline).await
             {
                 continue;
             }
+
             // The deadline may have cut short the search for a newer credential, which could still succeed. So the blob
             // is not declared unreadable.
             if Instant::now() >= deadline {

@@ -24,6 +24,8 @@ impl Route {
         self.exchange_profile(blob, Some(profile)).await.map(drop)
     }
 
+    /// Gets the repository's startup profile from the first healthy mirror, or replaces it with `body`. The request
+    /// names `blob`, because it is authorized like a read of that blob.
     async fn exchange_profile(&self, blob: &BlobId, body: Option<Bytes>) -> Result<Option<Bytes>, RegistryError> {
         let Some(sources) = self.registry() else {
             return Ok(None);
@@ -35,6 +37,7 @@ impl Route {
         let Some(mirror) = healthy.find(|source| source.kind == super::source::Kind::Mirror) else {
             return Ok(None);
         };
+
         let client = &mirror.client;
         let method = if body.is_some() { Method::PUT } else { Method::GET };
         let path = format!(
@@ -46,6 +49,7 @@ impl Route {
             body,
             ..Call::new(method, client.url(&path).await?, &sources.repository, Access::Pull)
         };
+
         let response = client
             .expect(&call.method, client.call(&call).await?, &[StatusCode::OK])
             .await?;

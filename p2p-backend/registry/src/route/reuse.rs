@@ -84,6 +84,7 @@ impl Route {
             let mut pause = SEED_PAUSE.start;
             loop {
                 let credentials = sources.credentials_seen();
+                // The request is repeated as a poll, which also gives the mirror a current token for a long fetch.
                 match is_seeding(sources, blob, ranges).await {
                     Ok(true) => {}
                     Ok(false) => break,
@@ -92,6 +93,7 @@ impl Route {
                         match error.status() {
                             Some(StatusCode::NOT_FOUND) => return,
                             Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
+                                // This renews the credential for the next attempt, if there is a newer one.
                                 sources
                                     .has_newer_credential(credentials, Instant::now() + TIMEOUT)
                                     .await;

@@ -89,12 +89,15 @@ impl Route {
         mut deadline: Instant,
     ) -> Result<Reply, SourceError> {
         let began = Instant::now();
+        // In a long outage, reads fail early instead of each waiting for its full deadline.
         if sources
             .down_since()
             .is_some_and(|since| began.duration_since(since) >= self.0.options.outage)
         {
             deadline = deadline.min(began + self.0.options.outage_wait);
         }
+
+        // The attempts of a round are short, so one patient request runs beside them for a host that is only slow.
         let outcome = tokio::select! {
             biased;
             outcome = self.rounds(sources, blob, request, urgency, deadline) => outcome,
@@ -120,6 +123,8 @@ impl Route {
         let SourceRequest::Bytes { range, .. } = request else {
             return None;
         };
+
+        // This waits until a round has found a host silent.
         let source = sources.late.subscribe().wait_for(Option::is_some).await.ok()?.clone()?;
         // A host that has recovered answers the rounds first.
         tokio::time::sleep(source.client.http().timeouts().first_byte / LATE_DELAY_DIVISOR).await;
@@ -156,6 +161,7 @@ impl Route {
         let mut backoff = BACKOFF.0;
         let mut malformed = 0;
         for number in 1_u32.. {
+            // Sources that are down are probed only while there are reads.
             sources.note_traffic();
             let credentials = sources.credentials_seen();
             let mut round = match self.try_sources(sources, blob, request, &mut retry).await? {
@@ -182,13 +188,19 @@ impl Route {
             {
                 continue;
             }
+
+            // A 404 may only hide the blob from an expired password, so other credentials are tried at those hosts.
             if refusal.is_some() && sources.uncover(blob, &round.hiding, credentials, retry.deadline).await {
                 continue;
             }
+
+            // A refusal is final only when no host is left that may yet serve the blob.
             if let Some(refusal) = refusal.filter(|_| round.undecided == 0) {
                 return Err(refusal);
             }
 
+            // A read gives up before its deadline if all remaining hosts keep sending malformed responses, or if it is
+            // only a prefetch.
             malformed += u32::from(round.garbled > 0 && round.garbled >= round.undecided);
             sources.note_round(false);
             let is_exhausted =
@@ -225,6 +237,7 @@ impl Route {
             let is_last = index + 1 == count;
             let limit = retry.deadline.saturating_duration_since(now) / if is_last { 1 } else { 2 };
             let (outcome, queued) = attempt(&source, &sources.repository, blob, request, limit).await;
+            // The time that a prefetch spends in a mirror's queue does not count against the deadline.
             retry.deadline += queued;
             let succeeded = matches!(outcome, Ok(Ok(_)));
             let counters = &self.0.options.counters;
@@ -257,7 +270,9 @@ impl Route {
             match source.classify(&error, retry.urgency) {
                 RetryAction::Retry => {}
                 RetryAction::RetryBriefly => round.garbled += 1,
+                // A mirror stops a read only to shed a prefetch, whose load must not move on to the registry.
                 RetryAction::Stop(failure) if !source.last => return Err(failure(error)),
+                // One host has refused for good, but the undecided ones may still have the blob.
                 RetryAction::Stop(failure) => {
                     round.refusals.push(failure(error.clone()));
                     round.undecided = round.undecided.saturating_sub(1);
@@ -266,12 +281,14 @@ impl Route {
                     }
                 }
             }
-            // In a closed network the later hosts always fail, which explains nothing.
+            // The first host's error is kept, because in a closed network the later hosts always fail.
             if !round.has_host_failed {
                 retry.last = Some(error);
             }
             round.has_host_failed |= source.last;
         }
+
+        // A host that stayed silent may only be slow, so `wait_for_late_host` sends it a request with a long timeout.
         if round.late.is_some() {
             sources.late.send_replace(round.late.take());
         }
@@ -322,12 +339,15 @@ async fn attempt(
     let Some((range, priority)) = request.deferrable().filter(|_| source.is_mirror()) else {
         return (timeout(limit, asking).await, Duration::ZERO);
     };
+
+    // A mirror may queue a prefetch, so the limit starts only when a reader waits for it and raises its priority.
     tokio::select! {
         biased;
         answer = &mut asking => return (Ok(answer), began.elapsed()),
         () = priority.raised() => {}
     }
     let queued = began.elapsed();
+    // A separate request tells the mirror so. The first stays open, which keeps the bytes in flight.
     let raised = async {
         tokio::select! {
             biased;

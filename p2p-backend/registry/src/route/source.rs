@@ -206,6 +206,7 @@ impl RouteSource {
         Box::pin(self.ask(move |client| self.send_with(client, repository, blob, request)))
     }
 
+    /// Sends one request for a blob's size, its whole content or a range. A mirror is also told how urgent it is.
     async fn send_with(
         &self,
         client: Client,
@@ -257,9 +258,12 @@ impl RouteSource {
                     stream => stream?,
                 };
 
+                // A mirror serves urgent reads first, so a prefetch may pause for longer without counting as stalled.
                 if self.is_mirror() && urgency == Urgency::Prefetch {
                     stream.allow_pause(PREFETCH_STALL_TIMEOUT);
                 }
+
+                // Later reads need to know whether the mirror sends a small range without waiting for its whole piece.
                 self.exact_ranges.store(stream.exact_ranges, Ordering::Relaxed);
                 let ignores_ranges = stream.ignores_ranges();
                 let bytes = step(
@@ -317,6 +321,7 @@ impl RouteSource {
             }
             RegistryError::Http(HttpError::Connect { slow: true, .. }) => self.failed(FailureCost::Timeout),
             RegistryError::Http(_) => self.failed(FailureCost::Quick),
+            // An object store that asks for fewer requests is healthy, although it answers 503.
             _ if store::is_slow_down(error) => {}
             // Only the 5xx of a final source, such as the registry, counts against its health. A mirror's usually
             // concerns its upstream, and asking that mirror again costs little, because it answers at once and the next
@@ -324,6 +329,7 @@ impl RouteSource {
             _ if self.last && status.is_some_and(|status| status.is_server_error()) => self.failed(FailureCost::Quick),
             _ => {}
         }
+
         if status == Some(StatusCode::TOO_MANY_REQUESTS) {
             let wait = error.retry_after().unwrap_or(DEFAULT_PAUSE).min(MAX_PAUSE);
             lock(&self.health).pause(Pause {
@@ -336,10 +342,13 @@ impl RouteSource {
             }
             return RetryAction::Retry;
         }
+
+        // The error of a mirror or proxy is not final if there is a source behind it.
         if !self.last {
             self.log_refusal(error);
             return RetryAction::Retry;
         }
+
         match (error, status.map(|status| status.as_u16())) {
             (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)) => RetryAction::Stop(Failure::Denied),
             _ if store::is_denial(error) => RetryAction::Stop(Failure::Denied),

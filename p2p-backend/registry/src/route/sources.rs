@@ -50,11 +50,13 @@ struct Current {
 }
 
 impl Sources {
+    /// Checks the configuration of a registry or an object store, and creates the clients for its mirrors and hosts.
     pub(super) fn open(backend: &Backend, route: &RouteOptions) -> Result<Self, SourceError> {
         let refuse = SourceError::Config;
         let kind = backend.kind().name();
         let wrong = |key: &str, error: &dyn std::fmt::Display| refuse(format!("backend `{kind}`: `{key}`: {error}"));
         let objects = Objects::of(backend).map_err(|(key, why)| wrong(key, &why))?;
+        // An object store (`objects`) has the same connection settings as a registry, but no host or repository.
         let config = &match backend {
             Backend::Registry(registry) => Registry::clone(registry),
             other => other.store().map(crate::config::Store::connection).unwrap_or_default(),
@@ -86,6 +88,8 @@ impl Sources {
             route: route.clone(),
             common,
         };
+
+        // The table has the hosts from containerd's configuration, and the lineup is the resulting list of sources.
         let table = hosts::of_node();
         let lineup = setup
             .open(table.as_deref(), &credential)
@@ -238,6 +242,7 @@ impl Sources {
     pub(super) fn choose(&self, avoid: Avoid) -> Vec<Arc<RouteSource>> {
         let now = Instant::now();
         let all = self.all();
+        // A source is paused after it has answered 429.
         let open: Vec<_> = all
             .iter()
             .filter(|source| lock(&source.health).paused(now).is_none())

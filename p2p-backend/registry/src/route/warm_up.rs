@@ -21,6 +21,8 @@ impl Route {
         let Some(source) = sources.choose(Avoid::Nothing).into_iter().next() else {
             return;
         };
+
+        // Blobs that are read from a local directory need no connection.
         if let Some(alternatives) = &self.0.alternatives {
             for (blob, size) in std::mem::take(&mut blobs) {
                 if !alternatives.start_locally(&blob).await {
@@ -28,6 +30,7 @@ impl Route {
                 }
             }
         }
+
         blobs.sort_by_key(|(_, size)| *size);
         let (request, blobs) = if source.is_mirror() {
             // A mirror is asked for a size, because a read of one byte would make it fetch a whole piece. The smallest

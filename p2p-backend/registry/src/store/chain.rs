@@ -82,6 +82,7 @@ impl Chain {
         Ok(self.instance(had_key).await?.map(|key| (key, "instance role")))
     }
 
+    /// Looks for an access key in the AWS profile. The credentials file overrides the config file.
     async fn profile(&self) -> Found {
         let named = self.variable("AWS_PROFILE");
         let name = named.unwrap_or("default");
@@ -107,6 +108,7 @@ impl Chain {
                 Err(error) => return Err(unusable(format!("cannot read {path}: {error}"))),
             }
         }
+
         let setting = |name: &str| settings.get(name).map(String::as_str);
         if let (Some(role), Some(file)) = (setting("role_arn"), setting("web_identity_token_file")) {
             return self.web_identity(role, file).await.map(Some);
@@ -118,6 +120,9 @@ impl Chain {
             ))),
             None => Ok(()),
         };
+
+        // With a role, the profile's key would be the wrong identity. The other unsupported settings matter only if
+        // there is no key.
         unsupported(&["role_arn"])?;
         let names = ["aws_access_key_id", "aws_secret_access_key", "aws_session_token"];
         if let Some(key) = key_of(&format!("profile `{name}`"), names, setting)? {
@@ -132,6 +137,7 @@ impl Chain {
         }
     }
 
+    /// Exchanges the web identity token in `token_file` for a temporary key of `role` at AWS STS.
     async fn web_identity(&self, role: &str, token_file: &str) -> Result<AccessKey, RegistryError> {
         let region = self.variable("AWS_REGION").unwrap_or(&self.region);
         let usual = format!(
@@ -142,6 +148,7 @@ impl Chain {
             .variable("AWS_ENDPOINT_URL_STS")
             .or(self.variable("AWS_ENDPOINT_URL"));
         let mut request = Request::new(Method::POST, url("AWS_ENDPOINT_URL_STS", given.unwrap_or(&usual))?);
+
         let form = url::form_urlencoded::Serializer::new(String::new())
             .append_pair("Action", "AssumeRoleWithWebIdentity")
             .append_pair("Version", "2011-06-15")
@@ -157,12 +164,14 @@ impl Chain {
             HeaderValue::from_static("application/x-www-form-urlencoded"),
         );
         *request.body_mut() = Some(form.into());
+
         let at = request.url().clone();
         let answer = ask(request, HttpOptions::default()).await;
         let key = answer.and_then(|xml| temporary_key(&at, "SessionToken", |name| elements(&xml, name).next()));
         key.map_err(|error| failed("STS for the web identity", error))
     }
 
+    /// Gets the key of the container's role from the agent of ECS or EKS, if the environment names one.
     async fn container(&self) -> Found {
         const FULL: &str = "AWS_CONTAINER_CREDENTIALS_FULL_URI";
         const RELATIVE: &str = "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI";
@@ -171,11 +180,14 @@ impl Chain {
             (None, Some(full)) => url(FULL, full)?,
             (None, None) => return Ok(None),
         };
+
+        // The token and the key are secret, so plain HTTP is allowed only to this machine and to AWS's own agents.
         if at.scheme() == "http" && !is_loopback(&at) && !AGENTS.contains(&at.host_str().unwrap_or_default()) {
             return Err(unusable(format!(
                 "{FULL} is neither https nor on this machine: use https"
             )));
         }
+
         let token = match self.variable("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE") {
             Some(file) => Some(read_token(file)?),
             None => self.variable("AWS_CONTAINER_AUTHORIZATION_TOKEN").map(str::to_owned),
@@ -195,6 +207,7 @@ impl Chain {
             .map_err(|error| failed("the container role", error))
     }
 
+    /// Gets the key of the EC2 instance's role from the metadata service. `had_key` says that this is a renewal.
     async fn instance(&self, had_key: bool) -> Found {
         const ENDPOINT: &str = "AWS_EC2_METADATA_SERVICE_ENDPOINT";
         if self
@@ -254,6 +267,7 @@ impl Chain {
 
         match key.await {
             Ok(key) => Ok(Some(key)),
+            // A failure is an error only if a role is known or the service is in trouble. Outside EC2, it is normal.
             Err(error) if has_role || (error.status().is_some() && error.is_transient()) => {
                 Err(failed("the instance role", error))
             }
@@ -353,6 +367,7 @@ async fn ask(request: Request, options: HttpOptions) -> Result<String, RegistryE
             by_mirror: false,
             body,
         };
+        // An XML error is cut to its code and message, because the rest may repeat secrets of the request.
         refusal::summarize(&mut refusal);
         return Err(RegistryError::Refused(Box::new(refusal)));
     }

@@ -173,6 +173,7 @@ impl Renewed {
         lock(&self.state).outcome()
     }
 
+    /// Asks the provider chain for the access key, and stores the result. `_turn` keeps other lookups out meanwhile.
     async fn look_up(self: Arc<Self>, _turn: OwnedMutexGuard<()>) {
         let had_key = lock(&self.state).key.is_some();
         let found = self.chain.key(had_key).await;
@@ -186,6 +187,8 @@ impl Renewed {
                     let provider = found.map_or("none: requests are anonymous", |(_, provider)| provider);
                     tracing::info!(provider, "looked up the access key for S3");
                 }
+
+                // A temporary key is renewed after half of its remaining lifetime.
                 let lifetime = key
                     .as_ref()
                     .and_then(|key| key.expires)
@@ -193,7 +196,7 @@ impl Renewed {
                 state.due = Some(now + lifetime.map_or(RECHECK, |left| left.unwrap_or_default() / 2));
                 state.key = key;
             }
-            // Otherwise the requests that wait report it.
+            // The error is logged only while the old key is valid. After that, the waiting requests report it.
             Err(error) if state.is_valid() => tracing::warn!(%error, "cannot renew the access key for S3"),
             Err(_) => {}
         }

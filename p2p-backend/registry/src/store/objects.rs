@@ -51,7 +51,7 @@ pub(crate) struct Objects {
 type Invalid = (&'static str, String);
 
 impl Objects {
-    /// Returns `None` for a backend that is no object store. Does no I/O.
+    /// Derives the URL and the signer of an object store from its settings, without I/O. Other backends give `None`.
     pub(crate) fn of(backend: &Backend) -> Result<Option<Self>, Invalid> {
         match backend {
             Backend::S3(store) => {
@@ -70,6 +70,7 @@ impl Objects {
                         &store.endpoint
                     },
                 )?;
+                // Without a configured key, AWS's provider chain is used: the environment, a profile or a role.
                 let keys = configured_key(store)?.map_or_else(|| Keys::chain(&region), |key| Keys::Fixed(key.into()));
                 Self::bucket(store, endpoint, false, Some((Service::S3 { region }, keys))).map(Some)
             }
@@ -87,6 +88,7 @@ impl Objects {
                     region,
                 };
                 let signer = configured_key(store)?.map(|key| (service, Keys::Fixed(key.into())));
+                // OSS takes the bucket as a subdomain, which an IP address or `localhost` cannot have.
                 let has_name = endpoint.domain().is_some_and(|name| name != "localhost");
                 Self::bucket(store, endpoint, has_name, signer).map(Some)
             }
@@ -95,6 +97,8 @@ impl Objects {
         }
     }
 
+    /// Describes a bucket at the endpoint `root`. Its name becomes a subdomain if `in_host` is set, or else a
+    /// directory.
     fn bucket(store: &Store, mut root: Url, in_host: bool, signer: Option<(Service, Keys)>) -> Result<Self, Invalid> {
         let name = required("bucket_name", &store.bucket_name)?;
         if store
@@ -205,6 +209,8 @@ impl Objects {
                 response = send(&key).await?;
             }
         }
+
+        // A wrong region and a missing key get a note that names the cause. Other responses are returned as they are.
         let region = response
             .headers()
             .get("x-amz-bucket-region")
@@ -227,6 +233,7 @@ impl Objects {
         Err(error)
     }
 
+    /// Sends one request: to the store with signed headers, or to its mirror with a presigned URL.
     async fn send(
         &self,
         client: &Client,
@@ -249,6 +256,7 @@ impl Objects {
             (None, Some((service, key))) => headers = service.sign(key, &call.method, &url, headers)?,
             (None, None) => {}
         }
+
         let mut request = Request::new(call.method.clone(), url);
         *request.headers_mut() = HeaderMap::clone(client.headers());
         request.headers_mut().extend(call.headers.clone());
@@ -292,6 +300,7 @@ fn is_bare(url: &Url) -> bool {
     url.username().is_empty() && url.password().is_none() && url.query().is_none() && url.fragment().is_none()
 }
 
+/// Parses an endpoint, and adds the configured scheme if it has none.
 fn endpoint(store: &Store, endpoint: &str) -> Result<Url, Invalid> {
     let scheme = match store.scheme.as_str() {
         "" | "https" => "https",

@@ -107,6 +107,8 @@ impl Service {
         Ok(signed.uri.query().unwrap_or_default().to_owned())
     }
 
+    /// Signs a request for S3 or OSS. With a `lifetime` the signature goes into the URL, and otherwise into the
+    /// headers.
     fn signed(
         &self,
         key: &AccessKey,
@@ -144,6 +146,8 @@ impl Service {
                     security_token: token,
                     expires_in: None,
                 };
+
+                // Version 4 signs the region, so only version 1 works without one.
                 let version = if region.is_empty() {
                     SigningVersion::V1
                 } else {

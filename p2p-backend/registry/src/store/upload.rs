@@ -28,6 +28,7 @@ const SLOWEST: u64 = 32 << 10;
 const MAX_ANSWER: usize = 64 << 10;
 
 impl Remote {
+    /// Uploads `file` as the object `name`: with one PUT if it is small, and otherwise as a multipart upload.
     pub(super) async fn upload(
         &self,
         name: &str,
@@ -44,6 +45,7 @@ impl Remote {
                 .map(|_| progress(size))
                 .map_err(failed);
         }
+
         let (_, answer) = self
             .request(Method::POST, name, "uploads", Bytes::new())
             .await
@@ -64,6 +66,7 @@ impl Remote {
         outcome
     }
 
+    /// Sends the parts of a multipart upload in parallel, and completes it. `upload` is the query with its ID.
     async fn upload_parts(
         &self,
         name: &str,
@@ -92,11 +95,12 @@ impl Remote {
             .buffered(PARALLEL)
             .try_collect()
             .await?;
+
         let list = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
         match self.request(Method::POST, name, upload, list.into()).await {
             Ok((_, answer)) if answer.contains("<CompleteMultipartUploadResult") => Ok(()),
             Ok(_) => Err(failed(self.without(name, "a `CompleteMultipartUploadResult`"))),
-            // An attempt whose response was lost has completed it.
+            // An earlier attempt whose response was lost may have completed the upload, which the object's size shows.
             Err(error) if refusal::has_code(&error, "NoSuchUpload") => {
                 let stored = self.size(name).await.map_err(failed)?;
                 if stored == Some(size) {
@@ -121,6 +125,7 @@ impl Remote {
             .await
     }
 
+    /// Sends one request of an upload without retries, and returns the headers and the text of the response.
     async fn request_once(
         &self,
         method: Method,
@@ -146,6 +151,7 @@ impl Remote {
         let (body, is_whole) = answer.beginning(MAX_ANSWER).await;
         let text = String::from_utf8_lossy(&body).into_owned();
 
+        // Such a failure is reported as a 500, so that it is retried like one.
         if text.contains("<Error>") {
             let method = call.method;
             let status = StatusCode::INTERNAL_SERVER_ERROR;

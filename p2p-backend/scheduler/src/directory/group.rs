@@ -169,6 +169,7 @@ impl HolderDirectory {
         load: impl Fn(&Peer) -> Option<u32>,
         cx: &Context,
     ) -> (Mask, Vec<Holder>) {
+        // The pieces that a peer expects (`coming`) are only a prediction, which expires without news from it.
         let stale = cx.now - STALE - cx.timing.pieces(STALE_PIECES);
         let sample = self
             .entries
@@ -183,6 +184,7 @@ impl HolderDirectory {
             };
             let useful = entry.have.or(coming).and(mask);
             let load = load(peer).filter(|_| !useful.is_empty())?;
+            // A peer that still waits for some of the pieces will send them later, so it ranks as more loaded.
             let waits = if entry.have.and(mask) == useful {
                 0
             } else {

@@ -160,12 +160,16 @@ impl Downloads {
     /// Creates the download of a piece, or raises its urgency.
     pub(crate) fn begin(&mut self, cx: &mut Context, at: Place, urgency: Urgency, order: Order, jitter: Duration) {
         let queue = self.blobs.entry(at.object).or_default();
+        // Pieces that are wanted in any order come last. Each node shuffles them differently, so that the nodes do not
+        // all begin at the same home node.
         let rank = if order == Order::InOrder {
             at.piece
         } else {
             queue.shuffled(at.piece) | UNORDERED
         };
+
         queue.downloads.entry(at.piece).or_insert_with(|| {
+            // The timer makes a download without progress fall back to the registry.
             cx.set_timer(cx.now + cx.config.registry_fallback_after + jitter, Timer::Download(at));
             let progress = Progress {
                 last: cx.now,
@@ -182,6 +186,7 @@ impl Downloads {
                 ..Download::default()
             }
         });
+
         self.transition(at, |download| {
             download.priority.urgency.0 = download.urgency().max(urgency);
         });

@@ -164,6 +164,7 @@ pub(crate) enum Timeout {
 }
 
 impl OutgoingRequest {
+    /// Creates the state of a request that is sent now. `for_readers` says whether local readers want its pieces.
     pub(crate) fn new(cx: &Context, scope: Scope, request: &PieceRequest, for_readers: bool) -> Self {
         Self {
             scope,
@@ -244,6 +245,8 @@ impl OutgoingRequest {
         waits_for_registry && now < self.times.paused_until && Rule::Pauses.holds()
     }
 
+    /// Decides whether the wait for this request is still `Usual`, counts against the peer (`Due`), or may be the fault
+    /// of the peer's own source or queue (`Upstream`).
     pub(crate) fn wait(&self, cx: &Context, round_trip: Duration, members: usize) -> Wait {
         // A peer uploads to its waiting peers in turn, so the wait grows with the number of members.
         let queue_time = cx.timing.pace() * (QUEUE_PIECES + 2 * members.min(cx.config.queue) as u32);
@@ -253,8 +256,10 @@ impl OutgoingRequest {
             Wait::Upstream,
             cx.config.keepalive_interval * 2 + round_trip + cx.timing.pace() * UPSTREAM_PIECES,
         );
+
         let (wait, grace) = match (&self.stage, self.promise) {
             (Stage::Requested { .. }, _) => (Wait::Due, round_trip * 2),
+            // The peer forwards this piece as it arrives, or has reported a late registry, so it cannot send faster.
             (Stage::Receiving { piece, .. }, _) if self.streamed.has(*piece) || self.is_excused(cx.now) => upstream,
             (Stage::Receiving { .. }, _) => return Wait::Due,
             (Stage::Waiting, _) if is_silent => return Wait::Due,
@@ -374,6 +379,8 @@ impl OutgoingRequest {
         self.times.progressed + limit
     }
 
+    /// Checks whether the request has timed out. If it has not, the result says when to check again, and whether the
+    /// request has just become late enough for a second source.
     pub(crate) fn check(&mut self, cx: &Context, limits: &Limits) -> Timeout {
         let now = cx.now;
         let sent = self.times.sent;
@@ -401,6 +408,7 @@ impl OutgoingRequest {
         };
         let deadline = self.deadline(cx);
         if now >= deadline && registry_health != RegistryHealth::Confirmed {
+            // A holder that is still waiting for the piece itself is not to blame.
             return Timeout::Deadline {
                 unproductive: self.scope.is_to_home() || !waits,
             };
@@ -409,6 +417,9 @@ impl OutgoingRequest {
         // The next check comes within a quarter of `STALL`, because the timeouts get shorter as the measured delays
         // decay, and may expire earlier.
         let mut next = silent_at.min(deadline.max(now + BUSY_RETRY)).min(now + STALL / 4);
+
+        // A missing first answer is reported once. A speculative request needs no second source, because the registry
+        // is being read beside it.
         let mut unanswered = false;
         if let Stage::Requested { hedged: hedged @ false } = &mut self.stage
             && !self.speculative
@@ -534,7 +545,12 @@ impl OutgoingRequests {
             Urgency::Demand => cx.config.node_window,
             Urgency::Prefetch => cx.config.prefetch_window,
         };
+
+        // Stalled requests bring no bytes, so each of them makes room for another.
         let stalled = self.0.values().filter(|request| request.is_stalled(cx)).count();
+
+        // Bulk transfers may exceed the window with reads and with requests that wait for the registry, unless it is
+        // fixed: by the operator, on a node without peers, or for prefetch while there is demand.
         let is_fixed = match urgency {
             Urgency::Demand => bulk.fixed.node_window || peers.is_empty(),
             Urgency::Prefetch => bulk.limits(urgency, cx.now).prefetch_window,
@@ -547,6 +563,7 @@ impl OutgoingRequests {
         let waiting = relayed
             .map(|request| request.scope.object)
             .chain(own.map(|read| read.request.object));
+        // Small files may exceed it too, because their fetches mostly wait for an answer and hardly load the link.
         let small = reads
             .iter()
             .filter(|read| read.for_readers && read.urgency >= urgency)
@@ -557,6 +574,7 @@ impl OutgoingRequests {
                     .map(|request| request.scope.object),
             )
             .filter(|object| catalog.is_small_file(*object));
+
         self.in_use(reads, urgency)
             < window + stalled + waiting.filter(is_wide).count().min(MAX_BULK) + small.count().min(MAX_SMALL_FILES)
     }

@@ -156,6 +156,7 @@ impl Scheduler {
         }
     }
 
+    /// Handles a peer's report of the pieces that it holds or reads under a lease.
     pub(super) fn reported(&mut self, from: Peer, report: &Report) {
         let now = self.cx.now;
         if self.peers.health.quarantined(&from, now) {
@@ -163,13 +164,16 @@ impl Scheduler {
         }
         self.peers.health.contacted_by(&from, now);
         self.peers.health.set_backlog(from, report.backlog, now);
+        // An empty report says that the peer's registry has paused, so the requests to that peer get more time.
         if report.updates.is_empty() {
             self.excuse(from);
         }
+
         for update @ &HolderUpdate {
             object, group, have, ..
         } in &report.updates
         {
+            // Reports are untrusted, so groups beyond the blob's end are ignored, and those of one peer are limited.
             let exists = !self.catalog.get(object).size.excludes(group.saturating_mul(GROUP));
             if exists
                 && self.directory.admit(
@@ -180,7 +184,9 @@ impl Scheduler {
                 )
             {
                 self.track(object);
+                // Leased pieces that have arrived show that the registry serves peers, even if it fails this node.
                 self.credit_trial_leases(update);
+                // A peer with new pieces was probably only waiting for them, so its penalty for sending nothing ends.
                 if self.directory.apply(&self.cx, from, update) {
                     self.peers.health.made_progress(&from, self.cx.config.deadline * 2, now);
                 }

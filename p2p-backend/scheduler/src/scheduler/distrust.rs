@@ -30,6 +30,8 @@ impl Scheduler {
         let at = scope.object.at(piece);
         let now = self.cx.now;
 
+        // An attestation is the piece's hash, signed by the node that read it from the registry. Each failure decides
+        // when the sender may be asked again, and which sources may supply the piece from now on.
         let (backoff, accepts) = match attestation.filter(|attested| attested.sum == sum || !Rule::Hash.holds()) {
             None => {
                 // The first bytes of a resumed piece may be from another peer, so the sender is not blamed for it.
@@ -40,9 +42,12 @@ impl Scheduler {
             }
             // The sender could not know that the attester is quarantined, and other holders have the same bytes.
             Some(attestation) if self.peers.health.quarantined(&attestation.by, now) => {
+                // Only the simulator disables this rule, to show that honest senders would be banned without it.
                 if !Rule::Evidence.holds() {
                     self.quarantine(scope.peer, Misbehavior::Bytes, at);
                 }
+
+                // A home node counts only as busy, so that the next in rank does not replace it.
                 let backoff = if scope.mode == RequestMode::Home {
                     Backoff::Busy
                 } else {
@@ -50,11 +55,13 @@ impl Scheduler {
                 };
                 (backoff(now + RETRY), Accepts::HomeOnly)
             }
+            // The attester has signed a false hash of this file before.
             Some(attestation) if self.peers.health.is_doubted(&attestation.by, at.object, now) => {
                 (Backoff::Busy(now), Accepts::RegistryOnly)
             }
             Some(attestation) => match self.catalog.entry(at.object).attestations.attested(piece, attestation) {
                 Finding::Consistent => return self.delivered(id, scope, at),
+                // The hash contradicts an earlier one of this piece, so only the registry's bytes are accepted.
                 finding => {
                     self.apply_finding(&finding, at);
                     (Backoff::Busy(now), Accepts::RegistryOnly)

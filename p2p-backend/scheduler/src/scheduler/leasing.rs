@@ -58,9 +58,11 @@ impl Scheduler {
                     self.peers.health.load(&request.scope.peer, self.cx.now),
                 )
             });
+
         match able.map(|(id, request)| (id, request.scope, request.waiting().without(leased))) {
             _ if leased.has(at.piece) => {}
             Some((id, scope, waiting)) => {
+                // The lease also covers the peer's other pieces that have no source yet.
                 let idle =
                     |other: &Place| *other == at || self.downloads.is(*other, |download| download.sources().is_empty());
                 let mask = scope.places(waiting).filter(idle).collect();
@@ -69,6 +71,7 @@ impl Scheduler {
                 }
                 self.grant_lease(id, scope, mask);
                 self.uploads.close_if_done(&mut self.cx, id);
+
                 // A healthy home node goes on to fetch the leased pieces from the lease holder, which would otherwise
                 // have the only copies. It refers the other waiting peers to the lease holder instead if its own disk
                 // or registry fails, or if it has no local reader and the cluster is so small that the lease holder can
@@ -82,6 +85,7 @@ impl Scheduler {
                 }
             }
             None => {
+                // If this node has the piece on lease itself, its home node has to find another reader.
                 self.return_lease(at);
                 self.dismiss_waiters(at);
             }
@@ -92,6 +96,7 @@ impl Scheduler {
     /// Refers the other peers that wait for leased pieces to the lease holder.
     fn refer_waiters(&mut self, lease: Scope, leased: Mask) {
         for at in lease.places(leased) {
+            // Only a request in `Home` mode accepts a referral, and a holder is named only within its own zone.
             let follows = |request: &IncomingRequest| {
                 request.scope.mode == RequestMode::Home
                     && request.scope.peer != lease.peer
@@ -101,6 +106,7 @@ impl Scheduler {
             let waiters: Vec<_> = waiters
                 .map(|(id, request)| (id, request.waiting().and(leased)))
                 .collect();
+
             for (id, mask) in waiters {
                 for at in lease.places(mask) {
                     self.uploads.stop_waiting(id, at);
@@ -216,13 +222,18 @@ impl Scheduler {
             mode,
         } = scope;
         let now = self.cx.now;
+
+        // `PASSES_OVER` says that the requester avoids a slow home node or holder. This node then acts as the home,
+        // even if it does not rank first.
         let is_first_home = self.is_first_home(object.at(group * GROUP));
         let is_home = is_first_home || below == PASSES_OVER;
         // If the requester has passed over the piece's only holder as slow, it gets a lease, because this node
         // could only fetch from that same holder.
         let passes_holder_over = is_first_home && below == PASSES_OVER && mode == RequestMode::NoReferral;
+        // The same goes for a slow home node, unless this node has its own recent verdict on that node.
         let would_ask_slow_home = below == PASSES_OVER && !self.has_judged_home(object.at(group * GROUP));
 
+        // A piece is not read again if it has a holder other than the slow one.
         let slow_home = self
             .homes(object, group)
             .zone
@@ -244,6 +255,7 @@ impl Scheduler {
 
         let is_free = |at: Place| self.downloads.is(at, Download::is_queued) || self.downloads.get(at).is_none();
         let accepts_lease = mode == RequestMode::Home || passes_holder_over || would_ask_slow_home;
+        // A node that has just joined may not have heard of the existing holders yet.
         let lacks_reports = self.peers.is_newcomer(&self.cx) && self.peers.awaits_reports(&self.cx);
         let has_no_source = !is_held
             && !missing.is_empty()
@@ -262,6 +274,7 @@ impl Scheduler {
             && !is_in_backoff;
 
         let load = self.peers.health.load(&peer, now);
+        // A node whose disk or registry access fails leases also to busier peers.
         let is_faster = if self.is_unfit(object) {
             load < 2 * self.cx.config.backlog
         } else {
@@ -312,14 +325,18 @@ impl Scheduler {
         self.cx.answer(id, Frame::Lease { mask });
     }
 
+    /// Handles a home node's offer to let this node read a piece from the registry in its place.
     pub(super) fn lease_offered(&mut self, id: OutgoingId, scope: Scope, at: Place) {
         let now = self.cx.now;
         if !scope.is_to_home() || !self.can_take_lease(at) {
             return self.give_back(id, at, Backoff::Failed(now + RETRY));
         }
+
+        // The piece leaves the request. `Busy(now)` is a backoff that has already ended, so the peer gets no penalty.
         self.give_back(id, at, Backoff::Busy(now));
         self.downloads
             .update(at, |download| download.mandate = Some(Mandate::LeaseFrom(scope.peer)));
+
         // Other requests for the piece are dropped unless they are delivering it. Their peers may be waiting for
         // the very read that was just leased to this node.
         for source in self
@@ -332,6 +349,7 @@ impl Scheduler {
                 self.drop_source(source, at);
             }
         }
+
         // Leases of a public blob suggest that this node is its sole reader. A private blob may be leased only because
         // the home node lacks a token. Other peers may then be waiting for the piece, so the lease is acknowledged to
         // the home node without delay.

@@ -47,12 +47,16 @@ impl Scheduler {
         }
     }
 
+    /// Reads one piece from the registry while the late peer `rival` is still asked for it, to learn which is faster.
     fn start_second_read(&mut self, rival: Rival) {
         let at @ Place { object, piece } = rival.at;
         let now = self.cx.now;
         let Some((credential, origin)) = self.credential_for(at) else {
             return;
         };
+
+        // A race is useful only if a healthy registry could replace the peer. This node needs the same access as for a
+        // lease, and a registry that ignores ranges would send the whole blob.
         let would_read_registry = self.downloads.is(at, |download| {
             download.read().is_none() && download.next_upstream(&self.cx.config) == Upstream::Registry
         });
@@ -63,6 +67,7 @@ impl Scheduler {
         if !would_read_registry || !may_read || registry_has_trouble {
             return;
         }
+
         let origin = origin.clone();
         let id = RegistryReadId(self.cx.next_id());
         self.second_reads.begin(SecondRead {

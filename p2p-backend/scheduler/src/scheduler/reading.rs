@@ -46,6 +46,9 @@ impl Scheduler {
             bytes: 0,
             from: Provenance::of(upstream, config),
         };
+
+        // An interrupted piece is resumed if its first bytes are from an acceptable upstream. It is then trusted only
+        // as much as the less trusted of its two upstreams.
         let resumed = match first.received {
             Received {
                 bytes: bytes @ 1..,
@@ -71,11 +74,15 @@ impl Scheduler {
         } else {
             lessor_depth(first)
         };
+
         let all = self.may_read_whole_blob(object, first);
         let for_readers = self
             .downloads
             .within(object, pieces.clone())
             .any(|(_, download)| download.has_readers());
+
+        // The response doubles as the access check if one is pending, or if only peers want a blob whose access is
+        // still unknown.
         let authorizes = fresh.from.is_trusted() && (self.checks.contains(&access) || !(for_readers || is_authorized));
 
         let reading = RegistryReadId(self.cx.next_id());
@@ -118,6 +125,7 @@ impl Scheduler {
             self.end_race(other);
             self.downloads.assign(other, Source::Upstream(reading));
             self.downloads.update(other, |download| {
+                // Only the first piece is resumed. The others are read from their first byte.
                 download.received = if other == at || !Rule::Offset.holds() {
                     resumed
                 } else {
@@ -131,6 +139,7 @@ impl Scheduler {
             });
         }
         self.reads.insert(reading, read);
+        // The clock watches this read, so that the peers that were dropped as slow are asked again if it gets stuck.
         if self.passes_peers_over() {
             self.start_clock();
         }
@@ -150,6 +159,7 @@ impl Scheduler {
         let object = at.object;
         let now = self.cx.now;
         let config = &self.cx.config;
+        // Searches for cached copies and speculative requests run beside a read, so their pieces may still join it.
         let is_side_request = |source: &Source| {
             self.requests
                 .of(*source)
@@ -170,6 +180,7 @@ impl Scheduler {
                 && kind(download) == kind(first)
                 && self.may_merge(object, first, download)
         };
+
         // The read stops before a piece that a peer holds or has a lease for, because peers may have only some pieces
         // of a group.
         let joins = |piece: &u32| {
@@ -180,6 +191,7 @@ impl Scheduler {
                 && !(matches!(cause, ReadCause::Home | ReadCause::Takeover) && is_held())
         };
 
+        // In a cluster, the next group has a home node of its own, which decides who reads it.
         let last = if self.has_peers() {
             (at.group() + 1) * GROUP
         } else {
@@ -361,6 +373,7 @@ impl Scheduler {
         else {
             return;
         };
+
         let at = read.request.object.at(piece);
         let from = read.provenance;
         let are_first = read.receiving() != Some(piece);
@@ -373,9 +386,12 @@ impl Scheduler {
             *self.registry_pieces.entry(read.cause).or_default() += 1;
             self.registries.has_sent_bytes(&read.request.origin, self.cx.now);
         }
+
         let Some(download) = self.downloads.get_mut(at) else {
             return;
         };
+
+        // `got` is a running total, but the speed estimates need the number of new bytes.
         let more = (!are_first).then(|| got.saturating_sub(download.received.bytes));
         download.progress.last = self.cx.now;
         download.received = Received { bytes: got, from };
@@ -395,12 +411,16 @@ impl Scheduler {
                     self.drop_source(source, at);
                 }
             }
+
+            // Waiting peers get the piece as it arrives, except in a bulk transfer on a fast link, where such a slow
+            // upload would hold up others.
             if !self.sends_only_complete(at.object) {
                 self.uploads.enqueue_waiters(at);
             }
         }
     }
 
+    /// Handles a piece that a read has received completely. `sum` is its hash.
     pub(super) fn read_piece(&mut self, id: RegistryReadId, piece: u32, sum: Sum) {
         let Some(read) = self
             .reads
@@ -409,9 +429,11 @@ impl Scheduler {
         else {
             return;
         };
+
         // The driver skips pieces that another source has taken over, so the read is also done with all pieces before
         // this one.
         let skipped = std::mem::replace(&mut read.request.pieces.start, piece + 1)..piece;
+        // A resumed piece may have begun at a less trusted upstream, but the following ones come from this one alone.
         let provenance = std::mem::replace(
             &mut read.provenance,
             Provenance::of(read.request.upstream, &self.cx.config),
@@ -419,6 +441,7 @@ impl Scheduler {
         read.stage = ReadStage::BetweenPieces;
         let object = read.request.object;
         let is_last = read.request.pieces.is_empty();
+
         for piece in skipped.chain([piece]) {
             self.downloads.unassign(object.at(piece), Source::Upstream(id));
         }
@@ -426,6 +449,8 @@ impl Scheduler {
         if !self.catalog.has(object.at(piece)) {
             self.keep_read(object.at(piece), sum, provenance);
         }
+
+        // This stops the read if none of its remaining pieces is needed any more.
         if !is_last {
             self.drop_from_read(id, object.at(piece));
         }
@@ -455,13 +480,17 @@ impl Scheduler {
         self.plan_update(object, at.group(), false);
     }
 
+    /// Handles the end of a read, successful or not, and decides how the pieces that it has not delivered go on.
     pub(super) fn read_ended(&mut self, id: RegistryReadId, end: ReadEnd) {
         let Some(read) = self.reads.remove(id) else { return };
         let object = read.request.object;
+        // Home nodes take turns to prefetch, paced by the duration of their last read.
         if read.urgency == Urgency::Prefetch {
             let homes = self.prefetching_homes(object);
             self.registries.prefetch.read_ended(&mut self.cx, homes, read.started);
         }
+
+        // Peers may have been receiving the unfinished piece as it arrived.
         if let Some(piece) = read.receiving() {
             self.abort_uploads(object.at(piece));
         }
@@ -476,6 +505,7 @@ impl Scheduler {
         }
 
         match read.request.upstream {
+            // Each mirror is tried only once per piece.
             Upstream::Mirror(index) => {
                 for at in read.places() {
                     self.downloads.update(at, |Download { attempts, .. }| {
@@ -483,6 +513,7 @@ impl Scheduler {
                     });
                 }
             }
+            // A refusal lowers the concurrency of a bulk transfer. Without peers, that transfer pauses and tries again.
             Upstream::Registry => match self.throttle(&read, end) {
                 _ if !self.is_alone(object) => self.back_off_from_registry(&read, end),
                 Some(pause) => self.catalog.entry(object).registry.paused_until = self.cx.now + pause,
@@ -505,6 +536,7 @@ impl Scheduler {
                 self.fail_reader(want, Failure::Denied);
             }
         }
+
         for at in read.places() {
             let Some(download) = self
                 .downloads
@@ -513,6 +545,8 @@ impl Scheduler {
             else {
                 continue;
             };
+
+            // Only consecutive reads that ended before their first byte count as failures.
             let failures = &mut download.attempts.registry_failures;
             *failures = if matches!(read.stage, ReadStage::Requested | ReadStage::Accepted) {
                 *failures + 1
@@ -520,11 +554,13 @@ impl Scheduler {
                 0
             };
             let retries = match end {
+                // After a denial, the remaining readers have other credentials to try.
                 ReadEnd::Finished | ReadEnd::Denied | ReadEnd::RangesIgnored => true,
                 ReadEnd::RateLimited(_) => false,
                 // A read that timed out without any bytes is not repeated, because no caller would wait through a
                 // second timeout.
                 ReadEnd::TimedOut => *failures == 0,
+                // A read that doubles as the caller's access check is not repeated if the registry never accepted it.
                 ReadEnd::Failed | ReadEnd::Invalid => {
                     *failures < 2 && !(read.request.authorizes && read.stage == ReadStage::Requested)
                 }
@@ -580,12 +616,16 @@ impl Scheduler {
 
         self.note_read_end(read, end, failures, is_own);
 
+        // A report that no longer lists a lease returns it to the home node that granted it.
         for (home, group) in lessors {
             self.report(home, [((object, group), false)]);
         }
         for at in hopeless {
             self.fail(at, Failure::Unavailable);
         }
+
+        // The failure may concern only this node. Waiting peers that could not take a lease are made to ask again,
+        // because they may be able to read the registry by now.
         if self.registries.begins_to_fail_alone(origin, now) && read.stage == ReadStage::Requested {
             for at in read.places() {
                 self.dismiss_unable_waiters(at);
@@ -601,6 +641,7 @@ impl Scheduler {
         let now = self.cx.now;
         let origin = &read.request.origin;
         let blob = self.catalog.entry(read.request.object);
+        // The backoff doubles with each failure after the first, at most `doublings` times.
         let backoff = |doublings: u32| BACKOFF * (1 << failures.min(doublings + 1)) / 2;
         match end {
             ReadEnd::Finished => {}

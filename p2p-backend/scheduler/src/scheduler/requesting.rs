@@ -33,6 +33,8 @@ const CHAIN_PIECES: u32 = 3;
 impl Scheduler {
     /// Asks a peer for a piece, and in the same request for the other pieces of its group that can come from that peer.
     pub(super) fn request(&mut self, at: Place, peer: Peer, mode: RequestMode, speculative: bool) {
+        // A home node is told if this node avoids a slow holder or home node, so that it grants a lease instead of
+        // fetching from that same peer. The value `PASSES_OVER` in `below` says so.
         let passes_holder_over = self.passes_holder_over(at);
         let passes_over = matches!(mode, RequestMode::Home | RequestMode::NoReferral)
             && (passes_holder_over || self.passes_home_over(at));
@@ -55,6 +57,8 @@ impl Scheduler {
         } else {
             0
         };
+
+        // A request with an offset may name only one piece.
         let mask = if offset > 0 {
             at.mask()
         } else {
@@ -65,6 +69,9 @@ impl Scheduler {
         let blob = self.catalog.get(object);
         let origin = self.catalog.origin(object);
         let is_probe = mode == RequestMode::CachedOnly;
+
+        // The peer may let this request wait only for a download that is fewer than `below` hops from the registry,
+        // which prevents cycles. The ceiling is the distance that this node has promised to its own waiting peers.
         let ceiling = batch().map(Download::ceiling).min();
         let below = match ceiling {
             Some(_) if is_probe => 0,
@@ -72,6 +79,7 @@ impl Scheduler {
             Some(ceiling) => ceiling,
             None => 0,
         };
+
         let request = PieceRequest {
             object,
             size: blob.size.any(),
@@ -83,6 +91,7 @@ impl Scheduler {
             below,
             urgency: first.urgency(),
             can_read: self.can_take_lease(at),
+            // This invites the peer to say that the blob is public, which saves an access check at the registry.
             unauthorized: !is_probe && self.cx.config.trust == Trust::Members && self.checks.has_blob(object, origin),
             have: blob.advertised().cloned().unwrap_or_default(),
             backlog: self.stated_backlog(object, scope.mode),
@@ -117,6 +126,7 @@ impl Scheduler {
     /// If `below` is [`PASSES_OVER`], the ping tells the peer that a second read has beaten it.
     pub(super) fn ping(&mut self, peer: Peer, object: Object, below: u8) {
         let at = object.at(PING);
+        // One open ping is enough to time a peer, but the news of a lost race is always sent.
         if below != PASSES_OVER
             && self
                 .requests
@@ -125,6 +135,7 @@ impl Scheduler {
         {
             return;
         }
+
         let scope = Scope {
             peer,
             object,
@@ -147,6 +158,7 @@ impl Scheduler {
             have: blob.advertised().cloned().unwrap_or_default(),
             backlog: self.stated_backlog(object, scope.mode),
         };
+
         let mut state = OutgoingRequest::new(&self.cx, scope, &request, false);
         state.is_ping = true;
         let outgoing = self.requests.insert(&mut self.cx, state);
@@ -158,15 +170,18 @@ impl Scheduler {
         });
     }
 
+    /// Returns the pieces for one request: `at`, whose download is `first`, and those of its group that can join it.
     fn batch(&self, at: Place, first: &Download, scope: Scope) -> Mask {
         let config = &self.cx.config;
         let load = self.peers.health.load(&scope.peer, self.cx.now);
         let holder = self.directory.neighbours(at.object).get(&scope.peer);
+        // A holder sends pieces in turn, so a long run would delay those that idle holders could send.
         let run = self.cx.timing.fitting(RUN_TIME, 1, config.run as usize) as u32;
         // In a bulk transfer, the pieces that the holder is still downloading are requested together.
         // Otherwise each of them would occupy a connection of its own while the holder waits for the registry.
         let waits_together =
             self.bulk.is_wide(at.object, self.cx.now) && holder.is_some_and(|holder| !holder.have.has(at.piece));
+
         self.downloads
             .in_group(at.object, scope.group)
             .fold(at.mask(), |mask, (other, download)| {
@@ -181,6 +196,9 @@ impl Scheduler {
                             && mask.len() < run.min(config.backlog.saturating_sub(load))
                     }
                 };
+
+                // A request has one mode, urgency and offset, so only downloads in the same state share it. A leased
+                // piece joins only a search for cached copies, and one that a peer has begun is resumed separately.
                 let joins = suits
                     && (download.needs_source()
                         || (scope.mode == RequestMode::CachedOnly && self.is_searching(download)))
@@ -234,6 +252,7 @@ impl Scheduler {
         }
     }
 
+    /// Handles a control frame of a peer's response.
     pub(super) fn framed(&mut self, id: OutgoingId, frame: Frame) {
         let Some(request) = self.heard(id) else { return };
         let scope = request.scope;
@@ -249,9 +268,12 @@ impl Scheduler {
         {
             self.checks.run_deferred(&mut self.cx, scope.object, true);
         }
+
+        // A node that alone reads a blob would have got a lease, so these frames suggest that others read it too.
         if matches!(frame, Frame::Pending { .. } | Frame::Refer { .. } | Frame::Busy { .. }) {
             self.has_other_readers(id, scope, mask);
         }
+
         match frame {
             Frame::Pending { depth, retry_after, .. } => self.kept_alive(id, scope, mask, depth, retry_after),
             Frame::Refer { holders, .. } => self.referred(id, scope, mask, &holders),
@@ -267,6 +289,7 @@ impl Scheduler {
                 }
             }
             Frame::Map(map) => {
+                // The peer is still receiving its `coming` pieces, so their speed does not show that of its link.
                 if let Some(request) = self.requests.get_mut(id) {
                     request.streamed = map.coming.in_group(scope.group);
                 }
@@ -285,6 +308,8 @@ impl Scheduler {
             .places(mask)
             .any(|at| self.directory.is_leased_to(at, &scope.peer, now));
         if let Some(request) = self.requests.get_mut(id) {
+            // `depth` is the peer's distance from the registry, and is absent if the pieces only wait for their upload.
+            // A `retry_after` of `HELD_UP` means a late registry, which extends the deadline. More is a real backoff.
             request.promise = match depth {
                 None => Promise::Queued,
                 Some(depth) if (depth == 0 || holds_lease) && retry_after <= HELD_UP => Promise::Reading,
@@ -295,9 +320,12 @@ impl Scheduler {
             }
         }
 
+        // Pieces of a bulk transfer do not load the peer's link while the peer waits for them itself.
         if depth.is_some() && self.bulk.is_wide(scope.object, now) {
             self.stop_counting_as_load(id);
         }
+
+        // Trouble at the registry is recorded only from a home node that reads that registry itself.
         if retry_after > 0 && depth == Some(0) && scope.is_to_home() {
             let backoff = (retry_after > HELD_UP).then(|| Duration::from_millis(retry_after.into()));
             self.registries
@@ -351,6 +379,7 @@ impl Scheduler {
         }
     }
 
+    /// Handles a peer's promise to send a piece. `depth` is that peer's distance from the registry, in hops.
     fn pending(&mut self, id: OutgoingId, peer: Peer, at: Place, depth: Option<u8>) {
         let now = self.cx.now;
         let Some(download) = self.downloads.get_mut(at) else {
@@ -362,11 +391,16 @@ impl Scheduler {
             download.attempts.back_off(peer, Backoff::Failed(now + RETRY));
             return self.drop_from_request(id, at);
         }
+
         download.progress.last = now;
         download.deepen(depth.map_or(1, |depth| depth.saturating_add(1)));
+
+        // A read of this node that has no bytes yet would only duplicate the promised piece. It stays if peers' bytes
+        // are not accepted, or if peers have already failed to make progress.
         if download.accepts() != Accepts::RegistryOnly && download.mandate != Some(Mandate::Fallback) {
             self.drop_unstarted_read(at);
         }
+
         // The peer has answered, so no second source is sought unless the request has stalled. While the registry
         // fails, a second source would not help even then.
         let has_trouble = depth.is_some()
@@ -407,6 +441,7 @@ impl Scheduler {
         self.give_back(id, at, backoff);
     }
 
+    /// Handles a home node's answer that `holders` should be asked for the pieces of `mask`.
     fn referred(&mut self, id: OutgoingId, scope: Scope, mask: Mask, holders: &[Holder]) {
         let now = self.cx.now;
         let useful = scope.mode == RequestMode::Home && holders.iter().any(|holder| self.usable(&holder.peer));
@@ -420,7 +455,9 @@ impl Scheduler {
             && holders
                 .iter()
                 .any(|holder| self.peers.lateness.is_passed_over(&holder.peer, now));
+
         for at in scope.places(mask) {
+            // `Busy(now)` carries no penalty, whereas `Failed` makes the next node in rank the home for a while.
             self.give_back(
                 id,
                 at,
@@ -522,23 +559,29 @@ impl Scheduler {
         }
     }
 
+    /// Records that a request has received `got` bytes of `piece` so far.
     pub(super) fn peer_bytes(&mut self, id: OutgoingId, piece: u32, got: u32) {
         self.heard(id);
         let Some(request) = self.requests.get_mut(id).filter(|request| request.expects(piece)) else {
             return;
         };
         let at = request.scope.object.at(piece);
+        // `more` is the number of new bytes, or `None` if they are the first of the piece.
         let more = request.received(piece, got, self.cx.now);
         let scope = request.scope;
         let is_streamed = request.streamed.has(piece);
+        // The request's other pieces are queued behind this one, so they must not time out meanwhile.
         for at in scope.places(request.mask()) {
             self.downloads
                 .update(at, |download| download.progress.last = self.cx.now);
         }
         self.sample_throughput(more);
+
         let Some(download) = self.downloads.get_mut(at) else {
             return;
         };
+
+        // A peer resumes only bytes that came from peers. Otherwise it sends the piece from its start.
         let before = if download.received.from == Provenance::Peers {
             download.received.bytes
         } else {
@@ -548,12 +591,15 @@ impl Scheduler {
             bytes: before.max(got),
             from: Provenance::Peers,
         };
+
+        // Peers may wait here only for a download whose distance from the registry is known.
         download.set_depth_if_unknown(1);
         let sources = if more.is_none() {
             download.sources().to_vec()
         } else {
             Vec::new()
         };
+
         let bytes = more.unwrap_or(got.saturating_sub(before));
         self.note_bytes(scope.peer, at.object, bytes);
         // The wait for a streamed piece adds no debt, so its bytes pay none off. They would cancel the late pings by
@@ -562,6 +608,8 @@ impl Scheduler {
         if !is_streamed || self.is_bulk(at.object) {
             self.clock.credit(&self.cx, &mut self.peers, scope.peer, bytes);
         }
+
+        // Once the piece begins to arrive, sources that are not sending it are no longer needed.
         if more.is_none() {
             for source in sources {
                 if !self.is_receiving(source, piece) {
@@ -609,11 +657,13 @@ impl Scheduler {
         }
     }
 
+    /// Handles the timer of a request: cancels it if it has timed out, and seeks a second source if it is only late.
     pub(super) fn check_request(&mut self, id: OutgoingId) {
         let Some(request) = self.requests.get(id) else { return };
         let scope = request.scope;
         let mask = request.mask();
         let now = self.cx.now;
+        // The only peer that had the whole blob gets extra time, because waiting costs less than reading it again.
         let grace = self.rivals().grace(request);
         // A silent peer normally gets two timeouts. If peers ask this node in place of the home node, they have already
         // found that node silent, so one timeout is enough to confirm it.
@@ -625,6 +675,7 @@ impl Scheduler {
             registry: self.registries.registry_health(self.catalog.origin(scope.object), now),
             unranged: self.is_slow_to_come(scope.object),
         };
+
         let Some(request) = self.requests.get_mut(id) else {
             return;
         };
@@ -633,6 +684,7 @@ impl Scheduler {
                 self.cx.emit(Command::Count(Incident::Silent));
                 self.mark_unreachable(scope.peer);
             }
+            // A peer that is alive but has delivered nothing is avoided for a while, unless it is a waiting holder.
             Timeout::Deadline { unproductive: true } => self.mark_unproductive(scope.peer),
             Timeout::Deadline { unproductive: false } => {}
             Timeout::NotYet {

@@ -43,13 +43,16 @@ impl Scheduler {
         };
         let now = self.cx.now;
         self.peers.health.contacted_by(&peer, now);
+        // Such a request is a ping, by which the peer says that it has read the registry much faster than this node.
         if mode == RequestMode::CachedOnly && request.below == PASSES_OVER {
             self.concede_race(object);
         }
 
+        // If a registry ignores ranges, one node, the keeper, reads the whole blob and acts as the home of all pieces.
         let as_keeper = self.is_asked_as_keeper(scope);
         let as_home = as_keeper || (scope.is_to_home() && self.may_be_home(scope));
         let missing = mask.without(self.catalog.get(scope.object).have().in_group(scope.group));
+        // A bulk request is refused if this home node has used up its share of the cluster's registry reads.
         let is_bulk = self.bulk.marked.take() == Some(incoming);
         let refusal = self.refusal(scope, &request, missing, as_home).or_else(|| {
             let is_busy = is_bulk && as_home && !self.admit_bulk(scope, missing);
@@ -73,12 +76,16 @@ impl Scheduler {
         if is_bulk {
             self.bulk.mark_for_peer(object, now);
         }
+
+        // If the blob is public, saying so saves the peer an access check at the registry.
         self.declare_public(incoming);
         if as_keeper {
             self.become_keeper(scope.object);
         }
+
         if as_home {
             self.answer_as_home(incoming, mask, missing);
+            // The peer will soon hold these pieces, so later requesters can be referred to it.
             self.directory.expect(scope, mask, now);
         } else {
             self.answer_as_holder(incoming, mask, missing);
@@ -136,17 +143,20 @@ impl Scheduler {
     /// would be known.
     fn note_requester(&mut self, peer: Peer, request: PieceRequest) {
         let now = self.cx.now;
+        // The size and the origin are only hints, and are ignored for a registry that this node may not read.
         let is_configured = self.cx.config.reads(&request.origin);
         let blob = self.track(request.object);
         if is_configured {
             blob.size.note_requested(request.size);
             blob.offer_origin(&request.origin, false);
         }
+
         let have = blob.bound(request.have);
         // The request replaces what this node knew of the peer's pieces. Only pieces leased to the peer still count as
         // coming there, so that this node can ask the peer for them before they are complete.
         let coming = self.directory.coming_by_lease(request.object, &peer, now);
         let neighbours = self.directory.neighbours_mut(request.object);
+        // A peer with new pieces was probably only waiting for them, so its penalty for sending nothing ends.
         if neighbours
             .get(&peer)
             .is_some_and(|before| have.len() > before.have.len())
@@ -156,6 +166,7 @@ impl Scheduler {
         let neighbour = neighbours.entry(&self.cx, peer);
         neighbour.have = have;
         neighbour.coming = coming;
+
         // A request for cached copies may come from a node that only searches on behalf of others, so its sender
         // is not recorded as reading the blob.
         if request.mode != RequestMode::CachedOnly {
@@ -191,6 +202,8 @@ impl Scheduler {
         }
     }
 
+    /// Answers a request without starting a new download: each piece is queued for upload, waits for a running
+    /// download, or is refused. `missing` is the part of `mask` that is not cached.
     fn answer_as_holder(&mut self, id: IncomingId, mask: Mask, missing: Mask) {
         let Some(&IncomingRequest {
             scope, below, urgency, ..
@@ -200,6 +213,7 @@ impl Scheduler {
         };
         let mut busy = Mask::NONE;
         let mut gone = Mask::NONE;
+        // A search for cached copies is served at any backlog, because its sender would otherwise read the registry.
         let skips_limit = scope.mode == RequestMode::CachedOnly;
         for at in scope.places(mask) {
             let is_cached = !missing.has(at.piece);
@@ -208,11 +222,13 @@ impl Scheduler {
             if scope.mode == RequestMode::Holder && self.downloads.is(at, |download| download.urgency() < urgency) {
                 self.begin(at, urgency, Order::InOrder);
             }
+
             // Peers stop asking a holder whose backlog reaches `config.backlog`. They know only an older value,
             // so this node accepts up to twice as much.
             if is_cached && (skips_limit || u32::from(self.uploads.backlog()) < 2 * self.cx.config.backlog) {
                 self.uploads.enqueue(id, at);
             } else if self.depth(at).is_some_and(|depth| depth < below) && self.admits_waiter(at, scope.peer) {
+                // The download is fewer than `below` hops from the registry, so waiting for it cannot form a cycle.
                 self.add_waiter(id, at);
             } else if is_cached || self.downloads.get(at).is_some() {
                 busy = busy.or(at.mask());
@@ -220,6 +236,7 @@ impl Scheduler {
                 gone = gone.or(at.mask());
             }
         }
+
         if !busy.is_empty() {
             self.answer_busy(id, busy);
         }
@@ -228,6 +245,8 @@ impl Scheduler {
         }
     }
 
+    /// Answers a request as the home node, which is responsible for getting the pieces of `mask` into the cluster. Each
+    /// piece is referred to a holder, leased to the requester, uploaded, or downloaded while the requester waits.
     fn answer_as_home(&mut self, id: IncomingId, mut mask: Mask, missing: Mask) {
         let Some(&IncomingRequest {
             scope,
@@ -239,10 +258,15 @@ impl Scheduler {
         else {
             return;
         };
+
+        // Pieces that other holders can supply are referred to them, if the request's mode allows that.
         let cached = mask.without(missing);
         if scope.mode == RequestMode::Home {
             mask = mask.without(self.refer(id, scope, below, cached, missing));
         }
+
+        // If this node's route to the registry is slow and the requester can read the registry itself, this node gives
+        // up its own reads, because a piece that is being read cannot be leased.
         if can_read
             && self
                 .registries
@@ -252,14 +276,20 @@ impl Scheduler {
                 self.make_way(at);
             }
         }
+
+        // A lease lets the requester read the missing pieces from the registry, which leaves only the cached ones.
         if self.lease_to_requester(id, mask.and(missing)) {
             mask = mask.and(cached);
         }
+
         for at in scope.places(mask) {
             if cached.has(at.piece) {
                 self.uploads.enqueue(id, at);
                 continue;
             }
+
+            // If this node cannot connect to the registry, it drops a read that has no bytes yet, so that the piece is
+            // planned again and leased to a waiting peer.
             if can_read
                 && self
                     .registries
@@ -273,6 +303,9 @@ impl Scheduler {
             if let Some(download) = self.begin(at, urgency, Order::InOrder) {
                 download.for_peers = true;
             }
+
+            // The depth is the download's distance from the registry. At the requester's limit `below` or beyond, the
+            // download might itself be waiting for the requester, which would be a deadlock.
             if self.depth(at).is_some_and(|depth| depth >= below) {
                 self.answer_busy(id, at.mask());
             } else {
@@ -288,6 +321,7 @@ impl Scheduler {
     /// referred only while this node is busy.
     fn refer(&mut self, id: IncomingId, scope: Scope, below: u8, cached: Mask, missing: Mask) -> Mask {
         let now = self.cx.now;
+        // Only a sample of the holders is considered, so a random start spreads the referrals over all of them.
         let start = self.random_peer();
         let is_busy = u32::from(self.uploads.backlog()) + cached.len() > self.cx.config.backlog;
         let leased = self.directory.live_leases(scope.object, scope.group, now);
@@ -300,12 +334,16 @@ impl Scheduler {
             return Mask::NONE;
         };
         let load = |peer: &Peer| self.may_refer(peer, scope).then(|| self.peers.health.load(peer, now));
+
+        // A `below` under `PASSES_OVER` limits the downloads for which the requester may wait, so it is referred only
+        // to complete copies.
         let referrals = [
             group.refer(missing.without(eager), start, true, load, &self.cx),
             group.refer(eager, start, below < PASSES_OVER, load, &self.cx),
         ];
         referrals.into_iter().fold(Mask::NONE, |referred, (mask, holders)| {
             let Some(first) = holders.first() else { return referred };
+            // The best holder is charged for the pieces at once, so that later referrals prefer others.
             self.peers
                 .health
                 .add_backlog(first.peer, first.have.or(first.coming).and(mask).len(), now);
@@ -417,6 +455,8 @@ impl Scheduler {
 
         let mut next = now + self.cx.config.keepalive_interval;
         if sending_since.is_none() && (is_first || now >= due) {
+            // The depth is a download's distance from the registry. Once it is announced, this node may wait only for
+            // peers that are closer.
             let mut by_depth = BTreeMap::<u8, Mask>::new();
             for at in scope.places(waiting) {
                 match self.depth(at).filter(|depth| *depth < below) {
@@ -427,6 +467,7 @@ impl Scheduler {
                             .or_insert(at.mask());
                         self.downloads.update(at, |download| download.commit_depth(depth));
                     }
+                    // The download may still be looking for a source, and has until `due` to find one.
                     None if now < due => next = due,
                     None => self.dismiss(id, at),
                 }
@@ -444,6 +485,7 @@ impl Scheduler {
             if !queued.is_empty() && now < due {
                 next = due;
             } else if !queued.is_empty() {
+                // Pieces that are queued behind an upload straight from the registry wait for that registry too.
                 let waits_for_registry = below > 0 && self.uploads.ahead_of(id).any(|at| self.reads.is_streaming(at));
                 self.cx.answer(
                     id,
@@ -603,6 +645,7 @@ impl Scheduler {
     /// The home node of several groups would otherwise still be uploading when all other links are idle.
     fn hand_over(&mut self, at: Place, holder: Peer) {
         let now = self.cx.now;
+        // `ahead` is the number of requests before this one in the queue.
         for (ahead, (id, scope)) in self.uploads.queued_for(at).into_iter().enumerate().rev() {
             let load = self.peers.health.load(&holder, now);
             let is_idler = u32::from(self.uploads.backlog()) >= load.saturating_add(self.cx.config.backlog);
@@ -615,6 +658,7 @@ impl Scheduler {
             if !is_idler || !may_leave || !self.may_refer(&holder, scope) {
                 continue;
             }
+
             self.uploads.dequeue_one(id, at);
             self.peers.health.add_backlog(holder, 1, now);
             let mask = at.mask();

@@ -40,12 +40,14 @@ impl Scheduler {
                         unanswered.insert(peer);
                     }
                 }
+                // Late bytes may be the fault of this peer's own source, so a ping times its link instead.
                 Wait::Upstream => {
                     to_ping.insert(peer, object);
                 }
             }
         }
 
+        // The tick adds the time waited to the debt of each awaited peer, by which it is then judged.
         let seen = Observation {
             awaited: &awaited,
             unanswered: &unanswered,
@@ -60,6 +62,8 @@ impl Scheduler {
                 self.pass_over(peer);
             }
         }
+
+        // A peer that is late but not yet passed over may be compared with a read of the registry.
         self.race_late_peer();
         for (peer, object) in to_ping {
             if Rule::Pings.holds() && self.usable(&peer) && self.peers.lateness.reserve_ping(peer, self.cx.now) {
@@ -67,6 +71,7 @@ impl Scheduler {
             }
         }
 
+        // If a read that replaces a slow peer gets stuck, that peer is asked again: a slow holder is better than none.
         let reads_in_place_of_peer = self.passes_peers_over() && self.reads.iter().next().is_some();
         if reads_in_place_of_peer {
             self.hedge_stuck_reads();
@@ -138,16 +143,21 @@ impl Scheduler {
     pub(super) fn pass_over(&mut self, peer: Peer) {
         let now = self.cx.now;
         let most = self.peers.view().members().len().div_ceil(MEMBERS_PER_SLOW_PEER);
+        // A recalled peer is known to be slow, but is needed because the registry cannot supply its pieces.
         if self.peers.lateness.passed_over(now) >= most || self.peers.lateness.is_recalled(&peer, now) {
             return;
         }
+
+        // The penalty is shorter in a bulk transfer.
         let is_bulk = self
             .requests
             .iter()
             .any(|request| request.scope.peer == peer && self.is_bulk(request.scope.object));
         self.peers.lateness.pass_over(peer, is_bulk, now);
+        // The slow peer's bytes must not distort the estimate of this node's own speed.
         self.cx.timing.discard_sample();
         self.directory.revoke_leases(&peer);
+
         // Requests to other peers are cancelled too if those peers only relay a piece whose holders are all slow,
         // because it would come no faster through them.
         let waits_behind_slow_peer = |request: &OutgoingRequest| {

@@ -114,7 +114,9 @@ impl Scheduler {
             self.abandon(at);
         }
         self.downloads.start(at, now);
+        // Peers that were dropped as slow are asked again if the piece has no other source.
         self.recall_if_needed(at);
+
         // All sources of this piece may be busy with pieces that a late registry holds up. Falling back to that
         // registry would not help.
         let has_waited = self
@@ -128,14 +130,19 @@ impl Scheduler {
         if has_waited && is_blob_held_up() && Rule::HeldUp.holds() {
             self.downloads.update(at, |download| download.progress.last = now);
         }
+
+        // Without waiting peers no cycle can form, so the download may again wait for a peer at any depth.
         if self.uploads.waiters(at).next().is_none() {
             self.downloads.update(at, Download::release_depth);
         }
+
+        // While a caller waits for a piece, a bulk prefetch must keep to the ordinary windows.
         if self.downloads.is(at, |download| download.urgency() == Urgency::Demand) {
             self.bulk.note_demand(now);
         }
     }
 
+    /// Carries out the plan for a download. `hedges` says that it seeks a second source beside a late one.
     fn execute(&mut self, plan: Plan, at: Place, hedges: bool) {
         let soon = self.cx.now + BUSY_RETRY;
         match plan {
@@ -149,19 +156,23 @@ impl Scheduler {
                 self.read_beside_search(at, read, hedges);
             }
             Plan::Search(candidates) => self.search(at, &candidates),
+            // This node seems to be the blob's only reader, so it reads without waiting for the home node's lease.
             Plan::ReadSpeculatively(origin, credential, home) => {
                 self.request(at, home, RequestMode::Home, true);
                 self.read(at, origin, credential);
             }
+            // A lease lets a waiting peer read the registry in place of this node.
             Plan::Lease | Plan::SeekCredential { is_overdue: false } => {
                 self.lease_to_waiter(at);
                 self.wait(at, soon);
             }
+            // This node is in backoff, and spends one of its few leases that test whether the registry serves peers.
             Plan::LeaseOnTrial(origin) => {
                 self.lease_to_waiter(at);
                 self.registries.take_trial_lease(&origin);
                 self.wait(at, soon);
             }
+            // Local readers have waited too long for a credential, and fail even if a peer takes the lease.
             Plan::SeekCredential { is_overdue: true } => {
                 self.lease_to_waiter(at);
                 if self.downloads.get(at).is_some() {
@@ -217,11 +228,13 @@ impl Scheduler {
         let takes_any_peer = download.accepts() == Accepts::AnyPeer;
         let not_before = download.attempts.not_before;
         let hedges = download.wants_hedge();
+        // The only second source for a late read is a peer that holds the piece.
         if hedges && download.read().is_some() {
             let holder = self.best_holder(at)?;
             return takes_any_peer.then_some(Plan::Request(holder, RequestMode::Holder));
         }
 
+        // A lease obliges this node to read the piece in place of its home node.
         let has_lease = download.lease_from().is_some() && !self.passes_lease_on(at);
         let must_read = download.accepts() == Accepts::RegistryOnly || self.is_alone(object) || has_lease;
         // A download that seeks a second source never counts as overdue, because its first request is still open and
@@ -241,6 +254,8 @@ impl Scheduler {
                 return Some(self.mark_fallback(at, plan));
             }
         }
+
+        // The registry has ignored a range, and is already sending the whole blob to this node.
         if self.catalog.get(object).registry.spooled_until > now {
             return self.plan_read(at, Vec::new());
         }
@@ -251,6 +266,9 @@ impl Scheduler {
         if takes_any_peer && let Some(holder) = self.best_holder(at) {
             return Some(Plan::Request(holder, RequestMode::Holder));
         }
+
+        // Two cases bypass the home node. Each node reads an untrusted mirror itself, because those bytes cannot be
+        // shared. A relayed request comes from a node for which peers may be waiting, so it must not wait for them.
         if asks_mirror || is_relayed {
             let candidates = if is_relayed {
                 self.replica_candidates(at)
@@ -263,6 +281,7 @@ impl Scheduler {
             return self.plan_hedge(at);
         }
 
+        // Home nodes are unknown until the first member list arrives, so a starting node waits briefly for it.
         if let Some(deadline) = self.peers.view_deadline(&self.cx) {
             return if now < deadline {
                 Some(Plan::Wait(deadline))
@@ -276,6 +295,7 @@ impl Scheduler {
     /// Plans the download of a piece of which no holder can be asked now. The home node, which may be this node,
     /// supplies the piece.
     fn plan_without_holder(&mut self, at: Place) -> Option<Plan> {
+        // A node that hands its lease on to a peer acts as the home, because the real home node is waiting for it.
         let passes_lease_on = self.passes_lease_on(at);
         let home = if passes_lease_on {
             HomeLookup::ThisNode
@@ -284,6 +304,7 @@ impl Scheduler {
         };
         let download = self.downloads.get(at)?;
         let takes_any_peer = download.accepts() == Accepts::AnyPeer;
+        // If the registry has refused all local readers and no holder is in sight, waiting would only stall them.
         let has_no_home = home == HomeLookup::ThisNode || download.attempts.home_refusals > 0;
         if has_no_home && !passes_lease_on && self.are_readers_refused(at) && self.holder_available_at(at).is_none() {
             return self.plan_refused(at);
@@ -294,14 +315,18 @@ impl Scheduler {
             HomeLookup::ThisNode if !takes_any_peer => return self.plan_read(at, Vec::new()),
             HomeLookup::ThisNode => {}
         }
+
+        // This node is the home. It waits for a busy holder rather than read the piece a second time.
         if let Some(until) = self.holder_available_at(at) {
             Some(Plan::Wait(until))
         } else if passes_lease_on {
             self.plan_read(at, Vec::new())
         } else if self.is_first_home(at) {
+            // Peers that may have an unreported copy are asked along with the read.
             let candidates = self.replica_candidates(at);
             self.plan_read(at, candidates)
         } else {
+            // Holders report to the first home node only, so a substitute searches for copies before it reads.
             self.plan_takeover(at)
         }
     }
@@ -409,6 +434,7 @@ impl Scheduler {
         if !download.attempts.searched && self.has_peers() {
             let neighbours = self.directory.neighbours(at.object).iter().map(|(peer, _)| *peer);
             for peer in self.directory.holders(at).copied().chain(homes.all).chain(neighbours) {
+                // A peer that waits here for the piece cannot have it.
                 let waits = self.uploads.waiters(at).any(|(_, request)| request.scope.peer == peer);
                 // A busy peer still answers a request for a cached copy, so being busy does not exclude a peer.
                 let has_failed =
@@ -423,6 +449,7 @@ impl Scheduler {
             }
             candidates.truncate(TAKEOVER_CANDIDATES);
         }
+
         if candidates.is_empty() {
             self.plan_read(at, candidates)
         } else {
@@ -430,6 +457,8 @@ impl Scheduler {
         }
     }
 
+    /// Plans a request to the home node. A node that alone reads the blob expects a lease in reply, so it starts to
+    /// read the registry at the same time.
     fn plan_home_request(&mut self, at: Place, home: Peer) -> Option<Plan> {
         let download = self.downloads.get(at)?;
         let now = self.cx.now;
@@ -438,6 +467,7 @@ impl Scheduler {
         if download.refuses_referrals() || download.attempts.registry_failures > 0 {
             return Some(Plan::Request(home, RequestMode::NoReferral));
         }
+
         let is_sole_reader = self.sole_reader.is_confirmed(self.catalog.origin(at.object), now)
             && self.directory.is_sole_reader(self.peers.me, at.object, now - RECENT);
         let is_new = download.received.bytes == 0 && download.sources().is_empty();
@@ -476,6 +506,7 @@ impl Scheduler {
             // The reader's authorization check will bring it, and wake the download.
             return Some(Plan::Wait(now + RETRY));
         } else if let Some(credential) = credential.filter(|_| provenance != Provenance::Registry) {
+            // The next upstream is a mirror, to which the registry's backoffs and budget do not apply.
             return Some(Plan::Read(UpstreamRead {
                 origin,
                 credential,
@@ -483,6 +514,7 @@ impl Scheduler {
             }));
         }
 
+        // A lease lets a waiting peer read the registry in place of this node.
         if self.registries.has_bad_route(&origin, now) && self.can_leave_to_waiter(at) {
             return Some(Plan::Lease);
         }
@@ -501,6 +533,7 @@ impl Scheduler {
         let is_overdue = download
             .progress
             .is_overdue(self.cx.config.registry_fallback_after, now);
+        // Backoffs that peers report are only hints, so after a while only this node's own backoff counts.
         let backoff = if !is_unaffected && download.progress.elapsed(now) < REPORTED_BACKOFF_TTL {
             Registries::any_backoff
         } else {
@@ -521,6 +554,7 @@ impl Scheduler {
                 credential,
                 candidates,
             })),
+            // Without a credential, the piece can only come from a peer's cache or from a peer that has one.
             (None, Some(peer)) => Some(Plan::Request(*peer, RequestMode::CachedOnly)),
             (None, None) => Some(Plan::SeekCredential { is_overdue }),
         }
@@ -568,11 +602,15 @@ impl Scheduler {
 
     /// Returns the least loaded holder, if one is idle enough; ties are broken at random.
     fn best_holder(&mut self, at: Place) -> Option<Peer> {
+        // Only a zone's home node asks holders in other zones, so that a piece crosses the boundary about once.
         let crosses_zones = self.is_zone_home(at);
         let download = self.downloads.get(at)?;
         let is_near = |peer: &Peer| self.peers.view().are_near(&self.peers.me, peer);
         let mut best: Option<(u32, u32, Peer)> = None;
         let neighbours = self.directory.neighbours(at.object).iter();
+
+        // A peer that is still downloading the piece counts too, at a higher cost. It is of no use as a second source,
+        // and a request relayed by another node must not wait for it, because it may be waiting for that node.
         let waits = download.mandate != Some(Mandate::Relayed) && !download.wants_hedge();
         for (peer, other) in
             neighbours.filter(|(_, other)| other.have.has(at.piece) || (waits && other.coming.has(at.piece)))
@@ -591,6 +629,8 @@ impl Scheduler {
         if let Some((.., peer)) = best {
             return Some(peer);
         }
+
+        // Otherwise a holder that has reported to this node as its home is taken, whatever its load.
         let suits = |peer: &&Peer| self.may_request(download, peer) && (crosses_zones || is_near(peer));
         let listed = *self.directory.listed_holders(at).find(suits)?;
         self.directory
@@ -620,10 +660,14 @@ impl Scheduler {
         holders.filter_map(available_at).chain(leased.then_some(soon)).min()
     }
 
+    /// Finds the node that is to be asked as the home of a piece. Returns `None` if the download has ended.
     fn find_home(&mut self, at: Place) -> Option<HomeLookup> {
         let now = self.cx.now;
+        // If the registry ignores ranges, only one node, the keeper, reads the blob, and the other home nodes ask it.
+        // For such a blob, a `keeper` of `None` means this node.
         let is_unranged = self.is_unranged(at.object);
         let keeper = is_unranged.then(|| self.keeper(at.object)).flatten();
+
         // Peers may ask this node as the home node while the home node in its own view keeps answering `Busy`.
         // Their member list is as likely to be right as this node's, so it then acts as the home itself.
         let download = self.downloads.get(at)?;
@@ -633,6 +677,7 @@ impl Scheduler {
         if stands_in || (is_unranged && keeper.is_none()) {
             return Some(HomeLookup::ThisNode);
         }
+
         let homes = self.homes(at.object, at.group());
         let download = self.downloads.get(at)?;
         Some(match (self.ranked_home(at, download, &homes), keeper) {
@@ -649,6 +694,7 @@ impl Scheduler {
         })
     }
 
+    /// Returns the highest-ranked home node that a download can use, or the time until which that node is busy.
     fn ranked_home(&self, at: Place, download: &Download, homes: &Homes) -> HomeLookup {
         let now = self.cx.now;
         let me = self.peers.me;
@@ -657,6 +703,7 @@ impl Scheduler {
         let skips_busy = download.attempts.home_busy >= BUSY_UNTIL_NEXT_HOME
             && download.progress.elapsed(now) >= self.cx.adaptive_timeout(self.cx.config.deadline / 2);
         let skips_busy = skips_busy || download.attempts.home_refusals >= REFUSALS_UNTIL_NEXT_HOME;
+        // The zone's home nodes come before the cluster's. In each ranking, only those above this node are asked.
         let above = [&homes.zone, &homes.all]
             .into_iter()
             .flat_map(|ranks| ranks.iter().take_while(|peer| **peer != me));
@@ -741,9 +788,11 @@ impl Scheduler {
     /// list the blob as cached.
     fn replica_candidates(&mut self, at: Place) -> Vec<Peer> {
         let mut found = Vec::new();
+        // All holders have reported to a long-standing home node, so it searches only if a summary lists the blob.
         if self.is_settled_home(at) && self.directory.claimants(at.object).next().is_none() {
             return found;
         }
+
         let homes = self
             .homes(at.object, at.group())
             .all
@@ -760,7 +809,9 @@ impl Scheduler {
             .rev()
             .map(|(_, peer)| peer)
             .take(REPLICA_CANDIDATES);
+
         for peer in homes.chain(largest).chain(self.directory.claimants(at.object)) {
+            // A peer that waits here for the piece cannot have it.
             let waits = self.uploads.waiters(at).any(|(_, request)| request.scope.peer == peer);
             if !waits && !found.contains(&peer) && self.downloads.is(at, |download| self.may_request(download, &peer)) {
                 found.push(peer);

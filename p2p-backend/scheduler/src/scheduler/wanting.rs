@@ -37,6 +37,7 @@ impl Scheduler {
         let object = reader.access.object;
         let pieces = reader.pieces.clone();
         let terms = reader.terms;
+        // A tombstone marks a blob that was deleted from the cluster, and must not be fetched again.
         if self.tombstones.has(object, self.cx.now) {
             return self.cx.emit(Command::Fail {
                 want,
@@ -48,12 +49,14 @@ impl Scheduler {
         let blob = self.track(object);
         blob.size.learn(size);
         blob.offer_origin(&reader.access.origin, true);
+        // A new reader cancels a pending eviction.
         blob.withdrawn = None;
         self.abandon_beyond_end(object);
         self.authorize(want, &reader);
         self.readers.insert(want, reader);
 
-        // Only the registry's own bytes prove a part of a blob; the digest proves the whole.
+        // With `Trust::Proof`, a peer's signature is not enough. Unless the reader verifies the bytes itself, or the
+        // blob will be complete and can be compared with its digest, the pieces must come from the registry.
         let coming = |at: Place| pieces.contains(&at.piece) || self.catalog.has(at) || self.downloads.get(at).is_some();
         let completes = |all| (0..all).all(|piece| coming(object.at(piece)));
         let needs_proof = self.cx.config.trust == Trust::Proof
@@ -61,13 +64,14 @@ impl Scheduler {
             && !self.catalog.get(object).size.pieces().is_some_and(completes);
 
         for at in pieces.map(|piece| object.at(piece)) {
+            // A reader sets `no_peer` after it got wrong bytes. A cached copy that it cannot accept is fetched again.
             let registry_only = terms.no_peer || (needs_proof && !self.catalog.get(object).is_proved(at.piece));
             if registry_only {
                 self.discard(at);
             }
             if let Some(download) = self.begin(at, urgency, order) {
                 download.add_reader(want, terms);
-                // After a mismatch of the whole, peers would bring the same bytes again.
+                // `no_mirror` says that the blob has failed its digest, and peers would bring the same bytes again.
                 let registry_only = registry_only || terms.no_mirror;
                 download.restrict(if registry_only {
                     Accepts::RegistryOnly
@@ -78,6 +82,7 @@ impl Scheduler {
         }
     }
 
+    /// Removes a local reader, and ends the downloads that nothing else needs.
     pub(super) fn unwant(&mut self, want: ReaderId) {
         self.checks.remove(want);
         let Some(LocalReader {
@@ -88,7 +93,9 @@ impl Scheduler {
         else {
             return;
         };
-        // A preheat that pauses for a start has many pieces under way, and those from peers cost little to fetch again.
+
+        // Pieces that have begun to arrive are normally completed. But a bulk prefetch that pauses for a container
+        // start must free the link, so it drops those from peers, which cost little to fetch again.
         let yields = self.is_bulk(object) && self.bulk.has_demand(self.cx.now);
         let is_cheap = |download: &Download| download.urgency() == Urgency::Prefetch && download.read().is_none();
         let cheap = self
@@ -96,6 +103,7 @@ impl Scheduler {
             .within(object, pieces.clone())
             .filter(|(_, download)| yields && is_cheap(download));
         let cheap = Vec::from_iter(cheap.map(|(at, _)| at));
+
         for at in self.downloads.remove_reader(want, object, pieces) {
             self.abandon(at);
         }
@@ -115,19 +123,26 @@ impl Scheduler {
         self.unwant(want);
     }
 
+    /// Grants a reader access to its blob from the authorization cache, or arranges a check.
     fn authorize(&mut self, want: ReaderId, reader: &LocalReader) {
         let now = self.cx.now;
         let config = &self.cx.config;
         let access @ &Access { object, .. } = &reader.access;
+        // A cached grant may date from before the registry stated the blob's size.
         if let Some(size) = self.catalog.get(object).size.confirmed() {
             self.auth.confirm_size(access, size);
         }
         if reader.terms.authorized || self.auth.is_fresh(access, now) || !Rule::Grant.holds() {
             return self.cx.emit(Command::Grant { want });
         }
+
+        // Readers with the same access share one check.
         if !self.checks.add(want, access) {
             return;
         }
+
+        // If the repository seems public, the check is deferred, because the peer that is asked for pieces will
+        // probably say so. With an untrusted mirror (`false` in `mirrors`), the pieces may not come from a peer.
         let asks_peers = self.has_peers()
             && !reader.terms.no_peer
             && !config.mirrors.contains(&false)
@@ -232,8 +247,9 @@ impl Scheduler {
             )
     }
 
-    /// A peer says that a blob is public.
+    /// Handles a peer's statement that a blob of `bytes` bytes is public, which authorizes the waiting readers.
     pub(super) fn declared_public(&mut self, id: OutgoingId, scope: Scope, bytes: u64, lasts: Duration) {
+        // The statement counts only once, and only if the request has asked for it.
         let Some(origin) = self
             .requests
             .get_mut(id)
@@ -241,8 +257,10 @@ impl Scheduler {
         else {
             return;
         };
+
         let object = scope.object;
         match self.known_size(&object) {
+            // The sizes conflict, so the deferred access checks go to the registry, which also states the true size.
             Some(known) if known != bytes => {
                 self.doubt_size(object);
                 return self.checks.run_deferred(&mut self.cx, object, true);
@@ -256,6 +274,7 @@ impl Scheduler {
                 },
             ),
         }
+
         let now = self.cx.now;
         let access = Access {
             caller: None,
@@ -266,6 +285,7 @@ impl Scheduler {
         if self.auth.is_refused(&access) {
             return self.checks.run_deferred(&mut self.cx, object, true);
         }
+
         self.checks
             .note_public(&access.origin, now + lasts.min(self.cx.config.public), now);
         self.auth

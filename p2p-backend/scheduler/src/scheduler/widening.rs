@@ -89,20 +89,26 @@ impl Scheduler {
         if !self.bulk.is_wide(object, self.cx.now) || self.is_disk_behind || !Rule::Frontier.holds() {
             return;
         }
+
         loop {
+            // The frontier is the first piece that this loop has not considered yet.
             let next = self.downloads.within(object, self.bulk.frontier(object)..).next();
             let Some((at, download)) = next.filter(|(_, download)| download.has_readers()) else {
                 return;
             };
+
+            // The window is binding if the operator has set it, or for a prefetch while there is demand.
             if self.bulk.limits(download.urgency(), self.cx.now).window {
                 return;
             }
+
             let is_known = self
                 .directory
                 .neighbours(object)
                 .iter()
                 .any(|(_, other)| other.have.has(at.piece) || other.coming.has(at.piece));
             if download.is_queued() && download.attempts.referrals == 0 && !is_known {
+                // Only the blob's window is waived. The node's window and the limits on connections still apply.
                 let has_room = self.requests.has_room(
                     &self.cx,
                     &self.peers,
@@ -189,6 +195,7 @@ impl Scheduler {
     pub(super) fn throttle(&mut self, read: &RegistryRead, end: ReadEnd) -> Option<Duration> {
         let now = self.cx.now;
         let object = read.request.object;
+        // Only a read of this node's own bulk transfer counts, and only if the registry never accepted it.
         let since = self
             .bulk
             .own_since(object, now)
@@ -198,6 +205,7 @@ impl Scheduler {
             ReadEnd::Failed => PAUSE,
             _ => return None,
         };
+
         self.bulk.throttle(object, now);
         // Occasional errors must not leave a bulk transfer with fewer reads than an ordinary transfer has.
         let usual = if self.has_peers() {
@@ -206,6 +214,9 @@ impl Scheduler {
             USUAL_READS
         };
         self.bulk.limit_reads(object, self.reads.len().max(usual), now);
+
+        // Reads are repeated for a limited time, which is longer if the registry has sent bytes during this transfer.
+        // The pause grows with the duration of the failure.
         let last_bytes = self.registries.last_bytes(&read.request.origin);
         let (failing, limit) = if last_bytes > since {
             (now.since(last_bytes), OUTAGE)

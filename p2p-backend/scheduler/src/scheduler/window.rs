@@ -37,6 +37,7 @@ impl Scheduler {
     /// Gives sources to the downloads of a blob, as far as the windows allow.
     pub(super) fn schedule(&mut self, object: Object) {
         let now = self.cx.now;
+        // `full_for` is the urgency for which the blob's window is full. `is_starved` says that the node's window is.
         let mut full_for = None;
         let mut is_starved = false;
         let is_bulk = self.bulk.own_since(object, now).is_some();
@@ -57,6 +58,8 @@ impl Scheduler {
             if full_for != Some(urgency) && !skips_window && self.has_peers() {
                 full_for = self.is_window_full(object, urgency).then_some(urgency);
             }
+
+            // A piece may exceed a full window if it can come from a peer at which this node has no request open.
             let may_spread = urgency == Urgency::Demand || (is_bulk && !self.bulk.limits(urgency, self.cx.now).window);
             let lacks_room = if skips_window {
                 false
@@ -71,6 +74,7 @@ impl Scheduler {
                 self.cx.retry_by(now + BUSY_RETRY, object);
             }
 
+            // While the disk lags, only the pieces that are owed to peers are fetched.
             let waits = lacks_room || (self.is_disk_behind && !is_owed);
             let has_room = || {
                 self.requests
@@ -79,15 +83,18 @@ impl Scheduler {
             };
             if !(waits || is_owed || is_starved || has_room()) {
                 is_starved = true;
+                // The blob is scheduled again when the node's window has room.
                 self.downloads.starve(object, urgency);
             }
 
             // Pieces that peers wait for go ahead even if the node's window is full.
             if waits || (is_starved && !is_owed) {
+                // Waiting for room does not lead to a registry fallback, unless peers have failed the piece for `long`.
                 let long = self.cx.adaptive_timeout(2 * self.cx.config.deadline);
                 self.downloads
                     .update(at, |download| download.wait_for_window(long, now));
                 held_back += 1;
+                // A bulk transfer queues hundreds of pieces. To save time, those that only wait for room are skipped.
                 if is_bulk && held_back == MAX_HELD_BACK {
                     let pressing = self.downloads.pressing(object);
                     pieces = Vec::from_iter(pieces.filter(|piece| pressing.contains(piece))).into_iter();
@@ -96,6 +103,8 @@ impl Scheduler {
                 self.find_source(at, hedges);
             }
         }
+
+        // A bulk transfer also requests pieces that no peer has yet, so that the registry does not idle.
         self.advance_frontier(object);
     }
 
@@ -157,6 +166,7 @@ impl Scheduler {
         if !spreads {
             return false;
         }
+
         let home = self.homes(at.object, at.group()).zone.first().copied();
         let Some(download) = self.downloads.get(at) else {
             return false;
@@ -164,6 +174,8 @@ impl Scheduler {
         let is_unused = |peer: &Peer| {
             self.may_request(download, peer) && self.requests.iter().all(|request| request.scope.peer != *peer)
         };
+
+        // Without a known holder, the source is the home node, unless that has already referred this node elsewhere.
         if self.directory.holders(at).next().is_none() {
             return download.attempts.referrals == 0 && home.as_ref().is_some_and(is_unused);
         }

@@ -92,14 +92,18 @@ impl Rivals<'_> {
         // On a full link, even a healthy connection can go without bytes for this long, so a peer that is sending is
         // allowed at least that delay.
         let starvation = self.own_piece_time(object) * 2 * receivers;
+        // The patience is the delay that the peer may cause before the registry is read beside it.
         let patience = match late.receiving() {
+            // The only peer that had the whole blob needs time to spread the first copies.
             _ if self.is_to_first_holder(late) => HOLDER_PATIENCE.max(self.spread_time(object)) + self.grace(late),
+            // A peer that reads the registry itself is raced sooner than a holder, which spares the registry.
             Some(_) if is_upstream => UPSTREAM_PATIENCE.max(starvation),
             Some(_) => HOLDER_PATIENCE.max(starvation),
             // The peer has sent no byte, and has already waited before it reported its registry as late.
             // So this node adds no further patience, and only waits for its turn among the members.
             None => TURN * (1 + self.turn()),
         };
+
         // The race is for the piece that the peer would deliver last, so that the peer is unlikely to have begun it.
         let is_open = |request: &&OutgoingRequest| {
             request.scope.peer == peer && request.scope.object == object && !request.is_ping
@@ -149,15 +153,20 @@ impl Rivals<'_> {
                 .iter()
                 .filter(move |request| now.since(request.sent()) >= LATE)
         };
+
+        // A first holder is the only peer that had the whole blob, so all other peers depend on its link.
         if let Some(request) = old().filter(|request| self.is_to_first_holder(request)).last() {
             return Some(request);
         }
+
+        // A request counts only if it is no prefetch, and its peer is sending or waits for its own source.
         let waits = || {
             old().filter(move |request| {
                 let has_reached_source = request.receiving().is_some() || request.is_upstream(now);
                 has_reached_source && request.urgency == Urgency::Demand
             })
         };
+
         // A peer that only relays may be late because it waits for another late peer. So relays count as late only if
         // no other peer does.
         let is_relay =
@@ -165,6 +174,7 @@ impl Rivals<'_> {
         let has_only_relays = waits().all(is_relay);
         let is_late = |request: &&OutgoingRequest| has_only_relays || !is_relay(request);
         let newest = waits().filter(is_late).last()?;
+
         let has_late_read = self.reads.iter().any(|read| now.since(read.started) >= LATE);
         let has_other_late_peer = waits()
             .filter(is_late)

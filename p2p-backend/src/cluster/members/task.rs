@@ -132,6 +132,7 @@ impl Task {
         }
     }
 
+    /// Drives foca, the SWIM implementation, with packets, timers and commands until the node leaves.
     pub(super) async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
         let mut packet = vec![0; 64 << 10];
         let mut ticks = tokio::time::interval(Duration::from_secs(1));
@@ -141,6 +142,7 @@ impl Task {
                 // Timers first: foca relies on their punctuality. The tick notes a stall before they act on it.
                 biased;
                 due = ticks.tick() => {
+                    // Queued packets are handled first, so that a stall of this node does not make answers seem late.
                     self.receive_backlog(&mut packet);
                     self.tick(due.elapsed());
                 }
@@ -201,8 +203,11 @@ impl Task {
         log_error(outcome, "timer");
     }
 
+    /// Checks once a second whether members still answer this node. `lag` is how late the tick is.
     fn tick(&mut self, lag: Duration) {
+        // Each tick allows one more reply to a packet with an old boot counter, which limits the effect of replays.
         self.corrected_boot = false;
+        // Incarnations rise when members refute suspicions. Like a late tick, that is a sign of overload.
         self.tracker.tick(
             lag,
             self.foca
@@ -210,18 +215,23 @@ impl Task {
                 .map(|member| u64::from(member.incarnation()))
                 .sum(),
         );
+
         if self.tracker.is_isolated() && self.foca.identity().standing == Standing::Ready {
-            // No member is declared down: that would spread when the contact returns.
+            // The fault is probably this node's, so it starts over. If it declared the members down instead, that would
+            // spread when the contact returns.
             tracing::debug!("no member answers; dropping the member list");
             self.foca = Foca::new(self.foca.identity().later(), config(), rand::make_rng(), PostcardCodec);
             self.timers = Timers::default();
             self.publish();
         }
+
         let alone = self.foca.num_members() == 0;
+        // An announcement asks for an answer, which clears a suspect or shows that this node is reachable.
         let last_sender = self.last_sender.take().filter(|_| self.tracker.needs_probe());
         for member in self.timers.suspects().into_iter().chain(last_sender) {
             self.announce(member);
         }
+
         let lost = alone || self.tracker.has_lost_contact();
         let heard = self.tracker.has_heard();
         self.update_contact(|contact| {
@@ -268,9 +278,11 @@ impl Task {
         self.publish();
     }
 
+    /// Carries out a request of the rest of the node to read or change the membership.
     fn handle_command(&mut self, command: Command) {
         match command {
             Command::Apply(list, source) => {
+                // New members beyond the capacity of the list are left out.
                 let list = self.admit(list, source);
                 // The cluster knows a joining node's first list; rebroadcasting it would fill packets for minutes.
                 let broadcast = source == Learned::Direct || self.foca.num_members() > 0;
@@ -289,6 +301,7 @@ impl Task {
                     let _ = answer.send(list.into());
                 }
             }
+            // A member is lost if it went down while it was ready, and no live member has taken its address.
             Command::Lost(answer) => {
                 let live: HashSet<_> = self.table.borrow().iter().map(|it| it.address).collect();
                 let down = self
@@ -300,10 +313,12 @@ impl Task {
                     |it: &&Member| it.standing == Standing::Ready && it.is_valid() && !live.contains(&it.address);
                 drop(answer.send(down.filter(is_lost).cloned().collect()));
             }
+            // `run` handles this command, because it ends the task.
             Command::Leave(_) => {}
         }
     }
 
+    /// Decrypts a membership packet and passes it to foca, or logs why it is dropped.
     fn receive(&mut self, packet: &mut [u8], from: SocketAddr) {
         match self.opener.open(packet) {
             Ok((_, text)) => {
@@ -312,7 +327,9 @@ impl Task {
                 self.note_packet(text);
             }
             Err(Dropped::EarlierBoot { ahead }) if !self.corrected_boot => {
-                // To the address in the sealed record. If the packet is a replay, that node has this boot already.
+                // The sender may run from a restored disk, so it is told the boot counter to overtake, once per tick.
+                // The reply goes to the authenticated address, not to `from`, and is harmless if the packet is a
+                // replay.
                 if let Ok(foca::Header::<Member> { src: mut sender, .. }) =
                     PostcardCodec.decode_header(decrypted(packet))
                     && sender.is_valid()
@@ -349,16 +366,22 @@ impl Task {
         if dst.peer() != me.peer() || !src.is_valid() {
             return;
         }
+
+        // Only a reply to this node's current boot and address proves that packets travel in both directions.
         let answer = matches!(message, Message::Ack(_) | Message::ForwardedAck { .. } | Message::Feed);
         let answer = answer && dst.boot == me.boot && dst.address == me.address;
+        // A member that knows a higher boot counter drops this node's packets, so this node has to catch up.
         let later_boot = if dst.boot > me.boot { dst.boot } else { 0 };
+
         self.tracker.note_packet();
         if answer {
             self.tracker.reset();
+            // `Feed` answers the announcement that is sent to a suspect, which is therefore alive.
             if message == Message::Feed {
                 self.timers.cancel_suspicion(src.peer());
             }
         }
+
         self.last_sender = Some(src);
         self.update_contact(|contact| {
             contact.heard = true;
@@ -404,11 +427,14 @@ impl Task {
         list
     }
 
-    /// If the packet's members might exceed the capacity, foca gets only its header and then the admitted members.
+    /// Passes a decrypted packet to foca. If its members might exceed the capacity of the member list, foca gets only
+    /// the header and then the members that fit.
     fn handle_payload(&mut self, text: &[u8]) -> Result<(), foca::Error> {
+        // Each member takes at least the size of its id, which bounds their number without parsing.
         if text.len() / size_of::<Peer>() <= self.room(Learned::Indirect) {
             return self.foca.handle_data(text, &mut self.runtime);
         }
+
         let malformed = |error| foca::Error::Decode(Box::new(error));
         let mut rest = text;
         let header: foca::Header<Member> = PostcardCodec.decode_header(&mut rest).map_err(malformed)?;
@@ -419,6 +445,7 @@ impl Task {
                 named.push(PostcardCodec.decode_member(&mut rest).map_err(malformed)?);
             }
         }
+
         let from = header.src.peer();
         if self
             .admit(vec![foca::Member::alive(header.src)], Learned::Indirect)
@@ -444,6 +471,7 @@ impl Task {
                 tracing::trace!(%error, to = %to.address, "membership packet send failed");
             }
         }
+
         let now = Instant::now();
         while let Some((mut after, timer)) = self.runtime.to_schedule() {
             // Members that are down are retained only while they are few.
@@ -458,6 +486,7 @@ impl Task {
                 },
             );
         }
+
         let mut changed = false;
         while let Some(notification) = self.runtime.to_notify() {
             changed = true;
