@@ -116,7 +116,7 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    /// It does nothing before [`Driver::start`].
+    /// Creates the driver and its scheduler, which do nothing before [`Driver::start`].
     pub(crate) fn new(
         settings: &Settings,
         store: Arc<Store>,
@@ -126,17 +126,20 @@ impl Driver {
         metrics: Arc<Metrics>,
         tasks: Tasks,
     ) -> Arc<Self> {
+        // A node outside a cluster has no identity, and uses zeros.
         let identity = peers.identity();
         let me = identity.map_or(Peer([0; 32]), Identity::peer);
         let generation = identity.map_or(0, Identity::generation);
+        // The scheduler's random choices are to differ between nodes, and between restarts of one node.
         let seed =
             u64::from_le_bytes(std::array::from_fn(|at| me.0[at])) ^ u64::from(identity.map_or(0, Identity::boot));
         let mut scheduler = Scheduler::new(me, generation, settings.decisions(), seed, Time(0));
         scheduler.fix_limits(settings.fixed_limits());
+
         Arc::new_cyclic(|me| Self {
             start_gate: start_gate::StartGate::new(&peers),
             attestations: Attestations::new(store.dir()),
-            // Among the blobs its file would be a stray one.
+            // The file lies above the blobs' directory, in which the store would delete it as a stray file.
             tombstones: Tombstones::new(store.dir().parent().unwrap_or(store.dir())),
             store,
             upstreams,
@@ -166,7 +169,9 @@ impl Driver {
     /// Starts the timers and, in a cluster, advertises the cache.
     pub(crate) async fn start(self: &Arc<Self>, node: Option<Node>) {
         self.tasks.spawn(self.clone().report_losses(self.store.watch_losses()));
+
         if let Some(node) = node {
+            // The scheduler learns the cached pieces and the saved tombstones before it sees any peer.
             let own = self.clone();
             let restore = move || {
                 for pin in own.store.all().iter() {
@@ -179,13 +184,16 @@ impl Driver {
             if let Err(error) = tokio::task::spawn_blocking(restore).await {
                 tracing::error!(%error, "cache not advertised; peers fetch its blobs elsewhere");
             }
+
             self.tasks
                 .spawn_service(view::watch_members(self.clone(), self.peers.join(node).watch()));
             let own = self.clone();
             self.tasks.spawn_blocking(move || own.advertise_recent());
         } else {
+            // The scheduler assumes that it has peers until a membership view shows none.
             self.feed(Event::View(Arc::default()));
         }
+
         self.tasks.spawn_service(self.clone().run_timers());
 
         self.tasks
@@ -232,26 +240,34 @@ impl Driver {
         self.feed_all(&mut self.state(), [event]);
     }
 
+    /// Passes events to the scheduler and executes its commands, which may queue further events, until none is left.
     fn feed_all(&self, state: &mut DriverState, events: impl IntoIterator<Item = Event>) {
         let Some(own) = self.me.upgrade() else { return };
         state.events.extend(events);
         while let Some(event) = state.events.pop_front() {
+            // A lost piece must be verified anew when it returns, and is not served from memory meanwhile.
             if let Event::Lost { object, piece } = &event {
                 self.forget_proof(state, &object.0, *piece);
                 state.uncached.remove(*object, *piece);
             }
+
+            // With a stalled disk the scheduler leaves registry reads to peers. With a full write queue it fetches only
+            // what peers depend on.
             if matches!(event, Event::Requested { .. } | Event::Want { .. }) && self.writes.are_behind() {
                 state.scheduler.cannot_store(self.now());
             }
             state.scheduler.set_disk_behind(self.writes.are_full());
+
             let mut commands = state.scheduler.step(self.now(), event);
-            // Requests to peers last, so that they do not delay one to the registry.
+            // Requests to peers go last, so that they do not delay one to the registry.
             commands.sort_by_key(|command| matches!(command, Command::Request { .. }));
             for command in commands {
                 own.execute(state, command);
             }
         }
-        // Deadlines mostly move further away; one early wake-up costs less than following them.
+
+        // The timer task is woken only for an earlier deadline. Most deadlines move further away, and one early wake-up
+        // costs less than following them.
         let wake = state.scheduler.wake();
         if wake.is_some_and(|wake| state.alarm.is_none_or(|alarm| wake < alarm)) {
             state.alarm = wake;
@@ -286,6 +302,7 @@ impl Driver {
         }
     }
 
+    /// Carries out one command of the scheduler. It runs under the state's lock, so what has to wait becomes a task.
     fn execute(self: &Arc<Self>, state: &mut DriverState, command: Command) {
         match command {
             Command::Request { outgoing, to, request } => self.requester().request(state, outgoing, to, request),
@@ -506,7 +523,8 @@ impl Driver {
         Ok(size)
     }
 
-    /// Starts to fetch the run of absent pieces at the beginning of `within`; empty if another caller was first.
+    /// Starts to fetch the run of absent pieces at the beginning of `within`, and returns subscriptions to them. There
+    /// are none if another caller was first. `first` are the bytes to read before the rest of their piece.
     fn launch(
         self: &Arc<Self>,
         pin: &Pin,
@@ -515,6 +533,7 @@ impl Driver {
         first: Option<Range<u64>>,
     ) -> Held {
         let mut state = self.state();
+        // A request that came through another mirror stops before any download that may be waiting for that mirror.
         let end = within
             .clone()
             .find(|piece| self.would_deadlock(&state, context, *piece))
@@ -532,10 +551,12 @@ impl Driver {
         if context.is_bulk {
             state.scheduler.set_bulk(self.now(), object, true);
         } else if context.is_for_start() {
+            // Bulk transfers leave the link to a starting container for a while.
             state.windows.start_waits(self.now());
         }
         state.piece_budget.add(context, claims.iter().map(PieceClaim::inflight));
-        // This comes before the commands, because the task that is spawned last runs first.
+        // This spawns the task that ends the reader once its subscribers have left. It comes before the download's
+        // tasks, because the task that is spawned last runs first.
         self.unwant_when_left(id, claims.iter().map(|claim| claim.inflight().clone()).collect());
         for (piece, claim) in pieces.clone().zip(claims) {
             state
@@ -543,8 +564,8 @@ impl Driver {
                 .insert((object.0, piece), Entry::new(claim, Owner::Reader(id)));
         }
 
-        // An absent piece is lost, whatever the scheduler recorded; but one that a reader rejected keeps its
-        // attestation as evidence.
+        // An absent piece is reported as lost, whatever the scheduler has recorded. One that the caller has found wrong
+        // (`no_peer`) is not, so that its attestation stays as evidence.
         let lost = pieces
             .filter(|_| !context.no_peer)
             .map(|piece| Event::Lost { object, piece });
@@ -563,6 +584,8 @@ impl Driver {
             next,
             ..
         } = &mut *state;
+
+        // An early reader began before its caller was authorized, and has not claimed its pieces yet.
         let prefetches = readers.values_mut().filter(|reader| {
             reader.context.urgency == Urgency::Prefetch && reader.context.access.object == object && !reader.is_early
         });
@@ -574,6 +597,8 @@ impl Driver {
                     && !reader.raises.iter().any(|(_, raised)| raised.contains(piece))
             };
             let due: Vec<u32> = reader.pieces.clone().filter(is_due).collect();
+
+            // Each run of pieces is wanted a second time, as demand. `raises` lets those wants end with the prefetch.
             for run in due.chunk_by(|piece, following| piece + 1 == *following) {
                 *next += 1;
                 let id = ReaderId(*next);
@@ -582,6 +607,7 @@ impl Driver {
                 reader.raises.push((id, run));
             }
         }
+
         if !wants.is_empty() {
             self.feed_all(&mut state, wants);
         }
@@ -701,7 +727,7 @@ impl Driver {
             let mut state = self.state();
             let object = Object(digest);
             let pin = self.store.held(&digest);
-            // A new download has told the scheduler already.
+            // A piece that is being fetched again is skipped, because its download has reported the loss already.
             let is_absent = |piece: &u64| {
                 pin.as_ref()
                     .is_none_or(|pin| matches!(pin.look(*piece), PieceLookup::Absent))
@@ -711,6 +737,8 @@ impl Driver {
                 self.attestations.forget(&digest, *piece);
             }
             self.feed_all(&mut state, lost.iter().map(|&piece| Event::Lost { object, piece }));
+
+            // The store no longer has the blob in memory. Without lost pieces it is merely idle, and no peer is told.
             if pin.is_none() {
                 self.attestations.forget_blob(&digest);
                 state.proved.remove(&digest);

@@ -215,7 +215,9 @@ impl Upstreams {
         let part = blob
             .zip(call.range.clone())
             .map(|(digest, range)| (format!("{} {digest}", link.name), range));
-        // An earlier response that has ignored its range may bring these bytes too.
+
+        // An earlier response that has ignored its range may bring these bytes too: from its temporary file (spool), or
+        // else from its body if that is still open.
         if let Some((name, range)) = &part
             && let Some(whole) = self
                 .spools
@@ -243,10 +245,12 @@ impl Upstreams {
         let status = answer.status();
         let headers = answer.headers().clone();
         let mut body = link.client.http().body(answer);
+        // If a body of this registry has timed out lately, a whole blob may pause for longer.
         if call.whole && via == Upstream::Registry {
             link.allow_for_pauses(&mut body);
         }
 
+        // A response that authorizes the caller must be the blob, and not a login page with a status of success.
         let is_check = call.authorizes && part.is_some() && remote.authorizes_by_reads();
         if is_check && consent::is_whole(status, &headers) && no_blob(&headers).is_none() {
             let consent = consent::Consent::of_whole(call.path, &headers, &mut body).await;
@@ -324,7 +328,8 @@ impl Upstreams {
         )
     }
 
-    /// Spools a whole blob that was sent instead of `range`.
+    /// Serves `range` from a response that has the whole blob instead. A task copies the body into a temporary file,
+    /// the spool, from which later ranges are read too.
     async fn spool(
         &self,
         name: &str,
@@ -338,6 +343,7 @@ impl Upstreams {
         if answer.via != Upstream::Registry && (size.is_none() || size != call.size.or(size)) {
             return Err(link.invalid("ignored the range, and stated no size or a wrong one"));
         }
+        // Without `takes_all` a peer is in charge of downloading the whole blob, so the response is returned unread.
         if answer.via == Upstream::Registry && !call.takes_all && self.spools.find(name).is_none() {
             return Ok(answer);
         }
@@ -348,6 +354,7 @@ impl Upstreams {
         let counter = self.received(answer.via, link);
         let (whole, is_new) = match self.spools.begin(name, size, size.or(call.size)) {
             Ok(spool) => spool,
+            // Without room for the file, the range is cut out of the body as it passes.
             Err(size) => {
                 tracing::debug!(
                     upstream = link.name,
@@ -365,6 +372,7 @@ impl Upstreams {
         {
             return Err(link.invalid("states another size for a blob that it is sending"));
         }
+        // The upstream has accepted this caller, whose later ranges therefore need no request.
         whole.authorize(call.path, call.authorization);
         if !is_new {
             // This answer only showed that the caller may read it, too.
@@ -416,6 +424,7 @@ impl Upstreams {
         let link = &*self.links.get(answer.via, &answer.registry)?;
         let body = match &mut answer.body {
             Payload::Wire(body) => body,
+            // The upstream has ignored the range, which is cut from a temporary file or from the passing body.
             Payload::Spooled { whole, left } => {
                 let bytes = whole.next(left.clone(), &answer.registry).await?;
                 left.start += bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
@@ -423,6 +432,7 @@ impl Upstreams {
             }
             Payload::Streamed(part) => return part.next().await.map_err(|reason| link.invalid(&reason)),
         };
+
         match body.next().await {
             Ok(Some(bytes)) => {
                 self.received(answer.via, link).inc_by(bytes.len() as u64);
@@ -432,6 +442,7 @@ impl Upstreams {
             Err(error) => {
                 let error = UpstreamError::of(&link.name, error.into());
                 link.note(&error, &answer.path);
+                // After a timeout, the next whole blobs from this upstream may pause for longer.
                 if matches!(error, UpstreamError::Silent { .. }) {
                     link.note_pause();
                 }

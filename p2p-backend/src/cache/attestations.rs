@@ -114,9 +114,11 @@ impl Attestations {
         }
     }
 
-    /// Lists the cached pieces that may be announced. Blocks.
+    /// Loads the attestations (signed hashes) of a blob's cached pieces, and returns the event that tells the scheduler
+    /// of those pieces. Blocks.
     ///
-    /// This node attests blobs that matched their digest; other pieces need a stored attestation.
+    /// This node signs the pieces of a blob that has matched its digest (`sealed`). Others need a valid stored
+    /// signature.
     pub(crate) fn restore(&self, pin: &Pin, identity: &Identity) -> Option<Event> {
         let digest = pin.digest();
         let (sums, sealed) = pin.inventory();
@@ -125,7 +127,9 @@ impl Attestations {
         } else {
             self.read(&digest).unwrap_or_default()
         };
+
         let restore = |(piece, sum)| {
+            // The scheduler already knows a piece whose attestation is in memory.
             let piece = narrow(piece).filter(|piece| self.get(&digest, *piece).is_none())?;
             let stored = records
                 .get(&piece)
@@ -138,6 +142,7 @@ impl Attestations {
             self.note(&digest, piece, signed);
             Some((piece, PieceAttestation { by: signed.by, sum }))
         };
+
         let pieces: Vec<_> = sums.into_iter().filter_map(restore).collect();
         (!pieces.is_empty()).then(|| Event::Restored {
             object: Object(digest),

@@ -92,14 +92,18 @@ fn encode(secret: &[u8; 32], entries: &[SavedGrant], now: SystemTime) -> Vec<u8>
     bytes
 }
 
+/// Parses the saved authorization cache into its hash key and the grants that have not expired. Returns `None` if the
+/// file is corrupt.
 fn decode(bytes: &[u8], now: SystemTime) -> Option<([u8; 32], Vec<SavedGrant>)> {
     let (body, sum) = bytes.split_at_checked(bytes.len().checked_sub(SUM)?)?;
     if blake3::hash(body).as_bytes() != sum {
         return None;
     }
+    // The grants of version 1 may rest on a mere redirect, so only its key is taken.
     if let Some(rest) = body.strip_prefix(MAGIC_1) {
         return Some((*rest.first_chunk()?, Vec::new()));
     }
+
     let rest = body.strip_prefix(MAGIC)?;
     let (secret, rest) = rest.split_first_chunk::<32>()?;
     let (written, rest) = rest.split_first_chunk::<8>()?;

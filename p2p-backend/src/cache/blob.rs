@@ -161,6 +161,8 @@ impl Blob {
 
         let blob = Self::with(dir, digest, &map, Some(found.allocated), found.last_read);
         blob.load_offload();
+        // Recorded pieces without disk blocks were left to nydusd's cache by a process that was killed before it saved
+        // that.
         if found.allocated < blob.on_disk()
             && let Err(error) = blob.recover_offloaded()
         {
@@ -196,6 +198,7 @@ impl Blob {
         blob
     }
 
+    /// Builds a blob from its piece map. `allocated` is the disk space of its files, or `None` if it has none yet.
     fn with(dir: &Arc<BlobDir>, digest: Digest, map: &Map, allocated: Option<u64>, last_read: Stamp) -> Self {
         Self {
             digest,
@@ -328,7 +331,8 @@ impl Blob {
         Ok(())
     }
 
-    /// Like [`Self::commit`] without the bytes, which `daemon` has.
+    /// Marks a received piece as cached without writing its bytes, which are read from the nydusd `daemon` instead.
+    /// `also` writes what belongs to the piece. Returns the claim if the piece has to be written after all.
     pub(super) fn commit_offloaded(
         &self,
         claim: PieceClaim,
@@ -343,14 +347,17 @@ impl Blob {
             tracing::debug!(blob = %self.digest, piece, %error, "could not record an offloaded piece");
             return Err(claim);
         }
+        // This fails if another nydusd has become the blob's reader meanwhile.
         if !lock(&self.offload).add(piece, daemon) {
             return Err(claim);
         }
+
         // With the daemon's name on the disk, the later pieces can be recovered after a kill.
         let is_first = lock(&self.offload).pieces().len() == 1;
         if is_first && let Err(error) = self.write_offload() {
             tracing::debug!(blob = %self.digest, %error, "could not save the offload state; it is tried again");
         }
+
         also();
         self.touch(piece);
         self.files.dir.cached.fetch_add(self.length(piece), Ordering::Relaxed);
@@ -436,12 +443,15 @@ impl Blob {
             return Verdict::NotNow;
         };
 
+        // `same` says whether the digest matches, and is `None` if the check is cut short. An empty blob is decided
+        // here.
         let mut same = Some(self.pieces() > 0 || hash.update(&[]));
         let access = if self.is_large() {
             Access::Bulk
         } else {
             Access::Buffered
         };
+        // Nothing is read if a caller has already hashed these very bytes.
         for piece in (0..self.pieces()).filter(|_| !proving.has_matched) {
             // `read` compares each piece with its checksum, so that disk corruption is not blamed on the piece's
             // source.
@@ -454,6 +464,7 @@ impl Blob {
             }
         }
 
+        // The seal records a match in the piece map, so that the blob is not hashed again after a restart.
         let seal = |sums: &[Option<Sum>]| {
             if let Err(error) = self.write_map(|map| Map::seal(map, sums)) {
                 tracing::debug!(
@@ -463,6 +474,7 @@ impl Blob {
                 );
             }
         };
+        // The result is void if a piece was dropped during the check.
         let Some(sources) = self.end_proof(proving, same, seal) else {
             return Verdict::NotNow;
         };
@@ -471,6 +483,9 @@ impl Blob {
             self.registry_only.store(false, Ordering::Relaxed);
             return Verdict::Proved(sources);
         }
+
+        // The digest does not tell which piece is wrong. If peers or mirrors may have sent it, the next try avoids
+        // them.
         for piece in 0..self.pieces() {
             self.drop_piece(piece);
         }
@@ -610,12 +625,14 @@ impl Blob {
         }
     }
 
-    /// Returns `None` if the piece is absent, and `Some(Ok(None))` if it does not match its checksum.
+    /// Reads the bytes `within` of a piece from the disk or from nydusd. Returns `None` if the piece is absent, and
+    /// `Some(Ok(None))` if it does not match its checksum.
     fn read_checked(&self, piece: u64, within: &Range<u64>, access: Access) -> Option<io::Result<Option<Bytes>>> {
         loop {
             let punches = self.punches.load(Ordering::SeqCst);
             let (sum, checked) = self.ready(piece)?;
             let is_offloaded = self.is_offloaded(piece);
+            // A piece is read whole and compared with its checksum once per process, or every time if nydusd has it.
             let checked = checked && access != Access::Check && !is_offloaded;
             let range = if checked && access == Access::Buffered {
                 within.clone()
@@ -628,6 +645,7 @@ impl Blob {
             } else {
                 self.read_file(&range, access)
             };
+            // Blocks of the file were freed during the read, which may therefore have returned zeros.
             if self.punches.load(Ordering::SeqCst) != punches {
                 continue;
             }
@@ -642,6 +660,7 @@ impl Blob {
                 if range == *within {
                     return Some(bytes);
                 }
+                // The piece is not in the page cache, so it stays in memory for the reads of its other parts.
                 if is_offloaded || access == Access::Bulk {
                     self.files.dir.recent.put(sum, bytes.clone(), self.files.dir.now());
                 }
@@ -809,6 +828,8 @@ impl Blob {
     pub(crate) fn adopt(&self, daemon: Name, sums: &[Sum]) -> io::Result<()> {
         let alone = write_lock(&self.writing);
         let files = self.files.open(true)?;
+
+        // A piece that this cache has too gives up its blocks. An absent one is claimed, so that no download fills it.
         let group = FetchGroup::new([0; 32], false);
         let mut claims = Vec::new();
         let mut freed = Vec::new();
@@ -822,7 +843,7 @@ impl Blob {
         let claimed = claims.iter().map(|(claim, _)| claim.piece());
         lock(&self.offload).adopt(daemon, freed.iter().copied().chain(claimed));
 
-        // Without the records the pieces are absent after a restart, and are adopted again.
+        // A failed write does not stop this: the pieces are then absent after a restart, and are adopted again.
         let mut written = self.write_offload();
         for (claim, sum) in claims {
             if written.is_ok()
@@ -836,6 +857,7 @@ impl Blob {
                 .fetch_add(self.length(claim.piece()), Ordering::Relaxed);
             claim.adopt(sum);
         }
+
         let written = written.and_then(|()| self.free_blocks(&freed));
         drop(alone);
         self.files.measure(self.on_disk());

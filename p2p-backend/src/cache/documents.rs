@@ -159,12 +159,15 @@ impl DocumentStore {
         Some(Bytes::from_owner(SharedFile(file)))
     }
 
-    /// Replaces a document. If there is no room, the earlier one goes all the same. Blocks.
+    /// Stores a document with its checksum. If that fails, the earlier version is removed, because it is outdated.
+    /// Blocks.
     pub(crate) fn put(&self, key: &Digest, document: &[u8]) {
         let cost = ((SUM + document.len()) as u64).next_multiple_of(BLOCK);
         let room = (cost <= self.budget()).then(|| self.store.make_room(cost)).flatten();
+        // Readers of a large document share a copy in memory, which later ones must not get.
         let mut shared = lock(&self.shared);
         shared.remove(key);
+
         let write = || {
             let new = self.dir.join("new");
             private::own_dir(&self.dir)?;
@@ -186,6 +189,7 @@ impl DocumentStore {
                 self.remove(key);
             }
         }
+
         drop(shared);
         self.trim();
     }
@@ -215,8 +219,8 @@ impl DocumentStore {
         }
     }
 
-    /// Evicts the least recently used until they have their share of a cache of `size` bytes. Those of pins stay.
-    /// Returns the freed bytes. Blocks.
+    /// Evicts the least recently used documents until the rest fit into their share of a cache of `size` bytes. Those
+    /// of pinned data stay. Returns the freed bytes. Blocks.
     pub(crate) fn prune(&self, size: u64) -> u64 {
         let most = (size / SHARE_FRACTION).min(MAX_SHARE);
         let index = lock(&self.index);
@@ -224,6 +228,7 @@ impl DocumentStore {
         if before <= most {
             return 0;
         }
+
         let mut all: Vec<_> = index
             .entries
             .iter()
@@ -233,8 +238,9 @@ impl DocumentStore {
         let retained = self.store.retained();
         all.retain(|(_, key, _)| !retained.contains_key(key));
         all.sort_unstable();
+
         let mut left = before;
-        // An eighth more, so that not every write sorts them all.
+        // An eighth more is freed, so that not every write has to sort all documents.
         for (_, key, allocated) in all {
             if left <= most - most / 8 {
                 break;

@@ -70,6 +70,7 @@ pub(super) fn choose(mut candidates: Vec<Candidate>, load: Load, budget: Budget,
         });
     };
     let below = |limit: u64| limit.saturating_sub(slack);
+
     if used > budget.soft {
         let excess = load.oversized.saturating_sub(budget.soft / 2);
         take(

@@ -231,8 +231,11 @@ impl BlobFiles {
         if !*exist && !create {
             return Err(io::ErrorKind::NotFound.into());
         }
+
         let opened = match self.open_anew(!*exist) {
+            // The process is out of descriptors, so the files of all other blobs are closed for a second try.
             Err(error) if lacks_descriptors(&error) => {
+                // A missing file makes the periodic upkeep look for other deleted ones.
                 self.dir.close_older(Stamp::MAX);
                 self.open_anew(!*exist)
             }
@@ -242,11 +245,14 @@ impl BlobFiles {
             self.dir
                 .lost_files
                 .fetch_or(error.kind() == io::ErrorKind::NotFound, Ordering::Relaxed);
+            // A failed creation must not leave some of the files behind.
             if !*exist {
                 self.dir.remove(&self.digest);
             }
         })?);
         *exist = true;
+
+        // At the limit of open blobs, the least recently read one is closed.
         let mut open = lock(&self.dir.open);
         let oldest = || {
             open.iter()
@@ -258,11 +264,13 @@ impl BlobFiles {
             .flatten()
             .and_then(|digest| open.remove(&digest));
         open.insert(self.digest, files.clone());
+        // Closing a file writes its modification time, which must not happen under the lock.
         drop(open);
         drop(closed);
         Ok(files)
     }
 
+    /// Opens the blob's data file and its piece map. With `create` it makes both anew, with no pieces.
     fn open_anew(&self, create: bool) -> io::Result<OpenFiles> {
         let open = |extension| {
             let path = self.dir.file(&self.digest, extension);
@@ -273,6 +281,7 @@ impl BlobFiles {
                 .truncate(create)
                 .open(path)
         };
+        // A blob of one piece needs no map, because its digest serves as the checksum.
         let map = (!is_small(self.digest, self.size))
             .then(|| open("pieces"))
             .transpose()?;

@@ -35,7 +35,8 @@ pub(super) struct Index {
 }
 
 impl Index {
-    /// Lists the directory, counts its blobs into it, and removes stray files. Blocks.
+    /// Builds the index from the files in the directory, adds their sizes to its totals, and removes stray files.
+    /// Blocks.
     pub(super) fn load(dir: &Arc<BlobDir>) -> io::Result<Self> {
         let mut found = HashMap::<Digest, Summary>::new();
         for entry in std::fs::read_dir(&dir.path)? {
@@ -43,6 +44,7 @@ impl Index {
             let name = entry.file_name();
             let metadata = entry.metadata();
             let Ok(metadata) = metadata else { continue };
+            // Cached content may be private, so no other user may have access.
             if metadata.mode() & 0o077 != 0 {
                 private::tighten(&entry.path());
             }
@@ -61,6 +63,9 @@ impl Index {
                 _ => remove_stray(&entry.path()),
             }
         }
+
+        // There may be millions of small blobs, so they stay unloaded (asleep) until they are used. Any other is
+        // loaded, or removed if its files are inconsistent.
         let mut awake = HashMap::new();
         found.retain(|digest, summary| {
             let is_small = summary.size > 0 && is_small(*digest, summary.size);
@@ -107,10 +112,10 @@ impl Index {
         !blob.registry_only.load(Ordering::Relaxed) && self.awake.remove(digest).is_some()
     }
 
-    /// Removes the empty blobs, and puts surplus small ones to sleep if they were last read before `time`. Returns
-    /// both.
+    /// Frees memory: removes the empty blobs, and unloads (puts to sleep) the small ones beyond `MAX_AWAKE` that were
+    /// last read before `time`. Returns the digests of both.
     ///
-    /// Retained blobs stay awake, because peers find only those.
+    /// Pinned and uploaded (`retained`) blobs stay loaded, because peers find only those that are.
     pub(super) fn shrink(&mut self, time: Stamp, retained: &Retained) -> Vec<Digest> {
         let mut removed = Vec::new();
         let mut small = Vec::new();
@@ -122,6 +127,7 @@ impl Index {
             }
         }
         removed.retain(|digest| self.remove_if_empty(digest));
+
         if small.len() > MAX_AWAKE {
             small.sort_unstable_by_key(|(last_read, _)| std::cmp::Reverse(*last_read));
             for (_, digest) in small.drain(MAX_AWAKE..).filter(|(last_read, _)| *last_read < time) {
@@ -130,6 +136,7 @@ impl Index {
                 removed.push(digest);
             }
         }
+
         if !removed.is_empty() {
             self.awake.shrink_to(2 * self.awake.len());
         }

@@ -174,6 +174,8 @@ impl Store {
             losses: OnceLock::new(),
             metrics,
         };
+
+        // A full disk does not prevent the start, because the periodic upkeep tries the setup again.
         match store.set_up() {
             Err(StoreError::Io { path, source }) if private::is_full(&source) => {
                 tracing::warn!(
@@ -184,6 +186,7 @@ impl Store {
             }
             outcome => outcome?,
         }
+
         store.overhead.store(store.data_dir.overhead(), Ordering::Relaxed);
         store.measure();
         store.report();
@@ -574,14 +577,20 @@ impl Store {
     ) -> io::Result<bool> {
         let length = pin.length(claim.piece());
         self.count_if_refetched(pin, claim.piece());
+        // Each small blob takes an inode, and those can run out long before the bytes do.
         if pin.is_small() && lacks_inodes(&self.dir.path, self.limits.keep_free).unwrap_or(false) {
             self.free_inodes();
         }
+
+        // A piece of a larger blob may also take new blocks for its metadata.
         let cost = length.next_multiple_of(BLOCK) + if pin.is_small() { 0 } else { RECORDS };
         let Some(_room) = self.make_room(cost) else {
+            // The waiting readers still get the piece, from memory.
             claim.pass();
             return Ok(false);
         };
+
+        // Other programs fill the disk too. After ENOSPC, `give_up` evicts a batch of old pieces for another try.
         let mut tries = 0..FULL_DISK_TRIES;
         loop {
             let Err((returned, error)) = pin.commit(claim, source, &also) else {
@@ -643,6 +652,8 @@ impl Store {
             mut budget,
             awaited,
         } = self.measure_without_copies();
+        // A model that a container waits for may exceed the hard limit, since evicting it would cause a second
+        // download.
         budget.hard = budget.hard.max(awaited);
         if more > 0 && more + self.overhead.load(Ordering::Relaxed) > budget.hard {
             return false;
@@ -663,11 +674,14 @@ impl Store {
         let is_critical = disk.is_below(self.limits.min_free) && at_most > budget.hard;
 
         if at_most > budget.soft {
+            // Each eviction looks at all pieces, so a write frees a whole batch.
             let slack = if more > 0 {
                 batch(self.room().max(budget.soft))
             } else {
                 0
             };
+            // Under kubelet's thresholds, recently read blobs stay up to the hard limit, as a rollout may need them
+            // again.
             let spares_recent = self.limits.follows_kubelet() && budget.soft < budget.hard;
             let recent = if spares_recent {
                 self.dir.now().saturating_sub(ROLLOUT_TIME)
@@ -677,7 +691,7 @@ impl Store {
             let (freed, took_used) = self.evict_sparing(recent, at_most, budget, slack, |_| true);
             at_most = at_most.saturating_sub(freed);
 
-            // With the default limits it is normal that the mirror's copies give way.
+            // The warning comes once per shortage. With the default limits such evictions are normal, and get none.
             let is_for_disk = !self.limits.follows_kubelet() && budget.hard < quota::of(self.limits, disk);
             if is_for_disk && (took_used || is_critical) && !self.warned.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
@@ -745,7 +759,9 @@ impl Store {
         self.evict_sparing(Stamp::MAX, used, budget, slack, selects)
     }
 
-    /// Like [`Self::evict`], and blobs that were read after `recent` count as in use.
+    /// Evicts pieces of the blobs that pass `selects`, until `used` is `slack` below the limits of `budget`. Blobs that
+    /// were read after `recent` count as in use, and go last. Returns the freed bytes, and whether one of those lost
+    /// any.
     fn evict_sparing(
         &self,
         recent: Stamp,
@@ -756,6 +772,7 @@ impl Store {
     ) -> (u64, bool) {
         let mut candidates = Vec::new();
         let mut load = Load { used, oversized: 0 };
+        // Pinned and uploaded blobs are never evicted.
         let retained = self.retained();
         let selects = |digest: &Digest| selects(digest) && !retained.contains_key(digest);
 
@@ -766,6 +783,7 @@ impl Store {
             .filter(|blob| selects(&blob.digest()))
             .cloned()
             .collect();
+        // A sleeping blob is not loaded, and has only one piece.
         for (digest, blob) in index.asleep.iter().filter(|(digest, _)| selects(digest)) {
             let last_read = blob.last_read;
             let digest = *digest;
@@ -784,7 +802,9 @@ impl Store {
         for blob in awake {
             let digest = blob.digest();
             let allocated = blob.summary().allocated;
+            // The files of a model that a container waits for go last of all, because they would be downloaded again.
             let is_awaited = recent != Stamp::MAX && lock(&self.awaited).contains(&digest);
+            // A blob that cannot be cached whole may go first, because one pass over it would displace all others.
             let is_oversized = !is_awaited && !fits(blob.size(), budget.hard);
             let is_in_use = is_awaited || blob.is_pinned() || blob.summary().last_read > recent;
             load.oversized += if is_oversized { allocated } else { 0 };
@@ -827,8 +847,9 @@ impl Store {
         (freed, took_used)
     }
 
-    /// Returns the freed bytes.
+    /// Evicts these pieces of one blob, and returns the freed bytes.
     fn evict_from(&self, digest: Digest, mut pieces: Vec<u64>) -> u64 {
+        // Evicted pieces are remembered for the metric of refetches, and are withdrawn from the cluster.
         let note = |pieces: &[u64], bytes: u64| {
             self.metrics.evicted.inc_by(bytes);
             for piece in pieces.iter() {
@@ -836,12 +857,15 @@ impl Store {
             }
             self.notify(digest, pieces.to_vec());
         };
+
+        // A sleeping blob is not loaded and has only one piece, so its file is removed.
         let asleep = self.index().remove_asleep(&self.dir, &digest, true);
         if let Some(blob) = asleep {
             note(&[0], blob.size);
             self.metrics.evictions.inc();
             return blob.allocated;
         }
+
         let Some(pin) = self.held(&digest) else { return 0 };
         pieces.sort_unstable();
         let freed = pin.evict(&pieces, |gone| {
@@ -849,6 +873,7 @@ impl Store {
         });
         tracing::debug!(blob = %digest, pieces = pieces.len(), freed, "evicted");
         self.metrics.evictions.inc_by(pin.is_empty().into());
+        // A blob cannot be removed while it is pinned.
         drop(pin);
         self.remove_if_empty(digest);
         freed
@@ -872,13 +897,16 @@ impl Store {
         *lock(&self.retained) = Arc::new(blobs);
     }
 
-    /// Returns why these blobs cannot be retained in place of the present ones, if they cannot. Blocks.
+    /// Checks whether `blobs` can replace the set of pinned and uploaded blobs, which are never evicted. Returns a
+    /// message for the operator if the quota or the disk is too small. Blocks.
     pub(crate) fn refuses_to_retain(&self, blobs: &Retained) -> Option<String> {
         let all = cost(blobs);
         let before = cost(&self.retained());
         if all <= before {
             return None;
         }
+
+        // nydusd shares the disk, and gets a chance to evict its idle data before anything is refused.
         displace_idle_data(self, all);
         let Space { disk, budget, .. } = self.measure();
         let more = Size(all - before);
@@ -897,6 +925,8 @@ impl Store {
                 Size(before)
             ));
         }
+
+        // Without a configured quota, a large set may have to stay within the soft limit, as idle data does.
         let room = if self.retained_as(all) == Data::Idle {
             budget.soft
         } else {

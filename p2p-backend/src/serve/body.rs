@@ -20,8 +20,8 @@ pub(crate) async fn first_bytes(
     tokio::time::timeout(limit, reader.next()).await.unwrap_or(Ok(None))
 }
 
-/// Streams `first` and the rest of `reader`, and counts them. It breaks off after `stall` without bytes, so that the
-/// caller tries another source.
+/// Streams `first` and the rest of `reader`, adds the bytes to the counters `served`, and holds `permit` until the end.
+/// It breaks off after `stall` without bytes, so that the caller tries another source.
 pub(crate) fn stream(
     first: Option<Bytes>,
     reader: RangeReader,
@@ -29,6 +29,7 @@ pub(crate) fn stream(
     served: Vec<Counter>,
     permit: OwnedSemaphorePermit,
 ) -> Body {
+    // Prefetch and long reads may be queued behind other pieces, and so get more time.
     let stall = reader.patience().map_or(stall, |patience| patience.max(stall));
     Body::from_stream(stream::try_unfold(
         (first, reader, served, permit),

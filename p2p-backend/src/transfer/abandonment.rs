@@ -19,10 +19,14 @@ pub(super) async fn end_abandoned_downloads(driver: Arc<Driver>) {
     let mut unawaited_since = HashMap::new();
     loop {
         sleep(limit / CALLER_CHECKS).await;
+        // Each round builds the map anew, so the clock restarts when a download advances or gains a caller.
         let before = std::mem::take(&mut unawaited_since);
         let mut state = driver.state();
         let awaited = state.inflight.awaited_blobs();
+
+        // These are the downloads that no peer is requesting, each with its first unfinished piece.
         for (object, piece) in state.scheduler.begun_without_peers() {
+            // An early reader is a caller that still waits for its authorization, and may have no subscription yet.
             if awaited.contains(&object.0) || state.has_early_reader(object) {
                 continue;
             }
@@ -31,9 +35,10 @@ pub(super) async fn end_abandoned_downloads(driver: Arc<Driver>) {
                 unawaited_since.insert((object, piece), since);
                 continue;
             }
+
             tracing::debug!(digest = %object.0, piece, "slow download without a caller given up");
             let reason = "the download was slow and had no caller".into();
-            // A fill would claim the pieces again if they were only released.
+            // The pieces must fail, because a background fetch would claim them again if they were only released.
             state.inflight.fail_blob(
                 &object.0,
                 &Arc::new(UpstreamError::Invalid {

@@ -84,7 +84,8 @@ impl Drop for EarlyReader<'_> {
 }
 
 impl Driver {
-    /// Reports the end of a request to the origin, and takes from its caller what the origin's `error` ends.
+    /// Passes `event`, the end of a request to the origin, to the scheduler. If a registry has refused the request,
+    /// this also revokes those of the caller's cached grants that the refusal covers.
     pub(super) fn feed_answer(
         &self,
         state: &mut DriverState,
@@ -97,7 +98,8 @@ impl Driver {
         let Some(error) = error.filter(|_| is_registry) else {
             return self.feed_all(state, [event]);
         };
-        // A read whose caller has left is sent without its token.
+
+        // A read whose caller has left is sent without its token, so a refusal of it says nothing about that caller.
         let is_callers = access.caller.is_some() == credential.authorization.is_some();
         let ends = if is_callers {
             Ends::of(error, credential.authorization.as_ref())
@@ -106,7 +108,9 @@ impl Driver {
         };
         let now = self.now();
         ends.apply(state.scheduler.auth_cache(), access, None, now);
-        // The scheduler drops the grant at any refusal, so that it stops reading. It may still serve in an outage.
+
+        // The scheduler drops the grant at any refusal, so that it stops reading. A grant that was not revoked above is
+        // put back, because it may still serve in an outage.
         let spared = state.scheduler.auth_cache().copy(access, now);
         self.feed_all(state, [event]);
         if let Some(grant) = spared {
@@ -155,6 +159,7 @@ impl Authorizer {
         context: &Arc<FetchContext>,
         first: &Range<u64>,
     ) -> Result<Option<(u64, Held)>, Arc<UpstreamError>> {
+        // An early reader starts the download before its caller is authorized, and is told the verdict.
         let object = context.access.object;
         let pin = self.driver.store.held(&context.digest());
         let (pieces, part) = self.first_pieces(context, first, pin.as_ref());
@@ -175,7 +180,7 @@ impl Authorizer {
         verdict.await.expect("the sender lives as long as `early`")?;
 
         let mut state = self.driver.state();
-        // Only the registry can say that a range is beyond the end.
+        // Only the registry can say that a range is beyond the end, so a size that a peer claims does not do for that.
         let is_usable = |size: &u64| !(is_behind(first, *size) && state.scheduler.size_is_claimed(&object));
         let Some(size) = state.scheduler.known_size(&object).filter(is_usable) else {
             return Ok(None);
@@ -185,15 +190,18 @@ impl Authorizer {
         if matches!(grant, Authorization::Fresh(Some(granted)) if granted != size) {
             return Ok(None);
         }
+
         let Some(pin) = self.driver.store.pin(object.0, size) else {
             return Ok(Some((size, Held::new())));
         };
+        // Pieces that came from peers before the size was known have waited in memory, and can be stored now.
         for (piece, arrived) in state.take_early(object) {
             self.driver.storer().keep_arrived(&mut state, &pin, piece, arrived);
         }
         self.driver.feed_all(&mut state, []);
         drop(state);
 
+        // The caller subscribes to each piece: one that a read has begun for it, a new fetch, or another caller's.
         let mut held = Held::new();
         for piece in pieces.clone() {
             if held.last().is_some_and(|(last, _)| *last >= piece) {
@@ -210,6 +218,8 @@ impl Authorizer {
                 _ => held.extend(launched),
             }
         }
+
+        // The early reader must live on for as long as the pieces that were claimed in its name have subscribers.
         let inflight = held.iter().map(|(_, subscription)| subscription.piece.clone());
         early.claimed = inflight.filter(|piece| Arc::ptr_eq(&piece.group, &group)).collect();
         self.driver.state().piece_budget.add(context, early.claimed.iter());
@@ -228,22 +238,27 @@ impl Authorizer {
         let end = first.end.min(pin.map_or(u64::MAX, |pin| pin.size())).div_ceil(PIECE);
         let has_peers = self.driver.state().scheduler.has_peers();
         let end = end.min(match has_peers {
-            // Unproved pieces would be read from the registry by each node.
+            // Nothing is fetched early beyond the largest blob, or for a caller that needs verified pieces: each node
+            // would read those from the registry.
             _ if start >= MAX_PIECES.into() || (self.driver.peers.wants_proof() && !context.verifies) => {
                 return (0..0, None);
             }
             false => start + u64::from(MAX_READ_PIECES),
             // Peers refuse a request that reaches beyond the end.
             true if end > MAX_PIECES.into() => start + 1,
+            // A request to a peer covers only one group of pieces.
             true => (start + 1).next_multiple_of(GROUP.into()),
         });
+        // All callers share a memory budget for read-ahead, but each may fetch one piece.
         let end = end.min(start + self.driver.state().room_ahead(context).max(1));
+
         let is_absent = |piece: &u64| pin.is_none_or(|pin| matches!(pin.look(*piece), PieceLookup::Absent));
         let Some(start) = (start..end).find(is_absent) else {
             return (0..0, None);
         };
         let extent = pin.map_or(start * PIECE..(start + 1) * PIECE, |pin| pin.extent(start));
         let part = self.driver.sparse_part(context, first, extent);
+        // A piece that is read out of order is requested alone. Otherwise the run ends where a piece is not absent.
         (
             start
                 ..(start + 1..end)
@@ -275,12 +290,16 @@ impl Authorizer {
         }
     }
 
-    /// Asks the upstreams, and reports the result to the scheduler.
+    /// Asks the upstreams whether the caller may read the blob, returns its size, and reports both to the scheduler.
+    /// `without_size` says what to do if the registry grants access but states no size.
     async fn probe(&self, context: &FetchContext, without_size: WithoutSize) -> Result<u64, Arc<UpstreamError>> {
         let access = context.access.clone();
         let object = context.access.object;
         let cached = self.driver.store.held(&object.0).map(|pin| pin.size());
+        // The cached size stands in for one that the registry omits, unless it is only a peer's claim.
         let size = cached.filter(|_| !self.driver.state().scheduler.size_is_claimed(&object));
+        // A registry that ignores ranges may reveal the size only by sending the whole blob. This node accepts that
+        // download at once only if no peer has the blob or is in charge of downloading it.
         let takes_all = without_size != WithoutSize::Fail && self.driver.state().scheduler.takes_unranged(object);
         let call = Call {
             size,
@@ -289,10 +308,12 @@ impl Authorizer {
             ..context.call()
         };
         let mut probed = self.driver.upstreams.probe().size(&call, context.no_peer).await;
+
         if matches!(probed, Err(UpstreamError::Unsized { .. })) && !takes_all {
             if without_size == WithoutSize::Fail {
                 return probed.map_err(Arc::new);
             }
+            // The registry has granted access, so a size from a peer saves the download.
             if without_size == WithoutSize::AwaitPeers
                 && let Some(size) = self.size_from_peers(object).await
             {
@@ -302,6 +323,7 @@ impl Authorizer {
                 });
                 return Ok(size);
             }
+            // As a last resort, this node downloads the whole blob to count its bytes.
             let whole = Call {
                 takes_all: true,
                 ..call
@@ -309,6 +331,7 @@ impl Authorizer {
             probed = self.driver.upstreams.probe().size(&whole, context.no_peer).await;
         }
 
+        // The size must be within the limit for blobs, and equal that of a cached copy that has matched its digest.
         let probed = probed.and_then(|size| supported(size, context.registry()));
         let probed = probed
             .and_then(|size| self.driver.agreed_size(object, size, context.registry()))

@@ -73,8 +73,11 @@ impl Filler {
         });
     }
 
-    /// Fetches those of `pieces` that are missing, while their blob fits and `may_go_on`. Fails without a cause if one
-    /// is not cached. `context` has no hops.
+    /// Fetches the missing pieces of a range into the cache, and waits until they are stored. The error is `None` if
+    /// the blob does not fit, a piece could not be written, or `may_go_on` returns false.
+    ///
+    /// `context` must not be that of a request relayed by another mirror. Such a request may be kept from fetching a
+    /// piece to avoid a deadlock, and this loop would then spin.
     pub(crate) async fn fill_range(
         &self,
         pin: &Pin,
@@ -83,7 +86,9 @@ impl Filler {
         fill: Fill,
         may_go_on: impl Fn() -> bool,
     ) -> Result<(), Option<Arc<UpstreamError>>> {
+        // Prefetch and whole pulls wait while the cluster is forming, or each node would read the registry itself.
         self.driver.start_gate.pass(context, pin, piece..end).await;
+
         while piece < end {
             let mut held = match pin.look(piece) {
                 PieceLookup::Ready => {
@@ -97,17 +102,21 @@ impl Filler {
                         .launch(pin, context, piece..end.min(piece + u64::from(MAX_READ_PIECES)), None)
                 }
             };
+
             for (_, subscription) in &mut held {
+                // The piece must reach this cache's own disk, even if nydusd keeps the same bytes.
                 subscription.piece.require_write();
                 if fill == Fill::Background {
+                    // This subscription does not count as a waiting caller, so a slow download may be given up.
                     subscription.mark_as_fill();
                 }
             }
+
             for (number, mut subscription) in held {
                 match subscription.finished().await {
                     Step::End(End::Unstored) => return Err(None),
                     Step::End(End::Failed(error)) => return Err(Some(error)),
-                    // It may be evicted again at once.
+                    // A stored piece is not looked up again, because it may be evicted at once.
                     Step::End(End::Stored) if number == piece => piece += 1,
                     _ => {}
                 }

@@ -90,7 +90,9 @@ pub(super) struct Requester {
 }
 
 impl Requester {
+    /// Sends a piece request to a peer, in a task that passes the response on to the scheduler.
     pub(super) fn request(&self, state: &mut DriverState, outgoing: OutgoingId, to: Peer, request: PieceRequest) {
+        // A peer that is not in the member list has no address, and counts as having refused the connection.
         let member = self.driver.peers.node().and_then(|node| find(&node.table(), &to));
         let Some(member) = member else {
             state.events.push_back(Event::Ended {
@@ -120,6 +122,7 @@ impl Requester {
         let object = request.object;
         let is_bulk = state.scheduler.requests_in_bulk(object);
         let task = self.driver.tasks.spawn(async move {
+            // If the registry is being asked for the same pieces, that read gets a head start.
             if own.reads(&request) {
                 tokio::time::sleep(REGISTRY_FIRST).await;
             }
@@ -129,6 +132,7 @@ impl Requester {
             } else {
                 request.encode()
             };
+            // The callback reports the steps of a handshake, which the scheduler takes as signs of life.
             let end = match node
                 .request_with(&member, message.into(), &|| own.driver.connecting(outgoing))
                 .await
@@ -141,6 +145,7 @@ impl Requester {
             };
             receiver.end(end);
         });
+
         state.peer_requests.insert(
             outgoing,
             PeerRequest {
@@ -193,6 +198,7 @@ fn end_of(error: RequestError) -> End {
 }
 
 impl Receiver {
+    /// Reads a peer's response record by record, within the download rate limit, and returns how it has ended.
     async fn receive(&mut self, mut answer: Answer) -> End {
         let mut records = Records::default();
         let mut introductions = 0;
@@ -203,6 +209,7 @@ impl Receiver {
                     records.push(part);
                     loop {
                         match records.read() {
+                            // An introduction has the addresses of new members that the next message names.
                             Ok(Some(Record::Introduction(list))) => {
                                 introductions += 1;
                                 if introductions > MAX_INTRODUCTIONS {
@@ -223,6 +230,7 @@ impl Receiver {
                         }
                     }
                 }
+                // A response may end only between two records. That also ends a piece without an attestation.
                 Ok(None) if records.is_between() => {
                     self.arrive(None);
                     return End::Finished;
@@ -248,6 +256,7 @@ impl Receiver {
     fn take(&mut self, record: Record) -> bool {
         match record {
             Record::Message(message) => {
+                // A message ends the current piece, which then has no attestation.
                 self.arrive(None);
                 let Ok(frame) = Frame::decode(&message) else {
                     return false;
@@ -255,7 +264,7 @@ impl Receiver {
                 tracing::trace!(outgoing = ?self.outgoing, ?frame, "frame received");
                 match &frame {
                     Frame::Map(map) => self.size_at_peer = map.size.map(|size| size.bytes).or(self.size_at_peer),
-                    // This node then asks the registry itself.
+                    // Older nodes call a blob public after a mere redirect, so this node asks the registry itself.
                     Frame::Public { .. } if !frame.is_final_in(&message) => return true,
                     _ => {}
                 }
@@ -266,8 +275,9 @@ impl Receiver {
             }
             Record::Piece { piece, offset, length } => return self.begin_piece(piece, offset, length),
             Record::Bytes(bytes) => return self.take_bytes(&bytes),
-            // Handled by [`Self::meet`].
+            // `receive` handles introductions, and never passes one here.
             Record::Introduction(_) => return false,
+            // The signed hash of a piece must directly follow its last byte.
             Record::Attestation { piece, signed } => {
                 if self
                     .coming
@@ -284,7 +294,10 @@ impl Receiver {
 
     /// Prepares to receive a piece from `offset` on. Returns false if the range does not fit the piece.
     fn begin_piece(&mut self, piece: u32, offset: u32, length: u32) -> bool {
+        // A previous piece that is still open ends here, without an attestation.
         self.arrive(None);
+
+        // A peer always sends up to the end of the piece, which can be checked if the blob's size is known.
         let whole = self
             .size
             .map(|size| size.saturating_sub(u64::from(piece) * PIECE).min(PIECE));
@@ -292,6 +305,8 @@ impl Receiver {
         if end > PIECE || whole.is_some_and(|whole| whole != end) {
             return false;
         }
+
+        // A resumed piece starts with the bytes before `offset` from an earlier transfer, and fails without them.
         let within = offset as usize..(offset + length) as usize;
         let draft = self.driver.state().inflight.draft((self.object.0, piece), within);
         let Some(draft) = draft else { return false };
@@ -321,6 +336,8 @@ impl Receiver {
         coming.left = coming
             .left
             .saturating_sub(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
+
+        // On a slow link the report goes by time, because any byte shows that the peer is alive.
         if coming.reported == 0 || got >= coming.reported + STEP || coming.reported_at.elapsed() >= STEP_TIME {
             coming.reported = got;
             coming.reported_at = Instant::now();
@@ -332,13 +349,14 @@ impl Receiver {
                 got,
             });
             if coming.left > 0 {
+                // A very slow piece pauses read-ahead if a container waits for it, or may be given up if no one does.
                 coming.arrival.review(&self.driver, got.into());
             }
         }
         true
     }
 
-    /// Ends the current piece, complete or not.
+    /// Ends the current piece. A complete one is reported to the scheduler with `signed`, its attestation.
     fn arrive(&mut self, signed: Option<SignedAttestation>) {
         let Some(PartialPiece {
             piece,
@@ -352,12 +370,14 @@ impl Receiver {
         };
         let outgoing = self.outgoing;
         let object = self.object;
+        // The bytes of an incomplete piece are kept, so that the next peer can resume it.
         if left > 0 {
             return self.driver.state().inflight.interrupt((object.0, piece), &draft);
         }
 
         let bytes = Bytes::from_owner(std::mem::take(&mut *lock(&draft)));
         let sum = *hash.finalize().as_bytes();
+        // An attestation whose signature is invalid counts as missing.
         let signed = signed.filter(|signed| signed.holds(&object.0, piece));
         let attestation = signed.map(|signed| PieceAttestation {
             by: signed.by,
@@ -365,6 +385,7 @@ impl Receiver {
         });
 
         let mut state = self.driver.state();
+        // The bytes wait here until the scheduler, which compares the two hashes, accepts or rejects them.
         if let Some(request) = state.peer_requests.get_mut(&outgoing)
             && let Some(signed) = signed
         {

@@ -85,16 +85,24 @@ impl RangeReader {
         range: Range<u64>,
         held: Held,
     ) -> Self {
+        // A caller that verifies nothing relies on the cache's digest check, which may have been put off until now.
         pin.is_relied_on.fetch_or(!context.verifies, Ordering::SeqCst);
         driver.checker().verify(&pin);
+
         let Range { start: at, end } = range;
         let pieces = at / PIECE..end.div_ceil(PIECE);
         let held: BTreeMap<u64, PieceSubscription> =
             held.into_iter().filter(|(piece, _)| pieces.contains(piece)).collect();
+        // If the caller has asked for fresh bytes from the registry, the held pieces need not be fetched again.
         let refetched = held.keys().last().map_or(pieces.start, |last| last + 1);
+
+        // With `trust = "proof"`, a peer's bytes reach such a caller only after the whole blob has matched its digest.
+        // A blob that has no hash, or does not fit into the cache, is therefore read directly from the registry.
         let needs_proof = driver.peers.wants_proof() && !context.verifies;
         let direct = needs_proof && !(pin.has_check() && driver.store.fits(pin.size()));
         let whole = at == 0 && end == pin.size() && !direct;
+
+        // The hold protects the next pieces from eviction until they are read.
         let hold = Hold::new(pin.blob(), pieces.start..pieces.end.min(pieces.start + WINDOW));
         let far = ReadAhead::new(&driver, &pin, &context, at, end);
         Self {
@@ -187,23 +195,26 @@ impl RangeReader {
         while self.at < self.end {
             let piece = self.at / PIECE;
             self.time_wait(piece);
+            // Fetches are started once per piece, and again after each `retry`.
             if self.looked != Some(piece) {
                 self.look_ahead(piece).await?;
             }
 
             let extent = self.pin.extent(piece);
-            // An unverified piece is not streamed; wait until it is complete.
+            // A caller that needs verified bytes cannot stream a piece, and so waits for its end.
             let from = if self.needs_proof { extent.end } else { self.at } - extent.start;
-            // Only a complete piece has a sum.
+            // A piece must be complete before it can be compared with its known checksum.
             if let (Verification::Sums(_), Some(subscription)) = (&self.verification, self.held.get_mut(&piece))
                 && !subscription.received().await
             {
                 self.retry()?;
                 continue;
             }
+
             let got = match self.held.get_mut(&piece) {
                 Some(subscription) => match subscription.after(from).await {
                     Step::Bytes(bytes) => Some(bytes),
+                    // The cache had no room, but the registry's own bytes need no proof and are served from memory.
                     Step::End(End::Unstored) if self.needs_proof && subscription.piece.is_from_registry() => {
                         match subscription.after(self.at - extent.start).await {
                             Step::Bytes(bytes) => Some(bytes),
@@ -220,6 +231,8 @@ impl RangeReader {
                                 return Err(error);
                             }
                             End::Failed(_) | End::Unstored | End::Abandoned => {
+                                // A blob that cannot be cached gets no digest check, so only the registry's bytes can
+                                // count as verified.
                                 if matches!(end, End::Unstored) {
                                     self.go_direct();
                                 }
@@ -232,6 +245,7 @@ impl RangeReader {
                 None => None,
             };
 
+            // Without bytes from a download, the piece is read from the cache once this caller may have it.
             if got.is_none() && !self.proved(piece).await? {
                 self.retry()?;
                 continue;
@@ -246,6 +260,7 @@ impl RangeReader {
             };
 
             bytes.truncate(usize::try_from(self.end - self.at).unwrap_or(usize::MAX));
+            // The check comes before the delivery, so that a caller never gets the end of a wrong blob.
             let are_last = bytes.len() as u64 == self.left();
             self.verification.feed(&bytes, are_last).await;
             if !self.verify(piece, &bytes)? {
@@ -289,8 +304,11 @@ impl RangeReader {
     /// Checks the next bytes. Returns false if their piece has gone meanwhile.
     fn verify(&mut self, piece: u64, bytes: &[u8]) -> Result<bool, Arc<UpstreamError>> {
         let rejection = match &mut self.verification {
+            // A background hash gets its bytes elsewhere, and turns into `Stream` for the last ones.
             Verification::None | Verification::Background(_) => None,
             Verification::Stream(verifier) => verifier.verify(bytes).err(),
+            // The blob has matched its digest with these checksums, so a piece that is fetched again must have the
+            // same.
             Verification::Sums(sums) => {
                 let inflight = self.held.get(&piece).map(|subscription| subscription.piece.sum());
                 let Some(sum) = inflight.or_else(|| Some(self.pin.ready(piece)?.0)) else {
@@ -299,6 +317,7 @@ impl RangeReader {
                 (sums.get(piece as usize) != Some(&sum)).then_some(Rejection::Object)
             }
         };
+
         let by = self
             .driver
             .upstreams
@@ -316,6 +335,7 @@ impl RangeReader {
                     path = self.context.path,
                     "wrong bytes from the upstream or a peer"
                 );
+                // The cached copy is checked or dropped, so that the caller's next try does not get the same bytes.
                 self.driver.checker().refute(&self.pin, self.mismatches);
                 UpstreamError::Mismatch { by: by.into() }
             }
@@ -374,24 +394,30 @@ impl RangeReader {
         if !self.needs_proof {
             return Ok(true);
         }
+
         let driver = self.driver.clone();
         loop {
             let changed = driver.proofs_changed.notified();
             if driver.is_proved(&self.pin, piece) {
                 return Ok(true);
             }
-            // The blob cannot become complete for a digest check if an earlier piece is missing, because this reader
-            // does not fetch it again.
+
+            // The blob cannot become complete for a digest check if it does not fit, or if an earlier piece is missing,
+            // which this reader does not fetch again. The reader then turns to the registry.
             if self.pin.next_absent(0).is_some_and(|absent| absent < piece) || !driver.store.fits(self.pin.size()) {
                 self.go_direct();
             }
+            // Only a reader of the whole blob waits for that check. Any other fetches the piece again.
             if !self.whole || !matches!(self.pin.look(piece), PieceLookup::Ready) {
                 return Ok(false);
             }
+
+            // The check needs all pieces. After too many attempts to get them, this too turns to the registry.
             self.want_rest(piece)?;
             if self.direct {
                 return Ok(false);
             }
+            // The caller now waits for every piece, so none may stay at the priority of prefetch.
             if self.context.urgency == Urgency::Demand {
                 self.driver.raise(&self.pin, 0..self.pin.pieces());
             }
@@ -434,10 +460,13 @@ impl RangeReader {
 
     /// Subscribes to the uncached pieces of the window that begins at `piece`, and starts to fetch the absent ones.
     async fn look_ahead(&mut self, piece: u64) -> Result<(), Arc<UpstreamError>> {
+        // Prefetch and whole pulls wait while the cluster is forming, or each node would read the registry itself.
         self.driver
             .start_gate
             .pass(&self.context, &self.pin, piece..self.end.div_ceil(PIECE))
             .await;
+
+        // The pieces ahead are protected from eviction, or all pieces if the caller waits for the digest check.
         self.held = self.held.split_off(&piece);
         let ahead = piece..self.end.div_ceil(PIECE).min(piece + WINDOW.max(self.far.distance()));
         self.hold.move_to(if self.needs_proof && self.whole {
@@ -445,15 +474,17 @@ impl RangeReader {
         } else {
             ahead
         });
-        // Ignore failures from before this reader started.
+        // A piece that failed before the caller reached it is fetched again.
         self.held.retain(|_, subscription| !subscription.failed());
 
+        // While a starting container needs the congested link, this reader fetches one piece at a time.
         if self.gives_way && !self.driver.congestion.is_on() {
             self.gives_way = false;
             self.far = ReadAhead::new(&self.driver, &self.pin, &self.context, self.at, self.end);
         }
         let window = if self.gives_way { 1 } else { WINDOW };
         let end = (piece + window).min((self.end - 1) / PIECE + 1);
+        // A caller that has reported wrong bytes must not get the cached copies again.
         self.drop_reported(piece, end);
 
         let mut next = piece;
@@ -463,7 +494,7 @@ impl RangeReader {
                 continue;
             }
             match self.pin.look(next) {
-                // It was fetched in the meantime.
+                // The piece was cached after `drop_reported`, and may have the same wrong bytes.
                 PieceLookup::Ready if self.must_refetch(next) => {
                     self.pin.drop_piece(next);
                 }
@@ -472,6 +503,7 @@ impl RangeReader {
                     self.pin.drop_piece(next);
                 }
                 PieceLookup::Ready => next += 1,
+                // The download of this piece may be waiting for the mirror that this request came through.
                 _ if self.driver.would_deadlock(&self.driver.state(), &self.context, next) => {
                     if next > piece {
                         break;
@@ -498,6 +530,7 @@ impl RangeReader {
                 // Read-ahead is far enough; wait to batch more pieces into one request.
                 PieceLookup::Absent if next > piece + WINDOW / 2 => break,
                 PieceLookup::Absent => {
+                    // All callers share a memory budget for read-ahead, but each gets the piece that it waits for.
                     let room = self.driver.state().room_ahead(&self.context);
                     if room == 0 && next > piece {
                         break;
@@ -554,6 +587,7 @@ impl RangeReader {
                 .pin
                 .next_absent(piece - STREAM)
                 .is_none_or(|absent| absent >= piece);
+        // A piece of which the caller wants only a part gets a request of its own, which reads that part first.
         let part = |piece| {
             self.driver
                 .sparse_part(&self.context, &(self.at..self.end), self.pin.extent(piece))
@@ -564,6 +598,7 @@ impl RangeReader {
                 .driver
                 .launch(&self.pin, &self.context, piece..piece + 1, Some(first));
         }
+
         let last = (self.end - 1) / PIECE;
         let end = if last > piece && part(last).is_some() {
             last
@@ -576,6 +611,7 @@ impl RangeReader {
         } else {
             (piece + most).min(end)
         };
+        // Where no digest check can verify the bytes of peers, only the registry is asked.
         let direct = self.direct.then(|| {
             Arc::new(FetchContext {
                 no_peer: true,

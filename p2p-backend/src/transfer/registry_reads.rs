@@ -85,10 +85,12 @@ pub(super) struct Body {
     buffered: Bytes,
 }
 
+/// Starts the task that reads pieces from a registry or a mirror, or tells the scheduler at once that it has failed.
 pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadRequest) {
     let id = request.reading;
     let access = request.access();
     let piece = request.pieces.start;
+    // Mirrors serve only the blobs of registries, and one that has just been unreachable is skipped.
     let has_mirrors = matches!(Origin::parse(&access.origin), Origin::Registry { .. });
     let is_reachable = request.upstream == Upstream::Registry
         || has_mirrors
@@ -97,6 +99,7 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
                 .links()
                 .mirrors(false)
                 .any(|mirror| mirror == request.upstream);
+    // A peer may have named an origin that must not supply this object.
     let is_permitted = driver.scopes.permits(&access.origin, access.object);
     let Some(mut context) = FetchContext::new(access.clone()).filter(|_| is_reachable && is_permitted) else {
         return state.events.push_back(Event::ReadEnded {
@@ -106,7 +109,7 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
     };
 
     let first = inherit_from_readers(state, &request, &mut context);
-    // A peer does not say how long its caller waits.
+    // A peer does not say how long its caller waits, so a read for peers alone gets the longer timeout of a whole blob.
     context.whole |= state.scheduler.keeps_peers_waiting(id, driver.now())
         && !state.readers.values().any(|reader| reader.wants(access.object, piece));
     tracing::debug!(
@@ -116,6 +119,7 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
         "reading upstream"
     );
 
+    // An interrupted piece resumes after the bytes that it already has.
     let resumed = state
         .inflight
         .get_mut((access.object.0, piece))
@@ -123,8 +127,10 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
     let resumed = resumed.filter(|piece| request.offset > 0 && piece.missing() > 0);
     let prefix = resumed.map(|piece| piece.segments()).unwrap_or_default();
     let answered = CancellationToken::new();
+    // Only a single piece without earlier bytes can be read out of order.
     let first = first.filter(|_| request.pieces.len() == 1 && prefix.is_empty());
-    // The first bytes of a blob, and the single pieces of a start, do not wait for a new connection.
+    // A bulk read may have to wait for a new connection, which the first bytes of a blob and the single pieces of a
+    // starting container must not.
     let is_long = request.pieces.len() >= GROUP as usize && piece > 0;
     context.is_bulk = is_long || (state.scheduler.is_bulk(access.object) && first.is_none());
 
@@ -167,11 +173,13 @@ fn inherit_from_readers(
             context.key = theirs.key;
             context.credential = theirs.credential.clone();
         }
+        // The hops are the mirrors that a request has passed. They are sent on, so that a loop is detected.
         if theirs.hops.len() > context.hops.len() {
             context.hops.clone_from(&theirs.hops);
         }
         context.whole |= theirs.whole;
         context.verifies |= theirs.verifies;
+        // Only the registry is read out of order. The range is taken, so that a retry reads the piece in order.
         first = first.or(reader.first.take_if(|_| request.upstream == Upstream::Registry));
     }
     first
@@ -187,9 +195,11 @@ impl Transfer {
     /// Reads from the upstream, and tells the scheduler how the read has ended.
     async fn run(self, first: Option<Range<u64>>) {
         let reading = async {
+            // The bytes `first` are read before the rest of their piece only if there is memory for an incomplete one.
             match first.and_then(|first| Some((first, self.driver.backfill.reserve()?))) {
                 Some((first, memory)) => read_sparse(&self, first, memory).await,
                 None if self.context.is_bulk => {
+                    // A long read without an adaptive window cannot slow down, so it goes first after a refusal.
                     let has_window = self.driver.state().scheduler.is_bulk(self.request.object);
                     let bulk = if has_window { Bulk::default() } else { Bulk::fixed() };
                     bulk.of(self.read_in_order()).await
@@ -197,6 +207,8 @@ impl Transfer {
                 None => self.read_in_order().await,
             }
         };
+
+        // While the read is silent and peers wait, `watch` tests whether the host takes connections at all.
         let contact = Contact::default();
         let outcome = tokio::select! {
             outcome = contact.of(Box::pin(reading)) => outcome,
@@ -216,10 +228,12 @@ impl Transfer {
         let mut of_origin = None;
         let end = outcome.unwrap_or_else(|error| {
             tracing::debug!(%error, path = self.context.path, "upstream read failed");
+            // A 403 that may only limit concurrent requests must not count as a denial of access.
             if self.is_surplus(&state, &error) {
                 return ReadEnd::Failed;
             }
             let end = read_end(&error);
+            // Only the origin's errors reach callers and affect their grants. A mirror's do not.
             if self.request.upstream == Upstream::Registry {
                 let error = Arc::new(error);
                 self.driver.expiries.note(&self.context.access, &error);
@@ -238,6 +252,8 @@ impl Transfer {
         );
         state.release(Owner::Read(id));
         drop(state);
+
+        // Peers then read the registry in place of this node.
         if cannot_connect {
             self.driver
                 .tell(|scheduler, now| scheduler.cannot_connect(now, &self.request.origin));
@@ -263,12 +279,16 @@ impl Transfer {
         is_forbidden && self.context.is_bulk && !self.request.authorizes && has_older_read()
     }
 
-    /// Reads the pieces of the request front to back, and delivers their bytes as they arrive.
+    /// Reads the pieces of the request front to back, and delivers their bytes to the waiting readers as they arrive.
     async fn read_in_order(&self) -> Result<ReadEnd, UpstreamError> {
+        // While nydusd (the caller that `verifies`) waits, partly read pieces are not completed in the background.
         let _urgent = self.context.verifies.then(|| self.driver.backfill.hold_back());
         let pieces = &self.request.pieces;
+        // `prefix` is what an interrupted read has already received of the first piece.
         let resumed = self.prefix.iter().map(|bytes| bytes.len() as u64).sum::<u64>();
         let range = u64::from(pieces.start) * PIECE + resumed..u64::from(pieces.end) * PIECE;
+
+        // Some of the many requests for a large blob meet a slow server. The timer has those repeated.
         let is_large = self.request.size.is_some_and(|size| size > Bounds::MIRROR.least);
         let may_repeat = is_large && self.request.upstream == Upstream::Registry;
         let mut timer = self.driver.usual_times.timer(may_repeat.then_some(self.request.object));
@@ -281,7 +301,9 @@ impl Transfer {
             let extent = pin.extent(piece.into());
             let mut hash = blake3::Hasher::new();
             let prefix = if piece == pieces.start { &self.prefix[..] } else { &[] };
+            // Waiting for room in the write queue keeps a slow disk from filling the memory.
             self.driver.writes.room().await;
+            // This read becomes the piece's only writer, so that the stored bytes are those that it hashes.
             self.take_over(&pin, piece, prefix).await;
             for bytes in prefix.iter() {
                 hash.update(bytes);
@@ -304,8 +326,8 @@ impl Transfer {
                     continue;
                 };
                 let bytes = match next {
-                    // The end of this read would break its uploads off, and their receivers would read the same
-                    // registry.
+                    // A stalled body is requested once more while peers are being served. A failure would break those
+                    // uploads off, and their receivers would read the same registry.
                     Err(error @ UpstreamError::Silent { .. })
                         if may_reconnect && at > range.start && !self.driver.state().uploads.is_empty() =>
                     {
@@ -318,12 +340,16 @@ impl Transfer {
 
                 if body.at == extent.end {
                     timer.end(Step::Piece);
+                    // Readers are about to have the whole piece, so this guard makes a shutdown wait for its write.
                     _expected = Some(self.driver.writes.expect().await);
                 }
                 self.deliver(piece, at - extent.start, bytes.clone(), at == start);
                 if body.at == extent.end {
+                    // Hashing and signing the piece would delay the delivery of its last bytes.
                     self.let_readers_go_first(at == start).await;
                 } else {
+                    // A very slow piece pauses read-ahead if a container waits for it, or may be given up if no one
+                    // does.
                     arrival.review(&self.driver, body.at - extent.start);
                 }
                 hash.update(&bytes);
@@ -354,7 +380,8 @@ impl Transfer {
         }
     }
 
-    /// Requests a range and checks the headers. None if the whole blob comes instead, which a peer is to take.
+    /// Requests a range of a blob whose size may be `known`, checks the headers, and returns the cache entry and the
+    /// body. Returns `None` if the registry sends the whole blob instead, and a peer is in charge of that download.
     pub(super) async fn open(
         &self,
         range: Range<u64>,
@@ -365,6 +392,7 @@ impl Transfer {
             upstream, object, all, ..
         } = &self.request;
         let range = range.start..range.end.min(known.unwrap_or(u64::MAX));
+        // Only the first response of a read serves as the caller's authorization check.
         let authorizes = self.request.authorizes && !self.answered.is_cancelled();
         let call = Call {
             range: Some(range.clone()),
@@ -397,6 +425,7 @@ impl Transfer {
         let stated = stated.map(|size| supported(size, call.registry)).transpose()?;
         let is_trusted =
             upstream == Upstream::Registry || driver.upstreams.links().mirrors(true).any(|mirror| mirror == upstream);
+        // The word of a trusted upstream replaces a size that only a peer has claimed, even if this read fails below.
         if let Some(size) = stated.filter(|_| is_trusted && driver.state().scheduler.size_is_claimed(&object)) {
             driver.feed(Event::Sized { object, size });
         }
@@ -408,6 +437,7 @@ impl Transfer {
         let pin =
             pin.ok_or_else(|| self.invalid(format!("size mismatch: states {stated:?} bytes, expected {known:?}")))?;
         self.accept(stated.filter(|_| is_trusted));
+        // The upstream ignores ranges and is sending all of the blob, which is cached so that it is downloaded once.
         if answer.brings_all() {
             self.cache_spooled(&pin);
         }
@@ -485,13 +515,16 @@ impl Transfer {
         Ok(bytes)
     }
 
-    /// Makes this read the writer of a piece; none if it is cached or a later read writes it.
+    /// Makes this read the only writer of a piece, which starts again with the bytes `prefix`. Returns `None` if the
+    /// piece is cached, a later read writes it, or this read was stopped.
     pub(super) async fn take_over(&self, pin: &Pin, piece: u32, prefix: &[Bytes]) -> Option<Arc<InflightPiece>> {
         let id = self.request.reading;
         let key = (pin.digest(), piece);
+        // A copy that is on its way to the disk must get there before the piece can be claimed.
         while let Some(mut being_stored) = self.claim(pin, piece) {
             being_stored.finished().await;
         }
+
         let state = &mut *self.driver.state();
         let is_free = |entry: &&mut Entry| {
             entry
@@ -503,6 +536,8 @@ impl Transfer {
             .get_mut(key)
             .filter(is_free)
             .filter(|_| state.reads.contains_key(&id))?;
+
+        // A resumed piece keeps its earlier source, because not all of its bytes are the registry's.
         entry.source = match self.request.upstream {
             Upstream::Mirror(index) => PieceSource::Mirror(index),
             Upstream::Registry if prefix.is_empty() => PieceSource::Registry,
@@ -511,11 +546,13 @@ impl Transfer {
         entry.writer = Some(id);
         entry.permits = Vec::new();
         entry.claim.inflight().restart(prefix);
+        // The signed hash of an earlier copy need not fit the new bytes.
         self.driver.attestations.forget(&key.0, piece);
         Some(entry.claim.inflight().clone())
     }
 
-    /// Claims a piece unless a reader has. Returns an earlier copy that has to reach the disk first.
+    /// Registers a piece as in flight, unless it is already. If an earlier copy is still being stored, this returns a
+    /// subscription to that copy, and has to be called again when that has ended.
     fn claim(&self, pin: &Pin, piece: u32) -> Option<PieceSubscription> {
         let mut state = self.driver.state();
         let object = self.request.object;
@@ -526,12 +563,14 @@ impl Transfer {
         }
         match pin.look(number) {
             PieceLookup::Inflight(earlier) => return Some(earlier),
-            // The cached copy has no attestation.
+            // The scheduler downloads a cached piece if that copy has no attestation, so the copy is replaced.
             PieceLookup::Ready if state.scheduler.piece_state(&object, piece).is_some() => {
                 pin.drop_piece(number);
             }
             PieceLookup::Ready | PieceLookup::Absent => {}
         }
+
+        // An early reader still waits for its caller's authorization, so the piece is claimed in its name.
         let early = state
             .readers
             .iter_mut()
@@ -545,6 +584,7 @@ impl Transfer {
         };
         let (mut claims, mut subscriptions) = pin.blob().claim(number..number + 1, &group);
         let (claim, subscription) = claims.pop().zip(subscriptions.pop())?;
+        // In a full cache the piece would otherwise be gone before that caller subscribes to it.
         if let Some((_, reader)) = early {
             reader
                 .hold

@@ -140,7 +140,8 @@ impl Unrequested {
     }
 }
 
-/// Reads the request's one piece, beginning with the bytes `first` of the blob.
+/// Reads the request's one piece out of order: the bytes `first` of the blob, then any that other callers wait for,
+/// then the rest (the backfill). `memory` is the permit for keeping an incomplete piece.
 pub(super) async fn read_sparse(
     read: &Transfer,
     first: Range<u64>,
@@ -148,12 +149,14 @@ pub(super) async fn read_sparse(
 ) -> Result<ReadEnd, UpstreamError> {
     let piece = read.request.pieces.start;
     let backfill = &read.driver.backfill;
+    // Only for nydusd (the caller that `verifies`) does the backfill wait until the link is quiet.
     let max_delay = if read.context.verifies {
         MAX_BACKFILL_DELAY
     } else {
         Duration::ZERO
     };
     let latest = Instant::now() + max_delay;
+    // The backfills of all pieces wait while such a guard lives.
     let urgent = backfill.hold_back();
 
     // With a known size, further callers' ranges are requested without waiting for the first answer.
@@ -170,6 +173,7 @@ pub(super) async fn read_sparse(
     };
     let extent = pin.extent(piece.into());
     let size = pin.size();
+    // There is nothing to do if the piece is cached, or a later read writes it.
     let Some(inflight) = read.take_over(&pin, piece, &[]).await else {
         return Ok(ReadEnd::Finished);
     };
@@ -207,6 +211,8 @@ pub(super) async fn read_sparse(
     Ok(ReadEnd::Finished)
 }
 
+/// Reads one range of a piece and delivers it to the readers. `opened` is its response if it was requested already, and
+/// `_urgent` keeps background reads waiting until this one ends.
 async fn read_range(
     read: &Transfer,
     range: Range<u64>,
@@ -219,12 +225,14 @@ async fn read_range(
         Some(body) => body,
         None => read.open(range.clone(), Some(size)).await?.ok_or_else(ignored)?.1,
     };
+
     let arrival = Arrival::begin(read.request.object, read.request.pieces.start);
     while body.at < range.end {
         let at = body.at;
         let bytes = read.next(&mut body, range.end).await?;
+        // If a starting container waits and the bytes come very slowly, long reads stop reading ahead.
         arrival.protect_start(&read.driver, body.at - range.start);
-        // A slice would hold its connection's whole buffer for seconds.
+        // The bytes are copied, because a slice would hold its connection's whole buffer for seconds.
         read.deliver(
             read.request.pieces.start,
             at % PIECE,

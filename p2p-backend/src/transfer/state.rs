@@ -87,10 +87,12 @@ impl DriverState {
         }
     }
 
+    /// Fails these pieces of a reader, and its caller's authorization if that is still pending.
     pub(super) fn fail(&mut self, id: ReaderId, pieces: &Pieces, why: Failure) {
         let Some(reader) = self.readers.get_mut(&id) else {
             return;
         };
+
         let reason = match why {
             Failure::Denied | Failure::Unproved => "the caller could not be authorized",
             Failure::Refused => "the registry refuses this node and every waiting peer",
@@ -103,16 +105,21 @@ impl DriverState {
                 reason: reason.into(),
             })
         };
+        // The registry's last error tells more than the scheduler's reason, unless the operator has deleted the blob.
         let error = reader
             .error
             .clone()
             .filter(|_| why != Failure::Forgotten)
             .unwrap_or_else(own);
-        // These may concern only the range, such as one beyond the end; the check then continues with HEAD.
+
+        // Such an error may concern only the range, as one beyond the end does. The authorization then goes on with a
+        // HEAD request.
         let is_inconclusive = error.is_refusal() || matches!(*error, UpstreamError::Invalid { .. });
         if !(matches!(why, Failure::Unavailable | Failure::Refused) && is_inconclusive) {
             reader.decide(Err(error.clone()));
         }
+
+        // Pieces that another reader or a read has claimed may still arrive.
         for key in pieces.iter().map(|piece| (reader.context.digest(), piece)) {
             if self
                 .inflight

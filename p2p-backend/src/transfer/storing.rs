@@ -54,6 +54,7 @@ impl Storer {
     pub(super) fn keep_arrived(&self, state: &mut DriverState, pin: &Pin, piece: u32, arrived: Arrived) {
         let object = Object(pin.digest());
         let number = u64::from(piece);
+        // The right to fill the piece is taken from whoever waits for it here, or else claimed anew.
         let claim = state
             .inflight
             .remove((object.0, piece))
@@ -72,7 +73,8 @@ impl Storer {
             return state.events.push_back(Event::Lost { object, piece });
         };
 
-        // What the registry has granted with another size is not the blob that the peer holds.
+        // The piece is wrong if the peer's blob has another size than the registry has granted, or if it contradicts
+        // the bytes that have already arrived.
         let is_other = arrived.blob_size.is_some_and(|size| size != pin.size());
         if is_other || !claim.inflight().complete(&arrived.bytes, arrived.sum) {
             return state.events.push_back(Event::Corrupt {
@@ -80,6 +82,7 @@ impl Storer {
                 pieces: (piece..piece + 1).into(),
             });
         }
+
         self.driver.attestations.note(&object.0, piece, arrived.signed);
         self.driver.metrics.count_peers(claim.inflight().got());
         self.store(pin.clone(), claim, PieceSource::Peer(arrived.from), Vec::new());
@@ -140,6 +143,7 @@ impl Storer {
         };
 
         match kept {
+            // This may have been the last piece, after which the blob is compared with its digest.
             Ok(true) => return self.driver.checker().verify(&pin),
             Ok(false) => {
                 tracing::debug!(%digest, piece, "the disk has no room, or hangs; piece served without caching");
@@ -155,7 +159,9 @@ impl Storer {
                 );
             }
         }
+
         self.driver.metrics.uncached.inc();
+        // Peers get the piece from memory for a few seconds, or each would read it from the registry again.
         self.hold_for_peers(UncachedPiece { pin, piece, bytes });
     }
 

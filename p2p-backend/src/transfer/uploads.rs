@@ -53,6 +53,7 @@ pub(crate) struct Uploader {
 }
 
 impl PeerHandler for Uploader {
+    /// Passes a peer's piece request to the scheduler, and returns the stream of the response, which a new task writes.
     fn requested(&self, from: Peer, message: &[u8]) -> Result<Parts, String> {
         let request = PieceRequest::decode(message).map_err(|error| error.to_string())?;
         let own = self.clone();
@@ -65,6 +66,8 @@ impl PeerHandler for Uploader {
             mode = ?request.mode,
             "piece request received"
         );
+
+        // A peer of another release or configuration may name an origin that must not supply this object.
         if !self.driver.scopes.permits(&request.origin, request.object) {
             tracing::debug!(
                 %from,
@@ -86,7 +89,8 @@ impl PeerHandler for Uploader {
             state.scheduler.mark_as_bulk(incoming);
         }
 
-        // The scheduler gets the request for a sleeping blob only after the task below has woken it.
+        // The scheduler knows nothing of an idle small blob that is only on the disk (asleep), so it gets such a
+        // request after the task below has loaded the blob.
         let digest = request.object.0;
         let mut requested = Some(Event::Requested {
             from,
@@ -96,6 +100,7 @@ impl PeerHandler for Uploader {
         self.driver
             .feed_all(&mut state, requested.take_if(|_| !self.driver.store.is_asleep(&digest)));
         drop(state);
+
         self.driver.tasks.spawn(async move {
             if let Some(requested) = requested {
                 own.driver.wake(digest).await;
@@ -104,7 +109,7 @@ impl PeerHandler for Uploader {
             if own.respond(incoming, queued, &connection).await.is_none() {
                 own.driver.state().uploads.remove(&incoming);
                 own.driver.feed(Event::Disconnected { incoming });
-                // Fails if the connection is gone already.
+                // The send fails only if the connection is gone already or takes nothing more.
                 let _ = connection.send_timeout(Err(BrokenOff), WRITE_TIMEOUT).await;
             }
         });
@@ -145,19 +150,26 @@ impl Uploader {
         state.queue(id, ResponsePart::Record(Record::Message(frame.encode().into())));
     }
 
+    /// Queues a piece, from `offset` on, in the response to a peer. If the blob has left the cache, it aborts that
+    /// response.
     pub(super) fn send(&self, state: &mut DriverState, id: IncomingId, object: Object, piece: u32, offset: u32) {
         let Some(pin) = self.driver.store.held(&object.0) else {
             state.abort_upload(id);
             return state.events.push_back(Event::Lost { object, piece });
         };
+
         let inflight = match pin.look(piece.into()) {
             PieceLookup::Inflight(subscription) => Some(subscription),
+            // A piece that the disk did not take may still be in memory.
             PieceLookup::Absent => state.uncached.subscribe(object, piece),
             PieceLookup::Ready => None,
         };
+        // The peer needs all of the piece, so a read that is out of order must not put off the rest.
         if let Some(subscription) = &inflight {
             subscription.piece.demand(pin.extent(piece.into()));
         }
+
+        // The hold protects the piece from eviction until it is sent.
         let _hold = Hold::new(pin.blob(), piece.into()..u64::from(piece) + 1);
         state.queue(
             id,
@@ -171,7 +183,7 @@ impl Uploader {
         );
     }
 
-    /// None if the response is cut off.
+    /// Writes the queued records and pieces to a peer's connection in order. Returns `None` if the response is cut off.
     async fn respond(
         &self,
         incoming: IncomingId,
@@ -206,6 +218,8 @@ impl Uploader {
         }
     }
 
+    /// Sends a piece from `offset` on within the upload rate limit, and then its attestation (its signed hash). Returns
+    /// `None` if the piece is lost or the peer is gone.
     async fn send_piece(
         &self,
         pin: &Pin,
@@ -221,6 +235,7 @@ impl Uploader {
         write(connection, Record::Piece { piece, offset, length }.encode()).await?;
 
         while at < extent.end {
+            // The bytes come from the running download, and from the disk once the piece is stored.
             let step = match &mut inflight {
                 Some(subscription) => subscription.after(at - extent.start).await,
                 None => Step::End(End::Stored),
@@ -240,6 +255,7 @@ impl Uploader {
                 }
                 Step::End(_) => return None,
             };
+            // Under a rate limit the parts are small, because a long pause would look like a stall to the peer.
             bytes.truncate(self.driver.limits.up.part(bytes.len() as u64) as usize);
             self.driver.limits.up.take(bytes.len() as u64).await;
             at += bytes.len() as u64;

@@ -132,26 +132,31 @@ pub(crate) struct Checker {
 }
 
 impl Checker {
-    /// A reader got wrong bytes. The cache's own check decides about a complete copy; an incomplete one is dropped.
+    /// Checks a blob in the background after a reader got wrong bytes of it. A complete copy stays if it matches its
+    /// digest, and an incomplete one is dropped.
     ///
     /// `mismatches` says how often the blob had been dropped as wrong when the reader began.
     pub(super) fn refute(&self, pin: &Pin, mismatches: u64) {
         let own = self.clone();
         let pin = pin.clone();
         let done = CancellationToken::new();
+        // One check runs per blob, and new callers wait for `done`.
         match lock(&self.driver.refuting).entry(pin.digest()) {
             Entry::Occupied(_) => return,
             Entry::Vacant(entry) => {
                 entry.insert(done.clone());
             }
         }
+
         // A shutdown does not cancel this task, or the next start would serve the same bytes.
         self.driver.tasks.spawn_to_end(async move {
+            // Pieces in flight may have the wrong bytes too, and can be dropped only once they are stored.
             for piece in 0..pin.pieces() {
                 if let PieceLookup::Inflight(mut being_stored) = pin.look(piece) {
                     own.driver.tasks.unless_stopped(being_stored.finished()).await;
                 }
             }
+
             let checker = own.clone();
             let digest = pin.digest();
             // It fails only when the runtime shuts down.
@@ -231,6 +236,7 @@ impl Checker {
         match pin.prove_until(|| self.driver.tasks.is_stopping()) {
             Verdict::NotNow => {}
             Verdict::Proved(sources) => {
+                // This node can now attest the pieces that had no attestation, and offer them to peers.
                 self.driver.advertise(pin);
                 self.driver.feed(Event::Verified { object });
                 log_finished(&digest, size, &sources);
@@ -241,6 +247,7 @@ impl Checker {
                     object,
                     pieces: (0..pin.pieces()).filter_map(narrow).collect(),
                 });
+                // Readers that wait for this check must fetch their pieces again.
                 self.driver.proofs_changed.notify_waiters();
                 let from = self.describe_sources(&sources);
                 tracing::error!(

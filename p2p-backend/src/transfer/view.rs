@@ -35,7 +35,7 @@ fn log_changes(event: &str, table: &Table, other: &Table, me: Peer) {
 
 /// Sends the scheduler a new view whenever the membership changes.
 pub(super) async fn watch_members(driver: Arc<Driver>, mut table: watch::Receiver<Table>) {
-    // Since when each member has been ready, by the local clock.
+    // This records since when each member has been ready, by the local clock. A restart begins that time anew.
     let mut since: HashMap<(Peer, u32), Time> = HashMap::new();
     let mut view = Arc::new(View::default());
     let mut before = Table::default();
@@ -61,9 +61,11 @@ pub(super) async fn watch_members(driver: Arc<Driver>, mut table: watch::Receive
         };
         view = Arc::new(view.next(members.iter().map(member).collect(), now));
         driver.peers.set_view(view.clone());
+        // A new member becomes eligible as a home node after a few seconds, which changes the view too.
         let settles = view.settles(now);
 
         if let Some(node) = driver.peers.node() {
+            // This closes the pooled connections to former members.
             node.forget(&members);
             let me = node.identity().peer();
             log_changes("peer joined", &members, &before, me);

@@ -76,8 +76,8 @@ impl Challengers {
         chosen(&read_lock(&self.registries), call, hosts)
     }
 
-    /// Returns whether the challenge of the host at `index` may be relayed, and chooses that host if none is chosen
-    /// yet.
+    /// Returns whether the authentication challenge of the host at `index` may be relayed to callers, and chooses that
+    /// host if the repository has none yet. A token does not say which host it is for, so only one may challenge.
     pub(super) async fn choose(self: &Arc<Self>, call: &Call<'_>, hosts: &[String], index: usize) -> bool {
         {
             let mut registries = write_lock(&self.registries);
@@ -87,6 +87,8 @@ impl Challengers {
             if chosen.is_some() && !(is_new && hosts.len() == 1) {
                 return chosen == Some(index);
             }
+
+            // The choices are indices, and become void when the list of hosts changes.
             let choices = registries.entry(call.registry.to_owned()).or_default();
             if choices.hosts != hosts {
                 *choices = Choices {
@@ -94,6 +96,7 @@ impl Challengers {
                     repositories: BTreeMap::new(),
                 };
             }
+            // Docker answers the challenge of `/v2/` with tokens for any repository, so all must have the same host.
             if call.repo == PING && choices.repositories.values().any(|other| *other != index) {
                 return false;
             }
@@ -101,6 +104,8 @@ impl Challengers {
                 choices.repositories.insert(call.repo.to_owned(), index);
             }
         }
+
+        // Callers go on answering an old challenge for days, so the choice has to survive a restart.
         let own = self.clone();
         if let Err(error) = tokio::task::spawn_blocking(move || own.save())
             .await

@@ -39,15 +39,18 @@ impl Consent {
         }
     }
 
-    /// Sends the GET of a first byte, and follows its redirects. Their targets are signed for GET, and may refuse HEAD.
+    /// Checks that the caller may read the content, and learns its size, with a GET of its first byte. Unlike HEAD,
+    /// that works at the targets of redirects, which are signed for GET.
     pub(super) async fn of_first_byte(client: &Client, request: &Call<'_>) -> Result<Self, RegistryError> {
         let path = request.url.path();
         let answer = match Box::pin(client.fetch(request)).await {
+            // The empty blob has no first byte.
             Err(error) if error.status() == Some(StatusCode::RANGE_NOT_SATISFIABLE) && is_content(path, &[]) => {
                 return Ok(Self { size: Some(0) });
             }
             answer => answer?,
         };
+
         let malformed = |reason: &str| RegistryError::Form {
             url: path.to_owned(),
             reason: reason.into(),
@@ -57,6 +60,7 @@ impl Consent {
         if let Some(reason) = no_blob(&headers) {
             return Err(malformed(&reason));
         }
+
         let mut body = client.http().body(answer);
         if is_whole(status, &headers) {
             return Self::of_whole(path, &headers, &mut body).await;
@@ -64,6 +68,8 @@ impl Consent {
         let (_, size) = content_range(&headers).ok_or_else(|| malformed("with 206 but without `Content-Range`"))?;
         // A body that was read leaves the connection open.
         body.peek(1).await?;
+
+        // A short text may be an error page in place of the content, so all of it is compared with the digest.
         if is_message(&headers) && size.is_some_and(|size| size <= MAX_MESSAGE as u64) {
             let mut all = request.clone();
             all.headers.remove(RANGE);

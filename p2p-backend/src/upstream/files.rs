@@ -28,13 +28,14 @@ pub(crate) fn url(source: &Source, locator: &str, credential: &Credential) -> Ur
     source.url(spelling.unwrap_or(locator), credential.query.as_deref())
 }
 
-/// Returns the document of a file. During an outage, that of the canonical path stands in for another spelling.
+/// Returns the metadata of a file on an HTTP or S3 server. `revalidates` asks the server even if a copy is fresh.
 pub(crate) async fn describe(
     source: &Arc<Source>,
     locator: &str,
     credential: &Credential,
     revalidates: bool,
 ) -> Outcome {
+    // Each percent-encoding (spelling) of a path is cached by itself. In an outage the canonical one stands in.
     let canonical = async {
         credential.spelling.as_deref().filter(|spelling| *spelling != locator)?;
         source

@@ -88,17 +88,20 @@ impl Table {
         host.has_secrets() || self.account(registry, host).is_some()
     }
 
-    /// Returns the link of a registry with these hosts. `options` are those of the registry itself.
+    /// Builds the clients for a registry and for each of the hosts that containerd has for it. `options` are those of
+    /// the registry itself.
     pub(super) fn link(&self, registry: &str, hosts: &[Host], options: &ClientOptions) -> Result<Link, RegistryError> {
+        // This says whether callers read with the node's own account, client certificate or headers.
         let lends = options.credential != Credential::Anonymous || hosts.iter().any(|host| self.lends(registry, host));
         let mut links = Vec::new();
         for host in hosts {
             let mut options = options.clone();
             if host.root.is_some() {
-                // The operator has named it, and no caller.
+                // The operator has named this address, and no caller, so it may be a private one.
                 options.pools = self.pools.clone();
                 options.reach = Reach::NotLinkLocal;
             }
+            // Another server gets neither the registry's account nor its exemption from TLS verification.
             let is_foreign = host.is_foreign_to(registry);
             if is_foreign {
                 options.credential = Credential::Anonymous;
@@ -107,6 +110,7 @@ impl Table {
             if options.credential == Credential::Anonymous {
                 options.credential = self.account(registry, host).unwrap_or(Credential::Anonymous);
             }
+
             let has_account = options.credential != Credential::Anonymous;
             let client = Client::for_host(registry, host, options)?;
             let mut link = Link::new(client.host().to_owned(), client, true, has_account);
@@ -116,8 +120,9 @@ impl Table {
                 host: host.clone(),
                 silent_since: Mutex::default(),
             });
-            // containerd goes no further if this host serves it. Only the mirror may be refused, and its callers then
-            // read for themselves.
+
+            // The mirror lacks this host's client certificate or headers. containerd has them and would go no further,
+            // so neither does the mirror. If it is refused, its callers read for themselves.
             if host.is_stripped {
                 break;
             }
@@ -175,7 +180,9 @@ impl Drop for Wait<'_> {
     }
 }
 
-/// Runs `ask` with each host of `link` until one succeeds, or with `link` itself if it has none.
+/// Runs `ask` with each host of a registry until one succeeds, or with `link` itself if it has none.
+///
+/// A caller's token answers the challenge of one host, which `challengers` remembers. No other host may see it.
 pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryError>>>(
     link: &'l Link,
     challengers: &Arc<Challengers>,
@@ -187,7 +194,7 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
     let server = chosen
         .and_then(|index| candidates.get(index))
         .map(|host| host.client.host());
-    // Without its token, a caller is challenged anew.
+    // A token for another host is left out, so that the caller is challenged anew.
     let call = &Call {
         authorization: challengers.authorization(call, server),
         ..call.clone()
@@ -204,6 +211,7 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
     }
 
     let mut hosts: Vec<_> = link.hosts.iter().filter(|host| host.serves(call)).collect();
+    // Hosts that have lately not answered are asked last.
     hosts.sort_by_cached_key(|host| lock(&host.silent_since).filter(|since| since.elapsed() < SILENT_FOR));
 
     let mut errors = Vec::new();
@@ -211,6 +219,8 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
         let index = candidates
             .iter()
             .position(|candidate| std::ptr::eq(*candidate, &raw const host.link));
+        // The caller's host is the chosen one, or else the last. The others are asked without the caller's token, and
+        // so are all if the mirror answers challenges itself (`as_mirror`).
         let is_callers = index.is_some_and(|index| index == chosen.unwrap_or(candidates.len() - 1));
         if !is_callers || call.as_mirror {
             let anonymous = Call {
@@ -227,6 +237,7 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
             if call.as_mirror && wants_login && index.is_some() {
                 return Err(error);
             }
+            // The first host that demands a login becomes the caller's, and is asked again below for its challenge.
             let may_be_chosen = chosen.is_none() && index.is_some();
             if !(wants_login && may_be_chosen) {
                 tracing::debug!(host = host.link.name, %error, "asking the next host");
@@ -236,10 +247,12 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
                 continue;
             }
         }
+
         let error = match host.timed(Box::pin(ask(&host.link, call.clone()))).await {
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
+        // A caller without a token gets the challenge at once, unless another host was chosen meanwhile.
         if let Some(index) = index.filter(|_| is_challenge(&error)) {
             if !challengers.choose(call, &roots, index).await {
                 continue;
@@ -248,6 +261,7 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
                 return Err(error);
             }
         }
+        // Among errors of the same kind, that of the caller's host is reported.
         errors.insert(0, error);
     }
     Err(decisive_error(errors))

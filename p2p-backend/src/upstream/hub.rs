@@ -115,15 +115,18 @@ pub(crate) fn object_of(etag: &str) -> Option<Object> {
     sha256.or_else(|| hash[..].try_into().map(Object::git).ok())
 }
 
-/// Asks with HEAD: the signature in the redirect of a GET would hold for its range only.
+/// Asks a Hugging Face hub for the commit, hash, size and download URL of a file. It uses HEAD, because the signature
+/// in the redirect of a GET would hold for its range only.
 pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credential) -> Result<Resolved, SourceError> {
     let Route::File(place) = Route::of(locator) else {
         return Err(SourceError::Route);
     };
+    // A cached listing of the commit supplies the hash and the size if the redirects omit them.
     let listed = listed::find(source, place, credential)
         .await
         .map(|entry| (entry.hash, entry.size));
 
+    // Redirects are followed only until they have stated the commit, the hash and the size.
     let asked = Instant::now();
     let mut stated = Redirects::default();
     let note = |response: &reqwest::Response| stated.note(response, listed.as_ref());
@@ -140,6 +143,7 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
     }
 
     let commit = document.header(COMMIT).map(str::to_owned).or(stated.commit);
+    // Such a redirect counts as success. Its CDN is remembered, because peers may name URLs only on known ones.
     if let Some(target) = &target {
         source.hub.cdns.note(target);
         document = Document::default();
@@ -160,10 +164,13 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
         document.head.size = Some(size.ok_or_else(|| source.client.invalid("states no size for the file"))?);
     }
 
+    // An answer about a commit never changes, unlike one about a branch.
     classify(&mut document, is_commit(place.revision));
+    // A listing may name LFS objects that the repository lacks, so the cluster records that it has this one.
     if let Some(object) = document.object().filter(|_| commit_of(&document).is_some()) {
         Box::pin(deliveries::note(source, place, object, true)).await;
     }
+    // The answer also shows where the branch points, and whether the caller may read the other files.
     learn(source, place, credential, &document, asked).await;
     Ok(Resolved {
         permanent: permanent(place, &document).filter(|_| !document.head.is_refusal),

@@ -93,7 +93,8 @@ pub(crate) async fn is_reusable(source: &Source, question: &Question, credential
         .is_some_and(|page| max_age(&page) > page.age().map(|age| age.as_secs()))
 }
 
-/// The empty project is the list of all projects.
+/// Returns the request for a project's page at a Python package index, or for the list of all projects if `project` is
+/// empty. It revalidates the cached copy, and rewrites the links of a new page to lead through this mirror.
 fn request_page(source: &Arc<Source>, project: &str, format: Format, credential: &Credential) -> Question {
     let own = source.clone();
     let project = project.to_owned();
@@ -105,6 +106,7 @@ fn request_page(source: &Arc<Source>, project: &str, format: Format, credential:
             IF_NONE_MATCH,
             before.as_ref().and_then(|before| before.header_value(ORIGIN_ETAG)),
         );
+        // The time of the request later tells whether the JSON or the HTML page is newer.
         let now = UNIX_EPOCH.elapsed().ok().map(|time| time.as_nanos().to_string());
         let received = own.client.receive(request, &theirs).await?;
         let mut document = received.document;
@@ -139,6 +141,8 @@ fn request_page(source: &Arc<Source>, project: &str, format: Format, credential:
         let page = page.map_err(|reason| own.client.invalid(reason))?;
         document.body = page.body.into();
         document.table = page.table.into();
+
+        // The rewritten page needs an ETag of its own. That of the index is kept for revalidation.
         document.set_header(ORIGIN_ETAG, document.header(ETAG.as_str()).map(str::to_owned));
         document.set_header(
             ETAG.as_str(),
@@ -164,8 +168,8 @@ fn link_in(page: &Document, locator: &str) -> Option<(Url, String)> {
     Some((url, (*row.get(column)?).to_owned()))
 }
 
-/// Returns the document of a file. A copy does only while it agrees with the last page that this node has got for the
-/// caller.
+/// Returns the metadata of a package file. A cached copy is used only while it agrees with the last page of its project
+/// that this node has got for the caller.
 pub(crate) async fn describe_file(
     source: &Arc<Source>,
     locator: &str,
@@ -174,6 +178,7 @@ pub(crate) async fn describe_file(
 ) -> Outcome {
     let question = source.about_file(locator, credential);
     let mut unlisted_since = None;
+    // A file's name may fit several projects.
     for project in projects_of(locator) {
         let Some(page) = newest_page(source, &project, credential).await else {
             continue;
@@ -182,15 +187,19 @@ pub(crate) async fn describe_file(
             unlisted_since = unlisted_since.max(Some(page.head.fetched));
             continue;
         };
+
         let stated = hash.parse().ok().map(Object);
         let before = source.stored(&question.name, credential).await;
-        // That concerns a refusal, and a file without a hash.
+        // A cached refusal, or a file without a hash, cannot be compared with the page, and is asked for again if
+        // older.
         let is_older = before.is_some_and(|before| before.head.fetched <= page.head.fetched);
         let agrees = move |copy: &Document| !copy.head.is_immutable || copy.object() == stated;
         return source
             .document(question.revalidated(revalidates || is_older).accepting(agrees))
             .await;
     }
+
+    // No cached page lists the file, so it may have been removed. Only a copy that is newer than those pages counts.
     let is_newer = move |copy: &Document| copy.head.is_refusal || Some(copy.head.fetched) > unlisted_since;
     source
         .document(question.revalidated(revalidates).accepting(is_newer))
@@ -204,7 +213,7 @@ async fn find(
     credential: &Credential,
 ) -> Result<Result<(Url, String), Document>, SourceError> {
     for project in projects_of(locator) {
-        // The link may be from a newer page, which another node has.
+        // The second round bypasses the cache, because the link may be from a newer page that another node has.
         for revalidates in [false, true] {
             // With a peer's page this node could be made to attest another file.
             let question = about_page(source, &project, Format::Json, credential)
@@ -216,6 +225,7 @@ async fn find(
                 Some(found) => return Ok(Ok(found)),
                 None if page.status() == StatusCode::NOT_FOUND => break,
                 None if page.head.is_refusal => return Ok(Err(page)),
+                // The warning marks a stale copy in an outage, which cannot show that the file does not exist.
                 None if page.header(WARNING.as_str()).is_some() => {
                     return Err(source
                         .client
@@ -226,6 +236,7 @@ async fn find(
             }
         }
     }
+
     let head = Head {
         status: StatusCode::NOT_FOUND.as_u16(),
         is_refusal: true,
@@ -238,6 +249,8 @@ async fn find(
     }))
 }
 
+/// Finds a package file in its project's page, and asks its host for the size. The file is cached under the page's
+/// sha256, or else under its ETag. One that gets no `object` here is passed through uncached.
 pub(crate) async fn resolve(
     source: &Arc<Source>,
     locator: &str,
@@ -253,12 +266,14 @@ pub(crate) async fn resolve(
             });
         }
     };
-    // A listing grants nothing.
+
+    // A link in a page does not show that the caller may read the file, so its host is asked too.
     let mut document = source.client.probe(&url, credential).await?;
     if locator.ends_with("gz") {
         // Some servers call a `.tar.gz` an encoded tar; the hash is that of the packed bytes.
         document.set_header(CONTENT_ENCODING.as_str(), None);
     }
+
     let object = hash
         .parse()
         .ok()
@@ -270,6 +285,7 @@ pub(crate) async fn resolve(
     match object {
         // The hash is that of the decoded bytes, which the client checks.
         _ if is_encoded => {}
+        // The host has sent a short text in place of the file, such as a request to log in.
         Some(Object(digest)) if is_message(source, &url, credential, &document, digest).await? => {}
         Some(Object(digest)) if document.head.size.is_some() => {
             document.head.object = Some(digest.0);

@@ -98,6 +98,7 @@ impl Links {
         Ok(links)
     }
 
+    /// Makes the client of a configured registry, with the account that the operator lends to callers, if any.
     fn add_registry(&mut self, settings: &Settings, registry: &Registry) -> Result<(), PrepareError> {
         let name = registry.name.clone();
         let credential = match &registry.lend {
@@ -119,12 +120,14 @@ impl Links {
             traffic: self.traffic[1].clone(),
             ..ClientOptions::default()
         };
+        // The entry `*` only supplies the options for unlisted registries, whose clients are made on demand.
         if name == ANY_REGISTRY {
             self.unlisted = Some(Unlisted::new(options).map_err(|source| PrepareError::Client { of: name, source })?);
             return Ok(());
         }
 
         let Some(url) = &registry.url else { return Ok(()) };
+        // The options are kept to build further clients when containerd's hosts for this registry become known.
         let follower = Follower {
             options: ClientOptions {
                 reach: Reach::NotLinkLocal,
@@ -134,6 +137,7 @@ impl Links {
             own_url: (!settings.follows_hosts(registry)).then(|| url.clone()),
         };
         self.followers.insert(name.clone(), follower);
+
         let link = Link::new(
             name.clone(),
             new_client(&self.pools, &name, url, options)?.below(url),
@@ -148,6 +152,7 @@ impl Links {
         Ok(())
     }
 
+    /// Makes the client of a configured hub, package index or file server.
     fn add_source(
         &mut self,
         settings: &Settings,
@@ -160,6 +165,7 @@ impl Links {
                 skip_verify: source.skip_verify,
                 ca_cert_files: source.ca_files.clone(),
             },
+            // An index may be a cache that fetches a whole file before it answers.
             timeouts: timeouts(settings, settings.timeouts.first_byte_registry.max(FIRST_BYTE)),
             ..ClientOptions::default()
         };
@@ -171,6 +177,7 @@ impl Links {
             false,
         );
         link.received = Some(metrics.fetched.get_or_create(&NameLabel::new(&source.name)).clone());
+
         // A client with `http_proxy` mostly has `https_proxy` too. A tunnel reaches all of a host, so only a
         // source that covers its whole host gets one.
         let allows_tunnel = url.scheme() == "https" && url.path() == "/" && !settings.proxy.rules.is_empty();
@@ -184,8 +191,10 @@ impl Links {
         Ok(())
     }
 
-    /// Reads registries at these hosts from now on. `lend` is called before a registry is read with an account, a
-    /// certificate or a header. Returns whether a registry has lost those.
+    /// Applies containerd's host configuration to all further reads of registries.
+    ///
+    /// `lend` is called for each registry before it is read with the node's account, client certificate or headers.
+    /// Returns whether a registry that had any of those has lost them.
     pub(crate) fn follow(&self, hosts: Hosts, lend: impl Fn(&str)) -> bool {
         let table = Table {
             hosts: Arc::new(hosts),
@@ -194,6 +203,7 @@ impl Links {
         };
         let mut followed = BTreeMap::new();
         for (registry, Follower { options, own_url }) in &self.followers {
+            // A `url` in the mirror's own configuration replaces containerd's hosts.
             let hosts = match own_url {
                 None => table.of(registry),
                 Some(url) => Vec::from_iter(table.at(registry, url)),
@@ -206,6 +216,7 @@ impl Links {
                      (mirror.lend_hosts)"
                 );
             } else if hosts.is_empty() || hosts == [Host::default()] {
+                // containerd has no settings for this registry, so the configured client stays in use.
                 continue;
             }
             match table.link(registry, &hosts, options) {
@@ -215,6 +226,7 @@ impl Links {
                 Err(error) => tracing::warn!(registry, %error, "its hosts are not followed; correct its hosts.toml"),
             }
         }
+
         let before = std::mem::replace(&mut *lock(&self.followed), followed);
         if let Some(unlisted) = &self.unlisted {
             unlisted.follow(table.clone());
@@ -311,6 +323,7 @@ impl Links {
     }
 }
 
+/// Makes a client for each configured upstream mirror, in their order.
 fn mirror_links(settings: &Settings, pools: &Pools, traffic: &Arc<Traffic>) -> Result<Vec<Arc<Link>>, PrepareError> {
     let times = &settings.timeouts;
     let mut mirrors = Vec::new();

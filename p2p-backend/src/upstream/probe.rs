@@ -40,9 +40,10 @@ pub(crate) struct Probe<'u> {
 }
 
 impl Probe<'_> {
-    /// Asks the registry for headers as a caller without an account would: with an anonymous token. A refusal is no
-    /// error here.
+    /// Finds out whether a blob or manifest is public, by asking the registry for its headers with an anonymous token.
+    /// A refusal is a result here, and no error.
     pub(crate) async fn head_anonymously(self, call: &Call<'_>) -> Anonymous {
+        // A link that `lends` sends the node's own credentials, so its success would not show that anything is public.
         let Some(link) = &self
             .upstreams
             .links
@@ -52,21 +53,23 @@ impl Probe<'_> {
         else {
             return Anonymous::Refused(Ends::Content);
         };
+
         let head = Call {
             method: Method::HEAD,
             authorization: None,
             whole: false,
+            // The mirror answers the registry's challenge itself, instead of relaying it to a caller.
             as_mirror: true,
             ..call.clone()
         };
         let answer = async {
-            // Only its headers tell what a tag names.
+            // For a tag all headers are returned, because only they tell which manifest it names.
             if !call.path.contains("/sha256:") {
                 let registry = self.upstreams.registry(Upstream::Registry, link);
                 let mut answer = registry
                     .at_hosts(&head, |host, call| async move { host.read(&call).await })
                     .await;
-                // Only a body tells the registry's 403 from a firewall's.
+                // A 403 is repeated with GET, because only a body tells the registry's from a firewall's.
                 if matches!(&answer, Err(RegistryError::Refused(it)) if it.status == StatusCode::FORBIDDEN) {
                     let get = Call {
                         method: Method::GET,
@@ -77,10 +80,13 @@ impl Probe<'_> {
                         .await;
                 }
                 let answer = answer?;
+                // A web page, such as a login form, is no manifest.
                 return Ok(
                     (answer.status() == StatusCode::OK && !is_page(answer.headers())).then(|| answer.headers().clone())
                 );
             }
+
+            // Content with a digest gets the usual access check, and only its size is returned.
             let consent = Box::pin(self.consent(Upstream::Registry, link, &head)).await?;
             Ok(Some(
                 consent
@@ -162,7 +168,8 @@ impl Probe<'_> {
         self.stated_size(via, call).await?.or(call.size).ok_or_else(no_size)
     }
 
-    /// Returns the size of content that this node is about to read; none if the answer needs a closer look.
+    /// Asks for the size of a blob that this node is about to read, with HEAD and then with a GET of its first byte.
+    /// Returns `None` if the answer may be an error page or the blob may be empty, which needs the full access check.
     async fn learn_size(self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Option<u64>, UpstreamError> {
         let registry = self.upstreams.registry(via, link);
         let head = registry
@@ -176,6 +183,8 @@ impl Probe<'_> {
         if size.is_some() {
             return Ok(size);
         }
+
+        // If the registry ignores the range, `send` keeps the whole blob for the coming read, and so learns its size.
         let answer = match self.upstreams.send(via, &first_byte(call)).await {
             Err(UpstreamError::Refused {
                 status: StatusCode::RANGE_NOT_SATISFIABLE,
@@ -225,15 +234,18 @@ impl Probe<'_> {
     /// Asks with HEAD whether the caller may read the content, and how large it is. It follows no redirect, and returns
     /// `None` if the answer is inconclusive.
     async fn head(self, via: Upstream, link: &Link, call: &Call<'_>) -> Result<Option<Consent>, RegistryError> {
+        // A host that has redirected the HEAD of one blob is likely to do so again, so the request is saved.
         if call.blob.is_some() && link.redirects.load(Ordering::Relaxed) {
             return Ok(None);
         }
+
         let head = Call {
             method: Method::HEAD,
             range: None,
             ..call.clone()
         };
         let mut request = self.upstreams.registry(via, link).request(&head).await?;
+        // A refusal of a blob's HEAD is not final: public.ecr.aws answers it with 401 although the token is good.
         request.is_tentative = call.blob.is_some();
         // A caller without a token needs the challenge, and GET would only repeat it.
         let has_no_token = request.who == AuthIdentity::Caller(None);
@@ -245,6 +257,7 @@ impl Probe<'_> {
             }
             answer => answer?,
         };
+
         let status = answer.status();
         match status.as_u16() {
             _ if status.is_success() => Ok(Consent::of_head(call.path, status, answer.headers())),

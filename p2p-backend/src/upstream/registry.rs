@@ -76,7 +76,7 @@ impl Registry<'_> {
         }
     }
 
-    /// Builds the request for `call`.
+    /// Builds the HTTP request for `call` at this upstream, and chooses its timeout and its credential.
     pub(super) async fn request<'c>(
         &self,
         call: &Call<'c>,
@@ -96,9 +96,13 @@ impl Registry<'_> {
             request.headers.insert(ACCEPT, accept.clone());
         }
 
+        // Only the registry gets a longer first-byte timeout, because a silent mirror must leave time for the fallback.
         let patience = call.whole.then_some(self.links.whole_blob).or(call.patience);
         request.patience = patience.filter(|_| self.via == Upstream::Registry);
+        // An authorization check must reach the registry, and not the cached target of an earlier redirect.
         request.revalidate = call.authorizes;
+        // Without a caller's token, the mirror logs in itself if it lends an account or asks on its own behalf. A
+        // caller's token goes only to a trusted upstream.
         request.who = match call.authorization {
             None if self.link.lends || call.as_mirror => AuthIdentity::Ours,
             theirs => AuthIdentity::Caller(theirs.filter(|_| self.link.trusted).cloned()),

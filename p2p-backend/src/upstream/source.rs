@@ -118,7 +118,8 @@ pub(crate) fn file_name(locator: &str) -> String {
 }
 
 impl Source {
-    /// Blocks briefly.
+    /// Sets up a configured hub, package index or file server. It blocks briefly to read the password of a lent
+    /// account.
     pub(crate) fn new(
         entry: &SourceConfig,
         settings: &Settings,
@@ -215,7 +216,8 @@ impl Source {
         }
     }
 
-    /// Returns the question about the file at a locator, whose answer also notes where the file is read.
+    /// Returns the request for the metadata of the file at `locator`. Running it also remembers the file's download
+    /// URL.
     pub(crate) fn about_file(self: &Arc<Self>, locator: &str, credential: &Credential) -> Question {
         let own = self.clone();
         let asked = locator.to_owned();
@@ -226,8 +228,11 @@ impl Source {
                 url,
                 permanent,
             } = own.resolve(&asked, &theirs).await?;
+            // `permanent` names the same file by its commit, where the caller may have named a branch.
             document.set_header(LOCATOR, Some(permanent.clone().unwrap_or_else(|| asked.clone())));
             let permanent = permanent.filter(|permanent| *permanent != asked && !document.is_failure());
+
+            // A file without a hash is identified by its ETag, which each read must then match.
             let etag = |object: Object| document.header_value(ETAG.as_str()).filter(|_| !object.has_hash());
             let access = own.access(permanent.as_ref().unwrap_or(&asked), &document);
             let target = access.map(|Access { object, .. }| Target {
@@ -238,6 +243,8 @@ impl Source {
             for locator in permanent.iter().chain([&asked]) {
                 own.targets.set(own.key(&file_name(locator), &theirs), target.clone());
             }
+
+            // The answer is cached under the commit too, which saves a request for that name.
             if let Some(locator) = permanent {
                 own.keep_lasting(&file_name(&locator), &theirs, document.clone()).await;
             }
@@ -330,7 +337,8 @@ impl Source {
             .ok()
     }
 
-    /// Like [`Self::document`], with a last resort for an outage.
+    /// Returns a fresh copy of a document, or else the source's answer. If the source fails or is slow, it returns a
+    /// stale copy, a peer's, or as a last resort what `derived` yields.
     pub(crate) async fn document_or(
         self: &Arc<Self>,
         question: Question,
@@ -341,8 +349,11 @@ impl Source {
         if let Some(fresh) = self.reuse(&question, own.as_ref()) {
             return Ok(fresh);
         }
+
+        // Peers share only public documents.
         let takes_peers = question.takes_peers && self.caller(&question.credential).is_none();
         let accepts = question.accepts.clone();
+        // A source that has just timed out is asked without waiting for it, and only while few requests hang there.
         let is_silent = self.flights.is_silent();
         let asks_at_once = !is_silent || lock(&self.flights.by_key).len() < MAX_PROBES;
         let before = own.clone();
@@ -355,17 +366,22 @@ impl Source {
         {
             return Ok(document);
         }
+
+        // No substitute may override the source's earlier refusal of this caller.
         let is_refused = own.as_ref().is_some_and(|own| own.head.is_refusal);
         let copy = match self.copy_among(key, own, takes_peers, Some(&accepts)).await {
             None if !is_refused => derived.await,
             copy => copy,
         };
+        // The source may have answered during the search for a copy.
         let is_answered = flight.as_ref().and_then(Shared::peek).is_some_and(Result::is_ok);
         if let Some(mut copy) = copy.filter(|_| !is_answered) {
             let warning = "110 - \"the source is unavailable; this is an earlier answer\"";
             copy.set_header(WARNING.as_str(), Some(warning.into()));
             return Ok(copy);
         }
+
+        // Without a copy, the caller waits for the source after all.
         let flight = flight.or_else(|| Some(self.flight(key, question?, before)));
         flight.expect("the question was either asked or kept").await
     }
@@ -411,6 +427,7 @@ impl Source {
             return flight;
         }
         flights.retain(|_, flight| flight.upgrade().is_some());
+
         let asked = question.name.clone();
         let own = self.clone();
         let Question {
@@ -419,6 +436,7 @@ impl Source {
         let flight = async move {
             let outcome = match ask(before.clone()).await {
                 Ok(document) if document.is_failure() => Err(SourceError::Answer(document.into())),
+                // The 403 of a firewall or a CDN is relayed, but must not replace the hub's cached answer.
                 Ok(document) if own.kind == Kind::HuggingFace && Word::of(&document) == Word::Blocked => Ok(document),
                 Ok(document) => Ok(own.keep(key, &credential, document, before.as_ref()).await),
                 Err(failure) => Err(failure),
@@ -427,8 +445,10 @@ impl Source {
             lock(&own.flights.by_key).remove(&key);
             outcome
         };
+
         let flight = flight.boxed().shared();
         flights.extend(flight.downgrade().map(|weak| (key, weak)));
+        // Only so many requests may outlive their callers, because no listener counts their file descriptors.
         if flights.len() <= OUTLIVING.count() as usize {
             self.shared
                 .tasks

@@ -121,8 +121,8 @@ impl Spools {
         drop(closed);
     }
 
-    /// Creates the spool for a response that states `size`, or joins a running one. Without room it fails with the
-    /// blob's size, if that is `expected` or an earlier spool has found it.
+    /// Returns the temporary file (spool) for a response with a whole blob that states `size`, and whether it is new.
+    /// Without room it fails with the blob's size, if that is `expected` or an earlier spool has found it.
     pub(super) fn begin(
         &self,
         name: &str,
@@ -139,6 +139,7 @@ impl Spools {
             }
         }
 
+        // The blob must fit twice, because it is copied from the spool into the cache.
         let file = self
             .store
             .as_ref()
@@ -148,6 +149,7 @@ impl Spools {
                 .inspect_err(|error| tracing::debug!(%error, "could not create a spool file"))
                 .ok()
         });
+        // For a blob of unknown size, a spool without a file still serves to count the bytes.
         if let Some(size) = expected.filter(|_| file.is_none()) {
             return Err(size);
         }
@@ -273,7 +275,8 @@ impl Spool {
         })
     }
 
-    /// Returns the first bytes of `within` that are there, waiting for one at least; none at its end.
+    /// Reads the next bytes of `within` from the spool file, and waits until the download has brought at least one.
+    /// Returns `None` for an empty range. `by` names the upstream in errors.
     pub(super) async fn next(self: &Arc<Self>, within: Range<u64>, by: &str) -> Result<Option<Bytes>, UpstreamError> {
         if within.is_empty() {
             return Ok(None);
@@ -299,6 +302,7 @@ impl Spool {
         let length = (got.min(within.end) - within.start).min(PART);
         let reading = tokio::task::spawn_blocking(move || {
             let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
+            // The file is given up when the disk has no more room for it.
             whole
                 .file()
                 .ok_or(io::ErrorKind::StorageFull)?

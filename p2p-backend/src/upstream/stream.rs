@@ -138,6 +138,8 @@ impl Part {
         if self.left.is_empty() {
             return Ok(None);
         }
+
+        // Consecutive ranges share one response with the whole blob, so this one waits until the last hands it over.
         let cursor = match &mut self.cursor {
             Some(cursor) => cursor,
             none => none.insert(
@@ -146,6 +148,8 @@ impl Part {
                     .map_err(|_| "the response for an earlier range broke off")?,
             ),
         };
+
+        // The bytes before the range are discarded.
         loop {
             let skipped = (self.left.start - cursor.at).min(cursor.buffered.len() as u64);
             cursor.buffered.advance(skipped as usize);
@@ -159,6 +163,7 @@ impl Part {
             cursor.buffered = next.inspect_err(|_| self.later = None)?;
             cursor.received.inc_by(cursor.buffered.len() as u64);
         }
+
         let length = (self.left.end - self.left.start).min(cursor.buffered.len() as u64);
         cursor.at += length;
         self.left.start += length;

@@ -30,8 +30,13 @@ pub(crate) struct Detour {
 }
 
 impl Way {
-    /// `own_url` is the registry's `url` in the mirror's configuration.
+    /// Compares how containerd and this mirror reach a registry, which tells whether containerd may succeed where the
+    /// mirror fails, and where it can be redirected.
+    ///
+    /// `own_url` is the registry's `url` in the mirror's configuration. `lends` says that the mirror reads with the
+    /// node's credentials.
     pub(super) fn of(table: &Table, registry: &str, own_url: Option<&Url>, lends: bool) -> Self {
+        // Of containerd's hosts for the registry, `entries` point at this mirror, and `hosts` are the others.
         let hosts = table.of(registry);
         let mut entries = table.hosts.of(registry);
         entries.retain(|host| host.url().is_some_and(|url| is_own_host(&url, table.listen)));
@@ -42,12 +47,14 @@ impl Way {
             // Such a registry inherits no proxy; see `Table::at`.
             Some(url) => !host.is_foreign_to(registry) || !host.proxy.applies_to(url),
         };
+        // The mirror lacks the client certificates and headers of a stripped host.
         let is_equal =
             |host: &Host| is_followed(host) && !host.is_stripped && host.proxy.is_in_force_for(&root(host, registry));
         let is_unlent = |host: &Host| {
             let account = table.hosts.accounts.get(&host.authority(registry));
             account.is_some_and(|account| account.is_empty() || !lends)
         };
+
         // With TLS settings in the mirror's entry, containerd would fall back to plain HTTP wherever it is redirected.
         let may_redirect = !entries.is_empty() && entries.iter().all(|entry| !entry.has_either_scheme);
         let detour = hosts.first().filter(|first| may_redirect && needs_no_settings(first));

@@ -40,9 +40,12 @@ pub(crate) fn displace_idle_data(store: &Store, size: u64) {
     store.measure();
 }
 
+/// Takes up free disk space with a temporary file, the ballast, so that nydusd sees a shortage and evicts idle data. It
+/// releases that space once the cache could have `needed` bytes, or when no more becomes free.
 fn press(store: &Store, needed: u64) -> io::Result<()> {
     let path = store.dir().join(format!("incoming-{}", rand::random::<u64>()));
     let file = private::options().write(true).create_new(true).open(&path)?;
+    // The file is unlinked at once, so that a crash frees its space too.
     fs::remove_file(&path)?;
 
     let began = Instant::now();
@@ -56,6 +59,8 @@ fn press(store: &Store, needed: u64) -> io::Result<()> {
         if store.used() + ballast + free >= needed {
             break;
         }
+
+        // One step stays free for the mirror's running writes.
         let step = disk.size / STEP_FRACTION;
         if free > 2 * step {
             ballast += free - step;

@@ -82,7 +82,8 @@ impl<'s> Inspector<'s> {
         let (mut freed, _) = self
             .store
             .evict(self.store.used(), Budget { soft: to, hard: to }, 0, selects);
-        // Offloaded pieces free only their records, so they go last.
+
+        // Pieces whose bytes are in nydusd's cache (offloaded) free only their records, so they go last.
         let awake: Vec<_> = self
             .store
             .index()
@@ -96,6 +97,8 @@ impl<'s> Inspector<'s> {
                 freed += self.store.evict_from(digest, pieces);
             }
         }
+
+        // If the target was missed, the operator is told why each selected blob has stayed.
         let left = if self.store.used() > to {
             self.list()
         } else {
@@ -117,6 +120,7 @@ impl<'s> Inspector<'s> {
 
     /// Compares the pieces of a blob with their checksums, and drops corrupt ones; none if it has no pieces. Blocks.
     pub(crate) fn verify(&self, digest: &Digest) -> Option<VerifiedBlob> {
+        // A sleeping blob has one piece and is not loaded. Its file is compared with its digest, and removed if wrong.
         let asleep = self.store.index().asleep.get(digest).copied();
         if let Some(blob) = asleep {
             let checked = self.store.check_asleep(digest, blob);
@@ -129,11 +133,13 @@ impl<'s> Inspector<'s> {
                 error,
             });
         }
+
         let pin = self.store.held(digest).filter(|pin| !pin.is_empty())?;
         let mut result = VerifiedBlob::default();
         let mut corrupt = Vec::new();
         for (piece, _) in pin.inventory().0 {
             match pin.is_sound(piece) {
+                // The piece was evicted meanwhile, or its bytes are in nydusd's cache.
                 Ok(None) => continue,
                 Ok(Some(true)) => {}
                 Ok(Some(false)) => corrupt.push(piece),
@@ -145,6 +151,7 @@ impl<'s> Inspector<'s> {
             result.pieces += 1;
             result.bytes += pin.length(piece);
         }
+
         if !corrupt.is_empty() {
             tracing::warn!(blob = %digest, pieces = corrupt.len(), "corrupt pieces dropped; they are fetched again");
             pin.evict(&corrupt, |gone| self.store.notify(*digest, gone.to_vec()));

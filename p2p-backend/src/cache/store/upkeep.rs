@@ -39,29 +39,35 @@ impl<'s> Caretaker<'s> {
         Self { store }
     }
 
-    /// Runs a round; `before` is the result of the last one. Blocks.
+    /// Runs one round of upkeep: recovers from deleted files, releases idle resources and enforces the disk limits.
+    /// Returns the state of the data directory, which is `before` in the next round. Blocks.
     pub(crate) fn tend(&self, before: Condition) -> Condition {
         let _alone = lock(&self.store.evicting);
         let mut condition = match self.store.data_dir.is_intact() {
             true => Condition::Intact,
+            // A deleted directory is made again only in the next round, so that a running `rm -r` can finish.
             false if matches!(before, Condition::Intact | Condition::Restored) => Condition::Deleted,
             false => self.set_up_again(before),
         };
+        // The files of all blobs are looked for only after a sign that some are gone.
         let is_suspect = self.store.dir.lost_files.swap(false, Ordering::Relaxed) || self.seems_deleted();
         if (is_suspect || condition != Condition::Intact) && self.drop_deleted() && condition == Condition::Intact {
             condition = Condition::Restored;
         }
+
         let idle_since = self.store.dir.now().saturating_sub(IDLE);
         self.store.dir.close_older(idle_since);
         self.store.dir.recent.drop_older(idle_since);
         Buffer::release_unused();
         let removed = self.store.index().shrink(idle_since, &self.store.retained());
+        // A loss without pieces tells the scheduler that the blob has only left the memory.
         for digest in removed {
             self.store.notify(digest, Vec::new());
         }
         self.store
             .overhead
             .store(self.store.data_dir.overhead(), Ordering::Relaxed);
+        // Without the directory's lock the files may be another process's, and must not be evicted.
         if self.store.data_dir.is_locked() {
             self.store.review_awaited();
             self.store.enforce(0);
@@ -71,9 +77,11 @@ impl<'s> Caretaker<'s> {
         condition
     }
 
-    /// Offloads quiet blobs to nydusd, and drops the pieces that it no longer has. Blocks.
+    /// Frees the pieces of idle blobs that nydusd has cached too, and drops such pieces once nydusd has lost them.
+    /// Blocks.
     pub(crate) fn follow_daemons(&self) {
         let now = self.store.dir.now();
+        // A blob that callers know by another digest is included, because that digest is saved with the offload state.
         let blobs: Vec<_> = self
             .store
             .index()
@@ -82,13 +90,15 @@ impl<'s> Caretaker<'s> {
             .filter(|blob| blob.is_large() || blob.has_daemon() || blob.stated() != blob.digest())
             .cloned()
             .collect();
-        // nydusd may evict its copy.
+
+        // Pinned and uploaded blobs keep their own bytes, because nydusd may evict its copy.
         for blob in blobs
             .iter()
             .filter(|blob| self.store.is_locked() && !self.store.retained().contains_key(&blob.digest()))
         {
             blob.follow_daemon(now, |gone| self.store.notify(blob.digest(), gone.to_vec()));
         }
+
         self.store.metrics.offloaded.set(
             blobs
                 .iter()
@@ -98,11 +108,14 @@ impl<'s> Caretaker<'s> {
         );
     }
 
+    /// Tries to create and lock a data directory that was deleted or unusable, and returns its new state.
     fn set_up_again(&self, before: Condition) -> Condition {
         let Err(error) = self.store.set_up() else {
             tracing::info!(path = %self.store.data_dir.path.display(), "the cache directory was made again");
             return Condition::Restored;
         };
+
+        // This runs every second, so only the first failure is logged.
         if before == Condition::Deleted {
             tracing::warn!(%error, "cannot make the cache directory again; serving reads without the cache");
         }

@@ -30,7 +30,7 @@ pub(crate) fn locator_of_key(client: &SourceClient, bucket: &str, key: &str) -> 
     path.strip_prefix(client.url.path()).map(str::to_owned)
 }
 
-/// Returns the keys that begin with `prefix`, for which [`locator_of_key`] has a locator.
+/// Lists the keys of an S3 bucket that begin with `prefix`, page by page. It stops once it has more than `MAX_FILES`.
 pub(crate) async fn keys(
     client: &SourceClient,
     bucket: &str,
@@ -56,8 +56,11 @@ pub(crate) async fn keys(
         if !page.contains("<ListBucketResult") {
             return Err(client.invalid("does not answer as an S3 bucket; name one file").into());
         }
+
+        // With `encoding-type=url`, S3 writes a space as `+`.
         keys.extend(elements(&page, "Key").map(|key| path::decode(&key.replace('+', " "))));
         match elements(&page, "NextContinuationToken").next() {
+            // Empty pages could go on for ever.
             Some(_) if keys.len() == before => return Err(client.invalid("lists pages without keys").into()),
             Some(next) if keys.len() <= MAX_FILES => {
                 token = format!("continuation-token={}&", path::encode(next.as_bytes()));

@@ -150,14 +150,15 @@ impl<'b> Branch<'b> {
         }
     }
 
-    /// Returns the commit for an outage: this node's, or else a peer's.
+    /// Returns the commit of this branch while the hub is unavailable: this node's record of it, or else a peer's.
     ///
-    /// An earlier release has only the answers about a branch. The newest of those that `names` lists then decides for
-    /// all.
+    /// Earlier releases kept no such record. The newest of the cached answers with these `names` then supplies the
+    /// commit.
     pub(crate) async fn in_outage(&self, names: &[String], credential: &Credential) -> Option<String> {
         if let Some(state) = self.known().await {
             return state.commit();
         }
+
         let documents = &self.source.shared.documents;
         let anonymous = &Credential::default();
         let mut answers: Vec<Document> = Vec::new();
@@ -173,10 +174,12 @@ impl<'b> Branch<'b> {
                 answers.extend(documents.of_peers(self.source.key(name, anonymous)).await);
             }
         }
+
         let stated = answers
             .iter()
             .filter_map(|answer| Some((answer.head.fetched, commit_of(answer)?)));
         let (_, commit) = stated.max_by_key(|(fetched, _)| *fetched)?;
+        // The commit is recorded so that all callers get the same one, unless another was recorded meanwhile.
         let statements = self.source.hub.branches.lock().await;
         if documents.get(self.key).await.is_none() {
             self.store(commit, false).await;

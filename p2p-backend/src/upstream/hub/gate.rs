@@ -62,9 +62,11 @@ pub(crate) async fn has_gate(source: &Source, place: Place<'_>, credential: &Cre
     revision.header(HAS_GATE).map(|stated| stated != "false" || has_got_one)
 }
 
-/// Takes the hub's own answer about a file or a revision.
+/// Records what the hub's answer about a file or a revision shows of the caller's right to all files of that commit. A
+/// grant saves asking the hub about each file.
 pub(super) async fn note(source: &Source, asked: Place<'_>, credential: &Credential, answer: &Document) {
     let mut verdict = Document::default();
+    // Anyone may see the revision of a gated repository, but an anonymous caller cannot have accepted its terms.
     if answer.header(HAS_GATE) == Some("true") && source.caller(credential).is_none() {
         verdict.head.status = 401;
         verdict.head.is_refusal = true;
@@ -76,11 +78,13 @@ pub(super) async fn note(source: &Source, asked: Place<'_>, credential: &Credent
         verdict.set_header(ERROR_CODE, answer.header(ERROR_CODE).map(str::to_owned));
         refusals::note(source, asked, credential, answer).await;
     } else if answer.head.object.is_none() {
+        // Only the answer about a file can be a grant.
         return;
     }
 
     let commit = match commit_of(answer) {
         Some(commit) => Some(commit.to_owned()),
+        // A refusal states no commit, and applies to the last known one of the branch.
         None if answer.head.is_refusal => Branch::of(source, asked).known().await.and_then(State::commit),
         None => None,
     };
@@ -91,7 +95,8 @@ pub(super) async fn note(source: &Source, asked: Place<'_>, credential: &Credent
     };
 
     if !verdict.head.is_refusal {
-        // A refusal states no commit, so it is stored under the name that was asked for.
+        // A gate leaves some files open, such as the README, so it matters whether anonymous callers were refused this
+        // one. A refusal states no commit, and is stored under the name that was asked for.
         let anonymous = source
             .stored(&file_name(&asked.locator()), &Credential::default())
             .await;
@@ -106,10 +111,12 @@ pub(super) async fn note(source: &Source, asked: Place<'_>, credential: &Credent
         if !given.opens_commit() {
             return;
         }
+
         verdict.head = Head {
             status: answer.head.status,
             ..Head::default()
         };
+        // This tells the grant from those of an earlier release, which guessed by the file's name.
         verdict.set_header(PROVED, Some(String::new()));
         refusals::lift(source, place, credential, &verdict).await;
     }

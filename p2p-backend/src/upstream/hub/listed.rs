@@ -44,7 +44,8 @@ impl Entry {
         })
     }
 
-    /// Returns the document of the file. It is as old and as public as the caller's grant.
+    /// Builds the metadata of a file from its entry in a listing, which saves a request to the hub. The result is as
+    /// old and as public as `grant`, the caller's right to the commit.
     pub(crate) fn describe(&self, place: Place<'_>, grant: Document) -> Document {
         let etag = format!("\"{}\"", self.hash);
         let values = [
@@ -54,6 +55,7 @@ impl Entry {
             place.locator(),
         ];
         let mut headers = Vec::from_iter(HEADERS.map(str::to_owned).into_iter().zip(values));
+        // Without the grant's mark, the result would pass for one whose access an earlier release has only guessed.
         headers.extend(
             grant
                 .header(gate::PROVED)

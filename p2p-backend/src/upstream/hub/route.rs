@@ -52,7 +52,8 @@ fn split<'a>(kind: &'a str, text: &'a str, verbs: &[&str]) -> Option<(&'a str, P
 }
 
 impl<'a> Route<'a> {
-    /// Reads a canonical path.
+    /// Parses a canonical path of a Hugging Face hub: `[KIND/]REPO/resolve/REVISION/PATH` for a file, or
+    /// `api/KIND/REPO/VERB/REVISION/PATH`.
     pub(crate) fn of(path: &'a str) -> Self {
         let Some(api) = path.strip_prefix("api/") else {
             let (kind, rest) = path
@@ -64,6 +65,7 @@ impl<'a> Route<'a> {
                 .filter(|place| !place.revision.is_empty() && !place.path.is_empty())
                 .map_or(Self::Other, Self::File);
         };
+
         let Some((kind, rest)) = api
             .split_once('/')
             .filter(|(kind, _)| *kind == MODELS || OTHER_KINDS.contains(kind))
@@ -84,6 +86,7 @@ impl<'a> Route<'a> {
             Some(("tree", place)) => Self::Tree(place),
             Some(("paths-info", place)) => Self::PathsInfo(place),
             Some(("commits", place)) => Self::Commits(place),
+            // A repository's name without a verb asks for its `main` revision.
             None if !rest.is_empty() && rest.matches('/').count() < 2 => Self::Revision {
                 place: Place {
                     kind,

@@ -65,19 +65,22 @@ impl Tree {
         Ok(())
     }
 
-    /// Adds the row of an entry to the table, if it is a file.
+    /// Adds the path, hash and size of an entry in a hub's listing to the lookup table, if it is a file.
     fn note_file(&mut self, entry: &Value, xet: &Value) {
         let content = if entry["lfs"].is_object() { &entry["lfs"] } else { entry };
         if let (Some("file"), Some(name)) = (entry["type"].as_str(), entry["path"].as_str()) {
             let hash = content["oid"].as_str().unwrap_or_default();
+            // The hub replaces the hashes of a gated repository with asterisks.
             self.is_masked |= hash.contains('*');
-            // A pointer must not pass for a git file, which needs no delivery.
+            // An LFS entry with a git id gets no hash. It would pass for a git file, which is served without a check
+            // that the repository really has it.
             let hash = if entry["lfs"].is_object() && hash.len() == 40 {
                 ""
             } else {
                 hash
             };
             let size = content["size"].as_u64();
+            // The Xet hash names a large file on the CDN, and serves to check a download URL from a peer.
             if let Some(xet) = xet.as_str()
                 && size.is_some_and(is_large)
             {
@@ -110,7 +113,8 @@ impl Tree {
     }
 }
 
-/// Returns the question about a tree.
+/// Returns the request for a hub's list of files. It joins several pages into one, because llama.cpp reads only the
+/// first.
 pub(crate) fn about(source: &Arc<Source>, place: Place<'_>, query: &str, credential: &Credential) -> Question {
     let own = source.clone();
     let path = place.api("tree");
@@ -123,6 +127,7 @@ pub(crate) fn about(source: &Arc<Source>, place: Place<'_>, query: &str, credent
         JOINED_PAGES
     };
     let mut next = Some(query.to_owned());
+
     Question::new(name(&path, Some(query)), credential, move |_| async move {
         let mut tree = Tree::default();
         let mut document = Document::default();
@@ -133,8 +138,10 @@ pub(crate) fn about(source: &Arc<Source>, place: Place<'_>, query: &str, credent
                 .await?;
             document = page.document;
             next = next_query(&page.headers);
+            // The listing of a commit never changes, unlike that of a branch.
             classify(&mut document, is_commit);
             if !document.status().is_success() {
+                // A refusal may also end what the caller was earlier allowed in this repository.
                 if let Route::Tree(place) = Route::of(&path) {
                     refusals::note(&own, place, &theirs, &document).await;
                 }
@@ -145,6 +152,7 @@ pub(crate) fn about(source: &Arc<Source>, place: Place<'_>, query: &str, credent
                 break;
             }
         }
+
         tree.write_into(&mut document);
         document.set_header(NEXT, next);
         Ok(document)

@@ -38,12 +38,14 @@ impl Tag<'_> {
 
 /// Returns the opening tags outside of comments.
 pub(super) fn tags(page: &[u8]) -> impl Iterator<Item = Tag<'_>> {
+    // This finds the first position from `from` on whose byte satisfies `ends`, or else the end of the page.
     let until = move |from: usize, ends: &dyn Fn(u8) -> bool| {
         (from..page.len()).find(|at| ends(page[*at])).unwrap_or(page.len())
     };
     let ends_name = |byte: u8| byte.is_ascii_whitespace() || b"/>=".contains(&byte);
     let mut at = 0;
     std::iter::from_fn(move || {
+        // Only `<` before a letter opens a tag, which rules out closing tags and declarations.
         let start = loop {
             let start = until(at, &|byte| byte == b'<');
             at = start + 1;
@@ -55,6 +57,8 @@ pub(super) fn tags(page: &[u8]) -> impl Iterator<Item = Tag<'_>> {
         };
         at = until(at, &ends_name);
         let name = &page[start + 1..at];
+
+        // Attributes without a value are skipped, and a tag that the page cuts off ends the iteration.
         let mut attributes = Vec::new();
         loop {
             at = until(at, &|byte| byte == b'>' || !ends_name(byte));

@@ -173,12 +173,14 @@ impl Rewriter<'_> {
         Ok(())
     }
 
-    /// Notes a link, and returns the one to write; none to leave it alone.
+    /// Records the URL and the hashes of a linked file in the page's table, and returns the relative link that leads to
+    /// it through this mirror. Returns `None` to leave the link as it is.
     fn link(&mut self, base: &Url, written: &str, sha256: Option<&str>, metadata: Option<&str>) -> Option<String> {
         let mut url = base
             .join(written)
             .ok()
             .filter(|url| matches!(url.scheme(), "http" | "https"))?;
+        // The list of all projects links to their pages, and not to files.
         if self.project.is_empty() {
             return Some(format!(
                 "{}/",
@@ -187,7 +189,7 @@ impl Rewriter<'_> {
         }
 
         let address = format!("{}{}", authority(&url), url.path());
-        // A directory listing links to its parent.
+        // A link that names no file, such as that of a directory listing to its parent, keeps leading upstream.
         let Some(key) = path::canonical(&address).filter(|key| !key.ends_with('/')) else {
             return Some(url.into());
         };
@@ -208,6 +210,7 @@ impl Rewriter<'_> {
         };
         writeln!(self.page.table, "{key}\t{url}\t{}\t{}", hex(sha256), hex(metadata)).expect("a String takes any text");
 
+        // A download has to find this page again, so the link names the project unless the file's name reveals it.
         let tells_project = name::projects_of(&path::decode(&key))
             .iter()
             .any(|project| project == self.project);

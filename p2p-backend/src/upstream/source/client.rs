@@ -63,7 +63,8 @@ pub(crate) enum Account {
 }
 
 impl Account {
-    /// Reads its password. Blocks.
+    /// Loads the account that the operator lends to the callers of a source, if there is one. It blocks to read the
+    /// password file.
     pub(crate) fn of(source: &SourceConfig) -> Result<Option<Self>, PrepareError> {
         let Some(Lend {
             username,
@@ -78,6 +79,7 @@ impl Account {
         let Some(password_file) = password_file else {
             return Ok(s3_region.as_deref().map(|region| Self::Role(Role::of_process(region))));
         };
+
         let read = || {
             let text = input::read_text(password_file, input::MAX_CONFIG)?;
             let password = text.lines().next().map(str::trim).filter(|line| !line.is_empty());
@@ -188,7 +190,7 @@ pub(crate) fn location(response: &Response) -> Option<Url> {
 }
 
 impl SourceClient {
-    /// Blocks briefly.
+    /// Creates the client of a source. It blocks briefly to read the password of a lent account.
     pub(crate) fn new(
         config: &SourceConfig,
         url: Url,
@@ -198,6 +200,7 @@ impl SourceClient {
         let lends_to_pods = config.lend.as_ref().is_some_and(|lend| lend.pods);
         let name = config.name.clone();
         let account = Account::of(config)?;
+        // Documents are buffered in memory, so only a few large ones are received at once.
         let large = Arc::new(Semaphore::new(MAX_LARGE));
         let region = config
             .lend
@@ -248,7 +251,8 @@ impl SourceClient {
         self.send_until(request, credential, |_| false).await
     }
 
-    /// The same, but returns the first redirect that `suffices`.
+    /// Sends a request and follows its redirects, but returns the first one that `suffices`. If the caller borrows the
+    /// mirror's AWS role, a refused request is repeated once with a new key.
     pub(crate) async fn send_until(
         &self,
         request: Outgoing,
@@ -258,6 +262,7 @@ impl SourceClient {
         let Some(Account::Role(role)) = self.account.as_ref().filter(|_| credential.is_lent) else {
             return self.follow(request, credential, None, suffices).await;
         };
+
         let failed = |error| {
             self.invalid(format!(
                 "the mirror cannot get the key of its role: {}",
@@ -276,6 +281,8 @@ impl SourceClient {
         Ok(response)
     }
 
+    /// Sends a request and follows its redirects until one `suffices`. Each hop is authorized by itself, so that no
+    /// credential reaches another host.
     async fn follow(
         &self,
         mut request: Outgoing,
@@ -286,6 +293,8 @@ impl SourceClient {
         let http = self.client.http();
         let mut redirect = None;
         for _ in 0..=MAX_REDIRECTS {
+            // A request to a hub fails at once while an earlier 429 for the same account and kind of request is in
+            // force.
             let below = request
                 .url
                 .path()
@@ -302,6 +311,7 @@ impl SourceClient {
                 http.timeouts().first_byte,
             ));
             let response = match redirect.take() {
+                // This keeps a remote host from redirecting to this machine's loopback.
                 Some(redirect) => Box::pin(http.after_redirect(redirect, &request.url, hop)).await,
                 None => hop.await,
             };
@@ -310,7 +320,7 @@ impl SourceClient {
                 limits.note(quota, response.headers(), self.label())?;
             }
             if !self.is_own(&request.url) {
-                // A caller would take it for the source's, and log in where it says.
+                // A caller would take another host's challenge for the source's, and log in where it says.
                 response.headers_mut().remove(WWW_AUTHENTICATE);
             }
 
@@ -330,6 +340,8 @@ impl SourceClient {
         url.origin() == self.url.origin()
     }
 
+    /// Builds the request with the account that the mirror lends, or else with the caller's credential. An S3 key signs
+    /// the request and is not sent. Only the source's own host gets any of them.
     fn authorize(
         &self,
         request: &Outgoing,
@@ -339,6 +351,7 @@ impl SourceClient {
         let mut sent = reqwest::Request::new(request.method.clone(), request.url.clone());
         *sent.headers_mut() = request.headers.clone();
         *sent.body_mut() = request.body.clone().map(Into::into);
+
         if self.is_own(&request.url) {
             let header = |value: &HeaderValue| HeaderMap::from_iter([(AUTHORIZATION, value.clone())]);
             sent.headers_mut()
@@ -359,6 +372,7 @@ impl SourceClient {
                     },
                 });
         } else {
+            // The other host may be a mirror, which must not take this for a request from its own node.
             sent.headers_mut().insert(FOLLOWED, HeaderValue::from_static("1"));
         }
         sent
@@ -409,7 +423,7 @@ impl SourceClient {
             if all.len() > MAX_BODY {
                 return Err(too_long());
             }
-            // gzip shrinks pages to a sixth.
+            // Only a few large documents are buffered at once, which bounds the memory. gzip shrinks pages to a sixth.
             let large = if is_packed { LARGE / 6 } else { LARGE };
             if turn.is_none() && all.len() > large {
                 turn = self.large.clone().acquire_owned().await.ok();
@@ -440,15 +454,17 @@ impl SourceClient {
 
     /// Returns the headers and the size of a file. It asks with HEAD where that may work, and else for one byte.
     pub(crate) async fn probe(&self, url: &Url, credential: &Credential) -> Result<Document, UpstreamError> {
-        // A signature is for GET, the caller's as well as that of a redirect.
+        // The query of a presigned URL is valid only for GET.
         if credential.query.is_none() {
             let response = self.send(Outgoing::new(Method::HEAD, url.clone()), credential).await?;
             let status = response.status();
             let size = length(response.headers()).filter(|length| *length > 0);
+            // These statuses may refuse only the method, as the signed target of a redirect does.
             if !(matches!(status.as_u16(), 400 | 403 | 405 | 406 | 501) || (status.is_success() && size.is_none())) {
                 return Ok(describe_file(&response, size));
             }
         }
+
         let first_byte =
             Outgoing::new(Method::GET, url.clone()).with(RANGE, Some(HeaderValue::from_static("bytes=0-0")));
         let response = self.send(first_byte, credential).await?;
@@ -457,6 +473,7 @@ impl SourceClient {
                 &response,
                 content_range(response.headers()).and_then(|(_, total)| total),
             ),
+            // Only an empty file has no first byte.
             StatusCode::RANGE_NOT_SATISFIABLE => {
                 return Ok(Document {
                     head: Head {
@@ -469,7 +486,8 @@ impl SourceClient {
             }
             _ => describe_file(&response, length(response.headers())),
         };
-        // A body that was read leaves the connection open.
+
+        // Reading the body lets the connection be reused, but that of a 200 is the whole file.
         if response.status() != StatusCode::OK {
             let body = self.client.http().body(response).beginning(MAX_ERROR_BODY).await.0;
             document.body = if document.head.is_refusal { body } else { Bytes::new() };

@@ -83,11 +83,12 @@ impl FileRead<'_> {
         }
     }
 
-    /// Reads only after the source has confirmed that the object is at the locator.
+    /// Requests a range of the file at its remembered URL, or at one that is found without asking the hub, whose rate
+    /// limit would count that. If there is none or it is refused, the source is asked where the file is.
     async fn open(self, range: &Range<u64>, size: Option<u64>) -> Result<Response, UpstreamError> {
         if let Some(target) = self.target() {
             match self.read_at(&target, range).await {
-                // Its signature may have expired.
+                // The URL's signature may have expired.
                 Err(error) if error.is_refusal() => {}
                 outcome => return outcome,
             }
@@ -101,12 +102,14 @@ impl FileRead<'_> {
                 Err(error) if error.is_refusal() || error.is_invalid() => {}
                 Err(error) => return Err(error),
                 Ok(response) => {
+                    // The response may show that the repository really has this object, which the cluster records.
                     Box::pin(shortcut::note_answer(self, &target.url, response.headers())).await;
                     self.source.targets.set(self.key(), Some(target));
                     return Ok(response);
                 }
             }
         }
+
         self.read_at(&self.locate().await?, range).await
     }
 
@@ -114,7 +117,7 @@ impl FileRead<'_> {
     pub(in crate::upstream) async fn locate(&self) -> Result<Target, UpstreamError> {
         let source = self.source;
         let answer = match source.shared.documents.get(self.key()).await {
-            // Peers ask for each group of a private file.
+            // A fresh refusal is reused, because peers ask again for each group of pieces of a private file.
             Some(refusal) if refusal.head.is_refusal && source.is_fresh(&refusal) => Ok(refusal),
             before => {
                 source
@@ -122,6 +125,7 @@ impl FileRead<'_> {
                     .await
             }
         };
+
         let by = source.client.label();
         match answer {
             Ok(document) if document.head.is_refusal => Err(self.refused(document.status())),
@@ -149,6 +153,7 @@ impl FileRead<'_> {
         }
     }
 
+    /// Requests a range of the file at a known URL. A file whose ETag has changed counts as missing.
     async fn read_at(&self, target: &Target, range: &Range<u64>) -> Result<Response, UpstreamError> {
         let client = &self.source.client;
         let range = format!("bytes={}-{}", range.start, range.end.saturating_sub(1))
@@ -157,6 +162,8 @@ impl FileRead<'_> {
         let request = Outgoing::new(Method::GET, target.url.clone())
             .with(RANGE, range)
             .with(IF_MATCH, target.etag.clone());
+
+        // Servers behind one address may each have their own ETag for the file, so a mismatch is tried again.
         let mut tries = 1..REPLICA_TRIES;
         let mut response = loop {
             let response = client.send(request.clone(), self.credential).await?;
@@ -176,6 +183,7 @@ impl FileRead<'_> {
                 client.client.refusal(&Method::GET, response).await,
             ));
         }
+
         // Unlike a blob, a file may be a web page, or stored with an encoding. Its hash or ETag vouches for it.
         response.headers_mut().remove(CONTENT_TYPE);
         response.headers_mut().remove(CONTENT_ENCODING);
@@ -189,6 +197,7 @@ impl Remote for Arc<Source> {
         false
     }
 
+    /// Requests the range of a source's file that `call` names.
     fn open<'a>(&'a self, call: &'a Call<'a>) -> BoxFuture<'a, Result<Response, UpstreamError>> {
         async move {
             let Some((digest, range)) = call.blob.zip(call.range.as_ref()) else {
@@ -196,6 +205,8 @@ impl Remote for Arc<Source> {
             };
             let anonymous = &Credential::default();
             let credential = call.credential.unwrap_or(anonymous);
+            // A long locator is replaced by its hash in the origin, and is recovered from the path that the caller
+            // wrote.
             let long = credential
                 .spelling
                 .as_deref()
