@@ -138,10 +138,10 @@ impl Limits {
                 stall: 35.0,
                 ..CROWD
             },
-            // The rest takes 13.4 s to leave the registry.
+            // The rest takes 13.4 s to leave the registry, and the quarter that may be read twice another 5 s.
             "registry slows down" => Self {
                 egress: 1.25,
-                seconds: by_size(16.0, 18.0),
+                seconds: by_size(16.0, 18.4),
                 messages: 45.0,
                 stall: 5.0,
                 ..CROWD
