@@ -154,6 +154,7 @@ pub(crate) fn members(gzip: impl Read, limit: u64) -> anyhow::Result<Vec<(String
             let path: PathBuf = crate::path::clean(&entry.path).into_iter().collect();
             let name = path.into_os_string().into_string();
             let name = name.map_err(|name| anyhow!("invalid file name {name:?} in the bootstrap layer"))?;
+            // The bootstrap has its own size limit. A second file of its name counts towards `limit` like any other.
             let bytes = if name == BOOTSTRAP && members.iter().all(|(earlier, _)| *earlier != name) {
                 nydus_rafs::bootstrap::read(Body(&mut archive), entry.size)
             } else {

@@ -74,6 +74,8 @@ pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
     if let Some(lowest) = layers.first_mut() {
         drop_whiteouts(lowest);
     }
+
+    // A directory that a layer implies but does not list takes its attributes from the layers below.
     for at in 1..layers.len() {
         let (below, rest) = layers.split_at_mut(at);
         implied::inherit(below, &mut rest[0], at)?;
@@ -153,6 +155,8 @@ fn from_lowest(lowest: Layer, count: usize, links: &mut HashMap<NodeId, u32>) ->
     for node in tree.nodes_mut() {
         prepare_node(node, 0, count);
     }
+
+    // The root's tar entry is not unpacked, so in a container it has mode 0755 and belongs to root.
     let root = tree.node_mut(Tree::ROOT);
     let Stat { mtime, mtime_nsec, .. } = root.stat;
     root.stat = Stat {
@@ -220,14 +224,21 @@ impl Merger<'_> {
     fn apply(&mut self, upper: NodeId, lower: NodeId, root: bool) {
         let entries = std::mem::take(self.children(upper));
         let opaque = self.whiteouts != Whiteouts::None && entries.contains_key(OsStr::from_bytes(OPAQUE));
+
+        // An opaque directory hides the lower entries, except at the root, which the kernel always merges.
         if !root && opaque {
             self.children(lower).clear();
         }
+
+        // Whiteouts go first, so that they remove only entries of lower layers.
         for (name, &id) in &entries {
             if let Some(hidden) = hidden(name, self.tree.node(id), self.whiteouts) {
                 self.children(lower).remove(hidden);
             }
         }
+
+        // A directory over a directory replaces the attributes and adds its entries. Anything else replaces the lower
+        // entry.
         for (name, id) in entries {
             if hidden(&name, self.tree.node(id), self.whiteouts).is_some() {
                 continue;

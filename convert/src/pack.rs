@@ -192,11 +192,14 @@ fn process(
     let digest = shared.recipe.algorithm.digest(&plain);
     let crc32 = crc32c::crc32c(&plain);
     let plain_len = plain.len();
+
+    // Compression is skipped for known chunks. A duplicate keeps its bytes, because the match is only probable.
     let stored = if let Some(reference) = shared.dictionary.get(digest, plain_len) {
         Stored::InDictionary(reference)
     } else if shared.seen.is_duplicate(digest, number) {
         Stored::Duplicate(plain)
     } else {
+        // A full-size buffer that is no longer needed is recycled, which saves zeroing a new one.
         let (stored, spare) = store(shared.recipe, plain, small);
         shared
             .spare()
@@ -449,11 +452,12 @@ impl<'p, W: Write> Packer<'p, W> {
         Ok(())
     }
 
+    /// Writes a new chunk to the blob, or to its open batch if it is small, and records it for deduplication.
     fn append(&mut self, done: ProcessedChunk) -> Result<ChunkRef, PackError> {
         let number = self.blob.chunks().len();
         let crc32 = Some(done.crc32);
         let stored = match done.stored {
-            // Only the digest prefix matched.
+            // The worker took it for a duplicate, but only a prefix of the digest matched, so it is compressed here.
             Stored::Duplicate(plain) => store(self.shared.recipe, plain, done.small).0,
             stored => stored,
         };

@@ -49,6 +49,8 @@ fn push_clean(parts: &mut Parts, path: &[u8]) {
 pub(crate) fn resolve(tree: &Tree, parts: Parts) -> Result<Parts, PathError> {
     let mut parts = parts;
     let mut walked = 0;
+
+    // A link's target may contain further links, so the passes repeat until one finds none.
     loop {
         let before = walked;
         let mut out = Parts::new();

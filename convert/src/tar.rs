@@ -392,6 +392,7 @@ impl<R: Read> Archive<R> {
             let map = self.old_sparse_map(block, at)?;
             Expander::sparse(map, stored)
         } else if records.is_sparse_1_0() {
+            // In this format the map precedes the data, and counts towards the entry's size.
             let before = self.input.at;
             let map = self.sparse_1_0_map(records, at)?;
             self.stored_left = stored

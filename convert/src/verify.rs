@@ -145,6 +145,7 @@ fn misplaced(info: &BlobInfo, chunk: &Chunk) -> VerifyError {
 /// Returns `referenced`, with the context from `table` for members of batches and gzip streams.
 pub fn chunks(info: &BlobInfo, referenced: Arc<ChunkTable>, table: &[u8]) -> Result<Arc<ChunkTable>, VerifyError> {
     let mut found = 0;
+    // This becomes true if any chunk needs a batch, a seek point or a key from the table to be decoded.
     let mut parts = false;
     let mut mismatch = None;
     let visited = BlobTable::visit(info, table, |own| {
@@ -159,6 +160,7 @@ pub fn chunks(info: &BlobInfo, referenced: Arc<ChunkTable>, table: &[u8]) -> Res
     if let Some(chunk) = mismatch {
         return Err(misplaced(info, chunk));
     }
+
     if found < referenced.all().len() {
         // Either a chunk is missing from the table, or the bootstrap lists one twice.
         let own = BlobTable::read(info, table).map_err(VerifyError::Tables)?;
@@ -171,6 +173,7 @@ pub fn chunks(info: &BlobInfo, referenced: Arc<ChunkTable>, table: &[u8]) -> Res
             return Err(misplaced(info, chunk));
         }
     }
+
     if !parts {
         return Ok(referenced);
     }
@@ -341,6 +344,7 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
             return Err(differs(path, "type", format!("{:?}", attr.kind), format!("{kind:?}")));
         }
 
+        // Upstream's builder keeps neither times nor the attributes of the root, whose path is empty here.
         let lenient = self.mode == CompareMode::Established;
         if !(lenient && path.is_empty()) {
             compare_attributes(&attr, wanted, rdev, lenient, path)?;
@@ -368,6 +372,7 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
                 if attr.nlink != wanted.links {
                     return Err(differs(path, "link count", attr.nlink, wanted.links));
                 }
+                // All hard links of a source file must lead to one inode.
                 if wanted.names > 1 {
                     match self.seen.insert(wanted.node, ino) {
                         Some(before) if before != ino => {

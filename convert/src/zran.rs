@@ -244,7 +244,7 @@ impl<R: Read> Indexer<R> {
             .ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "the gzip stream is truncated"))
     }
 
-    /// Reads the header of a member, if there is another.
+    /// Reads the header of the next gzip member (RFC 1952), if there is another.
     fn header(&mut self) -> io::Result<()> {
         let Some(first) = self.byte()? else {
             self.member = Member::End;
@@ -253,10 +253,14 @@ impl<R: Read> Indexer<R> {
         if (first, self.required_byte()?, self.required_byte()?) != (0x1f, 0x8b, 8) {
             return Err(bad("it is not a gzip stream, or something else follows it"));
         }
+
+        // The flags are followed by the time, the extra flags and the OS, which are not needed.
         let flags = self.required_byte()?;
         for _ in 0..6 {
             self.required_byte()?;
         }
+
+        // The optional fields are skipped too: extra data (4), name (8), comment (16) and header CRC (2).
         if flags & 4 != 0 {
             let len = u16::from_le_bytes([self.required_byte()?, self.required_byte()?]);
             for _ in 0..len {
@@ -272,6 +276,8 @@ impl<R: Read> Indexer<R> {
             self.required_byte()?;
             self.required_byte()?;
         }
+
+        // A member is independent of earlier data, so decoding can restart here without a window.
         *self.inflater = DecompressorOxide::new();
         self.crc.reset();
         self.member = Member::Data;

@@ -68,12 +68,14 @@ pub fn encode(runs: &[Run]) -> Vec<u8> {
     bytes
 }
 
-/// Returns `None` for a damaged file or another version.
+/// Parses a startup profile into its runs, each the chunks that one start read. Returns `None` for a damaged file or
+/// another version.
 pub fn decode(bytes: &[u8]) -> Option<Vec<Run>> {
     let (body, sum) = bytes.split_last_chunk::<4>()?;
     if crc32c::crc32c(body) != u32::from_le_bytes(*sum) {
         return None;
     }
+
     let mut rest = body.strip_prefix(MAGIC)?;
     let mut number = || -> Option<(u32, &[u8])> {
         let (number, after) = rest.split_first_chunk::<4>()?;
@@ -85,6 +87,8 @@ pub fn decode(bytes: &[u8]) -> Option<Vec<Run>> {
     if version != VERSION || count as usize > MAX_RUNS {
         return None;
     }
+
+    // A run is a count, followed by a key of 8 bytes for each chunk.
     let mut runs = Vec::new();
     for _ in 0..count {
         let (chunks, after) = rest.split_first_chunk::<4>()?;

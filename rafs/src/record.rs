@@ -102,6 +102,7 @@ impl ChunkRecord {
     /// Creates the record for a chunk of blob `blob_index` at `file_offset` in a file.
     pub(crate) fn new(chunk: &Chunk, blob_index: u32, file_offset: u64) -> Self {
         let batch = matches!(chunk.codec, Codec::Batch { .. });
+        // Only the blob's own table has the position of a batch's member.
         let stored = if batch { 0..0 } else { chunk.stored.clone() };
         let mut flags = match chunk.codec {
             Codec::Plain => 0,

@@ -13,19 +13,23 @@ use crate::error::DecodeError;
 /// An empty block of fixed codes, from the lowest bit on: not the last, fixed codes, end of block.
 const EMPTY_FIXED: (u128, u32) = (0b010, 10);
 
-/// Inflates the range of one point.
+/// Inflates the part of a gzip stream that starts at a seek point. `stored` has its compressed bytes.
 pub(crate) fn inflate(point: &Point, stored: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let skip = point.dictionary.len();
     let wanted = skip + point.plain_size as usize;
     let mut plain = Vec::with_capacity(wanted);
     let mut inflater = Decompress::new(false);
+
+    // Synthetic deflate blocks restore the window and bit position at the point. They output the window, which is
+    // removed at the end.
     step(&mut inflater, &lead_in(point), &mut plain)?;
+
     let mut rest = stored;
     while plain.len() < wanted {
         let (used, status) = step(&mut inflater, rest, &mut plain)?;
         rest = &rest[used..];
         if status == Status::StreamEnd {
-            // A new gzip member starts here, with an empty window.
+            // After the trailer of 8 bytes, a new gzip member starts with an empty window.
             rest = rest.get(8..).and_then(after_header).unwrap_or_default();
             inflater.reset(false);
         } else if used == 0 || rest.is_empty() {
@@ -118,6 +122,8 @@ fn empty_dynamic(bits: &mut Bits) {
     let one = 0b10;
     let few = 0b01;
     let many = 0b11;
+
+    // Runs of 138, 108 and 10 zero lengths leave all 256 literals without a code.
     bits.push(many, 2);
     bits.push(138 - 11, 7);
     bits.push(many, 2);

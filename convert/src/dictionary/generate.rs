@@ -42,7 +42,7 @@ pub struct DictionaryBuilder {
 }
 
 impl DictionaryBuilder {
-    /// Adds an image.
+    /// Adds an image: remembers its blobs, and counts for each chunk how many images have it.
     ///
     /// # Errors
     ///
@@ -54,9 +54,11 @@ impl DictionaryBuilder {
             if info.id.as_str() == BlobInfo::PLACEHOLDER {
                 return Err(DictionaryError::Nameless);
             }
+            // Original layers, external data and upstream's dictionary blobs are never selected.
             if info.features & UNUSABLE != 0 {
                 continue;
             }
+
             let table = image.chunks(number)?;
             let position = *self.by_id.entry(info.id.clone()).or_insert(self.blobs.len());
             if position == self.blobs.len() {
@@ -64,6 +66,7 @@ impl DictionaryBuilder {
             }
             for chunk in table.all() {
                 if let Some(digest) = chunk.digest {
+                    // `last` is the latest image with the chunk, so that repeats within one image count once.
                     let (count, last) = self.holders.entry((digest, chunk.plain_len())).or_default();
                     *count += usize::from(*last != self.images);
                     *last = self.images;
@@ -154,6 +157,7 @@ impl SharedBlobs {
         bootstrap::write(dir, &self.tree()?, &blobs, self.recipe, prefetch, Style::default())
     }
 
+    /// Builds the dictionary's file tree, which refers to every chunk: a directory per blob, with a file per chunk.
     fn tree(&self) -> Result<Tree, WriteError> {
         let mut tree = Tree::new(Stat {
             permissions: 0o755,

@@ -65,6 +65,7 @@ fn print_tree(tree: &Tree, out: &mut impl Write) -> std::io::Result<()> {
     Ok(())
 }
 
+/// Formats a blob's line in the output of `nydus-image check`.
 fn line(index: usize, blob: &BlobInfo, chunk_size: u32) -> String {
     let names = [
         (features::ALIGNED, "aligned"),

@@ -24,7 +24,7 @@ pub struct Request {
     pub prefetch: Vec<PathBuf>,
 }
 
-/// Generates a dictionary.
+/// Writes a chunk dictionary: a bootstrap of the blobs whose chunks several source images share.
 ///
 /// # Errors
 ///
@@ -44,6 +44,7 @@ pub fn generate(request: &Request) -> anyhow::Result<Report> {
     if shared.blobs.is_empty() {
         tracing::warn!("the images have no chunk in common: the dictionary is empty");
     }
+
     let writing = Instant::now();
     let path = output.persist(&mut shared.write(&output.spool_dir(), &request.prefetch)?)?;
     trace.took("dump_bootstrap", writing.elapsed());

@@ -146,6 +146,8 @@ pub fn compact(
     let start = Instant::now();
     let mut trace = Trace::default();
     let mut rewriter = Rewriter::of(&image)?;
+
+    // Blobs that are shared with the chunk dictionary must not be rewritten.
     let dictionary = request.dictionary.map(super::open).transpose()?;
     let shared: HashSet<&BlobId> = dictionary
         .iter()
@@ -248,6 +250,7 @@ fn write_blobs(
                 blobs.push((info.clone(), chunks[index].clone()));
                 continue;
             }
+            // Blobs that are merged name the same leader, and their new blob is written once, in the leader's turn.
             action @ Action::Into(leader) if leader == index => (0..)
                 .zip(actions)
                 .filter(|&(_, other)| *other == action)

@@ -145,7 +145,9 @@ impl Contents {
         self.decode(extent.blob, &chunk.clone())
     }
 
+    /// Reads and decompresses a chunk, and verifies it if it has a digest.
     fn decode(&mut self, blob: u16, chunk: &Chunk) -> anyhow::Result<Vec<u8>> {
+        // The chunks of a batch or of a gzip range share their stored bytes, so the last read is reused.
         let fetched = match self
             .last
             .take()
@@ -165,6 +167,7 @@ impl Contents {
             }
         };
         let fetched = self.last.insert(fetched);
+
         let verified = match chunk.digest {
             Some(_) => fetched.decoder.decode(chunk, &fetched.bytes)?,
             None => fetched.decoder.trusting(chunk, &fetched.bytes)?,

@@ -50,6 +50,7 @@ impl<'c> Copy<'c> {
             .chunk_at(from)
             .with_context(|| format!("{label} is missing"))?;
         let (stored, plain) = self.from.fetch(from.blob, &chunk).with_context(|| label.clone())?;
+
         let digest = match chunk.digest {
             Some(digest) if chunk.algorithm == self.algorithm => digest,
             _ => self.algorithm.digest(&plain),
@@ -57,6 +58,9 @@ impl<'c> Copy<'c> {
         if let Some(&written) = self.written.get(&(digest, plain.len())) {
             return Ok(written);
         }
+
+        // The stored bytes are copied as they are if they decode on their own, with no batch, seek point or key, and
+        // suit the new blob's compressor.
         let reusable = chunk.container.is_none() && [Codec::Plain, self.compressor.codec()].contains(&chunk.codec);
         let (codec, bytes) = match reusable {
             true => (chunk.codec, Cow::Borrowed(&stored[..])),

@@ -158,6 +158,8 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
     trace.took("build_tree", start.elapsed());
 
     let writing = Instant::now();
+    // Directories that the source implies but does not list are marked, so that a later merge can give them the
+    // attributes from lower layers. A finished eStargz image needs no such marks.
     let mark_implied = !matches!(request.source, Source::Toc { image: true, .. });
     let (tree, used) = merge_with_parent(layer, parent, &dictionary, mark_implied)?;
     let own = info.as_ref().map(|info| Blob {
@@ -285,6 +287,7 @@ fn finish_blob(
         }
     }
 
+    // A cache directory gets the decompressed chunks and their table in place of the blob.
     if let (BlobTarget::Cache(dir), Output::Named(file)) = (&request.blob, &out) {
         if let Some(own) = own {
             let layer = (request.source == Source::Reference)
@@ -426,6 +429,7 @@ fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool,
             let mut sealed = Sealed::reference(out, request.form(), indexed.reference).context("writing the blob")?;
             let info = sealed.info().cloned();
             let chunks = sealed.take_chunks();
+            // If the bootstrap names that metadata object, it does so by the ID under which the object is stored.
             let info = info.map(|info| match info.meta_size {
                 0 => info,
                 _ => BlobInfo {
@@ -472,6 +476,7 @@ fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool,
 
             let mut sealed = blob.seal().context("writing the blob")?;
             let id = request.blob_id.clone().unwrap_or_else(|| sealed.builder_id().into());
+            // A bootstrap inside the blob cannot contain the blob's digest, so it keeps the placeholder ID.
             let info = sealed.info().cloned().map(|info| match request.bootstrap {
                 BootstrapTarget::Inline => info,
                 BootstrapTarget::File(_) | BootstrapTarget::Directory => BlobInfo { id, ..info },

@@ -207,6 +207,7 @@ fn load_layer(image: &Bootstrap<Vec<u8>>, infos: &[BlobInfo], dictionary: &Dicti
     let mut blob = None;
     let mut numbers = Vec::new();
     for (index, info) in (0..).zip(infos) {
+        // Number 0 stands for the layer's own blob, so only one blob may be missing from the dictionary.
         let known = dictionary.find(info);
         numbers.push(known.unwrap_or(0));
         if known.is_none() {
@@ -223,6 +224,7 @@ fn load_layer(image: &Bootstrap<Vec<u8>>, infos: &[BlobInfo], dictionary: &Dicti
             });
         }
     }
+
     for id in nodes(&layer.tree) {
         if let NodeKind::Regular { chunks, .. } = &mut layer.tree.node_mut(id).kind {
             for chunk in chunks {
@@ -233,6 +235,7 @@ fn load_layer(image: &Bootstrap<Vec<u8>>, infos: &[BlobInfo], dictionary: &Dicti
     Ok(LoadedLayer { layer, blob })
 }
 
+/// Fails with the first setting that two layers must share to be merged, and do not.
 fn check_compatible(one: Recipe, one_flags: Flags, other: Recipe, other_flags: Flags) -> Result<(), Incompatible> {
     let ids = |flags: Flags| flags.has(Flags::EXPLICIT_IDS).to_string();
     let tarfs = |flags: Flags| flags.has(Flags::TARFS).to_string();
@@ -302,6 +305,8 @@ impl Request {
     fn name(&self, index: usize, info: BlobInfo) -> anyhow::Result<BlobInfo> {
         let separate = info.has(features::SEPARATE);
         let mut info = info.clone();
+
+        // Without a given ID, a source file that is named after a digest supplies it.
         let id = match self.original_blob_ids.get(index) {
             Some(id) => Some(id.clone()),
             None => {

@@ -20,6 +20,7 @@ pub(crate) struct Rewriter {
 }
 
 impl Rewriter {
+    /// Reads an image's tree, prefetch list and settings, so that its bootstrap can be written again with other blobs.
     pub(crate) fn of(image: &Bootstrap<Vec<u8>>) -> anyhow::Result<Self> {
         let Reading { mut tree, nodes } = Reading::of(image).context("reading the files of the image")?;
         // Link counts include names that upper layers removed.
@@ -35,6 +36,7 @@ impl Rewriter {
                 tree.node_mut(id).stat.hidden_links = image.attr(ino)?.nlink.saturating_sub(names);
             }
         }
+
         let wanted: Vec<NodeId> = image
             .prefetch()?
             .iter()
@@ -45,6 +47,7 @@ impl Rewriter {
         let style = Style {
             repeatable: !flags.has(Flags::EXPLICIT_IDS),
             tarfs: flags.has(Flags::TARFS),
+            // This preserves the xattr flag, which a merge sets even without extended attributes.
             merged: flags.has(Flags::HAS_XATTR),
         };
         Ok(Self {

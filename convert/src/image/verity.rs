@@ -55,12 +55,15 @@ impl Verity {
     /// Appends the hash tree to a device of `blocks` blocks.
     pub(super) fn append(file: &File, block: u64, blocks: u64) -> io::Result<Self> {
         let at = (block * blocks).next_multiple_of(PAGE);
+        // Each level has the digests of the one below, up to a single page. `sizes` counts their pages, lowest first.
         let mut sizes = Vec::new();
         let mut left = blocks;
         while left > 1 {
             left = left.div_ceil(DIGESTS_PER_PAGE);
             sizes.push(left);
         }
+
+        // The levels are computed from the bottom up, but dm-verity stores the topmost first.
         let mut level = Level { at: 0, block, blocks };
         for (height, &pages) in sizes.iter().enumerate() {
             let above: u64 = sizes[height + 1..].iter().sum();
@@ -72,6 +75,7 @@ impl Verity {
             level.hash(file, next.at)?;
             level = next;
         }
+
         let mut last = vec![0; level.block as usize];
         file.read_exact_at(&mut last, level.at)?;
         Ok(Self {
@@ -103,6 +107,8 @@ impl Level {
                 }
             }
         }
+
+        // As in upstream, the unused slots of the last page hold the digest of a zero page.
         if !page.is_empty() {
             while (page.len() as u64) < PAGE {
                 page.extend_from_slice(&unused.0);

@@ -40,6 +40,8 @@ pub(crate) fn set_permissions(xattrs: &mut Xattrs, permissions: u16) {
     if entries.is_empty() || !rest.is_empty() {
         return;
     }
+
+    // The mode's group bits go to the mask entry if there is one, and otherwise to the owning group.
     let tag = |entry: &[u8; ENTRY]| u16::from_le_bytes([entry[0], entry[1]]);
     let masked = entries.iter().any(|entry| tag(entry) == MASK);
     for entry in entries.iter_mut() {

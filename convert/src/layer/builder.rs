@@ -182,6 +182,8 @@ impl LayerBuilder {
 
     /// Creates `entry` under the name `base` in `dir`. It replaces what has that name, unless both are directories.
     fn create(&mut self, dir: NodeId, base: OsString, entry: Entry, body: Option<BodyId>) -> Result<(), EntryError> {
+        // Contiguous files (`7`) and GNU's old sparse files (`S`) are accepted only in a standalone tar, not in an
+        // image's layer.
         if self.rules != Rules::Alone && matches!(entry.flag, b'7' | b'S') {
             return Err(EntryError::Kind(char::from(entry.flag)));
         }
@@ -231,6 +233,7 @@ impl LayerBuilder {
                         self.layer.history.record_link(id, origin);
                         id
                     }
+                    // A hard link to a whiteout is another whiteout.
                     None => self.layer.tree.add(overlay_whiteout()),
                 };
                 self.update_link_target(id, stat, xattrs);
@@ -240,6 +243,7 @@ impl LayerBuilder {
         };
 
         self.layer.history.record_xattrs(NodeId(self.layer.tree.len()), &xattrs);
+        // As in the kernel, a new file inherits its directory's default ACL, which its mode then restricts.
         let xattrs = match entry.kind {
             EntryKind::Symlink => xattrs,
             _ if self.rules == Rules::Alone => xattrs,
@@ -257,6 +261,8 @@ impl LayerBuilder {
             kind,
             implied: false,
         });
+
+        // Chunks arrive later under the number of the body, and find their file through this list.
         if let Some(BodyId(number)) = body {
             self.layer.bodies.resize(number, Tree::ROOT);
             self.layer.bodies.push(id);
@@ -420,6 +426,7 @@ impl LayerBuilder {
                         _ => return Err(PathError::NotADirectory.into()),
                     },
                 },
+                // This layer has a whiteout for the name, which is a device node once it is unpacked.
                 None if children.contains_key(path::whiteout_of(&part).as_os_str()) => {
                     return Err(PathError::NotADirectory.into());
                 }
@@ -450,6 +457,7 @@ impl LayerBuilder {
         }
     }
 
+    /// Returns the mode, owner and time that `entry` has once it is unpacked.
     fn stat(&self, entry: &Entry) -> Stat {
         // Times before 1970 or after 2262 are set to 1970 when a layer is unpacked.
         let (mtime, mtime_nsec) = match entry.mtime {

@@ -85,6 +85,7 @@ pub fn pack<W: Write>(
     // A file is listed again if it is prefetched or has hard links, but it is packed only once.
     let mut packed = vec![false; layer.tree.len()];
     for (position, id) in first.into_iter().chain(rest).enumerate() {
+        // The blob's read-ahead range ends after the last file to prefetch.
         if order.read_ahead && position == mark && mark > 0 {
             packer.mark_read_ahead()?;
         }
@@ -154,6 +155,7 @@ fn files(tree: &Tree, id: NodeId, order: &mut Vec<NodeId>) {
     }
 }
 
+/// Feeds the first `size` bytes of the file at `path` to the packer, chunk by chunk.
 fn push<W: Write>(
     packer: &mut Packer<'_, W>,
     body: BodyId,

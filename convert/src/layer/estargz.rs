@@ -204,12 +204,15 @@ impl Toc {
         Ok(toc)
     }
 
-    /// Records and checks the chunk sizes of a file.
+    /// Records and checks the chunk sizes of a file. RAFS has one chunk size per image, so all files must be split at
+    /// the same size.
     fn record_chunk_sizes(&mut self, parts: &[TocChunk]) -> Result<(), String> {
+        // A file in one chunk only sets a lower bound for that size.
         if let [part] = parts {
             self.largest = self.largest.max(part.len);
             return Ok(());
         }
+
         let Some((last, before)) = parts.split_last() else {
             return Ok(());
         };
@@ -243,6 +246,8 @@ impl Toc {
         {
             return Err(EstargzError::Uneven(split_size));
         }
+
+        // If any file is split, that fixes the size. Otherwise it only has to hold the largest file.
         let least = self
             .split_size
             .unwrap_or(DEFAULT_CHUNK_SIZE)
@@ -407,6 +412,8 @@ impl TocEntry {
         if self.chunk_offset != begin {
             return Err(format!("has a chunk at byte {}, expected {begin}", self.chunk_offset));
         }
+
+        // In eStargz, a chunk size of 0 means the rest of the file.
         let len = if self.chunk_size == 0 { left } else { self.chunk_size };
         if len > left || len > *CHUNK_SIZES.end() {
             return Err(format!(

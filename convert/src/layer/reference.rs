@@ -158,6 +158,7 @@ fn scan<'s, R: Read, T>(
             Compressor::Gzip,
         ),
         LayerCompression::Plain => (Stream::Plain(input), Compressor::None),
+        // A zstd stream has no seek points, so it is usable only if `store` copies its chunks elsewhere.
         LayerCompression::Zstd if store.is_some() => {
             let decoder =
                 nydus_rafs::codec::zstd_layer(BufReader::with_capacity(zstd::zstd_safe::DCtx::in_size(), input))
@@ -276,6 +277,7 @@ impl<R: Read> Scanner<'_, R> {
             });
             builder.add(entry, body)?;
             let Some(body) = body else { continue };
+            // Chunks are ranges of the tar, which lacks the holes of a sparse file.
             if !self.archive.is_whole() {
                 return Err(ReferenceError::Sparse(name));
             }
@@ -303,13 +305,16 @@ impl<R: Read> Scanner<'_, R> {
         Ok((builder.finish()?, std::mem::take(&mut self.bodies)))
     }
 
+    /// Lists the tar's entries with the numbers of their chunks, so that the tree can be built later without the tar.
     fn steps(&mut self) -> Result<Vec<Step>, ReferenceError> {
         let mut steps = Vec::new();
+        // The digests of whole files are not needed here, so all files share one dummy body.
         self.bodies.push(None);
         loop {
             let entry = self.archive.next_entry()?;
             let mut chunks = Vec::new();
             if let Some(entry) = entry.as_ref().filter(|entry| LayerBuilder::wants_body(entry)) {
+                // The tar lacks the holes of a sparse file, so its chunks have to be stored elsewhere.
                 if !self.archive.is_whole() && self.store.is_none() {
                     return Err(ReferenceError::Sparse(entry.name()));
                 }
@@ -320,6 +325,7 @@ impl<R: Read> Scanner<'_, R> {
                     );
                 }
             }
+            // A final step without an entry carries any trailing global headers.
             let is_last = entry.is_none();
             steps.push(Step {
                 globals: self.archive.take_globals(),
@@ -336,6 +342,7 @@ impl<R: Read> Scanner<'_, R> {
     /// Reads the next `len` bytes of the file `body` as one chunk, and returns its index. Equal chunks share an index.
     fn chunk(&mut self, len: u64, body: BodyId) -> Result<ChunkIndex, ReferenceError> {
         let position = self.archive.position();
+        // A chunk that stays in a gzip layer needs a seek point, so the indexer is told where it begins and ends.
         let seeks = self.store.is_none();
         if let Stream::Gzip(indexer) = self.archive.input_mut().inner_mut()
             && seeks

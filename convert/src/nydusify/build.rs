@@ -115,13 +115,15 @@ fn build_files(request: &Request) -> anyhow::Result<(PathBuf, Vec<String>)> {
         "--name must not end in .blob, which is the blob's extension"
     );
 
+    // The blob of an earlier build is renamed and not overwritten, because other bootstraps may need it.
     set_aside(&blob).with_context(|| format!("keeping {}", blob.display()))?;
     let parent = request
         .parent
         .as_deref()
         .map(|parent| compacted(request, parent))
         .transpose()?;
-    // The new bootstrap may replace either file.
+
+    // The parent and the dictionary are read first, because the new bootstrap may overwrite either file.
     let below = parent.as_deref().map(open).transpose()?;
     let shared = dictionary.as_deref().map(open).transpose()?;
 
@@ -154,6 +156,8 @@ fn build_files(request: &Request) -> anyhow::Result<(PathBuf, Vec<String>)> {
     let compared = compare(request, &image, below.as_ref(), own.map(|id| (id, blob.as_path())));
     let entries = compared.context("verification failed: the image differs from the directory; nothing was pushed")?;
     tracing::info!(entries, "image verified: it equals the source");
+
+    // Uploads, and readers of an image with several blobs, find a blob by its ID.
     if let Some(id) = own.filter(|_| below.is_some() || request.push.is_some()) {
         fs::rename(&blob, output_dir.join(id.as_str())).with_context(|| format!("renaming {}", blob.display()))?;
     }

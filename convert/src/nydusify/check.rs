@@ -103,6 +103,7 @@ pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress)
             Some((origin, name)) => {
                 let found = fetch::manifests(origin, name.target(), &wanted, true).await;
                 let (found, index) = found.with_context(|| format!("reading {name}"))?;
+                // If the source has both kinds for this platform, its original image is the reference.
                 let source = found
                     .into_iter()
                     .min_by_key(fetch::is_nydus)
@@ -164,6 +165,8 @@ async fn check_image(
         .await
         .context("reading the source")?;
     let algorithm = build.recipe.algorithm;
+
+    // This mode ignores times and the root's attributes, which upstream's builder does not keep.
     let mode = CompareMode::Established;
     let is_uniform = |boot: &Bootstrap<_>| boot.blobs().iter().all(|blob| blob.algorithm == algorithm);
     let compared = match boot.filter(|boot| plain.is_empty() && !fetch::is_nydus(&source) && is_uniform(boot)) {
@@ -173,6 +176,7 @@ async fn check_image(
             let compared = readback::compare(&blobs, boot, expected, (algorithm, mode), concurrency, HashMap::new());
             compared.await.map(|(entries, _)| entries)
         }
+        // Otherwise the files of the target are read and hashed in the same way as the source's.
         None => {
             let mut found = files::of_image(&build, (location, &blobs), image, progress).await?;
             compare_lists(&mut found, &mut expected, mode).map_err(Into::into)

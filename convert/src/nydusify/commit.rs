@@ -72,6 +72,8 @@ pub async fn commit(
     );
     let mut shutdown = pin!(shutdown);
     let image = until(&mut shutdown, image_of(container, &request.origin)).await?;
+
+    // The bootstrap layer's annotation lists one blob for each earlier commit.
     let earlier = fetch::split(&image)?
         .0
         .last()
@@ -81,6 +83,7 @@ pub async fn commit(
         bail!("its image has {times} commits, which is the limit: raise --maximum-times, or build the image anew");
     }
 
+    // A running container is paused so that its files do not change while they are copied.
     let task = container.task().await?;
     let root = task.map(|(pid, _)| PathBuf::from(format!("/proc/{pid}/root")));
     let pauses = matches!(task, Some((_, TaskState::Running)));
@@ -125,6 +128,8 @@ async fn image_of(container: &Container, origin: &Location) -> anyhow::Result<Fe
     let (found, _) = found
         .await
         .with_context(|| format!("reading the container's image {name}"))?;
+
+    // containerd names the parent snapshot after the chain ID of the image's layers.
     for found in found {
         let config = fetch::config(origin, &found.manifest.config).await?;
         let chain = |below, id| {

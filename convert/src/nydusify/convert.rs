@@ -91,8 +91,8 @@ pub async fn convert_with(
     };
     let source_blobs = Blobs::of(&request.origin, options.source_store.as_ref());
 
-    // Uploads start before the digest is known only if the target cannot have the blob yet, and the marker for the next
-    // run was written.
+    // Uploading during the conversion rules out asking whether the target has the blob, so it is done only for a new
+    // target. The marker file tells a later run that an unfinished one may have left blobs there.
     let marker = UploadMarker::new(&request.work_dir, &request.destination);
     let may_stream = !request.refer && options.store.is_none();
     let upload_early = may_stream && !marker.exists() && destination.is_new().await && marker.create().is_ok();

@@ -87,10 +87,12 @@ pub async fn copy_with_referrers(
     progress: &Progress,
 ) -> anyhow::Result<String> {
     let Request { origin, work_dir, .. } = request;
+    // This fails before anything is copied if either side is an archive.
     Repository::of(origin)
         .and(Repository::of(&request.destination))
         .context("--referrers")?;
     let (source, copied) = copy_image(request, store, progress).await?;
+
     let destination = &Destination::new(request.destination.clone(), request.target.clone(), origin);
     let root = Descriptor::of(&copied.media_type, &copied.bytes);
     Copier {
@@ -101,6 +103,8 @@ pub async fn copy_with_referrers(
     }
     .copy_below(root)
     .await?;
+
+    // Referrers name their subject by digest, so those of a changed root are left out, with a warning.
     if source != copied.digest {
         name_attachments(
             origin,
@@ -366,6 +370,7 @@ async fn with_blobs(
     )
     .await?;
 
+    // The configuration needs a diff ID for each layer, and that of a Nydus blob is its digest.
     let mut config = fetch::config(origin, &manifest.config).await?;
     let mut diff_ids = fetch::diff_ids(&config, manifest.layers.len())?;
     diff_ids.splice(..listed.len(), below.iter().map(|layer| layer.digest.clone()));
@@ -373,6 +378,7 @@ async fn with_blobs(
     let config = Bytes::from(config.to_string());
     manifest.config = Descriptor::of(&manifest.config.media_type, &config);
     destination.push_bytes(&manifest.config.digest, config).await?;
+
     manifest.layers.splice(..listed.len(), below);
     let bytes = Bytes::from(serde_json::to_vec(&manifest).context("writing the manifest")?);
     let Descriptor { digest, size, .. } = Descriptor::of("", &bytes);

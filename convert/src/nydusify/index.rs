@@ -76,7 +76,8 @@ pub async fn index(
     index_with(image, location, wanted, key, Tagging::Always, work_dir, progress).await
 }
 
-/// Like [`index`], with a choice of when an artifact gets a tag.
+/// Publishes a signed index for each wanted Linux platform of an image, like [`index`]. `tagging` says when the
+/// artifact also gets a tag.
 ///
 /// # Errors
 ///
@@ -144,7 +145,8 @@ pub async fn is_indexed(
         return publisher.artifact(&document.digest).exists().await;
     }
     let index = fetch::parse_index(&document.bytes)?;
-    // Only their manifests say what such entries are.
+
+    // A nested index or an entry without a platform cannot be judged without reading it, so it counts as unindexed.
     if index
         .manifests
         .iter()
@@ -305,6 +307,8 @@ impl<'p> Publisher<'p> {
         let keys = [self.key.public()];
         let artifact = self.artifact(&image).earlier().await?.context(unsigned)?;
         let artifact: Manifest = serde_json::from_slice(&artifact.bytes).context(unsigned)?;
+
+        // Each layer's index is downloaded once its signature is verified. Merging them yields the bootstrap.
         let run = self.run(scratch, None);
         let mut statements = Vec::new();
         for layer in &found.manifest.layers {
@@ -318,6 +322,8 @@ impl<'p> Publisher<'p> {
                 .map(|statement| format!("sha256:{}", statement.diff_id)),
         );
         run.merge(&found.manifest.layers, &diff_ids, &statements).await?;
+
+        // Another key's profile will do, because a profile only orders the downloads of the image's own chunks.
         let profile = match StartupProfile::verified(&artifact, &image, &keys) {
             Some(own) => Some(
                 fetch::blob(&self.destination.location, &descriptor(own.blob), own.blob.size)
@@ -364,6 +370,8 @@ impl Run<'_> {
     ) -> anyhow::Result<Indexed> {
         let subject = Descriptor::of(&found.manifest.media_type, &found.bytes);
         let artifact = self.publisher.artifact(&subject.digest);
+
+        // What an earlier run has signed with this key is reused.
         let mut before = artifact.earlier().await?;
         let earlier = &manifest_of(before.as_ref());
         let mut seen = HashSet::new();
@@ -385,6 +393,8 @@ impl Run<'_> {
         if self.has_built.load(Ordering::Relaxed) {
             before = artifact.earlier().await?;
         }
+
+        // The first artifact of a key takes over the profile that another key has attached.
         if profile.is_none() && before.is_none() {
             profile = self
                 .publisher
@@ -483,7 +493,8 @@ impl Run<'_> {
         Ok(statement)
     }
 
-    /// Also returns the file of the recompressed chunks.
+    /// Downloads a layer and writes its index into the scratch directory. Returns the statement to sign, and the file
+    /// of the recompressed chunks, which is empty if there are none.
     async fn build(&self, layer: &Descriptor, recompresses: bool, bar: &LayerBar) -> anyhow::Result<(Statement, File)> {
         ensure!(
             !layer.media_type.ends_with("+encrypted"),
@@ -493,6 +504,7 @@ impl Run<'_> {
         let size = layer.size;
         let index = self.path(sha256(&layer.digest)?);
         let chunks = tempfile::tempfile_in(self.scratch).context("writing to the work directory")?;
+
         let (sender, input) = download::channel();
         let fetching = download::fetch(self.destination.location.clone(), layer.clone(), sender, bar.clone());
         let building = tokio::task::spawn_blocking(move || {
@@ -507,7 +519,8 @@ impl Run<'_> {
             .map(|it| (it, chunks))
         });
         let (fetched, built) = tokio::join!(fetching, building);
-        // A failed download also breaks the tar.
+
+        // The download's error takes precedence, because a failed download also breaks the tar.
         fetched.and(built.context("the indexing task failed")?)
     }
 
@@ -547,7 +560,8 @@ impl Run<'_> {
         fetched.with_context(|| format!("blob sha256:{}", blob.digest))
     }
 
-    /// Leaves the list of the image's startup files in the registry, unless none can be predicted.
+    /// Predicts the files that the image's command reads at startup and pushes their list, unless the `earlier`
+    /// artifact has an intact one signed with this key. Returns `None` if no file can be predicted.
     async fn startup_files<'i>(
         &self,
         image: &'i str,
@@ -560,6 +574,7 @@ impl Run<'_> {
                 Err(error) => tracing::warn!("the startup files are predicted again: {error:#}"),
             }
         }
+
         let Some(command) = self.command.clone() else {
             return Ok(None);
         };
@@ -568,6 +583,7 @@ impl Run<'_> {
         if bytes.is_empty() {
             return Ok(None);
         }
+
         self.has_built.store(true, Ordering::Relaxed);
         let list = Blob {
             digest: Algorithm::Sha256.digest(&bytes),
@@ -580,7 +596,7 @@ impl Run<'_> {
         Ok(Some(StartupFiles { image, list }))
     }
 
-    /// Leaves a `new` profile in the registry, or else returns the earlier one.
+    /// Pushes a `new` startup profile. Without one, returns that of the `earlier` artifact after checking its blob.
     async fn profile<'i>(
         &self,
         image: &'i str,
@@ -595,6 +611,7 @@ impl Run<'_> {
                 .map(|()| earlier)
                 .context("reading its startup profile; `nydusify profile` replaces it");
         };
+
         let blob = Blob {
             digest: Algorithm::Sha256.digest(&bytes),
             size: bytes.len() as u64,
@@ -603,12 +620,16 @@ impl Run<'_> {
             .push_bytes(&descriptor(blob).digest, bytes.into())
             .await?;
         self.verify(blob).await.context(READING_BACK)?;
+
+        // Readers prefer the highest revision, so it rises whenever the profile changes.
         let revision = earlier.map_or(1, |earlier| {
             earlier.revision.saturating_add((earlier.blob != blob).into())
         });
         Ok(Some(StartupProfile { image, blob, revision }))
     }
 
+    /// Merges the layers' indexes into a bootstrap in the scratch directory. Fails if the image's configuration claims
+    /// other diff IDs than the layers have.
     async fn merge(
         &self,
         layers: &[Descriptor],
@@ -634,6 +655,7 @@ impl Run<'_> {
                 path: self.path(layer),
             });
         }
+
         let output = self.scratch.to_owned();
         let merge = move || {
             let merged = Merged::of(&sources, &output)?;

@@ -84,6 +84,8 @@ pub async fn attach(request: &Request, progress: &Progress) -> anyhow::Result<At
     let scratch = scratch_in(&request.work_dir)?;
     let config = fetch::config(&request.location, &found.manifest.config).await?;
 
+    // `make` runs once either branch below has put the bootstrap into `scratch`. It leaves the profile's number of
+    // chunks and stored bytes in `extent`.
     let mut extent = (0, 0);
     let mut make = async || {
         let image = crate::image::open(&scratch.path().join(BOOTSTRAP))?;
@@ -158,6 +160,7 @@ async fn select(
     Ok((found, image_index))
 }
 
+/// Returns the chunks that a start reads, in order, from a recording, a file list or an earlier image's profile.
 /// `directory` has the bootstrap `image` and its chunk tables.
 async fn make_run(
     request: &Request,

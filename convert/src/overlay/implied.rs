@@ -14,7 +14,8 @@ use super::MergeError;
 use crate::layer::{Implied, Layer, acl, implied_dir};
 use crate::path::{self, Parts, PathError, PathLookup};
 
-/// Gives the implied directories of `layer` their attributes from the layers `below`, which are ordered lowest first.
+/// Gives the directories that the tar of `layer` uses before listing them, if it ever does, their attributes from the
+/// layers `below`, which are ordered lowest first.
 pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Result<(), MergeError> {
     if layer.implied.is_empty() {
         return Ok(());
@@ -22,11 +23,13 @@ pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Resu
 
     let mut dirs = Vec::new();
     collect(layer, (Tree::ROOT, Tree::ROOT), &mut Parts::new(), &mut dirs);
-    // The state of directories before the layer listed them.
+
+    // This keeps the state that directories had before the layer listed them.
     let mut before = BTreeMap::new();
     for ImpliedDir { id, parent, how, parts } in dirs {
         let found = lookup_below(below, &parts, number)?;
-        // The parent's state when this directory was created, unless it already inherited from that state then.
+        // A new directory inherits from its parent. If that was implied too at the time, its state is known only here,
+        // so the inheritance is redone from `above`.
         let above = match layer.implied.get(&parent) {
             Some(Implied::All) => Some(layer.tree.node(parent)),
             Some(Implied::Xattrs { since }) if id < *since => before.get(&parent),
@@ -77,6 +80,7 @@ pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Resu
                 }
                 default
             }
+            // A default ACL that was set later does not apply to what the directory held by then.
             None if layer.history.has_late_default_acl(id) => None,
             None => default_acl(layer.tree.node(id)),
         };
@@ -115,6 +119,7 @@ fn propagate_acl(layer: &mut Layer, dir: NodeId, default: &[u8]) {
         if let NodeKind::Symlink(_) = node.kind {
             continue;
         }
+        // An access ACL from the node's own tar entry overrides the inherited one.
         if !history.has_explicit_acl(created) {
             node.xattrs
                 .entry(acl::ACCESS.into())
@@ -126,7 +131,7 @@ fn propagate_acl(layer: &mut Layer, dir: NodeId, default: &[u8]) {
             if !own {
                 node.xattrs.insert(acl::DEFAULT.into(), default.to_vec());
             }
-            // `inherit` handles implied directories itself.
+            // A subdirectory passes the ACL on until it gets its own. `inherit` handles implied directories itself.
             if (!own || history.has_late_default_acl(created)) && !implied.contains_key(&created) {
                 subdirs.push(created);
             }

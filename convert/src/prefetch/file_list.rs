@@ -46,7 +46,7 @@ struct File {
 }
 
 impl PrefetchFile {
-    /// Parses a list in either format. Relative paths are skipped with a warning.
+    /// Parses a list that is either JSON or one path per line. Relative paths are skipped with a warning.
     pub fn list(text: &[u8]) -> Result<Vec<Self>, FileListError> {
         // Paths need not be UTF-8.
         let decoded = decode(text);
@@ -56,6 +56,7 @@ impl PrefetchFile {
             let lines = super::patterns::read(text)?;
             return Ok(lines.into_iter().map(|path| Self { path, ranges: None }).collect());
         }
+
         let List { version, files } = from_json(text)?;
         if version != "v1" {
             return Err(FileListError::Version(version));

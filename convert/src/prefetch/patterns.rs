@@ -41,6 +41,7 @@ pub fn read(input: impl BufRead) -> io::Result<Vec<PathBuf>> {
         }
         let parts = crate::path::clean(line);
         let pattern: PathBuf = [OsString::from("/")].into_iter().chain(parts).collect();
+        // An earlier pattern covers everything below it.
         if !pattern.ancestors().any(|path| taken.contains(path)) {
             taken.insert(pattern.clone());
             patterns.push(pattern);

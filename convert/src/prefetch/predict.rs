@@ -117,6 +117,7 @@ impl Walk<'_> {
         self.order.len() >= MAX_FILES || self.bytes >= MAX_BYTES || self.followed.len() >= MAX_FOLLOWED
     }
 
+    /// Resolves a reference to files of the image, adds them to the prediction, and queues what they refer to in turn.
     fn follow(&mut self, reference: Reference) {
         match reference {
             Reference::Program(name) => {
@@ -125,6 +126,7 @@ impl Walk<'_> {
                 }
             }
             Reference::File(path) => self.open(&path, true),
+            // The source of a compiled module is scanned for imports, but not prefetched.
             Reference::Source(path) => self.open(&path, false),
             Reference::Directory(path) => {
                 let files = self.files.list(&path);
@@ -260,12 +262,15 @@ impl Walk<'_> {
         let Some(needs) = elf::needs(&mut |range| contents.read(id, range)) else {
             return Vec::new();
         };
+
+        // A program with an interpreter is dynamically linked. The first one adds the linker's cache and the locale.
         let mut references = Vec::new();
         references.extend(needs.interpreter.map(Reference::File));
         if !references.is_empty() && !std::mem::replace(&mut self.dynamic, true) {
             references.push(Reference::File("/etc/ld.so.cache".into()));
             references.extend(self.command.locale.iter().flat_map(|locale| self.files.locale(locale)));
         }
+
         let search = needs
             .search
             .iter()
@@ -276,6 +281,8 @@ impl Walk<'_> {
             name,
             search: search.clone(),
         }));
+
+        // Some known programs, such as `java`, open files that their ELF headers do not name.
         let name = real.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         references.extend(
             companions(name)

@@ -43,7 +43,8 @@ pub(crate) fn of_list(image: &Bootstrap<Vec<u8>>, list: &[PrefetchFile]) -> Resu
 fn resolve(image: &Bootstrap<Vec<u8>>, path: &Path) -> Result<Option<PathBuf>, FormatError> {
     let mut resolved = PathBuf::from("/");
     let mut directories = vec![image.root()];
-    // The next is last.
+
+    // This is a stack of the remaining components, onto which a link pushes those of its target.
     let mut names = Vec::from_iter(path.iter().rev().map(OsStr::to_owned));
     let mut links = 0;
     while let Some(name) = names.pop() {
@@ -73,7 +74,8 @@ fn resolve(image: &Bootstrap<Vec<u8>>, path: &Path) -> Result<Option<PathBuf>, F
     Ok(Some(resolved))
 }
 
-/// Returns the chunks of `image` that correspond to the `ranks` of an `earlier` one.
+/// Carries a startup profile over from an `earlier` image, and returns the chunks of `image` in the order to fetch
+/// them. `ranks` has the position of each chunk in the earlier profile.
 ///
 /// A chunk that both have keeps its rank. For a file that was rebuilt, the successor has the same path, or else one
 /// that differs only in versions and hashes.
@@ -82,6 +84,7 @@ pub(crate) fn inherit(
     ranks: &Ranks,
     image: &Bootstrap<Vec<u8>>,
 ) -> Result<Run, FormatError> {
+    // The files that the earlier start read are grouped by their path without versions.
     let mut read = HashMap::<Vec<u8>, Vec<File>>::new();
     profile::visit_files(earlier, |file| {
         if file.ranked(ranks).is_some() {

@@ -26,6 +26,8 @@ pub(super) struct Records {
 }
 
 impl Records {
+    /// Parses the body of a pax header. Each record is `LENGTH KEY=VALUE` and a newline, and its length includes all of
+    /// that.
     pub(super) fn parse(mut body: &[u8]) -> Result<Self, String> {
         let mut records = Self::default();
         while !body.is_empty() {

@@ -70,6 +70,7 @@ impl Header<'_> {
         records
     }
 
+    /// Encodes the ustar header block. Names, sizes, times and owners that exceed their fields are cut to fit.
     fn block(&self) -> [u8; BLOCK] {
         let mut block = [0; BLOCK];
         let mut text = |at: usize, len: usize, bytes: &[u8]| {
@@ -97,6 +98,8 @@ impl Header<'_> {
             text(at, 8, format!("{value:07o}\0").as_bytes());
         }
         text(257, 8, b"ustar\x0000");
+
+        // The checksum is computed with its own field set to spaces.
         block[148..156].fill(b' ');
         block[156] = self.kind;
         let sum: u32 = block.iter().map(|&byte| u32::from(byte)).sum();

@@ -81,9 +81,12 @@ impl Comparison<'_> {
         Ok(())
     }
 
+    /// Compares an entry of the image with that of the source, and then everything below it.
     fn entry(&mut self, found: &Entry<'_>, wanted: &Entry<'_>, path: &mut Vec<u8>) -> Result<(), VerifyError> {
         self.entries += 1;
         let len = path.len();
+
+        // Only the root has no name, and its attributes are not compared.
         if !wanted.name.is_empty() {
             path.push(b'/');
             path.extend_from_slice(wanted.name);
@@ -99,6 +102,7 @@ impl Comparison<'_> {
                 let wanted = format_xattrs(&wanted.xattrs);
                 return Err(differs(path, "extended attributes", found, wanted));
             }
+            // All hard links of a source file must lead to one node of the image.
             let is_file = matches!(wanted.what, Payload::Regular { .. });
             if is_file && wanted.names > 1 && *self.links.entry(wanted.node).or_insert(found.node) != found.node {
                 return Err(differs(path, "a hard link to", "one file", "one to another"));

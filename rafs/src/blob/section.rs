@@ -148,6 +148,7 @@ pub fn read_bootstrap(blob: &mut (impl Read + Seek)) -> Result<Vec<u8>, SectionE
         }
         return Ok(plain);
     }
+
     match locate(blob)?.first() {
         Some((Section::Bootstrap, range)) => {
             check_bootstrap(blob, range, Codec::Plain, range.end - range.start)?;

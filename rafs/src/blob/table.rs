@@ -397,12 +397,15 @@ const V2_ENCRYPTED: u64 = 8;
 const V2_CRC32: u64 = 0x10;
 
 impl ChunkInfoV2 {
+    /// Packs a chunk into an entry of the version 2 table.
     fn new(chunk: &Chunk) -> Self {
         let stored_size = chunk.stored.end - chunk.stored.start;
         let place = |context: u32, offset: u32| u64::from(context) << 32 | u64::from(offset);
         // Readers treat a CRC of zero as absent.
         let crc32 = chunk.crc32.filter(|&crc32| crc32 != 0).map(u64::from);
         let with_crc32 = crc32.map_or(0, |_| V2_CRC32);
+
+        // `data` locates the chunk in its batch or gzip range. For any other chunk it holds the CRC32.
         let (mut flags, stored_size, data) = match chunk.codec {
             Codec::Plain => (with_crc32, stored_size, crc32.unwrap_or(0)),
             Codec::Lz4Block | Codec::Zstd | Codec::Gzip => {
@@ -415,6 +418,9 @@ impl ChunkInfoV2 {
         if chunk.encrypted {
             flags |= V2_ENCRYPTED;
         }
+
+        // From the top, `plain` packs 8 bits of flags, 24 of the size minus one, and 32 of the offset in 4 KiB blocks.
+        // `stored` packs 24 bits of size and 40 of offset.
         let plain = flags << 56 | (chunk.plain_len() - 1) << 32 | chunk.plain.start >> 12;
         let stored = stored_size << 40 | chunk.stored.start & STORED_OFFSET;
         Self {
@@ -424,6 +430,7 @@ impl ChunkInfoV2 {
         }
     }
 
+    /// Unpacks this entry of a version 2 table, and checks that the chunk lies within its batch or gzip range.
     fn chunk(&self, info: &BlobInfo, index: u32, table: &BlobTable) -> Result<Chunk, FormatError> {
         let bad = |why: &str| invalid("chunk table", 24 * u64::from(index), why);
         let plain = self.plain.get();

@@ -216,6 +216,8 @@ impl<W: Write> BlobWriter<W> {
         self.push(digest, crc32, len, codec)
     }
 
+    /// Adds a chunk to the table and assigns its uncompressed range. The stored range is set when its bytes are
+    /// written.
     fn push(&mut self, digest: Digest, crc32: Option<u32>, len: u32, codec: Codec) -> io::Result<ChunkIndex> {
         if self.chunks.len() >= MAX_CHUNKS || self.out.at > MAX_STORED {
             return Err(io::Error::new(
@@ -226,6 +228,7 @@ impl<W: Write> BlobWriter<W> {
         if self.options.features() & features::CHUNK_INFO_V2 != 0 && len > MAX_CHUNK_V2 {
             return Err(invalid("chunks of batched and encrypted blobs have 8 MiB at most"));
         }
+
         let index = ChunkIndex(self.chunks.len() as u32);
         self.chunks.push(Chunk {
             index,
@@ -239,6 +242,8 @@ impl<W: Write> BlobWriter<W> {
             crc32,
         });
         self.plain_size += u64::from(len);
+
+        // RAFS v6 addresses chunks by block number, so it always aligns them.
         if self.options.aligned || self.options.version == Version::V6 {
             self.plain_size = self.plain_size.next_multiple_of(PAGE);
         }
@@ -333,6 +338,8 @@ impl<W: Write> BlobWriter<W> {
             toc_bytes = Some(write_toc(out, &toc, &mut info)?);
             info.stored_size = out.at;
         }
+
+        // With an inlined bootstrap still to come, the digest is not final and the ID stays a placeholder.
         if !form.inline() {
             info.id = out.digest().into();
         }

@@ -43,6 +43,7 @@ impl Reading {
                 }
                 budget.spend(ENTRY_WEIGHT)?;
                 let child = match nodes.get(&entry.ino) {
+                    // Files may have hard links, but a directory with two names could form a cycle.
                     Some(&known) if tree.children(known).is_some() => {
                         return Err(invalid(
                             "directory",
@@ -81,8 +82,10 @@ impl Budget {
     }
 }
 
+/// Copies an inode into a node, without a directory's entries.
 fn read_node<B: AsRef<[u8]>>(bootstrap: &Bootstrap<B>, ino: Ino, budget: &mut Budget) -> Result<Node, FormatError> {
     let attr = bootstrap.attr(ino)?;
+    // The inode's size is charged first, so that overlapping inodes of a hostile image cannot exhaust memory.
     budget.spend(bootstrap.weight(ino)?)?;
     let kind = match attr.kind {
         Kind::Directory => NodeKind::Directory(Default::default()),

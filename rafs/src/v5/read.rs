@@ -65,6 +65,8 @@ impl V5Layout {
                 format!("{} inodes in a table of {}", layout.inode_count, layout.inode_table.1),
             );
         }
+
+        // These reads only check that the tables lie within the file.
         bytes.array::<U32>("inode table", layout.inode_table.0, layout.inode_table.1)?;
         bytes.array::<U32>("prefetch table", layout.prefetch.0, layout.prefetch.1)?;
         let blobs = read_blobs(bytes, superblock, layout.flags)?;
@@ -76,13 +78,15 @@ impl V5Layout {
     }
 }
 
+/// Reads the blob table, with the sizes and features from the extended table if the image has one.
 fn read_blobs(bytes: View<'_>, superblock: &Super, flags: Flags) -> Result<Vec<BlobInfo>, FormatError> {
     let at = superblock.blob_table_at.get();
     let mut rest = bytes.bytes("blob table", at, u64::from(superblock.blob_table_size.get()))?;
     let count = u64::from(superblock.extended_len.get());
     let extended: &[ExtendedBlob] = bytes.array("extended blob table", superblock.extended_at.get(), count)?;
     let mut blobs = Vec::new();
-    // Two words and a name, which ends with NUL unless it is the last; less than that is padding.
+
+    // An entry is two 32-bit words and an ID, which ends with NUL unless it is the last. A shorter rest is padding.
     while rest.len() > 8 {
         let (words, names) = rest.split_at(8);
         let len = names.iter().position(|&byte| byte == 0).unwrap_or(names.len());
@@ -158,6 +162,8 @@ impl<'a> Image<'a> {
         if inode.mtime_nsec.get() >= 1_000_000_000 {
             return Err(invalid("inode", at + 108, format!("{} nanoseconds", inode.mtime_nsec)));
         }
+
+        // The name, link target, extended attributes and chunk records follow the inode, each padded to the alignment.
         let mut cursor = at + 128;
         let name = self.bytes.bytes("name", cursor, u64::from(inode.name_size.get()))?;
         cursor += (name.len() as u64).next_multiple_of(ALIGNMENT);
@@ -358,6 +364,7 @@ impl<'a> Image<'a> {
         self.bytes.array("chunks", found.chunks_at, count)
     }
 
+    /// Maps a byte range of a file to ranges of uncompressed blob data, one per chunk.
     pub(crate) fn extents(
         self,
         ino: Ino,
@@ -387,6 +394,7 @@ impl<'a> Image<'a> {
                     format!("there is no blob {}", record.blob_index),
                 ));
             };
+            // Records are found by dividing the offset, which is right only if every chunk but the last is full.
             let plain_at = record.plain_offset.get();
             if record.file_offset.get() != chunk_at
                 || u64::from(record.plain_size.get()) != wanted

@@ -23,7 +23,7 @@ use crate::write_cache::WriteCache;
 /// The size that an entry adds to its directory, besides its name. It is nominal: the format stores no entries.
 const ENTRY_SIZE: u64 = 8;
 
-/// Writes a tree.
+/// Writes a tree as a RAFS v5 bootstrap, and returns its size.
 pub(crate) fn write<F: Read + Write + Seek>(
     tree: &Tree,
     blobs: &[BlobInfo],
@@ -186,6 +186,8 @@ struct Numbers<'a> {
 }
 
 impl<'a> Numbers<'a> {
+    /// Numbers the entries from 1. A directory's children are consecutive, because v5 stores only the first and a
+    /// count.
     fn assign(tree: &'a Tree) -> Result<Self, WriteError> {
         let root = Entry {
             node: Tree::ROOT,
@@ -213,6 +215,7 @@ impl<'a> Numbers<'a> {
                 check_name(name)?;
                 let index = u32::try_from(numbers.entries.len() + 1).map_err(|_| WriteError::TooMany("inodes"))?;
                 let is_directory = tree.children(node).is_some();
+                // Each hard link has its own entry, but all share the inode number of the first.
                 if numbers.number[node.0] == 0 {
                     numbers.number[node.0] = index;
                     numbers.inodes += 1;
@@ -230,6 +233,7 @@ impl<'a> Numbers<'a> {
                     first_child: 0,
                 });
             }
+            // The reversal makes the stack yield the subdirectories in name order.
             directories[first_below..].reverse();
         }
         Ok(numbers)
@@ -307,6 +311,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         }
     }
 
+    /// Writes the inode of the entry at `position`, with its name, attributes and chunk records, at offset `at`.
     fn inode(&mut self, position: usize, at: u64) -> Result<(), WriteError> {
         let entry = self.numbers.entries[position];
         let node = self.tree.node(entry.node);
@@ -324,12 +329,14 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
                     .filter(|child| self.tree.children(**child).is_some())
                     .count();
                 links = 2 + directories as u32;
+                // A directory's size is nominal, because the format stores no directory entries.
                 let bytes: u64 = names.keys().map(|name| name.len() as u64 + ENTRY_SIZE).sum();
                 size = bytes.next_multiple_of(4096).max(4096);
                 children = names.len() as u32;
             }
             NodeKind::Regular { size: bytes, chunks } => {
                 size = *bytes;
+                // For a file, the child count holds the number of chunks.
                 children = chunks.len() as u32;
             }
             NodeKind::Symlink(text) => {

@@ -71,7 +71,8 @@ pub(crate) struct Placements {
 }
 
 impl Placements {
-    /// Places a directory, then its other entries, then its subdirectories.
+    /// Assigns each inode its number and its offset in the bootstrap: a directory, then its other entries, then its
+    /// subdirectories. Hard links share the inode of their first name.
     pub(crate) fn assign(tree: &Tree, block: u64, chunk_size: u32) -> Result<Self, WriteError> {
         let mut allocator = Allocator::new(block);
         let mut placements = Self {
@@ -95,6 +96,7 @@ impl Placements {
             let allocation = allocator.allocate_with_data(inode_size(tree.node(id))?, size);
             placements.by_node[id.0] =
                 Some(Placement::new(allocation, number, parent).ok_or(WriteError::TooMany("inodes"))?);
+
             let first_below = directories.len();
             for (name, &child) in children {
                 check_name(name)?;
@@ -113,6 +115,7 @@ impl Placements {
                         Some(Placement::new(allocation, counter, id).ok_or(WriteError::TooMany("inodes"))?);
                 }
             }
+            // The reversal makes the stack yield the subdirectories in name order.
             directories[first_below..].reverse();
         }
         placements.end = allocator.at;
@@ -212,6 +215,8 @@ impl Allocator {
 
     /// Allocates an inode of `inode` bytes with `size` bytes of data. Returns both offsets and the data layout.
     fn allocate_with_data(&mut self, inode: u64, size: u64) -> (u64, u64, u16) {
+        // EROFS can store the last partial block of data right after the inode, if both fit in one block. Either way,
+        // the inode goes into a gap of an earlier block if there is one.
         let tail = size % self.block;
         if tail != 0 && inode + tail <= self.block {
             let at = self.reuse(inode + tail).unwrap_or_else(|| {
@@ -222,6 +227,7 @@ impl Allocator {
                 self.at += inode + tail;
                 at
             });
+            // The whole blocks of the data start at a block boundary.
             if size != tail {
                 self.next_block();
             }

@@ -82,9 +82,12 @@ impl<'a> Image<'a> {
         })
     }
 
+    /// Reads and validates an EROFS inode, and locates its extended attributes.
     fn inode(self, ino: Ino) -> Result<Inode, FormatError> {
         let at = self.inode_offset(ino)?;
         let format = self.bytes.read::<zerocopy::little_endian::U16>("inode", at)?.get();
+
+        // Bit 0 selects the compact or extended form, and the next three bits the data layout.
         if format >> 4 != 0 {
             return Err(invalid("inode", at, format!("format {format:#x} is unknown")));
         }
@@ -261,6 +264,7 @@ impl<'a> Image<'a> {
         Ok(OsString::from_vec(target))
     }
 
+    /// Returns the names and values of the extended attributes that follow an inode.
     pub(crate) fn xattrs(self, ino: Ino) -> Result<Vec<(OsString, Vec<u8>)>, FormatError> {
         let inode = self.inode(ino)?;
         let mut found = Vec::new();
@@ -273,6 +277,8 @@ impl<'a> Image<'a> {
                 "an image with shared extended attributes".into(),
             ));
         }
+
+        // An entry has a header of 4 bytes, the name and the value. A code replaces the name's prefix, such as `user.`.
         let mut at = inode.xattrs.start + size_of::<XattrHeader>() as u64;
         while at < inode.xattrs.end {
             let entry: &XattrEntry = self.bytes.read("extended attribute", at)?;
@@ -316,6 +322,7 @@ impl<'a> Image<'a> {
         Ok((inode.xattrs.end - inode.xattrs.start).saturating_add(chunks.saturating_mul(8)))
     }
 
+    /// Maps a byte range of a file to ranges of uncompressed blob data, one per chunk.
     pub(crate) fn extents(
         self,
         ino: Ino,
@@ -334,6 +341,7 @@ impl<'a> Image<'a> {
                 inode.layout
             )));
         }
+
         let list_at = inode.xattrs.end.next_multiple_of(8);
         let list: &[ChunkEntry] = self.bytes.array("chunk list", list_at, size.div_ceil(chunk_size))?;
         let start = range.start.min(size);
@@ -345,6 +353,7 @@ impl<'a> Image<'a> {
         Ok((first..last).map(move |position| {
             // `last` is at most the length of the list, which fits into memory.
             let entry = &list[position as usize];
+            // EROFS device 0 is the bootstrap itself, so blobs count from 1.
             let Some(blob) = entry
                 .device
                 .checked_sub(1)

@@ -27,7 +27,7 @@ const RECORD_SIZE: u64 = size_of::<ChunkRecord>() as u64;
 /// Blobs are mapped into the linear device at multiples of this.
 const MAPPING_ALIGNMENT: u64 = 512 << 10;
 
-/// Writes a tree.
+/// Writes a tree as a RAFS v6 bootstrap, and returns its size.
 pub(crate) fn write<F: Read + Write + Seek>(
     tree: &Tree,
     blobs: &[BlobInfo],
@@ -59,12 +59,14 @@ pub(crate) fn write<F: Read + Write + Seek>(
         record_bytes: 0,
         out,
     };
+
     for visit in 0..writer.placements.visited.len() {
         writer.inode(writer.placements.visited[visit])?;
     }
     writer.prefetch_table()?;
     writer.root = writer.placement(Tree::ROOT).nid() as u16;
-    // Frees the positions: the next step needs as much memory, and does not use them.
+
+    // The placements are freed, because the chunk table needs as much memory and does not use them.
     (writer.placements.by_node, writer.placements.links) = Default::default();
     writer.chunk_table()?;
     writer.blobs(blobs)?;
@@ -118,6 +120,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         Ok(self.out.put(at, bytes)?)
     }
 
+    /// Writes a node's inode and extended attributes, with its directory entries, link target or chunk list.
     fn inode(&mut self, id: NodeId) -> Result<(), WriteError> {
         let node = self.tree.node(id);
         let placement = self.placement(id);
@@ -191,6 +194,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         Ok(())
     }
 
+    /// Encodes a directory as EROFS blocks. Each has as many 12-byte entries as fit, followed by their names.
     fn directory(&self, id: NodeId, placement: &Placement) -> Vec<u8> {
         let children = self.tree.children(id).expect("only directories are asked for");
         let names = with_dots(children.keys().map(|name| &**name));
@@ -245,6 +249,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
                 chunks: list.len(),
             });
         }
+
         let mut bytes = Vec::with_capacity(8 * list.len());
         let mut contiguous = true;
         let mut expected = None;
@@ -259,6 +264,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             expected = Some((chunk_ref.blob, at + chunk_size));
             let entry = ChunkEntry {
                 index_low: (chunk_ref.chunk.0 as u16).into(),
+                // EROFS device 0 is the bootstrap itself, so blobs count from 1.
                 device: chunk_ref.blob as u8 + 1,
                 index_high: (chunk_ref.chunk.0 >> 16) as u8,
                 block: block.into(),
@@ -321,6 +327,8 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             .map(|(number, &chunk_uses)| (digest_prefix(digest(chunk_uses)), number))
             .collect();
         order.sort_unstable_by(|one, other| one.0.cmp(&other.0).then_with(|| key(one.1).cmp(&key(other.1))));
+
+        // The uses of one chunk are adjacent after sorting, and all but the last are skipped.
         let mut at = self.layout.chunk_table;
         let mut chunk_uses = order
             .into_iter()
@@ -346,6 +354,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         Ok(())
     }
 
+    /// Describes each blob twice: in an EROFS device slot for the kernel, and in the RAFS blob table.
     fn blobs(&mut self, blobs: &[BlobInfo]) -> Result<(), WriteError> {
         let mut mapped = self.out.len();
         for (index, blob) in blobs.iter().enumerate() {
@@ -355,6 +364,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             }
             let mut id = [0; 64];
             id[..name.len()].copy_from_slice(name);
+            // When the image is a single block device, the uncompressed blobs follow the bootstrap at aligned offsets.
             let start = mapped.next_multiple_of(MAPPING_ALIGNMENT) >> self.bits;
             let blocks = blob.plain_size >> self.bits;
             mapped = (start + blocks) << self.bits;
@@ -389,6 +399,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         Ok(())
     }
 
+    /// Writes the EROFS superblock, and the RAFS superblock that locates the blob, chunk and prefetch tables.
     fn superblocks(&mut self, blobs: &[BlobInfo]) -> Result<(), WriteError> {
         let flags = self.superblock_flags(blobs);
         let blocks: u64 = blobs.iter().map(|blob| blob.plain_size >> self.bits).sum();
@@ -459,6 +470,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
     }
 }
 
+/// Encodes a node's extended attributes in EROFS's inline form, where a code replaces each name's prefix.
 fn xattr_area(node: &Node) -> Result<Vec<u8>, WriteError> {
     let mut area = Vec::new();
     if node.xattrs.is_empty() {
@@ -501,6 +513,7 @@ fn kind_code(kind: Kind) -> u8 {
 }
 
 impl BlobEntry {
+    /// Encodes a blob's entry in the blob table.
     fn new(blob: &BlobInfo, id: [u8; 64], index: u32, chunk_size: u32) -> Self {
         let (at, stored_size, plain_size, compressor) = match &blob.table {
             Some(table) => (
@@ -534,6 +547,8 @@ impl BlobEntry {
             cipher: 0.into(),
             reserved: [0; 36],
         };
+
+        // The format stores the key and the first half of the IV in the fields of the metadata object.
         if let Some(cipher) = &blob.cipher {
             entry.meta_digest = cipher.key;
             entry.meta_size.copy_from_slice(&cipher.iv[..8]);

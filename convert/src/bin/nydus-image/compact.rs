@@ -44,6 +44,7 @@ pub(crate) struct Compact {
     output_json: Option<PathBuf>,
 }
 
+/// Runs `nydus-image compact`, which reads the blobs from `--blob-dir` unless a backend is named.
 pub(crate) fn run(flags: Compact) -> anyhow::Result<()> {
     let backend = match flags.backend.config()? {
         Some(backend) => backend,

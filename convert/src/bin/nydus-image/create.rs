@@ -200,6 +200,8 @@ fn recipe(flags: &Create, source: Source) -> anyhow::Result<Recipe> {
     if flags.blob_cache_dir.is_some() {
         recipe.compressor = Compressor::None;
     }
+
+    // The other sources get no new data blob: their chunks stay in the original layer.
     let packed = matches!(source, Source::Directory(_) | Source::Tar);
     if !packed {
         // The original layer determines these. As in upstream, `--compressor` and `--digester` are accepted and
@@ -218,6 +220,8 @@ fn recipe(flags: &Create, source: Source) -> anyhow::Result<Recipe> {
 
 /// Fails at the first combination of flags that cannot be built.
 fn reject_conflicts(flags: &Create, source: Source, recipe: Recipe) -> anyhow::Result<()> {
+    // A packed source is copied into a new blob. The others, such as an eStargz table of contents, are referenced in
+    // place.
     let packed = matches!(source, Source::Directory(_) | Source::Tar);
     let toc = matches!(source, Source::Toc { .. });
     let conflicts = [
@@ -298,9 +302,12 @@ fn toc(flags: &Create) -> anyhow::Result<Source> {
                 )
             })?,
     };
+
+    // Only the table is read, so the layer's digest cannot be computed.
     if flags.blob_id.is_none() {
         bail!("'--blob-id <id>' is missing for '--type estargztoc-ref'");
     }
+
     let chunk_size = flags
         .chunk_size
         .as_deref()
@@ -310,10 +317,13 @@ fn toc(flags: &Create) -> anyhow::Result<Source> {
     Ok(Source::Toc {
         data_size,
         chunk_size,
+        // Applying the whiteouts yields a finished image. With `--whiteout-spec none` they are kept, and the result is
+        // a layer for a later merge.
         image: flags.whiteout_spec != WhiteoutSpec::None,
     })
 }
 
+/// Runs `nydus-image create`, which builds an image from one source and optionally uploads its blobs.
 pub(crate) fn run(flags: Create) -> anyhow::Result<()> {
     reject_unsupported([
         ("--external-blob", flags.external_blob.is_some()),

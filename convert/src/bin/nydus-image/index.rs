@@ -84,6 +84,7 @@ fn read_paths(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     paths.with_context(|| format!("reading {}", path.display()))
 }
 
+/// Runs a subcommand of `nydus-image index` under a memory limit. Layers arrive on standard input.
 pub(crate) fn run(command: Index, out: &mut impl Write) -> anyhow::Result<()> {
     index::limit_process(matches!(command, Index::Build { idle: true, .. }))?;
     match command {

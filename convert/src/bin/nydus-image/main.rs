@@ -188,10 +188,12 @@ fn main() -> ExitCode {
     match run(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
+            // Layers that cannot be merged have their own exit status.
             if let Some(incompatible) = error.downcast_ref::<Incompatible>() {
                 tracing::error!("message:{incompatible}");
                 return ExitCode::from(2);
             }
+
             let mut causes = text::causes(&*error);
             let mut text = format!("Error: {}\n", causes.remove(0));
             if !causes.is_empty() {

@@ -44,6 +44,7 @@ struct Generate {
     backend: Backend,
 }
 
+/// Runs `nydusify chunkdict generate`, which pushes an image of the blobs that the sources share.
 pub(crate) async fn run(flags: &Chunkdict, progress: &Progress) -> anyhow::Result<()> {
     let Command::Generate(flags) = &flags.command;
     let store = flags.backend.bucket()?;
@@ -68,6 +69,7 @@ pub(crate) async fn run(flags: &Chunkdict, progress: &Progress) -> anyhow::Resul
         wanted: flags.platforms.wanted(),
         work_dir: work_dir.path.clone(),
     };
+
     let created = chunkdict::generate_in(&request, store.as_ref(), progress).await;
     let endpoints: Vec<&Endpoint> = endpoints.iter().chain([&target]).collect();
     let digest = created

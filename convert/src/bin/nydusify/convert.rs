@@ -157,12 +157,16 @@ impl CacheFlags {
             (None, Some(tag)) => format!("{repository}:{tag}").parse()?,
             (None, None) => return Ok(None),
         };
+
+        // Saving the cache moves its tag, which must therefore not be the target's.
         let is_beside = name.registry() == target.name.registry();
         if name.digest().is_some()
             || is_beside && name.repository() == target.name.repository() && name.target() == target.name.target()
         {
             bail!("{name} cannot be the build cache: name a tag other than the target's");
         }
+
+        // A cache in the target's registry is reached with the target's TLS setting.
         let insecure = self.build_cache_insecure || is_beside && target.insecure;
         let location = Endpoint {
             name: name.clone(),
@@ -197,6 +201,7 @@ struct IgnoredFlags {
 }
 
 impl IgnoredFlags {
+    /// Warns of each flag that was given but is accepted only for compatibility.
     fn warn(&self) {
         let given = [
             (

@@ -58,6 +58,7 @@ fn parse_endpoint(text: &str, other: &str, insecure: bool) -> anyhow::Result<End
     })
 }
 
+/// Runs `nydusify copy`, which copies an image between registries or archives without converting it.
 pub(crate) async fn run(flags: &Copy, progress: &Progress) -> anyhow::Result<()> {
     for (flag, given) in [
         ("--nydus-image", flags.nydus_image.is_some()),
@@ -69,6 +70,7 @@ pub(crate) async fn run(flags: &Copy, progress: &Progress) -> anyhow::Result<()>
             );
         }
     }
+
     let source = parse_endpoint(&flags.source, &flags.target, flags.insecure.source).context("--source")?;
     let target = parse_endpoint(&flags.target, &flags.source, flags.insecure.target).context("--target")?;
     let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
@@ -80,6 +82,7 @@ pub(crate) async fn run(flags: &Copy, progress: &Progress) -> anyhow::Result<()>
         wanted: flags.platforms.wanted(),
         work_dir: work_dir.path.clone(),
     };
+
     let store = flags.source_backend.bucket()?;
     let copied = if flags.referrers {
         copy::copy_with_referrers(&request, store.as_ref(), progress).await

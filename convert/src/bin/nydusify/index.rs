@@ -41,6 +41,7 @@ pub(crate) struct Index {
     work_dir: PathBuf,
 }
 
+/// Runs `nydusify index`, which attaches signed layer indexes to an unconverted image so that nodes can load it lazily.
 pub(crate) async fn run(flags: &Index, progress: &Progress) -> anyhow::Result<()> {
     let image = &flags.image;
     let key = SigningKey::read(&flags.key).context("--key")?;
@@ -57,6 +58,7 @@ pub(crate) async fn run(flags: &Index, progress: &Progress) -> anyhow::Result<()
     } else {
         Tagging::IfNeeded
     };
+
     let indexing = async {
         if flags.if_missing && index::is_indexed(image, &location, &wanted, &key, progress).await? {
             tracing::info!(key = key.public().id(), "{image} was indexed already");
@@ -75,6 +77,7 @@ pub(crate) async fn run(flags: &Index, progress: &Progress) -> anyhow::Result<()
     Ok(())
 }
 
+/// Logs for each platform whether its index is new, and how much registry storage it takes.
 pub(crate) fn report(image: &Reference, key: &SigningKey, indexed: Vec<Indexed>) {
     for Indexed {
         platform,

@@ -119,6 +119,8 @@ fn main() -> ExitCode {
 /// Parses the command line and the environment as upstream does.
 fn parse() -> Result<Cli, clap::Error> {
     let mut command = Cli::command();
+    // Flags in Go's style are rewritten for clap, which requires knowing whether each takes a value. `at` is the
+    // subcommand reached so far.
     let mut at = command.clone();
     let args = go_flags::normalized(std::env::args_os(), |word| match word {
         Word::Flag(name) => {

@@ -43,11 +43,14 @@ pub(crate) fn sibling(name: &str) -> PathBuf {
     beside.filter(|path| path.is_file()).unwrap_or_else(|| name.into())
 }
 
+/// Runs `nydusify mount`, which serves an image through nydusd until it is interrupted.
 pub(crate) async fn run(flags: &Mount) -> anyhow::Result<()> {
     let store = flags.backend.bucket()?;
     let nydusd = flags.nydusd.clone().unwrap_or_else(|| sibling("nydusd"));
     let target = Endpoint::registry(&flags.target, flags.target_insecure);
     let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
+
+    // The directory is private because nydusd's configuration, with the credential, is written into it.
     let own = tempfile::Builder::new()
         .prefix("nydusify-mount-")
         .permissions(private::directory_permissions())

@@ -113,6 +113,8 @@ impl Profile {
         }
     }
 
+    /// Returns where the profile comes from: an earlier image, a file, this node, or by default a recorded container
+    /// start.
     async fn source(&self) -> anyhow::Result<Source> {
         if let Some(earlier) = &self.from_image {
             return Ok(Source::Earlier(

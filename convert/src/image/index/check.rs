@@ -82,6 +82,7 @@ struct Comparison {
 impl Comparison {
     /// Returns a layer's tree and diff ID. Its files are cut and hashed as the image's are.
     fn read_layer(&mut self, stored: impl Read + Send, rules: Rules) -> Result<(Layer, Digest)> {
+        // `Filling` prevents a short first read, which could hide the magic number of the compression.
         let mut stored = BufReader::with_capacity(BUFFER_SIZE, super::Filling(stored));
         let compression = LayerCompression::of(stored.fill_buf()?);
         let mut tar = Hashing::new(compression.open(stored)?);
@@ -89,6 +90,7 @@ impl Comparison {
         let mut builder = LayerBuilder::new(rules);
         let mut bodies = (0..).map(BodyId);
         let mut buffer = vec![0; self.image.chunk_size() as usize];
+
         loop {
             let entry = archive.next_entry()?;
             builder.apply_globals(archive.take_globals())?;
@@ -101,6 +103,7 @@ impl Comparison {
             };
             builder.add(entry, body)?;
             let Some(body) = body else { continue };
+            // No data is kept: a chunk's index is the position of its digest in `self.digests`.
             for start in (0..size).step_by(buffer.len()) {
                 let length = buffer.len().min(size - start);
                 archive.read_body_exact(&mut buffer[..length])?;
@@ -109,12 +112,14 @@ impl Comparison {
                 self.digests.push(self.algorithm.digest(&buffer[..length]));
             }
         }
+
+        // The diff ID also covers what follows the last entry.
         archive.drain()?;
         drop(archive);
         Ok((builder.finish()?, tar.digest()))
     }
 
-    /// Fails with the first difference.
+    /// Merges the trees of the layers' tars, and compares the result with the image. Fails with the first difference.
     fn compare(&self, layers: Vec<Layer>) -> Result<()> {
         self.compare_root(&layers)?;
         let mut tree = overlay::merge(layers)?.tree;
@@ -124,6 +129,7 @@ impl Comparison {
         {
             children.remove(&Name::from(TOC_NAME));
         }
+
         let tables = self.chunk_tables()?;
         let mut waiting = vec![(PathBuf::from("/"), Tree::ROOT, self.image.root())];
         while let Some((path, id, ino)) = waiting.pop() {
@@ -190,6 +196,7 @@ impl Comparison {
         children.keys().map(find).collect()
     }
 
+    /// Fails if the image's inode `ino` differs from the tar's `node`. Times are not compared.
     fn compare_node(&self, ino: Ino, node: &Node, tables: &[ChunkTable]) -> Result<()> {
         let attr = self.image.attr(ino)?;
         ensure!(attr.kind == node.kind.kind(), "the type differs");

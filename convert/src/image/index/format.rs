@@ -104,8 +104,8 @@ impl Index {
         Ok(index)
     }
 
-    /// Reads a layer and builds its index: the tar's entries, the place of each chunk, and the seek points of gzip.
-    /// If `reading` stores the chunks, the caller has to set their holder.
+    /// Reads a layer and builds its index: the tar's entries, the place of each chunk, and the seek points of gzip. If
+    /// `reading` stores the chunks in another blob, the caller has to set `holder` to that blob.
     pub(super) fn of_any_layer(layer: impl Read, reading: Reading<'_>) -> anyhow::Result<Self> {
         let spacing = reading.spacing;
         let (steps, reference, tar) = reference::list(layer, CHUNK_SIZE, reading)?;
@@ -142,6 +142,7 @@ impl Index {
                 byte,
                 bits,
             } = point;
+            // Large layers have wider spacing on purpose, so the limit grows by as much.
             let widened = spacing.of_point(points.len()).0 - Spacing::Fixed.of_point(0).0;
             ensure!(
                 stored.end - stored.start <= u64::from(MAX_SPAN.0) + widened && plain_size <= MAX_SPAN.1,
@@ -162,6 +163,8 @@ impl Index {
 
         let layer = reference.id.as_str().parse::<Digest>()?.0;
         let size = reference.stored_size;
+
+        // `holder` names a blob whose chunks are read without seek points, as those of an uncompressed layer are.
         let holder = (reference.compressor != Compressor::Gzip).then_some(Holder { digest: layer, size });
         Ok(Self {
             contents: Contents {
@@ -243,6 +246,9 @@ impl Index {
             points,
             holder,
         } = self;
+
+        // A gzip layer has no `holder`. Otherwise it is the blob with the chunks: the plain tar, or a recompressed
+        // copy.
         let Holder { digest: blob, size } = holder.unwrap_or(Holder { digest: layer, size });
         let builder = Self::replay(steps, rules, |number| chunks.get(number as usize).map(|chunk| chunk.0))?;
 
@@ -267,6 +273,7 @@ impl Index {
                         context: place.point,
                         offset: place.offset,
                     },
+                    // A recompressed chunk is stored plain unless zstd shrinks it, so its size tells the codec.
                     Some(_) if place.stored_size < length => Codec::Zstd,
                     Some(_) => Codec::Plain,
                 },

@@ -44,8 +44,11 @@ impl Merged {
                 load(source, rules, output).with_context(|| format!("layer sha256:{}", source.layer))?;
             layers.push(layer);
             blobs.push(blob);
+            // A layer that occurs twice uses the blob of its first occurrence.
             canonical.push(*first.entry(source.layer).or_insert(number));
         }
+
+        // The image lists only the blobs that the merged tree still refers to.
         let mut tree = overlay::merge(layers)?.tree;
         let numbers = bootstrap::number_blobs(&mut tree, &canonical, &[]);
         let used: Option<_> = numbers

@@ -38,12 +38,18 @@ pub(crate) fn needs_recompression(error: &anyhow::Error) -> Option<&'static str>
 }
 
 impl Pass<'_> {
-    /// Writes the files. All digests of the result are computed from `layer`.
+    /// Writes the layer's index, and its recompressed chunks if it needs them. Returns the statement to sign, whose
+    /// digests are all computed from `layer`.
     pub(crate) fn run(&self, layer: impl Read) -> anyhow::Result<Statement> {
+        // `Filling` repeats short reads. Here it ensures that the first buffer has the whole magic number.
         let mut layer = BufReader::new(Filling(layer));
         let found = LayerCompression::of(layer.fill_buf().context("reading the layer")?);
         let compression = self.compression.unwrap_or(found);
+
+        // `BufReader` returns a short read where its buffer ends, and seek points must not depend on how reads are
+        // split.
         let layer = Filling(layer);
+        // Seek points exist only for gzip, so a zstd layer is always recompressed, chunk by chunk.
         let (index, chunks) = if self.recompresses || compression == LayerCompression::Zstd {
             self.recompress(layer, compression)
                 .map(|(index, chunks)| (index, Some(chunks)))?
@@ -55,6 +61,7 @@ impl Pass<'_> {
             };
             (Index::of_any_layer(layer, reading)?, None)
         };
+
         index
             .write(self.index)
             .with_context(|| format!("writing {}", self.index.display()))?;
@@ -71,6 +78,7 @@ impl Pass<'_> {
         })
     }
 
+    /// Indexes a layer while compressing each chunk separately into a new blob. Returns the index and that blob.
     fn recompress(&self, layer: impl Read, compression: LayerCompression) -> anyhow::Result<(Index, Blob)> {
         let mut out = Hashing::new(BufWriter::with_capacity(1 << 20, self.chunks));
         let mut store = |plain: &[u8]| {
@@ -84,7 +92,9 @@ impl Pass<'_> {
             ..Reading::default()
         };
         let mut index = Index::of_any_layer(layer, reading)?;
-        // Two layers could have the same bytes in different chunks, and caches know one division of a blob.
+
+        // The layer's digest is appended to make the blob unique. Two layers could yield the same bytes with different
+        // chunk boundaries, and a cache knows only one set of boundaries per blob.
         out.write_all(&index.layer().0)
             .and_then(|()| out.flush())
             .context("writing to the work directory")?;

@@ -74,6 +74,8 @@ pub(super) fn write(
             PathRule::Exclude(path) => excluded.push(path.as_path()),
         }
     }
+
+    // A path below another included one is covered by it.
     included.sort_unstable();
     included.dedup_by(|inner, outer| inner.starts_with(outer));
 
@@ -178,6 +180,7 @@ impl<W: Write> Walk<'_, W> {
             self.unmatched.retain(|excluded| !path.starts_with(excluded));
             return Ok(());
         }
+
         let context = || format!("reading {}", path.display());
         ensure!(
             path.as_os_str().len() <= MAX_PATH,
@@ -189,15 +192,18 @@ impl<W: Write> Walk<'_, W> {
             tracing::warn!(path = %path.display(), "left out: in a layer, this name would be a whiteout");
             return Ok(());
         }
+
         let metadata = fs::symlink_metadata(at).with_context(context)?;
         let kind = metadata.file_type();
         if kind.is_socket() {
             tracing::warn!(path = %path.display(), "left out: a layer cannot hold sockets");
         }
-        // A socket still hides the image's file of its name.
+
+        // The device 0:0 is a whiteout of overlayfs. A socket becomes a whiteout too, since it hides the image's file.
         if kind.is_socket() || kind.is_char_device() && metadata.rdev() == 0 {
             return self.marker(&path.with_file_name(whiteout_of(name)));
         }
+
         let is_opaque = self.entry(at, path, &metadata).with_context(context)?;
         if !kind.is_dir() {
             return Ok(());

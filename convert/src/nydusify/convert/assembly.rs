@@ -112,6 +112,7 @@ pub(crate) fn merge(
     allocator::trim_heap(boot.len());
     let bundle = pack_bootstrap_layer(&mut boot, &used, inherited, out, work_dir)?;
 
+    // Blobs that were not built here are the dictionary's, which the caller may have to copy to the target.
     let (known, built): (Vec<_>, Vec<_>) = used.into_iter().partition(|blob| blob.built.is_none());
     // Closing a large unnamed file takes milliseconds, so it is done off the critical path.
     tokio::task::spawn_blocking(move || drop(built));

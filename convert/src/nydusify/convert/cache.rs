@@ -133,7 +133,8 @@ impl<'c> Cache<'c> {
         }
     }
 
-    /// Returns the key of an input's record; `None` if it is no layer of an image.
+    /// Returns the cache key of an input: a hash of the layer and of every setting that affects its conversion. Returns
+    /// `None` if the input is no layer of an image.
     pub(crate) fn key(&self, build: &BuildContext, input: &Input, rules: Rules) -> Option<String> {
         let Input::Layer { layer, diff_id } = input else {
             return None;
@@ -225,6 +226,7 @@ impl<'c> Cache<'c> {
         file: BlobFile,
         data_size: u64,
     ) -> anyhow::Result<()> {
+        // A later run downloads only the end of the blob, and checks the bootstrap there against this digest.
         let hashing = move || {
             file.bootstrap()
                 .map(|bytes| Algorithm::Sha256.digest(&bytes).to_string())
@@ -344,6 +346,7 @@ fn load(
     })
 }
 
+/// Pushes the build cache as an image: its configuration holds the records, and its layers are their blobs.
 async fn push(cache: &Destination, records: &[Record], version: &str) -> anyhow::Result<()> {
     let listed = records.iter().filter(|record| !record.is_in_store);
     let layers: Vec<_> = listed

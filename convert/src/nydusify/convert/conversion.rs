@@ -69,12 +69,16 @@ impl Conversion<'_> {
         changes: Option<Arc<File>>,
         metrics: &mut Metrics,
     ) -> anyhow::Result<Converted> {
+        // A source that is all Nydus already is only copied, unless its manifest had lost annotations or its blobs move
+        // into or out of an object store.
         let is_repaired = fetch::restore_annotations(&mut source);
         let (nydus, plain) = fetch::split(&source)?;
         let is_converted = !nydus.is_empty() && plain.is_empty() && changes.is_none();
         if is_converted && !is_repaired && !self.moves_blobs(nydus) {
             return self.copy_unchanged(source).await;
         }
+
+        // A startup profile in the source's signed index does not carry over to the converted image.
         if nydus.is_empty() {
             lost_profile::warn_of_signed(self.request, &source.descriptor.digest).await;
         }
@@ -231,7 +235,9 @@ impl Conversion<'_> {
 
         let base = Base::read(origin, bootstrap, *recipe).await?;
         let known = base.dictionary.blobs();
-        // One variable names the store of both sides, so a source that lists its blobs has them itself.
+
+        // One environment variable names the object store of both source and target. A store may thus be set although
+        // the source's blobs are in its registry, as they are if its manifest lists them.
         let source = Blobs::Beside(origin.clone());
         let source = if blobs.is_empty() { self.source_blobs } else { &source };
         let layers = copy::data_layers(source, blobs, known.iter().map(|blob| &blob.info)).await?;
@@ -286,6 +292,7 @@ impl Conversion<'_> {
         let permit = converting.acquire().await.context("stopped")?;
         let bar = self.progress.layer(&input.layer().digest, input.size());
 
+        // A hit in the build cache replaces the conversion.
         let entry = self
             .cache
             .and_then(|cache| Some((cache, cache.key(&self.build, input, rules)?)));
@@ -297,6 +304,7 @@ impl Conversion<'_> {
             } = BuiltBlob::of(&converted);
             drop(sender.send(converted));
             drop(permit);
+            // With `--oci-ref` the data stays in the original layer, so the target needs that too.
             if refers {
                 self.copy_original(input.layer()).await?;
             }
@@ -306,6 +314,8 @@ impl Conversion<'_> {
 
         bar.set_status("converting");
         let out = self.build.spool()?;
+
+        // An early upload follows the spool file while the conversion writes it.
         let tail = self.upload_early.then(|| out.tail());
         // Keeps the sender alive, so that this layer's error is reported before that of the closed channel.
         let mut sender = Some(sender);
@@ -335,6 +345,8 @@ impl Conversion<'_> {
             None => (pushing.acquire().await.context("stopped")?, None),
         };
 
+        // The cache restores a layer from its bootstrap, so it records only those whose bootstrap has all that a merge
+        // needs.
         if let Some((cache, key)) = entry.filter(|_| blob.is_cacheable) {
             cache
                 .add(key, blob.descriptor.clone(), blob.file.clone(), blob.data_size())
@@ -356,6 +368,8 @@ impl Conversion<'_> {
             .destination
             .end_data(&blob.descriptor, &blob.file.file, begun)
             .await?;
+
+        // With `--oci-ref` the data stays in the original layer, so the target needs that too.
         if blob.refers {
             bar.set_status("copying the original layer");
             self.copy_original(layer).await?;
@@ -407,9 +421,12 @@ impl Conversion<'_> {
         }
 
         let out = self.build.spool()?;
+        // An early upload follows the spool file while the merge writes it.
         let tail = self.upload_early.then(|| out.tail());
         let merge = tokio::task::spawn_blocking({
             let recipe = self.build.recipe;
+            // The user's prefetch list takes precedence, then the base's. Without either, it is predicted from the
+            // command.
             let mut prefetch = self.request.prefetch.clone();
             if let Some(base) = base.as_ref().filter(|_| prefetch.is_empty()) {
                 prefetch.clone_from(&base.prefetch);
@@ -438,6 +455,7 @@ impl Conversion<'_> {
         }
 
         let version = self.build.recipe.version;
+        // Blobs in an object store are not listed in the manifest, so their size is reported separately.
         let stored = self
             .destination
             .store

@@ -49,6 +49,7 @@ pub struct ChunkDict {
 }
 
 impl ChunkDict {
+    /// Reads the chunk dictionary from a Nydus image or a bootstrap file. Its chunk settings must agree with `recipe`.
     pub(super) async fn load(&self, recipe: Recipe) -> anyhow::Result<Dictionary> {
         let image = match (&self.named, &self.place) {
             (ChunkDictRef::Image(name), Some(location)) => {
@@ -85,6 +86,8 @@ impl ChunkDict {
     ) -> anyhow::Result<Descriptor> {
         let digest = format!("sha256:{}", info.id);
         let origin = self.place.clone().map(Blobs::Beside);
+
+        // `place` is where to copy the blob from. With `None`, the target must have it already.
         let place = match (&origin, &destination.store) {
             // The dictionary's own blobs may be in the store.
             (Some(_), Some(store)) if store.bucket.size(info.id.as_str()).await?.is_some() => None,

@@ -30,8 +30,8 @@ pub(super) struct Copier<'c> {
 }
 
 impl Copier<'_> {
-    /// Copies the attachments of a manifest that the target has, and of all below it. One that the copy has changed has
-    /// none.
+    /// Copies the referrers and cosign tags of `root`, which the target has, and recursively those of its entries and
+    /// attachments. They are found by digest, so a manifest that the copy has changed has none.
     pub(super) async fn copy_below(&self, root: Descriptor) -> anyhow::Result<()> {
         let origin = Repository::of(self.origin)?;
         let mut open = vec![root];

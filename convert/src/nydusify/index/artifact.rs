@@ -65,6 +65,7 @@ impl Artifact<'_> {
         Ok(annotations.any(|annotations| annotations.get(signed_index::KEY) == Some(&self.key.id())))
     }
 
+    /// Returns the artifact that an earlier run has pushed with this key: the tagged one, or else the newest referrer.
     pub(super) async fn earlier(&self) -> anyhow::Result<Option<Earlier>> {
         let tag = self.tag();
         if let Some(tagged) = self.read(&tag).await? {
@@ -73,6 +74,7 @@ impl Artifact<'_> {
                 is_tagged: true,
             }));
         }
+
         let listed = self.listed().await.unwrap_or_else(|error| {
             tracing::warn!("cannot look for an earlier artifact without a tag: {error:#}");
             Vec::new()
@@ -81,7 +83,7 @@ impl Artifact<'_> {
             let Some(bytes) = self.read(&digest).await? else {
                 continue;
             };
-            // Not every registry lists annotations.
+            // The key is checked in the manifest itself, because not every registry lists the annotations of referrers.
             let has_key = |fields: Value| fields["annotations"][signed_index::KEY] == self.key.id();
             if serde_json::from_slice(&bytes).is_ok_and(has_key) {
                 return Ok(Some(Earlier {
@@ -115,6 +117,8 @@ impl Artifact<'_> {
             self.attach_or_warn(bytes).await;
             return Ok(Some(tag));
         }
+
+        // Otherwise a tag is needed only if nodes cannot find the artifact through the referrers API.
         match self.attach_or_warn(bytes).await {
             Some(Referral::Unconfirmed) => {
                 tracing::warn!(
@@ -195,6 +199,7 @@ impl Artifact<'_> {
                 .refer(artifact.clone(), bytes)
                 .await
                 .context("attaching the artifact")?;
+            // Quay may cache its list for a minute, so there it has to be enough that the manifest exists.
             if referral == Referral::Unconfirmed && self.repository.has_manifest(&artifact.digest).await? {
                 return Ok(referral);
             }

@@ -20,9 +20,11 @@ use crate::prefetch::predict::Command;
 /// Bytes of a request. A start reads hundreds of small files that lie close together.
 const BLOCK: u64 = 2 << 20;
 
-/// Returns the paths, one a line. `scratch` has the chunk tables of `merged`.
+/// Predicts the files that `command` reads at startup, and returns their paths, one a line. `scratch` has the chunk
+/// tables of `merged`.
 pub(super) async fn list(merged: Merged, command: Command, blobs: &Blobs, scratch: PathBuf) -> anyhow::Result<Vec<u8>> {
     let file = tempfile::tempfile_in(&scratch).context("writing to the work directory")?;
+    // The prediction runs on a blocking thread, and asks for ranges of blobs over these channels.
     let (requests, mut requested) = mpsc::channel(1);
     let (sender, blocks) = mpsc::channel(1);
     let mut cache = BlockCache {
@@ -42,6 +44,7 @@ pub(super) async fn list(merged: Merged, command: Command, blobs: &Blobs, scratc
             .context("predicting the startup files")?;
         sender.send(block).await.context("the predicting task failed")?;
     }
+
     let files = predicting.await.context("the predicting task failed")??;
     let paths = files
         .iter()

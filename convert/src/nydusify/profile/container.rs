@@ -293,6 +293,8 @@ fn user(named: &str, root: &Path) -> anyhow::Result<Value> {
     let accounts = lines(root, "etc/passwd")?;
     let groups = lines(root, "etc/group")?;
     let number = |fields: Option<&Vec<String>>, at: usize| fields?.get(at)?.parse::<u32>().ok();
+
+    // The fields are `name:password:uid:gid` in passwd, and `name:password:gid:members` in group.
     let account = accounts
         .iter()
         .find(|fields| fields[0] == user || fields.get(2).is_some_and(|id| id == user));
@@ -305,6 +307,7 @@ fn user(named: &str, root: &Path) -> anyhow::Result<Value> {
             .or(number(groups.iter().find(|fields| fields[0] == group), 2))
             .with_context(unknown)?,
     };
+
     let has_member = |fields: &&Vec<String>| {
         fields
             .get(3)

@@ -105,6 +105,8 @@ pub(super) async fn replace(
         if !current.is_index() {
             return Ok(new.digest);
         }
+        // Registries have no compare-and-swap, so the next round checks that no concurrent run has overwritten the
+        // index.
         tokio::time::sleep(SETTLING).await;
     }
     bail!("its tag keeps losing the profile: profile one platform after the other")
@@ -141,7 +143,8 @@ async fn push_parts(
     let mut manifest: Value = serde_json::from_slice(&found.bytes)?;
     point_at(&mut manifest["layers"][last], &layer);
     point_at(&mut manifest["config"], &described);
-    // The earlier manifest stays among the referrers of the original.
+
+    // The earlier manifest stays among the referrers of the original, so a higher revision marks this one as newer.
     if found.manifest.subject.is_some() {
         let earlier = revision(found.manifest.annotations.get(REVISION).map(String::as_str));
         manifest["annotations"][REVISION] = earlier.saturating_add(1).to_string().into();

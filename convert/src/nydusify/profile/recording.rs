@@ -69,6 +69,7 @@ impl Recording {
         files
     }
 
+    /// Runs the container on an overlay of the mounted image `lower`, and returns what nydusd saw it read.
     async fn record(
         &self,
         bundle: &Bundle,
@@ -77,6 +78,7 @@ impl Recording {
         config: &Value,
     ) -> anyhow::Result<Vec<PrefetchFile>> {
         let mut running = self.container.start(config, &overlay(lower, bundle)?, bundle).await?;
+        // The start ends when the container prints the awaited text. Without one, it ends when reads stop or it exits.
         let awaited = self.container.until.as_ref();
         let pause = if awaited.is_some() { MAX_PAUSE } else { IDLE };
         tokio::select! {
@@ -95,6 +97,7 @@ impl Recording {
                 bail!("the container has not become ready within {} minutes", MAX_DURATION.as_secs() / 60)
             }
         }
+
         let list = api
             .get("/api/v1/profile")
             .await
@@ -123,6 +126,7 @@ impl Recording {
         let log = socket.with_file_name("nydusd.log");
         private::write(&config, settings.to_string()).with_context(|| format!("writing {}", config.display()))?;
 
+        // Inherited variables must neither turn the recording of profiles off nor start a holder process for failover.
         let mut launch = Launch::new(&self.nydusd, mountpoint);
         launch.image(&directory.join(BOOTSTRAP), &config);
         launch

@@ -68,6 +68,8 @@ impl Group {
             total = total
                 .checked_add_unsigned(layer.size)
                 .with_context(|| format!("{part} has an impossible size: push the artifact again"))?;
+            // A single file's path is checked for collisions before any download. Those in a tar are checked as it is
+            // read.
             if let Content::File(entry) = &part.content {
                 paths
                     .claim(entry, &Arc::from(layer.digest.as_str()))
@@ -148,6 +150,7 @@ impl Group {
         Ok(())
     }
 
+    /// Adds the entries of an artifact's tar layer to `packer`, owned by root and without special mode bits or xattrs.
     fn unpack<W: Write>(
         &self,
         input: DownloadReader,
@@ -167,7 +170,7 @@ impl Group {
             ) {
                 bail!("{:?} is a device or a pipe: push the artifact without it", entry.name());
             }
-            // An insertion is complete or has not happened, so a panic elsewhere leaves the table usable.
+            // An unsafe path fails here, as does one that another entry of the artifact has taken.
             lock(&self.paths).claim(&entry, digest)?;
             let permissions = entry.permissions & 0o777;
             let entry = Entry {

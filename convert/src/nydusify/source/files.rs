@@ -47,7 +47,8 @@ pub(crate) async fn of_image(
     of_layers(build, location, lowest, &inputs, progress).await
 }
 
-/// Unpacks `inputs` onto `lowest` by the conversion's rules.
+/// Applies the layers `inputs` on top of `lowest` as a conversion would, and lists the resulting files for a
+/// comparison.
 pub(crate) async fn of_layers(
     build: &BuildContext,
     location: &Location,
@@ -88,6 +89,7 @@ pub(crate) struct Downloaded {
 }
 
 impl Downloaded {
+    /// Downloads a Nydus image's bootstrap, and its blobs into a private temporary directory.
     pub(crate) async fn new(
         (location, blobs): (&Location, &Blobs),
         bootstrap: &Descriptor,
@@ -103,6 +105,8 @@ impl Downloaded {
             .prefix("nydusify-blobs-")
             .permissions(private::directory_permissions());
         let dir = dir.tempdir_in(work_dir).with_context(context)?;
+
+        // A blob's chunk table may be a separate object. The set drops the duplicate if it is not.
         let ids = image
             .blobs()
             .iter()

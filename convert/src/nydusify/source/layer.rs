@@ -54,10 +54,12 @@ impl Input {
         source: &FetchedManifest,
     ) -> anyhow::Result<(serde_json::Value, Vec<Self>)> {
         let manifest = &source.manifest;
+        // An artifact, such as a model, has no image configuration, so one is generated.
         if artifact::is_artifact(manifest) {
             let inputs = Group::all(manifest)?.into_iter().map(Self::Files).collect();
             return Ok((artifact::config(&source.descriptor)?, inputs));
         }
+
         let below = split(source)?.0.len();
         if below == 0 {
             reject_artifact(manifest)?;
@@ -159,6 +161,7 @@ pub(crate) async fn convert_layer(
             let fetching = fetch(location.clone(), Descriptor::clone(layer), download, bar.clone());
             let original = Descriptor::clone(layer);
             let weight = layer.size;
+            // With `--oci-ref` the layer is only indexed, and its data stays where it is.
             let work = move || match build.refer {
                 true => refer(&build, input, out, rules, original),
                 false => convert(&build, (input, out), declared_compression, (rules, weight), check),
@@ -256,6 +259,7 @@ fn convert(
     check: bool,
 ) -> anyhow::Result<(ConvertedLayer, Option<Digest>)> {
     let recipe = build.recipe;
+    // Layers share the worker pool, in which a higher `weight` goes first.
     let packer = Packer::new(&build.pool, recipe, &build.dictionary, build.form(), out)?.weighing(weight);
     let mut input = BufReader::with_capacity(256 << 10, input);
     let compression = match declared_compression {
@@ -263,6 +267,7 @@ fn convert(
         None => LayerCompression::of(input.fill_buf().context("reading the layer")?),
     };
     let mut tar = compression.open(input).context("opening the layer")?;
+
     let pack = |tar: &mut dyn Read| stream::pack_tar(tar, rules, recipe.chunk_size, packer);
     let (packed, plain) = if check {
         let mut tar = Hashing::new(tar);
@@ -374,6 +379,9 @@ impl BuildContext {
     ) -> anyhow::Result<ConvertedLayer> {
         let info = sealed.info().cloned();
         let chunks = Arc::new(ChunkTable::new(sealed.take_chunks()));
+
+        // Directories that the tar does not list are marked for a later merge, but only in this bootstrap: the marker
+        // is an xattr, and must not reach the image.
         layer.mark_implied();
         let own = info.as_ref().map(|info| Blob {
             info: info.clone(),
@@ -381,6 +389,7 @@ impl BuildContext {
         });
         let mut boot = self.bootstrap(&layer, own)?;
         layer.unmark_implied();
+
         let len = boot.len();
         let finished = boot
             .read()
@@ -388,6 +397,7 @@ impl BuildContext {
             .with_context(|| self.error_context())?;
         let Finished { out, digest, size, .. } = finished;
         let file = out.end().with_context(|| self.error_context())?;
+
         allocator::trim_heap(len);
         Ok(ConvertedLayer {
             layer,

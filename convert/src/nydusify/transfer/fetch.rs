@@ -60,7 +60,8 @@ pub(crate) async fn manifests(
     select(location, document(location, target).await?, wanted, nydus).await
 }
 
-/// Like [`manifests`], from the top-level document.
+/// Returns the manifests of the wanted platforms in `document`, and its index if it is one, like [`manifests`]. With
+/// `nydus`, Nydus images count too.
 pub(crate) async fn select(
     location: &Location,
     document: Document,

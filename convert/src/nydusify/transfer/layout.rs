@@ -265,6 +265,7 @@ impl Layout {
         self.member(&blob_name(digest))
     }
 
+    /// Locates the layout's file `name`, as a byte range of the archive or as a whole file in the directory.
     fn member(&self, name: &str) -> Result<Span, LayoutError> {
         let missing = || LayoutError::Missing {
             path: self.path.clone(),
@@ -404,6 +405,8 @@ impl Layout {
             "schemaVersion": 2, "mediaType": names::DOCKER_MANIFEST, "layers": layers,
             "config": {"mediaType": names::DOCKER_CONFIG, "digest": config_digest, "size": config.len()},
         });
+
+        // Blobs are looked up under their OCI names, which the aliases map to the legacy members.
         if let State::Archive(members) = &mut *self.state() {
             members.aliases.extend(aliases);
         }
@@ -513,6 +516,7 @@ fn members(path: &Path, work_dir: &Path) -> Result<Members, LayoutError> {
                 members.aliases.insert(name(&entry.path), name(&entry.link));
             }
             EntryKind::Symlink => {
+                // The target is relative to the link's directory.
                 let beside = [entry.path.as_slice(), b"/../", entry.link.as_slice()].concat();
                 members.aliases.insert(name(&entry.path), name(&beside));
             }

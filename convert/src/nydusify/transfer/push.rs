@@ -214,6 +214,8 @@ impl Destination {
     ) -> anyhow::Result<bool> {
         let mut attempt = 0;
         let mut session = None;
+
+        // A transient error of the early upload stands in for the first attempt, so that the loop resumes its session.
         let mut broken = None;
         if let Some(EarlyUpload { upload, mut sent }) = early {
             if sent.is_ok() {
@@ -248,12 +250,14 @@ impl Destination {
                 Err(error) => error,
             };
 
+            // No registry announces which requests it takes, so the error and the request's length select the next
+            // strategy.
             let length = size
                 .saturating_sub(session.as_ref().map_or(0, Upload::sent))
                 .min(strategy.limit());
             let obstacle = Obstacle::of(&error, attempt > 0);
             let next = obstacle.and_then(|obstacle| strategy.after(obstacle, length));
-            // Parts only get smaller, so those changes end by themselves.
+            // A switch to smaller parts does not count as an attempt, because there are only a few sizes to try.
             if !matches!(next, Some(Strategy::Parts(_))) {
                 attempt += 1;
             }
@@ -299,6 +303,7 @@ impl Destination {
         file: &Arc<File>,
         session: &mut Option<Upload>,
     ) -> Result<bool, RegistryError> {
+        // A monolithic upload is a single PUT, which cannot continue a session.
         if let Some(upload) = session.take_if(|_| strategy == Strategy::Monolithic) {
             upload.cancel().await;
         }
@@ -431,6 +436,8 @@ impl Destination {
         let listed = with_retry("pushing a referrer", async || {
             Ok(client.put_referrer(name, digest, media_type, bytes.clone()).await?)
         });
+
+        // A registry confirms with `OCI-Subject` that it lists the referrer. Quay has the API but does not confirm.
         if listed.await? {
             return Ok(Referral::Done);
         }

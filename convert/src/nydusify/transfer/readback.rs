@@ -125,6 +125,7 @@ pub(crate) async fn compare(
                     let referenced = Arc::new(referenced.map_err(VerifyError::Tables)?);
                     Ok((blob(location, info, referenced).await?.verified, cpu))
                 }
+                // The blob's data is not read again, but the bootstrap must describe the same chunks.
                 Some(CheckedBlob { verified, .. }) => {
                     let agreeing = timed(move || verified.is_named_by(&image, number).map(|()| verified)).await?;
                     anyhow::Ok((agreeing.0?, agreeing.1))

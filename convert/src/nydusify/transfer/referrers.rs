@@ -51,11 +51,13 @@ impl<'r> Repository<'r> {
         for entry in listed.manifests() {
             let annotations = entry.annotations().clone().unwrap_or_default();
             let revision = signed_index::revision(annotations.get(signed_index::REVISION).map(String::as_str));
-            // Not every registry lists annotations.
+            // A revision above 0 announces a profile. An entry without a key may have one too, because not every
+            // registry lists annotations.
             if revision > 0 || !annotations.contains_key(signed_index::KEY) {
                 candidates.push((Reverse(revision), entry.digest().to_string()));
             }
         }
+
         candidates.sort();
         for (_, digest) in candidates.iter().take(MAX_SEARCHED) {
             let Some(document) = self.manifest(digest).await? else {

@@ -64,6 +64,8 @@ fn file(files: &mut Files<'_>, path: PathBuf) -> Vec<Reference> {
     found
 }
 
+/// Returns the files that Node.js reads to load `path`: a file with a known extension, or else a directory's
+/// `package.json` and entry point.
 fn look_up(files: &mut Files<'_>, path: &Path) -> Vec<Reference> {
     let with = |extension: &str| {
         let mut path = path.to_owned().into_os_string();
@@ -77,6 +79,7 @@ fn look_up(files: &mut Files<'_>, path: &Path) -> Vec<Reference> {
     if let Some(path) = known {
         return vec![Reference::File(path)];
     }
+
     let package = path.join("package.json");
     let text = files.text(&package, MAX_PACKAGE_JSON);
     let manifest: Option<Value> = text.as_ref().and_then(|text| serde_json::from_slice(text).ok());

@@ -91,13 +91,17 @@ impl Python {
         STARTUP_MODULES.iter().map(module).collect()
     }
 
-    /// Returns the files that are read to import `name` from the directory `from`.
+    /// Returns the files that are read to import `name` from the directory `from`. `level` is the number of leading
+    /// dots, so 0 for an absolute import.
     pub(super) fn resolve(&self, files: &mut Files<'_>, name: &str, level: usize, from: &Path) -> Vec<Reference> {
+        // Since Python 3.11, some modules are frozen into the interpreter and need no file.
         if !is_name(name) && !name.is_empty() || level == 0 && self.minor >= 11 && FROZEN.contains(&name) {
             return Vec::new();
         }
         let parts: Vec<&str> = name.split('.').filter(|part| !part.is_empty()).collect();
         let Some(first) = parts.first() else { return Vec::new() };
+
+        // An absolute import is first looked up beside the importer's top-level package, and then on the module path.
         let relative = from.ancestors().nth(level.saturating_sub(1));
         let own = from.ancestors().find(|path| !files.is_file(&path.join("__init__.py")));
         let roots: Vec<PathBuf> = match level {
@@ -111,6 +115,8 @@ impl Python {
         let Some(mut directory) = roots.into_iter().find(|root| self.has(files, root, first)) else {
             return Vec::new();
         };
+
+        // Importing `a.b` also loads the package `a`.
         let mut references = Vec::new();
         for part in parts {
             references.extend(self.module(files, &directory, part));
@@ -183,6 +189,8 @@ fn is_valid(files: &mut Files<'_>, compiled: &Path, source: &Path) -> bool {
     let NodeKind::Regular { size, .. } = node.kind else {
         return false;
     };
+
+    // The header's second word has the flags: 0 means that mtime and size follow, and 1 an unchecked hash.
     match number(&header, 4) {
         // Python compares the low 32 bits.
         Some(0) => (number(&header, 8), number(&header, 12)) == (Some(node.stat.mtime as u32), Some(size as u32)),
@@ -209,6 +217,7 @@ pub(super) fn imports(text: &[u8], directory: &Path) -> Vec<Reference> {
     let mut lines = text.lines();
     while let Some(line) = lines.next().filter(|_| references.len() < MAX_REFERENCES) {
         let statement = line.trim_start();
+        // Deeply indented imports are in methods, which mostly do not run at startup.
         if line.len() - statement.len() > MAX_INDENT {
             continue;
         }

@@ -73,6 +73,7 @@ pub(super) fn commands(text: &[u8], directory: &Path, container: bool) -> Vec<Re
             .collect::<Vec<_>>()
     }) {
         let command = expand(command.trim(), &variables);
+        // Expansion can multiply a script's size, so the total is bounded.
         left = match left.checked_sub(command.len() + 1) {
             Some(left) if references.len() < MAX_REFERENCES => left,
             _ => break,

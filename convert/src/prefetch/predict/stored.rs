@@ -13,7 +13,8 @@ use crate::bootstrap::Blob;
 /// Reads a range of the blob with this number, or returns `None` if that blob is not at hand.
 type ReadBlob<'r> = dyn FnMut(usize, Range<u64>) -> anyhow::Result<Option<Vec<u8>>> + 'r;
 
-/// Like [`predict`], but fails if a read does: that must not pass as another prediction.
+/// Predicts the startup files like [`predict`], reading their contents from blobs. A failed read is an error, because
+/// it would silently shorten the prediction.
 pub(crate) fn from_blobs<'m>(
     tree: &'m Tree,
     blobs: &'m [Blob<'m>],

@@ -72,7 +72,8 @@ impl<W: Write> Sealed<W> {
         Self::reference_with(out, form, reference, Compressor::Zstd)
     }
 
-    /// Like [`Self::reference`], with the table's compressor.
+    /// Writes the metadata object of a layer whose data stays in place, like [`Self::reference`]. `table` is the
+    /// compressor of its chunk table.
     pub fn reference_with(out: W, form: Form, reference: Reference, table: Compressor) -> io::Result<Self> {
         let Reference {
             id,
@@ -94,6 +95,8 @@ impl<W: Write> Sealed<W> {
                 toc_bytes: None,
             });
         }
+
+        // The chunks of a gzip layer are read through seek points, which this feature announces.
         let zran = if compressor == Compressor::Gzip {
             features::ZRAN
         } else {
@@ -111,6 +114,8 @@ impl<W: Write> Sealed<W> {
         if form == Form::Toc {
             toc_bytes = Some(write_toc(&mut out, &toc, &mut info)?);
         }
+
+        // With an inlined bootstrap still to come, the object's digest and size are not known yet.
         if !form.inline() {
             info.meta_digest = out.digest();
             info.meta_size = out.at;
@@ -152,7 +157,8 @@ impl<W: Write> Sealed<W> {
         self.finish_from(bootstrap, bootstrap.len() as u64)
     }
 
-    /// Like [`Self::finish`], with a bootstrap of `len` bytes from a reader. A large one is streamed.
+    /// Appends the bootstrap, if the blob inlines it, and the table of contents. Unlike [`Self::finish`], it takes the
+    /// `len` bytes from a reader, and streams a large bootstrap.
     pub fn finish_from(mut self, mut bootstrap: impl Read, len: u64) -> io::Result<Finished<W>> {
         let out = &mut self.out;
         let mut toc = self.toc_bytes;
@@ -163,6 +169,7 @@ impl<W: Write> Sealed<W> {
                 sha256: Sha256::default(),
                 len: 0,
             };
+            // Only a table of contents can record a codec, so without one the bootstrap stays uncompressed.
             let codec = match self.form.toc() {
                 false => {
                     io::copy(&mut plain, &mut WriteAdapter(out))?;
@@ -183,6 +190,7 @@ impl<W: Write> Sealed<W> {
             if plain.len != len {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
+
             let digest = plain.sha256.finish();
             let section = Section::Bootstrap;
             self.toc.entries.push(TocEntry {

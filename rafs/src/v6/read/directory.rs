@@ -23,6 +23,7 @@ impl<'a> Directory<'a> {
         Self { image, inode, blocks }
     }
 
+    /// Looks up a name by binary search, first among the directory's blocks and then within one.
     pub(super) fn find(&self, name: &[u8]) -> Result<Option<Ino>, FormatError> {
         // The last block whose first name is not greater than the name is the only one that may hold it.
         let mut low = 0;
@@ -137,6 +138,7 @@ pub(crate) struct Entries<'a> {
 }
 
 impl<'a> Entries<'a> {
+    /// Returns the directory's next entry, and loads the next block when one is exhausted.
     fn step(&mut self) -> Result<Option<Entry<'a>>, FormatError> {
         loop {
             if let Some(block) = &self.block
@@ -147,6 +149,7 @@ impl<'a> Entries<'a> {
                 self.next += 1;
                 let ino = Ino(dirent.nid.get());
                 let kind = match dirent.kind {
+                    // The entry does not state the file type, so the inode has to.
                     0 => self.directory.image.inode(ino)?.kind,
                     code => Kind::from_code(code).ok_or_else(|| {
                         invalid(
@@ -158,9 +161,11 @@ impl<'a> Entries<'a> {
                 };
                 return Ok(Some(Entry { ino, kind, name }));
             }
+
             if self.next_block >= self.directory.blocks {
                 return Ok(None);
             }
+            // A listing may resume in the middle of its first block, so only later blocks start at 0.
             if self.block.is_some() {
                 self.next = 0;
             }

@@ -81,6 +81,7 @@ impl V6Layout {
     }
 }
 
+/// Checks that the superblock describes the subset of EROFS that RAFS v6 uses. Errors name the field's offset.
 fn check_erofs(bytes: View<'_>, erofs: &ErofsSuper, flags: Flags) -> Result<(), FormatError> {
     let bad = |field: u64, why: String| Err(invalid("EROFS superblock", SUPER_AT + field, why));
     let expected_bits = if flags.has(Flags::TARFS) { TARFS_BITS } else { PAGE_BITS };
@@ -134,6 +135,7 @@ fn table(bytes: View<'_>, what: &'static str, at: u64, size: u64, entry: u64) ->
     Ok(at..at + size)
 }
 
+/// Reads the RAFS blob table, and checks it against the EROFS device table, which the kernel uses.
 fn read_blobs(
     bytes: View<'_>,
     erofs: &ErofsSuper,
@@ -175,6 +177,7 @@ fn read_blobs(
 }
 
 impl BlobEntry {
+    /// Validates the blob table entry at offset `at`, and converts it.
     fn info(&self, at: u64, flags: Flags) -> Result<BlobInfo, FormatError> {
         let bad = |field: u64, why: String| Err(invalid("blob table entry", at + field, why));
         let len = self.id.iter().position(|&byte| byte == 0).unwrap_or(64);
@@ -205,6 +208,7 @@ impl BlobEntry {
             table,
             toc_size: self.toc_size.get(),
             toc_digest: Digest(self.toc_digest),
+            // An encrypted blob uses the next two fields for its key and half of its IV.
             meta_digest: if cipher.is_some() {
                 Digest([0; 32])
             } else {
