@@ -235,6 +235,7 @@ impl Config {
         Settings::parse(text, path, cli).map(|(settings, warnings)| (settings.config, warnings))
     }
 
+    /// Combines the flags, the file's `table` and the defaults into the settings. Also returns the warnings.
     fn resolve(cli: &Cli, table: Table) -> Result<(Settings, Vec<String>), ConfigError> {
         let (keys, mut warnings) = Keys::check(table)?;
         let config = Self::from_keys(cli, &keys, &mut warnings)?;

@@ -281,7 +281,10 @@ impl Daemons {
         tokio::spawn(inner.erofs.clone().keep_sweeping(inner.closing.clone()));
 
         let mut names: BTreeSet<String> = instances.into_iter().map(|instance| instance.daemon).collect();
+        // The mountpoints of shared and dedicated daemons overlap, so the previous mode stays while it has images.
         inner.select_mode(&names);
+
+        // The shared daemon may run without any image.
         if inner.layout.api_socket(SHARED).exists() {
             names.insert(SHARED.to_owned());
         }
@@ -308,6 +311,8 @@ impl Daemons {
     /// `Unavailable` if nydusd does not start or the mount takes more than 19 seconds; otherwise the image's error.
     pub async fn serve(&self, record: &Record) -> Result<Owner, SnapshotError> {
         let image = record.id;
+        // A registry without TLS would give the container only I/O errors, so it is probed during the mount. That
+        // refuses the image unless it has another source.
         let refused = self.inner.tls_probe.refuses(&record.labels);
         let served = async {
             if let Some(owner) = self.inner.daemon_of(image).and_then(|daemon| daemon.serving(image)) {
@@ -678,6 +683,8 @@ impl Inner {
         let labels = record.labels.clone();
         let template = self.template.clone();
         let settings = self.settings.clone();
+
+        // An image that was loaded from an archive names no repository, so containerd's records must tell its source.
         let no_reference = local_blobs::lacks_reference(&template, &labels);
         if no_reference {
             self.repositories.refresh_for_loaded().await;
@@ -697,6 +704,8 @@ impl Inner {
             } else {
                 (template, labels)
             };
+
+            // Blobs that containerd's content store has are read there before the registry is asked.
             if template.backend_type().is_some_and(BackendKind::is_remote)
                 && local_blobs::is_any_stored(&meta, &layout, image, found.blobs.as_deref().unwrap_or_default())?
             {
@@ -739,6 +748,8 @@ impl Inner {
             config,
         } = prepared;
         let image = instance.id;
+
+        // A dedicated daemon got its image on its command line.
         if daemon.serves == Scope::All {
             request_mount(daemon, image, &bootstrap, config).await?;
         }
@@ -913,7 +924,8 @@ impl Inner {
                     return;
                 }
                 if self.settings.recovery == Recovery::None {
-                    // It may have been started under another policy.
+                    // The holder keeps the mount open and restarts nydusd. One may be left from a run under another
+                    // policy.
                     daemon.query_holder(HolderClient::close).await;
                 }
                 drop(op_lock);
@@ -953,6 +965,8 @@ impl Inner {
             self.finish(daemon, prepared).await?;
             return Ok(());
         }
+
+        // The shared daemon is restarted only if it has an image.
         let wanted = self
             .meta
             .instances()?
@@ -963,6 +977,8 @@ impl Inner {
             return Ok(());
         }
         self.start(daemon).await?;
+
+        // Only the start is exclusive. Mounts share the lock.
         drop(op_lock);
         self.clone().mount_recorded(daemon.clone()).await;
         Ok(())
@@ -1024,6 +1040,8 @@ impl Inner {
                 return;
             }
 
+            // The holder, a process that keeps the mount open, starts a successor by itself, under which containers go
+            // on.
             if daemon.adopt_successor().await {
                 delay = POLL_INTERVAL;
                 continue;
@@ -1066,6 +1084,8 @@ impl Inner {
 
         let from = running.map_or_else(|error| format!("unknown ({error})"), |running| running.to_string());
         let to = installed.to_string();
+
+        // Only a holder process can keep the mount open while nydusd is replaced.
         if daemon.query_holder(HolderClient::status).await.is_none() {
             tracing::info!(
                 daemon = daemon.name,

@@ -109,13 +109,15 @@ impl std::fmt::Debug for Watcher {
 }
 
 impl Watcher {
-    /// Writes the file, and has the routes of this process follow it. `mirror` is its `data_dir`.
+    /// Starts to watch containerd's registry hosts, and saves them in `file`, which nydusd and this process follow.
+    /// `mirror` is the mirror's `data_dir`, and `caller` the process of the containerd that connected last.
     pub(crate) fn start(
         options: Options,
         file: PathBuf,
         mirror: PathBuf,
         caller: watch::Receiver<Option<i32>>,
     ) -> Arc<Self> {
+        // containerd may be down now, so the settings of the previous run apply at first.
         let Saved { hosts, cri } = Saved::read(&file);
         let runtime = Mutex::new(cri.runtime.clone());
         let state = Mutex::new(State {
@@ -137,6 +139,8 @@ impl Watcher {
         });
         watcher.update();
         tokio::spawn(watcher.clone().run());
+
+        // The mirror asks this node before it answers a tag with its last known digest.
         let own = watcher.clone();
         let view = move || View {
             hosts: hosts::of_node().unwrap_or_default(),
@@ -205,6 +209,8 @@ impl Watcher {
                 tracing::warn!("{problem}");
             }
             tracing::debug!(hosts = ?survey.hosts, "hosts of registries read");
+
+            // This is what the mirror is sent. It includes credentials only if `lends` is set.
             *lock(&self.handover) = Some(Handover::of(&survey.hosts, self.options.lends));
             state.survey = survey;
         }

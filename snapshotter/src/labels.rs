@@ -286,6 +286,7 @@ pub(crate) fn hex_of(digest: &str) -> Option<String> {
     .then(|| hex.to_owned())
 }
 
+/// Parses the ID mapping of a user namespace, which needs both of its labels or neither.
 fn id_map(labels: &Labels) -> Result<Option<IdMap>, LabelError> {
     let (users, groups) = match (labels.get(UID_MAP), labels.get(GID_MAP)) {
         (None, None) => return Ok(None),
@@ -303,6 +304,8 @@ fn id_map(labels: &Labels) -> Result<Option<IdMap>, LabelError> {
         }
         (Some(users), Some(groups)) => (users, groups),
     };
+
+    // Each label is first parsed alone, so that the error names the faulty one.
     for (label, value) in [(UID_MAP, users), (GID_MAP, groups)] {
         if Owners::parse(value, value).is_none() {
             return Err(LabelError::IdMap {

@@ -323,6 +323,9 @@ impl Repositories {
         let recorded = self.with_meta(Meta::containerd).await?;
         let address = self.address.get();
         let mut failure = ScanError::NoSocket;
+
+        // A configured socket is the only candidate. Otherwise the calling process's sockets come first, then the
+        // recorded one, then the fallback.
         let mut groups = Vec::from_iter(address.and_then(|address| Some(vec![address.configured.clone()?])));
         if groups.is_empty() {
             if let Some(pid) = caller {
@@ -376,6 +379,7 @@ impl Repositories {
             }
         }
 
+        // Each snapshot gets all names of the images that contain it.
         let by_digest = names_by_digest(images);
         let names_of = |snapshot: &LazySnapshot| {
             let images = names.get(&snapshot.chain).into_iter().flatten();
@@ -384,6 +388,7 @@ impl Repositories {
         };
         *lock(&self.names) = snapshots.iter().map(names_of).collect();
 
+        // The sizes that kubelet is told need the layers of each lazy image by its ID in CRI.
         let lazy: HashSet<&String> = snapshots.iter().map(|snapshot| &snapshot.chain).collect();
         let mut layers = HashMap::new();
         for (target, ids) in chains.iter().filter(|(_, ids)| ids.iter().any(|id| lazy.contains(id))) {
@@ -420,6 +425,8 @@ impl Repositories {
                     let recorded = known.clone().into_secrets();
                     *known = Repository::new(name, self.keychain.merged_with(reference, recorded));
                 } else {
+                    // A name that was only tagged or loaded does not count, because its registry has never served the
+                    // image.
                     let labels = containerd.labels(&image.target.namespace, &image.target.digest).await?;
                     if was_pulled(&image.name, reference, &labels) {
                         repositories.push(Repository::new(name, self.keychain.stored(reference)));

@@ -154,6 +154,7 @@ async fn start_components(settings: Settings) -> Result<Components> {
     let meta = Arc::new(Meta::open(&layout.records()).context("opening the snapshot database")?);
 
     let (work_dir, exclusive) = work_dir(&config, &template, &layout);
+    // The mirror gets credentials from the providers alone, and never a pod's pull secret from the keychain.
     let lent = providers
         .as_ref()
         .map(|[config, programs]| Arc::new(Providers::new(config, programs)));
@@ -257,6 +258,7 @@ fn start_plain_images(
     );
     jobs::spawn(registries::keep_reporting(mirror.clone(), repositories.changes()));
     if shares_content || is_indexing {
+        // The mirror reads blobs from this process under that name. Without one, they are only indexed.
         let name = shares_content.then(|| Name::of(layout.root()));
         let sharing = Sharing {
             mirror,

@@ -291,11 +291,14 @@ impl Snapshots {
         check_not_empty("key", &key)?;
         self.inner.runtime.refresh().await;
         let mut labels = labels;
+
+        // Labels may come from an image's annotations, so containerd must confirm the repository that they name.
         let origin = self.confirm_labels(&key, &mut labels).await;
         let is_confirmed = origin.is_some();
         let layer = self.layer_of(&parent, &labels).await?;
         self.note_request(&key, &parent, &layer, &labels).await?;
 
+        // `skips` are the ways to serve this layer lazily instead of downloading it. They depend on the layers below.
         let mut lineage = self.lineage(&parent).await?;
         let top = lineage.0.first().map(|link| &link.record);
         let is_on_plain = top.is_some_and(|top| labels::is_skipped(&top.labels));
@@ -303,6 +306,8 @@ impl Snapshots {
         if !matches!(skips[..], [Skip::Data { .. }]) {
             self.refuse_taken(&key).await?;
         }
+
+        // The probe tests whether nydusd can read a Nydus image's blobs, so that the pull fails instead of a container.
         let probe = self.inner.probes.probe(&labels, &lineage.records());
         for skip in skips {
             if let Some((target, skipped)) = skipper.skip(skip, &labels, top).await {
@@ -314,7 +319,8 @@ impl Snapshots {
             probe.wait_at_prepare().await;
         }
 
-        // A bootstrap hides the layers below it. Its commit shows whether it is one.
+        // Placeholders, the empty snapshots of Nydus data layers, must get their files before anything ordinary stands
+        // on them. A bootstrap hides them instead, and its commit shows whether it is one.
         let is_announced = kind == Kind::Active && layer.content == Content::Bootstrap;
         if lineage.has_placeholders() && !is_announced {
             self.inner
@@ -323,7 +329,9 @@ impl Snapshots {
                 .await?;
             lineage = self.lineage(&parent).await?;
         }
-        // A layer that is unpacked on a false one stays its child, so it is enough to judge containers and views.
+
+        // Lazy layers may have to be checked against their diff IDs. A layer that is unpacked on a false one stays its
+        // child, so it is enough to do that for containers and views.
         if kind == Kind::View || layer.target.is_none() {
             lineage = self.admit(&key, &parent, lineage).await?;
         }
@@ -418,6 +426,9 @@ impl Snapshots {
             images,
             ..
         } = &*self.inner;
+
+        // CRI copies an image's volumes from these mounts and the runtime then maps their IDs, so the copy must be
+        // unmapped.
         if layer.id_map.is_some() && volumes::may_fill_volumes(daemons.repositories(), &runtime.current(), &key).await?
         {
             layer.id_map = None;
@@ -426,6 +437,8 @@ impl Snapshots {
         let served = match chain.image {
             None => None,
             Some(image) => {
+                // A container that has been on FUSE must stay there, because EROFS would misread overlayfs's saved file
+                // handles.
                 let was_on_erofs = self
                     .with_inner(move |inner| Ok(inner.layout.erofs_mark(record.id).exists()))
                     .await?;
@@ -436,6 +449,7 @@ impl Snapshots {
         };
         let (served, lower) = served.unzip();
 
+        // A power cut or a reboot may have taken the directories and the ID-mapped mounts.
         self.with_inner(move |inner| {
             inner
                 .directories
@@ -500,7 +514,11 @@ impl Snapshots {
     pub async fn commit(&self, name: String, key: String, labels: Labels) -> Result<()> {
         check_not_empty("name", &name)?;
         let mut labels = labels;
+
+        // Only the snapshotter may set this label.
         labels.remove(labels::STARGZ_LAYER);
+
+        // These are the blobs that the pull's probe has found unreadable for nydusd.
         let refusals = self.inner.probes.conclude(&key).await;
         let (record, mounts_ahead) = self
             .with_inner(move |inner| {
@@ -519,10 +537,15 @@ impl Snapshots {
         if mounts_ahead {
             self.inner.daemons.mount_ahead(&record);
         }
+
+        // An unpacked layer keeps the reason why it is not lazy, for `doctor`, and may be indexed for other nodes.
         if let Some(plain) = &self.inner.plain {
             plain.save_reason(&record).await;
             plain.index_unpacked(&record).await;
         }
+
+        // Some clients unpack an image after recording it, so the search for lazy layers below ordinary images runs
+        // again.
         if let Some(bases) = self.bases().filter(|_| !record.labels.contains_key(labels::TARGET)) {
             bases.note_unpacked();
         }
@@ -553,6 +576,8 @@ impl Snapshots {
         drop(self.inner.probes.take(&key));
         let record = self.with_inner(move |inner| inner.meta.remove(&key)).await?;
         self.inner.daemons.caches().containers_changed();
+
+        // This ends any download that was filling the snapshot.
         self.inner.placeholders.note_removal();
         let content = labels::content(&record.labels);
         if content.is_image() {
@@ -760,16 +785,23 @@ impl Inner {
             labels,
             ..active.clone()
         };
+
+        // A label for the repository or credential that Prepare has dropped must not return.
         if is_pulled {
             layer
                 .labels
                 .retain(|label, _| !labels::ORIGIN.contains(&label.as_str()) || active.labels.contains_key(label));
         }
+
+        // No diff ID covers annotations, so the files decide whether a layer is a bootstrap.
         if is_pulled || lineage::is_chain_id(chain_id(name, &layer)) {
             let below = Lineage::read(&self.meta, &self.layout, &active.parent)?;
             let content = lineage::content_of(&self.layout.upper(active.id), &below.0)?;
             labels::set_unpacked(&mut layer.labels, content);
         }
+
+        // The mark says that the layer was unpacked without the files of those below, which only a bootstrap can do
+        // without.
         if labels::content(&layer.labels) != Content::Bootstrap && self.layout.placeholders_mark(active.id).exists() {
             return Err(SnapshotError::Image(
                 "a layer is announced as a Nydus bootstrap, and holds none that is valid: convert the image again"

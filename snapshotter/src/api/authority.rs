@@ -181,8 +181,10 @@ struct Header {
 }
 
 impl Header {
+    /// Parses the HPACK field at offset `at` of a header block. Returns `None` if it is malformed or incomplete.
     fn find(block: &[u8], at: usize) -> Option<Self> {
         let first = *block.get(at)?;
+        // The leading bits select the field's representation, and with it the width of its index (RFC 7541, section 6).
         let prefix = match first {
             0x80.. => 7,
             0x40.. => 6,
@@ -190,12 +192,16 @@ impl Header {
             _ => 4,
         };
         let (index, at) = integer(block, at, prefix)?;
+
+        // An indexed field (7) and a table size update (5) carry no strings.
         if prefix == 7 || prefix == 5 {
             return Some(Self {
                 authority: None,
                 end: at,
             });
         }
+
+        // Index 0 means that the name follows as a string.
         let (named, at) = match index {
             0 => {
                 let name = StringLiteral::find(block, at)?;

@@ -276,6 +276,8 @@ async fn pull(
         return Ok(response);
     };
 
+    // Another pull of the image runs with a different secret. containerd does not say for which pull it unpacks, so the
+    // registry is asked whether this secret is valid.
     if offer.is_contested() {
         match snapshots.routes().check_secret(image, offer.secret()).await {
             Ok(()) => offer.accept(),
@@ -291,8 +293,12 @@ async fn pull(
     }
 
     let downloads = snapshots.downloads();
+    // An image is at risk if its password may be one that only kubelet can renew.
     let is_at_risk = downloads.begin_pull(image).await.map_err(failure)?;
     let began = SystemTime::now();
+
+    // A placeholder is the empty snapshot of a layer that was taken for Nydus data. A Prepare that needs its files
+    // fails after a brief wait, so the pull is repeated here once they have arrived.
     let mut awaited = snapshots.placeholders().await_pull(image);
     let mut response = call.send().await?;
     while is_error(&response) {
@@ -313,6 +319,8 @@ async fn pull(
             .await
             .map_err(failure)?;
     }
+
+    // The image is no longer reported to kubelet as absent.
     downloads.unfinished().unmark(image).await.map_err(failure)?;
     Ok(response)
 }

@@ -102,7 +102,8 @@ enum Part {
 
 type Parts = (HashMap<String, BTreeSet<Part>>, HashMap<Part, u64>);
 
-/// Returns the parts of each image, given its chain IDs, and the sizes of the blobs. Blocks.
+/// Returns the snapshots and cached blobs that take disk space for each image, given its chain IDs, and the sizes of
+/// the blobs. Blocks.
 fn parts(sources: &Sources, layers: HashMap<String, BTreeSet<String>>) -> Result<Parts, SnapshotError> {
     let records = sources.meta.list()?;
     let mut by_chain = HashMap::<_, Vec<_>>::new();
@@ -115,6 +116,8 @@ fn parts(sources: &Sources, layers: HashMap<String, BTreeSet<String>>) -> Result
         let mut blobs = Vec::new();
         for (key, record) in chains.iter().filter_map(|chain| by_chain.get(chain.as_str())).flatten() {
             match (labels::data_blob(&record.labels), sources.meta.instance(record.id)?) {
+                // A layer that was not unpacked takes space in the chunk cache, and in its snapshot if it was
+                // downloaded later.
                 (Some(blob), _) => {
                     blobs.push(blob);
                     parts.insert(Part::Downloaded(record.id));
@@ -147,6 +150,7 @@ fn parts(sources: &Sources, layers: HashMap<String, BTreeSet<String>>) -> Result
 pub(super) fn correct(mut frames: &[u8], sizes: &Table) -> Option<Vec<u8>> {
     let mut corrected = Vec::new();
     while !frames.is_empty() {
+        // Each message follows a compression flag and a four-byte length.
         let ([0, length @ ..], rest) = frames.split_first_chunk::<5>()? else {
             return None;
         };

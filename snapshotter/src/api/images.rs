@@ -50,6 +50,8 @@ pub(super) fn list(sources: &Sources, mut names: HashMap<u64, BTreeSet<Name>>) -
     for (Record { id, labels, .. }, containers) in records.into_iter().zip(containers) {
         let known = names.remove(&id).unwrap_or_default();
         let instance = meta.instance(id)?;
+
+        // A lower layer is listed only if it has a name of its own or is mounted.
         if covered.contains(&id) && known.is_empty() && instance.is_none() {
             continue;
         }
@@ -76,6 +78,8 @@ pub(super) fn list(sources: &Sources, mut names: HashMap<u64, BTreeSet<Name>>) -
             None => bootstrap::find(&layout.upper(id)).ok().and_then(|found| found.blobs),
         };
         let mut blobs = BTreeSet::from_iter(blobs.unwrap_or_default());
+
+        // The bootstrap's own layer is listed too, because the mirror may have cached it.
         if labels::content(&labels) == Content::Bootstrap {
             blobs.extend(
                 labels

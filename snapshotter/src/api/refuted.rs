@@ -19,7 +19,8 @@ const MAX_RESPONSE: usize = 1 << 20;
 /// Containers in one message.
 const MAX_NAMED: usize = 5;
 
-/// Keeps reporting the images that a mirror has refuted. `events` are the kubeconfig and the Node that gets an Event.
+/// Keeps reporting the images that a mirror has made from checksums which proved false, each once. `events` are the
+/// kubeconfig and the Node that gets an Event.
 pub(crate) async fn watch(sources: Sources, events: Option<(PathBuf, String)>) {
     let mut mirrors = HashMap::new();
     let mut told = HashSet::new();
@@ -55,7 +56,7 @@ pub(crate) async fn watch(sources: Sources, events: Option<(PathBuf, String)>) {
     }
 }
 
-/// Returns the refuted images with their containers.
+/// Returns the images that a mirror has made from checksums which proved false, with their containers.
 async fn check(sources: &Sources, mirrors: &mut HashMap<String, Client>) -> anyhow::Result<Vec<(String, Vec<String>)>> {
     let meta = sources.meta.clone();
     let instances = blocking::spawn(move || meta.instances()).await??;
@@ -63,6 +64,7 @@ async fn check(sources: &Sources, mirrors: &mut HashMap<String, Client>) -> anyh
         .iter()
         .filter_map(|instance| instance.image.as_ref()?.parse::<Reference>().ok());
 
+    // Only model images are made by a mirror, and the host in their name is that mirror.
     let mut layers = BTreeSet::new();
     let hosts: BTreeSet<_> = names
         .filter(is_model_image)

@@ -96,6 +96,8 @@ pub(super) fn lookup_with_timeout(
     std::thread::spawn(move || {
         let _job = job;
         let found = lookup(&name);
+
+        // The flag is set under the lock, so that the caller cannot mark a finished lookup as overdue.
         let mut overdue = overdue();
         done_flag.store(true, Ordering::Relaxed);
         overdue.remove(&name);

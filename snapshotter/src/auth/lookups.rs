@@ -98,6 +98,8 @@ impl Lookups {
         (all, outcome.err().unwrap_or_default())
     }
 
+    /// Runs credential lookups side by side, and returns the first credential that `is_wanted`. The error says whether
+    /// asking again may help. Blocks for at most `timeout`.
     fn find(
         self: &Arc<Self>,
         lookups: &[Lookup],
@@ -116,12 +118,15 @@ impl Lookups {
                     if let Some(found) = answer.found.iter().find(|found| is_wanted(found)) {
                         return Ok(found.clone());
                     }
+                    // A run that began before this call may be outdated, and is repeated unless the caller exempts slow
+                    // ones.
                     let is_slow = ended.duration_since(*began) > CURRENT;
                     if *began >= asked || (is_slow && repeat == Repeat::UnlessSlow) {
                         outlook = outlook.max(answer.outlook);
                         continue;
                     }
                 }
+                // Callers share a run that is under way.
                 if !matches!(runs.insert(lookup.key.clone(), Run::Running), Some(Run::Running)) {
                     self.start(lookup.clone());
                 }

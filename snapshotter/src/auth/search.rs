@@ -58,6 +58,7 @@ impl Search {
         pulls: Vec<PullSecret>,
         rejected: Option<ResolvedCredential>,
     ) -> Option<ResolvedCredential> {
+        // `patience` tells the caller for how long a step that finds nothing is worth repeating.
         self.patience = Duration::ZERO;
         let rejected = rejected.unwrap_or_else(|| ResolvedCredential::from(&PullSecret::ANONYMOUS));
         if !self.rejected.contains(&rejected) {
@@ -65,6 +66,7 @@ impl Search {
         }
         self.rejected.drain(..self.rejected.len().saturating_sub(MAX_REJECTED));
 
+        // Stored credentials come from pulls and Secrets, and fresh ones from providers and Docker's configuration.
         let candidates = keychain.candidates(image, pulls, &self.rejected);
         let stored = candidates
             .iter()
@@ -77,6 +79,9 @@ impl Search {
         if chosen.is_some() {
             self.futile = if fresh_has_failed { self.futile + 1 } else { 0 };
         }
+
+        // A fresh credential is preferred, because stored ones may have expired. But a provider may keep issuing
+        // useless passwords, so after such a failure a stored one gets its turn.
         let timeout = match stored {
             Some(_) if fresh_has_failed => return stored,
             Some(_) => HEAD_START,

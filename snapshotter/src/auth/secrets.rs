@@ -111,9 +111,12 @@ impl Secrets {
         futures::future::join_all(TYPES.map(|kind| self.watch_type(&kubeconfig, kind))).await;
     }
 
+    /// Watches the Secrets of one type, and retries with backoff. Never returns.
     async fn watch_type(&self, kubeconfig: &Path, kind: &'static str) {
         let mut version = None;
         let mut delay = RETRY_DELAYS.0;
+
+        // Each type has its own watch. Only the first warns, so that an outage is logged once.
         let mut warned = kind != TYPES[0];
         loop {
             match self.follow(kubeconfig, kind, &mut version).await {
@@ -191,6 +194,7 @@ fn key(kind: &'static str, secret: &Secret) -> Key {
     )
 }
 
+/// Parses a pull Secret into its accounts, by the pattern of the images that they are for.
 fn accounts(secret: &Secret) -> Option<BTreeMap<String, PullSecret>> {
     let data = secret.data.as_ref()?;
     let entries = match data.get(".dockerconfigjson") {

@@ -100,6 +100,7 @@ struct Options {
 }
 
 impl Options {
+    /// Splits mount options into flags and data, without those that are meant for VM runtimes.
     fn parse(text: &str) -> Result<Self> {
         let mut flags = MsFlags::empty();
         let mut data = Vec::new();
@@ -116,6 +117,8 @@ impl Options {
         if !data.iter().any(|option| option.starts_with("lowerdir=")) {
             bail!("the options name no lowerdir: {text}");
         }
+
+        // The kernel reads one page of options, so longer ones get lower directories relative to their common parent.
         let joined = data.join(",");
         if joined.len() < PAGE_SIZE {
             return Ok(Self {

@@ -31,7 +31,8 @@ fn inode_of(link: &str) -> Option<&str> {
     link.strip_prefix("socket:[")?.strip_suffix(']')
 }
 
-/// Filters the rows of `/proc/net/unix`: `Num RefCount Protocol Flags Type St Inode Path`.
+/// Returns the listening sockets among `inodes` that may serve containerd's gRPC API. Filters the rows of
+/// `/proc/net/unix`: `Num RefCount Protocol Flags Type St Inode Path`.
 fn candidates(table: &str, inodes: &HashSet<String>) -> Vec<PathBuf> {
     let listeners = table.lines().filter_map(|row| {
         let path = &row[row.find(" /")? + 1..];

@@ -71,6 +71,7 @@ pub fn find(upper: &Path) -> Result<BootstrapFile, BootstrapError> {
     })
 }
 
+/// Returns the path of the bootstrap in the unpacked layer `upper`.
 fn locate(upper: &Path) -> Result<PathBuf, BootstrapError> {
     for relative in PATHS {
         let path = upper.join(relative);
@@ -198,7 +199,8 @@ fn has_digests(bootstrap: &Bootstrap<Vec<u8>>, blob: u16) -> Result<bool, Format
     Ok(has_digests)
 }
 
-/// Checks file type, size and magic number, and reads only as much as the blob table needs.
+/// Returns the IDs of a bootstrap's blobs, or `None` if it cannot be parsed. Checks file type, size and magic number,
+/// and reads only as much as the blob table needs.
 fn blobs(path: &Path) -> Result<Option<Vec<String>>, BootstrapError> {
     let failed = |source| BootstrapError::Io {
         path: path.to_owned(),

@@ -133,7 +133,7 @@ impl CacheReports {
         Ok(all)
     }
 
-    /// Keeps a daemon up to date. Never returns.
+    /// Tells a daemon after each change which images are in use, so that it evicts the others first. Never returns.
     pub(super) async fn keep_reporting(self: &Arc<Self>, daemon: &Daemon) {
         let mut unreported = self.unreported.subscribe();
         let mut images = self.repositories.changes();
@@ -153,6 +153,7 @@ impl CacheReports {
                     jobs::idle(change).await.expect("`self` has the senders");
                 }
                 Err(error) => {
+                    // It is unknown what has arrived, so the next attempt sends everything.
                     daemon.lock().reported = Reported::default();
                     // Shorter failures are part of every failover.
                     if delay == RETRY_DELAYS.1 && daemon.alive() && !std::mem::replace(&mut warned, true) {
@@ -171,6 +172,8 @@ impl CacheReports {
         }
     }
 
+    /// Sends a daemon what it does not know yet: the cache limits, and for each image the number of its containers and
+    /// the time after which it is fetched whole.
     async fn report_changes(self: &Arc<Self>, daemon: &Daemon) -> Result<(), ReportError> {
         let images: Vec<u64> = daemon.lock().mounted.keys().copied().collect();
         let count = move |this: &Self| -> Result<Vec<_>, SnapshotError> {

@@ -121,6 +121,8 @@ impl Credentials {
         }))
     }
 
+    /// Returns the backend section of the image that the daemon `name` has at `mountpoint`. The credential that a
+    /// `renewal` has found is put into it, and saved for a restarted nydusd.
     fn backend(&self, name: &str, mountpoint: &str, renewal: Option<Renewal>) -> Result<Option<Value>> {
         let Some((Instance { id: image, .. }, _)) = image_at(&self.meta, name, mountpoint)? else {
             return Ok(None);
@@ -143,6 +145,8 @@ impl Credentials {
                 }
                 None => tracing::warn!(image, %reference, "{}", search.failure()),
             }
+
+            // The next renewal continues this search, and so skips the rejected credentials.
             lock(&self.rejected).insert(image, search);
         }
         // nydusd asks only for pull credentials, so the key of a store is not handed out.
@@ -172,6 +176,8 @@ impl Credentials {
                 .map(|remote| this.choose_credential(record.id, remote, refused))
                 .transpose()
         };
+
+        // A credential provider may fail or lag for a while, so a search that finds nothing is repeated.
         let mut backoff = Backoff::new();
         loop {
             let Some(choice) = blocking::on(self, lookup.clone()).await? else {
@@ -230,7 +236,8 @@ impl Credentials {
         Ok(self.hand_out(self.choose_credential(image, remote, refused)?))
     }
 
-    /// Changes nothing.
+    /// Chooses the first credential for a repository, or the next if the last was `refused`. Records nothing, so that
+    /// the caller can repeat it.
     fn choose_credential(&self, image: u64, remote: RemoteSource, refused: bool) -> Result<Choice> {
         let RemoteSource { reference, secret, .. } = remote;
         let template = self.locations.template_for(&reference);
@@ -239,6 +246,8 @@ impl Credentials {
         let tried = lock(&self.tried).get(&key).filter(|_| refused).cloned();
         let (mut search, current) = tried.unwrap_or_default();
         let keychain = &self.keychain;
+
+        // The first choice is the secret of a pull. Only without one, or after a refusal, are other sources searched.
         let pulled = keychain
             .find(&reference)
             .or(pulls.iter().find(|pull| **pull != PullSecret::ANONYMOUS).cloned())
@@ -249,7 +258,7 @@ impl Credentials {
             .map(Into::into)
             .or_else(|| search.next(keychain, &reference, pulls, current.clone()));
         if !refused && found.is_none() {
-            // Nothing was waited for, so the first rejection still may be.
+            // The search starts over, so that the first real rejection may still wait for a slow provider.
             search = Search::default();
         }
         Ok(Choice {

@@ -216,8 +216,12 @@ impl Daemon {
         if let Some(threads) = settings.threads {
             command.arg("--thread-num").arg(threads.to_string());
         }
+
+        // nydusd asks there for new credentials, and for other sources of an image.
         let source = format!("{}/api/v1/daemons/{}/backend", layout.own_socket().display(), self.name);
         command.env(BACKEND_SOURCE, source);
+
+        // systemd's socket activation is meant for the snapshotter alone.
         for variable in activation::VARIABLES {
             command.env_remove(variable);
         }
@@ -236,7 +240,7 @@ impl Daemon {
             state.process.take()
         };
         if let Some(process) = process.filter(Process::alive) {
-            // With a holder, SIGTERM only pauses the service if a container is left.
+            // The holder process keeps the mount open for containers, so with it SIGTERM would only pause the service.
             self.query_holder(HolderClient::close).await;
             let error = kill(Pid::from_raw(process.pid()), Signal::SIGTERM)
                 .err()
@@ -304,7 +308,8 @@ impl Daemon {
         Process::find(pid)
     }
 
-    /// Waits for the successor of a dead daemon, and adopts it. Returns false if no holder has its mount.
+    /// Waits for the successor of a dead daemon, and adopts it. Returns false if no holder has its mount. The holder is
+    /// the process that keeps the mount open, and starts the successor.
     pub(super) async fn adopt_successor(&self) -> bool {
         let mut unresponsive_since = None;
         loop {
@@ -320,6 +325,7 @@ impl Daemon {
                 && info.state == DaemonState::Running
             {
                 let known = self.lock().process.replace(process);
+                // The new process must be told the cache limits and the images in use.
                 self.report_all();
                 let upgraded = status.is_some_and(|status| status.takeover == Takeover::Upgrade);
                 let lost = self.forget_lost(&info);

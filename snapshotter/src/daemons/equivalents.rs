@@ -26,7 +26,8 @@ struct SkippedLayer {
     chunks: Option<String>,
 }
 
-/// Returns the blobs that can replace those of the snapshot `record` and its ancestors. Blocks.
+/// Returns the blobs that can replace those of the snapshot `record` and its ancestors. Blocks. Images can share a lazy
+/// layer by its diff ID, and yet name different blobs for it.
 pub(super) fn of(meta: &Meta, layout: &Layout, record: &Record) -> Result<Equivalents, SnapshotError> {
     if labels::content(&record.labels) != Content::Indexed {
         return Ok(Equivalents::new());
@@ -34,16 +35,21 @@ pub(super) fn of(meta: &Meta, layout: &Layout, record: &Record) -> Result<Equiva
     let below = meta.ancestors(&record.parent)?;
     let snapshots = Vec::from_iter(below.iter().rev().map(|(_, below)| below).chain([record]));
 
+    // `listed` says where each blob can be read, and `digests` has all known blobs of each layer, the lowest first.
     let mut listed = BTreeSet::new();
     let mut digests = vec![BTreeSet::new(); snapshots.len()];
     let mut is_converted = false;
     for (top, snapshot) in snapshots.into_iter().enumerate() {
         digests[top].extend(labels::indexed_blob(&snapshot.labels));
         listed.extend(meta.sharers(snapshot.id)?.blobs);
+
+        // A plain layer whose download was skipped has also saved the layers of the image that it was pulled for.
         let Some(image) = labels::reference(&snapshot.labels).filter(|_| labels::is_skipped(&snapshot.labels)) else {
             continue;
         };
         let layers = skipped_layers(layout, snapshot.id)?;
+
+        // A `claim` describes a layer's index. Without one, the bootstrap came from an attached Nydus image.
         is_converted = layers.len() == top + 1 && layers[top].claim.is_none();
         let repositories = meta.repositories(snapshot.id)?;
         for (position, layer) in (0..=top).zip(layers) {
@@ -59,7 +65,9 @@ pub(super) fn of(meta: &Meta, layout: &Layout, record: &Record) -> Result<Equiva
                 size,
                 repository,
             };
-            // A copy of the image in another repository may lack what is attached to it.
+
+            // nydusd reads attached blobs here: recompressed `chunks`, or a Nydus image. A copy of the image in another
+            // repository may lack them, so its plain layer is listed.
             if chunks.is_some() || claim.is_none() {
                 for copy in &repositories {
                     listed.insert(blob_in(Some(copy.name.clone())));

@@ -80,6 +80,8 @@ impl ErofsMounts {
             return Ok(None);
         }
         let target = self.layout.erofs().join(image.to_string());
+
+        // The reservation keeps the mountpoint from being unmounted as unused meanwhile.
         let found = {
             let target = target.clone();
             blocking::on(self, move |this| Ok(this.reserve(&target))).await?
@@ -236,6 +238,8 @@ impl ErofsMounts {
         for entry in entries.flatten() {
             let name = entry.file_name();
             let directory = entry.path();
+
+            // A mountpoint is named `ID`, or `ID~MAPPING` for a user namespace.
             let Some(image) = name.to_str().and_then(|name| name.split('~').next()?.parse().ok()) else {
                 continue;
             };

@@ -56,7 +56,7 @@ pub(crate) async fn keep_reporting(daemons: Daemons, data_dir: PathBuf) {
     }
 }
 
-/// Omits daemons that do not respond, or are of an earlier release.
+/// Collects the failed reads of all daemons. Omits daemons that do not respond, or are of an earlier release.
 pub(crate) async fn failed_reads(daemons: &Daemons) -> Vec<FailedReads> {
     let calls = daemons
         .report()
@@ -86,7 +86,7 @@ pub(crate) async fn failed_reads(daemons: &Daemons) -> Vec<FailedReads> {
         })
 }
 
-/// Two snapshots have one name after a tag has moved.
+/// Sums the failures by image name and cause. Two snapshots have one name after a tag has moved.
 fn by_image(meta: &Meta, failures: Vec<(String, Failure)>) -> Result<Vec<FailedReads>, SnapshotError> {
     let mut all = BTreeMap::new();
     for (

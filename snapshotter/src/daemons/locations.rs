@@ -126,13 +126,17 @@ impl Locations {
     }
 
     /// Returns a backend section, without a credential, for each trusted repository of an image. The repository that it
-    /// is mounted from is listed only for its equivalents. Blocks.
+    /// is mounted from is listed only for its equivalents. Blocks. Equivalents are other blobs with the same files,
+    /// which can replace a missing one.
     fn registry_sections(&self, record: &Record, mut equivalents: equivalents::Equivalents) -> Result<Vec<Value>> {
         let mut sections = Vec::new();
         let mounted = self.meta.instance(record.id)?.map_or_else(
             || labels::reference(&record.labels),
             |instance| instance.image?.parse().ok(),
         );
+
+        // If the template names an object store, nydusd reads there, and the image's own repository is an alternative
+        // too.
         let mounted = mounted.as_ref().map(name_of).filter(|_| !self.template.has_store());
         for RemoteSource {
             reference, mut blobs, ..
@@ -185,7 +189,9 @@ impl Locations {
         };
         blobs.retain(|blob| local.blobs.contains(blob));
         equivalents.retain(|layer| local.blobs.contains(&layer.blob));
-        // The store has the blobs of all repositories, so a pulled image needs more than a blob's ID.
+
+        // The store has the blobs of all repositories, so a blob's ID alone must not give a pulled image access. Its
+        // bootstrap must also have the digests of the blob's chunks.
         if !blobs.is_empty() && labels::reference(&record.labels).is_some() {
             blobs = bootstrap::with_chunk_digests(&self.layout.upper(record.id), blobs)
                 .map_err(|error| SnapshotError::Image(format!("{error:#}")))?;
@@ -218,8 +224,11 @@ impl Locations {
         Ok(remotes)
     }
 
-    /// Returns the repositories of an image.
+    /// Returns the repositories from which the image of the snapshot `record` can be read, each with the blobs that it
+    /// has.
     fn remotes(&self, record: &Record) -> Result<Vec<RemoteSource>> {
+        // An indexed image consists of eStargz or plain layers, each of which may have been pulled from another
+        // repository.
         let mut layers = vec![record.clone()];
         let indexed = labels::content(&record.labels) == Content::Indexed;
         if indexed {
@@ -230,7 +239,9 @@ impl Locations {
             let mut repositories = self.meta.repositories(layer.id)?;
             let labelled = labels::reference(&layer.labels);
             repositories.extend(labelled.map(|image| Repository::new(name_of(&image), Vec::new())));
-            // The image of a skipped layer also has the blobs of unpacked layers below.
+
+            // A repository of a Nydus image has all blobs (`None`). So has that of a topmost plain layer whose download
+            // was skipped, including those of unpacked layers below. Any other counts only for its own layer's blob.
             let is_whole = !indexed || (layer.id == record.id && labels::is_skipped(&layer.labels));
             let blobs = (!is_whole).then(|| Vec::from_iter(labels::indexed_blob(&layer.labels)));
             for Repository { name, secret, .. } in repositories {

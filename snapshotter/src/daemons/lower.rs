@@ -64,6 +64,8 @@ impl Lowers<'_> {
             self.show(image, map).await?;
             return inspect(layout.mapped(image, map).unwrap_or_else(|| layout.rafs(image))).await;
         }
+
+        // overlayfs's `xino` option needs inode numbers whose high bits are free.
         let plain = inspect(layout.rafs(image)).await?;
         if plain.xino || self.mode == Mode::Dedicated || self.has_small_inode_numbers {
             return Ok(plain);

@@ -150,6 +150,7 @@ impl Routes {
         snapshot: Option<&Record>,
         options: RouteOptions,
     ) -> Result<Route> {
+        // If the image is mounted, its configuration file has a credential for labels that lack one.
         let instance = snapshot
             .map(|record| self.meta.instance(record.id))
             .transpose()?
@@ -172,6 +173,7 @@ impl Routes {
         )?;
         let filled = Template::parse(&filled.text)?;
 
+        // After a rejection, the route asks for further credentials of the image's repository.
         let reference = labels::reference(labels);
         let own = move |_: &Self| Ok(RemoteSource::of(reference.clone().context("its labels name no image")?));
         let in_use = backend_source::credential(&json!({"config": filled.backend_table()})).ok();
@@ -216,6 +218,8 @@ impl Routes {
         in_use: Option<Credential>,
         find: impl Fn(&Self) -> Result<RemoteSource> + Clone + Send + Sync + 'static,
     ) -> CredentialSource {
+        // A missing blob is tried with all candidates. It asks only once (no `patience`), so that a pull is refused in
+        // time.
         let list = {
             let routes = self.clone();
             let find = find.clone();
@@ -228,6 +232,8 @@ impl Routes {
                 })
             }
         };
+
+        // The reader keeps its place among the credentials. The one `in_use` was just rejected, and is passed over.
         let reader = Reader::new(self);
         let next = Arc::new(move || {
             let next =

@@ -95,6 +95,8 @@ pub fn fill(
             why,
         };
         let reference: Reference = text.parse().map_err(|error| bad(format!("{error}")))?;
+
+        // `foreign` is the template's credential if that is for another registry. It must not return through `earlier`.
         let foreign = set_repository(&mut template, &reference, skip_verify);
         let earlier = earlier.and_then(|path| Template::load(path).ok());
         // An image that was mounted before does not belong to the pull that is running.

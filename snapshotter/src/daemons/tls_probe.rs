@@ -48,7 +48,8 @@ impl fmt::Debug for TlsProbe {
 }
 
 impl TlsProbe {
-    /// Creates a probe for the registries that `template` reaches.
+    /// Creates a probe that detects registries without TLS. It is disabled if `template` allows plain HTTP or uses a
+    /// proxy.
     pub fn new(template: &Template, skip_verify: bool) -> Self {
         let text = |key: &str| {
             template

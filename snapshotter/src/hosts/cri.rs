@@ -127,7 +127,7 @@ impl Cri {
         self.runtime.foreign_handler.as_deref()
     }
 
-    /// Blocks.
+    /// Reads the settings of a running containerd by having its program print them. Blocks.
     pub(super) fn of_process(pid: i32) -> Result<Self> {
         let process = PathBuf::from(format!("/proc/{pid}"));
         let program = process.join("exe");

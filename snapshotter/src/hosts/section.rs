@@ -69,6 +69,8 @@ fn section(address: &str, table: &dyn TableLike, folder: &Path) -> Result<Sectio
     if !root.ends_with("/v2") && flag("override_path").transpose()? != Some(true) {
         root += "/v2";
     }
+
+    // A host with `http:` and yet TLS settings may speak either protocol, unless it is on port 80.
     let has_tls_settings = skip_verify.is_some() || !files.is_empty();
     let has_port_80 = address
         .split('/')

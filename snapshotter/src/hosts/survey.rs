@@ -43,7 +43,8 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// `first` are directories that come before containerd's, separated by colons. Blocks.
+    /// Reads the hosts of all registries. Of containerd's sources, the first that names a registry wins. `first` are
+    /// directories that come before containerd's, separated by colons. Blocks.
     pub fn take(first: &str, cri: &Cri, earlier: &Hosts) -> Self {
         let mut survey = Self {
             earlier: earlier.clone(),
@@ -54,6 +55,9 @@ impl Survey {
             registries: std::mem::take(&mut survey.hosts.registries),
             ..Hosts::default()
         };
+
+        // CRI may ignore a file, as containerd 1.x does one without `host` tables. The registry itself then stays a
+        // host.
         survey.read_directories(&cri.config_path, |is_hostless| {
             if cri.ignores_files || (cri.is_old && is_hostless) {
                 Obeyed::No
@@ -122,9 +126,11 @@ impl Survey {
         self.hosts.registries.extend(joined);
     }
 
-    /// `obeyed` is told whether the file lacks a `host` table.
+    /// Adds the hosts of each registry folder in `directories`, unless an earlier folder has that registry. `obeyed`
+    /// says whether CRI follows a file, given whether that lacks a `host` table.
     fn read_directories(&mut self, directories: &str, obeyed: impl Fn(bool) -> Obeyed) {
         for directory in directories.split(':').filter(|path| !path.is_empty()).map(Path::new) {
+            // `_default` matches every registry, so containerd never gets to a later directory.
             if self.hosts.registries.contains_key(DEFAULT) {
                 return;
             }
@@ -133,7 +139,8 @@ impl Survey {
                 .read_dir()
                 .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
             let folders: BTreeSet<PathBuf> = self.unless_absent(directory, listed);
-            // Backwards, `_` comes before `:`.
+
+            // containerd prefers `HOST_PORT_` to `HOST:PORT`, which is their reverse order.
             for folder in folders.iter().rev() {
                 self.watch(folder);
                 let name = registry_of(folder).to_ascii_lowercase();
@@ -145,6 +152,8 @@ impl Survey {
                 for host in &mut hosts {
                     host.is_ignored_by_cri |= obeyed == Obeyed::No && host.is_foreign_to(&name);
                 }
+                // A CRI that ignores the file pulls from the registry itself, so that is added if the file names only
+                // other hosts.
                 if obeyed != Obeyed::Yes && hosts.iter().all(|host| host.is_foreign_to(&name)) {
                     hosts.push(Host::default());
                 }
@@ -217,6 +226,8 @@ impl Survey {
                     }
                 }
             }
+
+            // The registry itself comes last, unless it is among the endpoints.
             if hosts.iter().all(|host| host.is_foreign_to(name)) {
                 hosts.push(Host::default());
             }
@@ -229,6 +240,8 @@ impl Survey {
         }
     }
 
+    /// Reads a section's certificate files into its host. Unreadable files and invalid headers are reported and left
+    /// out.
     fn load(&mut self, Section { mut host, files }: Section) -> Host {
         for file in files {
             for path in file.paths().iter() {

@@ -80,6 +80,8 @@ impl Database {
         }
     }
 
+    /// Runs `work` on the database. After an I/O error redb rejects all operations, so the database is closed then, and
+    /// the next call reopens it.
     fn with<T>(&self, work: impl FnOnce(&redb::Database, &Storage) -> Result<T>) -> Result<T> {
         let mut guard = read_lock(&self.open);
         if guard.is_none() {
@@ -108,6 +110,7 @@ impl Database {
     }
 }
 
+/// Opens or creates the database, and waits a while if another process, which may be exiting, still has it.
 fn open(path: &Path) -> Result<(redb::Database, Storage)> {
     let started = Instant::now();
     // The labels in it contain pull secrets.

@@ -130,6 +130,7 @@ pub(crate) async fn read(containerd: &Containerd, namespace: &str, digest: &str)
             .diff_ids;
         let is_image = IMAGE_CONFIGS.contains(&config.media_type.as_str());
         let room = MAX_LAYERS - found.len();
+        // An image counts as unreadable if it may have layers that the result lacks.
         is_unreadable |= is_image && (diff_ids.len() != layers.len() || layers.len() > room);
 
         let label = complete_after_label(&config.digest, &bytes);
@@ -154,8 +155,11 @@ fn describe(
     let mut parent = None;
     for ((layer, chain_id), diff_id) in layers.into_iter().zip(chain_ids).zip(diff_ids) {
         let mut annotations = layer.annotations;
+        // Only the snapshotter may set this label, so an image's annotation of that name is ignored.
         annotations.remove(labels::STARGZ_LAYER);
         let content = labels::content(&annotations);
+
+        // This is the time after which the image is fetched whole. A Nydus image states it on its bootstrap layer.
         let complete_after = match content {
             Content::Bootstrap => annotations.get(labels::COMPLETE_AFTER).map(|text| shortened(text)),
             _ => label.clone(),

@@ -135,6 +135,8 @@ impl Repositories {
     async fn describe(&self, described: &mut HashMap<Target, Described>) -> Result<Listing, ScanError> {
         let containerd = self.containerd().await?;
         let records = containerd.images().await?;
+
+        // Each answer is signalled, so that waiting callers can tell a slow containerd from one that hangs.
         self.listings.progress.send_replace(());
 
         // CRI also records each image under its ID. That record counts only if the image has no other name.

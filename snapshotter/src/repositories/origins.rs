@@ -89,7 +89,8 @@ impl Origin {
     }
 }
 
-/// Returns the manifest that confirms the labels of the layer `chain_id`, if there is one.
+/// Returns the manifest that confirms the labels of the layer `chain_id`, if there is one. An image can forge labels
+/// through its annotations, so containerd must have pulled it from the repository they name.
 pub(crate) async fn of_labels(
     containerd: &Containerd,
     namespace: &str,

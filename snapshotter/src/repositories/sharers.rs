@@ -10,6 +10,8 @@ use crate::meta::{LayerBlob, Sharers};
 use crate::names::name_of;
 
 impl Repositories {
+    /// Records for each lazy snapshot what the images that share it say: which blobs they name for its layers, and
+    /// after what time they are to be fetched whole.
     pub(super) async fn record_sharers(
         &self,
         containerd: &Containerd,
@@ -32,6 +34,8 @@ impl Repositories {
                         if top == Some(position) {
                             add_complete_after(&mut found, snapshot, image, layer);
                         }
+                        // Another manifest may name other blobs for the same eStargz or plain layers, which can replace
+                        // missing ones.
                         let shared = &layers[..=position];
                         let is_recorded = || blobs(shared, repository.as_ref()).is_subset(&snapshot.sharers.blobs);
                         if snapshot.is_indexed && snapshot.manifest.as_ref() != Some(&layer.manifest) && !is_recorded()

@@ -79,6 +79,8 @@ impl Admission {
     /// Fails unless a new container or view in `namespace` may stand on these layers. Returns whether they have changed
     /// for that.
     pub(super) async fn admit(self: &Arc<Self>, namespace: Option<&str>, lineage: &Lineage) -> Result<bool> {
+        // Two things can be in doubt about a lazy layer: the repository in its labels, and whether its files match its
+        // diff ID.
         let owned = lineage.clone();
         let (unconfirmed, layers) = blocking::on(self, move |this| {
             Ok((this.unconfirmed(&owned)?, this.unproved(&owned)?))
@@ -99,6 +101,8 @@ impl Admission {
 
         let mut outcome = Ok(false);
         for layer in layers {
+            // containerd does not say which image a container is of, so all images that have the layer are compared
+            // with it.
             let parties = self
                 .parties(&layer, images.as_deref().unwrap_or_default(), namespace)
                 .await?;
@@ -113,6 +117,7 @@ impl Admission {
                          with nydusify, or use it from one:";
                     return Err(SnapshotError::Image(refusal(&layer.link, &parties, fault)));
                 }
+                // Unpacking verifies the data, and replaces the lazy layer.
                 (Decision::Unpack, _) => return self.unpack(namespace, layer).await.map(|()| true),
                 (Decision::TryAgain, _) => {
                     return Err(SnapshotError::Unavailable(format!(
@@ -134,7 +139,8 @@ impl Admission {
         outcome
     }
 
-    /// Returns the unproved layers that a container would see, the topmost first. Blocks.
+    /// Returns the lazy layers of a container whose files are not known to match their diff IDs, the topmost first,
+    /// each with what it was trusted on. Blocks.
     fn unproved(&self, lineage: &Lineage) -> Result<Vec<Unproved>> {
         let mut layers = Vec::new();
         for (at, link) in lazy_layers(lineage) {
@@ -142,8 +148,10 @@ impl Admission {
             let below = &lineage.0[at + 1..];
             let verdict = Verdict::read(&self.layout, record.id)?;
             let claim = if verdict == Some(Verdict::Matches) {
+                // A check that has passed covers the layers below too.
                 break;
             } else if link.content() == Content::Bootstrap {
+                // A bootstrap verifies its data, unless it lacks chunk digests, as one of raw tars does.
                 let outline = self.daemons.locations().outline(record.id);
                 let are_layers = || outline.layers.iter().all(|blob| lineage::has_layer(below, blob));
                 outline.is_unverified.then(|| UnprovedKind::RawTars {
@@ -152,8 +160,10 @@ impl Admission {
             } else if !labels::is_skipped(&record.labels) {
                 Some(UnprovedKind::Estargz)
             } else if let Some(detected) = plain::detected(&self.layout, record)? {
+                // The files come from a Nydus image that was found beside the plain one.
                 Some(UnprovedKind::Detected(detected))
             } else {
+                // A signed layer index is trusted only while the node has its key.
                 let removed = self.plain.removed_keys(record.id)?;
                 (!removed.is_empty()).then_some(UnprovedKind::SignedByRemoved(removed))
             };
@@ -167,6 +177,7 @@ impl Admission {
         Ok(layers)
     }
 
+    /// Splits the images that have `layer` by whether their own pull would have given it the same files.
     async fn parties<'i>(
         self: &Arc<Self>,
         layer: &Unproved,
@@ -174,6 +185,7 @@ impl Admission {
         namespace: Option<&str>,
     ) -> Result<Parties<'i>> {
         let record = &layer.link.record;
+        // Nothing verifies the data of raw tars, so only images from the registry of the first pull agree on them.
         let first = match layer.claim {
             UnprovedKind::RawTars { .. } => self.first_repository(record).await?,
             _ => None,
@@ -237,10 +249,13 @@ impl Admission {
         blocking::on(self, is_stored).await
     }
 
+    /// Reads a doubted layer, and compares it with its diff ID. `parties` and `testimony` only word the reason for
+    /// that.
     async fn check(&self, layer: &Unproved, parties: &Parties<'_>, testimony: Testimony) -> Result<Verdict> {
         let record = &layer.link.record;
         let why = match (&layer.claim, testimony) {
             (UnprovedKind::SignedByRemoved(keys), _) => {
+                // After a key rotation, a signature by a current key saves the check.
                 if self.plain.is_signed_again(record).await {
                     return Ok(Verdict::Matches);
                 }
@@ -305,8 +320,8 @@ impl Admission {
         Ok(found)
     }
 
-    /// Fails if an annotation may have chosen the repository of such a layer, and none of its images was pulled from
-    /// there.
+    /// Fails if an annotation may have chosen the repository in a lazy layer's labels, and none of its images was
+    /// pulled from there. An image could otherwise read a private repository with the node's credential.
     async fn confirm_repository(self: &Arc<Self>, link: Link, images: &[ScannedImage]) -> Result<()> {
         let Some(labelled) = labels::reference(&link.record.labels) else {
             return Ok(());

@@ -61,7 +61,8 @@ impl Backfill {
         }
     }
 
-    /// Tries all layers, and returns the first failure.
+    /// Downloads the lazy layers of CRI's images into the content store, if a runtime handler has a snapshotter of its
+    /// own, which unpacks them from there. Tries all layers, and returns the first failure.
     async fn backfill(&self, containerd: &Containerd) -> Result<()> {
         self.runtime.refresh().await;
         if self.runtime.current().foreign_handler.is_none() {

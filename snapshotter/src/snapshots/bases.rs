@@ -150,6 +150,7 @@ impl Bases {
     /// Downloads the lazy layers on which an ordinary image stands.
     /// Does nothing for an image that was removed, has never had a registry, or is meant to be lazy.
     async fn fetch(&self, containerd: &Containerd, base: &Base, is_first_try: bool) -> Result<()> {
+        // Images with a common base take turns, so that it is downloaded once.
         let _turn = self
             .turns
             .take((base.image.registry().to_owned(), base.layers[0].chain_id.clone()))
@@ -163,7 +164,8 @@ impl Bases {
             return Ok(());
         }
 
-        // The marks spare the registry this question after each restart.
+        // An image that would be lazy by itself keeps its lazy base. Marker files save the answer, so that the registry
+        // is not asked again after each restart.
         let (layer, top) = base.top();
         let mark = |kind: &str| self.layout.snapshot(top.id).join(format!("{kind}-{}", layer.manifest));
         if tokio::fs::try_exists(mark("lazy")).await? {
@@ -181,10 +183,13 @@ impl Bases {
             }
         }
 
+        // `own` leads to the image's repository, and `shared` to all sources of the lazy snapshots.
         let own = self.daemons.routes().route_to_repository(labels).await?;
         let shared = self.daemons.routes().route(top, RouteOptions::default()).await?;
         shared.prefer_local();
-        // The image must be able to run even if it cannot be exported.
+
+        // The content store gets the layers for exports, and the snapshots get the blobs for containers. The second
+        // must happen even if the first fails.
         let stored = self.store_layers(containerd, base, &own, &shared).await;
         self.keep_blobs(containerd, base, &own, &shared).await?;
         self.daemons.prefer_local(top.id).await;
@@ -233,10 +238,13 @@ impl Bases {
         Ok(())
     }
 
-    /// Puts all that a container of the image may need into the snapshots.
+    /// Puts all that a container of the image may need into the snapshots. `own` leads to the image's repository, and
+    /// `shared` to all sources of its lazy base.
     async fn keep_blobs(&self, containerd: &Containerd, base: &Base, own: &Route, shared: &Route) -> Result<()> {
         let (_, top) = base.top();
         let layers = Vec::from_iter(base.layers.iter().filter_map(|layer| layer.blob.clone()));
+
+        // Layers that the content store has need no download.
         let store = self.daemons.repositories().blob_directory().await?;
         let mut stored = Vec::new();
         for blob in &layers {
@@ -282,7 +290,7 @@ async fn write_mark(path: PathBuf) -> Result<()> {
     Ok(blocking::spawn(move || private::write(&path, "").map_err(SnapshotError::io("creating", &path))).await??)
 }
 
-/// Returns the bases of the manifests that are unpacked on this snapshotter. Blocks.
+/// Returns the base of each manifest that is unpacked here: its layers that are lazy because of another image. Blocks.
 fn find(meta: &Meta, images: &[ScannedImage]) -> Result<Vec<Base>, SnapshotError> {
     let all = meta.list()?;
     let mut keys: HashMap<&str, Vec<&str>> = HashMap::new();

@@ -81,6 +81,7 @@ impl Cache {
 
     /// Returns the disk usage of one blob's files.
     pub fn usage(&self, blob: &str) -> Usage {
+        // containerd asks for all layers in a row, so the directory's listing is reused briefly.
         let mut listing = lock(&self.listing);
         let modified = self.directory.metadata().and_then(|found| found.modified()).ok();
         listing.take_if(|listing| listing.modified != modified || listing.taken.elapsed() > LISTING_LIFETIME);
@@ -153,6 +154,8 @@ impl Cache {
                 }
             }
         });
+
+        // Each attempt covers all blobs, so the new retries replace those of an earlier call.
         let earlier = lock(&self.retries).replace(retries.abort_handle());
         if let Some(earlier) = earlier {
             earlier.abort();
@@ -196,6 +199,7 @@ impl Cache {
                         tracing::debug!(blob, "unused cache files deleted");
                         continue;
                     }
+                    // A nydusd still has the blob open.
                     Ok(false) => {
                         open.insert(blob.to_owned(), earlier.get(blob).copied().unwrap_or_else(Instant::now));
                     }
@@ -206,6 +210,8 @@ impl Cache {
                 }
                 remaining.insert(files.blob);
             }
+
+            // The returned blobs are removed from the garbage table.
             frozen
                 .garbage
                 .iter()

@@ -101,6 +101,8 @@ impl Downloads {
         })
     }
 
+    /// Downloads the lazy data of an image whose pull `began` then, if nydusd would lose access when its password
+    /// expires.
     async fn download_image(self: &Arc<Self>, image: &Reference, began: SystemTime) -> anyhow::Result<()> {
         let images = self.daemons.repositories().require_images().await?;
         let is_pulled =
@@ -114,10 +116,13 @@ impl Downloads {
         let Some(sample) = layers.iter().find_map(|layer| layer.blob.clone()) else {
             return Ok(());
         };
+
+        // These are the snapshots whose bootstraps are mounted for the image. One sample blob tests the access.
         let tops = blocking::on(self, move |this| this.lazy_tops(&layers)).await?;
         let labels = Labels::from([(labels::IMAGE_REF.to_owned(), image.to_string())]);
         if !tops.is_empty() && self.daemons.routes().loses_access(&labels, &sample).await {
             tracing::info!(%image, "{REASON}");
+            // Snapshots that this pull has made refuse containers until their data has arrived.
             for new in tops.iter().filter(|top| top.created_at() >= began) {
                 self.unfinished.hold_containers(new.id).await?;
             }

@@ -204,6 +204,8 @@ impl Indexer {
         };
         let route = Route::to(&config.backend, options)?;
         let blob = table.layer.parse().expect("64 hexadecimal digits name a blob");
+
+        // The footer has the TOC's offset. One read gets the footer and, if it is small, the TOC too.
         let size = route.size(&blob).await?;
         let tail_at = size.saturating_sub(TAIL_SIZE);
         let tail = route.read(&blob, tail_at..size, Urgency::Demand).await?;

@@ -19,7 +19,8 @@ use crate::layout::Layout;
 use crate::meta::Meta;
 use crate::status::SnapshotError;
 
-/// Turns the overlay of snapshot `id` on `image` into a mount of the type `kind`.
+/// Turns the overlay of snapshot `id` on `image` into a mount of the type `kind`. Its `extraoption` describes the image
+/// to a runtime that mounts it in a virtual machine.
 pub(super) fn through_helper(
     meta: &Meta,
     layout: &Layout,

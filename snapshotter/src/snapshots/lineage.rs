@@ -49,6 +49,7 @@ impl Lineage {
         }
         let mut at = 0;
         while let Some((link, below)) = links[at..].split_first_mut() {
+            // An earlier release may have labelled a layer by false annotations.
             if let Some(content) = corrected(layout, link, below)? {
                 tracing::info!(
                     key = link.key,
@@ -58,6 +59,9 @@ impl Lineage {
                 labels::set_unpacked(&mut link.record.labels, content);
                 link.record = meta.relabel(&link.key, link.record.labels.clone())?;
             }
+
+            // A bootstrap hides all layers below it, so the walk ends there, unless those were unpacked to serve in its
+            // place.
             if link.content() == Content::Bootstrap && replaced_mark(layout, link.record.id).exists() {
                 links.remove(at);
             } else if link.content().is_image() {

@@ -42,6 +42,9 @@ impl LazyImages {
             .iter()
             .find(|record| record.id == image)
             .expect("the image is one of the ancestors");
+
+        // A container that has been on FUSE must stay there, because EROFS would misread overlayfs's saved file
+        // handles.
         let mut may_use_erofs = purpose != Use::Again { was_on_erofs: false };
         if let Some(plain) = self.plain.as_ref().filter(|_| labels::is_skipped(&record.labels)) {
             let new = if let Use::New(labels) = purpose {
@@ -49,8 +52,11 @@ impl LazyImages {
             } else {
                 None
             };
-            // The kernel parses no metadata that rests on another node's word.
+
+            // The kernel must not parse a layer index from another node before this node has verified it.
             may_use_erofs &= plain.is_proved(record, new.is_some()).await?;
+
+            // Of the plain layers whose download was skipped, only an image's topmost has a bootstrap at first.
             if let Err(error) = plain.complete(record, new).await {
                 return Err(unreadable_base(daemons.repositories(), record, error).await);
             }

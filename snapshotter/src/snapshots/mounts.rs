@@ -69,6 +69,8 @@ pub(crate) fn on(
         None => layout.upper(id),
     };
     let active = subject.kind == Kind::Active;
+
+    // An empty directory of nydusd's mount goes above local layers, so that copied-up files keep their inode numbers.
     let empty = image.and_then(|image| image.empty.as_deref()).filter(|_| active);
     let mut lowers = Vec::from_iter(empty.map(text));
     lowers.extend(local.iter().map(|id| text(&upper(*id))));

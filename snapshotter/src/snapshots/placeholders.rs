@@ -115,7 +115,7 @@ impl Placeholders {
     }
 
     /// Fills the visible placeholders of `parent`, for a new snapshot with these labels. `pull` is its manifest, if
-    /// that is known.
+    /// that is known. A placeholder is the empty snapshot of a layer that was taken for Nydus data.
     pub(super) async fn fill_for(
         self: &Arc<Self>,
         namespace: Option<&str>,
@@ -133,6 +133,9 @@ impl Placeholders {
             reads_data: false,
         };
         let fill = self.start(need, pull.map(|origin| (origin, labels.clone())));
+
+        // An open Prepare holds up containerd's garbage collection. So if the pull came through the image service, this
+        // call waits only briefly, and hands the fill over to that service, which waits and repeats the pull.
         let Some(handover) = handover else {
             return wait(parent, fill, PATIENCE).await;
         };
@@ -170,8 +173,8 @@ impl Placeholders {
         })
     }
 
-    /// Starts to fill from the `first` manifest, with the labels of its pull. If that fails, another image may have the
-    /// layer.
+    /// Starts to fetch the files of the empty snapshots in `need`, from the `first` manifest with the labels of its
+    /// pull. If that fails, all other images that have the layer are tried side by side.
     fn start(self: &Arc<Self>, need: Need, first: Option<(Origin, Labels)>) -> Fill {
         let this = self.clone();
         let task = jobs::spawn(async move {
@@ -298,7 +301,8 @@ impl Placeholders {
         }
     }
 
-    /// Fills the manifests of an image that end in a placeholder.
+    /// Fetches the files for each manifest of an image whose topmost snapshot is a placeholder, which was left empty
+    /// because it was taken for Nydus data.
     async fn fill_image(
         self: &Arc<Self>,
         containerd: &Containerd,
@@ -351,7 +355,8 @@ impl Placeholders {
         }
     }
 
-    /// Starts to fill each image whose topmost layer is a placeholder, unless it was `tried` in the previous round.
+    /// Starts to fill each image whose topmost layer is a placeholder, unless it was `tried` in the previous round. A
+    /// placeholder is the empty snapshot of a layer that was taken for Nydus data. containerd reuses it without a call.
     async fn fill_new_images(self: &Arc<Self>, containerd: &Containerd, tried: &mut HashSet<Target>) -> Result<()> {
         let skipped = blocking::on(&self.meta, |meta| meta.starting_with("sha256:")).await?;
         let placeholders = skipped

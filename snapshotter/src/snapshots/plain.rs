@@ -116,7 +116,8 @@ type PullKey = (String, String);
 type SharedPull = Arc<tokio::sync::Mutex<Pull>>;
 
 impl PlainImages {
-    /// Starts the background tasks. Proofs go on when all options are off.
+    /// Starts the tasks that index layers, and that verify the indexes of other nodes. Verification goes on even if all
+    /// options are off.
     pub(crate) fn start(
         options: Options,
         tools: Indexer,
@@ -141,6 +142,8 @@ impl PlainImages {
         });
         jobs::spawn(own.clone().keep_indexing(layers));
         jobs::spawn(own.clone().keep_proving());
+
+        // An earlier release has not recorded which keys signed its lazy layers, so they get the node's current keys.
         let adopter = own.clone();
         jobs::spawn(async move {
             if let Err(error) =
@@ -155,8 +158,9 @@ impl PlainImages {
         own
     }
 
-    /// Returns the files and the position of the layer with these labels, if it is to be skipped. `parent` is the layer
-    /// below. A `veto` does not end a pull that is staged already.
+    /// Returns the staged indexes and bootstrap of an image and the position of the layer with these labels, if its
+    /// download is to be skipped. `parent` is the layer below. A `veto` is a reason to unpack, and does not end a pull
+    /// that is staged already.
     pub(super) async fn stage(
         &self,
         labels: &Labels,
@@ -187,10 +191,14 @@ impl PlainImages {
         };
         let is_on_lazy = parent.is_some_and(|parent| labels::content(&parent.labels) != Content::Files);
         log_not_lazy(&image, &reason, is_on_lazy);
+
+        // The reason is saved for `doctor` when the unpacked layer is committed.
         pull.unsaved = (!is_on_lazy && reason != NotLazy::Off).then_some(reason);
         None
     }
 
+    /// Returns the staged indexes and bootstrap of a pull with this layer's position, or why the layer must be
+    /// unpacked. `veto` is such a reason that the caller knows.
     async fn stage_layer(
         &self,
         pull: &mut Pull,
@@ -209,6 +217,8 @@ impl PlainImages {
             return Err(reason);
         }
         let pulled = self.pulled(labels).await?;
+
+        // The first Prepare of a pull stages all its lazy layers. The result is kept until the last of them.
         let staged = match pull.staged.take().filter(|staged| pulled.position < staged.count) {
             Some(staged) => staged,
             None => Arc::new(self.stage_image(&pulled, labels, image, parent).await?),
@@ -276,6 +286,8 @@ impl PlainImages {
                 return Ok(());
             }
         }
+
+        // Otherwise the image needs a signed index or an attached Nydus image of its own.
         let pulled = self.pulled(labels).await?;
         let route = self.route(labels, READ_TIMEOUT).await?;
         let mut reason = NotLazy::Off;
@@ -305,15 +317,20 @@ impl PlainImages {
         image: &Reference,
         parent: Option<&Record>,
     ) -> Result<Staged, NotLazy> {
+        // Shoal's own image has the mirror, which must not wait for itself to read its program.
         if pulled.is_shoal {
             return Err(NotLazy::OwnImage);
         }
+
+        // A registry that has timed out repeatedly is not waited for again.
         if lock(&self.unreachable)
             .get(image.registry())
             .is_some_and(|(_, times)| *times > 1)
         {
             return Err(NotLazy::Unreachable);
         }
+
+        // Lazy reads would fail after the expiry of a password that only kubelet can renew.
         let daemons = self.daemons.clone();
         let unrenewable = blocking::run(move || Ok(daemons.routes().unrenewable())).await?;
         if unrenewable.contains(image) {

@@ -240,13 +240,16 @@ impl Probes {
         None
     }
 
+    /// Starts a task that tests whether nydusd can read an image's blobs: those of `ancestors`, and those added later.
     fn start_probe(self: &Arc<Self>, image: Reference, labels: &Labels, ancestors: &[Record]) -> Probe {
         let (queue, blobs) = mpsc::unbounded();
         let findings = watch::Sender::<Findings>::default();
         let probing = self.clone().probe_blobs(labels.clone(), blobs, findings.clone());
         let name = image.to_string();
         let ended = findings.clone();
-        // Only the probes are jobs, because the next layer of an abandoned pull never comes.
+
+        // This task is not tracked as a job, unlike each request in it, because it would wait forever after an
+        // abandoned pull.
         let task = tokio::spawn(async move {
             match probing.await {
                 Ok(()) => tracing::debug!(image = name, "blobs probed"),
@@ -260,6 +263,8 @@ impl Probes {
             }
             ended.send_modify(|findings| findings.has_ended = true);
         });
+
+        // Earlier probes decide how the pull waits for this one.
         let wait = lock(&self.history).wait_for(&image);
         let probe = Probe {
             image,
@@ -275,6 +280,7 @@ impl Probes {
         probe
     }
 
+    /// Tests for each of `blobs` whether nydusd can read it, and publishes the results in `findings`.
     async fn probe_blobs(
         self: Arc<Self>,
         labels: Labels,
@@ -289,6 +295,7 @@ impl Probes {
         let route = OnceCell::new();
         let probe = |digest: String| async {
             let blob: BlobId = digest.parse()?;
+            // A blob that is on this node needs no request.
             if blocking::on(&self, move |this| this.remote_blobs([digest].into()))
                 .await?
                 .is_empty()
@@ -299,6 +306,8 @@ impl Probes {
             let route = route
                 .get_or_try_init(|| self.routes.route_for_pull(&labels, options.clone()))
                 .await?;
+
+            // The callback reports that one host has failed, although the next may still succeed.
             let found = route
                 .probe(&blob, &|| findings.send_modify(|findings| findings.is_suspect = true))
                 .await;

@@ -88,7 +88,8 @@ impl Skipper {
     ) -> Option<TempBootstrap> {
         let below = below.map(|below| self.layout.upper(below).join(bootstrap::PATH));
         let indexer = self.indexer.as_ref()?;
-        // The next way to skip the layer reports the reason.
+
+        // A veto keeps any ordinary layer from being lazy. It is logged when the layer is next tried as a plain one.
         if self.veto(labels).await.is_some() {
             return None;
         }
@@ -123,6 +124,7 @@ impl Skipper {
         skipped: Skipped,
         is_confirmed: bool,
     ) -> SnapshotError {
+        // The label tells later calls that the layer is lazy, and of which kind.
         let (mark, is_top) = match &skipped {
             Skipped::Data => (None, false),
             Skipped::Estargz(_) => (Some("true"), false),
@@ -145,6 +147,8 @@ impl Skipper {
                 .transpose()?
                 .flatten())
         });
+
+        // The topmost lazy layer of a plain image is mounted at once, so that its first container need not wait.
         match supplied.await {
             Ok(Some(top)) => self.daemons.mount_ahead(&top),
             Ok(None) => {}

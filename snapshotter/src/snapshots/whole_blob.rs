@@ -28,7 +28,7 @@ pub(super) async fn fetch_sized(route: &Route, blob: &BlobId, size: u64, path: &
     Ok(())
 }
 
-/// Writes a blob to `path`, and returns whether it has its digest.
+/// Writes a blob to `path`, and returns whether it has its digest. `avoid` names the sources that are not to be used.
 async fn copy(route: &Route, blob: &BlobId, size: u64, avoid: Avoid, path: &Path) -> anyhow::Result<bool> {
     let file = File::create(path).map_err(SnapshotError::io("creating", path))?;
     let mut file = BufWriter::with_capacity(WRITE, tokio::fs::File::from_std(file));

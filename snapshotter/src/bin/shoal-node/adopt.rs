@@ -135,7 +135,9 @@ async fn namespace(client: &Client) -> Result<usize> {
     let own_label = format!("{SNAPSHOT_REF}{NYDUS}");
     let their_label = format!("{SNAPSHOT_REF}{OVERLAYFS}");
     let blobs = client.blobs().await?;
-    // After a retirement, an image may have only its base in overlayfs.
+
+    // A label on an image's configuration names its top snapshot in each snapshotter. An image is pending if it has
+    // overlayfs's label and lacks ours. The suffix `BASE` marks one of which overlayfs has only the lower layers.
     let pending = |labels: &Labels| {
         ["", BASE]
             .into_iter()
@@ -152,6 +154,7 @@ async fn namespace(client: &Client) -> Result<usize> {
         return client.release().await.map(|()| 0);
     }
 
+    // The lease keeps the new snapshots from garbage collection until the label refers to them.
     let leased = client.lease().await?;
     let theirs = client.snapshots(OVERLAYFS).await?;
     let mut ours = client.snapshots(NYDUS).await?;
@@ -210,6 +213,7 @@ fn option<'a>(mount: &'a Mount, prefix: &str) -> Option<&'a str> {
     mount.options.iter().find_map(|option| option.strip_prefix(prefix))
 }
 
+/// Commits the snapshot `layer` with a symbolic link to overlayfs's `directory` in place of its own files.
 async fn link(client: &Client, layer: &str, parent: &str, directory: &Path) -> Result<()> {
     ensure!(
         directory.is_dir(),
@@ -231,6 +235,8 @@ async fn link(client: &Client, layer: &str, parent: &str, directory: &Path) -> R
             .try_for_each(|above| File::open(above)?.sync_all())
     };
     replace().with_context(|| format!("linking {} to {}", upper.display(), directory.display()))?;
+
+    // The label makes containerd keep overlayfs's layer for as long as this snapshot exists.
     let labels = [(format!("{SNAPSHOT_REF}{OVERLAYFS}"), layer.to_owned())].into();
     match client.commit(NYDUS, layer, &key, labels).await {
         // A pull has unpacked it meanwhile.

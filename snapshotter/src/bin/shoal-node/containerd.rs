@@ -64,6 +64,7 @@ impl Containerd {
         Self::of(service, node.containerd.clone())
     }
 
+    /// Finds the version, configuration file and socket of the containerd that `service` runs.
     pub(crate) fn of(service: Service, socket: Option<PathBuf>) -> Result<Self> {
         let printed = service::output(command(&service).arg("--version"))?;
         let version =
@@ -300,11 +301,15 @@ impl Containerd {
         self.check_version()?;
         let dump = self.dump()?;
         let lacks_settings = !dump.missing(&snapshotter.address, stage).is_empty();
+
+        // Once pods use the snapshotter, `disable_snapshot_annotations` must fit the way in which CRI pulls.
         let sets_mode = stage == Stage::Selected
             && (!mode.has_its_annotations(&dump) || (lacks_settings && mode != PullMode::Transfer));
         if !lacks_settings && !sets_mode {
             return Ok(Vec::new());
         }
+
+        // Our `unpack_config` replaces the default one, so it must repeat the entry for EROFS where that works.
         let has_mkfs = std::env::split_paths(service::PATH).any(|directory| directory.join("mkfs.erofs").exists());
         let plugin = Plugin {
             address: &snapshotter.address,
@@ -360,6 +365,8 @@ impl Containerd {
     pub(crate) fn removals(&self, journal: &Journal, stage: Stage) -> Result<Vec<Change>> {
         let mut changes = Vec::new();
         let mut paths = journal.with_edited(Reader::Containerd, self.files()?);
+
+        // k3s and RKE2 generate the main file from a template, which is edited separately.
         if self.layout == ConfigLayout::Rancher {
             changes.extend(template::removals(self, stage)?);
         }

@@ -71,6 +71,7 @@ fn setting(key: &str, value: &str) -> String {
     }
 }
 
+/// Checks each part of the node in turn, and prints its findings. Fails if there is a problem.
 pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "run this as root");
     let found = &mut Findings::default();

@@ -169,11 +169,14 @@ fn table_of<'a>(item: &'a mut Item, path: &[&str]) -> Result<&'a mut dyn TableLi
     }
 }
 
-/// Applies the difference between `printed` and `edited` to `source`.
+/// Applies the difference between `printed` and `edited` to `source`. `printed` is `source` as the TOML library prints
+/// it, line for line, so unchanged lines keep their original bytes.
 fn merge(source: &str, printed: &str, edited: &str) -> String {
     let own: Vec<&str> = source.split_inclusive('\n').collect();
     let old: Vec<&str> = printed.lines().collect();
     let new: Vec<&str> = edited.lines().collect();
+
+    // A comment that the edit would drop is kept, unless it was copied from Shoal's sample configuration.
     let is_operators = |line: &str| {
         let count = |lines: &[&str]| lines.iter().filter(|other| other.trim() == line).count();
         line.starts_with('#') && !SAMPLE.lines().any(|sample| sample.trim() == line) && count(&new) < count(&old)

@@ -33,12 +33,15 @@ impl Stranded {
     /// Returns whether `snapshotter` has unpacked the missing layers for another image, and makes containerd keep them
     /// for this one.
     pub(crate) async fn hold_base(&self, client: &Client, snapshotter: &str) -> Result<bool> {
+        // Each gap is an image configuration, with the number of its lowest layers that must be unpacked already.
         for (config, count) in &self.gaps {
             let Some(bytes) = client.read(config).await? else {
                 continue;
             };
             let parsed: Configuration = serde_json::from_slice(&bytes)
                 .with_context(|| format!("reading the configuration of {}", self.name))?;
+
+            // The snapshot of those layers is named by their OCI chain ID.
             let link = |below, layer| {
                 format!(
                     "sha256:{}",
@@ -110,11 +113,15 @@ async fn judge(client: &Client, blobs: &HashMap<String, Labels>, target: &str, s
         waiting.extend(manifests.into_iter().map(|child| child.digest));
         let Some(config) = config else { continue };
 
+        // The configuration has a label for each snapshotter that has unpacked the image. One that ends in `BASE`
+        // covers only the lower layers.
         let labels = blobs.get(&config.digest).into_iter().flat_map(Labels::keys);
         let own: Vec<&str> = labels
             .filter_map(|key| key.strip_prefix(SNAPSHOT_REF))
             .filter(|name| !name.ends_with(BASE))
             .collect();
+
+        // A layer can be unpacked if its blob is still stored, and the snapshotter knows its format.
         let is_usable = |layer: &Descriptor| {
             blobs.contains_key(&layer.digest) && (snapshotter == NYDUS || !layer.media_type.contains(NYDUS))
         };

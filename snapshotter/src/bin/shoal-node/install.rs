@@ -120,15 +120,20 @@ impl<'a> Plan<'a> {
             .no_containerd
             .then(|| "make these changes, and restart containerd".to_owned());
         let manual_step = containerd.manual_step().or(by_request);
+
+        // containerd loads copies of the edited files, so that a bad edit fails before anything is written.
         if manual_step.is_none() {
             edits.rehearse(&containerd, reaches(&snapshotter, Stage::Selected))?;
         }
 
+        // The snapshotter's own configuration gets kubelet's credential providers and the image service.
         let before = journal::read(&node.config)?;
         let mut file = Document::parse(before.as_deref().unwrap_or_default())?;
         if let Some(providers) = ProviderPaths::find() {
             providers.add_to(&mut file, journal.history(Reader::Snapshotter, &node.config))?;
         }
+
+        // These are the changes of kubelet's files, or `None` if only the operator can set its image endpoint.
         let endpoint = if options.kubelet {
             set_image_service(&mut file, &snapshotter, Some(&containerd.socket))?;
             kubelet
@@ -189,6 +194,7 @@ impl<'a> Plan<'a> {
         }
     }
 
+    /// Applies the plan to the snapshotter, containerd and kubelet.
     async fn carry_out(&self, journal: &mut Journal) -> Result<()> {
         let Self {
             options,
@@ -210,6 +216,7 @@ impl<'a> Plan<'a> {
         match &self.manual_step {
             None => {
                 Transaction::run(containerd, journal, async |change| self.switch(change).await).await?;
+                // `kept` tells `reapply` what to restore if the node generates its files anew.
                 journal.kept.containerd = Some(containerd.service.clone());
                 journal.kept.has_snapshotter = true;
                 journal.kept.is_deselected = false;
@@ -219,6 +226,8 @@ impl<'a> Plan<'a> {
             }
             Some(step) => self.advise(journal, step).await?,
         }
+
+        // A kubelet in containerd's unit was changed with it. Any other exits unless its image service answers.
         if !self.restarts_both() {
             self.await_image_service().await?;
             kubelet::apply(self.kubelet.as_ref(), containerd, journal, self.kubelet_changes()).await?;
@@ -281,10 +290,12 @@ impl<'a> Plan<'a> {
             )?);
         }
         if reaches_snapshotter || registers_first {
+            // A containerd that was wiped must first delete its earlier snapshots, whose names it would use again.
             adopt::collect_unknown(&client, &snapshotter.root).await?;
             adopt::all(&client).await?;
         }
 
+        // A kubelet in containerd's unit gets its changes now, so that one restart serves both.
         if self.restarts_both() {
             self.await_image_service().await?;
             change.include_kubelet(self.kubelet_changes())?;
@@ -321,8 +332,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Prints what the operator has to do next. No pod starts from discarded layers that were not adopted, so those
-    /// take two rounds.
+    /// Prints what the operator has to do next. If containerd discards compressed layers, pods start only after the
+    /// unpacked ones are adopted, so a first round only registers the snapshotter.
     async fn advise(&self, journal: &Journal, step: &str) -> Result<()> {
         let client = self.containerd.client();
         let is_registered =

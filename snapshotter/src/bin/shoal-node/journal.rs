@@ -226,10 +226,15 @@ impl Journal {
                 .or_default()
                 .entry(change.path.clone())
                 .or_insert(fresh.clone());
+
+            // `derived` has the texts that came from the original by our edits alone, from which it can safely be
+            // restored.
             let is_derived = change
                 .before
                 .as_ref()
                 .is_some_and(|text| history.derived.contains(text));
+
+            // Any other text without our settings becomes the new original.
             if !is_derived && !is_configured(change.before.as_deref()) {
                 *history = fresh;
             }

@@ -225,7 +225,8 @@ pub(crate) fn removals(kubelet: Option<&Kubelet>, journal: &Journal, socket: &Pa
     let drop_in = kubelet
         .and_then(|kubelet| kubelet.service.own_unit("kubelet"))
         .map(unit::drop_in);
-    // A killed run may have deleted it before the restart.
+
+    // The flag is ours if it comes from our systemd drop-in, which a killed run may have deleted before the restart.
     let is_being_removed =
         |path: &Path| journal.is_pending(Reader::Kubelet) && journal.history(Reader::Kubelet, path).is_some();
     let is_own_flag = drop_in
@@ -249,6 +250,8 @@ pub(crate) fn removals(kubelet: Option<&Kubelet>, journal: &Journal, socket: &Pa
         if !current.is_some_and(|endpoint| names(&endpoint, socket)) {
             continue;
         }
+
+        // A file without other edits gets its original text back. In any other, only the key is reset.
         let after = match journal.history(Reader::Kubelet, &path) {
             Some(history) if history.is_restorable(Some(&before)) => history.original.clone(),
             history => {
@@ -287,6 +290,7 @@ pub(crate) async fn apply(
     };
     let mut outcome = journal.apply(Reader::Kubelet, changes);
     if outcome.is_ok() {
+        // A restart would interrupt the containers that are starting.
         starts::wait(&containerd.client().impatient()).await;
         outcome = restart(journal).await;
     }

@@ -114,12 +114,15 @@ pub(crate) struct Idle {
     pub(crate) fix: Option<&'static str>,
 }
 
+/// Describes the problem if the node has image verifiers that CRI's pulls bypass: only the transfer service runs them.
 pub(crate) fn idle_verifiers(containerd: &Containerd, dump: &Dump, journal: &Journal) -> Result<Option<Idle>> {
     let Some(directory) = verifiers(dump)?.filter(|_| is_local(dump)) else {
         return Ok(None);
     };
     let mut what =
         format!("the image verifiers in {directory} are idle, because CRI pulls without the transfer service");
+
+    // The fix depends on how the node would pull without Shoal's settings.
     let fix = match PullMode::choose(containerd, dump, journal)? {
         PullMode::Transfer => {
             Some("run `shoal-node install`, or on a node without the snapshotter repeat `shoal-node mirror`")

@@ -88,6 +88,7 @@ impl Selection {
     }
 }
 
+/// Runs `shoal-node mirror`, which sends containerd's pulls from the selected registries through the mirror.
 pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let _lock = if options.dry_run { None } else { Some(Lock::take()?) };
     let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
@@ -101,7 +102,8 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     };
     let mut plan = Plan::new(&selection, Some((&containerd, &containerd.dump()?)), &journal)?;
 
-    // A taken port fails at once, unless an earlier run has sent containerd there, which this one must take back.
+    // `plan.port` is the error if another program has the mirror's address. It is put off only if an earlier run has
+    // sent containerd there, which this one must take back.
     if (options.dry_run || plan.hosts.is_empty())
         && let Some(error) = plan.port.take()
     {
@@ -148,7 +150,8 @@ pub(crate) struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    /// Without a containerd to inspect, it is taken to read the usual directories.
+    /// Plans the changes after which exactly the registries of `selection` are pulled through the mirror. Without a
+    /// containerd to inspect, it is taken to read the usual directories.
     pub(crate) fn new(
         selection: &Selection,
         containerd: Option<(&'a Containerd, &Dump)>,
@@ -170,6 +173,7 @@ impl<'a> Plan<'a> {
         }
 
         let mut hosts_journal = Journal::open(&Path::new(journal::DIRECTORY).join("hosts"))?;
+        // If another program has the mirror's address, no `hosts.toml` may name it.
         let port = if selection.is_empty() {
             None
         } else {
@@ -214,6 +218,7 @@ impl<'a> Plan<'a> {
         outcome.and_then(|step| self.port.map_or(Ok(step), Err))
     }
 
+    /// Applies the planned change of CRI's `config_path`. Returns instructions instead if the operator has to make it.
     async fn configure(&self, journal: &mut Journal, may_configure: bool) -> Result<Option<String>> {
         let Some(containerd) = self.containerd else {
             return Ok(None);
@@ -225,6 +230,8 @@ impl<'a> Plan<'a> {
                 .needs_restart
                 .then(|| format!("{}{step}", self.config.diff())));
         }
+
+        // There is nothing to do if neither this run nor an earlier one has edited the configuration.
         if journal.pulls.config.is_empty() && self.config.changes.is_empty() {
             return Ok(None);
         }

@@ -110,6 +110,8 @@ pub(crate) fn delete(extra: &[PathBuf], journal: Option<PathBuf>) -> Result<()> 
         say!("the programs came from no package, and stay");
         return retire::unschedule();
     };
+
+    // The manifest lists the tarball's files. This program and its unit go last, so that a killed run can be repeated.
     let prefix = Path::new(PREFIX);
     manifest
         .lines()

@@ -62,6 +62,7 @@ fn is_leaving(journal: &Journal) -> bool {
     journal.kept.is_deselected || retire::is_under_way()
 }
 
+/// Runs `steps` under the lock while the service `reader` starts, if Shoal has settings to keep in its files.
 async fn edit(reader: Reader, steps: impl AsyncFnOnce(&mut Journal) -> Result<()>) -> Result<()> {
     let journal = open()?;
     let kept = if reader == Reader::Kubelet {
@@ -72,7 +73,8 @@ async fn edit(reader: Reader, steps: impl AsyncFnOnce(&mut Journal) -> Result<()
     let is_being_changed = [Reader::Containerd, Reader::Kubelet]
         .into_iter()
         .any(|reader| journal.is_pending(reader));
-    // The run that holds the lock is waiting for this start.
+
+    // A run that holds the lock with pending changes is waiting for this very start, so it must not be waited for.
     if kept.is_none() || (is_being_changed && Lock::try_take().is_err()) {
         return Ok(());
     }
@@ -80,7 +82,8 @@ async fn edit(reader: Reader, steps: impl AsyncFnOnce(&mut Journal) -> Result<()
     let mut journal = open()?;
     let was_pending = journal.is_pending(reader);
     let outcome = steps(&mut journal).await;
-    // The rest of a killed run is for its repetition.
+
+    // Changes that a killed run has left stay pending, so that its repetition completes them.
     if was_pending {
         outcome
     } else {
@@ -174,6 +177,8 @@ async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()
 
     let dump = containerd.dump()?;
     let is_lost = has_lost_snapshotter(&containerd, journal, &dump)?;
+
+    // A lost `config_path` is set again. The new edits replace the journal's earlier ones of the same files.
     if !journal.pulls.config.is_empty() && config_path::is_missing(&dump) {
         let mut edits = Edits::default();
         edits.share(&containerd, &dump, pulls::sharing_mode(&containerd, &dump, journal)?)?;
@@ -184,6 +189,7 @@ async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()
         write(&containerd, journal, |journal| edits.write(journal))?;
     }
 
+    // During a fallback, pods are meant to use overlayfs until the snapshotter answers.
     if is_lost && !journal.kept.is_falling_back {
         // A retirement needs the plugin to remove its snapshots.
         let stage = if is_leaving(journal) {
@@ -286,10 +292,13 @@ fn write(containerd: &Containerd, journal: &mut Journal, edit: impl FnOnce(&mut 
     outcome.map(drop)
 }
 
+/// Before kubelet starts, makes the snapshotter its image endpoint again if that setting was lost.
 async fn kubelet(journal: &mut Journal) -> Result<()> {
     let Some(kubelet) = journal.kept.kubelet.clone().map(Kubelet::of) else {
         return Ok(());
     };
+
+    // During a fallback the snapshotter is down, and kubelet would exit with it as its endpoint.
     if journal.kept.is_falling_back {
         return fallback::release_kubelet(journal, &kubelet);
     }
@@ -298,6 +307,8 @@ async fn kubelet(journal: &mut Journal) -> Result<()> {
     if changes.is_empty() || retire::is_under_way() {
         return Ok(());
     }
+
+    // Unless our systemd drop-in sets the endpoint already, it is set only if kubelet has no other and ours answers.
     if !kubelet.has_own_flag() {
         if kubelet.has_endpoint()? {
             return Ok(());

@@ -49,6 +49,7 @@ pub(crate) struct Options {
     finish: bool,
 }
 
+/// Runs `shoal-node retire`: sends new pods to overlayfs, and leaves the removal of Shoal to a systemd unit.
 pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     if options.finish {
         return finish(node).await;
@@ -177,11 +178,14 @@ async fn deselect(node: &Node, journal: &mut Journal) -> Result<()> {
     }
 
     let changes = kubelet::removals(kubelet.as_ref(), journal, &snapshotter.address)?;
+    // A kubelet in containerd's unit is changed together with containerd, so that one restart serves both.
     let restarts_both = manual_step(&containerd, journal).is_none()
         && kubelet.as_ref().is_some_and(|kubelet| kubelet.shares_unit(&containerd));
     if !restarts_both {
         kubelet::apply(kubelet.as_ref(), &containerd, journal, &changes).await?;
     }
+
+    // `kept` is what `reapply` would restore at the next start of each service.
     journal.kept.kubelet = None;
     journal.kept.has_snapshotter &= !journal.retirement.no_containerd;
     journal.save()?;
@@ -193,6 +197,7 @@ async fn deselect(node: &Node, journal: &mut Journal) -> Result<()> {
     journal.save()?;
     match step {
         Some(step) => say!("waiting for {step}"),
+        // Images that only the snapshotter can run are removed, so that kubelet pulls them again.
         None => remove_stranded(&containerd).await?,
     }
     Ok(())
@@ -306,6 +311,7 @@ async fn finish(node: &Node) -> Result<()> {
         }
         let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
         if node.config.exists() {
+            // The first round repeats the first phase, which may have been killed.
             let (containerd, snapshotter) = match found.take() {
                 Some(found) => found,
                 None => {
@@ -323,6 +329,8 @@ async fn finish(node: &Node) -> Result<()> {
                 tokio::time::sleep(POLL).await;
                 continue;
             }
+
+            // The Helm chart's mirror outlives the snapshotter, so its settings and the journal stay.
             if !journal.pulls.are_the_charts {
                 remove_mirror(&containerd, &mut journal).await?;
             }
@@ -381,6 +389,8 @@ async fn unregister(
             )));
         }
     }
+
+    // This keeps `reapply` from registering the snapshotter again.
     if std::mem::take(&mut journal.kept.has_snapshotter) {
         journal.save()?;
     }
@@ -463,11 +473,14 @@ async fn remove_snapshots(client: &Client, snapshotter: &str, is_registered: boo
             client.label(&digest, key, "").await?;
         }
     }
+
+    // Leases and the mark as a root of garbage collection keep snapshots too.
     client.unlease(snapshotter, |_| false).await?;
     if is_registered {
         client.unroot(snapshotter).await?;
     }
     loop {
+        // Deleting a lease makes containerd collect garbage, and waits for that.
         client.lease().await?.release().await?;
         let left = if is_registered {
             client.snapshots(snapshotter).await?

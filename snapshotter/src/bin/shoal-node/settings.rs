@@ -265,13 +265,14 @@ fn unpackers(file: &Document) -> Vec<&str> {
 /// installation.
 pub(crate) fn remove(file: &mut Document, original: &Document, stage: Stage) -> Result<()> {
     for section in CRI {
-        // Configured by hand: the earlier values are unknown, so the defaults return.
+        // If the original already selected the snapshotter, the earlier values are unknown, so the defaults return.
         let before = Some(original).filter(|file| file.string(&below(section, "snapshotter")) != Some(NYDUS));
         for (key, value) in cri_keys() {
             let path = below(section, key);
             match before.and_then(|file| file.get(&path)?.as_value()) {
                 // Either value of this key may be ours.
                 None if key == NO_ANNOTATIONS => file.remove(&path),
+                // A value other than ours is the operator's, and stays.
                 _ if !file.holds(&path, &value) => {}
                 Some(old) => file.set(&path, old.clone())?,
                 None => file.remove(&path),
@@ -282,6 +283,8 @@ pub(crate) fn remove(file: &mut Document, original: &Document, stage: Stage) -> 
     if unpackers(file).contains(&NYDUS) {
         retain_unpackers(file, |entry| unpacker(entry) != NYDUS);
         let before = Some(original).filter(|file| !unpackers(file).contains(&NYDUS));
+
+        // The rest of the list goes too if it only repeats containerd's default, and the operator had none.
         let is_default = matches!(unpackers(file)[..], [OVERLAYFS] | [OVERLAYFS, "erofs"])
             && unpack_entries(file).all(is_default_unpacker);
         if is_default && before.is_none_or(|file| unpackers(file).is_empty()) {
@@ -343,10 +346,13 @@ impl Dump {
         ];
         let mut missing = Vec::new();
         if let Some(section) = self.cri().filter(|_| stage == Stage::Selected) {
+            // Only pulls without the transfer service need CRI's snapshot annotations.
             let keys = cri_keys()
                 .into_iter()
                 .filter(|(key, _)| *key != NO_ANNOTATIONS || pull_mode::is_local(self));
             wanted.extend(keys.map(|(key, value)| (below(section, key), value)));
+
+            // This is the section of containerd 2.x, whose transfer service needs settings of its own.
             if section == CRI[2] {
                 wanted.push((ANNOTATIONS.to_vec(), "true".into()));
                 if !unpackers(&self.0).contains(&NYDUS) {

@@ -56,6 +56,8 @@ pub(crate) async fn wait(containerd: &Client) {
     let begin = Instant::now();
     let mut has_reported = false;
     while let Some(left) = MAX_WAIT.checked_sub(begin.elapsed()) {
+        // The age up to which a container counts as starting shrinks during the wait, so that a busy node has a gap
+        // too.
         match is_any_starting(containerd, YOUTH.mul_f64(left.div_duration_f64(MAX_WAIT))).await {
             Ok(true) => {}
             Ok(false) => return,

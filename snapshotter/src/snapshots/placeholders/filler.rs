@@ -96,6 +96,8 @@ impl Filler {
             match step::next(lineage.visible(), &source.origin.layers) {
                 Step::Done => return Ok(()),
                 Step::Lacking { layer } => bail!("its manifest lacks the layer {}", lineage.0[layer].chain_id),
+                // Another image has stated this chain ID as its lowest layer, so the snapshots below must be inserted
+                // first.
                 Step::Extend { layer, position } => self.extend(&lineage.0[layer], &source, position).await?,
                 Step::Unpack { layer, position } => {
                     let described = &source.origin.layers[position];
@@ -105,6 +107,7 @@ impl Filler {
                          its bootstrap"
                     );
                     let link = &lineage.0[layer];
+                    // A failure does not count if another source has filled the layer meanwhile.
                     if let Err(error) = self.fill_one(link, described, &source).await
                         && self.is_placeholder(link.record.id).await?
                     {
@@ -155,6 +158,7 @@ impl Filler {
         let scratch = TempBootstrap::new(&self.layout.index())?;
         let file = scratch.path().join(&blob);
 
+        // The lock is for this source alone, so that one tenant's slow registry does not hold up another's.
         let download = async {
             let turn = self
                 .sources
@@ -182,6 +186,8 @@ impl Filler {
             filled = self.until_filled(id) => return filled,
             downloaded = download => downloaded?,
         };
+
+        // containerd stores and unpacks each blob for one task at a time.
         let _blob = self.blobs.take(blob).await;
         if !self.is_placeholder(id).await? {
             return Ok(());
@@ -205,6 +211,7 @@ impl Filler {
             "its layer {digest} does not match its diff ID"
         );
 
+        // Of several sources, only the first puts its files in place.
         let _placing = self.placing.take(id).await;
         if self.is_placeholder(id).await? {
             let link = link.clone();
@@ -260,6 +267,7 @@ impl Filler {
     /// Moves the unpacked `files` into the placeholder, and gives it the `labels` of their source. Blocks.
     fn place(&self, files: &Path, link: &Link, below: &Lineage, mut labels: Labels) -> Result<(), SnapshotError> {
         let content = lineage::content_of(files, &below.0)?;
+        // Only a bootstrap may have been unpacked while the layers below it are still empty.
         if content != Content::Bootstrap && below.has_placeholders() {
             return Err(SnapshotError::Image(format!(
                 "its layer {} is announced as a Nydus bootstrap, and is none",

@@ -62,12 +62,15 @@ impl PlainImages {
             .context("it is still being read")??
     }
 
+    /// Reads all layers up to a snapshot, compares them with its bootstrap and chain ID, and saves the verdict.
     async fn check_in_turn(self: Arc<Self>, record: Record, why: String) -> Result<Verdict> {
         let id = record.id;
         // A skipped layer in the middle of its image has no bootstrap yet.
         if labels::is_skipped(&record.labels) {
             self.complete(&record, None).await?;
         }
+
+        // Concurrent callers take turns, and the later ones find the saved verdict.
         let _turn = self.merges.take(id).await;
         let layout = self.layout.clone();
         if let Some(verdict) = blocking::run(move || Ok(Verdict::read(&layout, id)?)).await? {
@@ -104,7 +107,8 @@ impl PlainImages {
                     .map(|copy| (&copy.route, &*copy.digest, copy.size, Urgency::Demand)),
             );
             match self.compare(&layers, chain_id, bootstrap).await? {
-                // A false equivalent must not condemn the layer.
+                // A blob that another image names for the layer may itself be false, so a difference from it is no
+                // verdict.
                 Some(difference) if copies.iter().map(|copy| &copy.digest).ne(blobs) => {
                     bail!("it differs from the layers of another image: {difference}")
                 }

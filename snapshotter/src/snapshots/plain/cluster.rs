@@ -76,15 +76,20 @@ fn transfer_size(layers: &[Layer]) -> u64 {
 }
 
 impl PlainImages {
+    /// Fetches the layer indexes that other nodes have built for an image's lowest layers, and merges them into a
+    /// bootstrap.
     pub(super) async fn stage_indexed(&self, pulled: &Pulled, labels: &Labels, image: &Reference) -> Result<Staged> {
         let mut found = find_claims(&self.options, &self.mirror, pulled, image).await?;
-        // The diff IDs give the chain ID that containerd asks for.
+        // A claim is a node's description of an index. It counts only with the diff ID that the image states, from
+        // which containerd derives the chain ID.
         for (claim, layer) in found.iter_mut().zip(&pulled.layers) {
             claim.take_if(|claim| claim.diff_id != layer.diff_id);
         }
         let layers = indexed_layers(pulled, found)?;
         let claims = claims_of(&layers);
         let size = transfer_size(&layers);
+
+        // nydusd starts while the indexes arrive.
         self.daemons.start_ahead();
         let staged = Staged::new(&self.tools.scratch, &layers).await?;
         let fetch = async {

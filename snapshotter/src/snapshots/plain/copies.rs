@@ -65,7 +65,8 @@ pub(super) struct IndexJob<'j> {
 }
 
 impl PlainImages {
-    /// Indexes the first true copy of a layer. `unlisted` is one that `route` cannot know yet.
+    /// Builds a layer's index from the first source that delivers the right bytes. `unlisted` is a source that `route`
+    /// cannot know yet.
     pub(super) async fn index_any_copy(
         &self,
         job: &IndexJob<'_>,

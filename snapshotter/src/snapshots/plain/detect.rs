@@ -41,6 +41,7 @@ impl PlainImages {
         parent: Option<&Record>,
     ) -> Result<Option<Staged>> {
         let count = pulled.layers.len();
+        // On top of unpacked layers, a small rest is unpacked as fast. All layers must be ordinary gzip (`plain`).
         let saves =
             parent.is_none_or(|parent| labels::is_skipped(&parent.labels)) || pulled.remaining(count) >= MIN_REMAINING;
         if !(self.options.index_detect || self.options.referrer_detect) || !saves || pulled.plain < count {
@@ -65,7 +66,7 @@ impl PlainImages {
 
         let directory = staged.path().to_owned();
         let blobs = blocking::run(move || {
-            // containerd would verify the plain layers.
+            // containerd would verify the plain layers, so their replacement must be verifiable too.
             ensure!(
                 !bootstrap::Outline::read(&directory)?.is_unverified,
                 "its Nydus image has no chunk digests"

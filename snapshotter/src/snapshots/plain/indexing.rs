@@ -134,7 +134,7 @@ impl PlainImages {
         self.publish(&built, &index).await
     }
 
-    /// Returns false if the layer can have no index.
+    /// Hands a layer's index to the mirror, for other nodes. Returns false if the layer can have no index.
     pub(super) async fn publish(&self, built: &Built, index: &Path) -> Result<bool> {
         let layer = &built.layer;
         let index = index.to_owned();

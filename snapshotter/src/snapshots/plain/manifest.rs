@@ -56,6 +56,8 @@ impl Pulled {
             .as_ref()
             .context("its manifest names no configuration")?;
         let config: serde_json::Value = document(store, &config.digest)?;
+
+        // Shoal's own image, which must not be lazy, is recognized by its environment.
         let is_shoal = config["config"]["Env"]
             .as_array()
             .is_some_and(|all| all.iter().any(|one| one == OWN_PATH));

@@ -70,8 +70,8 @@ fn condemn(meta: &Meta, layout: &Layout, lie: &Claim) -> Result<Vec<(String, Vec
 }
 
 impl PlainImages {
-    /// Returns whether a skipped layer rests on no other node's word. `is_new` if it is for a new container, which a
-    /// false index refuses.
+    /// Returns whether a lazy plain layer uses no unverified index from another node. If an index has proved false,
+    /// this fails for a new container (`is_new`).
     pub(crate) async fn is_proved(&self, record: &Record, is_new: bool) -> Result<bool, SnapshotError> {
         let verdict = tokio::fs::read_to_string(self.layout.snapshot(record.id).join(VERDICT))
             .await
@@ -96,13 +96,16 @@ impl PlainImages {
         let is_own = blocking::run(move || Ok(foreign(&layers_of(&layout, &own)?).next().is_none()))
             .await
             .unwrap_or(false);
+
+        // This queues the snapshot for verification in the background.
         if !is_own {
             lock(&self.unproved).entry(record.id).or_default();
         }
         Ok(is_own)
     }
 
-    /// Polls the images whose indexes came from other nodes, and proves each when it is due.
+    /// Polls the images whose layer indexes came from other nodes, and verifies each when it is due to be fetched
+    /// whole.
     pub(super) async fn keep_proving(self: Arc<Self>) {
         if let Err(error) = self.find_unproved().await {
             tracing::warn!(
@@ -123,9 +126,11 @@ impl PlainImages {
                 lock(&self.unproved).iter().map(|(id, due)| (*id, *due)).collect();
             for (id, due) in waiting {
                 match self.follow(id, due).await {
+                    // The image still waits. It has a due time only while it has containers.
                     Ok(Some(due)) => {
                         lock(&self.unproved).insert(id, due);
                     }
+                    // The image was checked or removed.
                     Ok(None) => {
                         lock(&self.unproved).remove(&id);
                     }
@@ -218,7 +223,9 @@ impl PlainImages {
             if !built.is_equal {
                 self.refute(claim).await?;
             }
-            // An equivalent may belong to a loaded image, which is not shared.
+
+            // An index that was built from another image's blob is not published: that image may be a loaded one, which
+            // is not shared.
             if built.layer == layer.digest
                 && let Err(error) = self.publish(&built, &index).await
             {
@@ -257,6 +264,8 @@ impl PlainImages {
             .any(|own| own.signer.is_none() && own.sha256 == claim.sha256)
     }
 
+    /// Handles a layer index that has proved false: marks the snapshots that use it, has the mirror quarantine its
+    /// signer, and logs the affected containers.
     async fn refute(&self, claim: &Claim) -> Result<()> {
         let meta = self.meta.clone();
         let layout = self.layout.clone();

@@ -46,6 +46,7 @@ fn is_recent(time: SystemTime) -> bool {
     time + RECENT > SystemTime::now()
 }
 
+/// Tells the mirror from which registries containerd has pulled, and repeats that in case the mirror has restarted.
 /// Never returns. `changes` has containerd after each change of its images.
 pub(crate) async fn keep_reporting(mirror: Mirror, mut changes: watch::Receiver<Option<Containerd>>) {
     // None until containerd's images are listed.
@@ -56,6 +57,8 @@ pub(crate) async fn keep_reporting(mirror: Mirror, mut changes: watch::Receiver<
             Ok(Err(_)) => return,
             Err(_) => {}
         }
+
+        // The delay lets the container of a new image start first.
         tokio::time::sleep(DELAY).await;
         let Some(containerd) = changes.borrow().clone() else {
             continue;
@@ -95,6 +98,8 @@ async fn pulled_from(containerd: &Containerd) -> Result<Pulled> {
             continue;
         };
         let registry = reference.registry().to_owned();
+
+        // An old image of a known registry adds nothing.
         if pulled.registries.contains(&registry) && !target.updated().is_some_and(is_recent) {
             continue;
         }

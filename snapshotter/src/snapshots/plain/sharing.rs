@@ -64,8 +64,10 @@ impl Done {
 }
 
 impl Sharing {
-    /// Never returns. `changes` has containerd after each change of its images.
+    /// Keeps offering the images of containerd's content store to the mirror. Never returns. `changes` has containerd
+    /// after each change of its images.
     pub(crate) async fn run(self, mut changes: watch::Receiver<Option<Containerd>>) {
+        // The mirror may not read the content store, so this process serves it the bytes.
         if let Some(name) = self.name {
             let meta = self.meta.clone();
             tokio::spawn(name.serve(move |request| respond(&meta, request)));
@@ -78,6 +80,8 @@ impl Sharing {
                 Ok(Err(_)) => return,
                 Err(_) => {}
             }
+
+            // The delay lets the container of a new image start first.
             tokio::time::sleep(DELAY).await;
             is_complete &= !changes.has_changed().unwrap_or(false);
             let Some(containerd) = changes.borrow_and_update().clone() else {
@@ -86,6 +90,8 @@ impl Sharing {
             let round = async {
                 // Nothing is read on a node without a mirror.
                 let epoch = self.mirror.epoch().await?;
+                // All is offered again if the mirror may have lost it, which changes its epoch, or may have evicted it
+                // by now.
                 if done.epoch != epoch || done.since.elapsed() >= REPEAT {
                     done = Done::since(epoch);
                 } else if is_complete {
@@ -100,7 +106,7 @@ impl Sharing {
         }
     }
 
-    /// Returns whether nothing is left to do.
+    /// Offers the mirror each pulled image that is not `done` yet. Returns whether nothing is left to do.
     async fn share_all(&self, containerd: &Containerd, done: &mut Done) -> Result<bool> {
         let Some(store) = containerd.blob_directory().await? else {
             return Ok(true);
@@ -116,6 +122,8 @@ impl Sharing {
             if was_pulled(&key.0, &reference, &labels) {
                 let image = describe(containerd, &store, &reference, &key.1, labels).await?;
                 self.share_blobs(&store, &image).await?;
+                // Without a `name`, blobs are only indexed. `share_image` is false if the registry has not said whether
+                // the image is public. Such a registry is not asked again in this round.
                 let is_recorded = self.name.is_none()
                     || (!silent.contains(&image.registry) && self.mirror.share_image(&image).await?);
                 if !is_recorded {
@@ -130,9 +138,11 @@ impl Sharing {
         Ok(is_complete)
     }
 
+    /// Queues an image's blobs for indexing, and tells the mirror that it can read them from this process.
     async fn share_blobs(&self, store: &Path, image: &StoredImage) -> Result<()> {
         for (digest, size) in &image.blobs {
             self.plain.index_if_unknown(digest, store).await?;
+            // Without a name under which this process serves them, the blobs are only indexed.
             let Some(daemon) = self.name else { continue };
             let blob = StoredBlob {
                 digest: digest.clone(),
@@ -142,6 +152,8 @@ impl Sharing {
             };
             let path = store.join(digest);
             let share = async {
+                // The mirror answers whether it needs the checksums of the blob's pieces. Only then is the file read
+                // for them.
                 if self.mirror.share_blob(&blob).await? {
                     let sums = blocking::spawn(move || sums(&path)).await??;
                     self.mirror
@@ -167,7 +179,8 @@ impl Sharing {
     }
 }
 
-/// Follows the labels by which containerd keeps the children of an index or manifest.
+/// Collects the manifests and blobs of an image that the content store has. Follows the labels by which containerd
+/// keeps the children of an index or manifest.
 async fn describe(
     containerd: &Containerd,
     store: &Path,
@@ -225,6 +238,8 @@ fn sums(path: &Path) -> io::Result<Vec<[u8; 32]>> {
         .collect()
 }
 
+/// Answers the mirror's request for a blob of the content store: lists its pieces, or reads one. A piece that is
+/// missing or lacks the requested checksum gives an empty answer.
 fn respond(meta: &Meta, request: Request) -> io::Result<Vec<u8>> {
     let (Request::List { blob, .. } | Request::Read { blob, .. }) = &request;
     let digest: Digest = blob.parse().map_err(io::Error::other)?;

@@ -68,6 +68,9 @@ pub(super) async fn stage(
         startup_files,
         profile,
     } = find(keys, &route, pulled).await?;
+
+    // nydusd cannot read unpacked layers below. Those whose blobs containerd has discarded must be fetched again, which
+    // pays only if they are small.
     if parent.is_some_and(|parent| labels::content(&parent.labels) == Content::Files) {
         ensure!(
             discarded_bytes(images, pulled).await? <= remaining / DISCARDED_FRACTION,
@@ -331,6 +334,8 @@ fn signed(layer: &Layer, artifact: &Manifest, keys: &[PublicKey]) -> Result<(Lay
         )));
     }
     let sha256 = index.digest.to_string();
+
+    // `signer` names another node whose index needs verifying. A publisher's index counts as this node's own.
     let claim = Claim {
         layer: layer.digest.clone(),
         diff_id,

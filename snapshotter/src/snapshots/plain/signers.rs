@@ -86,7 +86,8 @@ pub(super) fn adopt(meta: &Meta, layout: &Layout, options: &Options) -> Result<(
     outcome
 }
 
-/// Lets a snapshot rest on `keys`, if they have signed the same indexes for its image.
+/// Records the current `keys` as the signers of a lazy snapshot, as after a key rotation. Fails unless they have signed
+/// the same layer indexes that it uses.
 pub(super) async fn renew(layout: &Layout, record: &Record, keys: &[PublicKey], route: &Route) -> Result<()> {
     ensure!(!keys.is_empty(), "the node has no key");
     let digest = record

@@ -251,8 +251,8 @@ impl PlainImages {
         })
     }
 
-    /// Gives a skipped layer its own bootstrap, so that another image can stand on it. Missing layer indexes are built
-    /// first, which reads those layers whole.
+    /// Gives a plain layer whose download was skipped its own bootstrap, so that another image can stand on it. Missing
+    /// layer indexes are built first, which reads those layers whole.
     async fn make_bootstrap(&self, record: Record, pull: Option<Labels>) -> Result<()> {
         let layout = self.layout.clone();
         let own = record.clone();
@@ -271,6 +271,9 @@ impl PlainImages {
                 "reading a skipped layer, on which another image stands"
             );
             let route = self.daemons.routes().route(&record, within(READ_TIMEOUT)).await?;
+
+            // The image that is being pulled has the layer too, but the route cannot know it before containerd lists
+            // it.
             let mut pulled = None;
             if let Some(labels) = &pull {
                 match self.copy_in_pull(labels, position).await {
@@ -291,6 +294,8 @@ impl PlainImages {
             built.require_index()?;
             tokio::fs::File::open(&new).await?.sync_data().await?;
             tokio::fs::rename(&new, index_in(&snapshot, &built.layer)).await?;
+
+            // The index may have been built from another blob with the same diff ID.
             layer.digest = built.layer;
         }
 

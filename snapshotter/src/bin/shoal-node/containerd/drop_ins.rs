@@ -46,6 +46,7 @@ pub(crate) struct DropIns {
 }
 
 impl DropIns {
+    /// Finds the directory for drop-ins on k0s, k3s and RKE2, which generate containerd's main file at each start.
     /// Returns `None` if the main file is the operator's, imports only single files, or has the snapshotter from a
     /// template that we cannot edit.
     pub(crate) fn of(containerd: &Containerd) -> Result<Option<Self>> {
@@ -54,6 +55,8 @@ impl DropIns {
             .get(&["version"])
             .and_then(|version| version.as_integer())
             .unwrap_or(1);
+
+        // containerd 1.x replaces a plugin's section with an imported one, while later versions merge the two.
         let merge = |on_1_x| {
             if containerd.version.0 == 1 {
                 on_1_x
@@ -78,6 +81,7 @@ impl DropIns {
             return Ok(None);
         }
 
+        // A release that imports nothing needs a line in its template that imports the directory.
         let template = main.get(&["imports"]).is_none().then(|| template::path(containerd));
         let pattern = imports(&main)
             .into_iter()
@@ -87,6 +91,9 @@ impl DropIns {
             .and_then(Path::parent)
             .map(|path| containerd.config.with_file_name(path));
         let directory = template.as_deref().map(template::directory).or(imported.clone());
+
+        // A drop-in takes effect without a regenerated main file only if that imports it and has no copy of our
+        // settings.
         let acts_at_once = directory == imported && !has_snapshotter;
         Ok(directory.map(|directory| Self {
             directory,
@@ -129,6 +136,8 @@ impl DropIns {
             let old = values(edit.before.as_deref())?;
             let new = values(edit.after.as_deref())?;
             for changed in new.keys().filter(|key| old.get(*key) != new.get(*key)) {
+                // Where an import replaces a whole section, the drop-in must repeat the unchanged keys of that section
+                // too.
                 let is_replaced = self.merge == Merge::Never || changed[0] == settings::PLUGIN[0];
                 let needed = changed.get(..2).filter(|_| is_replaced).unwrap_or(changed);
                 own.extend(new.clone().into_iter().filter(|(key, _)| key.starts_with(needed)));

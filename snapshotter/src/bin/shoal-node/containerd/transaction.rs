@@ -27,6 +27,7 @@ impl<'a> Transaction<'a> {
         journal: &'a mut Journal,
         steps: impl AsyncFnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
+        // Pending changes were left by a killed run, and still need their restart.
         let was_killed = journal.is_pending(Reader::Containerd);
         let earlier_sharing = journal.pulls.config.clone();
         let earlier_kept = journal.kept.clone();
@@ -43,6 +44,8 @@ impl<'a> Transaction<'a> {
         let Err(error) = steps(&mut this).await else {
             return this.settle();
         };
+
+        // The journal forgets what the failed steps have noted. Files need restoring only if some were written.
         this.journal.pulls.config = earlier_sharing;
         this.journal.kept = earlier_kept;
         if !this.journal.is_pending(Reader::Containerd) && !this.has_kubelet {

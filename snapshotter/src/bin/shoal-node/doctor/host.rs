@@ -50,6 +50,7 @@ pub(super) fn selinux(found: &mut Findings) {
     }
 }
 
+/// Lists the node's sources of registry credentials, and reports those that are exposed or broken.
 pub(super) fn credentials(found: &mut Findings, settings: &Settings, template: Option<&Template>) {
     let path = settings.config.template.display();
     if template.is_some_and(template::has_unscoped_credential) {

@@ -48,6 +48,9 @@ pub(super) async fn check(
 
     let mut fetched = from_registry(&route, &image).await;
     let is_denied = |error: &anyhow::Error| matches!(status(error), Some(401 | 403));
+
+    // This command has no pull secret, but nydusd gets kubelet's through the image service. A denial is then no fault,
+    // and the manifest is taken from containerd.
     let has_secrets = config.image_service.is_some();
     let is_private = has_secrets && fetched.as_ref().is_err_and(is_denied);
     if is_private && let Ok(manifest) = from_node(node, &image).await {
@@ -129,7 +132,7 @@ fn fix_for_read(error: &anyhow::Error, image: &Reference, settings: &Settings) -
     }
 }
 
-/// Returns the name of a format that is read lazily here.
+/// Returns the name of the format in which the image is read lazily here, or else reports why it is not.
 async fn format(
     found: &mut Findings,
     image: &Reference,
@@ -152,6 +155,7 @@ async fn format(
         return Some("Nydus");
     }
 
+    // If the snapshotter has unpacked the image, it has saved the reason. Otherwise the outcome of a pull is predicted.
     let saved = found.check(
         NotLazy::saved(&Layout::new(&config.root), digest),
         "check the snapshotter's root",
@@ -211,6 +215,7 @@ async fn estargz_format(
     let config = &settings.config;
     let is_estargz = manifest.layers.first().is_some_and(has_toc);
     if is_estargz && config.estargz && services::program(config.nydus_image.as_deref(), "nydus-image").is_some() {
+        // Even eStargz is unpacked if containerd has the layers already, or a runtime handler has its own snapshotter.
         let is_vetoed = matches!(saved, Some(NotLazy::Stored | NotLazy::ForeignHandler(_)))
             || matches!(
                 settings.forecaster().forecast(None, image, digest, manifest).await,
@@ -435,6 +440,7 @@ fn architecture() -> &'static str {
     }
 }
 
+/// Follows image indexes from `target` to the manifest that containerd would take for this platform, if any.
 async fn select(target: &str, read: impl AsyncFn(&str) -> Result<Vec<u8>>) -> Result<Option<Selected>> {
     let mut target = target.to_owned();
     let mut hides_nydus = false;
@@ -456,6 +462,8 @@ async fn select(target: &str, read: impl AsyncFn(&str) -> Result<Vec<u8>>) -> Re
                 .as_ref()
                 .is_none_or(|own| own.os == "linux" && own.architecture == architecture())
         });
+
+        // containerd takes the first match, and so passes over a Nydus image that is listed after it.
         hides_nydus |= manifest.manifests.iter().any(is_nydus);
         let Some(first) = manifest.manifests.into_iter().next() else {
             return Ok(None);

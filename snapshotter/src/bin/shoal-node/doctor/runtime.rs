@@ -22,6 +22,7 @@ use crate::{Node, adopt, caveats, images, proxy, service};
 
 const INSTALL: &str = "run `shoal-node install`";
 
+/// Checks containerd's version, configuration and running state. Returns `None` if a problem ends the check early.
 pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Config) -> Option<()> {
     let containerd = found.check(Containerd::find(node).await, "run `systemctl start containerd`")?;
     found.note(format!(
@@ -45,6 +46,8 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
         "correct that file, or containerd will not start again",
     )?;
     let lacks_plugin = dump.stage() == Stage::Absent || dump.other_plugin(&[&config.address]).is_some();
+
+    // A node that was set up with the mirror alone needs none of the snapshotter's settings.
     if lacks_plugin && journal.kept.pulls.is_some() && !journal.kept.has_snapshotter {
         found.note("it uses only the mirror");
         if config_path::is_missing(&dump) {
@@ -107,6 +110,8 @@ async fn running_state(
         running,
         format!("run `systemctl restart {unit}`, and read `journalctl -u {unit}`"),
     )?;
+
+    // Only CRI selects a snapshotter for pods. Without it, a registered plugin is enough.
     let wanted = if containerd.has_cri().await.is_ok_and(|has| has) {
         Stage::Selected
     } else {

@@ -29,6 +29,7 @@ const RENEW_CREDENTIAL: &str = "log in again as root; on Kubernetes, pull the im
      that has `imagePullPolicy: Always`, or set snapshotter.watchSecrets; with a credential provider, read the \
      snapshotter's log";
 
+/// Checks that the snapshotter answers, starts at boot, and can restart without harm to containers.
 pub(super) async fn snapshotter(found: &mut Findings, config: &Config) {
     let answer = Client::at(&config.address)
         .impatient()

@@ -48,6 +48,7 @@ impl Request<'_> {
         Ok(())
     }
 
+    /// Fails if the installation would replace another product's snapshotter, plugin or image endpoint.
     fn refuse_other_products(&self, containerd: &Containerd, dump: &Dump, journal: &Journal) -> Result<()> {
         if let Some(other) = dump.other_snapshotter().filter(|_| self.edits_containerd) {
             let origin = if other == "soci" {

@@ -52,12 +52,15 @@ impl Release {
     }
 }
 
-/// Helm runs a hook on one node only, so the installers do the work, as pods with another state.
+/// Removes Shoal from all nodes, and waits for that. Helm runs a hook on one node only, so the hook restarts the
+/// installer pods with the state `absent`, and they do the work.
 pub(super) async fn uninstall(release: &Release, job: Option<&str>) -> Result<()> {
     let client = api::client()?;
     let installers = release.object("node");
     let sets = Api::<DaemonSet>::default_namespaced(client.clone());
     let pods = Api::<Pod>::default_namespaced(client.clone());
+
+    // The hook's Job also runs if a rendered chart is applied as a whole, which is no uninstall.
     if let Some(job) = job
         && !release.until(async || confirm(&client, job, &installers).await).await?
     {

@@ -37,6 +37,8 @@ impl Courier {
             return Ok(());
         }
         let data_dir = mirror::data_dir(settings).await?;
+
+        // Reading containerd's configuration starts its program, so that is done only at intervals.
         let mut socket = None;
         if self.inspected.is_none_or(|at| at.elapsed() > INSPECTION_INTERVAL) {
             self.inspected = Some(Instant::now());
@@ -55,6 +57,7 @@ impl Courier {
             }
         }
 
+        // The `hosts.toml` files are read each time. One that has become invalid keeps its earlier hosts.
         let cri = self.cri.clone();
         let earlier = lock(&self.view).hosts.clone();
         let hosts = Arc::new(host::enter(move || Ok(Survey::take("", &cri, &earlier))).await?.hosts);

@@ -58,6 +58,8 @@ async fn keep_up(settings: Settings, node: &str, mut courier: Courier) -> Result
     let mut lifted: Option<Instant> = None;
     let mut reported = None;
     let mut compared = started;
+
+    // These two say why containerd does not pull through the mirror, and which settings the node has lost.
     let mut unshared = share_pulls(&settings).await;
     let mut drift = find_drift(&settings).await;
     let mut stage = if settings.containerd.configure {
@@ -66,6 +68,7 @@ async fn keep_up(settings: Settings, node: &str, mut courier: Courier) -> Result
         Stage::Absent
     };
     loop {
+        // Where the operator configures containerd, each stage that it reaches needs the node's layers adopted.
         if let Some(snapshotter) = settings.snapshotter.clone().filter(|_| stage < Stage::Selected) {
             let containerd = settings.containerd.clone();
             let reached = host::enter(move || package::follow_operator(&snapshotter, &containerd, stage)).await;
@@ -89,6 +92,8 @@ async fn keep_up(settings: Settings, node: &str, mut courier: Courier) -> Result
             outcome = outcome.and(fail_with(unshared.as_deref()));
         }
         let is_in_order = outcome.is_ok();
+
+        // The taint is lifted repeatedly, because a node pool may put it back. It waits only a while for the mirror.
         if let Some(key) = settings.taint.as_deref().filter(|_| is_in_order)
             && lifted.is_none_or(|at| at.elapsed() > TAINT_INTERVAL)
             && (started.elapsed() > MIRROR_WAIT || mirror::members().await.is_ok())
@@ -254,6 +259,7 @@ fn check_verifiers(containerd: &Containerd) -> Result<()> {
     Ok(())
 }
 
+/// Runs `shoal-node doctor` on the node. A node with only the mirror lacks that program, and is checked from here.
 pub(super) async fn doctor(settings: &Settings, image: Option<String>) -> Result<()> {
     if settings.snapshotter.is_none() {
         say!(

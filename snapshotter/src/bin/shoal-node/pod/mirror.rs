@@ -119,6 +119,8 @@ pub(super) async fn configure(options: &Options) -> Result<()> {
         None => None,
     };
     complete(&mut config, options.address, zone)?;
+
+    // A chart that was rendered without access to the cluster has an empty Secret, so the pods make the key.
     let key_file = &mut config["swarm"]["cluster_key_file"];
     if let Some(mirrors) = &options.make_key
         && *key_file == MOUNTED_KEY

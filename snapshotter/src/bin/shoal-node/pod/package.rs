@@ -68,6 +68,7 @@ pub(super) fn check_node(snapshotter: &Snapshotter, containerd: &Containerd) -> 
     host::block_on(async || request.check(&found, &dump, &journal).await)
 }
 
+/// Renders and checks the node's configuration, deploys it with the programs, and runs `shoal-node install`.
 pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: &str) -> Result<()> {
     host::await_earlier_step()?;
     let root = own_root(containerd)?;
@@ -85,6 +86,8 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
         if let Some(socket) = socket.filter(|_| file.get(IMAGE_SERVICE).is_none()) {
             file.set(IMAGE_SERVICE, (&*socket.to_string_lossy()).into())?;
         }
+
+        // If the chart's values say nothing about eStargz, a node that reads it lazily goes on doing so.
         let installed = journal::read(&Path::new(CONFIGURATION).join("config.toml"))?;
         if snapshotter.keeps_estargz && has_lazy_estargz(installed.as_deref())? {
             file.set(ESTARGZ, true.into())?;

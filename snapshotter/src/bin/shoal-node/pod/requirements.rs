@@ -8,7 +8,7 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 use super::host;
 use crate::service;
 
-/// Runs on the node, before anything there is changed.
+/// Fails if the node's operating system cannot run the snapshotter. Runs on the node, before anything there is changed.
 pub(super) fn check() -> Result<()> {
     let mut obstacles = Vec::new();
     if !service::has_systemd() {

@@ -116,13 +116,16 @@ impl ConfigPath {
             .find_map(|file| file.get(&["version"])?.as_integer())
             .unwrap_or(1);
         let is_old = containerd.version.0 == 1;
-        // On containerd 1.x an import replaces a plugin's whole section.
+
+        // A key goes into the last file that has its table. On containerd 1.x an import replaces a plugin's whole
+        // section, so there it is the last file with that section.
         let owner = |files: &[Document], key: Key| {
             files
                 .iter()
                 .rposition(|file| file.get(&key[..if is_old { 2 } else { key.len() - 1 }]).is_some())
         };
 
+        // `CRI` has the key's path for each version of the file format. The key replaces the older `registry.mirrors`.
         let is_new = in_force(dump).is_some_and(|(_, value)| value != self.0);
         for (key, of_version) in CRI.into_iter().zip(1..).filter(|_| is_new) {
             let has_mirrors = |file: &&mut Document| {
@@ -142,6 +145,7 @@ impl ConfigPath {
             }
         }
 
+        // `use_local_image_pull` is set only where CRI would otherwise pull in another mode.
         let switch = match mode {
             // In this mode the key can only be Shoal's.
             PullMode::Transfer => (dump.cri_switch(LOCAL_PULL[2]) == Some(true)).then_some(false),
@@ -221,6 +225,9 @@ pub(crate) fn removals(containerd: &Containerd, made: &[Change]) -> Result<Vec<C
     for change in made.iter().rev() {
         let found = containerd.read(&change.path)?;
         let (_, text) = texts.entry(&change.path).or_insert((found.clone(), found));
+
+        // A file that was not edited since is restored whole. In any other, only keys that still have our value are
+        // reset.
         if *text == change.after {
             text.clone_from(&change.before);
         } else if text.is_some() {
@@ -233,6 +240,7 @@ pub(crate) fn removals(containerd: &Containerd, made: &[Change]) -> Result<Vec<C
                         Some(old) => file.set(key, old.clone())?,
                         None => file.remove(key),
                     }
+                    // `registry.mirrors` was removed when `config_path` was set.
                     if let Some(taken) = before.get(&mirrors(key)).filter(|_| file.get(&mirrors(key)).is_none()) {
                         file.insert(&mirrors(key), taken.clone())?;
                     }

@@ -30,6 +30,8 @@ pub(super) fn changes(directories: &[PathBuf], selection: &Selection, journal: &
         folders.extend(list(directory)?.into_iter().filter(|path| path.is_dir()));
     }
     let files = folders.iter().map(|folder| real(&folder.join(FILE))).collect();
+
+    // The plan starts from the operator's files as they would be without our edits.
     let originals = originals(&journal.with_edited(Reader::Hosts, files), journal)?;
     let operators = Operators {
         directories,
@@ -38,6 +40,7 @@ pub(super) fn changes(directories: &[PathBuf], selection: &Selection, journal: &
     };
 
     let mut names = selection.named.clone();
+    // containerd reads only one folder for a registry, so `_default` does not cover those that have their own.
     if selection.all {
         for folder in &folders {
             if operators.has(folder)? {
@@ -71,6 +74,8 @@ fn file_with_mirror(
     selection: &Selection,
 ) -> Result<Option<(PathBuf, String)>> {
     let first = &operators.directories[0];
+    // `source` is the folder that containerd reads now. Unless it is the registry's own in the first directory, a new
+    // file hides it, and must repeat its hosts and certificates.
     let source = operators.folder_of(name)?;
     let own = source
         .as_ref()
@@ -82,6 +87,8 @@ fn file_with_mirror(
         .map(|source| operators.text(source))
         .transpose()?
         .flatten();
+
+    // k3s can rewrite the names of repositories, which the mirror cannot.
     if text.as_deref().is_some_and(hosts_file::rewrites) {
         return Ok(None);
     }
@@ -122,7 +129,7 @@ fn originals(files: &[PathBuf], journal: &mut Journal) -> Result<BTreeMap<PathBu
             .history(Reader::Hosts, path)
             .map(|history| history.has_written(&text));
         let original = match (generated, is_unedited) {
-            // Of a chart that kept no journal.
+            // A chart that kept no journal has written the file, so its directories are noted for removal here.
             (Some(_), None) => {
                 journal
                     .directories

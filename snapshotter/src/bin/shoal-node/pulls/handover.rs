@@ -12,6 +12,7 @@ use crate::Node;
 use crate::containerd::Containerd;
 use crate::doctor::MirrorConfig;
 
+/// Tells the mirror containerd's hosts and proxy, unless a snapshotter runs, which does that itself.
 pub(super) async fn send(node: &Node) -> Result<()> {
     let settings = node.config.exists().then(|| node.settings()).transpose()?;
     let snapshotter = settings

@@ -66,7 +66,8 @@ pub(super) fn with_mirror(text: &str, mirror: SocketAddr, mut defaults: Table) -
         block += &format!("ca = {}\n", Value::Array(authorities));
     } else if !has_mirrors {
         // The first entry redirects containerd to a registry that the mirror cannot reach. If that fails too, this one
-        // has the record. It serves nothing else, but containerd resolves only at hosts that may also pull.
+        // answers with the tag's last known digest. It serves nothing else, but containerd resolves only at hosts that
+        // may also pull.
         block += &format!("[host.\"{url}{OUTAGE_ROUTE}\"]\ncapabilities = {capabilities}\noverride_path = true\n");
     }
 

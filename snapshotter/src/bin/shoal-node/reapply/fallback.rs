@@ -24,7 +24,7 @@ const POLL: Duration = Duration::from_secs(5);
 /// A failed installation may have restarted containerd, so the pause after each grows fourfold up to this.
 const MAX_PAUSE: Duration = Duration::from_secs(3600);
 
-/// Falls back, before containerd starts, unless the snapshotter runs.
+/// Before containerd starts, switches new pods to overlayfs unless the snapshotter runs.
 pub(super) async fn check(journal: &mut Journal, containerd: &Service) -> Result<()> {
     if !journal.kept.has_snapshotter || is_leaving(journal) {
         return Ok(());
@@ -41,7 +41,9 @@ pub(super) async fn check(journal: &mut Journal, containerd: &Service) -> Result
         return Ok(());
     }
     let containerd = Containerd::of(containerd.clone(), None)?;
-    // The dump fails where k0s has not written its files yet.
+
+    // No fallback is needed if the operator has selected another snapshotter. The dump fails where k0s has not written
+    // its files yet.
     let is_by_choice = match containerd.dump() {
         Ok(dump) => dump.stage() < Stage::Selected && !super::has_lost_snapshotter(&containerd, journal, &dump)?,
         Err(_) => false,
@@ -83,8 +85,8 @@ pub(super) fn release_kubelet(journal: &mut Journal, kubelet: &Kubelet) -> Resul
     kubelet::reload_unit(journal)
 }
 
-/// Waits until the snapshotter answers and the services have started, and installs until that succeeds. Gives way to
-/// any other `install` or `retire`.
+/// Ends a fallback to overlayfs. Waits until the snapshotter answers and the services have started, and installs until
+/// that succeeds. Gives way to any other `install` or `retire`.
 pub(super) async fn end() -> Result<()> {
     let mut pause = POLL;
     let mut next_try = Instant::now();
