@@ -94,7 +94,8 @@ impl BackendSource {
         self.of_mount_with(mountpoint, Responses::new(), Box::new(|_, _| ()))
     }
 
-    /// As [`Self::of_mount`]. Each `inherited` response is used once if the snapshotter is down.
+    /// Returns a source that asks the snapshotter for the credentials of the image at `mountpoint`, and for its other
+    /// locations. Each response `inherited` from the previous nydusd is used once if the snapshotter is down.
     pub(crate) fn of_mount_with(
         &self,
         mountpoint: &str,
@@ -198,6 +199,7 @@ impl ImageClient {
         }
     }
 
+    /// Returns a source that asks the snapshotter for this image's credentials in `repository`.
     fn credentials_of(self: Arc<Self>, repository: String) -> CredentialSource {
         let answered = Arc::new(AtomicBool::new(false));
         let listing = self.clone();

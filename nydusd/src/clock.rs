@@ -16,6 +16,7 @@ pub(crate) struct Timestamp {
 }
 
 impl From<SystemTime> for Timestamp {
+    /// Converts a time to its Gregorian date and time of day in UTC.
     fn from(time: SystemTime) -> Self {
         let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
         let days = since.as_secs() / 86_400;

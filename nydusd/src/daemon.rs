@@ -290,12 +290,16 @@ impl Daemon {
         for instance in self.0.namespace.all() {
             instance.stop();
         }
+
+        // Only a stop unmounts. `Ending::Leave` keeps the mount in place for a successor.
         if let Some(session) = session
             && ending == Ending::Stop
             && !gone
         {
             session.umount(DRAIN_TIMEOUT).await;
         }
+
+        // The holder process must learn that this exit is no crash.
         self.end_link(ending);
 
         // Closing a store syncs it to disk, which must not delay the exit without limit.
@@ -414,6 +418,8 @@ impl Daemon {
         for (key, value) in values {
             instance.change(key, value);
         }
+
+        // The values are saved, so that a successor applies them again after a failover.
         lock(&self.0.dynamic)
             .entry(instance.mountpoint().to_owned())
             .or_default()

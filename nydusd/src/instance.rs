@@ -124,7 +124,7 @@ impl Instance {
         Self::open_from(spec.into(), None, store, events, pools, renewal)
     }
 
-    /// As [`Self::open`]. With the summary of a previous daemon, the bootstrap is read only when it is needed.
+    /// Opens an image for serving. With the summary of a previous daemon, the bootstrap is read only when it is needed.
     pub(crate) fn open_from(
         spec: AnySpec,
         summary: Option<Summary>,
@@ -151,8 +151,9 @@ impl Instance {
 
         let deadline = spec.config.request_deadline();
         let has_snapshotter = renewal.is_some();
-        // All images of a node have the same bucket, and each falls back on its own repository. So they share no
-        // unverified data.
+
+        // With an object store, all images of a node have the same bucket, but each falls back on its own repository.
+        // So each gets its own cache scope, and they share no unverified data.
         let has_fallback = has_snapshotter && spec.config.backend.store().is_some();
         let options = RouteOptions {
             deadline,
@@ -170,6 +171,8 @@ impl Instance {
         };
         let mut store = store.image(reading, Arc::new(Counters::default()));
         store.context.own_scope = has_fallback.then(|| cache::Scope::of(&spec.source.to_string_lossy()));
+
+        // With a cache on disk, the image may copy chunks from other cached blobs of its repository.
         let repository = route.repository().filter(|_| store.context.dir.path().is_some());
         store.context.reuse = repository.map(|name| Arc::new(Reuse::new(cache::Scope::of(&name), has_snapshotter)));
 

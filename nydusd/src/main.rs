@@ -25,6 +25,8 @@ fn main() -> ExitCode {
     if let Role::Holder = role {
         return failover::run();
     }
+
+    // Before an upgrade, the holder asks the new program which versions of the failover state it can read.
     if std::env::args_os()
         .nth(1)
         .is_some_and(|argument| argument == failover::LAYOUT_FLAG)
@@ -150,6 +152,8 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
         mount_afresh(&daemon, invocation, role).await?;
     }
 
+    // A successor has containers to serve, so it goes on without the API. Any other nydusd fails, and tells its holder
+    // not to restart it.
     let api = match &global.apisock {
         Some(path) if matches!(role, Role::Successor) => {
             let api = crashed::restore_parent_dir(path)

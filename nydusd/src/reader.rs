@@ -113,7 +113,7 @@ impl BlobReader {
 
     /// Counts a hit or miss, reports it to the prefetcher, and returns the chunks that were not ready.
     pub(crate) async fn fetch(&self, cached: &CachedBlob, chunks: Range<usize>) -> Result<ChunkBytes, ReadError> {
-        // The kernel's read-ahead goes on after the system call that has caused it.
+        // The fetch counts as a background job, because the kernel's read-ahead outlasts the system call behind it.
         let _job = self.fetcher.context.dir.jobs().begin();
         let missing = chunks
             .clone()
@@ -124,7 +124,9 @@ impl BlobReader {
         // If a hit in memory counted, each would move the read-ahead window by one chunk, with a request of its own.
         let is_cached =
             |at| cached.unwritten(at).is_some() || cached.state(at) == ChunkState::Ready || cached.is_in_memory(at);
-        // The neighbours of a small file from a donor are what the old version has not needed.
+
+        // A small file that can be copied from an older version causes no read-ahead, which would download only what
+        // that version has not needed.
         let is_at_hand = |at| self.fetcher.has_donor(at) && !continues_file(cached.layout.chunk(at));
         let waits = chunks.clone().any(|at| !is_cached(at) && !is_at_hand(at));
         let miss = self.prefetcher.on_miss(&self.readahead, chunks.clone(), waits);
@@ -134,6 +136,8 @@ impl BlobReader {
             fetched = self.fetcher.fetch_missing(chunks.clone()).await;
             TRACE.record_wait(self.id(), chunks, began);
         }
+
+        // Deferred read-ahead starts here, so that it does not compete with the reader's own chunks.
         if let Some(miss) = miss.filter(|_| fetched.is_ok()) {
             miss.served();
         }

@@ -310,6 +310,7 @@ fn parse_body<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, ApiError
     })
 }
 
+/// Parses and percent-decodes a URL's query string.
 fn query(text: &str) -> BTreeMap<String, String> {
     let decode = |text: &str| {
         let bytes = text.as_bytes();
@@ -338,6 +339,7 @@ fn query(text: &str) -> BTreeMap<String, String> {
         .collect()
 }
 
+/// Parses and executes an API request, and turns its result into the HTTP response.
 async fn handle(State(daemon): State<Daemon>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let query = query(parts.uri.query().unwrap_or_default());

@@ -213,7 +213,8 @@ impl BlobCache {
         &self.claims
     }
 
-    /// Returns the layout for an image's chunks, which are sorted and do not overlap.
+    /// Registers an image's chunks with this cache, and returns their layout: each chunk with a slot for its state.
+    /// `chunks` are sorted and do not overlap. Those without a digest are shared only within `scope`.
     pub(super) fn adopt(&self, chunks: &[Chunk], scope: Scope) -> Result<Arc<ChunkLayout>, Conflict> {
         let (mut layouts, open) = self.lock_layouts();
         if let Some(same) = open
@@ -259,6 +260,7 @@ impl BlobCache {
             tracing::warn!(blob = %self.blob, %error, "cannot read chunk map");
             Conflict
         })?;
+
         let mut found = Vec::new();
         let mut conflicting = Vec::new();
         for (chunk, identity, slot) in chunks {
@@ -271,6 +273,8 @@ impl BlobCache {
                 ),
             }
         }
+
+        // This image will write other bytes at these places, so the old records must not vouch for them.
         let conflicting: Vec<Range<u64>> = ranges::merge(conflicting);
         if !conflicting.is_empty() {
             map.retain(|record| !ranges::overlaps(&conflicting, &record.plain))
@@ -364,7 +368,8 @@ impl BlobCache {
         let size = plain.end.next_multiple_of(BLOCK) - plain.start / BLOCK * BLOCK;
         let parts: Vec<&[u8]> = run.iter().map(|chunk| &chunk.bytes[..]).collect();
 
-        // The second attempt follows the invalidation of a modified file, or the replacement of an exported one.
+        // A second attempt is needed if another program has modified the file, which is then invalidated, or if the
+        // write would change what an EROFS mount reads, in which case the file is replaced.
         for _ in 0..2 {
             let Some(_room) = self.shared.room.reserve(size) else {
                 break;

@@ -238,7 +238,8 @@ impl ChunkMap {
             sealing: Mutex::new(()),
         };
 
-        // The new session gets a higher number than any in the map.
+        // Each record carries the number of the session that wrote it, and the header's seal names the sessions that
+        // were synced to disk. The new session gets a higher number than any in the map.
         let sealed = header.as_ref().map_or(0, |header| header.to);
         let mut newest = sealed;
         let mut records = 0;
@@ -401,8 +402,8 @@ impl ChunkMap {
         self.trusted_from.store(next, Ordering::Release);
     }
 
-    /// Syncs the data and writes the seal, which does not cover chunks added meanwhile. `stamp` sets the data file's
-    /// modification time.
+    /// Syncs the data and writes the seal: a header that lets the next process trust the chunks without hashing them,
+    /// provided that the data file is unchanged. `stamp` sets that file's modification time.
     pub(super) fn seal(
         &self,
         data: &File,
@@ -410,13 +411,15 @@ impl ChunkMap {
         stamp: impl FnOnce(SystemTime) -> io::Result<Metadata>,
     ) -> io::Result<()> {
         let _one = lock(&self.sealing);
+        // Chunks that are added from here on may miss the sync, so they get a session number beyond the seal.
         let to = self.session.fetch_add(1, Ordering::SeqCst);
         let from = self.trusted_from.load(Ordering::Acquire);
         data.sync_data()?;
         self.file.sync_data()?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let entropy = Algorithm::Blake3.digest(&[&now.as_nanos().to_le_bytes()[..], &to.to_le_bytes()[..]].concat());
-        // Random, so that the time of a later write matches with a chance of one in 10^9.
+
+        // The nanoseconds are random, so that the time of a later write matches with a chance of one in 10^9.
         let nanos = (u32_at(&entropy.0, 0) % 1_000_000_000) | 1;
         let seal = UNIX_EPOCH + Duration::new(now.as_secs(), nanos);
         let metadata = stamp(seal)?;

@@ -314,7 +314,8 @@ impl CacheDir {
         open.into_iter().filter_map(named).collect()
     }
 
-    /// `is_first`: this process holds no lock on the blob, so waiting for one may succeed.
+    /// Opens and locks a cache file for a blob; `None` leaves the blob uncached. With `is_first`, this process holds no
+    /// lock on the blob, so it waits for one that a killed predecessor may still hold.
     fn open_file(&self, blob: &BlobId, size: u64, is_first: bool) -> Option<CacheFile> {
         let dir = self.path()?;
         if !self.keeps_files() {
@@ -326,6 +327,7 @@ impl CacheDir {
         // An operator may have deleted the directory.
         match private::create_dir(dir).and_then(|()| CacheFile::open(dir, blob, size, wait)) {
             Ok(Some(file)) => {
+                // A lock that outlasts the wait belongs to a running daemon, so later blobs do not wait.
                 if is_first && !file.is_first() {
                     *lock_wait = Duration::ZERO;
                     tracing::info!(

@@ -212,15 +212,20 @@ impl CacheFile {
         Self::new(data, path, true, blob, plain_size)
     }
 
+    /// Opens the chunk map of the locked file `data`, and extends the file to the blob's size. `first` means that it is
+    /// the blob's main file, and no numbered copy.
     fn new(data: File, path: PathBuf, first: bool, blob: &BlobId, plain_size: u64) -> io::Result<Self> {
         // Upstream nydusd leaves them world-readable.
         private::tighten(&path);
         private::tighten(&map_path(&path));
+
+        // The time of the last read is saved as the map's modification time.
         let read_before = map_path(&path)
             .metadata()
             .and_then(|map| map.modified())
             .map_or(0, millis);
-        // Before the file grows: a seal is valid only for the size that it recorded.
+
+        // The map is opened before the file grows, because it trusts its records only at the size that it noted.
         let map = match ChunkMap::open(&map_path(&path), blob, &data) {
             Ok(map) => Some(map),
             Err(error) => {
@@ -280,9 +285,13 @@ impl CacheFile {
         if self.is_modified(&mtime)? {
             return Ok(Written::Modified);
         }
+
+        // An EROFS mount reads an exported file directly, so the data in it must not change.
         if self.is_exported() && self.would_overwrite_any(start, chunks)? {
             return Ok(Written::Exported);
         }
+
+        // While this count is raised, a new modification time is not taken for another program's write.
         self.writers.fetch_add(1, Ordering::Relaxed);
         drop(mtime);
 

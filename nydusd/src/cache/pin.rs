@@ -124,6 +124,7 @@ impl<'b> Pin<'b> {
         true
     }
 
+    /// Fills `buf` with the pinned range, from `fetched` where that has the chunk, and otherwise from the cache file.
     /// Bytes between chunks read as zeros, regardless of the file. The error names the position of the unreadable
     /// chunk.
     fn copy(&self, buf: &mut [u8], fetched: &ChunkBytes) -> Result<(), (usize, io::Error)> {

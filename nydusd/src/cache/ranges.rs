@@ -11,6 +11,7 @@ pub(crate) fn group<T>(items: Vec<T>, stored: impl Fn(&T) -> Range<u64>, max: u6
     group_with_gap(items, stored, max, GAP)
 }
 
+/// Groups items whose stored ranges are at most `gap` bytes apart, into spans of up to `max` bytes.
 pub(crate) fn group_with_gap<T>(
     mut items: Vec<T>,
     stored: impl Fn(&T) -> Range<u64>,
@@ -23,7 +24,8 @@ pub(crate) fn group_with_gap<T>(
     for item in items {
         let range = stored(&item);
         let union = span.start..range.end.max(span.end);
-        // A further member of a batch adds no byte, however large the batch is.
+
+        // Chunks that were compressed together share one range, so they stay together even if it exceeds `max`.
         let fits = union.end - union.start <= max || (max > 0 && union == span);
         match groups.last_mut() {
             Some(group) if range.start <= span.end.saturating_add(gap) && fits => {

@@ -114,7 +114,8 @@ impl Room {
         self.state().timeout = Some(timeout);
     }
 
-    /// Returns `None` if there is no room. May block.
+    /// Takes `bytes` for a write from the credit, the space that the eviction thread has granted. Waits briefly if that
+    /// is too little, and returns `None` if there is no room.
     pub(super) fn reserve(&self, bytes: u64) -> Option<Reservation<'_>> {
         let mut state = self.state();
         let began = Instant::now();
@@ -133,17 +134,22 @@ impl Room {
                 },
             );
             let left = state.timeout.unwrap_or(CREDIT_TIMEOUT).saturating_sub(began.elapsed());
+
+            // After one timeout, later writers do not wait either.
             state.is_stuck |= left.is_zero();
             if state.is_stuck || state.is_closed {
                 return None;
             }
             state = ignore_poison(self.granted.wait_timeout(state, left)).0;
         }
+
         state.credit -= bytes;
         state.used += bytes;
         state.in_use += bytes;
         state.admitted += bytes;
         state.writing += bytes;
+
+        // More credit is requested early, so that the next writer need not wait.
         if state.credit < state.low_credit {
             self.request(
                 &mut state,
@@ -351,7 +357,8 @@ fn portion(limits: Limits, disk: Disk, budget: u64) -> u64 {
     MAX_PORTION.min(budget / 20).min(of_disk)
 }
 
-/// `unmeasured` bytes were admitted during the measurement.
+/// Decides how many bytes this daemon may write (its credit), and how many must be evicted. `unmeasured` bytes were
+/// admitted during the measurement.
 fn plan(limits: Limits, measured: Measurement, unmeasured: u64, request: Request) -> Plan {
     let Measurement {
         disk,
@@ -360,20 +367,28 @@ fn plan(limits: Limits, measured: Measurement, unmeasured: u64, request: Request
         ..
     } = measured;
     let Budget { soft, mut hard } = limits.budget(disk, measured.used);
+
+    // After `ENOSPC` the cache must not grow, whatever the disk reports as free.
     if request.no_space {
         hard = hard.min(measured.used);
     }
     let used = measured.used + unmeasured;
+
+    // Credit comes in portions, which are split with the other daemons that write. Those hold `promised` bytes.
     let portion = portion(limits, disk, hard);
     let share = (portion / (writers + 1)).max(request.write);
     let credit = share.min(hard.saturating_sub(used + promised));
     let wanted = if (1..=hard).contains(&request.write) { share } else { 0 };
-    // One portion more spares the next round. Only new data may take the place of the working minimum.
+
+    // Evicting one portion more than needed spares the next round. That extra may take the cache below its working
+    // minimum only if new data is to replace it.
     let excess = |budget: u64, reserved: u64| match (used + reserved).saturating_sub(budget) {
         0 => 0,
         excess if reserved > 0 => excess + portion,
         excess => excess + portion.min(budget.saturating_sub(disk.working_minimum())),
     };
+
+    // Any data is evicted for the hard limit, but only unused data for the soft one.
     let any = excess(hard, promised + wanted);
     Plan {
         credit,

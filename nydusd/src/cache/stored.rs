@@ -35,7 +35,8 @@ impl CachedBlob {
         }
     }
 
-    /// Returns bytes of the stored blob, which the caller must check. Blocks.
+    /// Rebuilds a range of the blob as the registry stores it. That works only if its chunks are cached and were stored
+    /// verbatim. The caller must verify the bytes. Blocks.
     pub(crate) fn read_stored(&self, stored: Range<u64>) -> Option<Vec<u8>> {
         let plain_part = |at: usize| {
             let chunk = self.layout.chunk(at);
@@ -47,6 +48,7 @@ impl CachedBlob {
         let mut chunks = self.verbatim_chunks(&stored)?.peekable();
         while let Some(first) = chunks.next() {
             let mut plain = plain_part(first);
+            // A chunk that has just arrived may still be waiting in memory for its write.
             if let Some(whole) = self.unwritten(first) {
                 bytes.extend_from_slice(ranges::slice(&whole, self.layout.chunk(first).plain.start, &plain));
                 continue;

@@ -19,7 +19,8 @@ pub(super) fn is_template(document: &Value) -> bool {
     document.get("type").is_some() && ["device", "version"].iter().all(|key| document.get(key).is_none())
 }
 
-/// Keys without a counterpart stay at the top: Shoal's own work there, and the others are reported as unknown.
+/// Translates a template for upstream's fscache driver into a version 1 document for FUSE. Keys without a counterpart
+/// stay at the top: Shoal's own work there, and the others are reported as unknown.
 pub(super) fn convert(document: &Value) -> Result<Value, ConfigError> {
     if document["type"] != "bootstrap" {
         return Err(ConfigError::key(
@@ -45,7 +46,8 @@ pub(super) fn convert(document: &Value) -> Result<Value, ConfigError> {
             None => drop(rest.insert(format!("config.{key}"), value.clone())),
         }
     }
-    // The snapshotter fills in an empty one.
+
+    // An empty `work_dir` is dropped, because the snapshotter fills it in.
     if let Some(Value::Object(cache)) = converted.pointer_mut("/device/cache/config") {
         cache.retain(|key, value| key != "work_dir" || value != "");
     }

@@ -61,6 +61,7 @@ impl Images for Mounted {
         blobs
     }
 
+    /// Asks the sources of the mounted images whether `blobs` could be fetched again after an eviction.
     fn check(&self, blobs: Vec<BlobId>) -> HashMap<BlobId, Availability> {
         let mut routes: HashMap<BlobId, Vec<_>> = blobs.into_iter().map(|blob| (blob, Vec::new())).collect();
         for image in self.all() {
@@ -73,6 +74,8 @@ impl Images for Mounted {
         let Some(daemon) = self.daemon.upgrade() else {
             return HashMap::new();
         };
+
+        // The caller is synchronous, so it blocks on a channel. The timeout closes that, and omits late answers.
         let (sender, answers) = std::sync::mpsc::channel();
         let checks = futures::stream::iter(routes).for_each_concurrent(MAX_CONCURRENT_CHECKS, move |(blob, routes)| {
             let sender = sender.clone();
@@ -254,6 +257,7 @@ impl Daemon {
         Ok(pruned)
     }
 
+    /// Verifies the requested blobs in all cache directories, and drops corrupt chunks. Returns a result per file.
     /// Blocks.
     pub(crate) fn verify_cache(&self, verify: &Verify) -> io::Result<BTreeMap<String, Verification>> {
         let mut files = BTreeMap::new();

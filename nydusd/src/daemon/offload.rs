@@ -95,7 +95,10 @@ fn respond(images: &[Arc<Instance>], request: Request) -> io::Result<Vec<u8>> {
     match request {
         Request::List { unless_version, .. } => {
             let dir = &image.store().context.dir;
+            // The allocated size serves as a version, so that the mirror is not sent an unchanged list again.
             let version = dir.allocated(&blob);
+
+            // This tells the mirror that its own copy of the blob is worth keeping.
             let evicts = dir.history().has_evicted(&blob);
             let mut pieces = None;
             if unless_version != Some(version) {

@@ -25,7 +25,8 @@ pub(super) fn start(daemon: Weak<Inner>) {
     }
 }
 
-/// Does the images' periodic work until the daemon ends: starts due completions, sweeps each image, and saves progress.
+/// Does the images' periodic work until the daemon ends: starts full downloads that are due, unloads idle images, and
+/// saves their progress for a successor.
 fn run(daemon: &Weak<Inner>) {
     let mut mounted = 0;
     let mut sweeps_since_release = u32::MAX;
@@ -39,6 +40,8 @@ fn run(daemon: &Weak<Inner>) {
         let now = Instant::now();
         let mut released = false;
         let mut progressed = false;
+
+        // An image has a running container if an overlay mount has a lower directory in it.
         let lowers = LazyCell::new(lower_directories);
         for instance in table.images() {
             let path =

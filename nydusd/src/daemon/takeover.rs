@@ -80,6 +80,8 @@ impl Daemon {
         for instance in mounts.values() {
             self.apply_runtime_settings(instance);
         }
+
+        // More request slots may be used if every program that could succeed this one reads them.
         if inherited.extended {
             requests.extend();
         }
@@ -109,6 +111,7 @@ impl Daemon {
         self.0.session_started.notify_one();
 
         self.save_changes_to(&requests);
+        // Without a supervisor, the holder process starts the next successor.
         let starts = self.0.settings.supervisor.is_none();
         let link = Link::resume(inherited, &requests, holder, starts).map_err(failed)?;
         self.0.link.get_or_init(|| link);
@@ -121,7 +124,7 @@ impl Daemon {
             tracing::error!(%error, "cannot retry the images that were not reopened");
         }
 
-        // Some of these may be invalidated already.
+        // The previous daemon may have died before it told the kernel of changed mounts, so that is repeated.
         let mut changed = self.0.namespace.stale_names();
         // The kernel caches the root's mode, which an earlier release reported as 0755. With a supervisor it must stay
         // cached, because the supervisor stats the mount of a dead nydusd.
@@ -255,6 +258,7 @@ impl Daemon {
             .map_or(self.0.settings.session.mode, |session| session.mode());
         self.0.namespace.record(move |table, pending| {
             let Some(daemon) = daemon.upgrade() else { return };
+            // The holder kills a nydusd with overdue requests, so its limit must cover the longest read deadline.
             let slowest = table
                 .images()
                 .map(|image| image.description().config.request_deadline().as_millis())

@@ -134,7 +134,7 @@ enum Next {
 }
 
 impl Holder {
-    /// Receives the connection from nydusd.
+    /// Receives the FUSE connection from the nydusd that started this holder, and replaces an outdated holder if asked.
     fn begin() -> io::Result<Self> {
         let socket = shared::standard_input()?;
         let (message, descriptors) = receive(&socket)?;
@@ -445,7 +445,9 @@ impl Holder {
         self.next = Instant::now() + BACKOFF.0;
     }
 
+    /// Starts a successor with nydusd's command line, and passes it the FUSE device and the pending requests.
     fn start(&self) -> io::Result<Server> {
+        // An older program reads fewer request slots, so the pending requests are moved to where it finds them.
         if !self.program.extended {
             self.observer.narrow(&self.device).map_err(|error| {
                 protocol_error(format!(
@@ -453,6 +455,8 @@ impl Holder {
                 ))
             })?;
         }
+
+        // The successor may use the additional slots only if the program of a rollback reads them too.
         let extended = self.program.extended && self.fallback.as_ref().is_none_or(|fallback| fallback.extended);
         let (local, remote) = socket_pair()?;
         send(
@@ -467,6 +471,8 @@ impl Holder {
             .arguments
             .split_first()
             .ok_or_else(|| protocol_error("nydusd's command line is empty"))?;
+
+        // The descriptor works even if the executable has been deleted.
         let program = format!("/proc/self/fd/{}", self.program.file.as_raw_fd());
         let mut command = Command::new(program);
         command

@@ -194,7 +194,9 @@ impl Link {
                 Ok(socket) => {
                     *lock(&self.socket) = Arc::new(socket);
                     self.outdated.store(false, Ordering::Release);
-                    // A supervisor may start a successor of layout 1 at any time.
+
+                    // The additional request slots are safe only if the holder starts the successors. A supervisor may
+                    // at any time start an older release, which does not read them.
                     if spec.starts {
                         spec.requests.extend();
                     }

@@ -76,7 +76,7 @@ pub(crate) struct Fetcher {
 }
 
 impl Fetcher {
-    /// Opens no connection.
+    /// Creates the fetcher of a blob, and opens its cache if the chunk table is known already. It opens no connection.
     pub(crate) fn open(
         context: FetchContext,
         info: &BlobInfo,
@@ -84,7 +84,7 @@ impl Fetcher {
         source: Arc<dyn ChunkSource>,
     ) -> Result<Arc<Self>, CacheError> {
         let (table, cached) = match table {
-            // The layout has the chunks from now on.
+            // The cache keeps the chunks, so the fetcher needs no second copy of the table.
             Table::Known(known) => (
                 ChunkTable::default().into(),
                 Some(context.dir.open_blob(info, &known, context.scope(&*source))?),
@@ -194,7 +194,8 @@ impl Fetcher {
         self.fetch_beside_prefetch(cached, chunks).await
     }
 
-    /// Some servers limit concurrent requests with 403, so that is not final while prefetch gets bytes.
+    /// Fetches `chunks` for a reader, and retries a 403 while prefetch still gets bytes: some servers limit concurrent
+    /// requests with that status.
     async fn fetch_beside_prefetch(
         self: &Arc<Self>,
         cached: &CachedBlob,
@@ -207,13 +208,15 @@ impl Fetcher {
             let outcome = tokio::select! {
                 biased;
                 outcome = self.fetch_from_blob(cached, chunks.clone()) => outcome,
-                // The read starts over, so that it takes turns with the others.
+                // The link has become too slow for all requests in flight, so the read starts over and takes its turn.
                 () = self.queue.collapse.notified() => continue,
             };
             tries += 1;
             if tries == MAX_FORBIDDEN || !outcome.as_ref().is_err_and(is_forbidden) {
                 return outcome;
             }
+
+            // The queue throttles prefetch while it counts a waiting reader.
             _waiting = Some(self.queue.wait());
             tokio::time::sleep(FORBIDDEN_PAUSE * tries).await;
             if self.queue.delivered() == delivered {
@@ -240,6 +243,7 @@ impl Fetcher {
                 }
                 match cached.claim(at, &signal) {
                     ClaimResult::Ready => {}
+                    // A chunk that could not be written to disk may still be in memory.
                     ClaimResult::Claimed(claim) => match cached.restore(claim) {
                         Ok(bytes) => {
                             fetched.insert(at, bytes);
@@ -304,6 +308,7 @@ impl Fetcher {
         priority: FetchPriority,
     ) -> Result<(), ReadError> {
         let cached = self.cached().await?;
+        // Requests are kept small while readers compete for the link.
         let max = if self.queue.is_contended() {
             max.min(self.queue.request_size())
         } else {
@@ -314,7 +319,7 @@ impl Fetcher {
             self.prefetch_group(group, Some(permit)).await
         });
         match requests.buffer_unordered(MAX_CONCURRENT).try_collect().await {
-            // No other prefetch is worth a whole layer.
+            // Recovery downloads a whole equivalent layer, which only the completion of an image is worth.
             Err(error) if priority == FetchPriority::Completion => self
                 .recover_after(&error, cached, chunks, Urgency::Prefetch)
                 .await
@@ -372,6 +377,8 @@ impl Fetcher {
         Ok(())
     }
 
+    /// Prefetches the chunks at the positions `group`: copies those that other cached blobs have, and downloads the
+    /// rest.
     async fn request_group(self: &Arc<Self>, group: Vec<usize>, permit: Option<Permit>) -> Result<(), ReadError> {
         let cached = self.cached().await?;
         let priority = mirror_priority(permit.as_ref());
@@ -388,6 +395,7 @@ impl Fetcher {
             .into_iter()
             .map(|group| self.transfer(cached, group, Some(&signal), permit.as_ref()));
         let transfers = async {
+            // With a large bandwidth-delay product, each request needs its own connection, as in a bulk transfer.
             match permit.as_ref().filter(|permit| permit.is_wide) {
                 Some(_) => Bulk::fixed().of(try_join_all(transfers)).await,
                 None => try_join_all(transfers).await,
@@ -446,7 +454,7 @@ impl Fetcher {
             .is_some_and(|(reuse, cached)| reuse.has_donor(cached.layout.chunk(at)))
     }
 
-    /// Prefetches those of `chunks` that donors have.
+    /// Prefetches those of `chunks` that can be copied from donors, the other cached blobs of the image's repository.
     pub(crate) async fn copy_from_donors(self: &Arc<Self>, chunks: &[usize], class: FetchPriority) {
         let Some((reuse, cached)) = self.reuse.as_ref().zip(self.try_cached()) else {
             return;
@@ -455,18 +463,24 @@ impl Fetcher {
         let is_offered =
             |&at: &usize| cached.is_missing(at) && donors.has(cached.layout.chunk(at)) && !cached.is_in_memory(at);
         let offered: Vec<usize> = chunks.iter().copied().filter(is_offered).collect();
+
+        // The repository must be confirmed first, or an image with a false label could obtain its chunks.
         if offered.is_empty() || !reuse.may_prefetch().await {
             return;
         }
         let fetcher = self.clone();
         let cached = cached.clone();
         let copy = move || {
-            // One claim at a time, so that a reader waits for no chunk but its own.
+            // Chunks are claimed one at a time, so that a reader waits for no chunk but its own.
             for at in offered {
                 let ClaimResult::Claimed(claim) = cached.claim(at, &DemandSignal::default()) else {
                     continue;
                 };
+
+                // The cache file may have the bytes already, unverified.
                 let (_, missing) = fetcher.revalidate(&cached, vec![claim]);
+
+                // The note tells eviction that the chunk was taken only to complete the image.
                 if class == FetchPriority::Completion {
                     cached.layout.slot(at).note(Event::Completed);
                 }
@@ -552,12 +566,16 @@ impl Fetcher {
         let priority = mirror_priority(permit);
         let plain = claims.iter().map(|claim| claim.chunk().plain_len()).sum();
         let stored = cached.span_len(claims.iter().map(Claim::at));
+
+        // On a link that has become very slow, readers take turns. Side by side they would all miss their deadline.
         let mut turn = None;
         if urgency == Urgency::Demand && self.queue.has_collapsed() {
             let waiting = self.queue.wait();
             let share = stored.min(COLLAPSED_DEMAND) as u32;
             turn = Some((waiting, self.demand_turns.acquire_many(share).await));
         }
+
+        // This decides whether the chunks are written through the page cache.
         let fill = self.fill(permit.map(|permit| permit.class), plain, stored);
 
         let write_behind = &|intake| self.write_behind(intake);
@@ -574,11 +592,17 @@ impl Fetcher {
             write_behind,
         };
         let began = tokio::time::Instant::now();
+
+        // The callback runs if the source ignores ranges, where fetching the whole blob once is cheaper.
         let fetched = transfer.run(claims, || self.fetch_whole(cached)).await?;
+
+        // The queue learns whether the link has recovered, and the readers that wait for their turn get more time.
         if turn.is_some() {
             self.queue.note_turn(stored, began.elapsed());
             self.restart_deadlines();
         }
+
+        // After its first response, the blob is offered to other versions of the image to copy from.
         if !self.has_fetched.swap(true, Ordering::Relaxed) {
             self.context.spawn(self.offer());
         }

@@ -33,16 +33,20 @@ pub(super) struct Intake {
 }
 
 impl Intake {
-    /// Takes the chunks from `stored`, which begins at offset `start` of the blob. The last ones may be left to
-    /// [`Self::write`]. Blocks.
+    /// Decodes and verifies the claimed chunks in `stored`, which begins at offset `start` of the blob. Returns the
+    /// bytes for a reader, and the claims that failed. The last chunks may be left to [`Self::write`]. Blocks.
     pub(super) fn take(&mut self, claims: Vec<Claim>, start: u64, stored: &Bytes) -> Decoded {
         let mut valid = ChunkBytes::new();
         let mut invalid = Vec::new();
         // Small files of an OCI layer share a segment of its gzip stream, which one decoder inflates once.
         let mut decoder = Decoder::default();
+
+        // Chunks that need no decoding can stay in the response's buffer, which saves a copy.
         let may_share = self.verifies && (claims.len() == 1 || self.fill != Fill::Buffered);
         let shares = may_share && can_share(&claims, stored.len() as u64);
         let layout = self.cached.layout.clone();
+
+        // Chunks that a reader waits for go first.
         let (awaited, others): (Vec<_>, Vec<_>) = claims.into_iter().partition(Claim::is_awaited);
         for claim in awaited.into_iter().chain(others) {
             let began = Instant::now();
@@ -94,6 +98,7 @@ impl Intake {
         }
     }
 
+    /// Decodes a chunk, and checks its digest if it has one and verification is on.
     fn decode<'c>(
         &self,
         decoder: &mut Decoder,
@@ -107,7 +112,8 @@ impl Intake {
         if !is_simple || self.fill_of(chunk) == Fill::Buffered {
             return decoder.decode(chunk, stored).map(Verified::into_buffer);
         }
-        // The disk takes an aligned buffer without another copy.
+
+        // This chunk bypasses the page cache, so it is decoded into an aligned buffer, which saves a copy.
         let length = chunk.plain_len() as usize;
         let mut plain = Buffer::with_capacity(length);
         if chunk.codec == Codec::Zstd {

@@ -38,9 +38,10 @@ impl<'r> LayerChunks<'r> {
         })
     }
 
-    /// Returns `None` at the end of the tar.
+    /// Returns the next chunk of file content, or `None` at the end of the tar. No chunk spans two files.
     pub(super) fn next_chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
         let mut pax_size = None;
+        // Headers are read until a file has content. `skipped` counts the padding and metadata before the next one.
         while self.left == 0 {
             io::copy(&mut self.tar.by_ref().take(self.skipped), &mut io::sink())?;
             let block = self.read_up_to(BLOCK)?;

@@ -328,7 +328,9 @@ impl FetchQueue {
                 first_byte: OnceLock::new(),
                 delivered_before: state.delivered,
                 finished_before: state.finished,
+                // With a large bandwidth-delay product, an urgent request gets a connection of its own.
                 is_wide: class < FetchPriority::ReadAhead && state.link.product() > WIDE,
+                // Behind many outstanding bytes, the time to the first byte would measure only the backlog.
                 measures_latency: state.outstanding <= SMALL_REQUEST,
                 bulk_memory: None,
             };
@@ -337,6 +339,8 @@ impl FetchQueue {
             state.outstanding += bytes;
             admitted.push((sender, permit));
         }
+
+        // A more urgent request is blocked, so the background requests in its way get a high priority at the mirror.
         if state
             .queue
             .first_key_value()
@@ -347,7 +351,8 @@ impl FetchQueue {
             }
         }
         drop(state);
-        // Outside the lock: dropping the permit of a cancelled request takes it.
+
+        // Permits are sent outside the lock, because dropping that of a cancelled request takes it.
         for (sender, permit) in admitted {
             drop(sender.send(permit));
         }
@@ -428,7 +433,7 @@ impl Permit {
         }
     }
 
-    /// Releases received bytes, and updates the estimates.
+    /// Takes received bytes off the outstanding ones, which may admit more requests, and updates the link's estimates.
     pub(super) fn arrived(&self, bytes: u64) {
         self.queue.change(|state| {
             let before = self.outstanding.load(Ordering::Relaxed);
@@ -441,11 +446,15 @@ impl Permit {
                 state.outstanding -= bytes;
             }
             state.delivered += bytes;
+
+            // The time to the first byte is the link's latency only if few other bytes were ahead of it.
             let met_no_queue =
                 self.measures_latency || state.delivered - bytes - self.delivered_before <= SMALL_REQUEST;
             if self.first_byte.set(took).is_ok() && met_no_queue && !self.is_bulk() {
                 state.link.note_latency(took, Instant::now());
             }
+
+            // A complete response gives a sample of the bandwidth.
             if bytes > 0 && bytes == before {
                 state.requests -= usize::from(!self.is_bulk());
                 state.link.note_arrival(state.delivered - self.delivered_before, took);
@@ -459,7 +468,9 @@ impl Permit {
 }
 
 impl Drop for Permit {
+    /// Returns the request's share of the limits to the queue, and gives the link's estimator a sample of its timing.
     fn drop(&mut self) {
+        // A bulk transfer has bypassed the queue, so its end admits no other request.
         if self.is_bulk() {
             self.queue.state().bulk_outstanding -= *self.outstanding.get_mut();
             return;
@@ -468,6 +479,7 @@ impl Drop for Permit {
             state.bulk.remove(&self.ticket);
             state.granted -= self.bytes;
             let left = self.outstanding.load(Ordering::Relaxed);
+            // `arrived` has already subtracted a request whose response was complete.
             state.requests -= usize::from(left > 0 || self.bytes == 0);
             state.outstanding -= left;
             state.finished += self.bytes - left;

@@ -128,7 +128,8 @@ impl Fetcher {
         }
     }
 
-    /// Gets `chunks` from an equivalent layer after their fetch has failed with `error`.
+    /// Gets `chunks` from an equivalent layer, such as the one that the blob was converted from, after their fetch has
+    /// failed with `error`.
     pub(super) async fn recover_after(
         self: &Arc<Self>,
         error: &ReadError,
@@ -149,6 +150,8 @@ impl Fetcher {
         if last.is_missing() || last.is_denied() {
             return self.recover(cached, chunks, Loss::Blob).await;
         }
+
+        // The host may be down. Only a waiting reader justifies a layer's download from another host.
         if urgency == Urgency::Demand {
             let recovered = self.recover(cached, chunks.clone(), Loss::Host).await;
             // A fetch that reached its deadline ran long enough for `recover_if_stalled` to test whether the blob is
@@ -184,6 +187,7 @@ impl Fetcher {
     /// any of them is not found.
     async fn recover(self: &Arc<Self>, cached: &CachedBlob, chunks: Range<usize>, loss: Loss) -> Option<ChunkBytes> {
         let mut sources = self.source.equivalents(self.id());
+        // If the host has failed, and not just this blob, only layers on other hosts can help.
         sources.retain(|source| loss == Loss::Blob || source.is_elsewhere);
         if sources.is_empty() && !self.recovery.is_running() {
             return None;
@@ -192,6 +196,7 @@ impl Fetcher {
         // likeliest, and is read first.
         sources.sort_by_key(|source| source.layer.size.abs_diff(self.info.stored_size));
 
+        // The reader subscribes to its chunks, which a pass (one scan of the layers, shared by all readers) delivers.
         let mut expected = Vec::new();
         for at in chunks {
             let Some(chunk) = cached.expect(at) else { continue };

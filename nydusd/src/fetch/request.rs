@@ -81,6 +81,8 @@ pub(crate) fn merge(wanted: &[ChunkRef], gap: u64) -> Vec<ChunkRequest> {
     let mut covered = HashSet::new();
     let mut wanted = wanted.iter().enumerate().peekable();
     let mut size = WINDOW.0;
+
+    // Merging stays within a window of the list. The first windows are small, so that urgent chunks arrive soon.
     while wanted.peek().is_some() {
         let mut left = size;
         let mut blobs = HashMap::new();
@@ -97,12 +99,15 @@ pub(crate) fn merge(wanted: &[ChunkRef], gap: u64) -> Vec<ChunkRequest> {
                     .push((rank, *at));
             }
         }
+
         let mut window = Vec::new();
         for (blob, cached, chunks) in blobs.into_values() {
             for group in ranges::group_with_gap(chunks, |(_, at)| cached.span([*at]), SMALL_REQUEST, gap) {
                 let Some(request) = ChunkRequest::new(blob, group.iter().map(|(_, at)| *at)) else {
                     continue;
                 };
+
+                // A request includes the chunks in its gaps, which later windows must not request again.
                 covered.extend(request.chunks.clone().map(|at| (Arc::as_ptr(blob), at)));
                 window.push((group.iter().map(|(rank, _)| *rank).min(), request));
             }

@@ -141,8 +141,8 @@ impl BlobReuse {
         }
     }
 
-    /// Completes the claims that donors have. Returns those chunks, and the other claims. `fill` gets a chunk's length.
-    /// Blocks.
+    /// Copies claimed chunks from donors, the other cached blobs of the repository. Returns those chunks, and the other
+    /// claims. `fill` chooses by a chunk's length whether its write bypasses the page cache. Blocks.
     pub(super) fn take(
         &self,
         cached: &CachedBlob,
@@ -160,6 +160,8 @@ impl BlobReuse {
                 rest.push(claim);
                 continue;
             };
+
+            // Copied chunks may be in no mirror, so the blob is marked for the mirrors to fetch later.
             self.mark_reused();
             let length = verified.chunk().plain_len();
             self.context.reused.add(length);

@@ -47,10 +47,13 @@ impl<'g> ChunkStream<'g> {
         )
     }
 
-    /// `bytes` are all that the current attempt has received.
+    /// Passes on the chunks that have arrived whole, before the response ends. `bytes` are all that the current attempt
+    /// has received.
     pub(super) fn progress(&self, bytes: &[u8]) {
         let (pending, most) = &mut *lock(&self.pending);
         let length = bytes.len() as u64;
+
+        // A retry starts from zero, so only bytes beyond the furthest attempt count as new.
         if let Some(permit) = self.permit {
             permit.arrived(length.saturating_sub(*most));
         }

@@ -91,12 +91,14 @@ struct Loader {
 }
 
 impl Loader {
+    /// Reads a blob's chunk table from a local file, or else fetches and caches it.
     async fn load(self: Arc<Self>) -> Result<ChunkTable, ReadError> {
         let loader = self.clone();
         let blob = || self.info.id.clone();
         if let Ok(Some(table)) = tokio::task::spawn_blocking(move || loader.read_files()).await {
             return Ok(table);
         }
+
         let object = self.info.table_object();
         let unavailable = |source| ReadError::TableSource {
             blob: blob(),
@@ -120,7 +122,8 @@ impl Loader {
             table = parse(&stored);
         }
         let table = table.map_err(|source| ReadError::TableFormat { blob: blob(), source })?;
-        // The reader does not wait for the disk.
+
+        // The table is saved in the background, so that the reader does not wait for the disk.
         let job = self.dir.jobs().begin();
         tokio::task::spawn_blocking(move || {
             let _job = job;

@@ -86,7 +86,8 @@ pub(super) struct Transfer<'t> {
 }
 
 impl Transfer<'_> {
-    /// Returns the chunks' bytes for a demand read, and nothing for a prefetch.
+    /// Fetches the claimed chunks with one request, and verifies and stores them as they arrive. Returns the chunks'
+    /// bytes for a demand read, and nothing for a prefetch.
     pub(super) async fn run(
         &self,
         claims: Vec<Claim>,
@@ -235,8 +236,8 @@ impl Transfer<'_> {
         }
     }
 
-    /// `stored` begins at offset `start` of the blob. A reader decodes on its own thread, a prefetch on a blocking
-    /// thread.
+    /// Verifies the claimed chunks and writes them to the cache. `stored` begins at offset `start` of the blob. A
+    /// reader decodes on its own thread, a prefetch on a blocking thread.
     async fn decode_and_store(&self, claims: Vec<Claim>, start: u64, stored: Bytes) -> Decoded {
         let mut intake = Intake {
             batch: WriteBatch::new(self.cached),
@@ -250,6 +251,8 @@ impl Transfer<'_> {
                 .is_some_and(|permit| permit.class == FetchPriority::Completion),
             fill: self.fill,
         };
+
+        // Only a prefetch has a signal. A reader leaves the write to another thread.
         let Some(signal) = self.signal else {
             let decoded = intake.take(claims, start, &stored);
             (self.write_behind)(intake);
@@ -260,6 +263,8 @@ impl Transfer<'_> {
             intake.write();
             decoded
         };
+
+        // Few prefetches decode at once, to leave CPU time to the container. One that a reader waits for goes ahead.
         let _turn = tokio::select! {
             turn = DECODERS.acquire() => turn.ok(),
             () = signal.raised() => None,

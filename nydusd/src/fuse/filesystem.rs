@@ -196,6 +196,7 @@ impl FileSystem for Filesystem {
                 }),
             },
             |table, number| match table.node(NodeId(number)) {
+                // A name in this directory stands for an image with its owners mapped for a user namespace.
                 Some(Node::Pseudo(number, _)) if number == USERNS.0 => {
                     let image = self.namespace.view(name).ok_or(FsError::NoEntry)?;
                     self.pseudo_entry(&self.namespace.table(), image)
@@ -290,6 +291,7 @@ impl FileSystem for Filesystem {
             node,
             |instance, _, ino| {
                 self.require_xattrs(&instance, FsError::NoAttribute)?;
+                // `ENOSYS` stops these requests for the whole mount, which saves overlayfs one per file.
                 if self.mode == Mode::Single && !instance.any_xattrs() {
                     return Err(FsError::NotSupported);
                 }

@@ -366,7 +366,7 @@ impl Namespace {
         all
     }
 
-    /// Mounts `instance` at its mountpoint, creating the parent directories.
+    /// Mounts `instance` at its mountpoint, creating the parent directories. Returns the entries to invalidate.
     pub fn mount(&self, instance: Arc<Instance>) -> Result<Vec<Changed>, TreeError> {
         let path = instance.mountpoint().to_owned();
         let path = components(&path)?;
@@ -384,7 +384,7 @@ impl Namespace {
 
             let index = match table.nodes.get(&node).and_then(|pseudo| pseudo.mount) {
                 Some(index) if table.mounts.contains_key(&index) => return Err(TreeError::Exists),
-                // A lost image keeps its index when it is mounted again.
+                // An image that could not be reopened after a failover keeps its index when it is mounted again.
                 Some(index) => index,
                 None => table.allocate(&instance).ok_or(TreeError::Full)?,
             };

@@ -222,7 +222,7 @@ impl Requests {
         self.memory.file()
     }
 
-    /// Allocates a slot; blocks if none is free.
+    /// Allocates the lowest free slot of the shared memory that receives FUSE requests; blocks if none is free.
     pub(crate) fn take(self: &Arc<Self>) -> SharedSlot {
         let mut free = self.free();
         let block = loop {
@@ -232,6 +232,7 @@ impl Requests {
                     break block;
                 }
                 _ if free.next <= free.limit => {
+                    // A successor scans for unanswered requests up to this block.
                     self.memory.word(0, header::HIGHEST).store(free.next as u64, Release);
                     free.next += 1;
                     break free.next - 1;
@@ -240,6 +241,8 @@ impl Requests {
             }
         };
         drop(free);
+
+        // The kernel cannot fault in a page for a process that is being killed, and would lose the request.
         if let Err(error) = self.memory.pin(block) {
             tracing::debug!(%error, "cannot lock a request slot in memory");
         }
@@ -450,6 +453,8 @@ fn scan_pending(memory: &Shared) -> Vec<usize> {
             }
         }
     }
+
+    // An interrupt is noted in the slot of its target, so that it survives being marked as answered.
     for (block, unique, interrupted) in unreplied {
         if let Some(target) = open
             .iter()

@@ -127,7 +127,8 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
-    /// Admits a read that cannot be answered at once. A `local` read needs no backend, and is never parked.
+    /// Decides whether a read that missed the cache fetches on its thread, or is parked until one is free. A `local`
+    /// read needs no backend, and is never parked.
     pub(super) fn enter(
         &mut self,
         read: Read,

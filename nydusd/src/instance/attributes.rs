@@ -14,6 +14,7 @@ pub(super) fn any(bootstrap: &Bootstrap<Vec<u8>>) -> bool {
     search(bootstrap).unwrap_or(true)
 }
 
+/// Returns whether any inode has extended attributes. An image that is too large to scan is assumed to have some.
 fn search(bootstrap: &Bootstrap<Vec<u8>>) -> Result<bool, FormatError> {
     let mut left = MAX_INODES;
     let mut directories = vec![bootstrap.root()];

@@ -154,6 +154,7 @@ fn changed(path: &Path) -> InstanceError {
     ))
 }
 
+/// Reads and parses a bootstrap, which is either the whole file or inlined in a blob.
 fn parse(mut file: &File, size: u64, path: &Path) -> Result<(Bootstrap<Vec<u8>>, Fingerprint), InstanceError> {
     let bytes = if is_inlined(file) {
         let source = section::read_bootstrap(&mut file);
@@ -180,6 +181,8 @@ fn parse(mut file: &File, size: u64, path: &Path) -> Result<(Bootstrap<Vec<u8>>,
         source,
     };
     let mut bootstrap = Bootstrap::open(bytes).map_err(damaged)?;
+
+    // An inlined bootstrap cannot contain the digest of its own blob, so the file's name supplies that ID.
     if bootstrap
         .blobs()
         .iter()

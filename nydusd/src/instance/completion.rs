@@ -66,11 +66,14 @@ impl UseTimer {
 }
 
 impl Instance {
-    /// Starts the completion when it is due. `has_overlay` tells running containers from stopped ones, which the
-    /// snapshotter counts too.
+    /// Starts the completion, a download of all missing chunks, once containers have used the image for long enough.
+    /// `has_overlay` tells running containers from stopped ones, which the snapshotter counts too.
     pub(crate) fn complete_when_due(self: &Arc<Self>, now: Instant, has_overlay: impl FnOnce() -> bool) {
         let context = &self.store.context;
         let is_completed = lock(&self.progress).completed;
+
+        // Chunks that were copied from an older version may be in no mirror, so the mirrors are asked once to fetch
+        // them.
         if is_completed && !std::mem::replace(&mut lock(&self.use_timer).seeds, true) {
             context.spawn(self.stop.clone().run_until_cancelled_owned(seeding::run(self.clone())));
         }
@@ -80,6 +83,9 @@ impl Instance {
         let after = lock(&self.use_timer)
             .changed_after
             .unwrap_or(self.extensions.complete_after);
+
+        // A completion is repeated only if chunks were evicted for lack of room. The wait grows with `completions`, to
+        // avoid a cycle of fetching and evicting.
         let Some(after) = after.filter(|_| !is_completed || self.has_losses()) else {
             return;
         };
@@ -132,11 +138,14 @@ impl Instance {
         }
     }
 
+    /// Fetches all missing chunks of the image, and records the outcome for the timer that schedules the next attempt.
     async fn complete(self: Arc<Self>) {
-        /// Each counts on the free room that it has found.
+        /// Concurrent completions would count on the same free space.
         static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
         let _permit = ONE_AT_A_TIME.acquire().await;
         let began = Instant::now();
+
+        // A later rise of this count of evicted bytes shows that the image may have lost chunks.
         let displaced = self.store.context.dir.history().displaced.get();
         let outcome = self.fetch_rest().await;
         lock(&self.progress).completed |= outcome.is_ok();

@@ -40,6 +40,8 @@ impl Instance {
                 .await
                 .ok_or(io::ErrorKind::Interrupted)?
         });
+
+        // A container waits only briefly. The work goes on after the timeout, for the next one.
         match tokio::time::timeout(PATIENCE, context.spawn(work)).await {
             Ok(Ok(Some(Ok(())))) => ErofsState::Mounted,
             Ok(Ok(Some(Err(error)))) if error.kind() == io::ErrorKind::WouldBlock => ErofsState::Incomplete,
@@ -49,6 +51,8 @@ impl Instance {
         }
     }
 
+    /// Mounts the image as EROFS at `target`. Its cache files are exported: the kernel reads them directly, so nothing
+    /// can be evicted from them, and their share of the cache is limited.
     fn attach(&self, loaded: &Loaded, target: &Path) -> io::Result<()> {
         /// The share of exported files is measured with those of one mount at a time.
         static EXPORTING: Mutex<()> = Mutex::new(());
@@ -59,12 +63,15 @@ impl Instance {
             // The limits may have fallen. The mount then ends with its containers.
             return dir.check_exported_share();
         }
+
         let bootstrap = self.residency.bootstrap_file().map_err(io::Error::other)?;
         if loaded.bootstrap.version() != 6 || bootstrap.metadata()?.len() != loaded.bootstrap.bytes().len() as u64 {
             return Err(io::Error::other(
                 "it needs a separate RAFS v6 bootstrap: convert the image again",
             ));
         }
+
+        // The kernel checks no digests, so every byte must have been verified before.
         if !dir.verifies() {
             return Err(io::Error::other("`skip_verification` is set"));
         }
@@ -73,6 +80,8 @@ impl Instance {
                 "a file has bytes without a chunk digest: convert the image again",
             ));
         }
+
+        // Sealing syncs the files, so that the next nydusd need not verify them again.
         for blob in blobs.iter() {
             blob.seal();
         }
@@ -88,7 +97,7 @@ impl Instance {
     }
 }
 
-/// EROFS would serve any other bytes too.
+/// Returns whether every byte of every file lies in a chunk with a digest. EROFS would serve other bytes unchecked.
 fn has_only_verified_chunks(loaded: &Loaded, blobs: &[&CachedBlob]) -> Result<bool, FormatError> {
     let bootstrap = &loaded.bootstrap;
     let mut todo = vec![bootstrap.root()];

@@ -42,9 +42,12 @@ impl Loaded {
             dir: store.dir().to_owned(),
             source,
         })?;
+
+        // An idle image is unloaded and loaded again, and each load starts with fresh prefetch state.
         let mut store = store.clone();
         store.prefetcher = Arc::new(store.prefetcher.renewed());
         store.context.reuse = store.context.reuse.map(|reuse| Arc::new(reuse.renewed()));
+
         let mut blobs = Vec::new();
         for (index, info) in (0u16..).zip(bootstrap.blobs()) {
             let damaged = |error| InstanceError::Bootstrap {
@@ -63,6 +66,8 @@ impl Loaded {
             prefetches: AtomicBool::new(false),
             paths: OnceLock::new(),
         };
+
+        // A background scan finds missing chunks that can be copied from other cached blobs of the repository.
         if store.context.reuse.is_some() {
             let bootstrap = loaded.bootstrap.clone();
             let fetchers = Vec::from_iter(loaded.fetchers().cloned());

@@ -73,13 +73,13 @@ impl Residency {
         read_lock(&self.loaded).clone()
     }
 
-    /// Returns the parts, which `open` makes from the bootstrap if needed. Concurrent callers wait for one load.
+    /// Returns the loaded image, and has `open` load it if it is not in memory. Concurrent callers wait for one load.
     pub(super) fn get(
         &self,
         mountpoint: &str,
         open: impl FnOnce(Bootstrap<Vec<u8>>) -> Result<Loaded, InstanceError>,
     ) -> Result<Arc<Loaded>, InstanceError> {
-        // Spares a busy image the write.
+        // The flag keeps the image loaded. Testing it first spares a busy image a write on every request.
         if !self.used.load(Ordering::Relaxed) {
             self.used.store(true, Ordering::Relaxed);
         }
@@ -93,7 +93,8 @@ impl Residency {
         let began = Instant::now();
         let opened = loader.file.read_again().and_then(open);
         let failed_before = std::mem::replace(&mut loader.failing, opened.is_err());
-        // The kernel gets only an error number.
+
+        // The kernel gets only an error number, so the cause is logged here, once for a series of failures.
         let loaded = Arc::new(opened.inspect_err(|error| {
             if !failed_before {
                 tracing::error!(

@@ -41,6 +41,7 @@ struct Root {
 }
 
 impl Summary {
+    /// Extracts the facts about an image that stay available while its bootstrap is unloaded.
     pub(super) fn of(bootstrap: &Bootstrap<Vec<u8>>, fingerprint: Fingerprint) -> Self {
         let root = |Attr {
                         ino,

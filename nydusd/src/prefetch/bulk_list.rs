@@ -40,6 +40,7 @@ struct Plan<'a> {
 }
 
 impl Plan<'_> {
+    /// Adds the blob ranges of a file, or of all files below a directory, to the prefetch list. Each inode counts once.
     fn add(&mut self, ino: Ino, depth: usize) -> Result<(), FormatError> {
         if self.image.stop.is_cancelled() || depth > MAX_DEPTH || !self.seen.insert(ino) {
             return Ok(());

@@ -68,6 +68,7 @@ pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64) -> Result<(), Incompl
         return Err(no_room());
     }
 
+    // Daemons that share the directory take turns, or each would count on the same free space.
     let _turn = take_turn(dir).await;
     let begin = Instant::now();
     let mut limiter = RateLimiter::new(rate);

@@ -112,10 +112,11 @@ impl LargeFileReaders {
         });
     }
 
-    /// Fetches ahead of a read; returns false if that belongs to none of these readers.
+    /// Finds the sequential reader that `read` continues, and fetches ahead of it; returns false if there is none. A
+    /// reader has come from chunk `first` to `at`, and has requested up to `until`.
     pub(super) fn follow(&self, blob: &Arc<Fetcher>, cached: &CachedBlob, read: &Range<usize>, waits: bool) -> bool {
         let mut readers = lock(&self.readers);
-        // The kernel's reads overtake each other.
+        // The kernel's reads overtake each other, so after a long run a read a little beyond `until` still counts.
         let max_gap = blob.queue.max_backlog().min(blob.context.dir.max_ahead());
         let leads = |reader: &Reader| {
             reader.at >= reader.first + DENSE_RUN
@@ -145,6 +146,8 @@ impl LargeFileReaders {
 
         // The reader advances, and is dropped at the end of its file or of the blob.
         let mut reader = readers.remove(index);
+
+        // This call records the chunks as read in sequence.
         self.origin(&(reader.at..read.end));
         reader.advance(blob, cached, read.end - 1, waits);
         if continues_file(cached.layout.chunk(reader.at)) && reader.at + 1 < cached.all().end {
@@ -164,6 +167,8 @@ impl Reader {
         let consumed = offset(to).saturating_sub(offset(self.at));
         self.at = self.at.max(to);
         let has_waited = std::mem::replace(&mut self.has_waited, waits);
+
+        // While other reads compete for the link, this reader's rate says nothing about the best window size.
         let yields = blob.queue.is_contended();
         let (size, share) = blob.queue.window(|window, now| {
             if yields {
@@ -210,6 +215,8 @@ impl Reader {
             while is_in_file(self.until) && cached.span_len([start, self.until]) <= request {
                 self.until += 1;
             }
+
+            // A read of a marked chunk is reported even if it hits the cache, which keeps the read-ahead going.
             cached.layout.slot(start).mark();
             if (start..self.until).any(|at| cached.is_missing(at)) {
                 blob.context

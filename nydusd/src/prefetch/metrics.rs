@@ -90,6 +90,8 @@ impl BlobHistory {
     }
 }
 
+/// Sums a blob's chunks as missed (fetched on demand), hit (prefetched and read) or unused (only prefetched). `events`
+/// has the `Event` bits of each chunk.
 fn count(cached: &CachedBlob, events: &[u8]) -> PrefetchMetrics {
     let mut sums = PrefetchMetrics::default();
     let mut events = events.iter();

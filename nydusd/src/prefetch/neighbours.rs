@@ -63,7 +63,8 @@ impl Neighbours {
         true
     }
 
-    /// Returns the other chunks to fetch for a miss; `None` if it gets only the ordinary read-ahead.
+    /// Returns the chunks to fetch around a miss at `at`; `None` if it gets only the ordinary read-ahead. `worth` is
+    /// the number of bytes that are worth fetching to save one round trip.
     pub(crate) fn choose(&self, cached: &CachedBlob, at: usize, worth: u64) -> Option<Vec<usize>> {
         let is_in_file = is_in_large_file(cached, at);
         // Many programs read only a file's header.
@@ -71,6 +72,9 @@ impl Neighbours {
         if worth <= MIN_WORTH || is_header {
             return None;
         }
+
+        // An area is what an earlier miss fetched. A miss close to one doubles the radius, while a series of isolated
+        // misses indicates random reads and gets nothing.
         let Areas { all, isolated } = &mut *lock(&self.0);
         let is_close = |area: &&Area| area.is_in_file == is_in_file && area.distance(cached, at) <= area.radius + worth;
         let widest = all.iter().filter(is_close).map(|area| area.radius).max();
@@ -83,6 +87,7 @@ impl Neighbours {
             None if *isolated <= MAX_ISOLATED => worth / 2,
             None => 0,
         };
+
         let area = Area::around(cached, at, radius);
         let others = Vec::from_iter(area.chunks.iter().copied().filter(|&other| other != at));
         if all.len() == MAX_AREAS {
@@ -94,6 +99,8 @@ impl Neighbours {
 }
 
 impl Area {
+    /// Collects about `radius` stored bytes of chunks on each side of `at`. Within a large file it stays in that file,
+    /// and elsewhere it takes only small files.
     fn around(cached: &CachedBlob, at: usize, radius: u64) -> Self {
         let is_in_file = is_in_large_file(cached, at);
         let side = |others: &mut dyn Iterator<Item = usize>| {

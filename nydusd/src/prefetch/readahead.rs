@@ -64,7 +64,8 @@ impl ReadAhead {
         lock(&self.windows)
     }
 
-    /// Returns `None` for a read that neither waits nor has reached a mark, and for the reader of a large file.
+    /// Plans the read-ahead for a read that waits for data, or has reached a chunk that an earlier read-ahead marked as
+    /// its trigger. Returns `None` for other reads, and for the reader of a large file.
     pub(super) fn on_miss(&self, forecast: &Forecast, read: Range<usize>, waits: bool) -> Option<Miss<'_>> {
         let cached = self.blob.try_cached()?;
         let marks = read.clone().filter(|&at| cached.layout.slot(at).unmark()).count();
@@ -110,6 +111,8 @@ impl ReadAhead {
         } else {
             sequential.max(SHORT_REACH).max(self.blob.context.max_request)
         };
+
+        // While related files are prefetched by name, read-ahead need not reach far beyond the end of this one.
         let follows_files = forecast.follows_files() && !is_long;
         if follows_files {
             let rest = rest_of_file(cached, read.end - 1, reach);
@@ -119,10 +122,13 @@ impl ReadAhead {
             }
         }
 
+        // A waiting reader throttles prefetch, unless it has read so far that it waits for its own read-ahead.
         let waiting = (waits && !is_long).then(|| self.blob.queue.wait());
         let guesses = waits && !is_expected && forecast.may_guess() && !self.blob.fetches_whole();
         let unrequested = read.clone().find(|&at| guesses && cached.is_missing(at));
         let has_neighbours = unrequested.is_some_and(|at| self.neighbours.on_miss(&self.blob, cached, at));
+
+        // No read-ahead is needed if the startup prefetch or the fetch of the neighbours covers this miss.
         let mut deferred = (!is_expected && !has_neighbours).then_some(Plan { read, reach, priority });
         // The rest of a file is likely enough to share the reader's round trip. Other neighbours must not compete with
         // its bytes.

@@ -86,7 +86,8 @@ impl Recorder {
         self.log().run.clone()
     }
 
-    /// Saves and shares the run at each pause, until the start is over or `stop` is cancelled.
+    /// Saves the chunks that a container's start has read as a profile for later prefetch, and shares it with the
+    /// cluster. It does so at each pause in the reads, until the start is over or `stop` is cancelled.
     pub(super) async fn record_into(
         self: Arc<Self>,
         profiles: Profiles,
@@ -137,6 +138,8 @@ impl Recorder {
             }
             let next_look = tokio::time::sleep(PAUSE / 5);
             let has_unsaved = self.log().run.len() > saved;
+
+            // With nothing to save, the wait is marked as `idle`, so that it does not count as a running job.
             if has_unsaved {
                 next_look.await;
             } else {

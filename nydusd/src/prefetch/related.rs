@@ -228,7 +228,8 @@ impl Follower<'_> {
         match access {
             _ if self.is_profiled(file)? => {}
             Access::Opened(_) => {
-                // A shell is no launcher, because the command names in it are its built-ins.
+                // A small program or script may launch the programs that it names. The shell, which is among the
+                // `basics`, is exempt, because the command names in it are its built-ins.
                 let may_launch = is_executable
                     && attr.size <= LAUNCHER
                     && !self.catalog.index.is_library(file)
@@ -284,13 +285,15 @@ impl Follower<'_> {
     /// Queues, once per file, the prefetch of what is likely to be read with it: a program's code and libraries, or the
     /// other modules of its package.
     fn follow<'f>(&'f self, file: Ino, seen: &mut Seen, steps: &FuturesUnordered<Step<'f>>) -> Result<(), FollowError> {
-        // The table predicts the parts and the successors of its files better.
+        // The image's prefetch table and the startup profile predict better what follows their own files.
         if !seen.files.insert(file) || self.catalog.table.contains(&file) || self.is_profiled(file)? {
             return Ok(());
         }
 
         let index = &self.catalog.index;
         let attr = self.image.bootstrap.attr(file)?;
+
+        // The runtime reads `/etc/passwd` when it creates a container, so the C library and the shell are needed next.
         if self.catalog.accounts.contains(&file) {
             steps.push(Box::pin(self.basics()));
         }
@@ -299,7 +302,7 @@ impl Follower<'_> {
             steps.push(Box::pin(self.libraries(file, attr.size)));
         }
 
-        // The runtime reads the basics of every container.
+        // These files are read in every container, so they say nothing about their neighbours.
         let is_basic = self.catalog.accounts.contains(&file) || self.catalog.basics.contains(&file);
         let Some(package) = index.package_of(file).filter(|_| !is_basic) else {
             return Ok(());

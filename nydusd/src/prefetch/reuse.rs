@@ -60,6 +60,7 @@ pub(crate) fn scan(bootstrap: &Bootstrap<Vec<u8>>, blobs: &[Arc<Fetcher>]) {
         wanted
     };
 
+    // The result is announced to the cache, so that eviction spares the chunks that are yet to be copied.
     reuse.set_donors(Donors::scan(dir, reuse.repository, wanted).announced(&blobs[0].context.dir));
 }
 
@@ -139,7 +140,7 @@ async fn copy_all(image: &Arc<Image>, reuse: &Reuse, mut delay: Duration) {
     }
 }
 
-/// Returns `false` if the room has run out.
+/// Copies the absent chunks of `blobs` that other cached blobs have. Returns `false` if the room has run out.
 async fn copy_blobs(blobs: &[Arc<Fetcher>]) -> bool {
     /// The pauses hold for all images together.
     static TURN: Semaphore = Semaphore::const_new(1);
@@ -161,6 +162,8 @@ async fn copy_blobs(blobs: &[Arc<Fetcher>]) -> bool {
             left = rest;
             let began = Instant::now();
             blob.copy_from_donors(&batch, FetchPriority::Completion).await;
+
+            // The pause leaves the disk to others, and is longer while the image is being read.
             let is_read = std::mem::replace(&mut reads_before, reads.get()) != reads_before;
             tokio::time::sleep(began.elapsed() * if is_read { PAUSE_BESIDE_READERS } else { 1 }).await;
         }

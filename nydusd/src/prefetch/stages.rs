@@ -130,7 +130,7 @@ struct Stages<'i> {
 }
 
 impl Stages<'_> {
-    /// Fetches the absent chunks that have a rank; returns whether there were any.
+    /// Fetches the absent chunks that `ranks` lists, in its order; returns whether there were any.
     async fn stream(&mut self, ranks: Arc<Ranks>, rate: u64) -> bool {
         if ranks.is_empty() {
             return false;
@@ -144,7 +144,11 @@ impl Stages<'_> {
         let Some((blob, _)) = chunks.first().cloned() else {
             return false;
         };
+
+        // Chunks that other cached blobs offer are copied instead of downloaded.
         let (mut offered, chunks) = reuse::split(chunks).await;
+
+        // Blobs that this download does not touch get their token and connection ahead of the first read.
         self.warm_up(&chunks);
         blob.context.counters.prefetch_began.mark_once();
         join(
@@ -152,7 +156,8 @@ impl Stages<'_> {
             reuse::copy(&offered, FetchPriority::Startup),
         )
         .await;
-        // Their donors have lost them.
+
+        // A chunk whose copy has failed is downloaded after all.
         offered.retain(|(blob, at)| blob.try_cached().is_some_and(|cached| cached.is_missing(*at)));
         if !offered.is_empty() {
             startup::stream(&offered, self.forecast, rate).await;

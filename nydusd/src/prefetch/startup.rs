@@ -31,6 +31,8 @@ const WHOLE_PIECE_COST: u64 = PIECE / 4;
 pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) {
     let room = wanted.first().map_or(0, |(blob, _)| blob.context.dir.max_ahead());
     let requests = plan(wanted, room);
+
+    // The forecast maps a reader's miss to its request, so that the stream can jump there.
     forecast.expect(request_numbers(&requests));
 
     let failures = &Failures::default();
@@ -56,6 +58,7 @@ pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) 
         queue.next(forecast).await.map(|next| (next, queue))
     });
     let work = admitted.for_each_concurrent(None, |(ChunkRequest { blob, chunks, .. }, permit)| async move {
+        // A large file that the last start has streamed is fetched as a bulk transfer.
         let is_bulk = blob
             .try_cached()
             .is_some_and(|cached| large_files::is_expected(forecast, cached, chunks.start));
@@ -89,6 +92,7 @@ impl Queue {
     /// Returns the next request when it may be sent.
     async fn next(&mut self, forecast: &Forecast) -> Option<(ChunkRequest, Permit)> {
         loop {
+            // If a reader has overtaken the stream, it continues there, and wraps around to the skipped requests.
             if let Some(missed) = forecast
                 .take_missed()
                 .filter(|missed| self.requests.contains_key(missed))
@@ -109,6 +113,8 @@ impl Queue {
             if due > Instant::now() {
                 tokio::time::sleep_until(due).await;
             }
+
+            // A mirror may fetch a whole piece for the first request in it, so that request is charged more.
             let is_new = self.pieces.insert((Arc::as_ptr(blob).addr(), span.start / PIECE));
             let cost = if is_new && blob.source.fetches_whole_pieces() {
                 bytes.max(WHOLE_PIECE_COST)

@@ -73,8 +73,8 @@ impl Windows {
         around.map(|stream| stream.first).min().unwrap_or(read.start)
     }
 
-    /// Returns the window after a read that missed or reached a mark. `stored` returns the stored size of a chunk, and
-    /// `None` beyond the limit.
+    /// Returns the chunks to read ahead after a read that missed, or that reached a mark: the first chunk of an earlier
+    /// window. `stored` returns the stored size of a chunk, and `None` beyond the limit.
     pub(super) fn after(&mut self, read: Range<usize>, stored: impl Fn(usize) -> Option<u64>) -> Option<Window> {
         // The read continues a stream or begins one. Either way, that stream moves to the front.
         let (from, sequential) = match self.continued_by(&read) {

@@ -67,7 +67,9 @@ pub(super) async fn serve(listener: UnixListener, daemon: Daemon, stop: Cancella
     tasks.wait().await;
 }
 
+/// Serves one API connection until it ends, or has outlived `MAX_LIFETIME` with no call in progress.
 async fn serve_connection(stream: UnixStream, daemon: Daemon, stop: CancellationToken) {
+    // Each call holds a clone, so the reference count tells whether one is in progress.
     let running = Arc::new(());
     let service = service_fn(|request: Request<hyper::body::Incoming>| {
         let daemon = daemon.clone();

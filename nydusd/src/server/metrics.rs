@@ -100,6 +100,7 @@ pub(super) fn backend(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiErr
     })
 }
 
+/// Reports an image's cache metrics in upstream's format. Fields without a counterpart here are constant.
 pub(super) fn cache(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError> {
     let by_id = |instance: &Instance| {
         // Upstream's key is the configuration's id; a snapshotter may also use the mountpoint.
@@ -132,7 +133,7 @@ pub(super) fn cache(daemon: &Daemon, id: Option<&str>) -> Result<Reply, ApiError
     })
 }
 
-/// Summarises the superblock of a mounted image.
+/// Summarises the superblock of a mounted image in upstream's format. Fields that are not tracked here are constant.
 pub(super) fn superblock(daemon: &Daemon, mountpoint: &str) -> Result<Reply, ApiError> {
     let Some(instance) = daemon.namespace().get(mountpoint) else {
         let message = "BackendInfo(MountFilesystem(Other(\"object or filesystem doesn't exist\")))";

@@ -135,12 +135,19 @@ impl Opener {
         }
     }
 
+    /// Forks the child and returns a socket to it. The child opens each path that it receives, and replies with the
+    /// inode number, or 0 on failure. Opening gives the file a connected dentry, without which overlayfs gets `ESTALE`
+    /// for its file handle.
     fn start() -> io::Result<UnixStream> {
         let (local, remote) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
         let remote = UnixStream::from(remote);
+
+        // The timeout ends an idle child, whose open files would keep the mount busy.
         remote.set_read_timeout(Some(Duration::from_secs(1)))?;
         let child = spawn(Some(remote.as_raw_fd()), || {
             let mut path = [0; libc::PATH_MAX as usize];
+            // The latest files stay open, so that their dentries are not evicted before the kernel uses them. The ring
+            // is an array, because a forked child must not allocate.
             let mut kept = [const { None }; 512];
             set_name(c"nydus-opener")?;
             for index in (0..kept.len()).cycle() {
@@ -156,6 +163,8 @@ impl Opener {
             }
             Ok(())
         })?;
+
+        // A thread reaps the child, which would otherwise stay a zombie.
         std::thread::Builder::new()
             .name("opener_wait".to_owned())
             .spawn(move || {

@@ -70,8 +70,8 @@ impl Launch {
         self.0.kill_on_drop(true).spawn()
     }
 
-    /// Starts it as a service, and waits until it runs. If it is late, `stop_holder` runs before it is killed: a holder
-    /// would replace it.
+    /// Starts nydusd as a service, and waits until it runs. If it is late, it is killed. `stop_holder` runs first,
+    /// because the holder, its failover process, would restart it.
     pub async fn detached(
         mut self,
         service: &Service<'_>,

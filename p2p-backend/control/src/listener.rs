@@ -93,6 +93,7 @@ impl HttpServer {
         router: Router,
         quit: CancellationToken,
     ) -> io::Result<()> {
+        // Local and remote callers have separate connection limits, so that neither can lock out the other.
         let local = Slots::new(self.key, self.local);
         let remote = Slots::new(self.key, self.remote);
         let routes = Arc::new(Routes {
@@ -160,6 +161,8 @@ impl Routes {
         }
     }
 
+    /// Routes a request that passes the concurrency limit and the `Host` check. It counts as open until its response
+    /// body is dropped.
     async fn answer(
         self: Arc<Self>,
         mut request: Request<Incoming>,

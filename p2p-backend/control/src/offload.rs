@@ -121,6 +121,7 @@ impl Name {
         }
     }
 
+    /// Listens for the mirror's requests, one JSON message per connection, and runs `respond` on a blocking thread.
     async fn accept(
         self,
         respond: impl Fn(Message) -> io::Result<Vec<u8>> + Clone + Send + 'static,

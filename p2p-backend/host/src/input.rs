@@ -111,6 +111,7 @@ pub fn run(command: &mut Command, request: &[u8], timeout: Duration) -> io::Resu
     output
 }
 
+/// Writes `request` to a helper process, and collects its output and exit status within `timeout`.
 fn collect(child: &mut Child, request: &[u8], timeout: Duration) -> io::Result<Output> {
     let begun = Instant::now();
     // Some helpers answer without reading the request.
@@ -126,9 +127,10 @@ fn collect(child: &mut Child, request: &[u8], timeout: Duration) -> io::Result<O
     let (sender, receiver) = mpsc::channel();
     for (index, stream) in streams.into_iter().enumerate() {
         let sender = sender.clone();
-        // Not joined: a child of the helper may keep the pipe open.
+        // The thread is not joined, because a child of the helper may keep the pipe open.
         std::thread::Builder::new().spawn(move || sender.send((index, read_stream(stream, MAX_CONFIG))))?;
     }
+
     let mut printed = [None, None];
     while begun.elapsed() < timeout {
         if let Ok((index, bytes)) = receiver.recv_timeout(POLL) {

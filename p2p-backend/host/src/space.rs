@@ -190,6 +190,7 @@ impl Limits {
         }
     }
 
+    /// Tells an operator how a cache of `used` bytes can get disk space for `needed` bytes in all; `None` if it has it.
     fn remedy_for_disk(&self, data: Data, disk: Disk, used: u64, needed: u64) -> Option<String> {
         let left_free = self.left_free(data, disk);
         let reachable = used.saturating_add(disk.available);
@@ -203,8 +204,11 @@ impl Limits {
             return Some(format!("the disk has only {available} free: free {lacking} more"));
         };
 
+        // The data would fit with a smaller reserve, so the advice names the largest whole percentage that works.
         let percent = (u128::from(rest) * 100 / u128::from(disk.size)) as u16;
         let enough = Share::new(percent * 100);
+
+        // A default `min_free` follows `keep_free`, so it is named only if it was set, and too high.
         let min_free_binds = self.min_free != default_min_free(self.keep_free) && self.min_free > enough;
         let keys = match data {
             Data::Shared | Data::InUse if min_free_binds => "`min_free`",

@@ -143,6 +143,7 @@ impl Window {
         }
         self.readers.insert(reader, now);
 
+        // The rate is measured in rounds of at least one window of bytes, and decides the next size.
         let size = self.size();
         if let Some(round) = &mut self.round {
             round.bytes += bytes;
@@ -151,7 +152,8 @@ impl Window {
             if round.bytes < size || took < MIN_ROUND {
                 return;
             }
-            // Otherwise the bytes were cached, or the readers are the limit.
+
+            // A round without a wait says nothing about the link: the bytes were cached, or the readers are the limit.
             if round.has_waited {
                 // A single round may lie within one burst.
                 let took = took.max(std::mem::replace(&mut self.last_round, took) / BURST_SPEEDUP);
@@ -159,6 +161,7 @@ impl Window {
                 self.judge(rate, took);
             }
         } else {
+            // Bytes that were requested with another size must drain before the next round begins.
             self.stale = self.stale.saturating_sub(bytes);
         }
         self.round = (self.stale == 0).then_some(Round {
@@ -215,6 +218,9 @@ impl Window {
         let gain = rate / before;
         let size = self.size();
         let is_quick = took * 2 <= self.bounds.longest_round;
+
+        // `Wider` and `Narrower` are trials, which return to the size `from` unless the rate has risen or held,
+        // respectively. The flag of `settle` tells whether the next trial widens.
         match self.phase {
             Phase::Wider { from, .. } if gain >= GAIN => {
                 let growth = size as f64 / from as f64;

@@ -117,6 +117,7 @@ pub(super) async fn run(
         survey.add_host_mounts(&work_dir).await;
     }
 
+    // Pins concern only the mirror, so these commands omit the survey's minor notes.
     let is_about_mirror = matches!(command, Command::Pin { .. } | Command::Unpin { .. });
     for note in survey
         .notes

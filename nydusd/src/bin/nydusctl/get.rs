@@ -113,6 +113,8 @@ pub(super) async fn run(
         received: 0.into(),
     };
     let total = listing.files.iter().map(|file| file.size).sum();
+
+    // The mirror's counters before the download are the baseline for the share that came from peers.
     let before = download.status().await.unwrap_or_default();
 
     download_all(&download, &listing, total, before).await?;
@@ -285,6 +287,7 @@ impl Download<'_> {
         let mut starts_over = false;
         loop {
             let mut from = out.metadata()?.len();
+            // A `from_start` file cannot be resumed: only the mirror can verify it, and only from its first byte on.
             if std::mem::take(&mut starts_over) || file.from_start || from > file.size {
                 self.present.set(self.present.get().saturating_sub(from.min(file.size)));
                 from = 0;

@@ -45,6 +45,8 @@ pub(super) struct Made {
     pub(super) fits_twice: bool,
 }
 
+/// Has the mirror make a mountable image of the files at `url`. `fits_twice` in the result tells whether there is room
+/// for the mirror's copy beside nydusd's.
 pub(super) async fn make(mirror: &Mirror, url: String, filter: &Filter) -> anyhow::Result<Made> {
     let named = Named {
         url: filter.apply(mirror, url).await?,

@@ -83,6 +83,7 @@ fn variable(name: &str) -> Option<String> {
 }
 
 impl Login {
+    /// Reads the credential for `url` from the given file, or else from where the usual client of its scheme keeps it.
     pub(super) fn credential(&self, url: &str) -> anyhow::Result<Credential> {
         if let Some(file) = &self.credential_file {
             let text = input::read_text(file, input::MAX_CONFIG)

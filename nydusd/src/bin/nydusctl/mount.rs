@@ -54,6 +54,7 @@ pub(super) struct Options {
     place: Place,
 }
 
+/// Runs `nydusctl mount`. A URL is mounted on the host by a new nydusd. Without one, a running nydusd mounts `source`.
 pub(super) async fn run(client: impl FnOnce() -> Client, options: Options, raw: bool) -> anyhow::Result<()> {
     let Options {
         url,

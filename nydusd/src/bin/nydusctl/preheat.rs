@@ -176,7 +176,8 @@ fn state(state: &State) -> &str {
     }
 }
 
-/// The nodes that need attention come first, then the slowest.
+/// Formats the progress of a preheat, with a row for each node. The nodes that need attention come first, then the
+/// slowest.
 fn describe(report: &Report) -> String {
     let mut nodes: Vec<&NodeReport> = report.nodes.iter().collect();
     nodes.sort_by_key(|node| {

@@ -47,6 +47,7 @@ pub(super) struct Options {
     place: Place,
 }
 
+/// Runs `nydusctl put`: hashes a file or directory, uploads what the mirror lacks of it, and prints its URL.
 pub(super) async fn run(
     Options {
         path,
@@ -98,6 +99,7 @@ pub(super) async fn run(
         replicas,
     };
 
+    // Failures are retried only once the mirror has accepted the upload. `held` then has the bytes that it holds.
     let mut retries = Retries::new();
     let held = Cell::new(None);
     let item = loop {

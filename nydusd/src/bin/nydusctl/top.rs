@@ -133,7 +133,8 @@ pub(super) async fn run(Options { once, places }: Options, sock: Option<PathBuf>
         write!(io::stdout(), "\x1b[H{screen}\x1b[J").and_then(|()| io::stdout().flush())?;
         tokio::time::sleep(INTERVAL).await;
         let last = std::mem::replace(&mut now, sample(&places, mirror.as_ref()).await).cluster;
-        // A large cluster is asked less often.
+
+        // A large cluster is polled less often, so a report may repeat. A rate needs two different ones.
         if last.as_ref().map(|it| it.time) != now.cluster.as_ref().map(|it| it.time) {
             earlier = last;
         }

@@ -55,7 +55,8 @@ impl BlobCache {
         Ok(freed)
     }
 
-    /// Frees `absent` and `unlisted` further bytes.
+    /// Punches holes for the evicted ranges `absent`, and for `unlisted` bytes of chunks that no loaded image lists.
+    /// Returns the freed bytes.
     fn punch(
         &self,
         file: &CacheFile,
@@ -72,7 +73,9 @@ impl BlobCache {
         if let Some(map) = file.map() {
             let mut records: Vec<Record> = map.records()?.into_values().collect();
             records.retain(|record| !ranges::overlaps(&gone, &record.plain));
-            // Among unlisted chunks of equal need, the last one recorded goes first.
+
+            // Chunks that a newer version of the image has yet to copy go last. Among equals the latest goes first,
+            // because the earliest are those that a container's start reads.
             records.sort_by_cached_key(|record| (donations.need(record.plain.start), std::cmp::Reverse(record.at)));
             let mut left = unlisted;
             records.retain(|record| {

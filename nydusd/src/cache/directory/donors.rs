@@ -106,13 +106,17 @@ impl Donors {
         donors
     }
 
+    /// Records which `wanted` chunks can be copied from the cache file `candidate`, and takes them off that list.
     fn add(&mut self, candidate: &Candidate, repository: Scope, wanted: &mut Wanted) -> io::Result<()> {
+        // The candidate may be one of the image's own files, which cannot supply what it lacks itself.
         let own = wanted.files.iter().position(|file| *file == candidate.data);
         let is_wanted = |key: &ChunkKey| wanted.chunks.get(key).is_some_and(|blob| Some(*blob) != own);
         let found = chunk_map::search(&file::map_path(&candidate.data), &candidate.provenance.blob, is_wanted)?;
         if found.is_empty() {
             return Ok(());
         }
+
+        // Only chunks that this repository's images name may be copied. The others belong to whoever cached them.
         let offered = candidate.provenance.offered(repository)?;
         let donor = self.files.len() as u32;
         for (plain, key) in found

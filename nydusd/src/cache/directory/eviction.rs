@@ -111,28 +111,37 @@ pub(super) struct Outcome {
 pub(super) struct Holdings(pub(super) Vec<Holding>);
 
 impl Holdings {
+    /// Collects the cache files that this daemon may evict from, which are those that no daemon in `peers` claims.
     pub(super) fn new(dir: &CacheDir, inventory: Inventory, peers: &[Peer]) -> Self {
         let mounted = dir.images().map(|images| images.blobs()).unwrap_or_default();
         dir.shared.history.retain(|blob| mounted.contains_key(blob));
         let mounted: HashMap<String, _> = mounted.into_iter().map(|blob| (file::stem(&blob.0), blob)).collect();
         let mut open = dir.open_files();
+
+        // Donations tell which chunks a new version of an image has copied from an old one, or still awaits.
         let mut donations = Donors::donations(dir);
         let holding = |(name, entry): (String, Entry)| {
             let open = open.remove(&name);
             let mounted = mounted.get(&entry.stem);
             let is_foreign = open.is_none() && peers.iter().any(|peer| peer.status.files.contains(&name));
-            // No image has a numbered copy that is not open.
+
+            // A numbered copy (`.blob.data.1`) that is not open serves no image, even if its blob is mounted.
             let is_stray = open.is_none() && !name.ends_with(file::DATA);
             let blob = mounted.map(|(id, _)| id.clone());
             let in_use = mounted.is_some_and(|(_, in_use)| *in_use);
             let path = dir.path().unwrap_or(Path::new("")).join(&name);
+
+            // An EROFS mount reads an exported file directly.
             let is_exported = export_lock::is_exported_at(&path);
             let in_use = is_exported || (in_use && !is_stray);
             let mut donations = donations.remove(&path).filter(|_| !in_use).unwrap_or_default();
-            // After the copy has ended too, or the first reads of the new version would evict the rest of it, and spare
-            // the old one.
+
+            // A file counts as a recipient after the copy has ended too. Otherwise the first reads of the new version
+            // would evict the rest of it, and spare the old one.
             let has_reused = entry.files.iter().any(|file| file.to_string_lossy().ends_with(REUSED));
             donations.is_recipient |= has_reused && !in_use;
+
+            // Another program's chunk map would still list punched chunks, so such a file can only be deleted.
             let goes_whole = entry.has_foreign_map;
             (!is_foreign).then_some(Holding {
                 name,
@@ -187,7 +196,8 @@ impl Holdings {
         summary
     }
 
-    /// Frees `bytes` from `candidates`. With `force`, data whose source fails goes too, after all other.
+    /// Frees `bytes` from `candidates`. Data in use stays if its source fails, because it could not be fetched again.
+    /// With `force` it goes too, after all other.
     pub(super) fn evict(
         &self,
         dir: &CacheDir,
@@ -198,8 +208,11 @@ impl Holdings {
     ) -> Outcome {
         let mut outcome = Outcome::default();
         checks.retain(|_, (at, _)| at.elapsed() < CHECK_TTL);
+
+        // Pinned chunks and locked files free less than expected, which further passes make up for.
         for _ in 0..MAX_PASSES {
             let left = bytes.saturating_sub(outcome.freed);
+            // Twice the needed bytes are considered, to leave a choice of what is cheapest to fetch again.
             let window = |candidates: &[Candidate]| prefix(candidates, left.saturating_mul(2));
             self.check(dir, checks, &candidates[..window(&candidates)]);
             let fails = |candidate: &Candidate, checks: &Checks| self.0[candidate.holding].failure(checks).is_some();
@@ -264,7 +277,8 @@ impl Holdings {
             .is_some_and(|held| held.start <= stored.start)
     }
 
-    /// Evicts `chosen` file by file. Unlisted bytes go only as far as it takes to free `left` bytes in all.
+    /// Evicts `chosen` file by file. Unlisted bytes, which are in no loaded image's chunk table, go only as far as it
+    /// takes to free `left` bytes in all.
     fn execute(&self, dir: &CacheDir, chosen: Vec<Candidate>, mut left: u64, outcome: &mut Outcome) {
         let mut files: BTreeMap<usize, (Vec<_>, u64)> = BTreeMap::new();
         for Candidate {
@@ -278,6 +292,7 @@ impl Holdings {
             let (chunks, unlisted) = files.entry(holding).or_default();
             match chunk {
                 Some(chunk) => chunks.push(chunk),
+                // The file's last candidate takes all unlisted bytes with it.
                 None if is_last && bytes <= left => *unlisted = u64::MAX,
                 None => *unlisted = unlisted.saturating_add(bytes.min(left)),
             }
@@ -374,8 +389,10 @@ impl Holding {
                     continue;
                 }
 
+                // A chunk that was fetched only to complete the image, and never read, goes first.
                 let is_unread = slot.has(Event::Completed) && !slot.has(Event::Read);
-                // A copy must not go together with its original.
+
+                // Chunks copied from an older version are exempt, or they would go together with their originals.
                 let is_oldest = is_unread && !self.donations.is_recipient;
                 let last_read = if is_oldest {
                     0
@@ -406,8 +423,10 @@ impl Holding {
         }
     }
 
-    /// Returns the freed bytes.
+    /// Evicts `chunks` from this file, and `unlisted` bytes that no loaded image lists (`u64::MAX` for all). Returns
+    /// the freed bytes.
     fn evict(&self, dir: &CacheDir, chunks: &[(Arc<ChunkLayout>, usize)], unlisted: u64) -> io::Result<u64> {
+        // A closed file is opened to punch holes in it, unless it is empty, a numbered copy, or due for deletion.
         let is_divisible = !self.goes_whole && self.entry.data > 0 && self.name.ends_with(file::DATA);
         let cache = match &self.open {
             Some(cache) => cache.clone(),

@@ -130,10 +130,13 @@ pub(super) fn disk_of(path: &Path) -> Disk {
 }
 
 impl Evictor {
+    /// Runs the eviction thread until the directory is closed. A round starts when a writer or another daemon asks for
+    /// one, when its timer expires, or when space gets scarcer.
     fn run(mut self, shared: &Shared, dir: &Weak<CacheDir>) {
         let mut ticked = Instant::now();
         let mut written = 0;
         loop {
+            // Daemons that share the directory signal through files, which are polled faster during an exchange.
             let is_busy = self.woken.is_some_and(|at| at.elapsed() < 100 * QUICK_TICK) || self.waiting_since.is_some();
             let tick = if self.has_peers { SHARED_TICK } else { TICK };
             let (request, _job) = shared
@@ -148,16 +151,19 @@ impl Evictor {
                 let is_idle = std::mem::replace(&mut written, shared.room.written()) == written;
                 self.tick(&dir, is_idle && request.is_none());
             }
+
             let was_woken = self.member.as_mut().is_some_and(Member::was_woken);
             self.woken = if was_woken { Some(Instant::now()) } else { self.woken };
             let is_due = self.due.is_some_and(|due| due <= Instant::now()) || self.pressure(&dir) > self.pressure;
             if (request.is_some() || was_woken || is_due) && !self.round(&dir, request.unwrap_or_default()) {
+                // The writers are still short of space and will ask again at once, so the pause avoids a busy loop.
                 drop(dir);
                 std::thread::sleep(QUICK_TICK);
             }
         }
     }
 
+    /// Does the periodic housekeeping, which includes noticing cache files that someone has deleted.
     fn tick(&mut self, dir: &CacheDir, is_idle: bool) {
         dir.shared.unread.expire();
         let deleted = dir
@@ -173,7 +179,8 @@ impl Evictor {
             );
             dir.shared.room.wake();
         }
-        // Other daemons can use the credit.
+
+        // An idle daemon returns its credit, the bytes that it may still write, so that other daemons can use it.
         if let Some(member) = self
             .member
             .as_mut()
@@ -195,13 +202,16 @@ impl Evictor {
         }
     }
 
-    /// Returns `false` if the writers got less credit than they should.
+    /// Measures the directory, evicts the excess, and schedules the next round. Returns `false` if nothing was freed
+    /// and the writers got less credit (bytes that they may write) than they should.
     fn round(&mut self, dir: &CacheDir, request: Request) -> bool {
         let job = dir.jobs().begin();
         let pressure = self.pressure(dir);
         let survey = self.survey(dir, request);
         let mut plan = survey.plan;
         let mut freed = 0;
+
+        // `plan.unused` is all that should be evicted, and `plan.any` the part of it that may be data in use.
         if plan.unused > 0 {
             freed = self.evict(dir, survey, request);
             dir.history().displaced.add(freed);
@@ -218,13 +228,16 @@ impl Evictor {
         if plan.any == 0 {
             self.waiting_since = None;
         }
+
+        // Blocked writers go on without caching, unless this daemon or another may still make room.
         let peers_may_help = self
             .waiting_since
             .is_some_and(|since| since.elapsed() < 2 * PEER_TIMEOUT);
         if plan.credit < request.write && freed == 0 && !peers_may_help {
             dir.shared.room.give_up();
         }
-        // A rise during this round causes another.
+
+        // The lower value is kept, so that a rise during this round causes another.
         self.pressure = pressure.min(self.pressure(dir));
         self.backoff = match self.pressure {
             _ if peers_may_help => QUICK_TICK,
@@ -232,6 +245,8 @@ impl Evictor {
             _ if freed > 0 => QUICK_TICK,
             _ => (self.backoff * 2).clamp(TICK, MAX_BACKOFF),
         };
+
+        // An eviction that the next round continues still counts as a running job.
         self.unfinished = (self.backoff == QUICK_TICK).then_some(job);
         let pause = Some(self.backoff).filter(|backoff| !backoff.is_zero());
         self.due = pause
@@ -243,7 +258,8 @@ impl Evictor {
         plan.missing == 0 && plan.credit >= request.write || freed > 0
     }
 
-    /// Measures the directory, grants credit, and publishes the result to other daemons.
+    /// Measures the directory, grants the writers credit (bytes that they may write), and publishes the result to the
+    /// other daemons that share the directory.
     fn survey(&mut self, dir: &CacheDir, request: Request) -> Survey {
         let room = &dir.shared.room;
         let limits = dir.shared.room.limits();
@@ -288,6 +304,8 @@ impl Evictor {
                 files: holdings.claimed(),
                 evictable,
             }));
+
+            // A daemon publishes what it could evict only once it knows of another, so it is made to look.
             for peer in &peers {
                 if peer.status.evictable.is_none() && self.member.is_some() {
                     peer.wake();
@@ -338,7 +356,10 @@ impl Evictor {
             return 0;
         }
 
+        // Only `plan.any` bytes may come from images in use.
         let mut candidates = holdings.candidates(|holding| plan.any > 0 || !holding.in_use);
+
+        // If the other daemons have not evicted their part in time, this one takes it on.
         let trusts_peers = self.waiting_since.is_none_or(|since| since.elapsed() < PEER_TIMEOUT);
         let (own, asked) = divide(plan, recent, &candidates, if trusts_peers { &peers } else { &[] });
         if !asked.is_empty() {
@@ -422,6 +443,7 @@ fn divide(plan: Plan, recent: u64, candidates: &[Candidate], peers: &[Peer]) -> 
     let mut own = 0;
     let mut asked = Vec::new();
     for (rank, bytes, peer) in all {
+        // Data that is in use or was just read goes only for the hard limit, other data for the soft limit too.
         let goal = if rank.in_use || rank.last_read > recent {
             plan.any
         } else {

@@ -46,7 +46,7 @@ enum Kind {
 }
 
 impl Inventory {
-    /// A missing directory is empty.
+    /// Measures a cache directory, and groups its files by the data file that they belong to. A missing one is empty.
     pub(super) fn of(dir: &Path) -> io::Result<Self> {
         let mut inventory = Self {
             used: dir.metadata().map_or(0, |dir| allocated(&dir)),
@@ -64,6 +64,7 @@ impl Inventory {
                 inventory.used += allocated(&metadata);
                 match kind {
                     Kind::Data => entry.data = allocated(&metadata),
+                    // The time of a blob's last read is saved as its chunk map's modification time.
                     Kind::Map => entry.last_read = millis(metadata.modified()?),
                     Kind::ForeignMap => entry.has_foreign_map = true,
                     Kind::Other => {}

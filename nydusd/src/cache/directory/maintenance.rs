@@ -51,9 +51,12 @@ impl CacheDir {
         to: u64,
     ) -> io::Result<(u64, BTreeMap<String, String>)> {
         let mut checks = self.checks();
+        // The sources are asked afresh whether evicted data could be fetched again.
         checks.clear();
         let (mut holdings, used) = self.holdings()?;
-        // A running copy has its donors open, and goes on reading a deleted one.
+
+        // A file from which a newer version is copying chunks is deleted instead of punched: the copy has it open, and
+        // so can go on reading.
         for holding in &mut holdings.0 {
             holding.goes_whole |= to == 0 && holding.donations.is_awaited();
         }

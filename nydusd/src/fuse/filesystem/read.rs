@@ -82,6 +82,7 @@ impl Filesystem {
         may_wait: impl FnOnce(Duration, bool) -> bool,
     ) -> Result<Option<usize>, FsError> {
         let loaded = load(instance)?;
+        // The prefetcher takes a read of the first byte for the opening of the file.
         if range.start == 0 {
             loaded.prefetcher.on_open(ino);
         }

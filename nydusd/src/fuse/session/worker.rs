@@ -186,6 +186,7 @@ impl Worker {
         }
     }
 
+    /// Answers a queued request: a read that was parked until a thread was free, or one that a dead nydusd left behind.
     fn run_job(&mut self, job: Job) {
         match job {
             Job::Resumed(Waiter { read, slot, .. }) => {
@@ -205,7 +206,7 @@ impl Worker {
                     slot.interrupt(header.unique);
                 }
                 if self.shared.filesystem.is_unloaded(NodeId(header.nodeid)) {
-                    // Another thread serves the other images meanwhile.
+                    // Loading the image takes time, so another thread serves the other images meanwhile.
                     self.shared.spawn();
                 }
                 if poisoned {
@@ -249,7 +250,8 @@ impl Worker {
         Outcome::Answered
     }
 
-    /// Answers a read or parks it in `slot`. `None` means that it was admitted earlier.
+    /// Answers a read, or parks it in `slot` if it needs a fetch and too many threads are fetching. `slot` is `None`
+    /// for a read that was parked before and has its turn. `inherited` marks one that a dead nydusd left behind.
     fn read(&mut self, read: &Read, slot: Option<&Arc<Slot>>, inherited: bool) -> Outcome {
         let shared = &self.shared;
         let mut admission = slot.is_none().then_some(Admission::Fetch);
@@ -273,6 +275,8 @@ impl Worker {
             // Refused, or a panic, which the panic hook has logged.
             Ok(None) | Err(_) => Err(FAILED),
         };
+
+        // The end of a fetch gives a parked read its turn.
         if admission == Some(Admission::Fetch) {
             let next = lock(&shared.waiting).0.finish(read, result.is_ok(), Instant::now());
             lock(&shared.jobs).extend(next.map(Job::Resumed));

@@ -54,7 +54,10 @@ impl RelatedFetcher {
 
     /// Fetches the absent chunks of `ranges`, roughly in order.
     pub(crate) async fn fetch(&self, ranges: &[BlobRange], relation: Relation) -> Result<(), ReadError> {
+        // This keeps the ordinary read-ahead from reaching far beyond the end of a file.
         self.forecast.follow_files(true);
+
+        // What a program is about to read outranks the startup prefetch. A guess does so only if that predicts poorly.
         let is_needed = relation <= Relation::Code || self.forecast.is_poor();
         let priority = if is_needed {
             FetchPriority::Needed(relation as u8)

@@ -24,7 +24,7 @@ pub fn is_proxied<B>(request: &Request<B>) -> bool {
 }
 
 impl AllowedHosts {
-    /// The error is the text of the refusal.
+    /// Guards a loopback listener against DNS rebinding, by refusing unknown host names. The error is the reply's text.
     pub(super) fn check<B>(&self, request: &Request<B>, listener: SocketAddr) -> Result<(), String> {
         if !listener.ip().to_canonical().is_loopback() || is_proxied(request) {
             return Ok(());
@@ -40,6 +40,8 @@ impl AllowedHosts {
                 Some((name, port)) => (name, port.parse().ok()),
                 None => (&*host, Some(HTTP_PORT)),
             };
+
+            // A rebinding page has to name this listener's port, so requests for other ports pass.
             if port == Some(listener.port()) && !self.admits(name) {
                 return Err(format!(
                     "the Host {name:?} is refused on loopback, against DNS rebinding: use localhost, or \

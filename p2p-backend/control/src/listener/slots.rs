@@ -97,6 +97,7 @@ impl Slots {
         self.take(&Arc::new(Activity::new(from)))
     }
 
+    /// Takes a slot for a caller. At the limit it displaces another, and returns `None` if none may be displaced.
     fn take(self: &Arc<Self>, activity: &Arc<Activity>) -> Option<Slot> {
         let mut table = lock(&self.table);
         if table.taken.len() >= self.limit {
@@ -114,6 +115,7 @@ impl Slots {
             let victim = table.victim(activity.from)?;
             table.taken.remove(&victim)?.displaced.cancel();
         }
+
         let number = table.next;
         table.next += 1;
         table.exhausted = None;

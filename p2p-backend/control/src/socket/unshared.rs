@@ -57,8 +57,8 @@ pub struct Unshared {
 }
 
 impl Unshared {
-    /// Returns a sentence and its fix for each reason that applies. With `has_chart`, the fixes are values of the
-    /// chart.
+    /// Explains why images are not shared through the mirror: returns a sentence and its fix for each reason that
+    /// applies. With `has_chart`, the fixes are values of the Helm chart.
     pub fn explain(&self, has_chart: bool) -> Vec<(String, &'static str)> {
         let (list, route) = if has_chart {
             (
@@ -71,6 +71,7 @@ impl Unshared {
                 "name them to `shoal-node mirror` on each node",
             )
         };
+
         let names = |names: &BTreeSet<String>| Vec::from_iter(names.iter().cloned()).join(", ");
         let mut reasons = Vec::new();
         if !self.unlisted.is_empty() {
@@ -82,6 +83,7 @@ impl Unshared {
                 route,
             ));
         }
+
         let lend = if has_chart {
             "set the chart's value `mirror.lendHosts`, if all programs of a node may read with these"
         } else {
@@ -101,6 +103,7 @@ impl Unshared {
                 "name the site's cache by an endpoint with a path, and remove `rewrite`",
             ));
         }
+
         let passes = [
             (
                 &self.with_account,

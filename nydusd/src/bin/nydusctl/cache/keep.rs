@@ -37,6 +37,7 @@ fn url_of(survey: &Survey, typed: &str) -> anyhow::Result<String> {
     Ok(select::item(survey, typed)?.map_or_else(|| format!("oci://{typed}"), |item| item.url.clone()))
 }
 
+/// Runs `nydusctl cache pin`: the mirror fetches what the user has `typed`, and protects it from eviction.
 pub(super) async fn pin(
     survey: &Survey,
     mirror: Mirror,
@@ -49,6 +50,8 @@ pub(super) async fn pin(
     let mirror = login.log_in(mirror, &url).await?;
     let url = filter.apply(&mirror, url).await?;
     let mut pinned: WithOmissions<Item> = mirror.follow("/cache/pin", &Pin { url, expires }, "fetched").await?;
+
+    // This URL is set if only some of a model's weight files were selected.
     if let Some(all) = &pinned.omissions.all_weights {
         let warning =
             format!("the key `weights` leaves files out; for `hf download` of all files in an outage, pin {all}");

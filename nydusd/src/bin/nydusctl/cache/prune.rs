@@ -96,9 +96,12 @@ pub(super) async fn run_after(survey: &Survey, goal: &Goal, by_mirror: u64) -> O
         let excess = all.iter().map(Progress::used).sum::<u64>().saturating_sub(size);
         let mut caches: Vec<_> = all.iter_mut().filter(|progress| progress.cache.kind == kind).collect();
         let sizes: Vec<_> = caches.iter().map(|progress| progress.used()).collect();
+
+        // The largest caches shrink to one common size.
         let to = level(&sizes, excess);
         for progress in &mut caches {
-            // nydusd knows by itself what is unused.
+            // If the survey may have missed an image with containers, only a running nydusd knows which blobs are
+            // unused. Other caches then skip this step.
             let is_blind = survey.hidden_images && (kind == Kind::Mirror || progress.cache.servers.is_empty());
             match (scope, goal) {
                 (Scope::Unused(_), Goal::Unused) if is_blind => {

@@ -20,6 +20,7 @@ pub(super) struct Selection {
     pub(super) blobs: BTreeSet<String>,
 }
 
+/// Resolves what the user has `typed` to blobs: those of an image, those of a URL in the mirror, or a single one.
 pub(super) fn select(survey: &Survey, typed: &str) -> anyhow::Result<Selection> {
     let reference = typed.parse::<Reference>().ok();
     let is_name = |name: &String| name == typed || (reference.is_some() && name.parse().ok() == reference);

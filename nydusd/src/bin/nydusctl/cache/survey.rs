@@ -372,6 +372,8 @@ impl Survey {
         self.ask_root(&root).await;
         // A daemon that has not answered may have other limits, or none.
         self.read_directory(&cache, (!self.hidden_images).then_some(limits));
+
+        // The snapshotter has listed all images, including those of such a daemon.
         self.hidden_images = false;
     }
 
@@ -394,6 +396,8 @@ impl Survey {
         }
     }
 
+    /// Adds the cache report of each nydusd, or a note on why there is none. `single` means that the user has named the
+    /// socket, so a stopped daemon is a failure.
     async fn ask_daemons(&mut self, mut sockets: Vec<PathBuf>, single: bool) {
         sockets.sort();
         let calls =
@@ -419,6 +423,8 @@ impl Survey {
                 ),
                 Err(Silence::Failed(why)) => (Severity::Failed, format!("cannot query nydusd: {why}")),
             };
+
+            // This daemon may serve containers whose images the survey lacks.
             self.hidden_images = true;
             self.note(severity, text);
         }

@@ -95,8 +95,8 @@ pub(super) async fn run(survey: &Survey, selection: Option<&Selection>) -> Outco
     }
 }
 
-/// Returns the results, and the errors of whole servers. Each server gets only its own blobs: all would check the
-/// others again.
+/// Has the daemons of a cache verify `blobs`. Returns the results, and the errors of daemons that failed altogether.
+/// Each daemon gets only its own blobs, or all of them would check the same files.
 async fn verify(cache: &Cache, blobs: &[&String]) -> (Files, Vec<String>) {
     let mut files = Files::new();
     let mut errors = Vec::new();
@@ -138,6 +138,7 @@ fn merge(files: &mut Files, name: String, result: Verification) {
     }
 }
 
+/// Asks nydusd or the mirror to verify `blobs`, and returns the results in nydusd's format.
 async fn request(kind: Kind, client: &Client, blobs: Vec<String>) -> Result<Files, ClientError> {
     let blobs = Some(blobs);
     if kind == Kind::Nydusd {

@@ -77,7 +77,7 @@ fn short_name(name: &OsStr) -> String {
 }
 
 impl Staging {
-    /// Keeps what an earlier run has left of the same files.
+    /// Creates and locks the hidden directory beside the target, in which a download stays until it is complete.
     pub(super) fn open(output: Option<PathBuf>, listing: &Listing) -> anyhow::Result<Self> {
         let target = target_of(output, listing)?;
         let dir = target.with_file_name(format!(".{}.part", short_name(target.file_name().unwrap_or_default())));
@@ -98,6 +98,8 @@ impl Staging {
                 target,
                 is_file: listing.is_file,
             };
+
+            // The files of an earlier run are resumed only if it had the same listing, whose hash is in `id`.
             let id = Algorithm::Blake3
                 .digest(&serde_json::to_vec(&(listing.is_file, &listing.files))?)
                 .to_string();

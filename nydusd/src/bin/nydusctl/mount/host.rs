@@ -126,6 +126,8 @@ pub(super) async fn mount(
 
     let template = load(template)?;
     let crate::image::Made { image, fits_twice } = crate::image::make(&mirror, url, filter).await?;
+
+    // The mirror may have resolved the URL to a Hugging Face repository, for which `HF_TOKEN` applies.
     if matches!(credential, Credential::Anonymous) && image.url.starts_with("hf://") {
         credential = login.credential(&image.url)?;
     }
@@ -191,6 +193,8 @@ fn load(named: Option<PathBuf>) -> anyhow::Result<Template> {
     Ok(Template::parse(&plain.to_string())?)
 }
 
+/// Returns the configuration of a nydusd that reads `image` through the mirror and caches it below `state`.
+/// `fits_twice` tells whether there is room for the mirror's copy beside nydusd's.
 fn configure(
     mut template: Template,
     image: &Image,
