@@ -29,6 +29,9 @@ use tokio::task::JoinHandle;
 use super::*;
 
 const MIB: usize = 1 << 20;
+/// For a test that holds bodies at a gate. On a busy machine, the mirror would give them up and ask again.
+const LONG_TIMEOUTS: &str =
+    "[timeouts]\nstall = '600s'\nheaders = '600s'\nfirst_byte_registry = '600s'\nfirst_byte_mirror = '600s'";
 
 /// Returns `size` bytes that are different for every `seed` and have no period.
 fn random_bytes(size: usize, seed: u64) -> Vec<u8> {
@@ -200,7 +203,7 @@ async fn concurrent_callers_fetch_each_piece_once() {
     let content = Arc::new(random_bytes(11 * MIB + 77, 1));
     let path = origin.blob("a/b", &content);
     origin.set(Mode::Gated);
-    let node = Arc::new(Node::start(dir.path(), &origin, "").await);
+    let node = Arc::new(Node::start(dir.path(), &origin, LONG_TIMEOUTS).await);
     let callers: Vec<_> = (0..50_usize)
         .map(|caller| {
             let node = node.clone();
@@ -256,7 +259,7 @@ async fn disconnecting_caller_does_not_affect_others() {
     let content = random_bytes(3 * MIB, 2);
     let path = origin.blob("a", &content);
     origin.set(Mode::Gated);
-    let node = Arc::new(Node::start(dir.path(), &origin, "").await);
+    let node = Arc::new(Node::start(dir.path(), &origin, LONG_TIMEOUTS).await);
     let first = {
         let node = node.clone();
         let path = path.clone();
@@ -284,7 +287,7 @@ async fn abandoned_pieces_are_not_fetched() {
     let content = random_bytes(64 * MIB, 3);
     let path = origin.blob("a", &content);
     origin.set(Mode::Gated);
-    let node = Node::start(dir.path(), &origin, "").await;
+    let node = Node::start(dir.path(), &origin, LONG_TIMEOUTS).await;
     let mut answer = node.get(&path).header("Range", "bytes=5-").send().await.unwrap();
     assert_eq!(answer.status(), 206);
     assert!(answer.chunk().await.unwrap().is_some());
@@ -409,7 +412,7 @@ async fn shutdown_finishes_responses() {
     let content = random_bytes(2 * MIB, 5);
     let path = origin.blob("a", &content);
     origin.set(Mode::Gated);
-    let node = Node::start(dir.path(), &origin, "").await;
+    let node = Node::start(dir.path(), &origin, LONG_TIMEOUTS).await;
     let answer = node.get(&path).send().await.unwrap();
     node.quit.cancel();
     origin.open_gate();

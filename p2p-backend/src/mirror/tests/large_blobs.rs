@@ -6,7 +6,7 @@ use super::*;
 async fn large_blob_is_read_in_several_ranges_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
-    let node = Node::start(dir.path(), &origin, "").await;
+    let node = Node::start(dir.path(), &origin, LONG_TIMEOUTS).await;
     let content = random_bytes(64 * MIB, 96);
     origin.set(Mode::Gated);
     let answer = node.get(&origin.blob("a", &content)).send().await.unwrap();

@@ -6,7 +6,7 @@ use super::*;
 async fn callers_share_read_ahead_budget() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
-    let node = Node::start(dir.path(), &origin, "").await;
+    let node = Node::start(dir.path(), &origin, LONG_TIMEOUTS).await;
     let content = random_bytes(8 * MIB + 12, 95);
     origin.set(Mode::Gated);
     let mut answers = Vec::new();

@@ -21,7 +21,7 @@ async fn piece_is_read_from_demanded_offset_first() {
     let origin = MockRegistry::start();
     let content = random_bytes(3 * MIB, 31);
     let path = origin.blob("a", &content);
-    let node = Node::start(dir.path(), &origin, "").await;
+    let node = Node::start(dir.path(), &origin, LONG_TIMEOUTS).await;
     // Bodies stop after 64 KiB: from the start of the piece these bytes would never come.
     origin.set(Mode::Gated);
     assert_eq!(
@@ -42,7 +42,7 @@ async fn exact_ranges_precede_backfill_and_shutdown_completes() {
     let origin = MockRegistry::start();
     let content = random_bytes(2 * MIB, 32);
     let path = origin.blob("a", &content);
-    let node = Node::start(dir.path(), &origin, "").await;
+    let node = Node::start(dir.path(), &origin, LONG_TIMEOUTS).await;
     origin.set(Mode::Gated);
     // This transfer stalls, which keeps the link busy.
     node.part(&path, "bytes=1200000-1200009").await;

@@ -55,7 +55,8 @@ async fn pending_mirror_response_blocks_only_its_pieces() {
     let path = origin.blob("open", &content);
     mirror.blob("open", &content);
     mirror.set(Mode::Gated);
-    let node = Node::start(dir.path(), &origin, &behind(&mirror.host, true)).await;
+    let settings = format!("{}\n{LONG_TIMEOUTS}", behind(&mirror.host, true));
+    let node = Node::start(dir.path(), &origin, &settings).await;
     let first = node.get(&path).header("Range", "bytes=0-99999").send().await.unwrap();
     // Requests the next piece while that response is in flight.
     let second = tokio::spawn(node.get(&path).header("Range", "bytes=1048576-1148575").send());
