@@ -220,6 +220,18 @@ struct DockerSaveEntry {
     layers: Vec<String>,
 }
 
+/// Returns the image whose tag is the longest end of `name`. A tag may lack the registry and other whole components.
+fn tagged_as<'i>(images: &'i [DockerSaveEntry], name: &str) -> Option<&'i DockerSaveEntry> {
+    let mut end = name;
+    loop {
+        let has_tag = |image: &&DockerSaveEntry| image.repo_tags.iter().flatten().any(|tag| tag == end);
+        if let Some(image) = images.iter().find(has_tag) {
+            return Some(image);
+        }
+        end = end.split_once('/')?.1;
+    }
+}
+
 /// Returns the name of a blob's file.
 fn blob_name(digest: &str) -> String {
     format!("blobs/{}", digest.replace(':', "/"))
@@ -425,11 +437,8 @@ impl Layout {
         images: &'i [DockerSaveEntry],
         name: &Reference,
     ) -> Result<&'i DockerSaveEntry, LayoutError> {
-        let whole = name.to_string();
         let tags = |image: &DockerSaveEntry| image.repo_tags.clone().unwrap_or_default();
-        let named = images
-            .iter()
-            .find(|image| tags(image).iter().any(|tag| whole.ends_with(tag.as_str())));
+        let named = tagged_as(images, &name.to_string());
         let image = match (named, images) {
             (Some(image), _) | (None, [image]) => image,
             (None, []) => {
@@ -585,5 +594,24 @@ impl io::Read for PositionalReader {
         let len = self.file.read_at(into, self.at)?;
         self.at += len as u64;
         Ok(len)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn legacy_tag_matches_whole_components_and_the_longest_wins() {
+        let images = ["app:1", "myapp:1", "team/app:1"].map(|tag| DockerSaveEntry {
+            config: tag.to_owned(),
+            repo_tags: Some(vec![tag.to_owned()]),
+            layers: Vec::new(),
+        });
+        let chosen = |name| tagged_as(&images, name).map(|image| image.config.as_str());
+        assert_eq!(chosen("docker.io/library/app:1"), Some("app:1"));
+        assert_eq!(chosen("docker.io/library/myapp:1"), Some("myapp:1"));
+        assert_eq!(chosen("docker.io/team/app:1"), Some("team/app:1"));
+        assert_eq!(chosen("docker.io/library/webapp:1"), None);
     }
 }
