@@ -132,6 +132,7 @@ impl Scheduler {
         if let Some(size) = self.catalog.get(object).size.confirmed() {
             self.auth.confirm_size(access, size);
         }
+        // Only the simulator's mutation test can switch the rule off.
         if reader.terms.authorized || self.auth.is_fresh(access, now) || !Rule::Grant.holds() {
             return self.cx.emit(Command::Grant { want });
         }
