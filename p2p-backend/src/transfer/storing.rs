@@ -54,7 +54,7 @@ impl Storer {
     pub(super) fn keep_arrived(&self, state: &mut DriverState, pin: &Pin, piece: u32, arrived: Arrived) {
         let object = Object(pin.digest());
         let number = u64::from(piece);
-        // The right to fill the piece is taken from whoever waits for it here, or else claimed anew.
+        // The right to fill the piece is taken from a waiting local fetch, or else claimed anew.
         let claim = state
             .inflight
             .remove((object.0, piece))

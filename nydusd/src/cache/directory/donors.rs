@@ -116,7 +116,7 @@ impl Donors {
             return Ok(());
         }
 
-        // Only chunks that this repository's images name may be copied. The others belong to whoever cached them.
+        // Only chunks that this repository's images name may be copied. The others belong to other repositories.
         let offered = candidate.provenance.offered(repository)?;
         let donor = self.files.len() as u32;
         for (plain, key) in found

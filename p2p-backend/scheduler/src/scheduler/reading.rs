@@ -191,7 +191,7 @@ impl Scheduler {
                 && !(matches!(cause, ReadCause::Home | ReadCause::Takeover) && is_held())
         };
 
-        // In a cluster, the next group has a home node of its own, which decides who reads it.
+        // In a cluster, the next group has a home node of its own, which chooses the reading node.
         let last = if self.has_peers() {
             (at.group() + 1) * GROUP
         } else {
