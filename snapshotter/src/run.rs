@@ -86,6 +86,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     let router = tonic::transport::Server::builder().add_service(service);
     let connections = UnixListenerStream::new(listener).map(|accepted| {
         if let Ok(stream) = &accepted {
+            // If the caller is containerd, its process ID is kept to find the socket at which its images are listed.
             daemons.repositories().record_caller(stream);
         }
         accepted.map(Connection::new)

@@ -417,6 +417,9 @@ fn merge_with_parent(
 }
 
 /// Reads the source into a tree, and writes its blob, if it gets one, to `out`.
+///
+/// A directory that is the `lowest` layer loses its whiteouts, because nothing lies below it. An archive is read as a
+/// standalone tar, which keeps even the attributes that containerd drops.
 fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool, out: W) -> anyhow::Result<Packed<W>> {
     let path = &request.path;
     let chunk_size = request.recipe.chunk_size;

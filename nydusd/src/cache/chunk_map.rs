@@ -119,7 +119,9 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 
 #[derive(Debug, PartialEq, Eq)]
 struct Header {
+    /// The oldest sealed session.
     from: u32,
+    /// The newest sealed session, or 0 if the data file was never sealed.
     to: u32,
     seal: SystemTime,
     inode: u64,
@@ -286,7 +288,8 @@ impl ChunkMap {
 
         let header = Header::parse(blob, &head);
         if header.is_none() {
-            // Without a header, the next open would discard the records as foreign.
+            // Without a header, the next open would discard the records as foreign. These zeros say that the data
+            // file was never sealed.
             let none = Header {
                 from: 0,
                 to: 0,

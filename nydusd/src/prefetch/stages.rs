@@ -151,6 +151,7 @@ impl Stages<'_> {
         // Blobs that this download does not touch get their token and connection ahead of the first read.
         self.warm_up(&chunks);
         blob.context.counters.prefetch_began.mark_once();
+        // The forecast tells the stream which request a reader has missed, so that it can continue there.
         join(
             startup::stream(&chunks, self.forecast, rate),
             reuse::copy(&offered, FetchPriority::Startup),

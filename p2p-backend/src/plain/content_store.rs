@@ -51,6 +51,8 @@ impl ContentStore {
             .ok()
             .filter(|digest| Object(*digest).check() == Check::Sha256);
         let digest = digest.ok_or_else(|| io::Error::other("give a sha256 of 64 hex digits"))?;
+        // Whole copies of this content under scoped names are offloaded first, because the checks below concern the
+        // copy under its digest.
         self.offload_copies(blob, &digest)?;
 
         // A blob that the operator has deleted must not come back, and a pinned one keeps its own copy. A sleeping blob
@@ -75,6 +77,7 @@ impl ContentStore {
         }
 
         let Some(sums) = &blob.sums else { return Ok(true) };
+        // All of containerd's copy is compared with the digest and the checksums, and only its last piece is kept.
         let last = self.read_whole(blob, digest, sums)?;
         let pin = self
             .store

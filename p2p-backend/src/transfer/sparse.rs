@@ -232,7 +232,8 @@ async fn read_range(
         let bytes = read.next(&mut body, range.end).await?;
         // If a starting container waits and the bytes come very slowly, long reads stop reading ahead.
         arrival.protect_start(&read.driver, body.at - range.start);
-        // The bytes are copied, because a slice would hold its connection's whole buffer for seconds.
+        // The bytes are copied, because a slice would hold its connection's whole buffer for seconds. The scheduler
+        // hears at once of a range's first bytes, and of later ones in steps.
         read.deliver(
             read.request.pieces.start,
             at % PIECE,

@@ -105,6 +105,7 @@ impl BlobCache {
                 file.punch(hole)?;
             }
         }
+        // The time of the last read is stored as the chunk map's modification time, which the edits above have changed.
         file.save_last_read();
         Ok(before.saturating_sub(file.allocated()?))
     }

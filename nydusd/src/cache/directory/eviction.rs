@@ -437,6 +437,8 @@ impl Holding {
         if self.goes_whole {
             return delete_whole();
         }
+        // The donations order the unlisted chunks: those that a new version has copied go first, and those that it
+        // awaits go last.
         let freed = match cache.evict(chunks, unlisted, &self.donations) {
             Ok(freed) => freed,
             // A file system may lack hole punching, or need space to erase a record.

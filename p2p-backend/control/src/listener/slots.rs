@@ -111,6 +111,8 @@ impl Slots {
                     "connection limit reached; check that caller, and the limit of open files"
                 );
             }
+            // While this is set, HTTP/1 connections close after their response, and `wait_for` gives up once it is
+            // `MAX_WAIT` old.
             table.exhausted.get_or_insert_with(Instant::now);
             let victim = table.victim(activity.from)?;
             table.taken.remove(&victim)?.displaced.cancel();

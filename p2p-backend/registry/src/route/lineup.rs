@@ -283,7 +283,9 @@ fn open_proxy(
         client,
         ping,
         last: !fallback,
+        // Probes of a proxy that is down stop after this long without reads.
         pause: Duration::from_secs(*check_pause_elapsed),
+        // The proxy is marked down after five connection failures in a row, or one timeout.
         health: Mutex::new(Health::new(5, Duration::from_secs(*check_interval))),
         probing: Mutex::new(false),
         logged_refusal: AtomicBool::new(false),

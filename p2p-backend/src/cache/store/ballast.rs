@@ -64,6 +64,7 @@ fn press(store: &Store, needed: u64) -> io::Result<()> {
         let step = disk.size / STEP_FRACTION;
         if free > 2 * step {
             ballast += free - step;
+            // The caller resets this count, also after an error.
             store.ballast.store(ballast, Ordering::Relaxed);
             fallocate(&file, FallocateFlags::empty(), 0, ballast.cast_signed())?;
             grown = Instant::now();

@@ -471,6 +471,7 @@ impl Containerd {
             }
             Ok(())
         };
+        // Starting containers get time to come up, because an interrupted start fails a pod that runs only once.
         starts::wait(&client).await;
         service::restart(unit, is_ready).await?;
         if had_cri && !self.has_cri().await? {

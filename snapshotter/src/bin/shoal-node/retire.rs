@@ -408,6 +408,8 @@ async fn remaining_user(
     if containerd.running_stage(&snapshotter.root).await? == Stage::Selected {
         return Ok(Some("CRI to use another snapshotter".to_owned()));
     }
+    // An image is stranded if CRI's next snapshotter cannot unpack it, because a layer is missing or in the Nydus
+    // format.
     // Stranded images are removed here too, because the operator may have switched CRI.
     if !watch.has_removed_images {
         remove_stranded(containerd).await?;
