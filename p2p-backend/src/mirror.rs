@@ -276,6 +276,7 @@ impl Mirror {
         for warning in self.warnings.iter() {
             tracing::warn!("{warning}");
         }
+        // This only warns if another user can write to the directory.
         nydus_host::private::check_dir(&self.health.data_dir);
 
         let node = self.swarm.and_then(|bound| start_node(bound, services, &self.features));

@@ -364,6 +364,7 @@ impl Pins {
         };
 
         let note = move |record: &mut Record| {
+            // `refill` counts the time until the next renewal from here.
             record.listed = seconds_since_1970();
             record.documents.extend(documents.iter().map(ToString::to_string));
         };

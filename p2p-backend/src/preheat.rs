@@ -407,6 +407,7 @@ impl Run<'_> {
         let done = |at: usize| {
             // Other nodes may now get this order, because the cluster has its pieces.
             self.read.send_replace(Some(at + 1));
+            // The preheat is the window's only reader, number 0, and always counts as having waited for its bytes.
             window.advance(begin.elapsed(), 0, self.orders[at].bytes(), true);
             if self.orders[at]
                 .parts

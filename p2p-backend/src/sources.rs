@@ -169,6 +169,7 @@ impl Sources {
         let is_shared = proxied.as_ref().is_none_or(|proxied| proxied.is_shared);
         if let Some(Proxied { query, filter, .. }) = proxied {
             request.query = query;
+            // The filter names the query parameters that do not select the content.
             request.credential.filter = filter;
         }
 

@@ -134,6 +134,7 @@ impl Driver {
         let seed =
             u64::from_le_bytes(std::array::from_fn(|at| me.0[at])) ^ u64::from(identity.map_or(0, Identity::boot));
         let mut scheduler = Scheduler::new(me, generation, settings.decisions(), seed, Time(0));
+        // The limits that the operator has set explicitly apply to bulk transfers too.
         scheduler.fix_limits(settings.fixed_limits());
 
         Arc::new_cyclic(|me| Self {
@@ -187,6 +188,7 @@ impl Driver {
 
             self.tasks
                 .spawn_service(view::watch_members(self.clone(), self.peers.join(node).watch()));
+            // Small blobs are not loaded yet. The pinned, uploaded and recently read ones are advertised here.
             let own = self.clone();
             self.tasks.spawn_blocking(move || own.advertise_recent());
         } else {
@@ -317,6 +319,7 @@ impl Driver {
                 if let Some(read) = state.reads.remove(&reading) {
                     read.task.abort();
                 }
+                // Its unfinished pieces pass to other reads that bring them too, if there are any.
                 state.release(Owner::Read(reading));
             }
             Command::Attest { object, piece, sum } => self.attest(&object.0, piece, sum),
@@ -554,6 +557,7 @@ impl Driver {
             // Bulk transfers leave the link to a starting container for a while.
             state.windows.start_waits(self.now());
         }
+        // The pieces count toward the memory budget for read-ahead, unless the caller verifies them, as nydusd does.
         state.piece_budget.add(context, claims.iter().map(PieceClaim::inflight));
         // This spawns the task that ends the reader once its subscribers have left. It comes before the download's
         // tasks, because the task that is spawned last runs first.
@@ -746,6 +750,7 @@ impl Driver {
                     state.scheduler.set_aside(object);
                 } else {
                     state.scheduler.report_lost(object);
+                    // Without events this only sets the timer, for the report that has just been planned.
                     self.feed_all(&mut state, []);
                 }
             }

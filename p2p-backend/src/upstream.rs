@@ -441,6 +441,7 @@ impl Upstreams {
             Ok(None) => Ok(None),
             Err(error) => {
                 let error = UpstreamError::of(&link.name, error.into());
+                // This logs the failure, and after an outage has a mirror skipped for a while.
                 link.note(&error, &answer.path);
                 // After a timeout, the next whole blobs from this upstream may pause for longer.
                 if matches!(error, UpstreamError::Silent { .. }) {

@@ -114,6 +114,8 @@ impl HttpServer {
                 slots.for_connection(from.ip())
             };
             let Some(slot) = slot else { continue };
+            // The slots peek at the socket, so that a connection whose request is still unread is not displaced as
+            // idle.
             slot.activity.set_socket(Some(stream.as_raw_fd()));
             let connection = Connection::new(slot, is_local, self.silence);
             let stream = Watched {
@@ -188,6 +190,7 @@ impl Routes {
         request.extensions_mut().insert(connection);
         let mut response = self.router.clone().oneshot(request).await?;
         if is_tunnel && response.status().is_success() {
+            // A silent tunnel may be waiting for the registry, so it gets its own timeout and is displaced later.
             slot.activity.begin_tunnel();
         } else if is_http1 && slot.is_contended() {
             // A caller that keeps its connection busy would never let a waiting one in.

@@ -362,6 +362,7 @@ impl Blob {
         self.touch(piece);
         self.files.dir.cached.fetch_add(self.length(piece), Ordering::Relaxed);
         claim.keep(sum, source);
+        // This recounts the blob's disk space in the total that the cache's limits apply to.
         self.files.measure(self.on_disk());
         Ok(())
     }
@@ -830,6 +831,7 @@ impl Blob {
         let files = self.files.open(true)?;
 
         // A piece that this cache has too gives up its blocks. An absent one is claimed, so that no download fills it.
+        // The claims belong to no caller, hence the key of zeros.
         let group = FetchGroup::new([0; 32], false);
         let mut claims = Vec::new();
         let mut freed = Vec::new();
@@ -860,6 +862,7 @@ impl Blob {
 
         let written = written.and_then(|()| self.free_blocks(&freed));
         drop(alone);
+        // This recounts the blob's disk space in the total that the cache's limits apply to.
         self.files.measure(self.on_disk());
         written
     }

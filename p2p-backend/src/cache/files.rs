@@ -235,13 +235,13 @@ impl BlobFiles {
         let opened = match self.open_anew(!*exist) {
             // The process is out of descriptors, so the files of all other blobs are closed for a second try.
             Err(error) if lacks_descriptors(&error) => {
-                // A missing file makes the periodic upkeep look for other deleted ones.
                 self.dir.close_older(Stamp::MAX);
                 self.open_anew(!*exist)
             }
             opened => opened,
         };
         let files = Arc::new(opened.inspect_err(|error| {
+            // A missing file makes the periodic upkeep look for other deleted ones.
             self.dir
                 .lost_files
                 .fetch_or(error.kind() == io::ErrorKind::NotFound, Ordering::Relaxed);

@@ -188,6 +188,7 @@ impl Store {
         }
 
         store.overhead.store(store.data_dir.overhead(), Ordering::Relaxed);
+        // The first measurement of the disk sets the cache's budget, and `report` sets the gauges.
         store.measure();
         store.report();
         Ok(Arc::new(store))
@@ -647,6 +648,7 @@ impl Store {
 
     /// Evicts what exceeds the limits with `more` bytes, and returns whether these fit. The caller holds `evicting`.
     fn enforce(&self, more: u64) -> bool {
+        // Near kubelet's disk threshold, this first frees the pieces that nydusd has cached too.
         let Space {
             disk,
             mut budget,

@@ -514,6 +514,7 @@ impl Task {
                     "gossip peer unreachable; check that the port of swarm.gossip_listen is open"
                 );
             }
+            // The list of connected members is published only within this node, and is not gossiped.
             SwarmEvent::ConnectionEstablished { .. } => self.publish_links(),
             SwarmEvent::ConnectionClosed { connection_id, .. } => {
                 self.dialled.remove(&connection_id);

@@ -273,6 +273,7 @@ impl Joining {
             .find(|address| !self.addressing.serves(address.ip()))
             .copied();
         addresses.retain(|address| self.addressing.serves(address.ip()));
+        // These tell how many seeds are missing, which decides whether a starting node waits for more members.
         self.history.seeds.clone_from(&addresses);
         self.history.unresolved = failures.len();
         if let Some(address) = foreign.filter(|_| addresses.is_empty()) {

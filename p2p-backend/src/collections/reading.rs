@@ -108,11 +108,13 @@ impl Reader {
                 {
                     return Err(Error::Missing("its size is not that of the cached file".into()));
                 }
+                // The scheduler gets the grant and the size, as if an origin had stated them.
                 self.driver.admit(&context.access, file.size);
                 (context, file.size)
             }
             Origin::Source { name, locator } => {
                 let credential = self.catalog.credential(name, &caller.credential, caller.listener)?;
+                // `false` accepts fresh cached metadata without asking the source again.
                 self.catalog.admit(name, locator, &credential, false).await?
             }
             Origin::Registry { registry, repo } => {

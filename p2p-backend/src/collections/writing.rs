@@ -71,7 +71,7 @@ impl Writer {
             written(last).await?;
         }
 
-        // The body must end at the stated size.
+        // The body must end at the stated size. `is_whole` then checks the hash, and offers the file to peers.
         let rest = tokio::time::timeout(IDLE, body.try_any(|bytes| std::future::ready(!bytes.is_empty()))).await;
         if buffer.is_empty() && matches!(rest, Ok(Ok(false))) && self.driver.checker().is_whole(&pin).await {
             Ok(())

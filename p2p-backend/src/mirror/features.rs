@@ -168,9 +168,11 @@ impl Features {
                 Duty::Expire => {
                     self.puts.end_idle_uploads();
                     let ledger = self.collections.ledger.clone();
+                    // Blobs whose reservation was dropped can be evicted again. Live reservations stay.
                     tasks.blocking(move || ledger.release_reservations()).await;
                 }
                 Duty::Repair => {}
+                // The sweep deletes uploaded blobs that no record names, such as those of broken uploads.
                 Duty::Refill => self.puts.sweep().await,
             }
         }

@@ -107,6 +107,7 @@ impl Seeder {
             }
             // Readers that wait for pieces go first, for a limited time.
             if driver.has_demand() {
+                // With `true`, this waits for the demand to end.
                 let _late = tokio::time::timeout(MAX_YIELD, self.worker.watch_demand(true)).await;
             }
             let group = (pieces.start / u64::from(GROUP)) as u32;

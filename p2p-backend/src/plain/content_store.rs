@@ -88,6 +88,7 @@ impl ContentStore {
         if pin.is_small() {
             self.driver.insert(&pin, 0, &last)?;
         } else {
+            // The pieces are only recorded, and their bytes stay in containerd's store.
             self.take_pieces(&pin, blob, sums)?;
         }
         self.driver.checker().verify_now(&pin);

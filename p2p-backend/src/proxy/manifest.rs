@@ -375,6 +375,7 @@ impl Manifests {
                 authorization: None,
                 ..request.call.clone()
             };
+            // `look` sends that request as HEAD.
             if !self.look(&first).await.is_err_and(|error| is_outage(&error)) {
                 return Err(error);
             }
@@ -449,6 +450,7 @@ impl Manifests {
         let [registry, repo, path] = [request.call.registry, request.call.repo, request.call.path].map(str::to_owned);
         let this = self.clone();
         let accept = request.call.accept.cloned();
+        // Both tag requests are HEADs. The probe is marked as a tag's, which runs even if the last tag was refused.
         self.outages.probe(
             TagRequest::new(request.call.clone(), true, ANONYMOUS_TOKEN).access,
             true,
@@ -470,6 +472,7 @@ impl Manifests {
                 let Some(descriptor) = kept.as_ref().map(describe).or_else(|| descriptor_of(headers)) else {
                     return Anonymous::Refused(Ends::Content);
                 };
+                // This grants the tag and its manifest to the anonymous token, which marks them as public.
                 this.note_answer(&request, Some(descriptor), headers, asked)
                     .map_or(Anonymous::Unknown, |()| answer)
             },

@@ -191,6 +191,7 @@ impl PublicRecords {
                 }
                 Anonymous::Refused(ends) => {
                     if ends.is_repository() {
+                        // This node stops using all of the repository's earlier public records.
                         self.close(&origin).await;
                     }
                     None

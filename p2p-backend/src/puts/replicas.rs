@@ -232,6 +232,7 @@ impl Replicas {
     /// Removes a put from the cluster. Returns the bytes freed here, and the nodes that may still have it.
     pub(crate) async fn remove_everywhere(&self, id: PutId) -> Result<(u64, Vec<String>), Error> {
         let mut holders = self.holders(id);
+        // `Keep` without a replica tells each member to drop the put, and `is_removal` makes that permanent.
         let answers = self
             .ask_all(&Request::Keep {
                 id: id.to_string(),
@@ -355,6 +356,7 @@ impl Replicas {
             );
             if chosen.len() < others {
                 if before.is_none() {
+                    // `Keep` without a replica tells each member to drop its copy.
                     self.ask_all(&Request::keep(id, None)).await;
                     self.drop_put(id).await?;
                 }

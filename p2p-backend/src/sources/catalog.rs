@@ -192,6 +192,7 @@ impl Catalog {
         let odd = keys.extract_if(.., |key| !is_usable(&key[prefix.len()..])).collect();
         let describe = |key: String| async move {
             let locator = locator_of_key(&source.client, bucket, &key).ok_or(Failure::Path)?;
+            // `true` revalidates cached metadata, because a listing names each file as it is now.
             let (context, size) = self.admit(name, &locator, credential, true).await?;
             Ok::<_, Failure>(Listed {
                 path: key[prefix.len()..].to_owned(),

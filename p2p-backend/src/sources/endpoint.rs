@@ -303,10 +303,12 @@ impl Endpoint {
         if !pin.proved() && self.sent.of(&digest).is_some_and(|record| record.is_hopeless()) {
             return Err(Failure::Corrupt);
         }
+        // The file may be cached under another name than its digest, which is therefore recorded.
         pin.note_stated(crate::scope::stated(&access.origin, access.object));
 
         // An open-ended range resumes a download, so it is verified like the whole file.
         let whole = range == (0..size) || is_open_ended(asked);
+        // `self.context` also tells the scheduler that this caller may read the file.
         let context = Arc::new(FetchContext {
             whole,
             is_bulk,
@@ -314,6 +316,7 @@ impl Endpoint {
         });
         let (mut opened, is_partial) = match self.resume(&pin, &context, range).await? {
             Some(opened) => (opened, is_partial),
+            // The client may hold a wrong beginning, so it gets the whole file, which is hashed as it is sent.
             None => (self.verified(&pin, &context, 0..size), false),
         };
 
@@ -543,6 +546,7 @@ impl Endpoint {
         self.driver.wake(access.object.0).await;
         self.driver
             .agreed_size(access.object, size, &self.source.client.label())?;
+        // `context` also tells the scheduler that this caller may read the file.
         Ok((self.context(&file, access, size)?, size))
     }
 

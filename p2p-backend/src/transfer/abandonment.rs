@@ -48,6 +48,7 @@ pub(super) async fn end_abandoned_downloads(driver: Arc<Driver>) {
             );
             state.scheduler.give_up(object);
             driver.feed_all(&mut state, [Event::Tick]);
+            // A registry that ignores ranges may still be sending the whole blob into a temporary file.
             driver.upstreams.give_up(&object.0);
         }
     }

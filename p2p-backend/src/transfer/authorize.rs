@@ -198,6 +198,7 @@ impl Authorizer {
         for (piece, arrived) in state.take_early(object) {
             self.driver.storer().keep_arrived(&mut state, &pin, piece, arrived);
         }
+        // This passes on the events that storing those pieces has queued.
         self.driver.feed_all(&mut state, []);
         drop(state);
 

@@ -106,6 +106,7 @@ impl RangeReader {
         let hold = Hold::new(pin.blob(), pieces.start..pieces.end.min(pieces.start + WINDOW));
         let far = ReadAhead::new(&driver, &pin, &context, at, end);
         Self {
+            // This ends the response once the origin stops accepting the caller's credential.
             expiry: Expiry::watch(&driver, &context),
             mismatches: pin.mismatches.load(Ordering::SeqCst),
             driver,
@@ -194,6 +195,7 @@ impl RangeReader {
     async fn next_bytes(&mut self) -> Result<Option<Bytes>, Arc<UpstreamError>> {
         while self.at < self.end {
             let piece = self.at / PIECE;
+            // This does not wait: it starts the stopwatch for the metric of waits for uncached pieces.
             self.time_wait(piece);
             // Fetches are started once per piece, and again after each `retry`.
             if self.looked != Some(piece) {
@@ -544,6 +546,7 @@ impl RangeReader {
         }
 
         self.mark_urgent(piece, end);
+        // `far` fetches pieces beyond this window onto the disk, without subscribing to them.
         self.far.advance(&self.pin, piece);
         self.looked = Some(piece);
         Ok(())

@@ -90,7 +90,8 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
     let id = request.reading;
     let access = request.access();
     let piece = request.pieces.start;
-    // Mirrors serve only the blobs of registries, and one that has just been unreachable is skipped.
+    // Mirrors serve only the blobs of registries, and one that has just been unreachable is skipped. `mirrors(false)`
+    // includes the untrusted ones.
     let has_mirrors = matches!(Origin::parse(&access.origin), Origin::Registry { .. });
     let is_reachable = request.upstream == Upstream::Registry
         || has_mirrors
@@ -126,6 +127,7 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
         .map(|entry| entry.claim.inflight());
     let resumed = resumed.filter(|piece| request.offset > 0 && piece.missing() > 0);
     let prefix = resumed.map(|piece| piece.segments()).unwrap_or_default();
+    // This token stops nothing. It wakes the callers that wait for this read's answer to authorize them.
     let answered = CancellationToken::new();
     // Only a single piece without earlier bytes can be read out of order.
     let first = first.filter(|_| request.pieces.len() == 1 && prefix.is_empty());
@@ -236,6 +238,7 @@ impl Transfer {
             // Only the origin's errors reach callers and affect their grants. A mirror's do not.
             if self.request.upstream == Upstream::Registry {
                 let error = Arc::new(error);
+                // A 401 or 403 ends the responses that use this credential, so that their callers can renew it.
                 self.driver.expiries.note(&self.context.access, &error);
                 state.note_error(&self.context.access, &error);
                 of_origin = Some(error);
@@ -250,6 +253,7 @@ impl Transfer {
             of_origin.as_ref(),
             Event::ReadEnded { reading: id, end },
         );
+        // Unfinished pieces pass to other reads that bring them too, if there are any.
         state.release(Owner::Read(id));
         drop(state);
 
@@ -412,6 +416,7 @@ impl Transfer {
         if answer.ignores_range(&range) {
             tracing::debug!(digest = %object.0, "range ignored; leaving the blob to its keeper");
             if let Some(size) = length(&answer.headers) {
+                // The body stays unread, but the scheduler learns the size and that the request was accepted.
                 self.accept(Some(supported(size, call.registry)?));
             }
             return Ok(None);
@@ -436,6 +441,7 @@ impl Transfer {
         let pin = size.and_then(|size| driver.store.pin(object.0, size));
         let pin =
             pin.ok_or_else(|| self.invalid(format!("size mismatch: states {stated:?} bytes, expected {known:?}")))?;
+        // This reports the answer to the scheduler, and wakes the callers that wait for it to authorize them.
         self.accept(stated.filter(|_| is_trusted));
         // The upstream ignores ranges and is sending all of the blob, which is cached so that it is downloaded once.
         if answer.brings_all() {
@@ -544,6 +550,7 @@ impl Transfer {
             Upstream::Registry => entry.source,
         };
         entry.writer = Some(id);
+        // This releases the memory permits of the earlier writer.
         entry.permits = Vec::new();
         entry.claim.inflight().restart(prefix);
         // The signed hash of an earlier copy need not fit the new bytes.

@@ -177,6 +177,7 @@ pub(super) async fn read_sparse(
     let Some(inflight) = read.take_over(&pin, piece, &[]).await else {
         return Ok(ReadEnd::Finished);
     };
+    // The piece takes over the permit, and keeps it until it is on disk.
     read.hold(piece, Some(memory));
 
     let begin = |range, opened, urgent| read_range(read, range, size, opened, urgent);

@@ -244,6 +244,7 @@ impl Uploader {
                 Step::Bytes(bytes) => bytes,
                 Step::End(End::Stored) => {
                     let within = at..extent.end.min(at + self.driver.limits.up.part(READ));
+                    // `true` marks a long sequential read, which may bypass the page cache.
                     let bytes = self.driver.store.read(pin, piece.into(), within, true).await;
                     if bytes.is_none() {
                         self.driver.feed(Event::Lost {

@@ -256,6 +256,7 @@ impl Checker {
                     %from,
                     "digest mismatch: blob dropped, to be read from its origin; check its sources"
                 );
+                // Besides the metric, this count tells running readers that their wrong bytes are already dropped.
                 self.count_mismatch(pin);
                 return false;
             }

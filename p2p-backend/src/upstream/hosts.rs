@@ -113,7 +113,9 @@ impl Table {
 
             let has_account = options.credential != Credential::Anonymous;
             let client = Client::for_host(registry, host, options)?;
+            // `true` makes the host trusted, so that it may be sent a caller's token.
             let mut link = Link::new(client.host().to_owned(), client, true, has_account);
+            // Another server may lead back to this mirror, so its requests carry the hops that reveal a loop.
             link.may_be_mirror = is_foreign;
             links.push(HostLink {
                 link,
@@ -205,13 +207,14 @@ pub(super) async fn in_order<'l, 'c, T, F: Future<Output = Result<T, RegistryErr
             Err(error) => error,
         };
         if is_challenge(&error) && !call.as_mirror {
+            // The only host is recorded too, so that its tokens do not go to a host that later replaces it.
             challengers.choose(call, &roots, 0).await;
         }
         return Err(error);
     }
 
     let mut hosts: Vec<_> = link.hosts.iter().filter(|host| host.serves(call)).collect();
-    // Hosts that have lately not answered are asked last.
+    // Hosts that have lately not answered are asked last. `timed` records that below, and sets no timeout.
     hosts.sort_by_cached_key(|host| lock(&host.silent_since).filter(|since| since.elapsed() < SILENT_FOR));
 
     let mut errors = Vec::new();

@@ -69,6 +69,7 @@ fn timeouts(settings: &Settings, first_byte: Duration) -> Timeouts {
 impl Links {
     /// Makes clients for what `settings` names; opens no connection. `id` identifies this mirror in hop lists.
     pub(crate) fn new(settings: &Settings, id: String, metrics: &Metrics) -> Result<Self, PrepareError> {
+        // The first counts the traffic to upstream mirrors, and the second that to registries.
         let traffic: [Arc<Traffic>; 2] = Default::default();
         let pools = Pools::default();
 
@@ -138,12 +139,14 @@ impl Links {
         };
         self.followers.insert(name.clone(), follower);
 
+        // `true` makes the registry trusted, so that it is sent its callers' tokens.
         let link = Link::new(
             name.clone(),
             new_client(&self.pools, &name, url, options)?.below(url),
             true,
             registry.lend.is_some(),
         );
+        // Upstream mirrors are told the scheme, and a CONNECT tunnel finds the registry by its host and port.
         self.schemes
             .insert(name.clone(), if url.scheme() == "https" { "https" } else { "http" });
         let place = url.host_str().map(str::to_owned).zip(url.port_or_known_default());
@@ -170,6 +173,7 @@ impl Links {
             ..ClientOptions::default()
         };
         let name = format!("source {}", source.name);
+        // The link is trusted and lends no account, because the source's own client adds the credentials.
         let mut link = Link::new(
             name.clone(),
             new_client(&self.pools, &name, &url, options)?,
@@ -346,6 +350,7 @@ fn mirror_links(settings: &Settings, pools: &Pools, traffic: &Arc<Traffic>) -> R
             ..ClientOptions::default()
         };
         let client = new_client(pools, &name, &mirror.url, options)?.below(&mirror.url);
+        // `false` says that no account is lent for requests to a mirror.
         mirrors.push(Link::new(name, client, mirror.trusted, false).into());
     }
     Ok(mirrors)

@@ -441,6 +441,7 @@ impl Source {
                 Ok(document) => Ok(own.keep(key, &credential, document, before.as_ref()).await),
                 Err(failure) => Err(failure),
             };
+            // This counts the outcome. After a timeout, callers get stale copies without waiting, for a while.
             own.note(&name, outcome.as_ref().err());
             lock(&own.flights.by_key).remove(&key);
             outcome

@@ -69,7 +69,9 @@ impl<'s> Caretaker<'s> {
             .store(self.store.data_dir.overhead(), Ordering::Relaxed);
         // Without the directory's lock the files may be another process's, and must not be evicted.
         if self.store.data_dir.is_locked() {
+            // A model that a container waits for has extra room, which ends once it is no longer read.
             self.store.review_awaited();
+            // This evicts what exceeds the limits, and makes no room for a write.
             self.store.enforce(0);
             self.store.warn_of_retained();
         }
@@ -121,7 +123,7 @@ impl<'s> Caretaker<'s> {
         }
         match error {
             StoreError::Taken { .. } => {
-                // Files of these names are now the other process's.
+                // Files of these names are now the other process's, so they are forgotten but not unlinked.
                 let digests = self.store.index().digests();
                 for digest in digests {
                     self.forget_files(digest, false);

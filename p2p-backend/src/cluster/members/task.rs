@@ -235,6 +235,7 @@ impl Task {
         let lost = alone || self.tracker.has_lost_contact();
         let heard = self.tracker.has_heard();
         self.update_contact(|contact| {
+            // Without `answered` this node counts as unconfirmed, and the joining task has its address checked again.
             contact.answered &= !lost;
             contact.heard = heard;
         });
@@ -375,6 +376,7 @@ impl Task {
 
         self.tracker.note_packet();
         if answer {
+            // This restarts the count of seconds without an answer, by which a node finds itself isolated.
             self.tracker.reset();
             // `Feed` answers the announcement that is sent to a suspect, which is therefore alive.
             if message == Message::Feed {
@@ -382,12 +384,14 @@ impl Task {
             }
         }
 
+        // If answers stay away, `tick` probes this member.
         self.last_sender = Some(src);
         self.update_contact(|contact| {
             contact.heard = true;
             contact.highest_boot = contact.highest_boot.max(later_boot);
             if answer {
                 contact.answered = true;
+                // The caller is a peer that has joined through this node, and is needed only to get an answer.
                 contact.caller = None;
             }
         });
@@ -457,6 +461,7 @@ impl Task {
         // Ignore updates from members that are down.
         if self.foca.iter_members().any(|member| member.id().peer() == from) {
             let named = self.admit(named, Learned::Indirect);
+            // `true` makes foca gossip these updates on.
             self.foca.apply_many(named.into_iter(), true, &mut self.runtime)?;
         }
         Ok(())
@@ -493,6 +498,7 @@ impl Task {
             tracing::debug!(?notification, "membership changed");
         }
         if changed {
+            // This hands the new member list to the rest of this node, and sends nothing.
             self.publish();
         }
     }

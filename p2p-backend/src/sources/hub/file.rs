@@ -54,6 +54,7 @@ async fn serve(
         request,
     };
     let document = successful(lookup.about(Subject::File, place).await?)?;
+    // A public file is read anonymously first, with the caller's account in reserve.
     let credential = lookup.reader_of(&document);
     let locator = permanent(place, &document).unwrap_or_else(|| place.locator());
 

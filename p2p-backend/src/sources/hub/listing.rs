@@ -193,6 +193,7 @@ impl Snapshot {
             // Cached copies are rejected, because only the hub's own answer gives a grant.
             let question = |credential: &Credential| source.about_file(&locator, credential).accepting(|_| false);
             documents.push(file_name(&locator));
+            // The empty document is the fallback that turns an outage into an answer with a warning, not an error.
             let answer = Lookup { source, request }
                 .ask(root, question, async { Some(Document::default()) }.boxed())
                 .await?;

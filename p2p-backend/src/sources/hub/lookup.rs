@@ -233,6 +233,7 @@ impl<'l> Lookup<'l> {
         // The description of the commit says whether the repository is gated, and whether it is public.
         for asker in [anonymous, credential] {
             if gate::revision(source, place, credential).await.is_none() {
+                // This fetches the description into the cache, where the calls below find it.
                 source
                     .current(about_revision(source, request, place.root_at(&commit), None, asker))
                     .await;

@@ -182,6 +182,7 @@ impl<'b> Branch<'b> {
         // The commit is recorded so that all callers get the same one, unless another was recorded meanwhile.
         let statements = self.source.hub.branches.lock().await;
         if documents.get(self.key).await.is_none() {
+            // `false` stores it as private, so that it is not offered to peers.
             self.store(commit, false).await;
         }
         drop(statements);

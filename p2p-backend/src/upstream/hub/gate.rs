@@ -71,6 +71,7 @@ pub(super) async fn note(source: &Source, asked: Place<'_>, credential: &Credent
         verdict.head.status = 401;
         verdict.head.is_refusal = true;
         verdict.set_header(ERROR_CODE, Some(GATED.to_owned()));
+        // A refusal revokes what the hub has earlier allowed this caller in the repository.
         refusals::note(source, asked, credential, &verdict).await;
     } else if Word::of(answer).refuses_repository() || answer.header(ERROR_CODE) == Some(NO_REVISION) {
         verdict.head.status = answer.head.status;
