@@ -177,6 +177,7 @@ impl Daemon {
     /// Creates a daemon in state INIT.
     pub fn new(settings: Settings, runtime: Handle) -> Self {
         if let Some(source) = &settings.backend_source {
+            // From here on, the whole process reaches registries at the hosts that the snapshotter lists in a file.
             source.follow_hosts();
         }
         let state = State {

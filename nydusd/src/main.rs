@@ -230,6 +230,7 @@ async fn mount_afresh(daemon: &Daemon, invocation: &Invocation, role: &Role) -> 
             None => "could not mount the image".to_owned(),
         })?;
     }
+    // This mounts the FUSE file system and returns, while its own threads serve it.
     daemon.run()?;
 
     if matches!(role, Role::First) || global.supervisor.is_some() {
@@ -242,7 +243,8 @@ async fn mount_afresh(daemon: &Daemon, invocation: &Invocation, role: &Role) -> 
     }
 
     let tuned = daemon.clone();
-    // This comes before the API reports the mount, which cannot be unmounted during the `stat`.
+    // Tuning sets the kernel's read-ahead, and has the root's attributes cached by a `stat`. It comes before the API
+    // reports the mount, which cannot be unmounted during that `stat`.
     tokio::task::spawn_blocking(move || tuned.tune()).await?;
     Ok(())
 }

@@ -374,6 +374,7 @@ impl BlobCache {
             let Some(_room) = self.shared.room.reserve(size) else {
                 break;
             };
+            // This only opens a file if the blob has none, as after a deletion or a disk failure.
             self.reopen();
             let commit_lock = read_lock(&self.commit_lock);
             let Some(file) = self.file() else { break };
@@ -397,6 +398,7 @@ impl BlobCache {
                 Err(error) => {
                     self.shared.memory.warn_throttled(&self.blob, &error);
                     if private::is_full(&error) {
+                        // This holds back further writes, and asks the eviction thread to make room.
                         self.shared.room.no_space(size);
                     }
                     break;

@@ -212,6 +212,7 @@ fn decode(blob: &BlobId, bytes: &[u8], at: u64) -> Option<(Record, u32)> {
             plain,
             identity,
             verified: bytes[49] == 1,
+            // The caller decides this from the session.
             is_trusted: false,
             at,
         },

@@ -276,6 +276,7 @@ impl CacheDir {
         }
         let cache = Arc::new(BlobCache::new(info.id.clone(), size, self.shared.clone()));
         let cached = view(cache).ok_or_else(|| invalid("it is inconsistent".into()))?;
+        // Only the blob's first cache waits for the file's lock, which a killed predecessor may still hold.
         if let Some(file) = self.open_file(&info.id, size, caches.is_empty()) {
             cached.cache.attach(file);
         }

@@ -122,6 +122,7 @@ fn validate(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Par
 
     // Upstream prefetches only if both tables are enabled, with the settings of `rafs.prefetch`.
     let enabled = cache.prefetch.as_ref().is_none_or(|table| table.enable);
+    // `REFUSED` disables the startup prefetch too, whereas `OFF` only says that prefetch is not configured.
     let prefetch = match rafs.prefetch {
         _ if !enabled => Prefetch::REFUSED,
         None => Prefetch::OFF,

@@ -183,6 +183,7 @@ impl Daemon {
 
         self.enforce_cache_limits();
         tracing::info!(mountpoint = instance.mountpoint(), complete, "image reopened");
+        // This continues the prefetch that the previous daemon has left unfinished.
         instance.resume(&self.0.runtime);
         if let Some(replaced) = old.instance.replace(instance) {
             replaced.stop();
@@ -238,6 +239,7 @@ impl Daemon {
             .config
             .backend
             .set_ca_cert_files(spec.config.backend.ca_cert_files().iter().filter_map(copy).collect());
+        // The instance keeps the original spec as its description, and not the paths of the copies.
         Ok((
             inherited(self.open_in(substitute, summary, &store)?.described_as(spec)),
             complete,

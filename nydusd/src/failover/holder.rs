@@ -342,6 +342,7 @@ impl Holder {
             Signal::SIGILL,
             Signal::SIGFPE,
         ];
+        // The successor fails requests that were pending at too many deaths, and weighs a crash more than a kill.
         self.by_fault = matches!(died, Ok(WaitStatus::Signaled(_, signal, _)) if faults.contains(&signal));
         let how = match died {
             Ok(WaitStatus::Signaled(_, signal, _)) => signal.to_string(),
@@ -381,6 +382,7 @@ impl Holder {
                 "new nydusd died during takeover"
             );
             self.failing_since.get_or_insert(server.since);
+            // If this was an upgrade, the next successor runs the previous program.
             self.roll_back();
         }
 
@@ -540,6 +542,7 @@ impl Holder {
         let mut error = None;
         match request {
             Request::Status => {}
+            // The holder then exits with nydusd instead of starting a successor.
             Request::Close => self.closing = true,
             Request::Apply { pid } => {
                 error = self
@@ -547,6 +550,7 @@ impl Holder {
                     .err()
                     .map(|error| error.to_string());
             }
+            // An upgrade kills the running nydusd, and its successor runs `program`.
             Request::Replace { program } => error = self.replace(&program).err().map(|error| error.to_string()),
         }
 

@@ -76,6 +76,7 @@ pub(crate) fn receive(supervisor: &Path) -> io::Result<PathBuf> {
     stream.take(MAX_SIZE).read_to_end(&mut bytes)?;
     let state: State = serde_json::from_slice(&bytes)
         .map_err(|error| protocol_error(format!("the supervisor's saved state is incompatible: {error}")))?;
+    // `true` lists all versions of the failover state that this program can read.
     if !layouts(true).split(' ').any(|known| known == state.layout) {
         return Err(protocol_error(format!(
             "incompatible failover state: layout {}, expected {}",

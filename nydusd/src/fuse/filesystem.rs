@@ -286,6 +286,7 @@ impl FileSystem for Filesystem {
     }
 
     fn getxattr(&self, _ctx: &Context, node: u64, name: &CStr, size: u32) -> io::Result<GetxattrReply> {
+        // `of_attribute` reports a missing attribute of an unknown namespace as unsupported, as local file systems do.
         self.image(
             Op::Getxattr,
             node,

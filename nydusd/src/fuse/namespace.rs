@@ -393,6 +393,7 @@ impl Namespace {
             if let Some(pseudo) = table.nodes.get_mut(&node) {
                 pseudo.mount = Some(index);
             }
+            // The first list goes to the caller. The second is saved, so that a successor can repeat the invalidations.
             Ok((changed.clone(), changed))
         })
     }
@@ -519,6 +520,7 @@ impl Namespace {
                 }
                 node = pseudo.parent;
             }
+            // The first list goes to the caller. The second is saved, so that a successor can repeat the invalidations.
             Ok(((instance, changed.clone()), changed))
         })
     }

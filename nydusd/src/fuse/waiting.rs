@@ -137,7 +137,8 @@ impl Waiting {
         local: bool,
         now: Instant,
     ) -> Admission {
-        // A repeated read keeps the time of its first request.
+        // A repeated read keeps the time of its first request. It is refused if a signalled reader has just failed
+        // twice, because the kernel would retry that page fault endlessly.
         let first_request = match self.retries.check(&read, deadline * 2, now) {
             Repeat::Refused if !local => return Admission::Refused,
             Repeat::Since(first_request) => first_request,
@@ -165,6 +166,7 @@ impl Waiting {
             image.begin(waiter, &mut self.fetching);
             Admission::Fetch
         } else {
+            // This keeps the holder process from taking the waiting request for a hung one.
             slot.park(true);
             image.parked.push_back(waiter);
             Admission::Parked
@@ -242,6 +244,7 @@ impl Waiting {
         is_local: impl Fn(&Read) -> bool,
         now: Instant,
     ) -> Vec<Step> {
+        // If too many reads are parked, the latest ones that are only the kernel's read-ahead are dropped.
         let shed = self.surplus();
         let mut steps = Vec::new();
         for image in self.images.values_mut() {

@@ -96,6 +96,7 @@ pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64) -> Result<(), Incompl
                     }
                 }
                 let due = limiter.reserve(Instant::now(), cached.span_len(group.iter().copied()));
+                // Once the window has grown beyond its minimum, the requests are sent as a bulk transfer.
                 let request = fetch(blob, chunks, due, window.size() > BOUNDS.least);
                 running.push(request.map_ok(move |was_throttled| (bytes, was_throttled)));
                 unwritten += bytes;
@@ -106,6 +107,7 @@ pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64) -> Result<(), Incompl
             };
             unwritten -= bytes;
             has_fetched = true;
+            // This loop is the window's only reader (0), and has always waited, so its rate is that of the link.
             window.advance(begin.elapsed(), 0, REQUEST, true);
             if was_throttled {
                 window.narrow(begin.elapsed());

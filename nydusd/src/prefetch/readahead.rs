@@ -75,6 +75,7 @@ impl ReadAhead {
         let origin = self.windows().origin(&read);
         let sequential = cached.span_len([origin, read.start]);
         let is_long = sequential >= LONG_READ;
+        // A miss is expected if the startup prefetch lists its chunks. The call also makes that prefetch jump there.
         let is_expected = forecast.missed(cached.chunks(read.clone()));
 
         // A reader that streams a large file is left to `large_files`.

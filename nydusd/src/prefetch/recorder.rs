@@ -98,6 +98,7 @@ impl Recorder {
         let mut saved = 0;
         loop {
             let goes_on = stop.run_until_cancelled(self.next_pause(saved)).await.unwrap_or(false);
+            // A run is the list of chunks that this start has read so far.
             let run = self.run();
             if run.len() > saved {
                 saved = run.len();

@@ -238,6 +238,7 @@ impl Follower<'_> {
                     steps.push(Box::pin(self.helpers(file, attr.size)));
                 }
 
+                // If a program seems to open all libraries of a directory, this prefetches their headers.
                 self.detect_library_scan(file, seen, steps);
                 self.follow(file, seen, steps)?;
             }
@@ -313,6 +314,7 @@ impl Follower<'_> {
             .and_modify(|count| *count += 1)
             .or_insert(1);
         let reads_needed = if matches!(package.1, Language::Other(_)) { 2 } else { 1 };
+        // The budget is a multiple of `worth`, the bytes that are worth fetching to save one round trip.
         if reads == reads_needed {
             steps.push(Box::pin(self.modules(
                 package,

@@ -99,6 +99,7 @@ async fn prefetch_startup(
             forecast,
             is_warm: false,
         };
+        // The rate of 0 exempts the profile's chunks from the bandwidth limit.
         let has_profile = stages.stream(profile.clone(), 0).await;
         let optimized = image.compute(file_list::optimized).await?;
         stages.stream(optimized.into(), config.bandwidth_limit).await;
@@ -113,6 +114,7 @@ async fn prefetch_startup(
         let named = named().await?;
         let ranks = image.compute(move |image| file_list::ranks(image, &named)).await?;
         stages.stream(ranks.into(), config.bandwidth_limit).await;
+        // If no stage had anything to fetch, the incomplete blobs still get their token and connection.
         stages.warm_up(&[]);
     }
 

@@ -101,6 +101,7 @@ impl Queue {
             }
             self.position = *self.requests.range(self.position..).chain(&self.requests).next()?.0;
             let mut request = self.requests.remove(&self.position)?;
+            // If the link has room, the request absorbs the queued ones that follow it in the blob.
             self.extend(&mut request);
             let blob = &request.blob;
             let cached = request.blob.try_cached()?;

@@ -377,6 +377,7 @@ impl Http {
 
         let (mut response, lane) = outcome?;
         if let Some(bulk) = bulk {
+            // A status that means overload marks the transfer as throttled, so that it can lower its concurrency.
             bulk.note(response.status());
         }
 
@@ -525,6 +526,7 @@ impl Http {
         let HttpOptions {
             proxy, timeouts, reach, ..
         } = &self.0.options;
+        // For the `Remote` kinds, the resolver refuses names that resolve to this machine.
         let mut builder = reqwest::Client::builder()
             .user_agent(agent())
             .redirect(reqwest::redirect::Policy::none())

@@ -428,6 +428,7 @@ impl Route {
             (Backend::Remote(sources), _) => {
                 let reply = self.read_with_retry(sources, blob, request, urgency, deadline).await;
                 if reply.is_ok() {
+                    // `Route::serves` can then confirm without a request that the image's own repository has the blob.
                     sources.note_served(blob);
                 }
                 return reply;

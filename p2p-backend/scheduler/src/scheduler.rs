@@ -340,7 +340,9 @@ impl Scheduler {
             Event::Lost { object, piece } => self.lost(object.at(piece)),
             Event::Verified { object } => self.verified(object),
             Event::Corrupt { object, pieces } => self.corrupt(object, &pieces),
+            // The blob is no longer advertised, but is served for a notice period before it is deleted.
             Event::Evict { object } => self.withdraw(object),
+            // A tombstone fails the blob's downloads, evicts it, and is announced to the cluster.
             Event::Forget { object, lasts } => {
                 self.tombstones.make_room();
                 self.add_tombstone(object, lasts);
@@ -365,6 +367,7 @@ impl Scheduler {
                 attestation,
             } => self.arrived(outgoing, piece, sum, attestation),
             Event::Ended { outgoing, end } => self.request_ended(outgoing, end),
+            // The registry is sending the whole blob, so this node becomes its source for the other nodes.
             Event::RangesIgnored { object } => self.spooling(object),
             Event::ReadAccepted { reading } => self.read_accepted(reading),
             Event::ReadBytes { reading, piece, got } => self.read_bytes(reading, piece, got),
@@ -495,7 +498,8 @@ impl Scheduler {
         let Place { object, piece } = at;
         self.cx.emit(Command::Keep { from, object, piece });
         // A reader's authorization check may have been deferred because a read of the registry would answer it as well.
-        // Ending this download may stop that read, so the check may have to run now.
+        // Ending this download may stop that read, so the check may have to run now. With `false`, later checks of the
+        // repository may still be deferred.
         self.checks.run_deferred(&mut self.cx, object, false);
 
         let blob = self.catalog.entry(object);

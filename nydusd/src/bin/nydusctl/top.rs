@@ -307,6 +307,7 @@ fn draw_transfers(cluster: &Cluster, most: usize) -> String {
 fn draw_items(cluster: &Cluster, most: usize) -> String {
     let items = cluster.items.iter().map(|item| {
         let whole = item.held.iter().filter(|(_, bytes)| *bytes >= item.size).count();
+        // Node 0 is this node.
         let here = item
             .held
             .iter()

@@ -165,6 +165,7 @@ impl Evictor {
 
     /// Does the periodic housekeeping, which includes noticing cache files that someone has deleted.
     fn tick(&mut self, dir: &CacheDir, is_idle: bool) {
+        // This frees the copies in memory of streamed chunks that no reader came for.
         dir.shared.unread.expire();
         let deleted = dir
             .open_files()
@@ -177,6 +178,7 @@ impl Evictor {
                 files = deleted,
                 "cache files were deleted; their chunks are fetched again"
             );
+            // This requests a round of this same thread, which measures the directory again.
             dir.shared.room.wake();
         }
 
@@ -214,6 +216,7 @@ impl Evictor {
         // `plan.unused` is all that should be evicted, and `plan.any` the part of it that may be data in use.
         if plan.unused > 0 {
             freed = self.evict(dir, survey, request);
+            // A rise of this count tells fully downloaded images that they may have lost chunks.
             dir.history().displaced.add(freed);
             plan = self
                 .survey(
@@ -279,6 +282,7 @@ impl Evictor {
         let inventory = Inventory::of(&self.path).unwrap_or_else(|error| {
             self.warn_once(Warning::Unmeasured, &error);
             Inventory {
+                // The running estimate of the directory's size replaces the measurement.
                 used: room.observe(disk).0,
                 ..Inventory::default()
             }
@@ -373,6 +377,7 @@ impl Evictor {
         if own > plan.any {
             candidates.retain(|candidate| !candidate.rank.in_use);
         }
+        // This first pass is not forced, so it spares data in use that could not be fetched again.
         let Outcome {
             mut freed,
             mut in_use,

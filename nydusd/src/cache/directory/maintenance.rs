@@ -62,6 +62,7 @@ impl CacheDir {
         }
         let candidates = holdings.candidates(|holding| filter(&holding.entry.stem, holding.in_use));
         let bytes = if to == 0 { u64::MAX } else { used.saturating_sub(to) };
+        // The eviction is not forced, so it spares data in use that could not be fetched again.
         let mut outcome = holdings.evict(self, &mut checks, candidates, bytes, false);
         let exported = holdings
             .0
@@ -74,6 +75,7 @@ impl CacheDir {
         if outcome.freed >= bytes {
             outcome.kept.clear();
         }
+        // The eviction thread measures the directory again, so that writers can use the freed space.
         self.shared.room.wake();
         Ok((outcome.freed, outcome.kept))
     }

@@ -190,6 +190,7 @@ impl Worker {
     fn run_job(&mut self, job: Job) {
         match job {
             Job::Resumed(Waiter { read, slot, .. }) => {
+                // The read has its turn, so it is given no slot in which it could be parked again.
                 self.read(&read, None, false);
                 self.shared.release(&slot, read.unique);
             }

@@ -101,6 +101,7 @@ impl Lanes {
         let free = all
             .iter()
             .find(|(own, client)| *own == kind && Arc::strong_count(client) == 1);
+        // If a new pool's first request is given up after a long wait, the server is taken to queue new connections.
         let is_new = free.is_none();
         let client = match free {
             Some((_, free)) => Arc::clone(free),

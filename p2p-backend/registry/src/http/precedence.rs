@@ -67,6 +67,7 @@ impl Precedence {
             let mut response = send(request).await?;
             // A bulk request counts as open until its response is dropped.
             if let Some(mut open) = open.filter(|_| response.status().is_success()) {
+                // Only the end of a served request wakes the refused ones.
                 open.is_served = true;
                 response.extensions_mut().insert(Arc::new(open));
             }

@@ -429,6 +429,7 @@ fn choose(login: &Login<'_>, headers: &HeaderMap, call: &Call<'_>) -> Option<Aut
                 realm,
                 service: service.clone(),
                 scopes,
+                // After a challenge over TLS, no secret goes to a remote token service over plain HTTP.
                 from_tls: call.url.scheme() == "https",
             };
             Some(AuthScheme::Token(key, headers.get(CHALLENGER).cloned()))

@@ -97,6 +97,7 @@ pub(super) async fn ask_token_service(
         }
         *request.url_mut() = next.clone();
         let sending = send(&request);
+        // This sends the request. Where addresses are restricted, it refuses a remote host's redirect to loopback.
         response = http.after_redirect(response, &next, sending).await?;
     }
     Err(too_many_hops(request.url()))

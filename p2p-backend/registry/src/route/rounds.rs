@@ -138,8 +138,10 @@ impl Route {
         let bytes = read
             .inspect_err(|error| tracing::debug!(%blob, %error, "no late answer either"))
             .ok()?;
+        // The answer ends an outage, in which reads would fail early.
         sources.note_round(true);
         self.0.options.counters.arrived(request.length(), false);
+        // The flags say that the range was not ignored, and that the source is no mirror.
         Some((SourceResponse::Bytes(bytes, false), Arc::clone(source.name()), false))
     }
 
@@ -202,6 +204,7 @@ impl Route {
             // A read gives up before its deadline if all remaining hosts keep sending malformed responses, or if it is
             // only a prefetch.
             malformed += u32::from(round.garbled > 0 && round.garbled >= round.undecided);
+            // A failed round begins or continues an outage. After a long one, new reads get a shorter deadline.
             sources.note_round(false);
             let is_exhausted =
                 malformed >= MALFORMED_ROUNDS || (urgency == Urgency::Prefetch && number >= PREFETCH_ROUNDS);
@@ -266,6 +269,7 @@ impl Route {
             };
 
             tracing::debug!(source = %source.name(), %blob, %error, "blob source request failed");
+            // The error may point to a slow host, an expired token or a hidden blob, which are handled after the round.
             round.note_symptoms(&source, &error, now, retry.may_drop_token);
             match source.classify(&error, retry.urgency) {
                 RetryAction::Retry => {}

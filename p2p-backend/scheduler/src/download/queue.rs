@@ -190,6 +190,7 @@ impl Downloads {
         self.transition(at, |download| {
             download.priority.urgency.0 = download.urgency().max(urgency);
         });
+        // This queues the blob for scheduling, which finds the download a source after the current event.
         self.wake(at.object);
     }
 

@@ -75,6 +75,7 @@ impl Scheduler {
             lessor_depth(first)
         };
 
+        // With `all`, the read takes the whole blob if the registry ignores the range.
         let all = self.may_read_whole_blob(object, first);
         let for_readers = self
             .downloads
@@ -122,6 +123,7 @@ impl Scheduler {
         }
 
         for other in read.places() {
+            // This read replaces any second read of the piece that races a late peer.
             self.end_race(other);
             self.downloads.assign(other, Source::Upstream(reading));
             self.downloads.update(other, |download| {
@@ -365,6 +367,7 @@ impl Scheduler {
 
     /// Records that a read has received `got` bytes of `piece` so far.
     pub(super) fn read_bytes(&mut self, id: RegistryReadId, piece: u32, got: u32) {
+        // Bytes imply that the request was accepted, which grants access if this read doubles as the access check.
         self.read_accepted(id);
         let Some(read) = self
             .reads
@@ -447,6 +450,7 @@ impl Scheduler {
         }
         self.downloads.wake(object);
         if !self.catalog.has(object.at(piece)) {
+            // Unless the piece is from an untrusted mirror, this also signs its hash and offers it to peers.
             self.keep_read(object.at(piece), sum, provenance);
         }
 
@@ -530,6 +534,7 @@ impl Scheduler {
     /// connection says little about the next.
     fn retry_or_fail(&mut self, read: &RegistryRead, end: ReadEnd) {
         if end == ReadEnd::Denied {
+            // The denial counts as a failed access check, which marks the readers with this credential as `refused`.
             self.checked(&read.request.access(), Verdict::Denied);
             let refused = self.readers.of(read.request.object, |reader| reader.refused);
             for want in refused {
@@ -616,7 +621,8 @@ impl Scheduler {
 
         self.note_read_end(read, end, failures, is_own);
 
-        // A report that no longer lists a lease returns it to the home node that granted it.
+        // A report that no longer lists a lease returns it to the home node that granted it. With `false`, it adds to
+        // that node's record of the cached pieces instead of replacing it.
         for (home, group) in lessors {
             self.report(home, [((object, group), false)]);
         }
@@ -665,6 +671,7 @@ impl Scheduler {
                 if is_own {
                     blob.registry.denied_until = now + DENIAL_TTL;
                 }
+                // The denial counts as a failed access check, which revokes the credential's cached grant.
                 self.checked(&read.request.access(), Verdict::Denied);
             }
         }

@@ -38,6 +38,7 @@ impl Scheduler {
         let passes_holder_over = self.passes_holder_over(at);
         let passes_over = matches!(mode, RequestMode::Home | RequestMode::NoReferral)
             && (passes_holder_over || self.passes_home_over(at));
+        // The clock times the open requests, to detect slow peers.
         self.start_clock();
         let Some(first) = self.downloads.get(at) else { return };
         let object = at.object;
@@ -94,6 +95,7 @@ impl Scheduler {
             // This invites the peer to say that the blob is public, which saves an access check at the registry.
             unauthorized: !is_probe && self.cx.config.trust == Trust::Members && self.checks.has_blob(object, origin),
             have: blob.advertised().cloned().unwrap_or_default(),
+            // A node that wants no lease overstates its upload backlog, because home nodes lease to idle peers.
             backlog: self.stated_backlog(object, scope.mode),
         };
 
@@ -266,6 +268,7 @@ impl Scheduler {
                 Frame::Map(_) | Frame::Busy { .. } | Frame::Gone { .. } | Frame::Denied { .. }
             )
         {
+            // With `true`, no check of this repository is deferred again until a peer declares it public.
             self.checks.run_deferred(&mut self.cx, scope.object, true);
         }
 
@@ -293,6 +296,7 @@ impl Scheduler {
                 if let Some(request) = self.requests.get_mut(id) {
                     request.streamed = map.coming.in_group(scope.group);
                 }
+                // This records which pieces the peer has, and the other holders that it names.
                 self.mapped(scope, map);
             }
             Frame::Public { size, lasts } => self.declared_public(id, scope, size, Duration::from_secs(lasts.into())),
@@ -470,8 +474,10 @@ impl Scheduler {
             self.downloads.update(at, |download| {
                 if names_slow_peer {
                     download.refuse_referrals();
+                    // The next request then tells the home node that this node avoids the holder.
                     download.attempts.has_slow_holder = true;
                 }
+                // Once this count reaches `MAX_REFERRALS`, the download accepts no further referral.
                 download.attempts.referrals += 1;
                 download.progress.last = now;
             });

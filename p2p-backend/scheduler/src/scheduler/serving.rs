@@ -45,6 +45,7 @@ impl Scheduler {
         self.peers.health.contacted_by(&peer, now);
         // Such a request is a ping, by which the peer says that it has read the registry much faster than this node.
         if mode == RequestMode::CachedOnly && request.below == PASSES_OVER {
+            // If one of its reads is indeed late, this node gives up all its reads of that registry.
             self.concede_race(object);
         }
 
@@ -148,6 +149,7 @@ impl Scheduler {
         let blob = self.track(request.object);
         if is_configured {
             blob.size.note_requested(request.size);
+            // `false` marks the origin as a peer's, which never replaces that of a local reader.
             blob.offer_origin(&request.origin, false);
         }
 
@@ -172,6 +174,7 @@ impl Scheduler {
         if request.mode != RequestMode::CachedOnly {
             neighbour.read_at = Some(now);
         }
+        // If this node knew the peer only from another peer's word, the request confirms that it exists.
         self.peers.unconfirmed.met(&peer);
         self.peers.health.set_backlog(peer, request.backlog, now);
     }
@@ -301,6 +304,7 @@ impl Scheduler {
                 self.drop_unstarted_read(at);
             }
             if let Some(download) = self.begin(at, urgency, Order::InOrder) {
+                // This keeps the download alive without a local reader, and exempts it from the request windows.
                 download.for_peers = true;
             }
 

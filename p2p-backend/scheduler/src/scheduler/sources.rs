@@ -151,6 +151,7 @@ impl Scheduler {
             Plan::FallBack(read) => {
                 self.cx.emit(Command::Count(Incident::RegistryFallback));
                 if let Some(download) = self.downloads.get_mut(at) {
+                    // The mandate keeps a peer's later promise of the piece from cancelling this read.
                     download.mandate.get_or_insert(Mandate::Fallback);
                 }
                 self.read_beside_search(at, read, hedges);
@@ -180,6 +181,7 @@ impl Scheduler {
                 }
             }
             Plan::WaitForRegistry(until) => {
+                // The download then counts as zero hops from the registry, so peers may wait for it here.
                 self.downloads.update(at, Download::wait_for_registry);
                 self.wait(at, until);
             }
@@ -241,6 +243,7 @@ impl Scheduler {
         // has timeouts of its own.
         let is_overdue = !hedges && self.is_overdue(object, download);
         if must_read {
+            // These peers may have copies that the home node has not heard of, and are asked beside the read.
             let candidates = self.candidates_under_lease(at);
             let plan = self.plan_read(at, candidates)?;
             return Some(if is_overdue { self.mark_fallback(at, plan) } else { plan });
@@ -471,6 +474,7 @@ impl Scheduler {
         let is_sole_reader = self.sole_reader.is_confirmed(self.catalog.origin(at.object), now)
             && self.directory.is_sole_reader(self.peers.me, at.object, now - RECENT);
         let is_new = download.received.bytes == 0 && download.sources().is_empty();
+        // A `Rule` always holds, except in the simulator's mutation test.
         if (is_sole_reader || !Rule::Company.holds())
             && is_new
             && download.urgency() == Urgency::Demand

@@ -48,6 +48,7 @@ impl Scheduler {
 
         let blob = self.track(object);
         blob.size.learn(size);
+        // `true` marks the origin as a local reader's, which replaces one that a peer has named.
         blob.offer_origin(&reader.access.origin, true);
         // A new reader cancels a pending eviction.
         blob.withdrawn = None;

@@ -120,6 +120,7 @@ impl Scheduler {
                 if !has_room || self.exceeds_bulk_limits(at) {
                     return;
                 }
+                // `false` asks for a first source, and not for a second one beside a late request.
                 self.find_source(at, false);
             }
             self.bulk.set_frontier(object, at.piece + 1);

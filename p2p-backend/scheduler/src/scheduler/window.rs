@@ -50,6 +50,7 @@ impl Scheduler {
             };
             let urgency = download.urgency();
             let hedges = download.wants_hedge();
+            // A piece is owed if peers wait here for it, or if its home node has leased it to this node.
             let is_owed = download.is_owed();
 
             // The piece that a reader needs next skips the window, which may be full of pieces that the reader needs
@@ -68,14 +69,16 @@ impl Scheduler {
             } else {
                 is_bulk && self.exceeds_bulk_limits(at)
             };
-            // A blob with no download in progress needs a timer to try again. Other blobs occupy the connections,
-            // and the end of their requests does not wake this blob.
+            // A blob with no download in progress needs a timer to try again. Other blobs occupy the connections, and
+            // the end of their requests does not wake this blob. The count for `Prefetch` includes the more urgent
+            // downloads.
             if lacks_room && self.downloads.fetching(object, Urgency::Prefetch) == 0 {
                 self.cx.retry_by(now + BUSY_RETRY, object);
             }
 
             // While the disk lags, only the pieces that are owed to peers are fetched.
             let waits = lacks_room || (self.is_disk_behind && !is_owed);
+            // The piece that a reader needs next may exceed (overtake) the node's window, up to twice its size.
             let has_room = || {
                 self.requests
                     .has_room(&self.cx, &self.peers, &self.reads, &self.bulk, &self.catalog, urgency)

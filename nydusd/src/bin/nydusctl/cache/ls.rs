@@ -111,6 +111,7 @@ fn list(survey: &Survey, now: u64) -> Outcome {
     let sources = list_sources(survey, &named, now, &mut rows);
     list_other_blobs(survey, &others, now, &mut rows);
     let mut last = blobs_row("total (shared blobs once)", &total, now);
+    // The total has no time of a last read.
     last[5].clear();
     rows.push(last);
 
@@ -133,8 +134,10 @@ fn list(survey: &Survey, now: u64) -> Outcome {
         "caches": survey.caches.iter().map(cache_json).collect::<Vec<_>>(),
     });
     Outcome {
+        // The ranges select the columns that are aligned to the right.
         text: format!("{}\n\n{item_table}{}", table(&rows, 2..), table(&caches, 1..6)),
         json,
+        // The command fails if an image was made from checksums that a peer has falsified.
         failure: refuted(survey),
     }
 }

@@ -135,6 +135,8 @@ pub(super) async fn mount(
         .await
         .with_context(|| format!("could not read the bootstrap of {}", image.reference))?;
     fs::create_dir_all(&dir).with_context(|| format!("could not make {}", dir.display()))?;
+    // Opening locks out other mount commands and removes the state of ended mounts. Another command may have taken the
+    // mountpoint before the lock.
     let work_dir = WorkDir::open(work_dir).await?;
     require_free()?;
 
