@@ -113,6 +113,7 @@ pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
         // The layer's nodes move into the merged tree, which shifts their IDs by `offset`.
         let names = count_names(&tree);
         for node in tree.nodes_mut() {
+            // This renumbers the node's blobs for the image, and drops the xattrs that an overlay mount hides.
             prepare_node(node, index, count);
         }
         let offset = merged.tree.append(tree);
@@ -153,6 +154,7 @@ fn from_lowest(lowest: Layer, count: usize, links: &mut HashMap<NodeId, u32>) ->
             .map(|(id, names)| (NodeId(id), names)),
     );
     for node in tree.nodes_mut() {
+        // This renumbers the node's blobs for the image, and drops the xattrs that an overlay mount hides.
         prepare_node(node, 0, count);
     }
 

@@ -18,6 +18,8 @@ pub(crate) fn inflate(point: &Point, stored: &[u8]) -> Result<Vec<u8>, DecodeErr
     let skip = point.dictionary.len();
     let wanted = skip + point.plain_size as usize;
     let mut plain = Vec::with_capacity(wanted);
+
+    // With `false`, the inflater expects raw deflate data without a zlib header.
     let mut inflater = Decompress::new(false);
 
     // Synthetic deflate blocks restore the window and bit position at the point. They output the window, which is

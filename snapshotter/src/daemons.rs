@@ -277,6 +277,8 @@ impl Daemons {
                 return std::future::ready(()).boxed();
             }
         };
+
+        // The first sweep deletes the configurations of unrecorded images, and the second ends unused EROFS mounts.
         inner.sweep(&instances);
         tokio::spawn(inner.erofs.clone().keep_sweeping(inner.closing.clone()));
 
@@ -299,6 +301,7 @@ impl Daemons {
         let all = self.clone();
         async move {
             daemons.await;
+            // The shared nydusd starts before an image needs it, and images whose snapshot is gone are unmounted.
             all.start_ahead();
             all.release_orphans().await;
         }
@@ -848,6 +851,8 @@ impl Inner {
         daemon.lock().mounted.remove(&image);
         self.credentials.forget(image);
         let meta = self.meta.clone();
+
+        // This also marks the image's cached blobs as candidates for deletion.
         let forgotten = blocking::spawn(move || meta.forget_instance(image)).await;
         forgotten.map_err(|error| ServeError::Records(error.to_string()))??;
 
@@ -1020,6 +1025,7 @@ impl Inner {
                 continue;
             }
 
+            // A caller that waits for the snapshotter to settle also waits for this recovery.
             let _job = jobs::JOBS.begin();
             let op_lock = daemon.op_lock.clone().write_owned().await;
             // A dedicated daemon is stopped after its snapshot is removed, but before its image is forgotten.

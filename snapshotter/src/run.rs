@@ -114,8 +114,11 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     if tokio::time::timeout(SHUTDOWN_TIMEOUT, server).await.is_err() {
         tracing::warn!("shutdown timed out with calls in progress");
     }
+
+    // Each nydusd keeps running, unless it has no image or `end_on_close` is set.
     daemons.close().await;
     if config.end_on_close {
+        // This unmounts the ID-mapped layers of user namespaces.
         snapshots.hide_all().await;
     }
     if owned && let Err(error) = fs::remove_file(&config.address) {
@@ -202,6 +205,8 @@ async fn start_components(settings: Settings) -> Result<Components> {
             helper,
         },
     );
+
+    // This only sets whether later removals wait until their disk space is free.
     snapshots.wait_for_removals(sync_remove);
     start_layer_fetches(&snapshots);
 

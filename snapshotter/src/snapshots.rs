@@ -296,6 +296,8 @@ impl Snapshots {
         let origin = self.confirm_labels(&key, &mut labels).await;
         let is_confirmed = origin.is_some();
         let layer = self.layer_of(&parent, &labels).await?;
+
+        // A pulled layer tells the keychain that the pull's secret was accepted. A bare Nydus blob is refused here.
         self.note_request(&key, &parent, &layer, &labels).await?;
 
         // `skips` are the ways to serve this layer lazily instead of downloading it. They depend on the layers below.
@@ -350,6 +352,8 @@ impl Snapshots {
             let owner = inner.directories.root_owner(layer.id_map.as_ref(), &chain, served)?;
             let set_up = |id: u64| -> Result<()> {
                 inner.directories.make_directories(id, kind == Kind::Active, owner)?;
+                // Marker files tell later calls whether the snapshot is on EROFS, has a confirmed repository, or stands
+                // on placeholders.
                 inner.directories.mark_lower(id, lower.as_ref())?;
                 inner.mark_layer(id, is_confirmed, lineage.has_placeholders())?;
                 inner.directories.mount_idmapped(id, &layer, &chain)?;
@@ -368,8 +372,10 @@ impl Snapshots {
                 made
             })?;
             if let Some(probe) = probe {
+                // The probe runs on, and the commit takes its result.
                 inner.probes.keep(&key, probe);
             }
+            // nydusd is told which images have containers, so that it evicts the others first.
             inner.daemons.caches().containers_changed();
             inner.mounts(&record, &layer, &chain, lower.as_ref())
         })
@@ -456,6 +462,7 @@ impl Snapshots {
                 .restore_directories(&record, &requested, &chain, served)?;
             inner.directories.mark_lower(record.id, lower.as_ref())?;
             inner.directories.mount_idmapped(record.id, &layer, &chain)?;
+            // overlayfs refuses directories that were once mounted `volatile` until its marker is removed.
             overlay::forget_volatile(&inner.layout.upper(record.id), &inner.layout.work(record.id))
                 .map_err(SnapshotError::io("clearing", inner.layout.work(record.id)))?;
             inner.mounts(&record, &layer, &chain, lower.as_ref())
@@ -573,6 +580,7 @@ impl Snapshots {
     /// # Errors
     /// See [`Meta::remove`].
     pub async fn remove(&self, key: String) -> Result<()> {
+        // This ends any test of whether nydusd can read the blobs of the snapshot's image.
         drop(self.inner.probes.take(&key));
         let record = self.with_inner(move |inner| inner.meta.remove(&key)).await?;
         self.inner.daemons.caches().containers_changed();

@@ -89,6 +89,7 @@ fn plan(blobs: &[Candidate], limits: Limits) -> Vec<Action> {
         let underused = blob.used * 100 < limits.min_used_ratio * blob.size;
         actions.push(match blob.kind {
             _ if blob.used == 0 => Action::Drop,
+            // Only a blob that may be rewritten has a `kind`, which is its compressor and digest algorithm.
             Some(_) if underused => Action::Into(index),
             _ => Action::Keep,
         });

@@ -110,6 +110,7 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
     let style = Style {
         repeatable: !flags.has(Flags::EXPLICIT_IDS),
         tarfs: flags.has(Flags::TARFS),
+        // This sets the xattr flag even without extended attributes, as upstream's merge does.
         merged: true,
     };
     let output = BootstrapFile::named(request.bootstrap.as_deref(), request.blob_dir.as_deref())?;
@@ -343,6 +344,8 @@ impl Request {
         if let Some(&size) = self.toc_sizes.get(index) {
             info.toc_size = size;
         }
+
+        // The ID stays the same, but `with_id` also clears the feature that announces an inlined bootstrap.
         let id = info.id.clone();
         Ok(bootstrap::with_id(info, id))
     }

@@ -100,6 +100,8 @@ pub fn optimize(
 
     // Other files with the same chunks use the new blob too.
     rewriter.remap(|from| Some(moves.get(&from).copied().unwrap_or(from)))?;
+
+    // The files that were listed without ranges go to the front of the bootstrap's prefetch table.
     rewriter.prefetch_first(whole);
     let entries: Vec<Blob<'_>> = blobs
         .iter()

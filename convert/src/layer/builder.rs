@@ -191,6 +191,7 @@ impl LayerBuilder {
         let stat = self.stat(&entry);
         if self.rules != Rules::Alone && entry.kind == EntryKind::Directory {
             let mtime = (stat.mtime, stat.mtime_nsec);
+            // `finish` sets the mtime by this path after the last entry, as containerd does.
             self.listed_dirs.push(ListedDir {
                 path: entry.path.clone(),
                 at: entry.at,
@@ -230,18 +231,21 @@ impl LayerBuilder {
             EntryKind::HardLink => {
                 let id = match self.link_target(&entry.link)? {
                     Some((id, origin)) => {
+                        // The merge needs the file's original directory, whose default ACL the file inherits.
                         self.layer.history.record_link(id, origin);
                         id
                     }
                     // A hard link to a whiteout is another whiteout.
                     None => self.layer.tree.add(overlay_whiteout()),
                 };
+                // The link's header overwrites the attributes of the inode that it shares.
                 self.update_link_target(id, stat, xattrs);
                 self.children_mut(dir).insert(base.into(), id);
                 return Ok(());
             }
         };
 
+        // The merge must know whether the node that is added next has an access ACL of its own.
         self.layer.history.record_xattrs(NodeId(self.layer.tree.len()), &xattrs);
         // As in the kernel, a new file inherits its directory's default ACL, which its mode then restricts.
         let xattrs = match entry.kind {

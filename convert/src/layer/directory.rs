@@ -98,6 +98,8 @@ pub fn pack<W: Write>(
         let body = packer.begin(size);
         layer.bodies.push(id);
         push(&mut packer, body, &paths[&id], size, chunk_size)?;
+
+        // Workers compress in the background, so these chunks may belong to earlier files.
         for (body, chunk) in packer.placed() {
             layer.place_chunk(body, chunk);
         }

@@ -377,6 +377,8 @@ impl<R: Read> Scanner<'_, R> {
         let start = self.plain_size;
         let crc32 = Some(crc32c::crc32c(&plain));
         self.plain_size = (start + len).next_multiple_of(PAGE);
+
+        // `push` replaces the index 0 with the chunk's position in the table.
         let index = self.push(Chunk {
             index: ChunkIndex(0),
             plain: start..start + len,

@@ -96,6 +96,7 @@ impl<'p, W: Write> LayerPacker<'p, W> {
             let mut chunk = packer.buffer(usize::try_from(len).expect("at most 16 MiB"));
             read(&mut chunk)?;
             packer.push(body, chunk)?;
+            // Workers compress in the background, so these chunks may belong to earlier entries.
             for placed in packer.placed() {
                 builder.place_chunk(placed);
             }

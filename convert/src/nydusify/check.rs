@@ -69,6 +69,7 @@ pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Ver
 /// Verifies each wanted platform of the target, and compares it with the source if there is one. This is [`check`] with
 /// object stores.
 pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress) -> anyhow::Result<Verdict> {
+    // With `true`, the Nydus images of an image index are included.
     let (found, index) = fetch::manifests(&request.place, request.target.target(), &request.wanted, true)
         .await
         .with_context(|| format!("reading {}", request.target))?;

@@ -92,6 +92,8 @@ pub async fn generate_in(request: &Request, store: Option<&Bucket>, progress: &P
         true => (names::DOCKER_MANIFEST, names::DOCKER_CONFIG),
         false => (names::OCI_MANIFEST, names::OCI_CONFIG),
     };
+
+    // The target is given as its own origin, so nothing is mounted from another repository.
     let destination = Destination::new(
         request.destination.clone(),
         request.target.clone(),
@@ -124,6 +126,8 @@ async fn read_sources(request: &Request) -> anyhow::Result<Survey<'_>> {
     let mut locations: HashMap<BlobId, &Location> = HashMap::new();
     for (location, name) in &request.sources {
         let context = || format!("reading {name}");
+
+        // With `true`, the Nydus images of an image index are included.
         let (found, _) = fetch::manifests(location, name.target(), &request.wanted, true)
             .await
             .with_context(context)?;

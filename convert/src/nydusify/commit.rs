@@ -119,6 +119,8 @@ async fn until<T>(
 /// Returns the manifest whose layers are below the container's snapshot. Its tag may have moved since the pull.
 async fn image_of(container: &Container, origin: &Location) -> anyhow::Result<FetchedManifest> {
     let name = container.image();
+
+    // With `true`, the Nydus images of an image index are included.
     let found = fetch::manifests(
         origin,
         container.digest.as_deref().unwrap_or(name.target()),

@@ -71,6 +71,7 @@ pub async fn convert_with(
         bail!("the target {} names a digest; name a tag", request.target);
     }
 
+    // With `false`, the Nydus images of an image index are left out.
     let (found, index) = fetch::manifests(&request.origin, request.source.target(), &request.wanted, false)
         .await
         .with_context(|| format!("reading {}", request.source))?;
@@ -138,6 +139,8 @@ pub async fn convert_with(
     )
     .await?;
     kept.extend_from_slice(&attestations);
+
+    // This warns of the entries of the source's index that the target will lack.
     copy::name_omissions(index.as_ref(), &kept);
 
     let (media_type, bytes) =

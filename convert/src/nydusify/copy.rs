@@ -138,6 +138,7 @@ async fn copy_image(
         contents(origin, &destination, &root, work_dir, progress).await?;
         (root.media_type.clone(), root.bytes.clone())
     } else {
+        // With `true`, the Nydus images of an image index are included.
         let found = fetch::select(origin, root.clone(), &request.wanted, true).await;
         let (mut found, index) = found.with_context(|| format!("reading {source}"))?;
         let mut kept: Vec<_> = found.iter().map(|found| found.descriptor.clone()).collect();
@@ -164,6 +165,7 @@ async fn copy_image(
                 entries.extend(attestations(origin, &destination, index.as_ref(), &entries, work_dir, progress).await?);
                 kept.extend_from_slice(&entries);
                 name_omissions(index.as_ref(), &kept);
+                // With `false`, the new index is not forced to OCI's media type.
                 join(entries, index, false)?
             }
         }

@@ -95,6 +95,8 @@ pub async fn index_with(
         tagging,
         ..Publisher::new(image, location, key, progress)?
     };
+
+    // With `false`, the Nydus images of an image index are left out.
     let (found, _) = fetch::manifests(location, image.target(), wanted, false).await?;
 
     let mut indexed = Vec::new();
@@ -154,6 +156,8 @@ pub async fn is_indexed(
     {
         return Ok(false);
     }
+
+    // With `false`, the Nydus images of an image index are left out.
     let images = Vec::from_iter(wanted.choose(&index, false)?.into_iter().filter(is_linux_image));
     for entry in &images {
         if !publisher.artifact(&entry.digest).exists().await? {

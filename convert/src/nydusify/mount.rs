@@ -59,6 +59,8 @@ pub async fn mount_from(
     let Location::Repository { client, name } = &request.place else {
         bail!("only images in a registry can be mounted")
     };
+
+    // With `true`, the Nydus images of an image index are included.
     let (found, _) = fetch::manifests(&request.place, request.target.target(), &request.wanted, true)
         .await
         .with_context(|| format!("reading {}", request.target))?;

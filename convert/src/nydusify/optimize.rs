@@ -79,6 +79,8 @@ pub async fn optimize_in(request: &Request, store: Option<&Bucket>, progress: &P
     let Location::Repository { client, name } = &request.origin else {
         bail!("only images in a registry can be optimized")
     };
+
+    // With `true`, the Nydus images of an image index are included.
     let (found, _) = fetch::manifests(&request.origin, request.source.target(), &request.wanted, true)
         .await
         .with_context(|| format!("reading {}", request.source))?;
@@ -115,6 +117,8 @@ pub async fn optimize_in(request: &Request, store: Option<&Bucket>, progress: &P
     }
     let size = file.metadata().context("measuring the new blob")?.len();
     let blob = Descriptor::blob(&format!("sha256:{}", info.id), size);
+
+    // No upload has begun, so this pushes the whole blob unless the target has it.
     destination.end_data(&blob, &file, None).await?;
     layers.push(blob);
 

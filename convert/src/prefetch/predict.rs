@@ -209,6 +209,7 @@ impl Walk<'_> {
     /// Returns what a file needs when it runs: the libraries of an ELF file, or a script's interpreter and its imports
     /// or commands.
     fn references(&mut self, invoked: &Path, real: &Path, id: NodeId, size: u64) -> Vec<Reference> {
+        // The first Python interpreter adds the imports of its own startup, and is kept to resolve later ones.
         let interpreter = self.python(invoked, real);
         let Some(head) = self.files.contents.read(id, 0..size.min(64)) else {
             return interpreter;
@@ -248,6 +249,7 @@ impl Walk<'_> {
             _ if runs.starts_with("python") => references.extend(python::imports(&text, &directory)),
             _ if runs.starts_with("node") => references.extend(javascript::imports(&text, &directory)),
             _ if extension == "sh" || runs.ends_with("sh") => {
+                // With `false`, arguments are not taken for further commands, as those of an entry point are.
                 references.extend(shell::commands(&text, &self.command.directory, false));
             }
             _ => {}

@@ -84,6 +84,7 @@ impl Records {
             return Ok(());
         }
         match key {
+            // Offsets and lengths must alternate, at the even (0) and odd (1) positions of the map.
             b"GNU.sparse.offset" => self.push_sparse(whole(value)?, 0)?,
             b"GNU.sparse.numbytes" => self.push_sparse(whole(value)?, 1)?,
             // An empty value leaves the header's field in effect.

@@ -170,6 +170,8 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         let at = self.layout.meta + placement.at();
         self.put(at, inode.as_bytes())?;
         let xattrs = xattr_area(node)?;
+
+        // The superblock, which is written last, has a flag for this.
         self.has_xattrs |= !xattrs.is_empty();
         self.put(at + 64, &xattrs)?;
         Ok(())

@@ -294,6 +294,7 @@ async fn pull(
 
     let downloads = snapshots.downloads();
     // An image is at risk if its password may be one that only kubelet can renew.
+    // Such an image is reported to kubelet as absent from here on, so that an interrupted pull is repeated.
     let is_at_risk = downloads.begin_pull(image).await.map_err(failure)?;
     let began = SystemTime::now();
 
@@ -308,6 +309,7 @@ async fn pull(
         response = call.send().await?;
     }
 
+    // This stores the secret, and is true if the repository's latest secret has changed.
     if offer.confirm() {
         // The scan that containerd's event has started may have missed the secret.
         snapshots.repositories().rescan();

@@ -86,6 +86,7 @@ impl Search {
             Some(_) if fresh_has_failed => return stored,
             Some(_) => HEAD_START,
             None if fresh_has_failed && self.futile >= MAX_FUTILE => {
+                // Giving up forgets the rejected credentials. It also sets `patience`, but repeating is useless here.
                 self.give_up(Outlook::Lagging);
                 self.patience = Duration::ZERO;
                 return None;

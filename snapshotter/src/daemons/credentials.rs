@@ -184,6 +184,7 @@ impl Credentials {
                 return Ok(None);
             };
             if !choice.has_failed || !backoff.repeats(&choice.search).await {
+                // This also records the choice, so that the next refusal continues the search from it.
                 return blocking::on(self, |this| Ok(Some(this.hand_out(choice)))).await;
             }
         }

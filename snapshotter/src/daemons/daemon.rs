@@ -178,6 +178,8 @@ impl Daemon {
             program: program.to_owned(),
             why,
         };
+
+        // `stop_holder` runs only if the start times out, because the holder process would restart the killed nydusd.
         let mut child = launch
             .detached(&service, self.stop_holder())
             .await

@@ -61,6 +61,7 @@ impl Lowers<'_> {
             })
         };
         if let Some(map) = map {
+            // This fails unless nydusd serves the image with that mapping.
             self.show(image, map).await?;
             return inspect(layout.mapped(image, map).unwrap_or_else(|| layout.rafs(image))).await;
         }

@@ -162,6 +162,8 @@ impl Routes {
             keychain,
             ..
         } = &self.settings;
+
+        // The snapshot ID 0 is a dummy, because only the backend of the result is used.
         let filled = template::fill(
             template,
             0,

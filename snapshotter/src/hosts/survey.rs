@@ -134,6 +134,7 @@ impl Survey {
             if self.hosts.registries.contains_key(DEFAULT) {
                 return;
             }
+            // Each path's state is noted before it is read, so that any later change makes this survey outdated.
             self.watch(directory);
             let listed = directory
                 .read_dir()
@@ -150,6 +151,7 @@ impl Survey {
                 let (mut hosts, is_hostless) = self.read_folder(folder, &name);
                 let obeyed = obeyed(is_hostless);
                 for host in &mut hosts {
+                    // Such a host is not sent the image's credential.
                     host.is_ignored_by_cri |= obeyed == Obeyed::No && host.is_foreign_to(&name);
                 }
                 // A CRI that ignores the file pulls from the registry itself, so that is added if the file names only
@@ -249,6 +251,7 @@ impl Survey {
             }
             let added = match &file {
                 CertificateFile::Authority(path) => {
+                    // The host gets only a name for the file's CAs, which are stored once for all hosts.
                     self.bundle(path).map(|name| host.certificates.authorities.push(name))
                 }
                 CertificateFile::Client(_) => host.certificates.add(&file),

@@ -192,6 +192,8 @@ impl Bases {
         // must happen even if the first fails.
         let stored = self.store_layers(containerd, base, &own, &shared).await;
         self.keep_blobs(containerd, base, &own, &shared).await?;
+
+        // A nydusd that has the base mounted is told to read the downloaded blobs before it asks a registry.
         self.daemons.prefer_local(top.id).await;
         stored?;
         write_mark(mark("ordinary")).await?;

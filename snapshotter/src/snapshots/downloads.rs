@@ -199,6 +199,7 @@ impl Downloads {
             return Ok(());
         }
 
+        // This serves only as a temporary directory, which is deleted on drop.
         let scratch = TempBootstrap::new(&self.layout.index())?;
         let path = scratch.path().join(&blob);
         let is_indexed = labels::content(&top.labels) == Content::Indexed;

@@ -188,6 +188,7 @@ impl Indexer {
 
     /// Returns the TOC and the offset at which the layer's data ends.
     async fn fetch(&self, table: &Toc, labels: &Labels) -> Result<(Vec<u8>, u64), IndexError> {
+        // The snapshot ID 0 is a dummy, because only the backend of the result is used.
         let filled = template::fill(
             self.template.clone(),
             0,

@@ -65,6 +65,8 @@ impl LazyImages {
             return Ok(lower);
         }
         let owner = daemons.serve(record).await?;
+
+        // The last argument says whether local layers are stacked on the image.
         Ok((owner, daemons.lower(image, map, ancestors[0].id != image).await?))
     }
 }

@@ -354,6 +354,7 @@ impl PlainImages {
                 detected => detected.err().map(reason),
             };
             let indexed = self.stage_indexed(pulled, labels, image).await.map_err(reason);
+            // If all three fail, `or` picks the reason that says the most.
             indexed
                 .map(|staged| ("the cluster's index", staged))
                 .map_err(|last| unsigned.or(undetected.unwrap_or(last)))

@@ -386,6 +386,8 @@ impl Convert {
             false => (self.compressor.into(), Algorithm::Blake3),
         };
         let aligned = self.fs_align_chunk;
+
+        // zstd uses match tables that fit in the CPU cache, which is faster and makes the layers only slightly larger.
         let search = Search::Cached;
         Ok(Recipe {
             version,

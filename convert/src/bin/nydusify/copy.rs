@@ -71,6 +71,7 @@ pub(crate) async fn run(flags: &Copy, progress: &Progress) -> anyhow::Result<()>
         }
     }
 
+    // An image in a file takes its name from the other endpoint.
     let source = parse_endpoint(&flags.source, &flags.target, flags.insecure.source).context("--source")?;
     let target = parse_endpoint(&flags.target, &flags.source, flags.insecure.target).context("--target")?;
     let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;

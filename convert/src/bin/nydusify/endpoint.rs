@@ -126,6 +126,8 @@ impl Endpoint {
                 host
             })
         });
+
+        // This sets the first-byte timeout of requests for a whole blob.
         if let Some(limit) = BLOB_TIMEOUT.get() {
             client.wait_for_whole_blobs(*limit);
         }

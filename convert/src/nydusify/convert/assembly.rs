@@ -95,6 +95,7 @@ pub(crate) fn merge(
     };
 
     let style = Style {
+        // This sets the xattr flag even without extended attributes, as upstream's merge does.
         merged: true,
         ..Style::default()
     };

@@ -203,6 +203,7 @@ impl<'c> Cache<'c> {
 
         match loading.await {
             Ok(converted) => {
+                // `save` keeps the records that this run has used in preference to older ones.
                 lock(&self.used).push(record.clone());
                 Some(converted)
             }
@@ -305,6 +306,8 @@ fn load(
     );
 
     let image = Bootstrap::open(bytes)?;
+
+    // The files get digests from those of their chunks, and the blobs get the dictionary's numbers.
     let (layer, bodies) = base::adopt(
         Layer::of_image(&image)?,
         &image,

@@ -243,6 +243,7 @@ impl Conversion<'_> {
         let layers = copy::data_layers(source, blobs, known.iter().map(|blob| &blob.info)).await?;
         copy::data(source, self.destination, &layers, work_dir, self.progress).await?;
 
+        // The base's blobs count as verified, so they are not read back.
         let present = known
             .iter()
             .map(|blob| CheckedBlob::present(blob.info.clone(), Arc::new(ChunkTable::new(blob.chunks.clone()))));

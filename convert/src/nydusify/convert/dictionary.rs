@@ -53,6 +53,7 @@ impl ChunkDict {
     pub(super) async fn load(&self, recipe: Recipe) -> anyhow::Result<Dictionary> {
         let image = match (&self.named, &self.place) {
             (ChunkDictRef::Image(name), Some(location)) => {
+                // These arguments select the host's platform, and include the Nydus images of an index.
                 let wanted = PlatformFilter::of(false, &[]);
                 let (found, _) = fetch::manifests(location, name.target(), &wanted, true)
                     .await

@@ -52,12 +52,15 @@ pub async fn reverse(
         bail!("the target {target} names a digest; name a tag");
     }
 
+    // With `true`, the Nydus images of an image index are included.
     let found = fetch::manifests(origin, source.target(), &request.wanted, true).await;
     let (mut found, index) = found.with_context(|| format!("reading {source}"))?;
     found.retain(fetch::is_nydus);
     if found.is_empty() {
         bail!("{source} is not a Nydus image: remove --reverse to convert it to one");
     }
+
+    // This warns of the entries of the source's index that the target will lack.
     copy::name_omissions(
         index.as_ref(),
         &found.iter().map(|found| found.descriptor.clone()).collect::<Vec<_>>(),
@@ -109,6 +112,8 @@ async fn image(
     let mut config = fetch::config(origin, &source.manifest.config).await?;
     let mut diff_ids = fetch::diff_ids(&config, source.manifest.layers.len())?;
     let bootstrap = nydus.last().context("the source has no bootstrap")?;
+
+    // A startup profile in the bootstrap layer does not carry over to the plain image.
     lost_profile::warn_of_reversed(request, bootstrap).await;
 
     let start = Instant::now();

@@ -98,6 +98,7 @@ pub(crate) fn adopt(
 ) -> anyhow::Result<Listed> {
     let mut known = HashMap::new();
     for (blob, info) in (0..).zip(image.blobs()) {
+        // Number 0 stands for the layer's own blob.
         let number = dictionary.find(info).unwrap_or(0);
         for chunk in image.chunks(blob)?.all() {
             if let Some(digest) = chunk.digest {

@@ -62,6 +62,8 @@ pub(crate) async fn of_layers(
         let bar = progress.layer(&input.layer().digest, input.size());
         bar.set_status("reading");
         let out = build.spool()?;
+
+        // With `true`, the layer is also checked against its diff ID.
         let result = layer::convert_layer(
             build,
             location,

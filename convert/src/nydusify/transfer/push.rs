@@ -264,6 +264,7 @@ impl Destination {
             if attempt < MAX_ATTEMPTS {
                 if let Some(next) = next {
                     tracing::warn!(digest, %error, "uploading the blob {next}");
+                    // The other layers of this destination use the new strategy too.
                     self.change_strategy(strategy, next);
                     continue;
                 }

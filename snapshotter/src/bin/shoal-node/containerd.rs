@@ -462,6 +462,7 @@ impl Containerd {
         };
         let is_ready = async || {
             if self.has_cri().await? {
+                // This call fails until CRI is ready.
                 client.image_directory().await?;
                 if let Some(address) = &health {
                     http::get_tcp(address, "/healthz")

@@ -95,6 +95,8 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
         anyhow::bail!("the other checks need the snapshotter's configuration");
     };
     let config = &settings.config;
+
+    // From here on, this process uses the registry hosts that the snapshotter has saved for nydusd.
     nydus_registry::hosts::follow(Layout::new(&config.root).hosts());
     services::snapshotter(found, config).await;
     count += found.print("snapshotter");
@@ -130,6 +132,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let is_in_cluster = services::cluster(found, mirror.as_ref().filter(|_| has_mirror)).await;
     count += found.print("cluster");
     if let Some(mirror) = mirror.as_ref().filter(|_| is_in_cluster) {
+        // The mirror is first told of containerd's latest pulls, so that its report covers them.
         sharing::report_pulls(node, &mirror.data_dir).await;
         sharing::print(&mirror.data_dir, options.image.as_deref()).await;
     }

@@ -207,6 +207,8 @@ impl<'a> Plan<'a> {
         if let Some((what, fix)) = proxy::missing(&containerd.service)? {
             say!("{what}: {fix}");
         }
+
+        // This keeps `reapply` from restoring what this run takes back or leaves to the operator.
         self.record_intent(journal)?;
 
         // The snapshotter restarts before pods depend on it, but its image service ends only after kubelet has left it.
@@ -235,6 +237,7 @@ impl<'a> Plan<'a> {
         if options.no_kubelet {
             self.reconfigure(journal).await?;
         } else if options.kubelet {
+            // This checks that kubelet has the endpoint, and has `reapply` keep it.
             self.keep_kubelet(journal)?;
         }
         if self.manual_step.is_none() || !self.edits.needs_restart {
@@ -279,6 +282,7 @@ impl<'a> Plan<'a> {
         let mut rest = None;
         if registers_first {
             let edits = Edits::install(containerd, change.journal, snapshotter, Stage::Registered)?;
+            // With `true`, containerd restarts even if its files need no change.
             change
                 .apply(&edits, true, reaches(snapshotter, Stage::Registered))
                 .await?;
@@ -305,6 +309,8 @@ impl<'a> Plan<'a> {
         } else {
             Stage::Registered
         };
+
+        // containerd also restarts if its files are right but it does not run with them yet.
         let edits = rest.as_ref().unwrap_or(&self.edits);
         change
             .apply(edits, stage().await? < wanted, reaches(snapshotter, Stage::Selected))

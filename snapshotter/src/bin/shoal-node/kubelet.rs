@@ -300,6 +300,8 @@ pub(crate) async fn apply(
             .await
             .with_context(|| format!("{error:#}; with its earlier configuration"))?;
     }
+
+    // kubelet runs with its files either way, so no change stays pending for the next run.
     journal.settle(Reader::Kubelet)?;
     outcome.context("kubelet's configuration was restored")
 }

@@ -123,6 +123,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
 
     let step = plan.apply(&mut journal, !options.no_containerd).await?;
     if !options.off {
+        // The mirror is told containerd's hosts and proxy, unless a snapshotter does that.
         handover::send(node).await?;
     }
     match step {
@@ -163,11 +164,13 @@ impl<'a> Plan<'a> {
             None => {}
             Some((containerd, dump)) if selection.is_empty() => {
                 setting = ConfigPath::of(containerd, dump, PullMode::Local);
+                // This takes back the edits that made CRI read the `hosts.toml` files.
                 config.unshare(containerd, journal)?;
             }
             Some((containerd, dump)) => {
                 let mode = sharing_mode(containerd, dump, journal)?;
                 setting = ConfigPath::of(containerd, dump, mode);
+                // These edits make CRI read the `hosts.toml` files.
                 config.share(containerd, dump, mode)?;
             }
         }
@@ -244,6 +247,7 @@ impl<'a> Plan<'a> {
         };
         journal.kept.containerd = Some(containerd.service.clone());
         Transaction::run(containerd, journal, async |change| {
+            // With `false`, containerd restarts only if these edits or those of a killed run need it.
             change.apply(&self.config, false, goal).await
         })
         .await?;

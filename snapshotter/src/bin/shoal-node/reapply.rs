@@ -168,6 +168,8 @@ async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()
             journal.apply(Reader::Containerd, &[change])
         })?;
     }
+
+    // After a downgrade, CRI would not start with the settings that Shoal has written for a newer containerd.
     let outdated = containerd.unknown_settings()?;
     if !outdated.is_empty() {
         write(&containerd, journal, |journal| {
@@ -200,8 +202,11 @@ async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()
         let edits = Edits::install(&containerd, journal, &node(journal).snapshotter()?, stage)?;
         write(&containerd, journal, |journal| edits.write(journal))?;
     } else {
+        // An upgrade or the operator may have changed whether CRI pulls through the transfer service.
         follow_mode(&containerd, journal)?;
     }
+
+    // This puts the mirror back into the `hosts.toml` files of the selected registries.
     hosts(&containerd, journal).await
 }
 

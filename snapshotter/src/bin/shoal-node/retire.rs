@@ -243,6 +243,8 @@ async fn step_back(
         if let Some(changes) = of_kubelet {
             change.include_kubelet(changes)?;
         }
+
+        // A containerd whose CRI still uses the snapshotter restarts even if its files need no change.
         change.apply(&edits, running == Stage::Selected, check).await
     });
     steps.await.map(|()| None)
@@ -375,6 +377,7 @@ async fn unregister(
 
     // kubelet keeps ended containers for their logs for as long as their pod exists.
     for id in ended {
+        // The container forgets its snapshot, so that it can be deleted without the snapshotter.
         client.detach(&id).await?;
     }
     remove_stranded(containerd).await?;
@@ -472,6 +475,7 @@ async fn remove_snapshots(client: &Client, snapshotter: &str, is_registered: boo
     for (digest, labels) in client.blobs().await? {
         // A suffix after a slash lets one blob keep several snapshots.
         for key in labels.keys().filter(|key| key.split('/').take(2).eq(label.split('/'))) {
+            // An empty value removes the label.
             client.label(&digest, key, "").await?;
         }
     }

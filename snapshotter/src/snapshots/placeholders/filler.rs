@@ -155,6 +155,8 @@ impl Filler {
             .zip(layer.size)
             .context("its manifest lacks a layer's digest or size")?;
         let digest = format!("sha256:{blob}");
+
+        // This serves only as a temporary directory, which is deleted on drop.
         let scratch = TempBootstrap::new(&self.layout.index())?;
         let file = scratch.path().join(&blob);
 
@@ -217,6 +219,7 @@ impl Filler {
             let link = link.clone();
             let labels = source.labels_of(layer);
             blocking::on(self, move |this| this.place(&files, &link, &below, labels)).await?;
+            // This ends the downloads of the other sources, which wait in `until_filled`.
             self.changes.send_replace(());
             self.images.daemons.repositories().rescan();
         }
@@ -283,6 +286,8 @@ impl Filler {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
             renamed => renamed.map_err(SnapshotError::io("filling", &upper))?,
         }
+
+        // The mark spares new containers the check that the layer was pulled from the repository in its labels.
         pulls::mark_confirmed(&self.layout, link.record.id)?;
         let snapshot = self.layout.snapshot(link.record.id);
         File::open(&snapshot)

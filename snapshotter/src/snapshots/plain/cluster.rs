@@ -104,6 +104,8 @@ impl PlainImages {
                 .context("fetching a layer index")
                 .map(drop)
         };
+
+        // The route serves to check meanwhile that nydusd can read the layers.
         self.merge_fetched(&staged, &layers, fetch, self.route(labels, READ_TIMEOUT))
             .await?;
         staged.sync().await

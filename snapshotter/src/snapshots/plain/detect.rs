@@ -54,6 +54,7 @@ impl PlainImages {
             return Ok(None);
         };
 
+        // nydusd starts while the bootstrap arrives.
         self.daemons.start_ahead();
         let mut staged = Staged::new(&self.tools.scratch, &pulled.layers).await?;
         staged.found_in = index;

@@ -121,10 +121,12 @@ impl PlainImages {
             .map(|seconds| Duration::from_secs(seconds.into()));
         loop {
             jobs::idle(tokio::time::sleep(POLL_INTERVAL)).await;
+            // This timer also expires abandoned pulls and the record of unreachable registries.
             self.forget_old();
             let waiting: Vec<(u64, Option<Instant>)> =
                 lock(&self.unproved).iter().map(|(id, due)| (*id, *due)).collect();
             for (id, due) in waiting {
+                // `follow` runs the verification itself once it is due.
                 match self.follow(id, due).await {
                     // The image still waits. It has a due time only while it has containers.
                     Ok(Some(due)) => {
@@ -206,10 +208,12 @@ impl PlainImages {
         let route = self.daemons.routes().route(&record, within(READ_TIMEOUT)).await?;
         let unproved = Vec::from_iter(foreign(&layers).filter(|(layer, _)| seen.insert(&layer.digest)));
         for (layer, claim) in unproved {
+            // An index needs no check if this node has built the same one before.
             if self.has_built(layer, claim).await {
                 continue;
             }
 
+            // This serves only as a temporary directory, which is deleted on drop.
             let scratch = TempBootstrap::new(&self.tools.scratch)?;
             let index = scratch.path().join("index");
             let theirs = index_in(&snapshot, &layer.digest);

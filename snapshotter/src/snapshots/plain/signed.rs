@@ -95,6 +95,7 @@ pub(super) async fn stage(
     let size = missing.values().fold(0, |sum, claim| claim.size.saturating_add(sum));
     ensure!(parent.is_none() || size < remaining, NotLazy::LargeIndexes);
 
+    // nydusd starts while the indexes arrive.
     images.daemons.start_ahead();
     let fetch = async {
         let fetches = Vec::from_iter(missing.values().map(|claim| fetch_index(&route, claim, &staged)));
@@ -119,6 +120,8 @@ pub(super) async fn stage(
         "startup profile",
     );
     let fetch = async { tokio::try_join!(fetch, list, profile).map(drop) };
+
+    // The route serves to check during the merge that nydusd can read the layers.
     let ready_route = std::future::ready(Ok(route.clone()));
     match images.merge_fetched(&staged, &layers, fetch, ready_route).await {
         Ok(()) => staged.sync().await,

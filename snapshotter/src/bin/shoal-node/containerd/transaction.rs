@@ -42,6 +42,7 @@ impl<'a> Transaction<'a> {
             has_kubelet: false,
         };
         let Err(error) = steps(&mut this).await else {
+            // The changes stop being pending, so the next run does not take this one for killed.
             return this.settle();
         };
 

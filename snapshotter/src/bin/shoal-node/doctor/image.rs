@@ -164,6 +164,7 @@ async fn format(
         return Some(format);
     }
 
+    // `detects` says whether the snapshotter looks for a Nydus image beside the plain one in an image index.
     let (_, detects) = settings.lazy_plain_images();
     let was_pulled = saved.is_some();
     let (verdict, reason) = match saved {

@@ -161,6 +161,7 @@ async fn layers(found: &mut Findings, client: &Client, config: &Config, running:
         found.problem(what, "run `shoal-node adopt`");
     }
 
+    // An image is stranded if only another snapshotter has unpacked it, and containerd lacks a layer to repeat that.
     let stranded = if running == Stage::Selected {
         images::stranded(client, NYDUS).await?
     } else {

@@ -50,6 +50,7 @@ impl Courier {
                 let cri = Cri::of_dump(&dump.0.text())?.with_proxy_of(found.service.pid)?;
                 Ok(Some((cri, host::from_pod(&found.socket)?)))
             };
+            // `host::enter` runs a closure in the node's mount namespace.
             if let Some((cri, path)) = host::enter(inspect).await? {
                 self.cri = cri;
                 socket = Some(path);

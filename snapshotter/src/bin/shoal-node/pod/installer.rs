@@ -106,6 +106,8 @@ async fn keep_up(settings: Settings, node: &str, mut courier: Courier) -> Result
         set_ready(is_in_order && (settings.taint.is_none() || lifted.is_some()))?;
 
         // Every step runs even after a failure, and the first error is reported.
+        // The steps renew the snapshotter's token and the mirror's directory, hand containerd's hosts to the mirror,
+        // and give that directory its SELinux label.
         let problem = outcome
             .and(provide(&settings).await)
             .and(courier.deliver(&settings).await)

@@ -95,11 +95,15 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
         *text = file.text();
     }
     check(&configuration, &host::state("draft")).context("the values are wrong, and the node is left as it is")?;
+
+    // These directories are noted on the node, so that a retirement deletes them.
     let directories = [snapshotter.cache_directory.as_deref(), root.as_deref().map(Path::new)];
     directories
         .into_iter()
         .flatten()
         .try_for_each(|directory| CACHES.add(directory))?;
+
+    // This installs the image's programs and this configuration, unless the node has them already.
     deployment::request(&configuration)?;
     host::step(Path::new(PROGRAM), &install_arguments(snapshotter, containerd))
 }

@@ -51,6 +51,8 @@ pub(super) async fn check(journal: &mut Journal, containerd: &Service) -> Result
     if is_by_choice && !journal.kept.is_falling_back {
         return Ok(());
     }
+
+    // This also starts a unit that selects the snapshotter again when it answers.
     begin(journal)?;
     journal.apply(Reader::Containerd, &containerd.removals(journal, Stage::Registered)?)
 }
