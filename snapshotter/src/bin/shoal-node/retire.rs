@@ -412,8 +412,7 @@ async fn remaining_user(
         return Ok(Some("CRI to use another snapshotter".to_owned()));
     }
     // An image is stranded if CRI's next snapshotter cannot unpack it, because a layer is missing or in the Nydus
-    // format.
-    // Stranded images are removed here too, because the operator may have switched CRI.
+    // format. Such images are removed here too, because the operator may have switched CRI.
     if !watch.has_removed_images {
         remove_stranded(containerd).await?;
         watch.has_removed_images = true;
