@@ -473,6 +473,7 @@ fn hide_secrets(value: &mut Value) {
                 )
             });
             for (key, value) in map.iter_mut() {
+                // An object store's keys stay as empty strings, as those of OSS do in upstream's reply.
                 if matches!(key.as_str(), "access_key_id" | "access_key_secret" | "session_token") {
                     *value = Value::String(String::new());
                 } else if let ("url", Value::String(url)) = (key.as_str(), &mut *value) {

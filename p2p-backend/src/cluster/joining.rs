@@ -298,7 +298,9 @@ impl Joining {
         addresses
     }
 
-    /// No peer answered, so this is the first node. Returns false if there is a peer to wait for.
+    /// No peer answered, so this is the first node. Returns false if there may be a peer to wait for, so that the next
+    /// round comes sooner. `tried` counts the contacted addresses, including any that proved to be this node's own, and
+    /// `absent` lists those at which no peer answered.
     async fn stand_alone(&mut self, absent: &[(SocketAddr, String)], tried: usize) -> bool {
         self.history.unreachable = 0;
         self.problems.clear(Subject::Membership);
@@ -325,6 +327,8 @@ impl Joining {
         self.members
             .change(Standing::Ready, Some(SocketAddr::new(ip, own.address.port())))
             .await;
+
+        // A seed whose name does not resolve was not tried, but is listed as a problem.
         tried == 0 && self.problems.list().is_empty()
     }
 

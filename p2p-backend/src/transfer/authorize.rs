@@ -191,6 +191,7 @@ impl Authorizer {
             return Ok(None);
         }
 
+        // Pinning fails only if the blob is cached with another size and is in use.
         let Some(pin) = self.driver.store.pin(object.0, size) else {
             return Ok(Some((size, Held::new())));
         };
@@ -215,6 +216,7 @@ impl Authorizer {
             let launched = self.driver.launch(&pin, context, piece..pieces.end, None);
             match pin.look(piece) {
                 PieceLookup::Inflight(subscription) if launched.is_empty() => held.push((piece, subscription)),
+                // A read may have begun and finished the piece since the check above.
                 _ if launched.is_empty() => held.extend(early.take_begun(piece)),
                 _ => held.extend(launched),
             }
@@ -223,6 +225,7 @@ impl Authorizer {
         // The early reader must live on for as long as the pieces that were claimed in its name have subscribers.
         let inflight = held.iter().map(|(_, subscription)| subscription.piece.clone());
         early.claimed = inflight.filter(|piece| Arc::ptr_eq(&piece.group, &group)).collect();
+        // They count toward the read-ahead budget that all callers share, unless this one verifies them, like nydusd.
         self.driver.state().piece_budget.add(context, early.claimed.iter());
         Ok(Some((size, held)))
     }

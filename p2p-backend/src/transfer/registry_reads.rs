@@ -109,6 +109,8 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
         });
     };
 
+    // The context takes the credential, the hops, `whole` and `verifies` from the local readers of the first piece.
+    // `first` is the byte range that one of them wants before the rest of that piece.
     let first = inherit_from_readers(state, &request, &mut context);
     // A peer does not say how long its caller waits, so a read for peers alone gets the longer timeout of a whole blob.
     context.whole |= state.scheduler.keeps_peers_waiting(id, driver.now())

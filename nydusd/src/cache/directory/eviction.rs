@@ -363,7 +363,8 @@ impl Holding {
         }
     }
 
-    /// Adds one candidate for each evictable chunk of the loaded images, and one for the rest of the file.
+    /// Adds one candidate for each evictable chunk of the loaded images, and one for the rest of the file. `holding` is
+    /// the file's index in `Holdings`.
     fn list_open(
         &self,
         cache: &BlobCache,
@@ -400,6 +401,7 @@ impl Holding {
                     slot.last_read().unwrap_or(opened)
                 };
                 candidates.push(Candidate {
+                    // A chunk that a new version has copied ranks as the oldest, and one that it awaits as just read.
                     rank: rank(self.donations.need(chunk.plain.start), last_read),
                     bytes,
                     holding,
@@ -418,6 +420,7 @@ impl Holding {
                 bytes: unlisted,
                 holding,
                 chunk: None,
+                // Evicting this candidate in full takes all unlisted chunks, whatever their exact size.
                 is_last: true,
             });
         }

@@ -518,6 +518,8 @@ impl Client {
             Err(BodyError::Short { want, have }) => return Err(RegistryError::Short { url, want, have }),
         };
         Ok(BlobStream {
+            // With this header a mirror says that it sends a small range without waiting for the rest of its piece.
+            // nydusd then charges a startup prefetch request only for its own bytes in the fetch queue.
             exact_ranges: response.headers().contains_key(head::EXACT_RANGES),
             body: self.0.http.body(response),
             url,

@@ -163,11 +163,14 @@ impl<'a> Plan<'a> {
         match containerd {
             None => {}
             Some((containerd, dump)) if selection.is_empty() => {
+                // `Local` yields every directory of `config_path`, so that the mirror is removed from all of them.
                 setting = ConfigPath::of(containerd, dump, PullMode::Local);
                 // This takes back the edits that made CRI read the `hosts.toml` files.
                 config.unshare(containerd, journal)?;
             }
             Some((containerd, dump)) => {
+                // The mode says whether CRI will pull by itself or through containerd's transfer service, which reads
+                // only one directory.
                 let mode = sharing_mode(containerd, dump, journal)?;
                 setting = ConfigPath::of(containerd, dump, mode);
                 // These edits make CRI read the `hosts.toml` files.
