@@ -292,6 +292,8 @@ fn differs(path: &[u8], what: &'static str, found: impl ToString, wanted: impl T
 }
 
 /// Compares mode, owner and device number, and unless `lenient`, the modification time.
+///
+/// `lenient` is for images from upstream's builder, which does not keep times.
 fn compare_attributes(
     attr: &Attr,
     wanted: &Entry<'_>,

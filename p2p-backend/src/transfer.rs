@@ -253,8 +253,8 @@ impl Driver {
                 state.uncached.remove(*object, *piece);
             }
 
-            // With a stalled disk the scheduler leaves registry reads to peers. With a full write queue it fetches only
-            // what peers depend on.
+            // With a stalled disk (`are_behind`) the scheduler leaves registry reads to peers. With a full write queue
+            // (`are_full`), which is what the scheduler calls behind, it fetches only what peers depend on.
             if matches!(event, Event::Requested { .. } | Event::Want { .. }) && self.writes.are_behind() {
                 state.scheduler.cannot_store(self.now());
             }

@@ -352,6 +352,7 @@ async fn with_blobs(
     work_dir: &Path,
     progress: &Progress,
 ) -> anyhow::Result<FetchedManifest> {
+    // The Nydus layers come first and end in the bootstrap. Plain layers may follow them.
     let (bootstrap, listed) = fetch::split(found)?
         .0
         .split_last()

@@ -216,6 +216,8 @@ impl Holder {
 
     /// Runs the holder's event loop, which watches nydusd and replaces it when it dies, until shutdown or a failed
     /// failover.
+    ///
+    /// With `starts`, the holder starts each successor itself. Otherwise it admits one that a supervisor has started.
     fn hold(mut self, signals: &SignalFd) -> io::Result<()> {
         let mut checked = Instant::now();
         loop {

@@ -56,7 +56,8 @@ impl ContentStore {
         self.offload_copies(blob, &digest)?;
 
         // A blob that the operator has deleted must not come back, and a pinned one keeps its own copy. A sleeping blob
-        // is small and already cached.
+        // is small and already cached, with only a summary in memory. The store is locked once this process owns the
+        // data directory.
         let is_wanted = !self.driver.eraser().is_forgotten(&digest) && !self.store.retained().contains_key(&digest);
         if !is_wanted || blob.size == 0 || self.store.is_asleep(&digest) || !self.store.is_locked() {
             return Ok(false);
@@ -72,6 +73,7 @@ impl ContentStore {
             return if pin.is_small() {
                 Ok(false)
             } else {
+                // The pieces are from now on read from `daemon`, which serves containerd's copy.
                 pin.adopt(blob.daemon, &sums).map(|()| false)
             };
         }
@@ -92,6 +94,7 @@ impl ContentStore {
             self.take_pieces(&pin, blob, sums)?;
         }
         self.driver.checker().verify_now(&pin);
+        // This updates the gauges of the cache's size.
         self.store.report();
         Ok(false)
     }

@@ -174,6 +174,8 @@ impl Admission {
     }
 
     /// Carries out the decision that follows a check at the registry.
+    ///
+    /// Returns the size of the content, and subscriptions to those of the caller's first pieces that are in flight.
     fn conclude(
         &self,
         context: &Arc<FetchContext>,
@@ -203,6 +205,7 @@ impl Admission {
             (Err(error), _) => {
                 self.count_check("unknown");
                 match *error {
+                    // A rate limit and a registry that is not configured keep their own status. `Unchecked` gives 503.
                     UpstreamError::Busy { .. } | UpstreamError::Unlisted { .. } => Err(Failure::Upstream(error)),
                     _ => Err(Failure::Unchecked(error)),
                 }

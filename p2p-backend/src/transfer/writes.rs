@@ -58,11 +58,13 @@ impl Writes {
         begins.then(|| Write(self.state.clone()))
     }
 
+    /// Returns whether the disk has stalled: writes are pending, however few, and none has ended for `BEHIND`.
     pub(super) fn are_behind(&self) -> bool {
         let state = self.state.borrow();
         state.pending > 0 && state.progress.elapsed() >= BEHIND
     }
 
+    /// Returns whether the write queue is full. A disk that hangs does not count, because it is bypassed.
     pub(super) fn are_full(&self) -> bool {
         let state = self.state.borrow();
         state.pending >= FULL && state.progress.elapsed() < HUNG

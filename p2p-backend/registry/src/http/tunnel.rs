@@ -30,6 +30,7 @@ impl Http {
     /// those are `None`.
     #[doc(hidden)]
     pub async fn tunnel(&self, url: &Url, headers: Option<HeaderMap>) -> Result<Box<dyn Stream>, HttpError> {
+        // A client for public addresses gets no tunnel, because nothing below checks that the address is public.
         if self.0.is_public_only || !self.0.options.reach.covers_url(url) {
             return Err(HttpError::Forbidden { host: authority(url) });
         }

@@ -76,6 +76,9 @@ impl Route {
     /// Asks the first mirror to fetch the byte ranges `stored` of `blob` into its cluster. Returns when the cluster has
     /// them or never will.
     ///
+    /// nydusd calls this for a blob whose chunks it has copied from another image, so that other nodes can get them
+    /// while the registry is down. The ranges are offsets in the blob as the registry stores it.
+    ///
     /// Failures other than a 404 are retried without limit.
     #[doc(hidden)]
     pub async fn seed(&self, blob: &BlobId, stored: Vec<Range<u64>>) {

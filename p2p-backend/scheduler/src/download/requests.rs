@@ -165,13 +165,18 @@ pub(crate) enum Timeout {
 
 impl OutgoingRequest {
     /// Creates the state of a request that is sent now. `for_readers` says whether local readers want its pieces.
+    ///
+    /// `scope` names the peer, the object, the group of pieces and the request's mode.
     pub(crate) fn new(cx: &Context, scope: Scope, request: &PieceRequest, for_readers: bool) -> Self {
         Self {
             scope,
             resumes: request.offset > 0,
             speculative: false,
             is_ping: false,
+            // The pieces count toward this node's estimate of the peer's load.
             is_load: true,
+            // A local reader still awaits its access check at this origin. The peer can authorize it by answering that
+            // the blob is public.
             unauthorized: request.unauthorized.then(|| request.origin.clone()),
             is_accepted: false,
             mask: request.mask,

@@ -182,7 +182,8 @@ impl<'b> Branch<'b> {
         // The commit is recorded so that all callers get the same one, unless another was recorded meanwhile.
         let statements = self.source.hub.branches.lock().await;
         if documents.get(self.key).await.is_none() {
-            // `false` stores it as private, so that it is not offered to peers.
+            // `false` stores it as private, so that it is not offered to peers. Only what an anonymous caller was told
+            // is public, and this commit may come from an answer to `credential`.
             self.store(commit, false).await;
         }
         drop(statements);

@@ -207,6 +207,7 @@ impl SourceClient {
             .as_ref()
             .and_then(|lend| lend.s3_region.clone())
             .unwrap_or_else(|| region_of(&url));
+        // The client of a hub remembers which of its rate limits are used up, and until when.
         let limits = (config.kind == Kind::HuggingFace).then(Limits::default);
         Ok(Self {
             name,

@@ -195,6 +195,9 @@ impl<'a> Plan<'a> {
     }
 
     /// Applies the plan to the snapshotter, containerd and kubelet.
+    ///
+    /// `--kubelet` makes the snapshotter kubelet's image endpoint, and `--no-kubelet` undoes that. Without either flag
+    /// the endpoint stays as it is.
     async fn carry_out(&self, journal: &mut Journal) -> Result<()> {
         let Self {
             options,
@@ -204,6 +207,7 @@ impl<'a> Plan<'a> {
         } = self;
         retire::cancel()?;
         start_snapshotter(snapshotter).await?;
+        // This warns if containerd's proxy is not an HTTP proxy, and the snapshotter has none of its own.
         if let Some((what, fix)) = proxy::missing(&containerd.service)? {
             say!("{what}: {fix}");
         }
@@ -221,8 +225,10 @@ impl<'a> Plan<'a> {
                 // `kept` tells `reapply` what to restore if the node generates its files anew.
                 journal.kept.containerd = Some(containerd.service.clone());
                 journal.kept.has_snapshotter = true;
+                // Pods use the snapshotter again, even if a retirement had deselected it.
                 journal.kept.is_deselected = false;
-                // A fallback lasts until kubelet has its endpoint again.
+                // A fallback to overlayfs, begun while the snapshotter was down, lasts until kubelet has its endpoint
+                // again.
                 journal.kept.is_falling_back &= journal.kept.kubelet.is_some();
                 journal.save()?;
             }
