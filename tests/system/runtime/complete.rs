@@ -162,9 +162,12 @@ async fn image_on_a_busy_disk_waits_for_kubelet_completes_and_stays() -> Result<
         )
     };
 
-    disk.leave_free(19.0)?;
+    // Both caches together take 2.8 % for this image. Below 16.25 %, the mirror would give up its copies too early.
+    disk.leave_free(19.9)?;
     let old = start("old").await?;
     wait::until("old is complete", || is_complete(&node, "old"))?;
+    node.settle()?;
+    ensure!(disk.free()? > 16.25, "{} % are free", disk.free()?);
     disk.leave_free(15.7)?;
     let web = start("web").await?;
     wait::until("the mirror's copies have made room for web", || {
