@@ -39,6 +39,8 @@ impl Overlay {
 impl Drop for Overlay {
     fn drop(&mut self) {
         umount2(&self.0, MntFlags::MNT_DETACH).unwrap();
+        // A mount namespace that was made meanwhile has a copy of the overlay, until its mountpoint is removed.
+        std::fs::remove_dir(&self.0).unwrap();
     }
 }
 
