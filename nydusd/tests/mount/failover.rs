@@ -432,7 +432,7 @@ fn hung_daemon_is_replaced() {
         !block_on(first.client().inflight()).unwrap().is_empty()
     })
     .unwrap();
-    first.signal(Signal::SIGSTOP);
+    first.suspend();
     registry.set(Mode::Plain);
     assert!(waiting.wait().unwrap().success());
     assert_ne!(holder.status().unwrap().pid, Some(first.pid().as_raw()));
@@ -448,7 +448,7 @@ fn stopped_idle_daemon_is_replaced() {
     let sandbox = Sandbox::new();
     let mut first = start_single(&sandbox);
     let holder = HolderClient::of(&sandbox.path("api.sock"));
-    first.signal(Signal::SIGSTOP);
+    first.suspend();
     assert_eq!(std::fs::read(sandbox.mnt().join("sizes/m1")).unwrap().len(), 1 << 20);
     assert_ne!(holder.status().unwrap().pid, Some(first.pid().as_raw()));
     first.wait();
