@@ -443,6 +443,8 @@ fn external_unmount_stops_daemon() {
     let sandbox = Sandbox::new();
     let mut daemon = sandbox.start(&[]);
     nix::mount::umount(&sandbox.mnt()).unwrap();
+    // A mount namespace that was made meanwhile has a copy of the mount, until its mountpoint is removed.
+    std::fs::remove_dir(sandbox.mnt()).unwrap();
     assert_eq!(daemon.wait().code(), Some(0));
     assert!(!sandbox.path("api.sock").exists());
 }
