@@ -95,6 +95,7 @@ fn limits_and_use_survive_failover() {
     registry.restart().unwrap();
     wait::until("the quota", || data_bytes(&sandbox) <= QUOTA).unwrap();
     check(&sandbox.mnt().join("1"));
+    sandbox.settle();
     let after = report(&client);
     assert!(
         after.refetched_bytes > 0 && after.used <= QUOTA && after.images["/1"].containers == Some(1),

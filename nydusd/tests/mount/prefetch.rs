@@ -29,6 +29,8 @@ fn second_start_prefetches_profile() {
     let profiles = sandbox.path("cache/profiles");
     let list = || block_on(daemon.client().profile(None)).unwrap();
     wait::until("the profile", || list()["files"] != json!([])).unwrap();
+    // A pause between the reads saves a profile that has only the first.
+    sandbox.settle();
     let list = list();
     let first = metrics(&daemon);
     let paths: Vec<&str> = list["files"]
