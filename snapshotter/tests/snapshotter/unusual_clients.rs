@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use crate::fixture::{self, Fixture, code, labels, mounted, request, signal};
 use crate::golden::{Golden, LAYERS, pull, pull_as, ready};
+use containerd_snapshots::api::snapshots::v1::StatSnapshotRequest;
 use containerd_snapshots::api::snapshots::v1::snapshots_client::SnapshotsClient;
 use nix::sys::signal::Signal;
 use nydus_snapshotter::daemons::Process;
 use nydus_test_support::needs::{self, Need};
-use nydus_test_support::wait;
+use nydus_test_support::{jobs, wait};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
@@ -179,6 +180,15 @@ impl DelayedNydusd {
     }
 }
 
+/// Waits until the snapshotter at `socket` is working on a call.
+async fn wait_for_call(socket: &Path) {
+    wait::until_async("the call", async || {
+        jobs::of_socket(socket).map(|report| report["running"].to_string().contains("api/grpc.rs"))
+    })
+    .await
+    .expect("in time");
+}
+
 #[tokio::test]
 async fn cancelled_prepare_leaves_key_free() {
     let Some(nydusd) = fixture::nydusd() else { return };
@@ -186,11 +196,23 @@ async fn cancelled_prepare_leaves_key_free() {
     let delayed = DelayedNydusd::new(&nydusd);
     let mut fixture = Fixture::new(&delayed.program(), &golden.template(), &[]).await;
     let image = pull(&mut fixture, &golden, "one").await;
+    let own = fixture.root().join("socket/own.sock");
     let cancel = async |key: &str, mut client: SnapshotsClient<Channel>| {
+        // The wrapper does not show that the call has arrived: a pull and the supervisor start it too.
+        let held = async {
+            wait_for_call(&own).await;
+            delayed.wait_for_start().await;
+        };
         tokio::select! {
             answer = client.prepare(request(key, &image)) => panic!("{answer:?} without a daemon"),
-            () = delayed.wait_for_start() => {}
+            () = held => {}
         }
+        // The connection sends the cancellation only while this thread awaits something.
+        let stat = StatSnapshotRequest {
+            snapshotter: String::new(),
+            key: key.into(),
+        };
+        assert_eq!(code(client.stat(stat).await), Code::NotFound);
     };
     cancel("c", fixture.client.clone()).await;
     let release = async {
@@ -220,7 +242,12 @@ async fn cancelled_prepare_leaves_key_free() {
     .expect("in time");
     cancel("d", fixture.client.clone()).await;
     delayed.release();
-    fixture.wait_for_log("cancelled by the caller").await;
+    wait::until_async("the end of the second cancelled call", async || {
+        let log = fixture.log().replace('\\', "");
+        log.contains(r#""d" was cancelled by the caller"#)
+    })
+    .await
+    .expect("in time");
     assert_eq!(code(fixture.stat("d").await), Code::NotFound);
     assert_eq!(
         fixture.directories().len(),
