@@ -5,6 +5,8 @@ use nydus_tests::scratch::only_file;
 
 use super::*;
 
+const SHARED: &str = "image of the content store shared";
+
 /// Makes containerd's pulls go through its mirror, tags too, or past it.
 fn set_hosts(containerd: &Containerd, registry: &str, mirror: Option<&str>) -> Result<()> {
     let mirror = mirror.map(|url| format!("[host.\"{url}\"]\ncapabilities = [\"pull\", \"resolve\"]\n"));
@@ -41,6 +43,7 @@ async fn existing_image_is_pulled_while_registry_is_down() -> Result<()> {
         .containerd
         .ctr()
         .args(["-n", "k8s.io", "images", "tag", &image, &image.replace("app", "tagged")]))?;
+    await_log(&first, SHARED, 1)?;
     first.settle()?;
     ensure!(
         allocated(&first)? < 2 * MIB,
@@ -49,11 +52,13 @@ async fn existing_image_is_pulled_while_registry_is_down() -> Result<()> {
     );
 
     // A prune loses nothing for long.
+    let shared = first.snapshotter.log().matches(SHARED).count();
     control(&first, "/cache/prune", &["-d", r#"{"to": 0}"#])?;
     run(first
         .containerd
         .ctr()
         .args(["-n", "k8s.io", "images", "tag", &image, &image.replace("app", "again")]))?;
+    await_log(&first, SHARED, shared + 1)?;
     first.settle()?;
 
     site.link.block();
