@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
-use nydus_test_support::mirror::Mirror;
+use nydus_test_support::mirror::{Config, Mirror};
 use nydus_test_support::process::suspend;
 use nydus_test_support::registry::{MockRegistry, Mode, blob_path};
 use nydus_test_support::wait;
@@ -214,8 +214,10 @@ fn kills_under_load_keep_data_intact() {
             })
         })
         .collect();
+    // The readers go on while the mirror is down, so no other test may get its port.
+    let stable = Config::stable_ports().unwrap().default_registry(&registry.host);
     for _ in 0..5 {
-        let mut daemon = standalone(dir.path(), &registry);
+        let mut daemon = Mirror::start(program(), dir.path(), &stable).unwrap();
         *address.lock().unwrap() = daemon.listen.clone();
         let before = right.load(Ordering::SeqCst);
         daemon

@@ -148,7 +148,10 @@ async fn refusing_mirror_is_skipped_after_limit() {
 
 #[tokio::test]
 async fn mirror_is_tried_without_token_during_outage() {
-    let service = Server::start(|_| Reply::new(200).body(r#"{"token":"t","expires_in":1}"#)).await;
+    let service = Server::start_at(Server::unused_address(), |_| {
+        Reply::new(200).body(r#"{"token":"t","expires_in":1}"#)
+    })
+    .await;
     let challenge = format!("Bearer realm=\"{}\",service=\"s\"", service.url("/token"));
     let guarded = move |seen: &Seen| match seen.header("authorization") {
         "Bearer t" => good(seen),
@@ -209,7 +212,7 @@ async fn mirror_challenge_goes_directly_to_token_service() {
 #[tokio::test]
 async fn proxy_gets_plain_requests_and_falls_back() {
     let origin = Server::start(good).await;
-    let proxy = Server::start(good).await;
+    let proxy = Server::start_at(Server::unused_address(), good).await;
     let table = json!({"scheme": "http", "host": origin.host(), "repo": "a/b",
         "proxy": {"url": proxy.url(""), "use_http": true}});
     let route = Route::open(&Config::from_parts("registry", table.clone()).unwrap(), options()).unwrap();
@@ -254,7 +257,7 @@ async fn malformed_responses_fail_before_deadline() {
 
 #[tokio::test]
 async fn avoiding_mirrors_reads_registry_and_sends_hints() {
-    let origin = Server::start(good).await;
+    let origin = Server::start_at(Server::unused_address(), good).await;
     let mirror = Server::start(good).await;
     let route = route(&origin.host(), json!([{"host": mirror.url("")}]), options());
     let served = route

@@ -338,8 +338,8 @@ async fn mutual_mirrors_do_not_deadlock() {
     let content = Arc::new(random_bytes(6 * MIB, 68));
     let path = origin.blob("open", &content);
     // The ports are chosen first, because each mirror must know the other's before it starts.
-    let free = async || TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let ports = [free().await, free().await];
+    let free = || SocketAddr::from(([127, 0, 0, 1], nydus_test_support::process::free_port().unwrap()));
+    let ports = [free(), free()];
     let mut nodes = Vec::new();
     for number in 0..2 {
         // The timeouts are long, so that none of them can hide a deadlock.
