@@ -231,6 +231,8 @@ fn kills_under_load_keep_data_intact() {
     }
     let mut daemon = standalone(dir.path(), &registry);
     assert!(whole(&daemon, &path) == *content);
+    // A reader has its bytes before they are stored.
+    daemon.settle().unwrap();
     // The grants are saved soon; after that the registry is not needed.
     let written = || {
         dir.path()

@@ -170,6 +170,7 @@ fn bytes_are_reported_by_source() {
         ],
         [2 * MIB, 4 * MIB, 0]
     );
+    node.settle();
     let mut curl = Command::new("curl");
     curl.args(["-qsSf", "--noproxy", "*", "--unix-socket"])
         .arg(node.dir.path().join("data/control.sock"));
