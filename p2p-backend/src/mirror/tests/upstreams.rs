@@ -20,7 +20,8 @@ async fn second_node_reads_from_first() {
     let path = origin.blob("private", &content);
     origin.only("private", "Bearer good");
     let first = Node::start(dirs[0].path(), &origin, "").await;
-    let second = Node::start(dirs[1].path(), &origin, &behind(&first.at.to_string(), true)).await;
+    let settings = format!("{}\n{LONG_TIMEOUTS}", behind(&first.at.to_string(), true));
+    let second = Node::start(dirs[1].path(), &origin, &settings).await;
     let third = Node::start(dirs[2].path(), &origin, &behind(&second.at.to_string(), false)).await;
     let get = async |node: &Node| send(node.get(&path).header("Authorization", "Bearer good")).await;
     assert!(get(&first).await.2 == content);
@@ -210,10 +211,14 @@ async fn registry_resumes_after_mirror_breaks() {
         let path = origin.blob("open", &content);
         broken.blob("open", &content);
         broken.set(mode.clone());
+        let limits = match mode {
+            Mode::Gated | Mode::Silent => "[timeouts]\nfirst_byte_mirror = '300ms'",
+            _ => LONG_TIMEOUTS,
+        };
         let node = Node::start(
             dir.path(),
             &origin,
-            &format!("{}\n{QUICK}", behind(&broken.host, false)),
+            &format!("{}\n{limits}", behind(&broken.host, false)),
         )
         .await;
         assert!(node.whole(&path).await == content, "{mode:?}");
@@ -259,7 +264,8 @@ async fn malformed_response_error_is_not_cached() {
         let content = random_bytes(2 * MIB, 66);
         let path = origin.blob("open", &content);
         origin.set(mode.clone());
-        let node = Node::start(dir.path(), &origin, QUICK).await;
+        let limits = if mode == Mode::Silent { QUICK } else { "" };
+        let node = Node::start(dir.path(), &origin, limits).await;
         let (status, headers, body) = node.part(&path, "bytes=0-9").await;
         let body = String::from_utf8_lossy(&body).into_owned();
         assert_eq!(status, wanted, "{mode:?}: {body}");
@@ -441,6 +447,8 @@ async fn headers_come_early_and_stalled_body_aborts() {
     let path = origin.blob("open", &content);
     let limits = "[timeouts]\nheaders = \"300ms\"\nfirst_byte_registry = \"60s\"\nstall = \"1s\"";
     let node = Node::start(dir.path(), &origin, limits).await;
+    // This gets the grant and no byte. Only the check for a whole blob may outlast the headers timeout.
+    assert_eq!(send(node.get(&path).header("If-Match", "\"other\"")).await.0, 412);
     assert_eq!(node.part(&path, "bytes=0-9").await.2, content[..10]);
     origin.set(Mode::Silent);
     // The caller is authorized, but no bytes arrive.
