@@ -162,8 +162,8 @@ async fn image_on_a_busy_disk_waits_for_kubelet_completes_and_stays() -> Result<
         )
     };
 
-    // Both caches together take 2.8 % for this image. Below 16.25 %, the mirror would give up its copies too early.
-    disk.leave_free(19.9)?;
+    // Both caches together take 4 % for this image. The mirror must not evict yet, or it has too little for the next.
+    disk.leave_free(21.0)?;
     let old = start("old").await?;
     wait::until("old is complete", || is_complete(&node, "old"))?;
     node.settle()?;
@@ -174,6 +174,9 @@ async fn image_on_a_busy_disk_waits_for_kubelet_completes_and_stays() -> Result<
         is_complete(&node, "web")
     })?;
     ensure!(is_complete(&node, "old")?, "it is in use");
+    // The mirror may have freed more than the image needed.
+    node.settle()?;
+    disk.leave_free(15.7)?;
     cri.remove(old).await?;
     wait::until("the idle image has given way", || {
         is_complete(&node, "old").map(|is| !is)
