@@ -253,9 +253,9 @@ impl Driver {
                 state.uncached.remove(*object, *piece);
             }
 
-            // With a stalled disk (`are_behind`) the scheduler leaves registry reads to peers. With a full write queue
+            // With a stalled disk the scheduler leaves registry reads to peers. With a full write queue
             // (`are_full`), which is what the scheduler calls behind, it fetches only what peers depend on.
-            if matches!(event, Event::Requested { .. } | Event::Want { .. }) && self.writes.are_behind() {
+            if matches!(event, Event::Requested { .. } | Event::Want { .. }) && self.writes.are_stalled() {
                 state.scheduler.cannot_store(self.now());
             }
             state.scheduler.set_disk_behind(self.writes.are_full());

@@ -59,7 +59,7 @@ impl Writes {
     }
 
     /// Returns whether the disk has stalled: writes are pending, however few, and none has ended for `BEHIND`.
-    pub(super) fn are_behind(&self) -> bool {
+    pub(super) fn are_stalled(&self) -> bool {
         let state = self.state.borrow();
         state.pending > 0 && state.progress.elapsed() >= BEHIND
     }
@@ -120,15 +120,15 @@ mod tests {
         let mut pending: Vec<Write> = (0..=MAX_PENDING)
             .map(|_| writes.begin().expect("an idle disk does not hang"))
             .collect();
-        assert!(!writes.are_behind());
+        assert!(!writes.are_stalled());
 
         let began = Instant::now();
         writes.room().await;
         writes.room().await;
         assert_eq!(began.elapsed(), HUNG);
-        assert!(writes.are_behind() && writes.begin().is_none());
+        assert!(writes.are_stalled() && writes.begin().is_none());
 
         pending.pop();
-        assert!(!writes.are_behind() && writes.begin().is_some());
+        assert!(!writes.are_stalled() && writes.begin().is_some());
     }
 }
