@@ -29,6 +29,7 @@ pub use self::profile::{LOGIN, Profile};
 pub use self::request::Request;
 use self::server::{Addresses, Server};
 use self::uploads::Uploads;
+use crate::process::free_port;
 
 /// In place of a repository's name: every repository.
 pub const ANY: &str = "*";
@@ -90,15 +91,13 @@ impl MockRegistry {
 
     /// Starts an empty one on free ports of `ip`.
     pub fn start_at(ip: Ipv4Addr) -> io::Result<Self> {
-        let any_port = SocketAddr::from((ip, 0));
+        // Another test could take an ephemeral port while this registry is stopped.
+        let addresses = Addresses {
+            registry: SocketAddr::from((ip, free_port()?)),
+            tokens: SocketAddr::from((ip, free_port()?)),
+        };
         let shared = Arc::<Shared>::default();
-        let (server, addresses) = Server::start(
-            Addresses {
-                registry: any_port,
-                tokens: any_port,
-            },
-            shared.clone(),
-        )?;
+        let server = Server::start(addresses, shared.clone())?;
         shared.state().access.realm = format!("http://{}/token", addresses.tokens);
         Ok(Self {
             host: addresses.registry.to_string(),
@@ -139,7 +138,7 @@ impl MockRegistry {
     /// Listens again, at the same addresses.
     pub fn restart(&mut self) -> io::Result<()> {
         self.stop();
-        self.server = Some(Server::start(self.addresses, self.shared.clone())?.0);
+        self.server = Some(Server::start(self.addresses, self.shared.clone())?);
         Ok(())
     }
 

@@ -38,14 +38,9 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Also returns the addresses with their ports.
-    pub(super) fn start(addresses: Addresses, shared: Arc<Shared>) -> io::Result<(Self, Addresses)> {
+    pub(super) fn start(addresses: Addresses, shared: Arc<Shared>) -> io::Result<Self> {
         let registry = bind(addresses.registry)?;
         let tokens = bind(addresses.tokens)?;
-        let addresses = Addresses {
-            registry: registry.local_addr()?,
-            tokens: tokens.local_addr()?,
-        };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let context = runtime.enter();
         runtime.spawn(accept(
@@ -57,13 +52,10 @@ impl Server {
         drop(context);
         let (mut owner, alive) = oneshot::channel();
         let thread = std::thread::spawn(move || runtime.block_on(owner.closed()));
-        Ok((
-            Self {
-                alive,
-                thread: Some(thread),
-            },
-            addresses,
-        ))
+        Ok(Self {
+            alive,
+            thread: Some(thread),
+        })
     }
 }
 
