@@ -394,6 +394,16 @@ impl Node {
         Ok(())
     }
 
+    /// Waits until containerd, which connects with a backoff, reaches a restarted snapshotter.
+    pub fn wait_for_reconnection(&self) -> Result<()> {
+        let call = |verb| {
+            let mut ctr = self.containerd.ctr();
+            run(ctr.args(["snapshots", "--snapshotter", "nydus", verb, "probe"]))
+        };
+        wait::until_ok("containerd's connection to the snapshotter", || call("prepare"))?;
+        call("rm").map(drop)
+    }
+
     /// Returns the log files of all nydusd daemons, joined.
     pub fn nydusd_log(&self) -> String {
         let Ok(dirs) = std::fs::read_dir(self.dir.join("snap/logs")) else {

@@ -5,7 +5,6 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use nydus_test_support::needs::{self, Need};
 use nydus_test_support::{jobs, wait};
@@ -168,13 +167,6 @@ impl Daemon<'_> {
 
     pub(crate) fn signal(&self, signal: Signal) {
         kill(self.pid(), signal).unwrap();
-    }
-
-    /// Sends SIGSTOP, and waits for its effect: the other threads run on until one has taken the signal.
-    pub(crate) fn suspend(&self) {
-        self.signal(Signal::SIGSTOP);
-        let status = waitpid(self.pid(), Some(WaitPidFlag::WUNTRACED)).unwrap();
-        assert_eq!(status, WaitStatus::Stopped(self.pid(), Signal::SIGSTOP));
     }
 
     pub(crate) fn wait(&mut self) -> ExitStatus {

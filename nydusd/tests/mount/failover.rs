@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use fuse_backend_rs::abi::fuse_abi::Opcode;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_test_support::process::suspend;
 use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
 use nydusd::api::types::DaemonState;
@@ -432,7 +433,7 @@ fn hung_daemon_is_replaced() {
         !block_on(first.client().inflight()).unwrap().is_empty()
     })
     .unwrap();
-    first.suspend();
+    suspend(first.pid()).unwrap();
     registry.set(Mode::Plain);
     assert!(waiting.wait().unwrap().success());
     assert_ne!(holder.status().unwrap().pid, Some(first.pid().as_raw()));
@@ -448,7 +449,7 @@ fn stopped_idle_daemon_is_replaced() {
     let sandbox = Sandbox::new();
     let mut first = start_single(&sandbox);
     let holder = HolderClient::of(&sandbox.path("api.sock"));
-    first.suspend();
+    suspend(first.pid()).unwrap();
     assert_eq!(std::fs::read(sandbox.mnt().join("sizes/m1")).unwrap().len(), 1 << 20);
     assert_ne!(holder.status().unwrap().pid, Some(first.pid().as_raw()));
     first.wait();

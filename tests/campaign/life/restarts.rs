@@ -9,7 +9,7 @@ use nix::unistd::Pid;
 use nydus_host::sync::{read_lock, write_lock};
 use nydus_test_support::wait;
 use nydus_tests::node::Node;
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::bin;
 use nydusd::failover::HolderClient;
 
 #[derive(Debug, Clone, Copy)]
@@ -46,15 +46,7 @@ impl Outages {
     fn during(&self, node: &mut Node, restart: impl FnOnce(&mut Node) -> Result<()>) -> Result<()> {
         self.edges.fetch_add(1, Ordering::SeqCst);
         restart(node)?;
-        // containerd connects with a backoff.
-        let snapshots = |verb| {
-            run(node
-                .containerd
-                .ctr()
-                .args(["snapshots", "--snapshotter", "nydus", verb, "probe"]))
-        };
-        wait::until_ok("containerd's connection to the snapshotter", || snapshots("prepare"))?;
-        snapshots("rm")?;
+        node.wait_for_reconnection()?;
         self.edges.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }

@@ -120,14 +120,7 @@ fn use_shipped_limits(node: &mut Node) -> Result<()> {
     )?;
     node.snapshotter.crash()?;
     node.restart_snapshotter()?;
-    let probe = |verb| {
-        run(node
-            .containerd
-            .ctr()
-            .args(["snapshots", "--snapshotter", "nydus", verb, "probe"]))
-    };
-    wait::until("containerd has reconnected", || probe("prepare").is_ok())?;
-    probe("rm").map(drop)
+    node.wait_for_reconnection()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -270,14 +263,7 @@ async fn erofs_containers_need_no_nydusd_and_keep_their_files() -> Result<()> {
     node.snapshotter.crash()?;
     node.restart_snapshotter()?;
     wait::until("web is complete", || is_complete(&node, "web"))?;
-    let probe = |verb| {
-        run(node
-            .containerd
-            .ctr()
-            .args(["snapshots", "--snapshotter", "nydus", verb, "probe"]))
-    };
-    wait::until("containerd has reconnected", || probe("prepare").is_ok())?;
-    probe("rm")?;
+    node.wait_for_reconnection()?;
     let second = start_on_erofs(&node, &cri, "second", &image).await?;
 
     expect(&node, "prune --to 0", 1, &["an EROFS mount reads it"])?;

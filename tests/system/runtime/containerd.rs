@@ -187,14 +187,7 @@ async fn container_survives_mirror_and_snapshotter_restarts() -> Result<()> {
     // The length of the outage; any other must do as well.
     tokio::time::sleep(Duration::from_millis(500)).await;
     node.restart_snapshotter()?;
-    let probe = |verb| {
-        run(node
-            .containerd
-            .ctr()
-            .args(["snapshots", "--snapshotter", "nydus", verb, "probe"]))
-    };
-    wait::until_ok("containerd's new connection", || probe("prepare"))?;
-    probe("rm")?;
+    node.wait_for_reconnection()?;
 
     let ended = cri.wait(&container, wait::PATIENCE).await?;
     ensure!(
