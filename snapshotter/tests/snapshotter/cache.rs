@@ -77,7 +77,7 @@ async fn daemon_learns_containers_and_limits() {
 
         // No call waits for a report.
         let running = fixture.nydusds();
-        signal(running[0], Signal::SIGSTOP);
+        fixture::suspend(running[0]);
         fixture.remove("v").await.expect("removed");
         signal(running[0], Signal::SIGCONT);
         expect(&client, Limits::NONE, 1).await;
@@ -158,7 +158,7 @@ async fn removed_image_is_not_a_crash() {
     fixture.remove("c").await.expect("removed");
     // Time is the subject: the stop outlasts the supervisor's interval, whose look at the daemon must leave no trace.
     let daemon = fixture.nydusds()[0];
-    signal(daemon, Signal::SIGSTOP);
+    fixture::suspend(daemon);
     let resume = async {
         tokio::time::sleep(Duration::from_millis(700)).await;
         signal(daemon, Signal::SIGCONT);

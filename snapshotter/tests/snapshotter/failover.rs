@@ -64,7 +64,7 @@ async fn live_successor_survives_holder_death() {
     let container = mounted(&fixture.prepare("c", &image, labels(&[])).await.expect("prepared"));
     let old = fixture.nydusds();
     let snapshotter = fixture.pid();
-    signal(snapshotter, Signal::SIGSTOP);
+    fixture::suspend(snapshotter);
     signal(old[0], Signal::SIGKILL);
     let holder = HolderClient::of(&fixture.root().join("socket/shared/api.sock"));
     let has_successor = || {
@@ -77,7 +77,7 @@ async fn live_successor_survives_holder_death() {
         .expect("in time");
     // The snapshotter resumes before the new nydusd can start another holder.
     let new = fixture.nydusds();
-    signal(new[0], Signal::SIGSTOP);
+    fixture::suspend(new[0]);
     fixture
         .holders()
         .into_iter()
@@ -104,7 +104,7 @@ async fn death_during_adoption_fails_over() {
     let old = fixture.nydusds();
     fixture.kill();
     // nydusd receives the request and dies before it responds.
-    signal(old[0], Signal::SIGSTOP);
+    fixture::suspend(old[0]);
     fixture.start().await;
     let socket = fixture.root().join("socket/shared/api.sock");
     wait::until_async("the snapshotter's call", async || has_pending_connection(&socket))
@@ -179,7 +179,7 @@ async fn lost_containers_are_logged() {
     let holders = fixture.holders();
     assert_eq!((old.len(), holders.len()), (1, 1));
     // From nydusd's point of view, both die at once.
-    signal(old[0], Signal::SIGSTOP);
+    fixture::suspend(old[0]);
     signal(holders[0], Signal::SIGKILL);
     signal(old[0], Signal::SIGKILL);
     wait_for_new_nydusd(&fixture, &old).await;

@@ -406,6 +406,11 @@ pub(crate) fn signal(pid: i32, signal: Signal) {
     let _ = kill(Pid::from_raw(pid), signal);
 }
 
+/// Stops a process, and waits until none of its threads can answer a request.
+pub(crate) fn suspend(pid: i32) {
+    nydus_test_support::process::suspend(Pid::from_raw(pid)).expect("it stops");
+}
+
 pub(crate) fn code<T: std::fmt::Debug>(answer: Result<T, Status>) -> Code {
     answer.expect_err("it must fail").code()
 }

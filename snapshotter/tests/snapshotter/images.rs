@@ -394,7 +394,7 @@ async fn hung_daemon_times_out_and_is_replaced() {
     let one = pull(&mut fixture, &golden, "one").await;
     fixture.prepare("c", &one, none()).await.expect("prepared");
     let stuck = fixture.nydusds();
-    signal(stuck[0], Signal::SIGSTOP);
+    fixture::suspend(stuck[0]);
     let two = pull(&mut fixture, &golden, "two").await;
     assert_eq!(code(fixture.prepare("d", &two, none()).await), Code::Unavailable);
     fixture

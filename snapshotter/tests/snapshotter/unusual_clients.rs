@@ -325,7 +325,7 @@ async fn only_mounts_wait_for_hung_daemon() {
     let image = pull(&mut fixture, &golden, "one").await;
     fixture.prepare("c", &image, labels(&[])).await.expect("prepared");
     let stuck = fixture.nydusds();
-    signal(stuck[0], Signal::SIGSTOP);
+    fixture::suspend(stuck[0]);
     // nydusd is stopped until SIGCONT below, so a call that waited for it would hang.
     fixture.stat("c").await.expect("known");
     fixture.list(&[]).await.expect("listed");
