@@ -316,7 +316,7 @@ impl Models {
                 Ok(sums) => {
                     // Peers can reuse the checksums, and those that this node took from peers can now be checked.
                     own.publish(&id, sums).await;
-                    own.judge(&listing, sums).await;
+                    own.distrust_false_signers(&listing, sums).await;
                     tracing::info!(url = listing.url(), "the files of an image match their hashes");
                 }
                 Err(error) => tracing::warn!(url = listing.url(), %error, "could not read the files of an image"),
@@ -373,7 +373,7 @@ impl Models {
         let mut caller = lock(&self.callers).get(url).cloned().unwrap_or_else(Caller::node);
         let listing = self.lister.recall(url, &mut caller).await?;
         match self.known_sums(&listing).await {
-            Some(sums) => self.judge(&listing, &sums).await,
+            Some(sums) => self.distrust_false_signers(&listing, &sums).await,
             None => drop(self.start_proof(&listing, &caller, Urgency::Prefetch)),
         }
         Ok(())
@@ -381,7 +381,7 @@ impl Models {
 
     /// Compares the checksums that this node took from peers for a listing with the verified `sums`, and distrusts the
     /// peers that signed others.
-    async fn judge(self: &Arc<Self>, listing: &Arc<Listing>, sums: &Bytes) {
+    async fn distrust_false_signers(self: &Arc<Self>, listing: &Arc<Listing>, sums: &Bytes) {
         let url = listing.url();
         let Some(record) = self.ledger.get(&url).filter(|record| record.awaits_proof()) else {
             return;

@@ -320,7 +320,7 @@ impl Worker {
             .ok_or("a blob is being read with another size")?;
 
         // The blob may be cached under another name than its digest, which is therefore recorded.
-        pin.note_stated(context.stated());
+        pin.note_stated(context.stated_digest());
         let pieces = part.pieces.clone().unwrap_or_default();
         let limit = self.upstreams.whole_blob();
 
@@ -351,7 +351,7 @@ impl Worker {
     async fn confirm(self: &Arc<Self>, part: &Part) -> Result<(), String> {
         let digest = part.object().0;
         self.driver.wake(digest).await;
-        match self.store.held(&digest) {
+        match self.store.pin_if_awake(&digest) {
             Some(pin) if self.driver.checker().is_whole(&pin).await => Ok(()),
             _ => Err(format!(
                 "sha256:{digest} was evicted meanwhile, or did not match its hash (see its log); run the preheat again"

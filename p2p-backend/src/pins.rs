@@ -323,10 +323,9 @@ impl Pins {
                     })
                     .await?;
             }
-        } else if !record
-            .digests()
-            .all(|(blob, size)| store.is_asleep(&blob) || store.held(&blob).is_some_and(|pin| pin.stored() == size))
-        {
+        } else if !record.digests().all(|(blob, size)| {
+            store.is_asleep(&blob) || store.pin_if_awake(&blob).is_some_and(|pin| pin.stored() == size)
+        }) {
             // Some blob is incomplete. A sleeping one is whole on disk, and only not loaded.
             let listing = self.lister.resolve(&record.url, &mut Caller::node()).await?;
             if listing.blobs() != record.digests().collect() {

@@ -283,7 +283,7 @@ impl Proxy {
                 let answer = match answer {
                     Ok(answer) => Ok(answer),
                     // During an outage, what the mirror has learned earlier may still answer the request.
-                    Err(failure) => self.recover(&parsed, failure).await,
+                    Err(failure) => self.answer_in_outage(&parsed, failure).await,
                 };
                 answer.and_then(|answer| apply_preconditions(&request.headers, answer))
             }
@@ -321,7 +321,7 @@ impl Proxy {
     }
 
     /// Turns an outage into what the mirror has learned before it, where that helps the caller.
-    async fn recover(&self, parsed: &ParsedRequest, failure: Failure) -> Result<Response, Failure> {
+    async fn answer_in_outage(&self, parsed: &ParsedRequest, failure: Failure) -> Result<Response, Failure> {
         if !failure.is_outage() {
             self.outages.note_failure(parsed, &failure).await;
         } else if let Target::Manifest { .. } = parsed.target
@@ -446,7 +446,7 @@ impl Proxy {
                 daemon: parsed.daemon,
                 admitted: None,
                 prefetches: prefetch::is_wanted(headers, self.prefetch),
-                has_own_way: parsed.has_own_way(),
+                can_bypass_mirror: parsed.can_bypass_mirror(),
             }
         };
 

@@ -74,7 +74,7 @@ use offloading::DelayedWrites;
 use peer_requests::Requester;
 use rate_limit::Limits;
 use reach::ConnectChecks;
-use readers::{Held, LocalReader};
+use readers::{LocalReader, PieceSubscriptions};
 use sparse::{Backfill, urgent_part};
 use state::DriverState;
 use storing::Storer;
@@ -94,7 +94,7 @@ pub(crate) struct Driver {
     me: Weak<Self>,
     state: Mutex<DriverState>,
     /// Notified when a timer is due before [`DriverState::alarm`].
-    sooner: Notify,
+    timer_moved_up: Notify,
     epoch: Instant,
     attestations: Attestations,
     tombstones: Tombstones,
@@ -108,7 +108,7 @@ pub(crate) struct Driver {
 
     proofs_changed: Notify,
     /// The blobs of which a reader got wrong bytes, until they are checked or dropped.
-    refuting: Mutex<HashMap<Digest, CancellationToken>>,
+    mismatch_checks: Mutex<HashMap<Digest, CancellationToken>>,
     drained: Notify,
     fills: filling::Fills,
     expiries: expiry::Expiries,
@@ -150,7 +150,7 @@ impl Driver {
             tasks,
             me: me.clone(),
             state: Mutex::new(DriverState::new(scheduler)),
-            sooner: Notify::new(),
+            timer_moved_up: Notify::new(),
             epoch: Instant::now(),
             limits: Limits::new(&settings.swarm.clone().unwrap_or_default()),
             backfill: Backfill::new(),
@@ -160,7 +160,7 @@ impl Driver {
             usual_times: stragglers::UsualTimes::default(),
             congestion: congestion::Congestion::default(),
             proofs_changed: Notify::new(),
-            refuting: Mutex::default(),
+            mismatch_checks: Mutex::default(),
             drained: Notify::new(),
             fills: filling::Fills::default(),
             expiries: expiry::Expiries::default(),
@@ -273,12 +273,12 @@ impl Driver {
         let wake = state.scheduler.wake();
         if wake.is_some_and(|wake| state.alarm.is_none_or(|alarm| wake < alarm)) {
             state.alarm = wake;
-            self.sooner.notify_one();
+            self.timer_moved_up.notify_one();
         }
     }
 
     /// Reports what is no [`Event`], and carries out the commands.
-    fn tell(self: &Arc<Self>, report: impl FnOnce(&mut Scheduler, Time) -> Vec<Command>) {
+    fn with_scheduler(self: &Arc<Self>, report: impl FnOnce(&mut Scheduler, Time) -> Vec<Command>) {
         let state = &mut *self.state();
         for command in report(&mut state.scheduler, self.now()) {
             self.execute(state, command);
@@ -287,7 +287,7 @@ impl Driver {
     }
 
     fn connecting(self: &Arc<Self>, outgoing: OutgoingId) {
-        self.tell(|scheduler, now| scheduler.connecting(now, outgoing));
+        self.with_scheduler(|scheduler, now| scheduler.connecting(now, outgoing));
     }
 
     async fn run_timers(self: Arc<Self>) {
@@ -298,7 +298,10 @@ impl Driver {
                 state.alarm
             };
             let wait = alarm.map_or(Duration::MAX, |at| at.since(self.now()));
-            if tokio::time::timeout(wait, self.sooner.notified()).await.is_err() {
+            if tokio::time::timeout(wait, self.timer_moved_up.notified())
+                .await
+                .is_err()
+            {
                 self.feed(Event::Tick);
             }
         }
@@ -326,7 +329,7 @@ impl Driver {
             Command::Keep { from, object, piece } => self.storer().keep(state, from, object, piece),
             Command::Drop { object, pieces } => self.discard(state, &object.0, &pieces),
             Command::Verify { object } => {
-                if let Some(pin) = self.store.held(&object.0) {
+                if let Some(pin) = self.store.pin_if_awake(&object.0) {
                     self.checker().verify(&pin);
                 }
             }
@@ -383,7 +386,7 @@ impl Driver {
 
     /// Updates the gauges.
     pub(crate) fn update_metrics(&self) {
-        self.store.report();
+        self.store.update_gauges();
         self.upstreams.report();
         for (cause, total) in self.state().scheduler.registry_pieces() {
             self.metrics.set_registry_pieces(cause, total);
@@ -427,7 +430,7 @@ impl Driver {
 
     /// Quarantines a peer that has signed false checksums of `object`.
     pub(crate) fn distrust(self: &Arc<Self>, peer: Peer, object: Object) {
-        self.tell(|scheduler, now| scheduler.distrust(now, peer, object));
+        self.with_scheduler(|scheduler, now| scheduler.distrust(now, peer, object));
     }
 
     /// Returns the members that this node passes over.
@@ -457,7 +460,7 @@ impl Driver {
 
     /// Records a peer's word about the size of a blob, and returns the size that this node goes by.
     pub(crate) fn claim_size(self: &Arc<Self>, from: Peer, object: Object, size: u64) -> Option<u64> {
-        let cached = self.store.held(&object.0).map(|pin| pin.size());
+        let cached = self.store.pin_if_awake(&object.0).map(|pin| pin.size());
         let state = &mut *self.state();
         let commands = state
             .scheduler
@@ -516,7 +519,7 @@ impl Driver {
     pub(crate) fn agreed_size(&self, object: Object, size: u64, by: &str) -> Result<u64, UpstreamError> {
         if self
             .store
-            .held(&object.0)
+            .pin_if_awake(&object.0)
             .is_some_and(|pin| pin.proved() && pin.size() != size)
         {
             let reason =
@@ -534,7 +537,7 @@ impl Driver {
         context: &Arc<FetchContext>,
         within: Range<u64>,
         first: Option<Range<u64>>,
-    ) -> Held {
+    ) -> PieceSubscriptions {
         let mut state = self.state();
         // A request that came through another mirror stops before any download that may be waiting for that mirror.
         let end = within
@@ -544,7 +547,7 @@ impl Driver {
         let mut reader = LocalReader::new(context, within.start..end, first);
         let (claims, subscriptions) = pin.blob().claim(within.start..end, &reader.group);
         if claims.is_empty() {
-            return Held::new();
+            return PieceSubscriptions::new();
         }
 
         reader.pieces.end = reader.pieces.start + claims.len() as u32;
@@ -561,7 +564,7 @@ impl Driver {
         state.piece_budget.add(context, claims.iter().map(PieceClaim::inflight));
         // This spawns the task that ends the reader once its subscribers have left. It comes before the download's
         // tasks, because the task that is spawned last runs first.
-        self.unwant_when_left(id, claims.iter().map(|claim| claim.inflight().clone()).collect());
+        self.remove_reader_when_unsubscribed(id, claims.iter().map(|claim| claim.inflight().clone()).collect());
         for (piece, claim) in pieces.clone().zip(claims) {
             state
                 .inflight
@@ -578,7 +581,7 @@ impl Driver {
     }
 
     /// Tells the scheduler that a caller waits for those of these pieces that are being prefetched.
-    fn raise(&self, pin: &Pin, pieces: Range<u64>) {
+    fn raise_to_demand(&self, pin: &Pin, pieces: Range<u64>) {
         let mut state = self.state();
         let object = Object(pin.digest());
         let mut wants = Vec::new();
@@ -598,17 +601,17 @@ impl Driver {
             let is_due = |piece: &u32| {
                 pieces.contains(&u64::from(*piece))
                     && scheduler.piece_state(&object, *piece).is_some()
-                    && !reader.raises.iter().any(|(_, raised)| raised.contains(piece))
+                    && !reader.demand_readers.iter().any(|(_, raised)| raised.contains(piece))
             };
             let due: Vec<u32> = reader.pieces.clone().filter(is_due).collect();
 
-            // Each run of pieces is wanted a second time, as demand. `raises` lets those wants end with the prefetch.
+            // Each run of pieces is wanted a second time, as demand. `demand_readers` lets those wants end with the prefetch.
             for run in due.chunk_by(|piece, following| piece + 1 == *following) {
                 *next += 1;
                 let id = ReaderId(*next);
                 let run = run[0]..run[0] + run.len() as u32;
                 wants.push(reader.want(id, run.clone(), Urgency::Demand, Some(pin)));
-                reader.raises.push((id, run));
+                reader.demand_readers.push((id, run));
             }
         }
 
@@ -618,23 +621,23 @@ impl Driver {
     }
 
     /// Ends a reader once each of these pieces of its group has ended or lost its subscribers.
-    fn unwant_when_left(self: &Arc<Self>, id: ReaderId, pieces: Vec<Arc<InflightPiece>>) {
+    fn remove_reader_when_unsubscribed(self: &Arc<Self>, id: ReaderId, pieces: Vec<Arc<InflightPiece>>) {
         let own = self.clone();
         self.tasks.spawn(async move {
             while let Some(piece) = pieces.iter().find(|piece| piece.wanted() && !piece.ended()) {
                 idle(piece.group.left.notified()).await;
             }
-            own.unwant(&mut own.state(), id);
+            own.remove_reader(&mut own.state(), id);
         });
     }
 
-    fn unwant(&self, state: &mut DriverState, id: ReaderId) {
-        let raises = state
+    fn remove_reader(&self, state: &mut DriverState, id: ReaderId) {
+        let demand_readers = state
             .readers
             .get_mut(&id)
-            .map(|reader| std::mem::take(&mut reader.raises))
+            .map(|reader| std::mem::take(&mut reader.demand_readers))
             .unwrap_or_default();
-        let wants = raises.into_iter().map(|(raise, _)| raise).chain([id]);
+        let wants = demand_readers.into_iter().map(|(raise, _)| raise).chain([id]);
         self.feed_all(state, wants.map(|want| Event::Unwant { want }));
         state.readers.remove(&id);
         state.release(Owner::Reader(id));
@@ -716,7 +719,9 @@ impl Driver {
     }
 
     fn discard(&self, state: &mut DriverState, digest: &Digest, pieces: &Pieces) {
-        let Some(pin) = self.store.held(digest) else { return };
+        let Some(pin) = self.store.pin_if_awake(digest) else {
+            return;
+        };
         for piece in pieces.iter() {
             pin.drop_piece(piece.into());
             state.uncached.remove(Object(*digest), piece);
@@ -730,7 +735,7 @@ impl Driver {
         while let Some(Loss { digest, pieces }) = idle(losses.recv()).await {
             let mut state = self.state();
             let object = Object(digest);
-            let pin = self.store.held(&digest);
+            let pin = self.store.pin_if_awake(&digest);
             // A piece that is being fetched again is skipped, because its download has reported the loss already.
             let is_absent = |piece: &u64| {
                 pin.as_ref()

@@ -41,7 +41,7 @@ impl Awaited {
     }
 
     /// Discounts what nydusd has taken over, and forgets the models that are no longer read.
-    pub(super) fn review(&mut self, index: &Index, now: Stamp) {
+    pub(super) fn discount_offloaded(&mut self, index: &Index, now: Stamp) {
         for model in &mut self.0 {
             for (digest, bytes) in &mut model.blobs {
                 let Some(blob) = index.awake.get(digest) else { continue };
@@ -63,7 +63,7 @@ mod tests {
         awaited.insert([(Digest([1; 32]), 5), (Digest([2; 32]), 7)].into(), 0);
         awaited.insert([(Digest([2; 32]), 7)].into(), 1);
         assert_eq!(awaited.bytes(), 12);
-        awaited.review(&Index::default(), PATIENCE);
+        awaited.discount_offloaded(&Index::default(), PATIENCE);
         assert_eq!(awaited.bytes(), 7);
     }
 }

@@ -62,7 +62,7 @@ pub(crate) struct Blob {
     /// written piece.
     writing: RwLock<()>,
     /// This counter rises just before disk blocks are freed, so that a concurrent read can notice that and start again.
-    punches: AtomicU64,
+    hole_punches: AtomicU64,
     usage: Box<[Usage]>,
     offload: Mutex<Offload>,
     /// The pieces that readers are about to read, by [`Hold`].
@@ -88,7 +88,7 @@ struct Usage {
     /// When it was last read or written.
     read_at: AtomicU64,
     /// How often it was read recently.
-    passes: AtomicU8,
+    recent_reads: AtomicU8,
 }
 
 /// Protects pieces from eviction until dropped.
@@ -205,13 +205,13 @@ impl Blob {
             table: Arc::new(Table::new(map.size, &map.sums, map.sealed)),
             files: BlobFiles::new(dir.clone(), digest, map.size, allocated, last_read),
             writing: RwLock::default(),
-            punches: AtomicU64::new(0),
+            hole_punches: AtomicU64::new(0),
             usage: map
                 .sums
                 .iter()
                 .map(|_| Usage {
                     read_at: last_read.into(),
-                    passes: 0.into(),
+                    recent_reads: 0.into(),
                 })
                 .collect(),
             offload: Mutex::default(),
@@ -430,7 +430,7 @@ impl Blob {
             lock(&self.offload).forget(piece);
         };
         pieces.retain(|piece| self.table.drop_piece(*piece, || uncount(*piece)).is_some());
-        self.punches.fetch_add(1, Ordering::SeqCst);
+        self.hole_punches.fetch_add(1, Ordering::SeqCst);
         self.files.release(unlink);
         pieces
     }
@@ -534,14 +534,14 @@ impl Blob {
         };
         let is_recent = usage.read_at.load(Ordering::Relaxed) + DEMAND_WINDOW > self.files.dir.now();
         let before = if is_recent {
-            usage.passes.load(Ordering::Relaxed)
+            usage.recent_reads.load(Ordering::Relaxed)
         } else {
             0
         };
-        let passes = before.saturating_add((offset == self.extent(piece).start).into());
-        usage.passes.store(passes, Ordering::Relaxed);
+        let recent_reads = before.saturating_add((offset == self.extent(piece).start).into());
+        usage.recent_reads.store(recent_reads, Ordering::Relaxed);
         self.touch(piece);
-        if is_long && passes < 2 && self.is_large() {
+        if is_long && recent_reads < 2 && self.is_large() {
             Access::Bulk
         } else {
             Access::Buffered
@@ -550,7 +550,7 @@ impl Blob {
 
     /// Like [`Blob::read`], but only from memory; never blocks. None does not imply that the piece is absent.
     pub(crate) fn read_cached(&self, piece: u64, within: &Range<u64>, access: Access) -> Option<Bytes> {
-        let punches = self.punches.load(Ordering::SeqCst);
+        let hole_punches = self.hole_punches.load(Ordering::SeqCst);
         let (sum, checked) = self.ready(piece)?;
         if self.is_large()
             && let Some(whole) = self.files.dir.recent.get(&sum)
@@ -567,7 +567,7 @@ impl Blob {
                 .ok_or(())
         };
         let bytes = buffers::filled(usize::try_from(within.end - within.start).ok()?, read).ok();
-        bytes.filter(|_| self.punches.load(Ordering::SeqCst) == punches)
+        bytes.filter(|_| self.hole_punches.load(Ordering::SeqCst) == hole_punches)
     }
 
     /// Reads `within` (offsets in the blob, inside `piece`); blocks.
@@ -630,7 +630,7 @@ impl Blob {
     /// `Some(Ok(None))` if it does not match its checksum.
     fn read_checked(&self, piece: u64, within: &Range<u64>, access: Access) -> Option<io::Result<Option<Bytes>>> {
         loop {
-            let punches = self.punches.load(Ordering::SeqCst);
+            let hole_punches = self.hole_punches.load(Ordering::SeqCst);
             let (sum, checked) = self.ready(piece)?;
             let is_offloaded = self.is_offloaded(piece);
             // A piece is read whole and compared with its checksum once per process, or every time if nydusd has it.
@@ -647,7 +647,7 @@ impl Blob {
                 self.read_file(&range, access)
             };
             // Blocks of the file were freed during the read, which may therefore have returned zeros.
-            if self.punches.load(Ordering::SeqCst) != punches {
+            if self.hole_punches.load(Ordering::SeqCst) != hole_punches {
                 continue;
             }
 
@@ -693,7 +693,7 @@ impl Blob {
     }
 
     /// Returns the digest by which callers have asked for the blob, or else the blob's name in the cache.
-    pub(crate) fn stated(&self) -> Digest {
+    pub(crate) fn stated_digest(&self) -> Digest {
         lock(&self.offload).sha256().unwrap_or(self.digest)
     }
 
@@ -735,7 +735,7 @@ impl Blob {
     fn read_offloaded(&self, piece: u64, sum: Sum) -> io::Result<Bytes> {
         let daemon = self.daemon().ok_or(io::ErrorKind::NotFound)?;
         let request = Request::Read {
-            blob: self.stated().to_string(),
+            blob: self.stated_digest().to_string(),
             piece,
             sum,
         };
@@ -773,7 +773,7 @@ impl Blob {
     /// Updates which pieces are offloaded to nydusd, unless the blob was read lately. `gone` is told which became
     /// absent. It uses blocking I/O.
     pub(super) fn follow_daemon(&self, now: Stamp, gone: impl Fn(&[u64])) {
-        let blob = self.stated().to_string();
+        let blob = self.stated_digest().to_string();
         let last_read = self.summary().last_read;
         let poll = lock(&self.offload).poll_if_quiet(blob, last_read, now);
         let outcome = match poll {
@@ -787,7 +787,7 @@ impl Blob {
 
     /// Offloads what nydusd has of a blob that is still being read. Blocks.
     pub(super) fn offload_early(&self, now: Stamp, gone: impl Fn(&[u64])) {
-        let blob = self.stated().to_string();
+        let blob = self.stated_digest().to_string();
         let last_read = self.summary().last_read;
         let poll = lock(&self.offload).poll_early(blob, last_read, now);
         let Some(poll) = poll else { return };
@@ -905,7 +905,7 @@ impl Blob {
     /// Frees the disk space of pieces. A read that runs at the same time notices that, and starts again.
     fn free_blocks(&self, pieces: &[u64]) -> io::Result<()> {
         let files = self.files.open(false)?;
-        self.punches.fetch_add(1, Ordering::SeqCst);
+        self.hole_punches.fetch_add(1, Ordering::SeqCst);
         let mut runs = pieces.chunk_by(|piece, next| piece + 1 == *next);
         runs.try_for_each(|run| files.punch(run[0]..run[run.len() - 1] + 1))
     }

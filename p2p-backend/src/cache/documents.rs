@@ -214,7 +214,7 @@ impl DocumentStore {
 
     /// Evicts what exceeds the documents' share of the cache. Blocks.
     pub(crate) fn trim(&self) {
-        if self.store.is_locked() {
+        if self.store.owns_data_dir() {
             self.prune(self.store.room());
         }
     }

@@ -42,7 +42,7 @@ impl RecentPieces {
     }
 
     /// Keeps so many pieces, for as long as one that is put now.
-    pub(super) fn widen(&self, pieces: usize, now: Stamp) {
+    pub(super) fn raise_capacity(&self, pieces: usize, now: Stamp) {
         let mut needed = lock(&self.needed);
         *needed = (*needed).max((pieces.min(MAX_CAPACITY), now));
     }
@@ -67,7 +67,7 @@ mod tests {
             (0..=u8::MAX).for_each(|byte| recent.put([byte; 32], Bytes::new(), now));
             lock(&recent.pieces).len()
         };
-        recent.widen(1000, 1);
+        recent.raise_capacity(1000, 1);
         assert_eq!(fill(2), MAX_CAPACITY);
         recent.drop_older(2);
         assert_eq!(fill(3), MIN_CAPACITY);

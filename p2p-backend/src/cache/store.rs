@@ -188,9 +188,9 @@ impl Store {
         }
 
         store.overhead.store(store.data_dir.overhead(), Ordering::Relaxed);
-        // The first measurement of the disk sets the cache's budget, and `report` sets the gauges.
+        // The first measurement of the disk sets the cache's budget.
         store.measure();
-        store.report();
+        store.update_gauges();
         Ok(Arc::new(store))
     }
 
@@ -234,7 +234,7 @@ impl Store {
         &self.dir.path
     }
 
-    pub(crate) fn is_locked(&self) -> bool {
+    pub(crate) fn owns_data_dir(&self) -> bool {
         self.data_dir.is_locked()
     }
 
@@ -249,7 +249,7 @@ impl Store {
     }
 
     /// Pins a blob if it is cached and awake.
-    pub(crate) fn held(&self, digest: &Digest) -> Option<Pin> {
+    pub(crate) fn pin_if_awake(&self, digest: &Digest) -> Option<Pin> {
         self.index().awake.get(digest).map(Pin::new)
     }
 
@@ -321,7 +321,7 @@ impl Store {
             blob.clear(true);
         }
         drop(index);
-        self.report();
+        self.update_gauges();
     }
 
     fn remove_if_empty(&self, digest: Digest) {
@@ -344,19 +344,19 @@ impl Store {
     }
 
     /// Returns the digests of the scoped blobs that are awake by their names, as far as callers have stated them.
-    pub(crate) fn stated(&self) -> HashMap<Digest, Digest> {
+    pub(crate) fn stated_digests(&self) -> HashMap<Digest, Digest> {
         let index = self.index();
         index
             .awake
             .iter()
-            .map(|(name, blob)| (*name, blob.stated()))
+            .map(|(name, blob)| (*name, blob.stated_digest()))
             .filter(|(name, stated)| name != stated)
             .collect()
     }
 
     /// Returns the bytes of a blob that are on this cache's disk. That is no read of it.
     pub(crate) fn ranges(&self, digest: &Digest) -> Vec<Range<u64>> {
-        let Some(pin) = self.held(digest) else {
+        let Some(pin) = self.pin_if_awake(digest) else {
             return self
                 .index()
                 .asleep
@@ -414,7 +414,7 @@ impl Store {
     /// Saves which pieces are offloaded, and closes all files, which records when their blobs were last read. Blocks.
     pub(crate) fn close(&self) {
         let blobs: Vec<Arc<Blob>> = self.index().awake.values().cloned().collect();
-        for blob in blobs.iter().filter(|_| self.is_locked()) {
+        for blob in blobs.iter().filter(|_| self.owns_data_dir()) {
             if let Err(error) = blob.save_offload() {
                 tracing::warn!(
                     blob = %blob.digest(),
@@ -427,7 +427,7 @@ impl Store {
     }
 
     /// Updates the gauges.
-    pub(crate) fn report(&self) {
+    pub(crate) fn update_gauges(&self) {
         let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         self.metrics.blobs.set(gauge(self.index().len() as u64));
         self.metrics.disk_usage.set(gauge(self.cached()));
@@ -453,7 +453,7 @@ impl Store {
 
     /// Keeps new pieces in memory for callers that are so many behind.
     pub(crate) fn keep_recent(&self, pieces: u64) {
-        self.dir.recent.widen(pieces as usize, self.dir.now());
+        self.dir.recent.raise_capacity(pieces as usize, self.dir.now());
     }
 
     /// Whether this many bytes can be cached at once.
@@ -503,7 +503,7 @@ impl Store {
     }
 
     fn review_awaited(&self) {
-        lock(&self.awaited).review(&self.index(), self.dir.now());
+        lock(&self.awaited).discount_offloaded(&self.index(), self.dir.now());
     }
 
     fn room_for_awaited(&self, disk: Disk) -> u64 {
@@ -622,7 +622,7 @@ impl Store {
         self.count_if_refetched(pin, claim.piece());
         // The lock also keeps the blob from becoming retained meanwhile.
         let _alone = lock(&self.evicting);
-        if self.retained().contains_key(&pin.digest()) || !self.is_locked() || !self.enforce(RECORDS) {
+        if self.retained().contains_key(&pin.digest()) || !self.owns_data_dir() || !self.evict_to_fit(RECORDS) {
             return Err(claim);
         }
         pin.commit_offloaded(claim, source, daemon, also)
@@ -637,7 +637,7 @@ impl Store {
     /// Evicts until `bytes` fit, and reserves them; blocks. None if they do not fit and must not be written.
     pub(crate) fn make_room(&self, bytes: u64) -> Option<Reservation> {
         let _alone = lock(&self.evicting);
-        (self.data_dir.is_locked() && self.enforce(bytes)).then(|| {
+        (self.data_dir.is_locked() && self.evict_to_fit(bytes)).then(|| {
             self.reserved.fetch_add(bytes, Ordering::Relaxed);
             Reservation {
                 reserved: self.reserved.clone(),
@@ -647,7 +647,7 @@ impl Store {
     }
 
     /// Evicts what exceeds the limits with `more` bytes, and returns whether these fit. The caller holds `evicting`.
-    fn enforce(&self, more: u64) -> bool {
+    fn evict_to_fit(&self, more: u64) -> bool {
         // Near kubelet's disk threshold, this first frees the pieces that nydusd has cached too.
         let Space {
             disk,
@@ -845,7 +845,7 @@ impl Store {
             .into_iter()
             .map(|(digest, pieces)| self.evict_from(digest, pieces))
             .sum();
-        self.report();
+        self.update_gauges();
         (freed, took_used)
     }
 
@@ -868,7 +868,9 @@ impl Store {
             return blob.allocated;
         }
 
-        let Some(pin) = self.held(&digest) else { return 0 };
+        let Some(pin) = self.pin_if_awake(&digest) else {
+            return 0;
+        };
         pieces.sort_unstable();
         let freed = pin.evict(&pieces, |gone| {
             note(gone, gone.iter().map(|piece| pin.length(*piece)).sum());
@@ -934,7 +936,7 @@ impl Store {
         } else {
             budget.hard
         };
-        if self.is_locked() && fits(all, room.min(self.used().saturating_add(disk.available))) {
+        if self.owns_data_dir() && fits(all, room.min(self.used().saturating_add(disk.available))) {
             return None;
         }
         let path = self.data_dir.path.display();
@@ -1130,7 +1132,7 @@ mod tests {
         let written = store.allocation();
         written.set(PIECE);
         assert!(store.is_asleep(&cached));
-        Caretaker::of(&store).tend(Condition::Intact);
+        Caretaker::of(&store).run_upkeep(Condition::Intact);
         assert!(store.is_asleep(&cached));
     }
 }

@@ -220,7 +220,7 @@ impl Joining {
         }
         match unreachable {
             Some(error) => self.note_unreachable(&error).await,
-            None => return self.stand_alone(&absent, tried.len()).await,
+            None => return self.start_single_node_cluster(&absent, tried.len()).await,
         }
         false
     }
@@ -301,7 +301,7 @@ impl Joining {
     /// No peer answered, so this is the first node. Returns false if there may be a peer to wait for, so that the next
     /// round comes sooner. `tried` counts the contacted addresses, including any that proved to be this node's own, and
     /// `absent` lists those at which no peer answered.
-    async fn stand_alone(&mut self, absent: &[(SocketAddr, String)], tried: usize) -> bool {
+    async fn start_single_node_cluster(&mut self, absent: &[(SocketAddr, String)], tried: usize) -> bool {
         self.history.unreachable = 0;
         self.problems.clear(Subject::Membership);
         let own = self.members.own();

@@ -252,7 +252,7 @@ impl Ledger {
         let new = self.dir.join("new");
 
         // Without the lock, the data directory may belong to another mirror.
-        if !self.store.is_locked() {
+        if !self.store.owns_data_dir() {
             return Err(io::Error::other("the directory is not in use"));
         }
         private::own_dir(&self.dir)?;

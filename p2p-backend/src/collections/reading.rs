@@ -29,7 +29,7 @@ use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::filling::Fill;
 use crate::transfer::range_reader::RangeReader;
-use crate::transfer::readers::Held;
+use crate::transfer::readers::PieceSubscriptions;
 use crate::transfer::verification::Verification;
 use crate::upstream::Upstreams;
 
@@ -97,13 +97,13 @@ impl Reader {
                 // `held` finds a cached blob only after it has been loaded from disk.
                 self.driver.wake(file.object.0).await;
                 // After a digest mismatch a blob is read only from its registry, but an upload has only peers.
-                if let Some(pin) = self.store.held(&file.object.0) {
+                if let Some(pin) = self.store.pin_if_awake(&file.object.0) {
                     pin.registry_only.store(false, Ordering::Relaxed);
                 }
                 // The size of an upload's index comes from the name that the caller gave, so it may be false.
                 if self
                     .store
-                    .held(&file.object.0)
+                    .pin_if_awake(&file.object.0)
                     .is_some_and(|pin| !pin.is_empty() && pin.size() != file.size)
                 {
                     return Err(Error::Missing("its size is not that of the cached file".into()));
@@ -225,7 +225,7 @@ impl Reader {
             };
             for (source, bytes) in self
                 .store
-                .held(&file.object.0)
+                .pin_if_awake(&file.object.0)
                 .map(|pin| pin.sources())
                 .or_else(asleep)
                 .unwrap_or_default()
@@ -261,7 +261,7 @@ impl Reader {
             pin.clone(),
             context.clone(),
             0..pin.size(),
-            Held::new(),
+            PieceSubscriptions::new(),
         );
         let mut reader = reader.with(Verification::of_whole(pin));
         let limit = self.stall.max(self.upstreams.whole_blob());
@@ -364,7 +364,7 @@ impl Reader {
         let blobs = listing.blobs();
         self.tasks
             .blocking(move || {
-                for pin in blobs.keys().filter_map(|digest| store.held(digest)) {
+                for pin in blobs.keys().filter_map(|digest| store.pin_if_awake(digest)) {
                     store.reclaim(&pin);
                 }
             })

@@ -35,7 +35,7 @@ impl Writer {
         self.driver.wake(file.object.0).await;
         let is_other = self
             .store
-            .held(&file.object.0)
+            .pin_if_awake(&file.object.0)
             .is_some_and(|pin| pin.proved() && pin.size() != file.size);
         let pin = (!is_other).then(|| self.store.pin(file.object.0, file.size)).flatten();
         pin.ok_or_else(|| Error::Invalid(format!("{:?} has the sha256 of a file of another size", file.path)))

@@ -201,7 +201,7 @@ async fn list(State(services): State<Services>, pins: Arc<Pins>) -> Reply {
 /// Returns the digests of the scoped blobs by their names. Blocks.
 fn stated(services: &Services) -> HashMap<Digest, Digest> {
     let of_file = |document| Some((services.scopes.object_of(&document)?.0, document.object()?.0));
-    let mut stated = services.store.stated();
+    let mut stated = services.store.stated_digests();
     stated.extend(
         services
             .documents

@@ -54,7 +54,7 @@ impl Upkeep {
     async fn tend_store(self: Arc<Self>) {
         let mut interval = tokio::time::interval(INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut condition = if self.store.is_locked() {
+        let mut condition = if self.store.owns_data_dir() {
             Condition::Intact
         } else {
             Condition::Unusable
@@ -88,7 +88,7 @@ impl Upkeep {
     }
 
     fn tend_once(&self, before: Condition) -> Condition {
-        let condition = Caretaker::of(&self.store).tend(before);
+        let condition = Caretaker::of(&self.store).run_upkeep(before);
         self.upstreams
             .close_idle(condition != Condition::Intact || self.store.used() > self.store.room());
         if condition == Condition::Restored {

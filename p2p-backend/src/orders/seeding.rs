@@ -89,7 +89,7 @@ impl Seeder {
                 lock(&self.requests).insert(request.clone(), State::Done);
                 idle(tokio::time::sleep(REMEMBERED)).await;
             }
-            Err(why) => tracing::debug!(digest = %context.stated(), why, "a blob is not seeded yet"),
+            Err(why) => tracing::debug!(digest = %context.stated_digest(), why, "a blob is not seeded yet"),
         }
         lock(&self.requests).remove(&request);
     }
@@ -97,10 +97,10 @@ impl Seeder {
     /// Makes sure that some node of the cluster holds `ranges` of a blob, for an outage of its registry.
     async fn fetch(&self, ranges: &[Range<u64>], context: &FetchContext, size: u64) -> Result<(), String> {
         let Worker { driver, store, .. } = &*self.worker;
-        let digest = context.stated();
+        let digest = context.stated_digest();
         for pieces in groups(ranges, size) {
             if store
-                .held(&context.digest())
+                .pin_if_awake(&context.digest())
                 .is_some_and(|pin| pieces.clone().all(|piece| pin.ready(piece).is_some()))
             {
                 continue;

@@ -56,17 +56,16 @@ impl ContentStore {
         self.offload_copies(blob, &digest)?;
 
         // A blob that the operator has deleted must not come back, and a pinned one keeps its own copy. A sleeping blob
-        // is small and already cached, with only a summary in memory. The store is locked once this process owns the
-        // data directory.
-        let is_wanted = !self.driver.eraser().is_forgotten(&digest) && !self.store.retained().contains_key(&digest);
-        if !is_wanted || blob.size == 0 || self.store.is_asleep(&digest) || !self.store.is_locked() {
+        // is small and already cached, with only a summary in memory.
+        let is_wanted = !self.driver.eraser().is_tombstoned(&digest) && !self.store.retained().contains_key(&digest);
+        if !is_wanted || blob.size == 0 || self.store.is_asleep(&digest) || !self.store.owns_data_dir() {
             return Ok(false);
         }
 
         // A verified copy supplies the checksums, so containerd's need not be read.
         let cached = self
             .store
-            .held(&digest)
+            .pin_if_awake(&digest)
             .filter(|pin| self.driver.checker().verify_now(pin) && pin.proved());
         if let Some(pin) = cached {
             let sums: Vec<_> = pin.inventory().0.into_iter().map(|(_, sum)| sum).collect();
@@ -94,8 +93,7 @@ impl ContentStore {
             self.take_pieces(&pin, blob, sums)?;
         }
         self.driver.checker().verify_now(&pin);
-        // This updates the gauges of the cache's size.
-        self.store.report();
+        self.store.update_gauges();
         Ok(false)
     }
 
@@ -105,11 +103,11 @@ impl ContentStore {
         let retained = self.store.retained();
         let copies = self
             .store
-            .stated()
+            .stated_digests()
             .into_iter()
             .filter(|(name, stated)| stated == digest && !retained.contains_key(name));
-        for pin in copies.filter_map(|(name, _)| self.store.held(&name)) {
-            if self.store.is_locked() && !pin.is_small() && self.driver.checker().verify_now(&pin) && pin.proved() {
+        for pin in copies.filter_map(|(name, _)| self.store.pin_if_awake(&name)) {
+            if self.store.owns_data_dir() && !pin.is_small() && self.driver.checker().verify_now(&pin) && pin.proved() {
                 let sums: Vec<_> = pin.inventory().0.into_iter().map(|(_, sum)| sum).collect();
                 pin.adopt(blob.daemon, &sums)?;
             }

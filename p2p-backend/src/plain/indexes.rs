@@ -143,7 +143,8 @@ impl Indexes {
         if let Some(own) = self.documents.get(key).await {
             let mut claim = claim_in(&layer, &own.body)?;
             let index = file_of(&claim).ok()?.object.0;
-            claim.is_held = self.store.is_asleep(&index) || self.store.held(&index).is_some_and(|pin| pin.proved());
+            claim.is_held =
+                self.store.is_asleep(&index) || self.store.pin_if_awake(&index).is_some_and(|pin| pin.proved());
             if claim.is_held && is_due(&own) {
                 self.sign_index(key, own.body.clone()).await;
             }
@@ -185,7 +186,7 @@ impl Indexes {
                 .get(key_of(&name))
                 .await
                 .is_none_or(|own| is_due(&own) || own.body != *body)
-                && let Some(pin) = self.store.held(&name)
+                && let Some(pin) = self.store.pin_if_awake(&name)
                 && self.driver.checker().is_whole(&pin).await
             {
                 self.sign_index(key_of(&name), body.clone()).await;

@@ -25,17 +25,17 @@ use crate::settings::Settings;
 use crate::tasks::Tasks;
 use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
-use crate::transfer::readers::Held;
+use crate::transfer::readers::PieceSubscriptions;
 use crate::upstream::Upstreams;
-use crate::upstream::refusal::Ends;
-use decision::{Decision, Facts, Word};
+use crate::upstream::refusal::Revocation;
+use decision::{Decision, Facts, RegistryAnswer};
 
 /// Interval between checks at a registry that timed out.
 const RECHECK: Duration = Duration::from_secs(5);
 /// Registries that are remembered as silent. With `*`, callers choose the names.
 const MAX_SILENT: usize = 1024;
 
-type Check = BoxFuture<'static, Result<(u64, Held), Arc<UpstreamError>>>;
+type Check = BoxFuture<'static, Result<(u64, PieceSubscriptions), Arc<UpstreamError>>>;
 /// Running checks by access, hops, `no_peer` and urgency: two mirrors that ask each other must not share one, and a
 /// demand does not wait for the check of a prefetch to start its pieces.
 type Checks = BTreeMap<([u8; 32], Vec<String>, bool, Urgency), WeakShared<Check>>;
@@ -53,7 +53,7 @@ pub(super) struct ContentRequest {
     /// A range has the rest of the blob fetched.
     pub(super) prefetches: bool,
     /// The caller asks the registry itself if the mirror fails.
-    pub(super) has_own_way: bool,
+    pub(super) can_bypass_mirror: bool,
 }
 
 /// Authorizes requests for blobs and manifests.
@@ -70,7 +70,7 @@ pub(super) struct Admission {
     headers_within: Duration,
     checks: Mutex<Checks>,
     /// Registries whose last request timed out, and when.
-    silent: Mutex<Lru<String, Instant, MAX_SILENT>>,
+    timed_out_registries: Mutex<Lru<String, Instant, MAX_SILENT>>,
 }
 
 impl Admission {
@@ -92,7 +92,7 @@ impl Admission {
             reachability: reachability.clone(),
             headers_within: settings.timeouts.headers,
             checks: Mutex::default(),
-            silent: Mutex::default(),
+            timed_out_registries: Mutex::default(),
         })
     }
 
@@ -102,62 +102,69 @@ impl Admission {
         self: &Arc<Self>,
         content: &ContentRequest,
         first: Option<Range<u64>>,
-    ) -> Result<(u64, Held), Failure> {
+    ) -> Result<(u64, PieceSubscriptions), Failure> {
         let context = &content.context;
 
         // Another front end has already authorized the caller.
         if let Some(size) = &content.admitted {
-            return Ok((*size, Held::new()));
+            return Ok((*size, PieceSubscriptions::new()));
         }
-        let cached = self.store.held(&context.digest()).map(|pin| pin.size());
-        let facts = |registry, recorded| self.facts(content, registry, cached, recorded);
+        let cached = self.store.pin_if_awake(&context.digest()).map(|pin| pin.size());
+        let facts = |registry, public_size| self.facts(content, registry, cached, public_size);
 
         // A fresh grant saves asking the registry.
-        let mut known = facts(Word::Unasked, None);
-        if let Decision::Remembered(size) = known.decide() {
+        let mut known = facts(RegistryAnswer::Unasked, None);
+        if let Decision::FreshGrant(size) = known.decide() {
             self.count_check("remembered");
             // A background probe learns whether the content is public, which matters in a later outage.
             self.outages.probe_content(context, size);
-            return Ok((size, Held::new()));
+            return Ok((size, PieceSubscriptions::new()));
         }
 
         // If the registry's last check timed out, a stale grant or the cluster's record of a public image applies at
         // once, so that not every request waits for a timeout.
-        if known.earlier().is_none() && lock(&self.silent).contains_key(context.registry()) {
-            known.recorded = self.records.public_size(context).await;
+        if known.size_granted_in_outage().is_none() && lock(&self.timed_out_registries).contains_key(context.registry())
+        {
+            known.public_size = self.records.public_size(context).await;
         }
         let in_outage = Facts {
-            registry: Word::Failed,
+            registry: RegistryAnswer::Failed,
             ..known
         };
-        if let Decision::Earlier(size) = in_outage.decide()
+        if let Decision::StaleGrant(size) = in_outage.decide()
             && self.is_silent(content)
         {
             self.count_check("unknown_but_known_before");
-            return Ok((size, Held::new()));
+            return Ok((size, PieceSubscriptions::new()));
         }
 
         // A caller of the whole blob waits longer for the registry, unless it has a stale grant to fall back on.
-        let waits_for_whole = context.whole && known.earlier().is_none();
+        let waits_for_whole = context.whole && known.size_granted_in_outage().is_none();
         let checked = self.check_in_time(content, first, waits_for_whole).await;
-        let word = match &checked {
-            Ok((size, _)) => Word::Granted(*size),
-            Err(error) if error.is_refusal() => Word::Refused,
-            Err(_) => Word::Failed,
+        let answer = match &checked {
+            Ok((size, _)) => RegistryAnswer::Granted(*size),
+            Err(error) if error.is_refusal() => RegistryAnswer::Refused,
+            Err(_) => RegistryAnswer::Failed,
         };
         // A refusal of another request may have ended the caller's grants meanwhile.
-        known = facts(word, known.recorded);
+        known = facts(answer, known.public_size);
 
         // The registry has failed and the caller has no grant, but the image may be recorded as public.
         if known.decide() == Decision::Unknown {
-            known.recorded = self.records.public_size(context).await;
+            known.public_size = self.records.public_size(context).await;
         }
 
         self.conclude(context, checked, known.decide())
     }
 
     /// Adds the grants that apply to the caller at this moment to what else is known.
-    fn facts(&self, content: &ContentRequest, registry: Word, cached: Option<u64>, recorded: Option<u64>) -> Facts {
+    fn facts(
+        &self,
+        content: &ContentRequest,
+        registry: RegistryAnswer,
+        cached: Option<u64>,
+        public_size: Option<u64>,
+    ) -> Facts {
         let ContentRequest { context, mark, .. } = content;
         self.driver.auth_cache(|cache, now| {
             let [own, mark, anonymous] = [context.access.caller, *mark, ANONYMOUS_TOKEN]
@@ -168,7 +175,7 @@ impl Admission {
                 mark,
                 anonymous,
                 cached,
-                recorded,
+                public_size,
             }
         })
     }
@@ -181,7 +188,7 @@ impl Admission {
         context: &Arc<FetchContext>,
         checked: <Check as Future>::Output,
         decision: Decision,
-    ) -> Result<(u64, Held), Failure> {
+    ) -> Result<(u64, PieceSubscriptions), Failure> {
         match (checked, decision) {
             (Ok(granted), _) => {
                 self.count_check("granted");
@@ -193,14 +200,14 @@ impl Admission {
                 self.count_check("denied");
                 Err(Failure::Upstream(error))
             }
-            (Err(error), Decision::Earlier(size)) => {
+            (Err(error), Decision::StaleGrant(size)) => {
                 if error.is_timeout() {
                     // Further requests then use their stale grants without waiting.
-                    self.note_silence(context.registry());
+                    self.note_timeout(context.registry());
                 }
                 self.count_check("unknown_but_known_before");
                 tracing::debug!(%error, path = context.path, "registry unavailable; using a stale grant");
-                Ok((size, Held::new()))
+                Ok((size, PieceSubscriptions::new()))
             }
             (Err(error), _) => {
                 self.count_check("unknown");
@@ -219,9 +226,9 @@ impl Admission {
 
     /// Takes from a caller what the registry's answer to its own request ends.
     pub(super) fn note_refusal(&self, context: &FetchContext, mark: Option<[u8; 32]>, error: &UpstreamError) {
-        let ends = Ends::of(error, context.credential.authorization.as_ref());
+        let revocation = Revocation::of(error, context.credential.authorization.as_ref());
         self.driver
-            .auth_cache(|cache, now| ends.apply(cache, &context.access, mark, now));
+            .auth_cache(|cache, now| revocation.apply(cache, &context.access, mark, now));
     }
 
     /// Checks the caller's access at the registry. The headers timeout applies unless `waits_for_whole`.
@@ -232,7 +239,7 @@ impl Admission {
         waits_for_whole: bool,
     ) -> <Check as Future>::Output {
         // A caller that can ask the registry itself fails at once if the mirror's last connection has timed out.
-        if content.has_own_way {
+        if content.can_bypass_mirror {
             self.reachability.check(content.context.registry())?;
         }
 
@@ -258,14 +265,14 @@ impl Admission {
     }
 
     /// Records that a request to `registry` has timed out.
-    pub(super) fn note_silence(&self, registry: &str) {
-        lock(&self.silent).insert(registry.to_owned(), Instant::now());
+    pub(super) fn note_timeout(&self, registry: &str) {
+        lock(&self.timed_out_registries).insert(registry.to_owned(), Instant::now());
     }
 
     /// Whether the registry's last check timed out. Stale grants are then used at once, and it is asked again in the
     /// background.
     fn is_silent(self: &Arc<Self>, content: &ContentRequest) -> bool {
-        match lock(&self.silent).get_mut(content.context.registry()) {
+        match lock(&self.timed_out_registries).get_mut(content.context.registry()) {
             None => return false,
             Some(asked) if asked.elapsed() < RECHECK => return true,
             Some(asked) => *asked = Instant::now(),
@@ -300,7 +307,7 @@ impl Admission {
                 this.reachability.note(context.registry(), Some(error));
             }
             if answer.as_ref().err().is_none_or(|error| error.is_refusal()) {
-                lock(&this.silent).remove(context.registry());
+                lock(&this.timed_out_registries).remove(context.registry());
             }
             match (&answer, mark) {
                 // The mark identifies the credential, so its grant still serves when an outage prevents new tokens.

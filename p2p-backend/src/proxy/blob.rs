@@ -32,10 +32,10 @@ use crate::settings::Settings;
 use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::range_reader::RangeReader;
-use crate::transfer::readers::Held;
+use crate::transfer::readers::PieceSubscriptions;
 use crate::transfer::verification::Verification;
 use crate::upstream::Upstreams;
-use crate::upstream::refusal::Ends;
+use crate::upstream::refusal::Revocation;
 
 /// Answers requests for blobs.
 #[derive(Debug)]
@@ -86,7 +86,7 @@ impl Blobs {
             daemon: None,
             admitted: None,
             prefetches: false,
-            has_own_way: false,
+            can_bypass_mirror: false,
         };
         Ok(self.admission.admit(&content, None).await?.0)
     }
@@ -114,7 +114,7 @@ impl Blobs {
             daemon,
             admitted: Some(size),
             prefetches,
-            has_own_way: false,
+            can_bypass_mirror: false,
         };
         self.blob(&content, &request.headers, permit).await
     }
@@ -140,7 +140,7 @@ impl Blobs {
         }
 
         let asked = headers.get(RANGE).and_then(|range| range.to_str().ok());
-        let etag = etag(&content.context.stated());
+        let etag = etag(&content.context.stated_digest());
         // If a precondition fails, the answer is replaced, and needs only its headers.
         let holds = Precondition::of(headers, Some(&etag)) == Precondition::Holds;
 
@@ -153,7 +153,7 @@ impl Blobs {
         } else {
             None
         };
-        let (size, held) = self.admission.admit(content, first).await?;
+        let (size, subscriptions) = self.admission.admit(content, first).await?;
 
         let mut answer = self.describe_blob(content, &etag, lists);
         let response_headers = answer.headers_mut();
@@ -171,7 +171,7 @@ impl Blobs {
 
         if content.head || !holds {
             if fetches && let Wanted::Part(range) = Wanted::of(asked, size) {
-                self.fetch(content, size, range, held, begun).await?;
+                self.fetch(content, size, range, subscriptions, begun).await?;
             }
             // The answer to HEAD ignores Range.
             response_headers.insert(CONTENT_LENGTH, size.into());
@@ -192,7 +192,7 @@ impl Blobs {
         answer
             .headers_mut()
             .insert(CONTENT_LENGTH, (range.end - range.start).into());
-        *answer.body_mut() = self.body(content, size, range, held, begun, permit).await?;
+        *answer.body_mut() = self.body(content, size, range, subscriptions, begun, permit).await?;
         Ok(answer)
     }
 
@@ -202,7 +202,10 @@ impl Blobs {
         let response_headers = answer.headers_mut();
         response_headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
         response_headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-        response_headers.insert(CONTENT_DIGEST, text(&format!("sha256:{}", content.context.stated())));
+        response_headers.insert(
+            CONTENT_DIGEST,
+            text(&format!("sha256:{}", content.context.stated_digest())),
+        );
         response_headers.insert(ETAG, etag.clone());
         if content.context.verifies && self.driver.reads_ranges() {
             response_headers.insert(EXACT_RANGES, HeaderValue::from_static("1"));
@@ -226,7 +229,7 @@ impl Blobs {
             limit,
         })?;
         // Peers may still have a blob that the registry has lost.
-        let is_refusal = |error| Ends::of(error, context.credential.authorization.as_ref()).is_repository();
+        let is_refusal = |error| Revocation::of(error, context.credential.authorization.as_ref()).is_repository();
         if let Some(error) = confirmed.as_ref().err().filter(|error| is_refusal(error)) {
             self.admission.note_refusal(context, content.mark, error);
         }
@@ -245,7 +248,7 @@ impl Blobs {
         content: &ContentRequest,
         size: u64,
         range: Range<u64>,
-        held: Held,
+        subscriptions: PieceSubscriptions,
         begun: Instant,
     ) -> Result<(), Failure> {
         let pin = self
@@ -253,18 +256,18 @@ impl Blobs {
             .pin_when_free(content.context.digest(), size)
             .await
             .ok_or(Failure::Size)?;
-        let reader = RangeReader::new(self.driver.clone(), pin, content.context.clone(), range, held);
+        let reader = RangeReader::new(self.driver.clone(), pin, content.context.clone(), range, subscriptions);
         let fetched = tokio::time::timeout(self.headers_within.saturating_sub(begun.elapsed()), reader.skip()).await;
         fetched.unwrap_or(Ok(())).map_err(Failure::Upstream)
     }
 
-    /// Streams a range of a blob to an authorized caller. `held` has the pieces that are already in flight for it.
+    /// Streams a range of a blob to an authorized caller. `subscriptions` has the pieces that are already in flight for it.
     async fn body(
         &self,
         content: &ContentRequest,
         size: u64,
         range: Range<u64>,
-        held: Held,
+        subscriptions: PieceSubscriptions,
         begun: Instant,
         permit: OwnedSemaphorePermit,
     ) -> Result<Body, Failure> {
@@ -278,7 +281,7 @@ impl Blobs {
             pin.note_daemon(daemon);
         }
         if let Origin::Registry { .. } = Origin::parse(&context.access.origin) {
-            pin.note_stated(context.stated());
+            pin.note_stated(context.stated_digest());
             self.names.note_blob(&context.access, size);
         }
 
@@ -291,7 +294,7 @@ impl Blobs {
         } else {
             Verification::None
         };
-        let mut reader = RangeReader::new(self.driver.clone(), pin, context, range, held).with(verification);
+        let mut reader = RangeReader::new(self.driver.clone(), pin, context, range, subscriptions).with(verification);
         if prefetches {
             reader.prefetch_rest();
         }

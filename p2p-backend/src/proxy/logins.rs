@@ -15,7 +15,7 @@ use nydus_scheduler::AuthKeys;
 
 use super::{ANY_MANIFEST, CONTENT_DIGEST, Proxy};
 use crate::services::Services;
-use crate::upstream::refusal::Ends;
+use crate::upstream::refusal::Revocation;
 use crate::upstream::{self, Upstreams};
 
 /// Beyond this many logins the least recently used one is dropped, which costs a token.
@@ -145,7 +145,7 @@ impl Logins {
             Err(error) if error.is_transient() => Ok(known.and_then(|known| known.last)),
             Err(error) => {
                 // A refused login is dropped, because its last token would go on opening the cache in an outage.
-                if Ends::of_login(&error).is_repository() {
+                if Revocation::of_login(&error).is_repository() {
                     lock(&self.logins).remove(&key);
                 }
                 Err(LoginError(

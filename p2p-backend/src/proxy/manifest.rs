@@ -35,7 +35,7 @@ use crate::services::Services;
 use crate::settings::Settings;
 use crate::transfer::Driver;
 use crate::upstream::consent::may_be_message;
-use crate::upstream::refusal::Ends;
+use crate::upstream::refusal::Revocation;
 use crate::upstream::{Anonymous, Call, Upstreams};
 
 /// Marks a tag response that is served during an outage, with its age in milliseconds: a downstream mirror may have a
@@ -161,7 +161,7 @@ impl Manifests {
         };
 
         // A caller that can ask the registry itself does not wait for one whose last connection has timed out.
-        let reachable = if content.has_own_way {
+        let reachable = if content.can_bypass_mirror {
             self.reachability.check(call.registry)
         } else {
             Ok(())
@@ -172,8 +172,8 @@ impl Manifests {
             .get(&content.context.digest())
             .filter(|_| !content.context.no_peer);
         // A pull by digest begins with HEAD, and must fail if the image is deleted or forbidden by now.
-        if kept.is_some() && content.head && content.has_own_way && reachable.is_ok() {
-            match tokio::time::timeout(RECORD_TIMEOUT, self.look(&call)).await {
+        if kept.is_some() && content.head && content.can_bypass_mirror && reachable.is_ok() {
+            match tokio::time::timeout(RECORD_TIMEOUT, self.request_headers(&call)).await {
                 Ok(Err(refusal)) if refusal.is_refusal() => {
                     note(&refusal);
                     return Err(refusal.into());
@@ -191,12 +191,12 @@ impl Manifests {
 
         reachable?;
         if content.head
-            && let Some(answer) = self.look(&call).await.inspect_err(note)?
+            && let Some(answer) = self.request_headers(&call).await.inspect_err(note)?
         {
             return Ok(relay(&answer));
         }
         let (manifest, answer) = self
-            .fetch_manifest(&call, Some(&content.context.stated()))
+            .fetch_manifest(&call, Some(&content.context.stated_digest()))
             .await
             .inspect_err(note)?;
         self.reachability.note(call.registry, None);
@@ -316,9 +316,9 @@ impl Manifests {
                     lock(&self.tags).note(gone_key(&request.key), gone);
                 }
                 // The kind of refusal decides which of the caller's cached grants are revoked.
-                let ends = Ends::of(error, request.call.authorization);
+                let revocation = Revocation::of(error, request.call.authorization);
                 self.driver
-                    .auth_cache(|cache, now| ends.apply(cache, &request.access, mark, now));
+                    .auth_cache(|cache, now| revocation.apply(cache, &request.access, mark, now));
                 // The tag may be gone or private by now.
                 if self.is_granted(&anonymous.access) {
                     self.probe_tag(request);
@@ -375,8 +375,8 @@ impl Manifests {
                 authorization: None,
                 ..request.call.clone()
             };
-            // `look` sends that request as HEAD.
-            if !self.look(&first).await.is_err_and(|error| is_outage(&error)) {
+            // `request_headers` sends that request as HEAD.
+            if !self.request_headers(&first).await.is_err_and(|error| is_outage(&error)) {
                 return Err(error);
             }
         }
@@ -403,7 +403,7 @@ impl Manifests {
 
         if error.is_timeout() {
             // The blobs of this pull then need not wait for the registry too.
-            self.admission.note_silence(registry);
+            self.admission.note_timeout(registry);
         }
         self.metrics.stale_tags.inc();
         tracing::warn!(
@@ -470,7 +470,7 @@ impl Manifests {
                 };
                 let kept = this.described_manifest(&request, headers);
                 let Some(descriptor) = kept.as_ref().map(describe).or_else(|| descriptor_of(headers)) else {
-                    return Anonymous::Refused(Ends::Content);
+                    return Anonymous::Refused(Revocation::Content);
                 };
                 // This grants the tag and its manifest to the anonymous token, which marks them as public.
                 this.note_answer(&request, Some(descriptor), headers, asked)
@@ -483,7 +483,7 @@ impl Manifests {
         // Registries rate-limit GET of a manifest but not HEAD, so a cached manifest is not downloaded again.
         if request.head || lock(&self.tags).get(&request.key).is_some() {
             let asked = Instant::now();
-            match self.look(&request.call).await {
+            match self.request_headers(&request.call).await {
                 Ok(Some(answer)) => {
                     let kept = self.described_manifest(request, &answer);
                     let descriptor = kept.as_ref().map(describe).or_else(|| descriptor_of(&answer));
@@ -567,7 +567,7 @@ impl Manifests {
             && error.is_timeout()
         {
             // The blobs of this pull then need not wait for the registry too.
-            self.admission.note_silence(parsed.registry.as_deref()?);
+            self.admission.note_timeout(parsed.registry.as_deref()?);
         }
         tracing::warn!(
             %failure,
@@ -641,7 +641,7 @@ impl Manifests {
     }
 
     /// Requests the headers of a manifest; returns `None` if no upstream answers HEAD.
-    async fn look(&self, call: &Call<'_>) -> Result<Option<HeaderMap>, UpstreamError> {
+    async fn request_headers(&self, call: &Call<'_>) -> Result<Option<HeaderMap>, UpstreamError> {
         let call = Call {
             method: Method::HEAD,
             ..call.clone()

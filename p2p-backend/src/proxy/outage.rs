@@ -26,7 +26,7 @@ use crate::services::Services;
 use crate::tasks::Tasks;
 use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
-use crate::upstream::refusal::Ends;
+use crate::upstream::refusal::Revocation;
 use crate::upstream::{Anonymous, Upstreams};
 
 /// Holds the grants of anonymous tokens; no hash of a token or mark equals it. They count only during an outage: unlike
@@ -188,10 +188,10 @@ impl Outages {
             return;
         };
 
-        let ends = Ends::of(error, None);
+        let revocation = Revocation::of(error, None);
 
         // Public repositories send a Bearer challenge too, so a refusal with one proves nothing.
-        if ends.is_repository() && !challenges.iter().any(|challenge| is_bearer(Some(challenge))) {
+        if revocation.is_repository() && !challenges.iter().any(|challenge| is_bearer(Some(challenge))) {
             let origin = format!("{registry}/{repo}").into();
             // The whole repository is affected, so the object is a placeholder.
             self.end_public(
@@ -200,17 +200,17 @@ impl Outages {
                     object: Object(Digest([0; 32])),
                     origin,
                 },
-                ends,
+                revocation,
             )
             .await;
         }
     }
 
     /// Takes the refusal of an anonymous token.
-    async fn end_public(&self, access: &Access, ends: Ends) {
+    async fn end_public(&self, access: &Access, revocation: Revocation) {
         self.driver
-            .auth_cache(|cache, now| ends.apply(cache, access, None, now));
-        if ends.is_repository() {
+            .auth_cache(|cache, now| revocation.apply(cache, access, None, now));
+        if revocation.is_repository() {
             self.records.close(split_hash(&access.origin).0).await;
         }
     }
@@ -236,7 +236,7 @@ impl Outages {
             let answer = this.upstreams.probe().head_anonymously(&context.call()).await;
             if let Anonymous::Granted(headers) = &answer {
                 if length(headers).is_some_and(|stated| stated != 0 && stated != size) {
-                    return Anonymous::Refused(Ends::Content);
+                    return Anonymous::Refused(Revocation::Content);
                 }
                 // The size of a blob may be a peer's claim.
                 let size = Some(size).filter(|_| context.manifest_types.is_some() || length(headers) == Some(size));
@@ -278,9 +278,9 @@ impl Outages {
             if is_due && (is_tag || *is_open) {
                 match Box::pin(probe).await {
                     Anonymous::Granted(_) => *is_open = true,
-                    Anonymous::Refused(ends) => {
+                    Anonymous::Refused(revocation) => {
                         *is_open &= !is_tag;
-                        this.end_public(&access, ends).await;
+                        this.end_public(&access, revocation).await;
                         pause = Some(AFTER_REFUSAL);
                     }
                     Anonymous::Unknown => pause = Some(AFTER_FAILURE),

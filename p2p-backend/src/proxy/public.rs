@@ -22,7 +22,7 @@ use crate::scope::Scopes;
 use crate::services::Services;
 use crate::settings::canonical;
 use crate::transfer::context::FetchContext;
-use crate::upstream::refusal::Ends;
+use crate::upstream::refusal::Revocation;
 use crate::upstream::{Anonymous, Call, Upstreams};
 
 /// The registry is asked again after this time.
@@ -186,7 +186,7 @@ impl PublicRecords {
             false => match self.ask_anonymously(&call, content).await {
                 Anonymous::Granted(headers) => Some(headers),
                 // A firewall does not make a public image private.
-                Anonymous::Refused(Ends::Nothing) if before.as_ref().is_some_and(|it| !it.head.is_refusal) => {
+                Anonymous::Refused(Revocation::Nothing) if before.as_ref().is_some_and(|it| !it.head.is_refusal) => {
                     return None;
                 }
                 Anonymous::Refused(ends) => {
@@ -273,7 +273,7 @@ impl PublicRecords {
 
     /// Returns the size of a blob or manifest that is recorded as public.
     pub(super) async fn public_size(&self, context: &FetchContext) -> Option<u64> {
-        self.public_record(context.origin(), &format!("sha256:{}", context.stated()))
+        self.public_record(context.origin(), &format!("sha256:{}", context.stated_digest()))
             .await?
             .head
             .size

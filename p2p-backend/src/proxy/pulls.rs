@@ -82,7 +82,7 @@ impl Pulls {
     }
 
     /// Returns none if the mirror has served the pull, or was not running yet.
-    pub(crate) fn judge(&self, pull: &Pull) -> Option<Cause> {
+    pub(crate) fn failure_cause(&self, pull: &Pull) -> Option<Cause> {
         let time = pull.time;
         let digest = pull.digest.strip_prefix("sha256:")?.parse().ok()?;
         if time < self.started {

@@ -87,7 +87,7 @@ pub(crate) struct ParsedRequest {
 
 impl ParsedRequest {
     /// Whether the caller asks the registry itself if the mirror fails, as containerd and nydusd do.
-    pub(super) fn has_own_way(&self) -> bool {
+    pub(super) fn can_bypass_mirror(&self) -> bool {
         self.containerd.is_some() || self.verifies
     }
 }

@@ -41,7 +41,7 @@ use crate::settings::source::Kind;
 use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::range_reader::RangeReader;
-use crate::transfer::readers::Held;
+use crate::transfer::readers::PieceSubscriptions;
 use crate::transfer::verification::Verification;
 use crate::upstream::hub::deliveries;
 use crate::upstream::source::client::{KEPT_HEADERS, Outgoing};
@@ -331,7 +331,13 @@ impl Endpoint {
     }
 
     fn reader(&self, pin: &Pin, context: &Arc<FetchContext>, range: Range<u64>) -> RangeReader {
-        RangeReader::new(self.driver.clone(), pin.clone(), context.clone(), range, Held::new())
+        RangeReader::new(
+            self.driver.clone(),
+            pin.clone(),
+            context.clone(),
+            range,
+            PieceSubscriptions::new(),
+        )
     }
 
     /// Opens the end `range` of a file. Its reader begins at the first byte if the file has to be hashed.

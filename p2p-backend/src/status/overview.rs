@@ -86,7 +86,7 @@ impl Overview {
 
     /// Lists the cached blobs.
     pub(crate) fn blobs(&self) -> Vec<Blob> {
-        let stated = self.store.stated();
+        let stated = self.store.stated_digests();
         let describe = |(name, blob, proved): (_, CachedBlob, _)| Blob {
             digest: format!("sha256:{}", stated.get(&name).unwrap_or(&name)),
             size: blob.size,

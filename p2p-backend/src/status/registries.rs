@@ -49,7 +49,7 @@ impl Registries {
     pub(crate) fn set_pulls(&self, pulls: &[Pull]) {
         let passed = pulls
             .iter()
-            .filter_map(|pull| Some((canonical(&pull.registry), self.proxy.pulls.judge(pull)?)));
+            .filter_map(|pull| Some((canonical(&pull.registry), self.proxy.pulls.failure_cause(pull)?)));
         *lock(&self.passed) = passed.collect();
     }
 

@@ -13,7 +13,7 @@ use nydus_scheduler::{Access, Authorization, Event, MAX_READ_PIECES, Object};
 use tokio::sync::oneshot;
 
 use super::context::{ENDLESS, FetchContext};
-use super::readers::{Held, LocalReader};
+use super::readers::{LocalReader, PieceSubscriptions};
 use super::stopwatch::Stopwatch;
 use super::{Driver, DriverState};
 use crate::cache::inflight::{InflightPiece, PieceSubscription};
@@ -24,7 +24,7 @@ use crate::origin::Origin;
 use crate::origin::error::UpstreamError;
 use crate::tasks::abandoned;
 use crate::upstream::Call;
-use crate::upstream::refusal::Ends;
+use crate::upstream::refusal::Revocation;
 
 /// Interval between checks for a size from a peer.
 const SIZE_POLL: Duration = Duration::from_millis(20);
@@ -76,9 +76,10 @@ impl Drop for EarlyReader<'_> {
             self.driver.feed_all(&mut state, lost);
         }
         if self.claimed.is_empty() {
-            self.driver.unwant(&mut state, self.id);
+            self.driver.remove_reader(&mut state, self.id);
         } else {
-            self.driver.unwant_when_left(self.id, std::mem::take(&mut self.claimed));
+            self.driver
+                .remove_reader_when_unsubscribed(self.id, std::mem::take(&mut self.claimed));
         }
     }
 }
@@ -86,7 +87,7 @@ impl Drop for EarlyReader<'_> {
 impl Driver {
     /// Passes `event`, the end of a request to the origin, to the scheduler. If a registry has refused the request,
     /// this also revokes those of the caller's cached grants that the refusal covers.
-    pub(super) fn feed_answer(
+    pub(super) fn feed_and_revoke_grants(
         &self,
         state: &mut DriverState,
         context: &FetchContext,
@@ -101,13 +102,13 @@ impl Driver {
 
         // A read whose caller has left is sent without its token, so a refusal of it says nothing about that caller.
         let is_callers = access.caller.is_some() == credential.authorization.is_some();
-        let ends = if is_callers {
-            Ends::of(error, credential.authorization.as_ref())
+        let revocation = if is_callers {
+            Revocation::of(error, credential.authorization.as_ref())
         } else {
-            Ends::Nothing
+            Revocation::Nothing
         };
         let now = self.now();
-        ends.apply(state.scheduler.auth_cache(), access, None, now);
+        revocation.apply(state.scheduler.auth_cache(), access, None, now);
 
         // The scheduler drops the grant at any refusal, so that it stops reading. A grant that was not revoked above is
         // put back, because it may still serve in an outage.
@@ -132,7 +133,7 @@ impl Authorizer {
         &self,
         context: &Arc<FetchContext>,
         first: Option<Range<u64>>,
-    ) -> Result<(u64, Held), Arc<UpstreamError>> {
+    ) -> Result<(u64, PieceSubscriptions), Arc<UpstreamError>> {
         let _wait = Stopwatch::start(&self.driver.metrics.waits.access, context);
         // A request that came through a mirror must not share a check that may be waiting for that mirror.
         let first = first.filter(|_| !context.no_peer && !self.driver.may_deadlock(context));
@@ -140,7 +141,7 @@ impl Authorizer {
             match self.probe(context, WithoutSize::Fail).await {
                 // Each node of a forming cluster would read the whole blob to learn its size.
                 Err(error) if matches!(*error, UpstreamError::Unsized { .. }) => self.driver.start_gate.opened().await,
-                probed => return Ok((probed?, Held::new())),
+                probed => return Ok((probed?, PieceSubscriptions::new())),
             }
         }
         if let Some(first) = first
@@ -149,7 +150,10 @@ impl Authorizer {
         {
             return Ok(granted);
         }
-        Ok((self.probe(context, WithoutSize::ReadAll).await?, Held::new()))
+        Ok((
+            self.probe(context, WithoutSize::ReadAll).await?,
+            PieceSubscriptions::new(),
+        ))
     }
 
     /// Authorizes a caller by reading the bytes `first`. Returns the size of the blob and the pieces in flight, or
@@ -158,10 +162,10 @@ impl Authorizer {
         &self,
         context: &Arc<FetchContext>,
         first: &Range<u64>,
-    ) -> Result<Option<(u64, Held)>, Arc<UpstreamError>> {
+    ) -> Result<Option<(u64, PieceSubscriptions)>, Arc<UpstreamError>> {
         // An early reader starts the download before its caller is authorized, and is told the verdict.
         let object = context.access.object;
-        let pin = self.driver.store.held(&context.digest());
+        let pin = self.driver.store.pin_if_awake(&context.digest());
         let (pieces, part) = self.first_pieces(context, first, pin.as_ref());
         let mut reader = LocalReader::new(context, pieces.clone(), part);
         let (sender, verdict) = oneshot::channel();
@@ -181,7 +185,7 @@ impl Authorizer {
 
         let mut state = self.driver.state();
         // Only the registry can say that a range is beyond the end, so a size that a peer claims does not do for that.
-        let is_usable = |size: &u64| !(is_behind(first, *size) && state.scheduler.size_is_claimed(&object));
+        let is_usable = |size: &u64| !(reaches_past_end(first, *size) && state.scheduler.size_is_claimed(&object));
         let Some(size) = state.scheduler.known_size(&object).filter(is_usable) else {
             return Ok(None);
         };
@@ -193,7 +197,7 @@ impl Authorizer {
 
         // Pinning fails only if the blob is cached with another size and is in use.
         let Some(pin) = self.driver.store.pin(object.0, size) else {
-            return Ok(Some((size, Held::new())));
+            return Ok(Some((size, PieceSubscriptions::new())));
         };
         // Pieces that came from peers before the size was known have waited in memory, and can be stored now.
         for (piece, arrived) in state.take_early(object) {
@@ -204,30 +208,30 @@ impl Authorizer {
         drop(state);
 
         // The caller subscribes to each piece: one that a read has begun for it, a new fetch, or another caller's.
-        let mut held = Held::new();
+        let mut subscriptions = PieceSubscriptions::new();
         for piece in pieces.clone() {
-            if held.last().is_some_and(|(last, _)| *last >= piece) {
+            if subscriptions.last().is_some_and(|(last, _)| *last >= piece) {
                 continue;
             }
             if let Some(begun) = early.take_begun(piece) {
-                held.push(begun);
+                subscriptions.push(begun);
                 continue;
             }
             let launched = self.driver.launch(&pin, context, piece..pieces.end, None);
             match pin.look(piece) {
-                PieceLookup::Inflight(subscription) if launched.is_empty() => held.push((piece, subscription)),
+                PieceLookup::Inflight(subscription) if launched.is_empty() => subscriptions.push((piece, subscription)),
                 // A read may have begun and finished the piece since the check above.
-                _ if launched.is_empty() => held.extend(early.take_begun(piece)),
-                _ => held.extend(launched),
+                _ if launched.is_empty() => subscriptions.extend(early.take_begun(piece)),
+                _ => subscriptions.extend(launched),
             }
         }
 
         // The early reader must live on for as long as the pieces that were claimed in its name have subscribers.
-        let inflight = held.iter().map(|(_, subscription)| subscription.piece.clone());
+        let inflight = subscriptions.iter().map(|(_, subscription)| subscription.piece.clone());
         early.claimed = inflight.filter(|piece| Arc::ptr_eq(&piece.group, &group)).collect();
         // They count toward the read-ahead budget that all callers share, unless this one verifies them, like nydusd.
         self.driver.state().piece_budget.add(context, early.claimed.iter());
-        Ok(Some((size, held)))
+        Ok(Some((size, subscriptions)))
     }
 
     /// Returns the absent pieces that one request brings for the bytes `first`, and the part to read first if that is
@@ -299,7 +303,7 @@ impl Authorizer {
     async fn probe(&self, context: &FetchContext, without_size: WithoutSize) -> Result<u64, Arc<UpstreamError>> {
         let access = context.access.clone();
         let object = context.access.object;
-        let cached = self.driver.store.held(&object.0).map(|pin| pin.size());
+        let cached = self.driver.store.pin_if_awake(&object.0).map(|pin| pin.size());
         // The cached size stands in for one that the registry omits, unless it is only a peer's claim.
         let size = cached.filter(|_| !self.driver.state().scheduler.size_is_claimed(&object));
         // A registry that ignores ranges may reveal the size only by sending the whole blob. This node accepts that
@@ -336,7 +340,7 @@ impl Authorizer {
         }
 
         // The size must be within the limit for blobs, and equal that of a cached copy that has matched its digest.
-        let probed = probed.and_then(|size| supported(size, context.registry()));
+        let probed = probed.and_then(|size| check_size_limit(size, context.registry()));
         let probed = probed
             .and_then(|size| self.driver.agreed_size(object, size, context.registry()))
             .map_err(Arc::new);
@@ -362,7 +366,7 @@ impl Authorizer {
                 }
             }
         };
-        self.driver.feed_answer(
+        self.driver.feed_and_revoke_grants(
             &mut state,
             context,
             probed.as_ref().err(),
@@ -402,12 +406,12 @@ impl Authorizer {
 }
 
 /// Whether `wanted` names bytes past the end of a body of `size` bytes.
-fn is_behind(wanted: &Range<u64>, size: u64) -> bool {
+fn reaches_past_end(wanted: &Range<u64>, size: u64) -> bool {
     wanted.start >= size || (size + 1..ENDLESS).contains(&wanted.end)
 }
 
 /// Refuses a blob with more pieces than can be numbered.
-pub(super) fn supported(size: u64, by: &str) -> Result<u64, UpstreamError> {
+pub(super) fn check_size_limit(size: u64, by: &str) -> Result<u64, UpstreamError> {
     let reason = || format!("a blob of {size} bytes exceeds the limit of 1 TiB; read it without the mirror");
     narrow(size.div_ceil(PIECE))
         .map(|_| size)

@@ -74,10 +74,10 @@ impl Arrival {
     }
 
     /// The same, and gives the piece up if it crawls among many others and its callers have left.
-    pub(super) fn review(self, driver: &Arc<Driver>, got: u64) {
+    pub(super) fn give_up_if_crawling(self, driver: &Arc<Driver>, got: u64) {
         self.protect_start(driver, got);
         if self.is_crawling(got) && self.is_in_crowd(driver) {
-            driver.tell(|scheduler, now| scheduler.give_up_if_unwanted(now, self.object, self.piece));
+            driver.with_scheduler(|scheduler, now| scheduler.give_up_if_unwanted(now, self.object, self.piece));
         }
     }
 

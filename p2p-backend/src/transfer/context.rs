@@ -68,7 +68,7 @@ impl FetchContext {
     }
 
     /// Returns the digest by which the caller and the origin know the object.
-    pub(crate) fn stated(&self) -> Digest {
+    pub(crate) fn stated_digest(&self) -> Digest {
         scope::stated(&self.access.origin, self.access.object)
     }
 

@@ -153,7 +153,7 @@ impl Offloader {
 
     fn inquire(&self, pieces: &[DelayedPiece]) -> Option<(Name, Vec<Presence>)> {
         let daemon = self.pin.daemon()?;
-        let blob = self.pin.stated().to_string();
+        let blob = self.pin.stated_digest().to_string();
         let pieces = pieces.iter().map(|piece| piece.claim.piece()).collect();
         match daemon.inquire(&Inquiry { blob, pieces }) {
             Ok(answers) => Some((daemon, answers)),

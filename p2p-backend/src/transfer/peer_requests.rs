@@ -215,7 +215,7 @@ impl Receiver {
                                 if introductions > MAX_INTRODUCTIONS {
                                     return End::Broken;
                                 }
-                                self.meet(&list).await;
+                                self.register_referred_peers(&list).await;
                             }
                             Ok(Some(record)) => {
                                 if !self.take(record) {
@@ -232,7 +232,7 @@ impl Receiver {
                 }
                 // A response may end only between two records. That also ends a piece without an attestation.
                 Ok(None) if records.is_between() => {
-                    self.arrive(None);
+                    self.end_piece(None);
                     return End::Finished;
                 }
                 Ok(None) | Err(_) => return End::Broken,
@@ -241,8 +241,8 @@ impl Receiver {
     }
 
     /// Registers the peers that the next message refers to.
-    async fn meet(&mut self, list: &[u8]) {
-        self.arrive(None);
+    async fn register_referred_peers(&mut self, list: &[u8]) {
+        self.end_piece(None);
         let Some(node) = self.driver.peers.node() else { return };
         for peer in node.introduce(list).await {
             self.driver.feed(Event::Introduced {
@@ -257,7 +257,7 @@ impl Receiver {
         match record {
             Record::Message(message) => {
                 // A message ends the current piece, which then has no attestation.
-                self.arrive(None);
+                self.end_piece(None);
                 let Ok(frame) = Frame::decode(&message) else {
                     return false;
                 };
@@ -286,7 +286,7 @@ impl Receiver {
                 {
                     return false;
                 }
-                self.arrive(Some(signed));
+                self.end_piece(Some(signed));
             }
         }
         true
@@ -295,7 +295,7 @@ impl Receiver {
     /// Prepares to receive a piece from `offset` on. Returns false if the range does not fit the piece.
     fn begin_piece(&mut self, piece: u32, offset: u32, length: u32) -> bool {
         // A previous piece that is still open ends here, without an attestation.
-        self.arrive(None);
+        self.end_piece(None);
 
         // A peer always sends up to the end of the piece, which can be checked if the blob's size is known.
         let whole = self
@@ -350,14 +350,14 @@ impl Receiver {
             });
             if coming.left > 0 {
                 // A very slow piece pauses read-ahead if a container waits for it, or may be given up if no one does.
-                coming.arrival.review(&self.driver, got.into());
+                coming.arrival.give_up_if_crawling(&self.driver, got.into());
             }
         }
         true
     }
 
     /// Ends the current piece. A complete one is reported to the scheduler with `signed`, its attestation.
-    fn arrive(&mut self, signed: Option<SignedAttestation>) {
+    fn end_piece(&mut self, signed: Option<SignedAttestation>) {
         let Some(PartialPiece {
             piece,
             draft,

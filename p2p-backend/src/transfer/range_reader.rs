@@ -20,7 +20,7 @@ use super::context::FetchContext;
 use super::expiry::Expiry;
 use super::piece_budget::WINDOW;
 use super::read_ahead::ReadAhead;
-use super::readers::Held;
+use super::readers::PieceSubscriptions;
 use super::sparse::urgent_part;
 use super::stopwatch::Stopwatch;
 use super::verification::{Hasher, Rejection, Verification};
@@ -47,25 +47,25 @@ pub(crate) struct RangeReader {
     context: Arc<FetchContext>,
     at: u64,
     end: u64,
-    held: BTreeMap<u64, PieceSubscription>,
-    far: ReadAhead,
+    subscriptions: BTreeMap<u64, PieceSubscription>,
+    read_ahead: ReadAhead,
     /// It fetches one piece at a time, because a start needs the link.
     gives_way: bool,
     expiry: Option<Expiry>,
     /// Keeps the next pieces in the cache until they are read.
     hold: Hold,
     /// The piece at which read-ahead last ran.
-    looked: Option<u64>,
+    looked_ahead_at: Option<u64>,
     /// If the caller wants the registry's own bytes, the cached pieces below this index have already been dropped for
     /// it.
-    refetched: u64,
+    refetched_below: u64,
     tries: u32,
     /// Set if this reader may only get verified pieces.
     needs_proof: bool,
     /// The reader wants the whole blob, whose digest is checked at the end.
     whole: bool,
     /// Only the registry's bytes can be proof, because the cache cannot hold the blob for a digest check.
-    direct: bool,
+    registry_only: bool,
     verification: Verification,
     hasher: Option<Hasher>,
     /// The blob's count of mismatches when this reader began.
@@ -77,13 +77,13 @@ pub(crate) struct RangeReader {
 }
 
 impl RangeReader {
-    /// Starts at `range.start`, which must be inside the blob; `held` are pieces that are in flight for it.
+    /// Starts at `range.start`, which must be inside the blob; `subscriptions` are pieces that are in flight for it.
     pub(crate) fn new(
         driver: Arc<Driver>,
         pin: Pin,
         context: Arc<FetchContext>,
         range: Range<u64>,
-        held: Held,
+        subscriptions: PieceSubscriptions,
     ) -> Self {
         // A caller that verifies nothing relies on the cache's digest check, which may have been put off until now.
         pin.is_relied_on.fetch_or(!context.verifies, Ordering::SeqCst);
@@ -91,20 +91,22 @@ impl RangeReader {
 
         let Range { start: at, end } = range;
         let pieces = at / PIECE..end.div_ceil(PIECE);
-        let held: BTreeMap<u64, PieceSubscription> =
-            held.into_iter().filter(|(piece, _)| pieces.contains(piece)).collect();
-        // If the caller has asked for fresh bytes from the registry, the held pieces need not be fetched again.
-        let refetched = held.keys().last().map_or(pieces.start, |last| last + 1);
+        let subscriptions: BTreeMap<u64, PieceSubscription> = subscriptions
+            .into_iter()
+            .filter(|(piece, _)| pieces.contains(piece))
+            .collect();
+        // If the caller has asked for fresh bytes from the registry, the subscribed pieces need not be fetched again.
+        let refetched_below = subscriptions.keys().last().map_or(pieces.start, |last| last + 1);
 
         // With `trust = "proof"`, a peer's bytes reach such a caller only after the whole blob has matched its digest.
         // A blob that has no hash, or does not fit into the cache, is therefore read directly from the registry.
         let needs_proof = driver.peers.wants_proof() && !context.verifies;
-        let direct = needs_proof && !(pin.has_check() && driver.store.fits(pin.size()));
-        let whole = at == 0 && end == pin.size() && !direct;
+        let registry_only = needs_proof && !(pin.has_check() && driver.store.fits(pin.size()));
+        let whole = at == 0 && end == pin.size() && !registry_only;
 
         // The hold protects the next pieces from eviction until they are read.
         let hold = Hold::new(pin.blob(), pieces.start..pieces.end.min(pieces.start + WINDOW));
-        let far = ReadAhead::new(&driver, &pin, &context, at, end);
+        let read_ahead = ReadAhead::new(&driver, &pin, &context, at, end);
         Self {
             // This ends the response once the origin stops accepting the caller's credential.
             expiry: Expiry::watch(&driver, &context),
@@ -114,16 +116,16 @@ impl RangeReader {
             context,
             at,
             end,
-            held,
-            far,
+            subscriptions,
+            read_ahead,
             gives_way: false,
             hold,
-            looked: None,
-            refetched,
+            looked_ahead_at: None,
+            refetched_below,
             tries: 0,
             needs_proof,
             whole,
-            direct,
+            registry_only,
             verification: Verification::None,
             hasher: None,
             wait: None,
@@ -136,13 +138,13 @@ impl RangeReader {
             matches!(verification, Verification::Stream(_) | Verification::Background(_)) && self.pin.is_large();
         // The reader's hash counts for the cache only if both have the same bytes, which is not sure of a held piece
         // that was never stored.
-        let is_current = |(piece, held): (&u64, &PieceSubscription)| {
-            matches!(self.pin.look(*piece), PieceLookup::Inflight(now) if Arc::ptr_eq(&now.piece, &held.piece))
-                || held.piece.is_stored()
+        let is_current = |(piece, subscription): (&u64, &PieceSubscription)| {
+            matches!(self.pin.look(*piece), PieceLookup::Inflight(now) if Arc::ptr_eq(&now.piece, &subscription.piece))
+                || subscription.piece.is_stored()
         };
         let hasher = hashes
             .then(|| Hasher::new(&self.driver, &self.pin))
-            .filter(|_| self.held.iter().all(is_current));
+            .filter(|_| self.subscriptions.iter().all(is_current));
         Self {
             hasher,
             verification,
@@ -153,7 +155,7 @@ impl RangeReader {
     /// Returns how long its next bytes may be queued: behind demand, or in a busy cluster behind later pieces of a long
     /// range.
     pub(crate) fn patience(&self) -> Option<Duration> {
-        let reads_far_ahead = (self.far.is_on() || self.gives_way) && self.left() > WINDOW * PIECE;
+        let reads_far_ahead = (self.read_ahead.is_on() || self.gives_way) && self.left() > WINDOW * PIECE;
         (self.context.whole || reads_far_ahead || self.context.urgency == Urgency::Prefetch)
             .then(|| self.driver.upstreams.whole_blob())
     }
@@ -178,15 +180,16 @@ impl RangeReader {
         let piece = self.at / PIECE;
         let driver = self.driver.clone();
         loop {
-            let may_give_way = self.far.is_on() && !self.context.is_for_start();
+            let may_give_way = self.read_ahead.is_on() && !self.context.is_for_start();
             tokio::select! {
                 biased;
                 next = self.next_bytes() => return next,
                 Some(refusal) = async { expiry.clone()?.blocks(piece).await } => return Err(refusal),
                 () = driver.congestion.begun(), if may_give_way => {}
             }
-            self.far.stop();
-            self.held.retain(|number, _| *number == piece || self.needs_proof);
+            self.read_ahead.stop();
+            self.subscriptions
+                .retain(|number, _| *number == piece || self.needs_proof);
             self.gives_way = true;
         }
     }
@@ -198,7 +201,7 @@ impl RangeReader {
             // This does not wait: it starts the stopwatch for the metric of waits for uncached pieces.
             self.time_wait(piece);
             // Fetches are started once per piece, and again after each `retry`.
-            if self.looked != Some(piece) {
+            if self.looked_ahead_at != Some(piece) {
                 self.look_ahead(piece).await?;
             }
 
@@ -206,14 +209,15 @@ impl RangeReader {
             // A caller that needs verified bytes cannot stream a piece, and so waits for its end.
             let from = if self.needs_proof { extent.end } else { self.at } - extent.start;
             // A piece must be complete before it can be compared with its known checksum.
-            if let (Verification::Sums(_), Some(subscription)) = (&self.verification, self.held.get_mut(&piece))
+            if let (Verification::Sums(_), Some(subscription)) =
+                (&self.verification, self.subscriptions.get_mut(&piece))
                 && !subscription.received().await
             {
                 self.retry()?;
                 continue;
             }
 
-            let got = match self.held.get_mut(&piece) {
+            let got = match self.subscriptions.get_mut(&piece) {
                 Some(subscription) => match subscription.after(from).await {
                     Step::Bytes(bytes) => Some(bytes),
                     // The cache had no room, but the registry's own bytes need no proof and are served from memory.
@@ -225,7 +229,7 @@ impl RangeReader {
                     }
                     Step::End(end) => {
                         let is_other_caller = subscription.piece.group.key != self.context.key;
-                        self.held.remove(&piece);
+                        self.subscriptions.remove(&piece);
                         match end {
                             End::Stored => None,
                             // The refusal of another caller's token does not apply to this one.
@@ -236,7 +240,7 @@ impl RangeReader {
                                 // A blob that cannot be cached gets no digest check, so only the registry's bytes can
                                 // count as verified.
                                 if matches!(end, End::Unstored) {
-                                    self.go_direct();
+                                    self.switch_to_registry_only();
                                 }
                                 self.retry()?;
                                 continue;
@@ -248,7 +252,7 @@ impl RangeReader {
             };
 
             // Without bytes from a download, the piece is read from the cache once this caller may have it.
-            if got.is_none() && !self.proved(piece).await? {
+            if got.is_none() && !self.may_serve_cached(piece).await? {
                 self.retry()?;
                 continue;
             }
@@ -272,7 +276,7 @@ impl RangeReader {
             self.advance(bytes.len() as u64, extent.end);
             return Ok(Some(bytes));
         }
-        self.held.clear();
+        self.subscriptions.clear();
         Ok(None)
     }
 
@@ -296,7 +300,7 @@ impl RangeReader {
     fn time_wait(&mut self, piece: u64) {
         match &mut self.wait {
             Some(wait) => wait.resume(),
-            None if self.held.contains_key(&piece) || self.pin.ready(piece).is_none() => {
+            None if self.subscriptions.contains_key(&piece) || self.pin.ready(piece).is_none() => {
                 self.wait = Stopwatch::start(&self.driver.metrics.waits.piece, &self.context);
             }
             None => {}
@@ -312,7 +316,10 @@ impl RangeReader {
             // The blob has matched its digest with these checksums, so a piece that is fetched again must have the
             // same.
             Verification::Sums(sums) => {
-                let inflight = self.held.get(&piece).map(|subscription| subscription.piece.sum());
+                let inflight = self
+                    .subscriptions
+                    .get(&piece)
+                    .map(|subscription| subscription.piece.sum());
                 let Some(sum) = inflight.or_else(|| Some(self.pin.ready(piece)?.0)) else {
                     return Ok(false);
                 };
@@ -338,7 +345,7 @@ impl RangeReader {
                     "wrong bytes from the upstream or a peer"
                 );
                 // The cached copy is checked or dropped, so that the caller's next try does not get the same bytes.
-                self.driver.checker().refute(&self.pin, self.mismatches);
+                self.driver.checker().recheck_after_mismatch(&self.pin, self.mismatches);
                 UpstreamError::Mismatch { by: by.into() }
             }
         };
@@ -354,7 +361,7 @@ impl RangeReader {
             self.look_ahead(piece).await?;
             let extent = self.pin.extent(piece);
             self.at = extent.end.min(self.end);
-            if let Some(subscription) = self.held.get_mut(&piece)
+            if let Some(subscription) = self.subscriptions.get_mut(&piece)
                 && let Step::End(End::Failed(error)) = subscription.after(self.at - 1 - extent.start).await
                 && !(error.concerns_credential() && subscription.piece.group.key != self.context.key)
             {
@@ -366,10 +373,10 @@ impl RangeReader {
 
     /// Counts a failed attempt, after which the piece is looked up again.
     fn retry(&mut self) -> Result<(), Arc<UpstreamError>> {
-        self.looked = None;
+        self.looked_ahead_at = None;
         self.tries += 1;
         if self.tries == PROOF_ATTEMPTS {
-            self.go_direct();
+            self.switch_to_registry_only();
         }
         if self.tries < MAX_ATTEMPTS {
             return Ok(());
@@ -382,17 +389,17 @@ impl RangeReader {
     }
 
     /// Gives up on a digest check of the whole blob.
-    fn go_direct(&mut self) {
-        if self.needs_proof && !self.direct {
-            self.direct = true;
+    fn switch_to_registry_only(&mut self) {
+        if self.needs_proof && !self.registry_only {
+            self.registry_only = true;
             self.whole = false;
-            self.looked = None;
-            self.held.clear();
+            self.looked_ahead_at = None;
+            self.subscriptions.clear();
         }
     }
 
     /// Whether a cached piece may be served to this reader. May wait for verification.
-    async fn proved(&mut self, piece: u64) -> Result<bool, Arc<UpstreamError>> {
+    async fn may_serve_cached(&mut self, piece: u64) -> Result<bool, Arc<UpstreamError>> {
         if !self.needs_proof {
             return Ok(true);
         }
@@ -407,7 +414,7 @@ impl RangeReader {
             // The blob cannot become complete for a digest check if it does not fit, or if an earlier piece is missing,
             // which this reader does not fetch again. The reader then turns to the registry.
             if self.pin.next_absent(0).is_some_and(|absent| absent < piece) || !driver.store.fits(self.pin.size()) {
-                self.go_direct();
+                self.switch_to_registry_only();
             }
             // Only a reader of the whole blob waits for that check. Any other fetches the piece again.
             if !self.whole || !matches!(self.pin.look(piece), PieceLookup::Ready) {
@@ -416,12 +423,12 @@ impl RangeReader {
 
             // The check needs all pieces. After too many attempts to get them, this too turns to the registry.
             self.want_rest(piece)?;
-            if self.direct {
+            if self.registry_only {
                 return Ok(false);
             }
             // The caller now waits for every piece, so none may stay at the priority of prefetch.
             if self.context.urgency == Urgency::Demand {
-                self.driver.raise(&self.pin, 0..self.pin.pieces());
+                self.driver.raise_to_demand(&self.pin, 0..self.pin.pieces());
             }
             changed.await;
         }
@@ -441,7 +448,7 @@ impl RangeReader {
                 .driver
                 .launch(&self.pin, &self.context, absent..self.pin.pieces(), None)
             {
-                self.held.insert(number, subscription);
+                self.subscriptions.insert(number, subscription);
                 from = number + 1;
             }
         }
@@ -469,20 +476,24 @@ impl RangeReader {
             .await;
 
         // The pieces ahead are protected from eviction, or all pieces if the caller waits for the digest check.
-        self.held = self.held.split_off(&piece);
-        let ahead = piece..self.end.div_ceil(PIECE).min(piece + WINDOW.max(self.far.distance()));
+        self.subscriptions = self.subscriptions.split_off(&piece);
+        let ahead = piece
+            ..self
+                .end
+                .div_ceil(PIECE)
+                .min(piece + WINDOW.max(self.read_ahead.distance()));
         self.hold.move_to(if self.needs_proof && self.whole {
             0..self.pin.pieces()
         } else {
             ahead
         });
         // A piece that failed before the caller reached it is fetched again.
-        self.held.retain(|_, subscription| !subscription.failed());
+        self.subscriptions.retain(|_, subscription| !subscription.failed());
 
         // While a starting container needs the congested link, this reader fetches one piece at a time.
         if self.gives_way && !self.driver.congestion.is_on() {
             self.gives_way = false;
-            self.far = ReadAhead::new(&self.driver, &self.pin, &self.context, self.at, self.end);
+            self.read_ahead = ReadAhead::new(&self.driver, &self.pin, &self.context, self.at, self.end);
         }
         let window = if self.gives_way { 1 } else { WINDOW };
         let end = (piece + window).min((self.end - 1) / PIECE + 1);
@@ -491,7 +502,7 @@ impl RangeReader {
 
         let mut next = piece;
         while next < end {
-            if self.held.contains_key(&next) {
+            if self.subscriptions.contains_key(&next) {
                 next += 1;
                 continue;
             }
@@ -520,13 +531,13 @@ impl RangeReader {
                     if next > piece {
                         break;
                     }
-                    self.driver.raise(&self.pin, next..next + 1);
+                    self.driver.raise_to_demand(&self.pin, next..next + 1);
                     subscription.finished().await;
                 }
                 PieceLookup::Inflight(subscription) => {
                     self.driver.metrics.joins.inc();
-                    self.refetched = self.refetched.max(next + 1);
-                    self.held.insert(next, subscription);
+                    self.refetched_below = self.refetched_below.max(next + 1);
+                    self.subscriptions.insert(next, subscription);
                     next += 1;
                 }
                 // Read-ahead is far enough; wait to batch more pieces into one request.
@@ -538,17 +549,17 @@ impl RangeReader {
                         break;
                     }
                     for (number, subscription) in self.launch(next, if self.gives_way { 1 } else { room.max(1) }) {
-                        self.refetched = self.refetched.max(number + 1);
-                        self.held.insert(number, subscription);
+                        self.refetched_below = self.refetched_below.max(number + 1);
+                        self.subscriptions.insert(number, subscription);
                     }
                 }
             }
         }
 
         self.mark_urgent(piece, end);
-        // `far` fetches pieces beyond this window onto the disk, without subscribing to them.
-        self.far.advance(&self.pin, piece);
-        self.looked = Some(piece);
+        // `read_ahead` fetches pieces beyond this window onto the disk, without subscribing to them.
+        self.read_ahead.advance(&self.pin, piece);
+        self.looked_ahead_at = Some(piece);
         Ok(())
     }
 
@@ -568,10 +579,10 @@ impl RangeReader {
 
     /// Marks what the caller waits for in the pieces `piece..end` as urgent.
     fn mark_urgent(&self, piece: u64, end: u64) {
-        if self.context.urgency == Urgency::Demand && !self.held.is_empty() {
-            self.driver.raise(&self.pin, piece..end);
+        if self.context.urgency == Urgency::Demand && !self.subscriptions.is_empty() {
+            self.driver.raise_to_demand(&self.pin, piece..end);
         }
-        for (number, subscription) in &self.held {
+        for (number, subscription) in &self.subscriptions {
             subscription.piece.demand(urgent_part(
                 &self.context,
                 &(self.at..self.end),
@@ -582,7 +593,7 @@ impl RangeReader {
 
     /// Starts to fetch an absent piece and the following ones that the range covers completely, up to `most` pieces in
     /// all.
-    fn launch(&self, piece: u64, most: u64) -> Held {
+    fn launch(&self, piece: u64, most: u64) -> PieceSubscriptions {
         // A sequential caller will ask for the rest of the piece next, so the whole piece is fetched for it.
         let is_stream = self.is_long
             && piece >= STREAM
@@ -615,14 +626,18 @@ impl RangeReader {
             (piece + most).min(end)
         };
         // Where no digest check can verify the bytes of peers, only the registry is asked.
-        let direct = self.direct.then(|| {
+        let registry_only = self.registry_only.then(|| {
             Arc::new(FetchContext {
                 no_peer: true,
                 ..(*self.context).clone()
             })
         });
-        self.driver
-            .launch(&self.pin, direct.as_ref().unwrap_or(&self.context), piece..until, None)
+        self.driver.launch(
+            &self.pin,
+            registry_only.as_ref().unwrap_or(&self.context),
+            piece..until,
+            None,
+        )
     }
 
     fn must_prove(&self, piece: u64) -> bool {
@@ -630,6 +645,6 @@ impl RangeReader {
     }
 
     fn must_refetch(&self, piece: u64) -> bool {
-        self.context.no_peer && piece >= self.refetched
+        self.context.no_peer && piece >= self.refetched_below
     }
 }

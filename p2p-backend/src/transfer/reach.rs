@@ -92,7 +92,7 @@ async fn check(driver: Arc<Driver>, contact: Contact, registry: String, origin: 
             ?outcome,
             "no prompt connection; peers read in place of this node"
         );
-        driver.tell(|scheduler, now| scheduler.cannot_connect(now, &origin));
+        driver.with_scheduler(|scheduler, now| scheduler.cannot_connect(now, &origin));
     }
     if outcome.is_err() {
         outcome = timeout(INTERVAL.saturating_sub(limit), connecting).await;

@@ -95,7 +95,7 @@ impl ReadAhead {
             driver.store.keep_recent(pieces);
         }
         for id in changes.passed {
-            driver.unwant(state, id);
+            driver.remove_reader(state, id);
         }
         if let Some(pieces) = changes.wanted {
             let (id, event) = state.add_reader(LocalReader::new(&self.context, pieces, None), Some(pin));
@@ -109,7 +109,7 @@ impl ReadAhead {
         let Some(plan) = self.plan.take() else { return };
         let state = &mut *self.driver.state();
         for id in plan.finish(&mut state.windows) {
-            self.driver.unwant(state, id);
+            self.driver.remove_reader(state, id);
         }
     }
 }

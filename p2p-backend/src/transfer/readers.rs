@@ -18,7 +18,7 @@ use crate::cache::store::Pin;
 use crate::origin::error::UpstreamError;
 
 /// Pieces in flight, by number.
-pub(crate) type Held = Vec<(u64, PieceSubscription)>;
+pub(crate) type PieceSubscriptions = Vec<(u64, PieceSubscription)>;
 
 #[derive(Debug)]
 pub(crate) struct LocalReader {
@@ -31,12 +31,12 @@ pub(crate) struct LocalReader {
     pub(super) is_early: bool,
     /// The pieces that a read has begun for it while it is early. Without room in the cache they would be gone before
     /// it subscribes.
-    pub(super) begun: Held,
+    pub(super) begun: PieceSubscriptions,
     pub(super) hold: Option<Hold>,
     /// Present until it is authorized or refused.
     pub(super) verdict: Option<oneshot::Sender<Result<(), Arc<UpstreamError>>>>,
     /// The readers of the scheduler that want pieces of this prefetch as demand. They end with it.
-    pub(super) raises: Vec<(ReaderId, Range<u32>)>,
+    pub(super) demand_readers: Vec<(ReaderId, Range<u32>)>,
     /// The registry's last error for its blob.
     pub(super) error: Option<Arc<UpstreamError>>,
 }
@@ -51,10 +51,10 @@ impl LocalReader {
             group,
             first,
             is_early: false,
-            begun: Held::new(),
+            begun: PieceSubscriptions::new(),
             hold: None,
             verdict: None,
-            raises: Vec::new(),
+            demand_readers: Vec::new(),
             error: None,
         }
     }

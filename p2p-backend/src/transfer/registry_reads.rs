@@ -19,7 +19,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::authorize::supported;
+use super::authorize::check_size_limit;
 use super::congestion::Arrival;
 use super::context::FetchContext;
 use super::filling::Fill;
@@ -249,7 +249,7 @@ impl Transfer {
         });
 
         state.reads.remove(&id);
-        self.driver.feed_answer(
+        self.driver.feed_and_revoke_grants(
             &mut state,
             &self.context,
             of_origin.as_ref(),
@@ -262,7 +262,7 @@ impl Transfer {
         // Peers then read the registry in place of this node.
         if cannot_connect {
             self.driver
-                .tell(|scheduler, now| scheduler.cannot_connect(now, &self.request.origin));
+                .with_scheduler(|scheduler, now| scheduler.cannot_connect(now, &self.request.origin));
         }
     }
 
@@ -347,7 +347,7 @@ impl Transfer {
                 if body.at == extent.end {
                     timer.end(Step::Piece);
                     // Readers are about to have the whole piece, so this guard makes a shutdown wait for its write.
-                    _expected = Some(self.driver.writes.expect().await);
+                    _expected = Some(self.driver.writes.hold_off_finish().await);
                 }
                 self.deliver(piece, at - extent.start, bytes.clone(), at == start);
                 if body.at == extent.end {
@@ -356,7 +356,7 @@ impl Transfer {
                 } else {
                     // A very slow piece pauses read-ahead if a container waits for it, or may be given up if no one
                     // does.
-                    arrival.review(&self.driver, body.at - extent.start);
+                    arrival.give_up_if_crawling(&self.driver, body.at - extent.start);
                 }
                 hash.update(&bytes);
             }
@@ -419,7 +419,7 @@ impl Transfer {
             tracing::debug!(digest = %object.0, "range ignored; leaving the blob to its keeper");
             if let Some(size) = length(&answer.headers) {
                 // The body stays unread, but the scheduler learns the size and that the request was accepted.
-                self.accept(Some(supported(size, call.registry)?));
+                self.accept(Some(check_size_limit(size, call.registry)?));
             }
             return Ok(None);
         }
@@ -429,7 +429,7 @@ impl Transfer {
             (StatusCode::OK, _) => length(&answer.headers),
             (status, got) => return Err(self.invalid(format!("answers the range {range:?} with {status}, {got:?}"))),
         };
-        let stated = stated.map(|size| supported(size, call.registry)).transpose()?;
+        let stated = stated.map(|size| check_size_limit(size, call.registry)).transpose()?;
         let is_trusted =
             upstream == Upstream::Registry || driver.upstreams.links().mirrors(true).any(|mirror| mirror == upstream);
         // The word of a trusted upstream replaces a size that only a peer has claimed, even if this read fails below.

@@ -32,7 +32,7 @@ impl Storer {
         let pin = self
             .driver
             .store
-            .held(&object.0)
+            .pin_if_awake(&object.0)
             .or_else(|| self.driver.store.pin(object.0, state.scheduler.known_size(&object)?));
         let read = match from {
             None => state.inflight.remove((object.0, piece)),

@@ -135,7 +135,7 @@ impl Eraser {
         }
     }
 
-    pub(crate) fn is_forgotten(&self, digest: &Digest) -> bool {
+    pub(crate) fn is_tombstoned(&self, digest: &Digest) -> bool {
         self.driver.tombstones.active().contains(digest)
     }
 

@@ -153,7 +153,7 @@ impl Uploader {
     /// Queues a piece, from `offset` on, in the response to a peer. If the blob has left the cache, it aborts that
     /// response.
     pub(super) fn send(&self, state: &mut DriverState, id: IncomingId, object: Object, piece: u32, offset: u32) {
-        let Some(pin) = self.driver.store.held(&object.0) else {
+        let Some(pin) = self.driver.store.pin_if_awake(&object.0) else {
             state.abort_upload(id);
             return state.events.push_back(Event::Lost { object, piece });
         };

@@ -136,12 +136,12 @@ impl Checker {
     /// digest, and an incomplete one is dropped.
     ///
     /// `mismatches` says how often the blob had been dropped as wrong when the reader began.
-    pub(super) fn refute(&self, pin: &Pin, mismatches: u64) {
+    pub(super) fn recheck_after_mismatch(&self, pin: &Pin, mismatches: u64) {
         let own = self.clone();
         let pin = pin.clone();
         let done = CancellationToken::new();
         // One check runs per blob, and new callers wait for `done`.
-        match lock(&self.driver.refuting).entry(pin.digest()) {
+        match lock(&self.driver.mismatch_checks).entry(pin.digest()) {
             Entry::Occupied(_) => return,
             Entry::Vacant(entry) => {
                 entry.insert(done.clone());
@@ -166,7 +166,7 @@ impl Checker {
                     .spawn_blocking(move || checker.drop_unless_proved(&pin, mismatches))
                     .await,
             );
-            lock(&own.driver.refuting).remove(&digest);
+            lock(&own.driver.mismatch_checks).remove(&digest);
             done.cancel();
         });
     }
@@ -196,9 +196,9 @@ impl Checker {
         self.driver.metrics.digest_mismatches.inc();
     }
 
-    /// Waits for the end of [`Checker::refute`]: a caller that tries again at once would get the same bytes.
+    /// Waits for the end of [`Checker::recheck_after_mismatch`]: a caller that tries again at once would get the same bytes.
     pub(super) async fn await_refutation(&self, digest: &Digest) {
-        let Some(done) = lock(&self.driver.refuting).get(digest).cloned() else {
+        let Some(done) = lock(&self.driver.mismatch_checks).get(digest).cloned() else {
             return;
         };
         if tokio::time::timeout(MAX_WAIT, done.cancelled()).await.is_err() {
@@ -230,7 +230,7 @@ impl Checker {
     pub(crate) fn verify_now(&self, pin: &Pin) -> bool {
         let _alone = lock(&pin.verifying);
         let object = Object(pin.digest());
-        let digest = format!("sha256:{}", pin.stated());
+        let digest = format!("sha256:{}", pin.stated_digest());
         let size = pin.size();
         // An interrupted check is repeated when the blob is next read.
         match pin.prove_until(|| self.driver.tasks.is_stopping()) {
@@ -302,7 +302,12 @@ impl Checker {
         let verify = |digest: &Digest| {
             let mut result = Inspector::of(&self.driver.store).verify(digest)?;
             // The checksums of a blob that has matched its digest are as good as the digest.
-            if self.driver.store.held(digest).is_some_and(|pin| !self.verify_now(&pin)) {
+            if self
+                .driver
+                .store
+                .pin_if_awake(digest)
+                .is_some_and(|pin| !self.verify_now(&pin))
+            {
                 result.corrupt = result.pieces;
             }
             Some((digest.to_string(), result))

@@ -86,7 +86,7 @@ impl Writes {
     }
 
     /// Keeps [`Self::finished`] waiting while a piece is hashed.
-    pub(super) async fn expect(&self) -> RwLockReadGuard<'_, ()> {
+    pub(super) async fn hold_off_finish(&self) -> RwLockReadGuard<'_, ()> {
         self.served.read().await
     }
 

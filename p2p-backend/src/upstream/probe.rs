@@ -10,14 +10,14 @@ use nydus_scheduler::port::Upstream;
 
 use super::consent::{Consent, is_message};
 use super::link::Link;
-use super::refusal::Ends;
+use super::refusal::Revocation;
 use super::{Call, Upstreams};
 use crate::origin::error::UpstreamError;
 
 /// The registry's answer to a caller without an account.
 pub(crate) enum Anonymous {
     Granted(HeaderMap),
-    Refused(Ends),
+    Refused(Revocation),
     /// The registry or its token service failed.
     Unknown,
 }
@@ -26,9 +26,9 @@ impl Anonymous {
     fn of(answer: Result<Option<HeaderMap>, RegistryError>, path: &str) -> Self {
         match answer.inspect_err(|error| tracing::debug!(%error, path, "not readable with an anonymous token")) {
             Ok(Some(headers)) => Self::Granted(headers),
-            Ok(None) | Err(RegistryError::Form { .. }) => Self::Refused(Ends::Content),
+            Ok(None) | Err(RegistryError::Form { .. }) => Self::Refused(Revocation::Content),
             Err(error) if error.is_transient() => Self::Unknown,
-            Err(error) => Self::Refused(Ends::of_login(&error)),
+            Err(error) => Self::Refused(Revocation::of_login(&error)),
         }
     }
 }
@@ -51,7 +51,7 @@ impl Probe<'_> {
             .ok()
             .filter(|link| !link.lends)
         else {
-            return Anonymous::Refused(Ends::Content);
+            return Anonymous::Refused(Revocation::Content);
         };
 
         let head = Call {
@@ -102,7 +102,7 @@ impl Probe<'_> {
     /// The same for a manifest, which the registry must deliver with these bytes.
     pub(crate) async fn get_anonymously(self, call: &Call<'_>, manifest: &[u8]) -> Anonymous {
         let Ok(link) = &self.upstreams.links.get(Upstream::Registry, call.registry) else {
-            return Anonymous::Refused(Ends::Content);
+            return Anonymous::Refused(Revocation::Content);
         };
         let get = Call {
             method: Method::GET,

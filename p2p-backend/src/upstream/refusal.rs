@@ -9,7 +9,7 @@ use crate::origin::error::UpstreamError;
 
 /// The grants that a refusal ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Ends {
+pub(crate) enum Revocation {
     /// It is not the registry's word about the caller, as the 403 of a firewall or a CDN is not.
     Nothing,
     /// That of the one blob, manifest or tag.
@@ -20,7 +20,7 @@ pub(crate) enum Ends {
     Credential,
 }
 
-impl Ends {
+impl Revocation {
     /// Reads the answer to a request with the header `authorization`.
     pub(crate) fn of(error: &UpstreamError, authorization: Option<&HeaderValue>) -> Self {
         match error {
@@ -81,7 +81,7 @@ impl Ends {
 
 #[cfg(test)]
 mod tests {
-    use super::Ends::{Content, Credential, Nothing, Token};
+    use super::Revocation::{Content, Credential, Nothing, Token};
     use super::*;
 
     #[test]
@@ -112,7 +112,7 @@ mod tests {
             let found = [Some("Bearer t"), Some("Basic cA=="), None].map(|sent| {
                 let sent = sent.map(HeaderValue::from_static);
                 let challenges = [HeaderValue::from_static(challenge)];
-                Ends::of_answer(
+                Revocation::of_answer(
                     StatusCode::from_u16(status).unwrap(),
                     &challenges,
                     body.as_bytes(),

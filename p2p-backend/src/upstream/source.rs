@@ -27,7 +27,7 @@ use nydus_scheduler::port::{Caller, Upstream};
 use nydus_scheduler::{Access, AuthKeys, Object};
 use url::Url;
 
-use super::hub::consent::Word;
+use super::hub::consent::CallerStatus;
 use super::link::Link;
 use super::links::Links;
 use super::{files, hub, index};
@@ -312,7 +312,7 @@ impl Source {
         let key = self.key(&question.name, &question.credential);
         let own = self.shared.documents.get(key).await;
         match self.reuse(&question, own.as_ref()) {
-            None if !self.flights.is_silent() => self.promptly(self.flight(key, question, own)).await,
+            None if !self.flights.is_silent() => self.answer_in_time(self.flight(key, question, own)).await,
             fresh => fresh,
         }
     }
@@ -329,7 +329,7 @@ impl Source {
     }
 
     /// None if the source fails, or takes longer than a caller waits.
-    async fn promptly(&self, flight: Flight) -> Option<Document> {
+    async fn answer_in_time(&self, flight: Flight) -> Option<Document> {
         let outcome = tokio::time::timeout(self.timeouts.headers, flight).await;
         outcome
             .inspect_err(|_| *lock(&self.flights.silent_until) = Some(Instant::now() + SILENCE))
@@ -362,7 +362,7 @@ impl Source {
             .take_if(|_| asks_at_once)
             .map(|question| self.flight(key, question, before.clone()));
         if let Some(flight) = flight.clone().filter(|_| !is_silent)
-            && let Some(document) = self.promptly(flight).await
+            && let Some(document) = self.answer_in_time(flight).await
         {
             return Ok(document);
         }
@@ -437,7 +437,11 @@ impl Source {
             let outcome = match ask(before.clone()).await {
                 Ok(document) if document.is_failure() => Err(SourceError::Answer(document.into())),
                 // The 403 of a firewall or a CDN is relayed, but must not replace the hub's cached answer.
-                Ok(document) if own.kind == Kind::HuggingFace && Word::of(&document) == Word::Blocked => Ok(document),
+                Ok(document)
+                    if own.kind == Kind::HuggingFace && CallerStatus::of(&document) == CallerStatus::Blocked =>
+                {
+                    Ok(document)
+                }
                 Ok(document) => Ok(own.keep(key, &credential, document, before.as_ref()).await),
                 Err(failure) => Err(failure),
             };

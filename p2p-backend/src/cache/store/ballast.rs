@@ -33,7 +33,7 @@ pub(crate) fn displace_idle_data(store: &Store, size: u64) {
         return;
     }
     let _alone = lock(&store.displacing);
-    if let Err(error) = press(store, needed) {
+    if let Err(error) = occupy_free_space(store, needed) {
         tracing::debug!(%error, "could not reserve space; idle data of nydusd stays");
     }
     store.ballast.store(0, Ordering::Relaxed);
@@ -42,7 +42,7 @@ pub(crate) fn displace_idle_data(store: &Store, size: u64) {
 
 /// Takes up free disk space with a temporary file, the ballast, so that nydusd sees a shortage and evicts idle data. It
 /// releases that space once the cache could have `needed` bytes, or when no more becomes free.
-fn press(store: &Store, needed: u64) -> io::Result<()> {
+fn occupy_free_space(store: &Store, needed: u64) -> io::Result<()> {
     let path = store.dir().join(format!("incoming-{}", rand::random::<u64>()));
     let file = private::options().write(true).create_new(true).open(&path)?;
     // The file is unlinked at once, so that a crash frees its space too.

@@ -134,7 +134,7 @@ impl<'s> Inspector<'s> {
             });
         }
 
-        let pin = self.store.held(digest).filter(|pin| !pin.is_empty())?;
+        let pin = self.store.pin_if_awake(digest).filter(|pin| !pin.is_empty())?;
         let mut result = VerifiedBlob::default();
         let mut corrupt = Vec::new();
         for (piece, _) in pin.inventory().0 {

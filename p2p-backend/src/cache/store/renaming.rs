@@ -35,7 +35,9 @@ fn whole(store: &Store, digest: &Digest) -> Option<(Summary, Vec<Option<Sum>>)> 
     if let Some(asleep) = store.index().asleep.get(digest) {
         return Some((*asleep, Vec::new()));
     }
-    let pin = store.held(digest).filter(|pin| pin.proved() && !pin.has_daemon())?;
+    let pin = store
+        .pin_if_awake(digest)
+        .filter(|pin| pin.proved() && !pin.has_daemon())?;
     Some((
         pin.summary(),
         pin.inventory().0.into_iter().map(|(_, sum)| Some(sum)).collect(),

@@ -41,7 +41,7 @@ impl<'s> Caretaker<'s> {
 
     /// Runs one round of upkeep: recovers from deleted files, releases idle resources and enforces the disk limits.
     /// Returns the state of the data directory, which is `before` in the next round. Blocks.
-    pub(crate) fn tend(&self, before: Condition) -> Condition {
+    pub(crate) fn run_upkeep(&self, before: Condition) -> Condition {
         let _alone = lock(&self.store.evicting);
         let mut condition = match self.store.data_dir.is_intact() {
             true => Condition::Intact,
@@ -72,10 +72,10 @@ impl<'s> Caretaker<'s> {
             // A model that a container waits for has extra room, which ends once it is no longer read.
             self.store.review_awaited();
             // This evicts what exceeds the limits, and makes no room for a write.
-            self.store.enforce(0);
+            self.store.evict_to_fit(0);
             self.store.warn_of_retained();
         }
-        self.store.report();
+        self.store.update_gauges();
         condition
     }
 
@@ -89,14 +89,14 @@ impl<'s> Caretaker<'s> {
             .index()
             .awake
             .values()
-            .filter(|blob| blob.is_large() || blob.has_daemon() || blob.stated() != blob.digest())
+            .filter(|blob| blob.is_large() || blob.has_daemon() || blob.stated_digest() != blob.digest())
             .cloned()
             .collect();
 
         // Pinned and uploaded blobs keep their own bytes, because nydusd may evict its copy.
         for blob in blobs
             .iter()
-            .filter(|blob| self.store.is_locked() && !self.store.retained().contains_key(&blob.digest()))
+            .filter(|blob| self.store.owns_data_dir() && !self.store.retained().contains_key(&blob.digest()))
         {
             blob.follow_daemon(now, |gone| self.store.notify(blob.digest(), gone.to_vec()));
         }
@@ -183,7 +183,7 @@ impl<'s> Caretaker<'s> {
         let asleep = self.store.index().remove_asleep(&self.store.dir, &digest, unlink);
         let pieces = asleep
             .map(|_| vec![0])
-            .or_else(|| Some(self.store.held(&digest)?.clear(unlink)));
+            .or_else(|| Some(self.store.pin_if_awake(&digest)?.clear(unlink)));
         if let Some(pieces) = pieces
             && !pieces.is_empty()
         {

@@ -4,7 +4,7 @@ use nydus_scheduler::Authorization;
 
 /// What the registry has said to this request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Word {
+pub(super) enum RegistryAnswer {
     Unasked,
     /// It has failed, or is known not to answer.
     Failed,
@@ -16,7 +16,7 @@ pub(super) enum Word {
 /// All that the decision depends on. No grant of another caller is among it, but for what anyone may read.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Facts {
-    pub(super) registry: Word,
+    pub(super) registry: RegistryAnswer,
     /// The caller's grant, or a public one.
     pub(super) own: Authorization,
     /// The grant of the caller's credential.
@@ -26,16 +26,16 @@ pub(super) struct Facts {
     /// The size of the content in the cache.
     pub(super) cached: Option<u64>,
     /// The size in the cluster's record of a public image.
-    pub(super) recorded: Option<u64>,
+    pub(super) public_size: Option<u64>,
 }
 
 /// Each consent has the size of the content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Decision {
-    Remembered(u64),
+    FreshGrant(u64),
     Granted(u64),
     /// By what the registry has said before its outage.
-    Earlier(u64),
+    StaleGrant(u64),
     Refused,
     /// Only the registry can tell.
     Unknown,
@@ -44,16 +44,18 @@ pub(super) enum Decision {
 impl Facts {
     pub(super) fn decide(self) -> Decision {
         match (self.registry, self.own) {
-            (Word::Refused, _) => Decision::Refused,
-            (Word::Granted(size), _) => Decision::Granted(size),
-            (Word::Unasked, Authorization::Fresh(Some(size))) => Decision::Remembered(size),
-            (Word::Unasked, _) => Decision::Unknown,
-            (Word::Failed, _) => self.earlier().map_or(Decision::Unknown, Decision::Earlier),
+            (RegistryAnswer::Refused, _) => Decision::Refused,
+            (RegistryAnswer::Granted(size), _) => Decision::Granted(size),
+            (RegistryAnswer::Unasked, Authorization::Fresh(Some(size))) => Decision::FreshGrant(size),
+            (RegistryAnswer::Unasked, _) => Decision::Unknown,
+            (RegistryAnswer::Failed, _) => self
+                .size_granted_in_outage()
+                .map_or(Decision::Unknown, Decision::StaleGrant),
         }
     }
 
     /// Returns the size if the caller gets the content in an outage.
-    pub(super) fn earlier(self) -> Option<u64> {
+    pub(super) fn size_granted_in_outage(self) -> Option<u64> {
         let size = |grant| match grant {
             Authorization::Fresh(size) | Authorization::Stale(size) => size.or(self.cached),
             Authorization::Unknown => None,
@@ -61,14 +63,14 @@ impl Facts {
         [self.own, self.mark, self.anonymous]
             .into_iter()
             .find_map(size)
-            .or(self.recorded)
+            .or(self.public_size)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use Authorization::{Fresh, Stale};
-    use Decision::{Earlier, Granted, Refused, Remembered, Unknown};
+    use Decision::{FreshGrant, Granted, Refused, StaleGrant, Unknown};
 
     use super::*;
 
@@ -76,12 +78,12 @@ mod tests {
     fn registry_decides_and_earlier_grants_serve_its_outage() {
         let no = Authorization::Unknown;
         let none = Facts {
-            registry: Word::Unasked,
+            registry: RegistryAnswer::Unasked,
             own: no,
             mark: no,
             anonymous: no,
             cached: None,
-            recorded: None,
+            public_size: None,
         };
         for (facts, unasked, in_outage) in [
             (none, Unknown, Unknown),
@@ -98,8 +100,8 @@ mod tests {
                     own: Fresh(Some(7)),
                     ..none
                 },
-                Remembered(7),
-                Earlier(7),
+                FreshGrant(7),
+                StaleGrant(7),
             ),
             (
                 Facts {
@@ -116,7 +118,7 @@ mod tests {
                     ..none
                 },
                 Unknown,
-                Earlier(7),
+                StaleGrant(7),
             ),
             (
                 Facts {
@@ -125,7 +127,7 @@ mod tests {
                     ..none
                 },
                 Unknown,
-                Earlier(7),
+                StaleGrant(7),
             ),
             (
                 Facts {
@@ -133,7 +135,7 @@ mod tests {
                     ..none
                 },
                 Unknown,
-                Earlier(7),
+                StaleGrant(7),
             ),
             (
                 Facts {
@@ -141,18 +143,23 @@ mod tests {
                     ..none
                 },
                 Unknown,
-                Earlier(7),
+                StaleGrant(7),
             ),
             (
                 Facts {
-                    recorded: Some(7),
+                    public_size: Some(7),
                     ..none
                 },
                 Unknown,
-                Earlier(7),
+                StaleGrant(7),
             ),
         ] {
-            let words = [Word::Unasked, Word::Failed, Word::Granted(9), Word::Refused];
+            let words = [
+                RegistryAnswer::Unasked,
+                RegistryAnswer::Failed,
+                RegistryAnswer::Granted(9),
+                RegistryAnswer::Refused,
+            ];
             let found = words.map(|registry| Facts { registry, ..facts }.decide());
             assert_eq!(found, [unasked, in_outage, Granted(9), Refused], "{facts:?}");
         }

@@ -12,7 +12,7 @@ use crate::cache::document::Document;
 use crate::origin::Credential;
 use crate::sources::request::Request;
 use crate::upstream::hub::branches::{Branch, State};
-use crate::upstream::hub::consent::{self, About, Opens};
+use crate::upstream::hub::consent::{self, About, Servable};
 use crate::upstream::hub::refusals::Refusals;
 use crate::upstream::hub::route::{Place, is_commit};
 use crate::upstream::hub::{ERROR_CODE, NO_ENTRY, commit_of, deliveries, gate, listed, name, tree};
@@ -64,7 +64,8 @@ impl<'l> Lookup<'l> {
 
         // A cached answer no longer counts once the hub has refused its caller in this repository.
         let refusals = Refusals::of(source, place, &request.credential).await;
-        let question = |credential| question(credential).accepting(move |copy| refusals.spare(About::Listing, copy));
+        let question =
+            |credential| question(credential).accepting(move |copy| refusals.leave_valid(About::Listing, copy));
         let own = question(&request.credential).revalidated(request.revalidates);
         if !self.has_account() {
             return source.document_or(own, derived).await;
@@ -121,7 +122,7 @@ impl<'l> Lookup<'l> {
         let question = |credential: &Credential| {
             let path = place.path.to_owned();
             question(credential)
-                .accepting(move |copy| refusals.spare(About::File(&path), copy) && !listed::is_guessed(copy))
+                .accepting(move |copy| refusals.leave_valid(About::File(&path), copy) && !listed::is_guessed(copy))
         };
         if refusals.need_account(place.path) {
             source
@@ -155,7 +156,7 @@ impl<'l> Lookup<'l> {
     }
 
     /// Returns the metadata of a file or a revision from fresh cache entries; none if the hub must be asked.
-    async fn held(self, subject: Subject<'_>, place: Place<'_>, credential: &Credential) -> Option<Document> {
+    async fn fresh_metadata(self, subject: Subject<'_>, place: Place<'_>, credential: &Credential) -> Option<Document> {
         let source = self.source;
         let commit = self.fresh_commit(place).await?;
 
@@ -200,9 +201,13 @@ impl<'l> Lookup<'l> {
         } else {
             About::Listing
         };
-        let holds = |copy: &Document| refusals.spare(about, copy);
-        match self.held(subject, place, &Credential::default()).await.filter(holds) {
-            None if self.has_account() => self.held(subject, place, credential).await.filter(holds),
+        let holds = |copy: &Document| refusals.leave_valid(about, copy);
+        match self
+            .fresh_metadata(subject, place, &Credential::default())
+            .await
+            .filter(holds)
+        {
+            None if self.has_account() => self.fresh_metadata(subject, place, credential).await.filter(holds),
             public => public,
         }
     }
@@ -276,8 +281,8 @@ impl<'l> Lookup<'l> {
         let Some(object) = deliveries::in_doubt(&file) else {
             return Ok(file);
         };
-        let opens = deliveries::opens(source, place, object).await;
-        if opens == Opens::Now {
+        let servable = deliveries::servable(source, place, object).await;
+        if servable == Servable::Now {
             return Ok(file);
         }
         let question = |credential: &Credential| {
@@ -285,7 +290,7 @@ impl<'l> Lookup<'l> {
                 .about_file(&place.locator(), credential)
                 .accepting(|copy| deliveries::in_doubt(copy).is_none())
         };
-        let earlier = async move { (opens == Opens::InOutage).then_some(file) };
+        let earlier = async move { (servable == Servable::InOutage).then_some(file) };
         let answer = self.ask_for_file(place, question, earlier.boxed()).await?;
         if answer.header(ERROR_CODE) == Some(NO_ENTRY) {
             deliveries::note(source, place, object, false).await;

@@ -22,7 +22,7 @@ pub(super) struct Copies<'c> {
 impl Copies<'_> {
     async fn get(self, place: Place<'_>, about: About<'_>, name: &str) -> Option<Document> {
         let refusals = Refusals::of(self.source, place, self.credential).await;
-        let holds = |copy: &Document| refusals.spare(about, copy);
+        let holds = |copy: &Document| refusals.leave_valid(about, copy);
         if self.source.caller(self.credential).is_some()
             && let Some(own) = self.source.copy(name, self.credential).await.filter(holds)
         {

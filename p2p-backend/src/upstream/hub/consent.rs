@@ -36,7 +36,7 @@ pub(crate) fn protects(path: &str) -> bool {
 
 /// What an answer says about its caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Word {
+pub(crate) enum CallerStatus {
     /// Nothing against it, as when a file is missing.
     Other,
     /// It is the 403 of a firewall or a CDN, which replaces no earlier answer.
@@ -47,7 +47,7 @@ pub(crate) enum Word {
     Closed,
 }
 
-impl Word {
+impl CallerStatus {
     pub(crate) fn of(answer: &Document) -> Self {
         match (answer.head.status, answer.header(ERROR_CODE)) {
             (_, Some(GATED)) => Self::Gated,
@@ -79,7 +79,7 @@ pub(super) struct Stored<'a> {
     pub(super) about: About<'a>,
     pub(super) is_public: bool,
     pub(super) fetched: u64,
-    pub(super) refusal: Option<(Word, u64)>,
+    pub(super) refusal: Option<(CallerStatus, u64)>,
 }
 
 impl Stored<'_> {
@@ -87,8 +87,8 @@ impl Stored<'_> {
         match (self.refusal, self.about) {
             (None, _) => true,
             (Some((_, refused)), _) if refused < self.fetched => true,
-            (Some((Word::Gated, _)), About::Listing) => self.is_public,
-            (Some((Word::Gated, _)), About::File(path)) => self.is_public && OPEN_FILES.contains(&path),
+            (Some((CallerStatus::Gated, _)), About::Listing) => self.is_public,
+            (Some((CallerStatus::Gated, _)), About::File(path)) => self.is_public && OPEN_FILES.contains(&path),
             (Some(_), _) => false,
         }
     }
@@ -102,17 +102,17 @@ pub(super) struct Given<'a> {
     /// As the hub has lately said of its commit.
     pub(super) has_gate: Option<bool>,
     /// The hub's recent answer about this file to an anonymous caller.
-    pub(super) anonymous: Word,
+    pub(super) anonymous: CallerStatus,
 }
 
 impl Given<'_> {
     /// Whether it shows the caller's right to all files of its commit.
     pub(super) fn opens_commit(self) -> bool {
         match (self.has_gate, self.anonymous) {
-            (_, Word::Gated) => self.has_account,
+            (_, CallerStatus::Gated) => self.has_account,
             // The repository may have got a gate since.
             (Some(false), _) => !is_card(self.path),
-            (_, Word::Closed) => self.has_account && protects(self.path),
+            (_, CallerStatus::Closed) => self.has_account && protects(self.path),
             _ => false,
         }
     }
@@ -129,27 +129,27 @@ pub(super) enum Delivery {
 
 /// When the bytes of a listed file may be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Opens {
+pub(crate) enum Servable {
     Now,
     /// If the hub says so, or fails.
     InOutage,
     /// Only if the hub says so.
-    ByHub,
+    IfHubConfirms,
 }
 
 impl Delivery {
-    pub(super) fn opens(self) -> Opens {
+    pub(super) fn servable(self) -> Servable {
         match self {
-            Self::Recent => Opens::Now,
-            Self::Earlier => Opens::InOutage,
-            Self::Unknown | Self::Missing => Opens::ByHub,
+            Self::Recent => Servable::Now,
+            Self::Earlier => Servable::InOutage,
+            Self::Unknown | Self::Missing => Servable::IfHubConfirms,
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Word::{Blocked, Closed, Gated, Other};
+    use super::CallerStatus::{Blocked, Closed, Gated, Other};
     use super::*;
 
     #[test]
@@ -169,7 +169,7 @@ mod tests {
             let mut answer = Document::default();
             answer.head.status = status;
             answer.set_header(header, Some(value.into()));
-            assert_eq!(Word::of(&answer), expected, "{status} {value}");
+            assert_eq!(CallerStatus::of(&answer), expected, "{status} {value}");
         }
     }
 
@@ -240,7 +240,15 @@ mod tests {
             Delivery::Unknown,
             Delivery::Missing,
         ]
-        .map(Delivery::opens);
-        assert_eq!(found, [Opens::Now, Opens::InOutage, Opens::ByHub, Opens::ByHub]);
+        .map(Delivery::servable);
+        assert_eq!(
+            found,
+            [
+                Servable::Now,
+                Servable::InOutage,
+                Servable::IfHubConfirms,
+                Servable::IfHubConfirms
+            ]
+        );
     }
 }

@@ -11,7 +11,7 @@ use nydus_rafs::Digest;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
 
-use super::consent::{Delivery, Opens};
+use super::consent::{Delivery, Servable};
 use super::listed;
 use super::route::Place;
 use crate::cache::document::{Document, seconds_since_1970};
@@ -93,7 +93,7 @@ pub(crate) async fn offer(documents: &Arc<Documents>, keys: Vec<Digest>) {
 }
 
 /// Returns when an object that is in doubt may be sent.
-pub(crate) async fn opens(source: &Source, place: Place<'_>, object: Object) -> Opens {
+pub(crate) async fn servable(source: &Source, place: Place<'_>, object: Object) -> Servable {
     let documents = &source.shared.documents;
     let key = key(source, place, object);
     let judge = |known: [&Option<Document>; 2]| {
@@ -108,11 +108,11 @@ pub(crate) async fn opens(source: &Source, place: Place<'_>, object: Object) -> 
             Some(last) if source.serves_outage(last) => Delivery::Earlier,
             _ => Delivery::Unknown,
         };
-        delivery.opens()
+        delivery.servable()
     };
     let own = documents.get(key).await;
     match judge([&own, &documents.held_copy(key).await]) {
-        Opens::Now => Opens::Now,
+        Servable::Now => Servable::Now,
         _ => judge([&own, &documents.of_peers_within(key, Some(PEER_TIMEOUT)).await]),
     }
 }

@@ -4,7 +4,7 @@
 //! Each caller and commit has one document: a grant, or the refusal that has ended it.
 
 use super::branches::{Branch, State};
-use super::consent::{About, Given, Word};
+use super::consent::{About, CallerStatus, Given};
 use super::refusals::{self, Refusals};
 use super::route::Place;
 use super::{ERROR_CODE, GATED, NO_REVISION, commit_of};
@@ -29,7 +29,7 @@ pub(crate) async fn verdict(source: &Source, root: Place<'_>, credential: &Crede
     let verdict = source.stored(&name(root), credential).await.filter(counts)?;
     Refusals::of(source, root, credential)
         .await
-        .spare(About::File(""), &verdict)
+        .leave_valid(About::File(""), &verdict)
         .then_some(verdict)
 }
 
@@ -73,7 +73,7 @@ pub(super) async fn note(source: &Source, asked: Place<'_>, credential: &Credent
         verdict.set_header(ERROR_CODE, Some(GATED.to_owned()));
         // A refusal revokes what the hub has earlier allowed this caller in the repository.
         refusals::note(source, asked, credential, &verdict).await;
-    } else if Word::of(answer).refuses_repository() || answer.header(ERROR_CODE) == Some(NO_REVISION) {
+    } else if CallerStatus::of(answer).refuses_repository() || answer.header(ERROR_CODE) == Some(NO_REVISION) {
         verdict.head.status = answer.head.status;
         verdict.head.is_refusal = true;
         verdict.set_header(ERROR_CODE, answer.header(ERROR_CODE).map(str::to_owned));
@@ -107,7 +107,7 @@ pub(super) async fn note(source: &Source, asked: Place<'_>, credential: &Credent
             has_gate: has_gate(source, place, credential).await,
             anonymous: anonymous
                 .filter(|it| !is_due(it))
-                .map_or(Word::Other, |it| Word::of(&it)),
+                .map_or(CallerStatus::Other, |it| CallerStatus::of(&it)),
         };
         if !given.opens_commit() {
             return;

@@ -3,7 +3,7 @@
 //! Each caller and repository has one document: the last refusal, or the grant that has followed it.
 
 use super::ERROR_CODE;
-use super::consent::{About, Stored, Word};
+use super::consent::{About, CallerStatus, Stored};
 use super::route::Place;
 use crate::cache::document::{Document, Head, seconds_since_1970};
 use crate::origin::Credential;
@@ -15,7 +15,7 @@ pub(crate) fn name(place: Place<'_>) -> String {
 
 /// Records an answer on any route of a repository if it refuses the caller there.
 pub(crate) async fn note(source: &Source, place: Place<'_>, credential: &Credential, answer: &Document) {
-    if Word::of(answer).refuses_repository() {
+    if CallerStatus::of(answer).refuses_repository() {
         let head = Head {
             status: answer.head.status,
             is_refusal: true,
@@ -43,15 +43,15 @@ pub(super) async fn lift(source: &Source, place: Place<'_>, credential: &Credent
 /// How and when the hub has last refused anonymous callers and one account in a repository.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Refusals {
-    anonymous: Option<(Word, u64)>,
-    account: Option<(Word, u64)>,
+    anonymous: Option<(CallerStatus, u64)>,
+    account: Option<(CallerStatus, u64)>,
 }
 
 impl Refusals {
     pub(crate) async fn of(source: &Source, place: Place<'_>, credential: &Credential) -> Self {
         let read = |last: Option<Document>| {
             last.filter(|it| it.head.is_refusal)
-                .map(|it| (Word::of(&it), it.head.fetched))
+                .map(|it| (CallerStatus::of(&it), it.head.fetched))
         };
         let anonymous = read(source.stored(&name(place), &Credential::default()).await);
         let account = read(source.stored(&name(place), credential).await);
@@ -75,11 +75,11 @@ impl Refusals {
         [self.anonymous, self.account]
             .into_iter()
             .flatten()
-            .any(|(word, refused)| word == Word::Gated && refused >= time)
+            .any(|(status, refused)| status == CallerStatus::Gated && refused >= time)
     }
 
     /// Whether a stored answer still holds.
-    pub(crate) fn spare(self, about: About<'_>, copy: &Document) -> bool {
+    pub(crate) fn leave_valid(self, about: About<'_>, copy: &Document) -> bool {
         let Head { is_public, fetched, .. } = copy.head;
         let refusal = if is_public { self.anonymous } else { self.account };
         !copy.status().is_success()
