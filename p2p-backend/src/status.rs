@@ -281,16 +281,16 @@ impl Status {
 
         let mut blobs = Inspector::of(&self.store).list();
         blobs.sort_unstable_by_key(|(_, blob, _)| std::cmp::Reverse(blob.cached));
-        let fetching =
-            self.driver
-                .fetching()
-                .into_iter()
-                .take(MAX_TRANSFERS)
-                .map(|(digest, (is_prefetch, reads_origin))| Fetching {
-                    blob: key(&[&digest.0]),
-                    is_prefetch,
-                    reads_origin,
-                });
+        let fetching = self
+            .driver
+            .fetching()
+            .into_iter()
+            .take(MAX_TRANSFERS)
+            .map(|(digest, transfer)| Fetching {
+                blob: key(&[&digest.0]),
+                is_prefetch: transfer.is_prefetch,
+                reads_origin: transfer.reads_origin,
+            });
 
         // Some images may have turned out to be public, so that their names can be shown.
         self.naming.settle_names();

@@ -56,7 +56,7 @@ use crate::cache::attestations::Attestations;
 use crate::cache::inflight::{FetchGroup, InflightPiece};
 use crate::cache::narrow;
 use crate::cache::pieces::{PieceClaim, PieceLookup, PieceSource};
-use crate::cache::store::{Loss, Pin, Store};
+use crate::cache::store::{LastRead, Loss, Pin, Store};
 use crate::cluster::identity::Identity;
 use crate::cluster::{Node, SignedAttestation};
 use crate::counters::Metrics;
@@ -82,6 +82,14 @@ use tombstones::{Eraser, Tombstones};
 use uploads::Uploader;
 use verification::Checker;
 use writes::Writes;
+
+/// How a blob is being fetched.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct BlobTransfer {
+    /// No reader waits for it.
+    pub(crate) is_prefetch: bool,
+    pub(crate) reads_origin: bool,
+}
 
 #[derive(Debug)]
 pub(crate) struct Driver {
@@ -477,15 +485,19 @@ impl Driver {
         self.tombstones.write(SystemTime::now());
     }
 
-    /// Returns the blobs in flight, each with whether no reader waits for it, and whether this node reads its origin.
-    pub(crate) fn fetching(&self) -> BTreeMap<Digest, (bool, bool)> {
+    /// Returns the blobs in flight.
+    pub(crate) fn fetching(&self) -> BTreeMap<Digest, BlobTransfer> {
         let state = self.state();
-        let mut all = BTreeMap::new();
+        let mut all = BTreeMap::<Digest, BlobTransfer>::new();
         for LocalReader { context, .. } in state.readers.values() {
-            all.entry(context.digest()).or_insert((true, false)).0 &= context.urgency == Urgency::Prefetch;
+            let transfer = all.entry(context.digest()).or_insert(BlobTransfer {
+                is_prefetch: true,
+                reads_origin: false,
+            });
+            transfer.is_prefetch &= context.urgency == Urgency::Prefetch;
         }
         for read in state.reads.values() {
-            all.entry(read.object().0).or_insert((false, false)).1 = true;
+            all.entry(read.object().0).or_default().reads_origin = true;
         }
         all
     }
@@ -605,7 +617,7 @@ impl Driver {
             };
             let due: Vec<u32> = reader.pieces.clone().filter(is_due).collect();
 
-            // Each run of pieces is wanted a second time, as demand. `demand_readers` lets those wants end with the prefetch.
+            // Each run of pieces is wanted a second time, as demand. Those wants end with the prefetch.
             for run in due.chunk_by(|piece, following| piece + 1 == *following) {
                 *next += 1;
                 let id = ReaderId(*next);
@@ -662,7 +674,7 @@ impl Driver {
 
     /// Whether a range costs the link only its own bytes at first. Peers and other mirrors exchange whole pieces.
     pub(crate) fn reads_ranges(&self) -> bool {
-        self.upstreams.links().mirrors(false).next().is_none() && !self.state().scheduler.has_peers()
+        self.upstreams.links().reachable_mirrors().next().is_none() && !self.state().scheduler.has_peers()
     }
 
     /// Returns the bytes that are read first if the piece at `extent` is to be read out of order for a caller of
@@ -768,7 +780,7 @@ impl Driver {
         if self.store.is_asleep(&digest) {
             let own = self.clone();
             let wake = move || {
-                if let Some(pin) = own.store.wake(&digest, true) {
+                if let Some(pin) = own.store.wake(&digest, LastRead::Update) {
                     own.advertise(&pin);
                 }
             };
@@ -782,7 +794,7 @@ impl Driver {
         let retained = self.store.retained();
         let recent = self.store.recent_asleep();
         for digest in retained.keys().chain(&recent).take_while(|_| !self.tasks.is_stopping()) {
-            if let Some(pin) = &self.store.wake(digest, false) {
+            if let Some(pin) = &self.store.wake(digest, LastRead::Keep) {
                 self.advertise(pin);
             }
         }

@@ -28,7 +28,7 @@ use nydus_rafs::Digest;
 use nydus_scheduler::Object;
 
 use super::buffers;
-use super::files::{BlobDir, BlobFiles, Stamp, is_small, lacks_descriptors};
+use super::files::{BlobDir, BlobFiles, Disposal, IfMissing, Stamp, is_small, lacks_descriptors};
 use super::hash::WholeHash;
 use super::index::Summary;
 use super::inflight::{FetchGroup, InflightPiece};
@@ -301,7 +301,7 @@ impl Blob {
         if self.is_small() {
             Ok(())
         } else {
-            self.files.open(false)?.map.as_ref().map_or(Ok(()), write)
+            self.files.open(IfMissing::Fail)?.map.as_ref().map_or(Ok(()), write)
         }
     }
 
@@ -369,7 +369,7 @@ impl Blob {
 
     fn record_without_data(&self, piece: u64, sum: &Sum) -> io::Result<()> {
         // A dropped copy has left its blocks for this one.
-        if self.files.open(true)?.has_blocks(piece)? {
+        if self.files.open(IfMissing::Create)?.has_blocks(piece)? {
             self.free_blocks(&[piece])?;
         }
         self.write_map(|map| Map::record(map, piece, Some(sum)))
@@ -378,7 +378,7 @@ impl Blob {
     /// Returns the pieces on the disk that no reader holds, and when each was last read.
     pub(super) fn evictable(&self) -> Vec<(u64, Stamp)> {
         let holds: Vec<Range<u64>> = lock(&self.holds).values().cloned().collect();
-        let ready = self.inventory().0.into_iter().map(|(piece, _)| piece);
+        let ready = self.ready_pieces().into_iter().map(|(piece, _)| piece);
         let free = ready.filter(|piece| !self.is_offloaded(*piece) && !holds.iter().any(|hold| hold.contains(piece)));
         free.map(|piece| (piece, self.usage[piece as usize].read_at.load(Ordering::Relaxed)))
             .collect()
@@ -396,12 +396,12 @@ impl Blob {
             .collect();
         gone(&dropped);
         if self.is_empty() {
-            self.remove_all(true);
+            self.remove_all(Disposal::UnlinkFiles);
         } else if let Err(error) = self.punch(pieces)
             && !dropped.is_empty()
         {
             tracing::debug!(blob = %self.digest, %error, "could not punch holes; evicting the whole blob");
-            gone(&self.remove_all(true));
+            gone(&self.remove_all(Disposal::UnlinkFiles));
         }
         self.files.measure(self.on_disk());
         before.saturating_sub(self.files.allocated())
@@ -409,7 +409,7 @@ impl Blob {
 
     /// Frees the blocks of absent pieces, after their erased records have reached the disk.
     fn punch(&self, pieces: &[u64]) -> io::Result<()> {
-        let files = self.files.open(false)?;
+        let files = self.files.open(IfMissing::Fail)?;
         if let Some(map) = &files.map {
             pieces.iter().try_for_each(|piece| Map::record(map, *piece, None))?;
             map.sync_data()?;
@@ -417,21 +417,21 @@ impl Blob {
         self.free_blocks(pieces)
     }
 
-    /// Drops all pieces and returns them; with `unlink`, also removes the files. Blocks.
-    pub(super) fn clear(&self, unlink: bool) -> Vec<u64> {
+    /// Drops all pieces and returns them. Blocks.
+    pub(super) fn clear(&self, disposal: Disposal) -> Vec<u64> {
         let _alone = write_lock(&self.writing);
-        self.remove_all(unlink)
+        self.remove_all(disposal)
     }
 
-    fn remove_all(&self, unlink: bool) -> Vec<u64> {
-        let mut pieces: Vec<u64> = self.inventory().0.into_iter().map(|(piece, _)| piece).collect();
+    fn remove_all(&self, disposal: Disposal) -> Vec<u64> {
+        let mut pieces: Vec<u64> = self.ready_pieces().into_iter().map(|(piece, _)| piece).collect();
         let uncount = |piece| {
             self.files.dir.cached.fetch_sub(self.length(piece), Ordering::Relaxed);
             lock(&self.offload).forget(piece);
         };
         pieces.retain(|piece| self.table.drop_piece(*piece, || uncount(*piece)).is_some());
         self.hole_punches.fetch_add(1, Ordering::SeqCst);
-        self.files.release(unlink);
+        self.files.release(disposal);
         pieces
     }
 
@@ -502,7 +502,7 @@ impl Blob {
     }
 
     fn store(&self, piece: u64, received: &InflightPiece) -> io::Result<()> {
-        let files = self.files.open(true)?;
+        let files = self.files.open(IfMissing::Create)?;
         if self.is_large() {
             let whole = self.keep_in_memory(received);
             uncached::write(&files.data, &whole, piece * PIECE)?;
@@ -671,7 +671,7 @@ impl Blob {
     }
 
     fn read_file(&self, range: &Range<u64>, access: Access) -> io::Result<Bytes> {
-        let files = self.files.open(false)?;
+        let files = self.files.open(IfMissing::Fail)?;
         buffers::filled((range.end - range.start) as usize, |bytes| match access {
             Access::Buffered => files.data.read_exact_at(bytes, range.start),
             Access::Bulk | Access::Check => uncached::read(&files.data, bytes, range.start),
@@ -761,8 +761,8 @@ impl Blob {
     /// Takes the recorded pieces without data as offloaded: the process was killed before it saved that.
     fn recover_offloaded(&self) -> io::Result<()> {
         let Some(daemon) = self.daemon() else { return Ok(()) };
-        let files = self.files.open(false)?;
-        for (piece, _) in self.inventory().0 {
+        let files = self.files.open(IfMissing::Fail)?;
+        for (piece, _) in self.ready_pieces() {
             if !self.is_offloaded(piece) && !files.has_blocks(piece)? {
                 lock(&self.offload).add(piece, daemon);
             }
@@ -828,7 +828,7 @@ impl Blob {
     /// flight or differ are left alone.
     pub(crate) fn adopt(&self, daemon: Name, sums: &[Sum]) -> io::Result<()> {
         let alone = write_lock(&self.writing);
-        let files = self.files.open(true)?;
+        let files = self.files.open(IfMissing::Create)?;
 
         // A piece that this cache has too gives up its blocks. An absent one is claimed, so that no download fills it.
         // The claims belong to no caller, hence the key of zeros.
@@ -869,7 +869,7 @@ impl Blob {
 
     fn offload_pieces(&self, listed: &[Range<u64>]) -> io::Result<()> {
         let alone = write_lock(&self.writing);
-        let mut new: Vec<u64> = self.inventory().0.into_iter().map(|(piece, _)| piece).collect();
+        let mut new: Vec<u64> = self.ready_pieces().into_iter().map(|(piece, _)| piece).collect();
         new.retain(|piece| contains(listed, *piece) && self.length(*piece) == PIECE && !self.is_offloaded(*piece));
         if new.is_empty() {
             return Ok(());
@@ -904,7 +904,7 @@ impl Blob {
 
     /// Frees the disk space of pieces. A read that runs at the same time notices that, and starts again.
     fn free_blocks(&self, pieces: &[u64]) -> io::Result<()> {
-        let files = self.files.open(false)?;
+        let files = self.files.open(IfMissing::Fail)?;
         self.hole_punches.fetch_add(1, Ordering::SeqCst);
         let mut runs = pieces.chunk_by(|piece, next| piece + 1 == *next);
         runs.try_for_each(|run| files.punch(run[0]..run[run.len() - 1] + 1))

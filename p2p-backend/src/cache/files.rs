@@ -186,6 +186,20 @@ impl Drop for OpenFiles {
     }
 }
 
+/// What opening a blob does if it has no files yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfMissing {
+    Create,
+    Fail,
+}
+
+/// What becomes of a blob's files when the cache drops it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Disposal {
+    KeepFiles,
+    UnlinkFiles,
+}
+
 /// The files of one blob, which exist from its first piece to its last.
 #[derive(Debug)]
 pub(super) struct BlobFiles {
@@ -222,13 +236,13 @@ impl BlobFiles {
         lock(&self.dir.open).get(&self.digest).cloned()
     }
 
-    /// Opens the files; with `create`, also if there are none yet. Blocks.
-    pub(super) fn open(&self, create: bool) -> io::Result<Arc<OpenFiles>> {
+    /// Opens the files. Blocks.
+    pub(super) fn open(&self, if_missing: IfMissing) -> io::Result<Arc<OpenFiles>> {
         let mut exist = lock(&self.exist);
         if let Some(files) = self.if_open() {
             return Ok(files);
         }
-        if !*exist && !create {
+        if !*exist && if_missing == IfMissing::Fail {
             return Err(io::ErrorKind::NotFound.into());
         }
 
@@ -331,10 +345,10 @@ impl BlobFiles {
                 || self.if_open().is_some_and(is_unlinked))
     }
 
-    /// Closes them and no longer counts them; with `unlink`, also removes them.
-    pub(super) fn release(&self, unlink: bool) {
+    /// Closes them and no longer counts them.
+    pub(super) fn release(&self, disposal: Disposal) {
         let mut exist = lock(&self.exist);
-        if std::mem::take(&mut *exist) && unlink {
+        if std::mem::take(&mut *exist) && disposal == Disposal::UnlinkFiles {
             self.dir.remove(&self.digest);
         }
         self.close();

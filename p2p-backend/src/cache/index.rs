@@ -14,7 +14,7 @@ use nydus_host::private;
 use nydus_rafs::Digest;
 
 use super::blob::Blob;
-use super::files::{BlobDir, Stamp, is_small, stamp};
+use super::files::{BlobDir, Disposal, Stamp, is_small, stamp};
 use super::store::Retained;
 
 /// Idle small blobs that stay awake.
@@ -90,11 +90,11 @@ impl Index {
         self.awake.keys().chain(self.asleep.keys()).copied().collect()
     }
 
-    /// Takes out a sleeping blob; with `unlink`, also its files.
-    pub(super) fn remove_asleep(&mut self, dir: &BlobDir, digest: &Digest, unlink: bool) -> Option<Summary> {
+    /// Takes out a sleeping blob.
+    pub(super) fn remove_asleep(&mut self, dir: &BlobDir, digest: &Digest, disposal: Disposal) -> Option<Summary> {
         let summary = self.asleep.remove(digest)?;
         // Under the index's lock: the same blob may come back as new files of the same names.
-        if unlink {
+        if disposal == Disposal::UnlinkFiles {
             dir.remove(digest);
         }
         dir.cached.fetch_sub(summary.size, Ordering::Relaxed);
@@ -107,7 +107,7 @@ impl Index {
         let Some(blob) = self.awake.get(digest).filter(|blob| blob.is_idle() && blob.is_empty()) else {
             return false;
         };
-        blob.clear(true);
+        blob.clear(Disposal::UnlinkFiles);
         // That its mirrors sent wrong bytes has to be remembered.
         !blob.registry_only.load(Ordering::Relaxed) && self.awake.remove(digest).is_some()
     }

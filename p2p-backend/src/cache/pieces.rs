@@ -249,6 +249,11 @@ impl Table {
         (ready.collect(), state.proof == Proof::Done)
     }
 
+    pub(crate) fn ready_pieces(&self) -> Vec<(u64, Sum)> {
+        let (ready, _is_proved) = self.inventory();
+        ready
+    }
+
     /// Whether the blob is complete and its digest is still unchecked.
     pub(crate) fn wants_proof(&self) -> bool {
         let state = self.state();

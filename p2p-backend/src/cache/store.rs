@@ -31,7 +31,7 @@ use super::awaited::Awaited;
 use super::blob::Blob;
 use super::data_dir::DataDir;
 use super::eviction::{Candidate, Evicted, Load, choose, fits, needed_room, usable};
-use super::files::{BlobDir, Stamp, lacks_descriptors};
+use super::files::{BlobDir, Disposal, Stamp, lacks_descriptors};
 use super::hash::WholeHash;
 use super::index::{Index, MAX_AWAKE, Summary};
 use super::pieces::{PIECE, PieceClaim, PieceSource, Sum};
@@ -114,6 +114,20 @@ impl StoreError {
 pub(crate) struct Loss {
     pub(crate) digest: Digest,
     pub(crate) pieces: Vec<u64>,
+}
+
+/// Whether waking a blob counts as a use, which puts off its eviction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LastRead {
+    Update,
+    Keep,
+}
+
+/// The result of one round of eviction.
+#[derive(Debug, Clone, Copy)]
+struct Eviction {
+    freed_bytes: u64,
+    hit_blob_in_use: bool,
 }
 
 /// The blobs of one data directory.
@@ -203,9 +217,9 @@ impl Store {
             // Blobs that are passing through have no files.
             let passing = std::mem::replace(&mut *index, Index { awake, asleep }).awake;
             for (digest, blob) in passing {
-                index.remove_asleep(&self.dir, &digest, true);
+                index.remove_asleep(&self.dir, &digest, Disposal::UnlinkFiles);
                 if let Some(loaded) = index.awake.insert(digest, blob) {
-                    loaded.clear(true);
+                    loaded.clear(Disposal::UnlinkFiles);
                 }
             }
             self.is_loaded.store(true, Ordering::Relaxed);
@@ -269,8 +283,8 @@ impl Store {
         all.into_iter().take(MAX_AWAKE).map(|(_, digest)| digest).collect()
     }
 
-    /// Pins a sleeping blob if it matches its digest; `is_read` if that counts as a use. Blocks.
-    pub(crate) fn wake(&self, digest: &Digest, is_read: bool) -> Option<Pin> {
+    /// Pins a sleeping blob if it matches its digest. Blocks.
+    pub(crate) fn wake(&self, digest: &Digest, last_read: LastRead) -> Option<Pin> {
         let asleep = self.index().asleep.get(digest).copied()?;
         let checked = self.check_asleep(digest, asleep);
         let sum = checked
@@ -284,7 +298,7 @@ impl Store {
                 .insert(*digest, Arc::new(Blob::awaken(&self.dir, *digest, asleep, sum)));
         }
         let blob = index.awake.get(digest)?;
-        if is_read {
+        if last_read == LastRead::Update {
             blob.touch(0);
         }
         Some(Pin::new(blob))
@@ -305,7 +319,11 @@ impl Store {
             Err(error) => tracing::warn!(blob = %digest, %error, "could not read a cached piece; it is fetched again"),
             Ok(_) => tracing::warn!(blob = %digest, "checksum mismatch in a cached piece; it is fetched again"),
         }
-        if self.index().remove_asleep(&self.dir, digest, true).is_some() {
+        if self
+            .index()
+            .remove_asleep(&self.dir, digest, Disposal::UnlinkFiles)
+            .is_some()
+        {
             self.notify(*digest, vec![0]);
         }
         Ok(None)
@@ -314,11 +332,11 @@ impl Store {
     /// Removes a blob unless it is pinned; blocks briefly.
     pub(crate) fn unlink(&self, digest: &Digest) {
         let mut index = self.index();
-        index.remove_asleep(&self.dir, digest, true);
+        index.remove_asleep(&self.dir, digest, Disposal::UnlinkFiles);
         if index.awake.get(digest).is_some_and(|blob| !blob.is_pinned())
             && let Some(blob) = index.awake.remove(digest)
         {
-            blob.clear(true);
+            blob.clear(Disposal::UnlinkFiles);
         }
         drop(index);
         self.update_gauges();
@@ -365,7 +383,7 @@ impl Store {
                 .into_iter()
                 .collect();
         };
-        let mut pieces = pin.inventory().0;
+        let mut pieces = pin.ready_pieces();
         pieces.retain(|(piece, _)| !pin.is_offloaded(*piece));
         let runs = pieces.chunk_by(|piece, next| piece.0 + 1 == next.0);
         runs.map(|run| pin.extent(run[0].0).start..pin.extent(run[run.len() - 1].0).end)
@@ -387,10 +405,10 @@ impl Store {
             Some(other) if other.is_pinned() => return None,
             Some(other) => {
                 tracing::debug!(blob = %digest, was = other.size(), now = size, "resetting a cached blob");
-                self.notify(digest, other.clear(true));
+                self.notify(digest, other.clear(Disposal::UnlinkFiles));
             }
             None => {
-                index.remove_asleep(&self.dir, &digest, true);
+                index.remove_asleep(&self.dir, &digest, Disposal::UnlinkFiles);
             }
         }
         let blob = Arc::new(Blob::create(&self.dir, digest, size));
@@ -690,12 +708,12 @@ impl Store {
             } else {
                 Stamp::MAX
             };
-            let (freed, took_used) = self.evict_sparing(recent, at_most, budget, slack, |_| true);
-            at_most = at_most.saturating_sub(freed);
+            let eviction = self.evict_sparing(recent, at_most, budget, slack, |_| true);
+            at_most = at_most.saturating_sub(eviction.freed_bytes);
 
             // The warning comes once per shortage. With the default limits such evictions are normal, and get none.
             let is_for_disk = !self.limits.follows_kubelet() && budget.hard < quota::of(self.limits, disk);
-            if is_for_disk && (took_used || is_critical) && !self.warned.swap(true, Ordering::Relaxed) {
+            if is_for_disk && (eviction.hit_blob_in_use || is_critical) && !self.warned.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
                     path = %self.data_dir.path.display(), available = disk.available, min_free = %self.limits.min_free,
                     "disk nearly full: evicting also from blobs that are being read; free some space, or lower min_free"
@@ -731,7 +749,7 @@ impl Store {
         let used = self.used();
         let most = used.saturating_sub(bytes);
         self.evict(used, Budget { soft: most, hard: most }, batch(used), |_| true)
-            .0
+            .freed_bytes
             > 0
     }
 
@@ -756,14 +774,13 @@ impl Store {
         });
     }
 
-    /// Evicts pieces of the blobs that pass `selects`. Returns the freed bytes, and whether a blob in use lost some.
-    fn evict(&self, used: u64, budget: Budget, slack: u64, selects: impl Fn(&Digest) -> bool) -> (u64, bool) {
+    /// Evicts pieces of the blobs that pass `selects`.
+    fn evict(&self, used: u64, budget: Budget, slack: u64, selects: impl Fn(&Digest) -> bool) -> Eviction {
         self.evict_sparing(Stamp::MAX, used, budget, slack, selects)
     }
 
     /// Evicts pieces of the blobs that pass `selects`, until `used` is `slack` below the limits of `budget`. Blobs that
-    /// were read after `recent` count as in use, and go last. Returns the freed bytes, and whether one of those lost
-    /// any.
+    /// were read after `recent` count as in use, and go last.
     fn evict_sparing(
         &self,
         recent: Stamp,
@@ -771,7 +788,7 @@ impl Store {
         budget: Budget,
         slack: u64,
         selects: impl Fn(&Digest) -> bool,
-    ) -> (u64, bool) {
+    ) -> Eviction {
         let mut candidates = Vec::new();
         let mut load = Load { used, oversized: 0 };
         // Pinned and uploaded blobs are never evicted.
@@ -833,20 +850,22 @@ impl Store {
         self.evict_chosen(choose(candidates, load, budget, slack))
     }
 
-    /// Returns the freed bytes, and whether a piece of a blob in use was among them.
-    fn evict_chosen(&self, chosen: impl IntoIterator<Item = Candidate>) -> (u64, bool) {
+    fn evict_chosen(&self, chosen: impl IntoIterator<Item = Candidate>) -> Eviction {
         let mut by_blob = BTreeMap::<Digest, Vec<u64>>::new();
-        let mut took_used = false;
+        let mut hit_blob_in_use = false;
         for candidate in chosen {
             by_blob.entry(candidate.digest).or_default().push(candidate.piece);
-            took_used |= candidate.is_in_use;
+            hit_blob_in_use |= candidate.is_in_use;
         }
-        let freed = by_blob
+        let freed_bytes = by_blob
             .into_iter()
             .map(|(digest, pieces)| self.evict_from(digest, pieces))
             .sum();
         self.update_gauges();
-        (freed, took_used)
+        Eviction {
+            freed_bytes,
+            hit_blob_in_use,
+        }
     }
 
     /// Evicts these pieces of one blob, and returns the freed bytes.
@@ -861,7 +880,7 @@ impl Store {
         };
 
         // A sleeping blob is not loaded and has only one piece, so its file is removed.
-        let asleep = self.index().remove_asleep(&self.dir, &digest, true);
+        let asleep = self.index().remove_asleep(&self.dir, &digest, Disposal::UnlinkFiles);
         if let Some(blob) = asleep {
             note(&[0], blob.size);
             self.metrics.evictions.inc();

@@ -17,6 +17,15 @@ use crate::services::Services;
 use crate::tasks::Tasks;
 use crate::transfer::Driver;
 
+/// The result of offering one of containerd's blobs to the cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Adoption {
+    /// The cache has taken the blob, or has no use for it.
+    Done,
+    /// The request must be repeated with the checksums of the pieces.
+    NeedsSums,
+}
+
 /// containerd's content store, as a part of this node's cache.
 #[derive(Debug)]
 pub(crate) struct ContentStore {
@@ -34,17 +43,16 @@ impl ContentStore {
         })
     }
 
-    /// Offers a blob to peers, and frees this cache's own copy. Returns true if the request must be repeated with sums.
+    /// Offers a blob to peers, and frees this cache's own copy.
     ///
     /// A blob of one piece is copied: its file is all that records it.
-    pub(crate) async fn adopt(self: &Arc<Self>, blob: StoredBlob) -> io::Result<bool> {
+    pub(crate) async fn adopt(self: &Arc<Self>, blob: StoredBlob) -> io::Result<Adoption> {
         let own = self.clone();
         self.tasks.blocking(move || own.adopt_now(&blob)).await
     }
 
-    /// Lets this cache serve a blob from containerd's content store, in place of its own copy. Returns true if the
-    /// request must be repeated with the checksums of the pieces. Blocks.
-    fn adopt_now(&self, blob: &StoredBlob) -> io::Result<bool> {
+    /// Lets this cache serve a blob from containerd's content store, in place of its own copy. Blocks.
+    fn adopt_now(&self, blob: &StoredBlob) -> io::Result<Adoption> {
         let digest = blob
             .digest
             .parse::<Digest>()
@@ -59,7 +67,7 @@ impl ContentStore {
         // is small and already cached, with only a summary in memory.
         let is_wanted = !self.driver.eraser().is_tombstoned(&digest) && !self.store.retained().contains_key(&digest);
         if !is_wanted || blob.size == 0 || self.store.is_asleep(&digest) || !self.store.owns_data_dir() {
-            return Ok(false);
+            return Ok(Adoption::Done);
         }
 
         // A verified copy supplies the checksums, so containerd's need not be read.
@@ -68,16 +76,18 @@ impl ContentStore {
             .pin_if_awake(&digest)
             .filter(|pin| self.driver.checker().verify_now(pin) && pin.proved());
         if let Some(pin) = cached {
-            let sums: Vec<_> = pin.inventory().0.into_iter().map(|(_, sum)| sum).collect();
+            let sums: Vec<_> = pin.ready_pieces().into_iter().map(|(_, sum)| sum).collect();
             return if pin.is_small() {
-                Ok(false)
+                Ok(Adoption::Done)
             } else {
                 // The pieces are from now on read from `daemon`, which serves containerd's copy.
-                pin.adopt(blob.daemon, &sums).map(|()| false)
+                pin.adopt(blob.daemon, &sums).map(|()| Adoption::Done)
             };
         }
 
-        let Some(sums) = &blob.sums else { return Ok(true) };
+        let Some(sums) = &blob.sums else {
+            return Ok(Adoption::NeedsSums);
+        };
         // All of containerd's copy is compared with the digest and the checksums, and only its last piece is kept.
         let last = self.read_whole(blob, digest, sums)?;
         let pin = self
@@ -94,7 +104,7 @@ impl ContentStore {
         }
         self.driver.checker().verify_now(&pin);
         self.store.update_gauges();
-        Ok(false)
+        Ok(Adoption::Done)
     }
 
     /// Frees the scoped copies that are whole. None is made or completed: containerd may have the blob from another
@@ -108,7 +118,7 @@ impl ContentStore {
             .filter(|(name, stated)| stated == digest && !retained.contains_key(name));
         for pin in copies.filter_map(|(name, _)| self.store.pin_if_awake(&name)) {
             if self.store.owns_data_dir() && !pin.is_small() && self.driver.checker().verify_now(&pin) && pin.proved() {
-                let sums: Vec<_> = pin.inventory().0.into_iter().map(|(_, sum)| sum).collect();
+                let sums: Vec<_> = pin.ready_pieces().into_iter().map(|(_, sum)| sum).collect();
                 pin.adopt(blob.daemon, &sums)?;
             }
         }
@@ -143,7 +153,7 @@ impl ContentStore {
         let revision = pin.revision();
         pin.adopt(blob.daemon, sums)?;
         // Other pieces were cached or in flight, and the ordinary check decides about them.
-        if pin.inventory().0.iter().map(|(_, sum)| sum).eq(sums) {
+        if pin.ready_pieces().iter().map(|(_, sum)| sum).eq(sums) {
             pin.note_match(revision);
         }
         Ok(())

@@ -261,7 +261,7 @@ impl Blobs {
         fetched.unwrap_or(Ok(())).map_err(Failure::Upstream)
     }
 
-    /// Streams a range of a blob to an authorized caller. `subscriptions` has the pieces that are already in flight for it.
+    /// Streams a range of a blob to an authorized caller. `subscriptions` are its pieces in flight.
     async fn body(
         &self,
         content: &ContentRequest,

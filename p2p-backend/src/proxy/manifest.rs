@@ -647,7 +647,7 @@ impl Manifests {
             ..call.clone()
         };
         let upstream = &self.upstreams;
-        for via in upstream.links().mirrors(true) {
+        for via in upstream.links().reachable_trusted_mirrors() {
             if let Ok(answer) = upstream.send(via, &call).await
                 && !may_be_message(&answer.headers)
             {
@@ -666,7 +666,7 @@ impl Manifests {
 
     /// Fetches a manifest from the first upstream that has it, and caches it. Also returns the upstream's headers.
     async fn fetch_manifest(&self, call: &Call<'_>, digest: Option<&Digest>) -> Result<Fetched, UpstreamError> {
-        for via in self.upstreams.links().mirrors(true) {
+        for via in self.upstreams.links().reachable_trusted_mirrors() {
             match self.manifest_via(via, call, digest).await {
                 Ok(manifest) => return Ok(manifest),
                 Err(error) => {

@@ -90,15 +90,14 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
     let id = request.reading;
     let access = request.access();
     let piece = request.pieces.start;
-    // Mirrors serve only the blobs of registries, and one that has just been unreachable is skipped. `mirrors(false)`
-    // includes the untrusted ones.
+    // Mirrors serve only the blobs of registries, and one that has just been unreachable is skipped.
     let has_mirrors = matches!(Origin::parse(&access.origin), Origin::Registry { .. });
     let is_reachable = request.upstream == Upstream::Registry
         || has_mirrors
             && driver
                 .upstreams
                 .links()
-                .mirrors(false)
+                .reachable_mirrors()
                 .any(|mirror| mirror == request.upstream);
     // A peer may have named an origin that must not supply this object.
     let is_permitted = driver.scopes.permits(&access.origin, access.object);
@@ -430,8 +429,12 @@ impl Transfer {
             (status, got) => return Err(self.invalid(format!("answers the range {range:?} with {status}, {got:?}"))),
         };
         let stated = stated.map(|size| check_size_limit(size, call.registry)).transpose()?;
-        let is_trusted =
-            upstream == Upstream::Registry || driver.upstreams.links().mirrors(true).any(|mirror| mirror == upstream);
+        let is_trusted = upstream == Upstream::Registry
+            || driver
+                .upstreams
+                .links()
+                .reachable_trusted_mirrors()
+                .any(|mirror| mirror == upstream);
         // The word of a trusted upstream replaces a size that only a peer has claimed, even if this read fails below.
         if let Some(size) = stated.filter(|_| is_trusted && driver.state().scheduler.size_is_claimed(&object)) {
             driver.feed(Event::Sized { object, size });

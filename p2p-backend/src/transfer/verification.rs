@@ -196,7 +196,8 @@ impl Checker {
         self.driver.metrics.digest_mismatches.inc();
     }
 
-    /// Waits for the end of [`Checker::recheck_after_mismatch`]: a caller that tries again at once would get the same bytes.
+    /// Waits for the end of [`Checker::recheck_after_mismatch`]: a caller that tries again at once would get the
+    /// same bytes.
     pub(super) async fn await_refutation(&self, digest: &Digest) {
         let Some(done) = lock(&self.driver.mismatch_checks).get(digest).cloned() else {
             return;

@@ -168,7 +168,13 @@ pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credent
     classify(&mut document, is_commit(place.revision));
     // A listing may name LFS objects that the repository lacks, so the cluster records that it has this one.
     if let Some(object) = document.object().filter(|_| commit_of(&document).is_some()) {
-        Box::pin(deliveries::note(source, place, object, true)).await;
+        Box::pin(deliveries::note(
+            source,
+            place,
+            object,
+            deliveries::HubAnswer::Delivered,
+        ))
+        .await;
     }
     // The answer also shows where the branch points, and whether the caller may read the other files.
     learn(source, place, credential, &document, asked).await;

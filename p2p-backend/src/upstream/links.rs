@@ -259,9 +259,17 @@ impl Links {
         hosts::own_address(self.listen)
     }
 
-    /// Returns the mirrors not known to be unhealthy, in order: all, or only the trusted ones.
-    pub(crate) fn mirrors(&self, only_trusted: bool) -> impl Iterator<Item = Upstream> + '_ {
-        let counts = move |link: &Link| (link.trusted || !only_trusted) && !link.is_unreachable();
+    /// Returns the mirrors not known to be unhealthy, in order.
+    pub(crate) fn reachable_mirrors(&self) -> impl Iterator<Item = Upstream> + '_ {
+        self.reachable_mirrors_where(|_| true)
+    }
+
+    pub(crate) fn reachable_trusted_mirrors(&self) -> impl Iterator<Item = Upstream> + '_ {
+        self.reachable_mirrors_where(|link| link.trusted)
+    }
+
+    fn reachable_mirrors_where(&self, selects: fn(&Link) -> bool) -> impl Iterator<Item = Upstream> + '_ {
+        let counts = move |link: &Link| selects(link) && !link.is_unreachable();
         self.mirrors
             .iter()
             .enumerate()

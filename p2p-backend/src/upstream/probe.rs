@@ -124,7 +124,7 @@ impl Probe<'_> {
 
     /// Returns the size of a blob or manifest if the caller may read it.
     pub(crate) async fn size(self, call: &Call<'_>, no_mirror: bool) -> Result<u64, UpstreamError> {
-        for via in self.upstreams.links.mirrors(true).filter(|_| !no_mirror) {
+        for via in self.upstreams.links.reachable_trusted_mirrors().filter(|_| !no_mirror) {
             match self.upstreams.in_time(via, call, self.probe_at(via, call)).await {
                 Ok(size) => return Ok(size),
                 Err(error) => tracing::debug!(%error, path = call.path, "mirror failed; asking the next upstream"),
@@ -141,7 +141,7 @@ impl Probe<'_> {
             confirms: true,
             ..call.clone()
         };
-        for via in self.upstreams.links.mirrors(false) {
+        for via in self.upstreams.links.reachable_mirrors() {
             match self
                 .upstreams
                 .in_time(via, &head, self.upstreams.send(via, &head))

@@ -79,9 +79,10 @@ impl<'s> Inspector<'s> {
     pub(crate) fn prune(&self, blobs: Option<&HashSet<Digest>>, to: u64) -> Pruned {
         let _alone = lock(&self.store.evicting);
         let selects = |digest: &Digest| blobs.is_none_or(|blobs| blobs.contains(digest));
-        let (mut freed, _) = self
+        let mut freed = self
             .store
-            .evict(self.store.used(), Budget { soft: to, hard: to }, 0, selects);
+            .evict(self.store.used(), Budget { soft: to, hard: to }, 0, selects)
+            .freed_bytes;
 
         // Pieces whose bytes are in nydusd's cache (offloaded) free only their records, so they go last.
         let awake: Vec<_> = self
@@ -137,7 +138,7 @@ impl<'s> Inspector<'s> {
         let pin = self.store.pin_if_awake(digest).filter(|pin| !pin.is_empty())?;
         let mut result = VerifiedBlob::default();
         let mut corrupt = Vec::new();
-        for (piece, _) in pin.inventory().0 {
+        for (piece, _) in pin.ready_pieces() {
             match pin.is_sound(piece) {
                 // The piece was evicted meanwhile, or its bytes are in nydusd's cache.
                 Ok(None) => continue,

@@ -40,7 +40,7 @@ fn whole(store: &Store, digest: &Digest) -> Option<(Summary, Vec<Option<Sum>>)> 
         .filter(|pin| pin.proved() && !pin.has_daemon())?;
     Some((
         pin.summary(),
-        pin.inventory().0.into_iter().map(|(_, sum)| Some(sum)).collect(),
+        pin.ready_pieces().into_iter().map(|(_, sum)| Some(sum)).collect(),
     ))
 }
 

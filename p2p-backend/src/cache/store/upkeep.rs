@@ -8,7 +8,7 @@ use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 
 use super::{Store, StoreError};
-use crate::cache::files::Stamp;
+use crate::cache::files::{Disposal, Stamp};
 
 /// How long after its last read a blob's files are closed, and after which it may fall asleep.
 const IDLE: Stamp = 3_000_000;
@@ -126,7 +126,7 @@ impl<'s> Caretaker<'s> {
                 // Files of these names are now the other process's, so they are forgotten but not unlinked.
                 let digests = self.store.index().digests();
                 for digest in digests {
-                    self.forget_files(digest, false);
+                    self.forget_files(digest, Disposal::KeepFiles);
                 }
                 Condition::Unusable
             }
@@ -167,7 +167,7 @@ impl<'s> Caretaker<'s> {
         let mut deleted = self.store.index().digests();
         deleted.retain(|digest| self.is_deleted(digest));
         for digest in deleted.iter() {
-            self.forget_files(*digest, true);
+            self.forget_files(*digest, Disposal::UnlinkFiles);
         }
         if !deleted.is_empty() {
             tracing::warn!(
@@ -179,11 +179,11 @@ impl<'s> Caretaker<'s> {
         !deleted.is_empty()
     }
 
-    fn forget_files(&self, digest: Digest, unlink: bool) {
-        let asleep = self.store.index().remove_asleep(&self.store.dir, &digest, unlink);
+    fn forget_files(&self, digest: Digest, disposal: Disposal) {
+        let asleep = self.store.index().remove_asleep(&self.store.dir, &digest, disposal);
         let pieces = asleep
             .map(|_| vec![0])
-            .or_else(|| Some(self.store.pin_if_awake(&digest)?.clear(unlink)));
+            .or_else(|| Some(self.store.pin_if_awake(&digest)?.clear(disposal)));
         if let Some(pieces) = pieces
             && !pieces.is_empty()
         {

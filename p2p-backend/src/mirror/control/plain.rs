@@ -16,7 +16,7 @@ use nydus_control::socket::plain::Claim;
 use super::collections::{Own, Reply, parse};
 use crate::collections::Error;
 use crate::mirror::features::Features;
-use crate::plain::content_store::ContentStore;
+use crate::plain::content_store::{Adoption, ContentStore};
 use crate::services::Services;
 
 pub(super) fn routes(services: &Services, features: Arc<Features>) -> Router {
@@ -74,7 +74,8 @@ async fn refute(State(own): Own, body: Bytes) -> Reply {
 }
 
 async fn share_blob(State(store): State<Arc<ContentStore>>, body: Bytes) -> Reply {
-    let needs_sums = store.adopt(parse(&body)?).await;
+    let adoption = store.adopt(parse(&body)?).await;
+    let needs_sums = adoption.map(|adoption| adoption == Adoption::NeedsSums);
     Ok(Json(needs_sums.map_err(|error| Error::Invalid(error.to_string()))?).into_response())
 }
 

@@ -293,7 +293,7 @@ impl<'l> Lookup<'l> {
         let earlier = async move { (servable == Servable::InOutage).then_some(file) };
         let answer = self.ask_for_file(place, question, earlier.boxed()).await?;
         if answer.header(ERROR_CODE) == Some(NO_ENTRY) {
-            deliveries::note(source, place, object, false).await;
+            deliveries::note(source, place, object, deliveries::HubAnswer::Missing).await;
         }
         Ok(answer)
     }

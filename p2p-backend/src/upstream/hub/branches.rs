@@ -57,6 +57,13 @@ impl State {
     }
 }
 
+/// Whether the record of a branch's commit is offered to peers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Visibility {
+    Public,
+    Private,
+}
+
 /// A revision of a repository. A commit counts as a branch that never moves.
 pub(crate) struct Branch<'b> {
     source: &'b Source,
@@ -98,15 +105,22 @@ impl<'b> Branch<'b> {
                 asked,
             },
         ) {
-            self.store(commit, self.source.caller(credential).is_none()).await;
+            let is_anonymous = self.source.caller(credential).is_none();
+            let visibility = if is_anonymous {
+                Visibility::Public
+            } else {
+                Visibility::Private
+            };
+            self.store(commit, visibility).await;
         }
     }
 
-    async fn store(&self, commit: &str, is_public: bool) {
+    async fn store(&self, commit: &str, visibility: Visibility) {
         let documents = &self.source.shared.documents;
         let before = documents.get(self.key).await;
         let mut document = among_members(commit.to_owned().into());
-        document.head.is_public = is_public || before.as_ref().is_some_and(|before| before.head.is_public);
+        document.head.is_public =
+            visibility == Visibility::Public || before.as_ref().is_some_and(|before| before.head.is_public);
         // Peers have not been offered a private one.
         documents
             .keep(
@@ -182,9 +196,9 @@ impl<'b> Branch<'b> {
         // The commit is recorded so that all callers get the same one, unless another was recorded meanwhile.
         let statements = self.source.hub.branches.lock().await;
         if documents.get(self.key).await.is_none() {
-            // `false` stores it as private, so that it is not offered to peers. Only what an anonymous caller was told
-            // is public, and this commit may come from an answer to `credential`.
-            self.store(commit, false).await;
+            // Only what an anonymous caller was told is public, and this commit may come from an answer to
+            // `credential`.
+            self.store(commit, Visibility::Private).await;
         }
         drop(statements);
         self.known().await?.commit()

@@ -55,13 +55,21 @@ pub(crate) fn in_doubt(file: &Document) -> Option<Object> {
         .filter(|object| needs_delivery(*object) && listed::is_from_tree(file))
 }
 
+/// What the hub has answered to a request for an object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HubAnswer {
+    Delivered,
+    Missing,
+}
+
 /// Records the hub's own answer about an object. Peers that get its bytes from this node can find that by then.
-pub(crate) async fn note(source: &Source, place: Place<'_>, object: Object, is_delivered: bool) {
+pub(crate) async fn note(source: &Source, place: Place<'_>, object: Object, answer: HubAnswer) {
     if !needs_delivery(object) {
         return;
     }
     let documents = &source.shared.documents;
     let key = key(source, place, object);
+    let is_delivered = answer == HubAnswer::Delivered;
     let repeats = |last: Document| last.head.is_refusal != is_delivered && last.age().is_some_and(|age| age < FRESH);
     if !documents.get(key).await.is_some_and(repeats) {
         // With the time in it, home nodes take it as news.

@@ -101,7 +101,7 @@ pub(in crate::upstream) async fn note_answer(read: FileRead<'_>, url: &Url, head
         .await
         .is_some_and(|file| Some(file.size) == size);
     if is_file && *url == read.source.url(read.locator, None) {
-        deliveries::note(read.source, place, read.object, true).await;
+        deliveries::note(read.source, place, read.object, deliveries::HubAnswer::Delivered).await;
     }
 }
 
