@@ -18,7 +18,7 @@ use crate::port::Caller;
 use crate::protocol::Origin;
 use crate::registries::{repository, split_origin};
 use crate::time::Time;
-pub(crate) use pending::PendingChecks;
+pub(crate) use pending::{LaterChecks, PendingChecks};
 
 /// Beyond this many grants the older half is dropped, which costs a request each.
 const MAX_GRANTS: usize = 65_536;

@@ -9,10 +9,19 @@ use crate::protocol::MAX_UPDATES;
 use crate::time::Time;
 use crate::view::Peer;
 
+/// What a holder update does to the home node's record of this node's pieces in a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) enum UpdateMode {
+    #[default]
+    Add,
+    /// The update lists all pieces, because some were lost. It overrides `Add` within one report.
+    Replace,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Announcements {
-    /// Changed groups by home node, each with whether it lost pieces.
-    updates: BTreeMap<Peer, BTreeMap<(Object, u32), bool>>,
+    /// Changed groups by home node.
+    updates: BTreeMap<Peer, BTreeMap<(Object, u32), UpdateMode>>,
     renewal_planned: bool,
     renewed: BTreeSet<(Peer, Object, u32)>,
     summary_planned: bool,
@@ -20,12 +29,13 @@ pub(crate) struct Announcements {
 }
 
 impl Announcements {
-    pub(crate) fn plan_update(&mut self, cx: &mut Context, home: Peer, group: (Object, u32), lost: bool) {
+    pub(crate) fn plan_update(&mut self, cx: &mut Context, home: Peer, group: (Object, u32), mode: UpdateMode) {
         let updates = self.updates.entry(home).or_default();
         if updates.is_empty() {
             cx.set_timer(cx.now + cx.config.report, Timer::Report(home));
         }
-        *updates.entry(group).or_default() |= lost;
+        let planned = updates.entry(group).or_default();
+        *planned = mode.max(*planned);
     }
 
     pub(crate) fn next_home(&self) -> Option<Peer> {
@@ -33,7 +43,7 @@ impl Announcements {
     }
 
     /// Takes as many as fit into one report.
-    pub(crate) fn take_updates(&mut self, cx: &mut Context, home: Peer) -> BTreeMap<(Object, u32), bool> {
+    pub(crate) fn take_updates(&mut self, cx: &mut Context, home: Peer) -> BTreeMap<(Object, u32), UpdateMode> {
         let mut updates = self.updates.remove(&home).unwrap_or_default();
         if let Some(rest) = updates.keys().nth(MAX_UPDATES).copied() {
             self.updates.insert(home, updates.split_off(&rest));

@@ -107,7 +107,7 @@ impl BulkBlobs {
     }
 
     /// Whether this node's requests for a blob may exceed the windows.
-    pub(crate) fn is_wide(&self, object: Object, now: Time) -> bool {
+    pub(crate) fn may_exceed_windows(&self, object: Object, now: Time) -> bool {
         self.blobs
             .get(&object)
             .is_some_and(|blob| blob.own_until > now && blob.throttled_until <= now)

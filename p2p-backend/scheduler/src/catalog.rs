@@ -20,6 +20,13 @@ const SMALL_FILE: u64 = 128 << 10;
 /// Pieces whose holders are remembered while a blob's size is unknown: 4 GiB.
 const MAX_UNSIZED_PIECES: u32 = 4096;
 
+/// The side from which this node has learned a blob's origin.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NamedBy {
+    LocalReader,
+    Peer,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Catalog {
     blobs: BTreeMap<Object, Blob>,
@@ -181,7 +188,8 @@ impl Blob {
     }
 
     /// A local reader's origin replaces a peer's, and either replaces one of its kind at which the registry refused.
-    pub(crate) fn offer_origin(&mut self, origin: &Origin, local: bool) {
+    pub(crate) fn offer_origin(&mut self, origin: &Origin, named_by: NamedBy) {
+        let local = named_by == NamedBy::LocalReader;
         let replaceable = self.origin.is_empty() || self.registry.denied_until > Time::default();
         if origin.is_empty() || !(if local == self.local_origin { replaceable } else { local }) {
             return;

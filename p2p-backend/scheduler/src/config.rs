@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::registries::split_origin;
+use crate::registries::registry_name;
 
 /// What a piece needs before readers that do not verify get it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -95,14 +95,14 @@ pub struct Config {
 
 impl Config {
     pub(crate) fn reads(&self, origin: &str) -> bool {
-        let host = split_origin(origin).0;
+        let host = registry_name(origin);
         self.registries
             .iter()
             .any(|name| name == host || name == "*" && !host.is_empty() && !host.starts_with('@'))
     }
 
     pub(crate) fn lends(&self, origin: &str) -> bool {
-        self.lent.iter().any(|name| name == split_origin(origin).0)
+        self.lent.iter().any(|name| name == registry_name(origin))
     }
 }
 

@@ -147,11 +147,11 @@ pub(crate) struct Attempts {
     /// The mirrors before it are not asked.
     pub(crate) next_mirror: usize,
     /// Peers were asked for a replica before a read in place of the home node.
-    pub(crate) searched: bool,
+    pub(crate) searched_for_replicas: bool,
     /// The home node was taken for a holder, and has leased or lost the piece. Once, that leaves it the home node.
-    pub(crate) home_missed: bool,
+    pub(crate) home_failed_as_holder: bool,
     /// A read was given up once because the registry was out of reach. The next one runs to its end.
-    pub(crate) gave_way: bool,
+    pub(crate) has_abandoned_read: bool,
     /// The home node has named only holders that this node passes over.
     pub(crate) has_slow_holder: bool,
     holder_busy: u32,
@@ -216,7 +216,7 @@ pub(crate) struct Download {
     readers: BTreeSet<ReaderId>,
     accepts: Accepts,
     /// The least depth that was announced to a peer. Waiting for a peer at or beyond it could close a cycle.
-    ceiling: Option<u8>,
+    depth_ceiling: Option<u8>,
     priority: queue::Priority,
 }
 
@@ -275,15 +275,15 @@ impl Download {
     }
 
     /// Whether peers depend on it.
-    pub(crate) fn is_owed(&self) -> bool {
+    pub(crate) fn is_needed_by_peers(&self) -> bool {
         self.for_peers || self.lease_from().is_some()
     }
 
     /// Whether bytes of an upstream serve its purpose. Peers accept only attested pieces.
-    pub(crate) fn takes(&self, bytes: Provenance) -> bool {
+    pub(crate) fn accepts_bytes_from(&self, bytes: Provenance) -> bool {
         match bytes {
             Provenance::Peers => false,
-            Provenance::UntrustedMirror => self.accepts == Accepts::AnyPeer && !self.is_owed(),
+            Provenance::UntrustedMirror => self.accepts == Accepts::AnyPeer && !self.is_needed_by_peers(),
             Provenance::TrustedMirror => self.accepts == Accepts::AnyPeer,
             Provenance::Registry => true,
         }
@@ -293,7 +293,7 @@ impl Download {
     pub(crate) fn next_upstream(&self, config: &Config) -> Upstream {
         let mut mirrors = (self.attempts.next_mirror..config.mirrors.len()).map(Upstream::Mirror);
         mirrors
-            .find(|mirror| self.takes(Provenance::of(*mirror, config)))
+            .find(|mirror| self.accepts_bytes_from(Provenance::of(*mirror, config)))
             .unwrap_or(Upstream::Registry)
     }
 
@@ -332,7 +332,7 @@ impl Download {
 
     /// Whether it needs a source, and is not just waiting for the window.
     fn is_pressing(&self) -> bool {
-        (self.progress.started.is_some() || self.is_owed() || self.wants_hedge()) && self.needs_source()
+        (self.progress.started.is_some() || self.is_needed_by_peers() || self.wants_hedge()) && self.needs_source()
     }
 
     fn start(&mut self, now: Time) {
@@ -385,17 +385,17 @@ impl Download {
         self.deepen(self.depth().unwrap_or(to));
     }
 
-    pub(crate) fn ceiling(&self) -> u8 {
-        self.ceiling.filter(|_| Rule::Depth.holds()).unwrap_or(u8::MAX)
+    pub(crate) fn depth_ceiling(&self) -> u8 {
+        self.depth_ceiling.filter(|_| Rule::Depth.holds()).unwrap_or(u8::MAX)
     }
 
     /// No peer waits here any more.
     pub(crate) fn release_depth(&mut self) {
-        self.ceiling = self.ceiling.filter(|_| self.mandate == Some(Mandate::Relayed));
+        self.depth_ceiling = self.depth_ceiling.filter(|_| self.mandate == Some(Mandate::Relayed));
     }
 
     /// A peer relies on this depth from now on.
     pub(crate) fn commit_depth(&mut self, depth: u8) {
-        self.ceiling = Some(self.ceiling().min(depth));
+        self.depth_ceiling = Some(self.depth_ceiling().min(depth));
     }
 }

@@ -99,6 +99,11 @@ pub(crate) fn split_origin(origin: &str) -> (&str, &str) {
     origin.split_once('/').unwrap_or((origin, ""))
 }
 
+pub(crate) fn registry_name(origin: &str) -> &str {
+    let (registry, _) = split_origin(origin);
+    registry
+}
+
 /// Returns an origin without its suffix `#SHA256`, which only the origin of a scoped object (one in a separate part of
 /// the cache) has.
 pub(crate) fn repository(origin: &str) -> &str {
@@ -107,11 +112,11 @@ pub(crate) fn repository(origin: &str) -> &str {
 
 impl Registries {
     fn get(&self, origin: &Origin) -> Option<&Registry> {
-        self.by_name.get(split_origin(origin).0)
+        self.by_name.get(registry_name(origin))
     }
 
     fn entry(&mut self, origin: &Origin) -> &mut Registry {
-        let name = split_origin(origin).0;
+        let name = registry_name(origin);
         if self.by_name.len() >= MAX_REGISTRIES && !self.by_name.contains_key(name) {
             let end = |registry: &Registry| {
                 registry

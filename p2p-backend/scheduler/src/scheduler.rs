@@ -26,7 +26,7 @@ mod window;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::access::{Access, AuthCache, PendingChecks};
+use crate::access::{Access, AuthCache, LaterChecks, PendingChecks};
 use crate::announcements::Announcements;
 use crate::bulk::BulkBlobs;
 use crate::catalog::{Blob, Catalog};
@@ -328,7 +328,7 @@ impl Scheduler {
                 self.want(want, reader, size, urgency, order);
             }
             Event::Unwant { want } => self.unwant(want),
-            Event::Checked { access, verdict } => self.checked(&access, verdict),
+            Event::Checked { access, verdict } => self.apply_access_verdict(&access, verdict),
             Event::Sized { object, size } => self.size_confirmed(object, size),
             Event::SizeUnknown { object } => self.size_unknown(object),
             Event::Restored {
@@ -368,9 +368,9 @@ impl Scheduler {
             } => self.arrived(outgoing, piece, sum, attestation),
             Event::Ended { outgoing, end } => self.request_ended(outgoing, end),
             // The registry is sending the whole blob, so this node becomes its source for the other nodes.
-            Event::RangesIgnored { object } => self.spooling(object),
+            Event::RangesIgnored { object } => self.begin_whole_blob_read(object),
             Event::ReadAccepted { reading } => self.read_accepted(reading),
-            Event::ReadBytes { reading, piece, got } => self.read_bytes(reading, piece, got),
+            Event::ReadBytes { reading, piece, got } => self.note_read_progress(reading, piece, got),
             // A second read, which races a late peer, is tracked apart from the ordinary reads.
             Event::ReadPiece { reading, sum, .. } if self.is_second_read(reading) => self.second_read_arrived(sum),
             Event::ReadEnded { reading, end } if self.is_second_read(reading) => self.second_read_failed(end),
@@ -396,7 +396,9 @@ impl Scheduler {
                     self.announcements.plan_summary(&mut self.cx);
                 }
             }
-            Timer::DeferredCheck(object) => self.checks.run_deferred(&mut self.cx, object, true),
+            Timer::DeferredCheck(object) => self
+                .checks
+                .run_deferred(&mut self.cx, object, LaterChecks::StopDeferring),
             Timer::Tidy => self.clean_up(),
             Timer::Clock => self.run_clock(),
         }
@@ -498,9 +500,8 @@ impl Scheduler {
         let Place { object, piece } = at;
         self.cx.emit(Command::Keep { from, object, piece });
         // A reader's authorization check may have been deferred because a read of the registry would answer it as well.
-        // Ending this download may stop that read, so the check may have to run now. With `false`, later checks of the
-        // repository may still be deferred.
-        self.checks.run_deferred(&mut self.cx, object, false);
+        // Ending this download may stop that read, so the check may have to run now.
+        self.checks.run_deferred(&mut self.cx, object, LaterChecks::MayDefer);
 
         let blob = self.catalog.entry(object);
         let is_first = blob.have().is_empty();

@@ -27,6 +27,14 @@ const PAUSE: Duration = Duration::from_secs(128);
 /// A peer that loses two races within this time is passed over, because it has not stopped using its slow route.
 const RELAPSE: Duration = Duration::from_secs(10);
 
+/// How a second read's race against a late peer ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RaceEnd {
+    Won,
+    /// The next second read has to wait for a pause.
+    LostOrCancelled,
+}
+
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SecondRead {
     pub(crate) id: RegistryReadId,
@@ -102,10 +110,10 @@ impl SecondReads {
             .is_some_and(|read| self.is_outrun() || now.since(read.started) >= TIME_LIMIT)
     }
 
-    pub(crate) fn end(&mut self, has_won: bool, now: Time) -> Option<SecondRead> {
+    pub(crate) fn end(&mut self, end: RaceEnd, now: Time) -> Option<SecondRead> {
         let read = self.running.take()?;
         self.delay = Duration::ZERO;
-        if !has_won {
+        if end == RaceEnd::LostOrCancelled {
             self.not_before = now + PAUSE;
         }
         Some(read)

@@ -35,7 +35,7 @@ pub(crate) struct IncomingRequest {
     pub(crate) can_read: bool,
     /// The origin for which a local reader of the peer still awaits authorization, if any. This node can give it by
     /// saying that the blob is public.
-    pub(crate) unauthorized: Option<Origin>,
+    pub(crate) origin_awaiting_grant: Option<Origin>,
     /// The time at which the request arrived, or at which the upload of its latest piece ended.
     pub(crate) idle_since: Time,
     pub(crate) acknowledged: bool,
@@ -77,7 +77,7 @@ impl Uploads {
             can_read,
             ..
         } = request;
-        let unauthorized = request.unauthorized.then(|| request.origin.clone());
+        let origin_awaiting_grant = request.unauthorized.then(|| request.origin.clone());
         *self.per_peer.entry(scope.peer).or_default() += 1;
         let request = IncomingRequest {
             scope,
@@ -85,7 +85,7 @@ impl Uploads {
             offset,
             below,
             can_read,
-            unauthorized,
+            origin_awaiting_grant,
             idle_since: now,
             acknowledged: false,
             waiting: Mask::NONE,

@@ -10,6 +10,14 @@ use crate::protocol::Origin;
 use crate::registries::repository;
 use crate::time::Time;
 
+/// Whether further access checks of a repository may be deferred.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LaterChecks {
+    MayDefer,
+    /// A peer has failed to declare the blob public, so no check is deferred until one does.
+    StopDeferring,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct PendingChecks {
     waiting: BTreeMap<Access, BTreeSet<ReaderId>>,
@@ -73,13 +81,12 @@ impl PendingChecks {
         self.deferred.insert(access);
     }
 
-    /// Sends the deferred checks of a blob. If a peer `failed` to declare it public, none is deferred for its
-    /// repository until one does.
-    pub(crate) fn run_deferred(&mut self, cx: &mut Context, object: Object, failed: bool) {
+    /// Sends the deferred checks of a blob.
+    pub(crate) fn run_deferred(&mut self, cx: &mut Context, object: Object, later: LaterChecks) {
         self.deferred.retain(|access| {
             if access.object == object && self.waiting.contains_key(access) {
                 self.public_origins
-                    .retain(|origin, _| !failed || **origin != *repository(&access.origin));
+                    .retain(|origin, _| later == LaterChecks::MayDefer || **origin != *repository(&access.origin));
                 cx.emit(Command::Check { access: access.clone() });
             }
             access.object != object

@@ -32,6 +32,14 @@ const MAX_LEASE: Duration = Duration::from_secs(60);
 /// pieces to send first.
 pub(crate) const WAITING_COST: u32 = 2;
 
+/// Which copies of a piece count for a referral.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Copies {
+    CompleteOnly,
+    /// Pieces that a peer has requested, but does not hold yet, count too.
+    AlsoExpected,
+}
+
 #[derive(Debug, Clone, Copy, Default)]
 struct Entry {
     have: Mask,
@@ -159,13 +167,13 @@ impl HolderDirectory {
     /// Chooses the peers to which a requester is referred. Returns the pieces of `mask` that they have or expect, and
     /// those peers, best first.
     ///
-    /// Only `SAMPLE` holders are considered, beginning with the ID `start`. If `complete` is set, pieces that a peer
-    /// only expects do not count. `load` returns a peer's load, or `None` for a peer that must not be named.
+    /// Only `SAMPLE` holders are considered, beginning with the ID `start`. `load` returns a peer's load, or `None`
+    /// for a peer that must not be named.
     pub(crate) fn refer(
         &self,
         mask: Mask,
         start: Peer,
-        complete: bool,
+        copies: Copies,
         load: impl Fn(&Peer) -> Option<u32>,
         cx: &Context,
     ) -> (Mask, Vec<Holder>) {
@@ -177,7 +185,7 @@ impl HolderDirectory {
             .chain(self.entries.range(..start))
             .take(SAMPLE);
         let candidates = sample.filter_map(|(peer, entry)| {
-            let coming = if complete || entry.heard < stale {
+            let coming = if copies == Copies::CompleteOnly || entry.heard < stale {
                 Mask::NONE
             } else {
                 entry.coming

@@ -252,8 +252,16 @@ impl Downloads {
         });
     }
 
+    pub(crate) fn seek_second_source(&mut self, at: Place) {
+        self.set_wants_hedge(at, true);
+    }
+
+    pub(crate) fn stop_seeking_second_source(&mut self, at: Place) {
+        self.set_wants_hedge(at, false);
+    }
+
     /// Sets whether a piece with one source looks for a second.
-    pub(crate) fn set_hedge(&mut self, at: Place, wanted: bool) {
+    fn set_wants_hedge(&mut self, at: Place, wanted: bool) {
         self.transition(at, |download| {
             if let State::Fetching {
                 sources, wants_hedge, ..

@@ -97,12 +97,12 @@ pub(crate) struct OutgoingRequest {
     pub(crate) is_ping: bool,
     /// Whether the requested pieces count toward this node's estimate of the peer's load.
     /// In a bulk transfer, they stop counting as soon as the peer waits for them itself.
-    pub(crate) is_load: bool,
+    pub(crate) counts_as_peer_load: bool,
     /// The origin for which a local reader still awaits authorization, if any. The peer can authorize it by answering
     /// that the blob is public.
-    pub(crate) unauthorized: Option<Origin>,
+    pub(crate) origin_awaiting_grant: Option<Origin>,
     /// Whether the peer's kernel has accepted a new connection for the request.
-    pub(crate) is_accepted: bool,
+    pub(crate) is_connection_accepted: bool,
     /// The pieces that are still to come.
     mask: Mask,
     /// The pieces of which some bytes have arrived.
@@ -111,7 +111,7 @@ pub(crate) struct OutgoingRequest {
     pub(crate) promise: Promise,
     /// The pieces that the peer was itself still fetching, according to its latest `Map` frame. It can send them only
     /// as fast as it gets them.
-    pub(crate) streamed: Mask,
+    pub(crate) relayed_pieces: Mask,
     /// The urgency of the local readers that wait for the request, or `None` if only peers wait for it.
     readers: Option<Urgency>,
     pub(crate) urgency: Urgency,
@@ -130,7 +130,7 @@ struct Times {
     /// Whether the request has been reported as stalled, which happens only once.
     stalled: bool,
     /// The time until which the wait is blamed on the peer's registry, and not on the peer.
-    excused_until: Time,
+    registry_late_until: Time,
     /// The time until which the peer's registry counts as paused in the middle of a response.
     paused_until: Time,
 }
@@ -173,15 +173,12 @@ impl OutgoingRequest {
             resumes: request.offset > 0,
             speculative: false,
             is_ping: false,
-            // The pieces count toward this node's estimate of the peer's load.
-            is_load: true,
-            // A local reader still awaits its access check at this origin. The peer can authorize it by answering that
-            // the blob is public.
-            unauthorized: request.unauthorized.then(|| request.origin.clone()),
-            is_accepted: false,
+            counts_as_peer_load: true,
+            origin_awaiting_grant: request.unauthorized.then(|| request.origin.clone()),
+            is_connection_accepted: false,
             mask: request.mask,
             begun: Mask::NONE,
-            streamed: Mask::NONE,
+            relayed_pieces: Mask::NONE,
             promise: Promise::Queued,
             stage: Stage::Requested { hedged: false },
             readers: for_readers.then_some(request.urgency),
@@ -192,7 +189,7 @@ impl OutgoingRequest {
                 began: cx.now,
                 progressed: cx.now,
                 stalled: false,
-                excused_until: cx.now,
+                registry_late_until: cx.now,
                 paused_until: cx.now,
             },
         }
@@ -228,15 +225,15 @@ impl OutgoingRequest {
 
     /// Extends the deadline because the peer says that its registry is late. Giving up would not help, since any other
     /// node would wait for it too.
-    pub(crate) fn excuse(&mut self, cx: &Context) {
+    pub(crate) fn extend_for_late_registry(&mut self, cx: &Context) {
         if cx.now.since(self.times.began) < cx.config.deadline * MAX_EXCUSED {
             self.renew_deadline(cx.now);
-            self.times.excused_until = cx.now + cx.config.keepalive_interval * EXCUSE_INTERVALS;
+            self.times.registry_late_until = cx.now + cx.config.keepalive_interval * EXCUSE_INTERVALS;
         }
     }
 
-    pub(crate) fn is_excused(&self, now: Time) -> bool {
-        now < self.times.excused_until
+    pub(crate) fn has_late_registry(&self, now: Time) -> bool {
+        now < self.times.registry_late_until
     }
 
     /// Whether the request waits for a response of the registry that has begun and then paused.
@@ -246,7 +243,7 @@ impl OutgoingRequest {
     pub(crate) fn is_paused(&self, now: Time) -> bool {
         // The report of a pause names no piece. If it counted for every request, two relays that wait for each other
         // would repeat it forever.
-        let waits_for_registry = self.is_excused(now) && self.is_upstream(now);
+        let waits_for_registry = self.has_late_registry(now) && self.peer_reads_registry(now);
         waits_for_registry && now < self.times.paused_until && Rule::Pauses.holds()
     }
 
@@ -265,13 +262,17 @@ impl OutgoingRequest {
         let (wait, grace) = match (&self.stage, self.promise) {
             (Stage::Requested { .. }, _) => (Wait::Due, round_trip * 2),
             // The peer forwards this piece as it arrives, or has reported a late registry, so it cannot send faster.
-            (Stage::Receiving { piece, .. }, _) if self.streamed.has(*piece) || self.is_excused(cx.now) => upstream,
+            (Stage::Receiving { piece, .. }, _)
+                if self.relayed_pieces.has(*piece) || self.has_late_registry(cx.now) =>
+            {
+                upstream
+            }
             (Stage::Receiving { .. }, _) => return Wait::Due,
             (Stage::Waiting, _) if is_silent => return Wait::Due,
             // Home nodes take turns to read the registry for a prefetch, so a long wait is normal and says nothing
             // about this peer.
             _ if self.urgency == Urgency::Prefetch => return Wait::Usual,
-            (Stage::Waiting, Promise::Queued) if had_its_turn && !self.is_excused(cx.now) => return Wait::Due,
+            (Stage::Waiting, Promise::Queued) if had_its_turn && !self.has_late_registry(cx.now) => return Wait::Due,
             (Stage::Waiting, _) => upstream,
         };
         if cx.now >= self.times.began + grace {
@@ -283,12 +284,12 @@ impl OutgoingRequest {
 
     /// Whether the peer is itself reading the request's current piece from the registry, so that its route to the
     /// registry may cause the delay.
-    pub(crate) fn is_upstream(&self, now: Time) -> bool {
+    pub(crate) fn peer_reads_registry(&self, now: Time) -> bool {
         match self.receiving() {
-            Some(piece) => self.streamed.has(piece),
+            Some(piece) => self.relayed_pieces.has(piece),
             // Unless the peer has reported a late registry, the wait says nothing about its route: it may just be
             // serving others first.
-            None if !self.is_excused(now) => false,
+            None if !self.has_late_registry(now) => false,
             // A home node that does not know yet whether the registry will accept it announces a depth above 0, so that
             // it can still wait for a lease holder after a refusal. Its promise is then `Relaying`, although it does
             // read the registry.
@@ -301,7 +302,7 @@ impl OutgoingRequest {
         match self.stage {
             Stage::Requested { .. } => false,
             Stage::Waiting => self.promise != Promise::Queued,
-            Stage::Receiving { piece, .. } => self.streamed.has(piece),
+            Stage::Receiving { piece, .. } => self.relayed_pieces.has(piece),
         }
     }
 
@@ -346,7 +347,7 @@ impl OutgoingRequest {
     /// Records that `got` bytes of a piece have arrived so far. Returns how many are new, or `None` for the first bytes
     /// of the piece.
     pub(crate) fn received(&mut self, piece: u32, got: u32, now: Time) -> Option<u32> {
-        self.times.excused_until = now;
+        self.times.registry_late_until = now;
         if let Stage::Receiving {
             piece: current, bytes, ..
         } = &mut self.stage
@@ -498,7 +499,7 @@ impl OutgoingRequests {
                 request.times.paused_until = cx.now + cx.config.keepalive_interval * EXCUSE_INTERVALS;
             }
             if request.receiving().is_some() {
-                request.excuse(cx);
+                request.extend_for_late_registry(cx);
             }
         }
     }
@@ -560,7 +561,7 @@ impl OutgoingRequests {
             Urgency::Demand => bulk.fixed.node_window || peers.is_empty(),
             Urgency::Prefetch => bulk.limits(urgency, cx.now).prefetch_window,
         };
-        let is_wide = |object: &Object| !is_fixed && bulk.is_wide(*object, cx.now);
+        let may_exceed_windows = |object: &Object| !is_fixed && bulk.may_exceed_windows(*object, cx.now);
         let relayed = self
             .iter()
             .filter(|request| request.readers >= Some(urgency) && request.is_relayed());
@@ -581,7 +582,10 @@ impl OutgoingRequests {
             .filter(|object| catalog.is_small_file(*object));
 
         self.in_use(reads, urgency)
-            < window + stalled + waiting.filter(is_wide).count().min(MAX_BULK) + small.count().min(MAX_SMALL_FILES)
+            < window
+                + stalled
+                + waiting.filter(may_exceed_windows).count().min(MAX_BULK)
+                + small.count().min(MAX_SMALL_FILES)
     }
 
     /// Counts the pieces of a bulk transfer that take room in its blob's window, which are those of requests that are
@@ -641,11 +645,11 @@ impl OutgoingRequests {
                 heard,
                 began,
                 progressed,
-                excused_until,
+                registry_late_until,
                 paused_until,
                 stalled: _,
             } = times;
-            for time in [sent, heard, began, progressed, excused_until, paused_until] {
+            for time in [sent, heard, began, progressed, registry_late_until, paused_until] {
                 *time = *time + stall;
             }
         }

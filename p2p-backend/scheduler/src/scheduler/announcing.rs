@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::announcements::UpdateMode;
 use crate::config::Config;
 use crate::context::Timer;
 use crate::grid::{GROUP, Object, Pieces, group_of};
@@ -35,7 +36,7 @@ impl Scheduler {
             let blob = self.catalog.entry(object);
             if self.downloads.get(object.at(piece)).is_none() && blob.insert(piece) {
                 blob.attestations.attested(piece, attestation);
-                self.plan_update(object, group_of(piece), false);
+                self.plan_update(object, group_of(piece), UpdateMode::Add);
             }
         }
         self.announcements.plan_summary(&mut self.cx);
@@ -47,7 +48,7 @@ impl Scheduler {
             for id in self.uploads.dequeue(at) {
                 self.uploads.refuse(&mut self.cx, id, at);
             }
-            self.plan_update(at.object, at.group(), true);
+            self.plan_update(at.object, at.group(), UpdateMode::Replace);
             if self.catalog.get(at.object).have().is_empty() {
                 self.announcements.plan_summary(&mut self.cx);
             }
@@ -73,12 +74,12 @@ impl Scheduler {
     /// Tells the home node that a blob of one group, which may have been set aside, is no longer cached. Follows a
     /// `step`.
     pub fn report_lost(&mut self, object: Object) {
-        self.plan_update(object, 0, true);
+        self.plan_update(object, 0, UpdateMode::Replace);
     }
 
     /// Reports a change of a group to the home node of the zone, or of the cluster if this node is the zone's.
-    pub(super) fn plan_update(&mut self, object: Object, group: u32, lost: bool) {
-        if !lost && self.catalog.get(object).withdrawn.is_some() {
+    pub(super) fn plan_update(&mut self, object: Object, group: u32, mode: UpdateMode) {
+        if mode == UpdateMode::Add && self.catalog.get(object).withdrawn.is_some() {
             return;
         }
         let homes = self.homes(object, group);
@@ -87,7 +88,7 @@ impl Scheduler {
             .find_map(|ranks| self.peers.first_usable(ranks, self.cx.now))
         {
             self.announcements
-                .plan_update(&mut self.cx, home, (object, group), lost);
+                .plan_update(&mut self.cx, home, (object, group), mode);
         }
     }
 
@@ -98,8 +99,8 @@ impl Scheduler {
         }
     }
 
-    pub(super) fn report(&mut self, to: Peer, groups: impl IntoIterator<Item = ((Object, u32), bool)>) {
-        let update = |((object, group), all)| {
+    pub(super) fn report(&mut self, to: Peer, groups: impl IntoIterator<Item = ((Object, u32), UpdateMode)>) {
+        let update = |((object, group), mode): ((Object, u32), UpdateMode)| {
             let leased = self
                 .downloads
                 .in_group(object, group)
@@ -111,7 +112,7 @@ impl Scheduler {
                 group,
                 have,
                 reading,
-                all,
+                all: mode == UpdateMode::Replace,
             }
         };
         let report = Report {
@@ -139,17 +140,17 @@ impl Scheduler {
         for object in self.catalog.objects() {
             for group in self.cached_groups(object) {
                 if self.directory.home_moved(&self.peers, object, group) {
-                    self.plan_update(object, group, false);
+                    self.plan_update(object, group, UpdateMode::Add);
                 }
             }
         }
     }
 
     /// Keeps waiting for a peer that says that its registry holds up the requested pieces.
-    fn excuse(&mut self, peer: Peer) {
+    fn extend_for_late_registry(&mut self, peer: Peer) {
         let now = self.cx.now;
         self.requests.note_pause(&self.cx, peer);
-        for request in self.requests.iter().filter(|request| request.is_excused(now)) {
+        for request in self.requests.iter().filter(|request| request.has_late_registry(now)) {
             for at in request.scope.places(request.mask()) {
                 self.downloads.update(at, |download| download.progress.last = now);
             }
@@ -166,7 +167,7 @@ impl Scheduler {
         self.peers.health.set_backlog(from, report.backlog, now);
         // An empty report says that the peer's registry has paused, so the requests to that peer get more time.
         if report.updates.is_empty() {
-            self.excuse(from);
+            self.extend_for_late_registry(from);
         }
 
         for update @ &HolderUpdate {
@@ -251,7 +252,7 @@ impl Scheduler {
             .into_iter()
             .filter(|_| Rule::Withdraw.holds())
         {
-            self.plan_update(object, group, true);
+            self.plan_update(object, group, UpdateMode::Replace);
         }
         self.announcements.plan_summary(&mut self.cx);
         self.cx

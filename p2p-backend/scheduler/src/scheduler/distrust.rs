@@ -71,7 +71,7 @@ impl Scheduler {
 
         self.cx.emit(reject);
         // The piece leaves the request, and its download starts again from the first byte.
-        self.give_back(id, at, backoff);
+        self.release_and_back_off(id, at, backoff);
         self.downloads.update(at, |download| {
             download.received = Received::default();
             download.restrict(accepts);

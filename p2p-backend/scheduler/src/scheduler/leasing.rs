@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::announcements::UpdateMode;
 use crate::directory::saturate;
 use crate::download::{Accepts, Backoff, Download, Mandate, RETRY};
 use crate::grid::{GROUP, Mask, Object};
@@ -32,7 +33,7 @@ pub(super) fn lessor_depth(download: &Download) -> u8 {
 impl Scheduler {
     /// Whether a local reader or a waiting peer has a credential for a piece.
     pub(super) fn has_credential(&self, at: Place) -> bool {
-        self.token_for(at).is_some() || self.uploads.waiters(at).any(|(_, request)| request.can_read)
+        self.reader_token_for(at).is_some() || self.uploads.waiters(at).any(|(_, request)| request.can_read)
     }
 
     pub(super) fn can_take_lease(&self, at: Place) -> bool {
@@ -329,11 +330,11 @@ impl Scheduler {
     pub(super) fn lease_offered(&mut self, id: OutgoingId, scope: Scope, at: Place) {
         let now = self.cx.now;
         if !scope.is_to_home() || !self.can_take_lease(at) {
-            return self.give_back(id, at, Backoff::Failed(now + RETRY));
+            return self.release_and_back_off(id, at, Backoff::Failed(now + RETRY));
         }
 
         // The piece leaves the request. `Busy(now)` is a backoff that has already ended, so the peer gets no penalty.
-        self.give_back(id, at, Backoff::Busy(now));
+        self.release_and_back_off(id, at, Backoff::Busy(now));
         self.downloads
             .update(at, |download| download.mandate = Some(Mandate::LeaseFrom(scope.peer)));
 
@@ -363,14 +364,14 @@ impl Scheduler {
 
     pub(super) fn renew_leases(&mut self) {
         for (home, object, group) in self.announcements.renew(&mut self.cx, self.downloads.leases()) {
-            self.report(home, [((object, group), false)]);
+            self.report(home, [((object, group), UpdateMode::Add)]);
         }
     }
 
     /// Gives a lease back, so that the home node at once looks for another node to read the piece.
     pub(super) fn return_lease(&mut self, at: Place) {
         if let Some(home) = self.downloads.get_mut(at).and_then(Download::end_lease) {
-            self.report(home, [((at.object, at.group()), false)]);
+            self.report(home, [((at.object, at.group()), UpdateMode::Add)]);
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::protocol::{PASSES_OVER, Sum};
 use crate::registries::RegistryHealth;
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
-use crate::second_read::{LATE, Rival, Rivals, SecondRead};
+use crate::second_read::{LATE, RaceEnd, Rival, Rivals, SecondRead};
 
 impl Scheduler {
     pub(super) fn rivals(&self) -> Rivals<'_> {
@@ -106,7 +106,7 @@ impl Scheduler {
     }
 
     fn stop_second_read(&mut self) {
-        if let Some(read) = self.second_reads.end(false, self.cx.now) {
+        if let Some(read) = self.second_reads.end(RaceEnd::LostOrCancelled, self.cx.now) {
             self.cx.emit(Command::StopRead { reading: read.id });
         }
     }
@@ -118,17 +118,22 @@ impl Scheduler {
     pub(super) fn second_read_arrived(&mut self, sum: Sum) {
         let now = self.cx.now;
         let has_won = !self.second_reads.is_lost(now);
-        let Some(SecondRead { rival, .. }) = self.second_reads.end(has_won, now) else {
+        let end = if has_won {
+            RaceEnd::Won
+        } else {
+            RaceEnd::LostOrCancelled
+        };
+        let Some(SecondRead { rival, .. }) = self.second_reads.end(end, now) else {
             return;
         };
         *self.registry_pieces.entry(ReadCause::Fallback).or_default() += 1;
-        self.keep_read(rival.at, sum, Provenance::Registry);
+        self.store_upstream_piece(rival.at, sum, Provenance::Registry);
         if !has_won {
             return;
         }
         // A peer that loses twice in a short time is passed over. It has not acted on the first ping, as nodes of an
         // earlier release do not.
-        if rival.is_upstream && Rule::Yielding.holds() && !self.second_reads.note_loser(rival.peer, now) {
+        if rival.peer_reads_registry && Rule::Yielding.holds() && !self.second_reads.note_loser(rival.peer, now) {
             // The ping tells the peer that its route to the registry is slow. It then leases pieces to others, so that
             // no other node has to race it.
             self.ping(rival.peer, rival.at.object, PASSES_OVER);
@@ -138,7 +143,7 @@ impl Scheduler {
     }
 
     pub(super) fn second_read_failed(&mut self, end: ReadEnd) {
-        let Some(read) = self.second_reads.end(false, self.cx.now) else {
+        let Some(read) = self.second_reads.end(RaceEnd::LostOrCancelled, self.cx.now) else {
             return;
         };
         if let ReadEnd::RateLimited(wait) = end {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::leasing::lessor_depth;
 use crate::access::Access;
+use crate::announcements::UpdateMode;
 use crate::catalog::BlobSize;
 use crate::download::{
     Accepts, Download, Mandate, Provenance, RETRY, ReadCause, ReadStage, Received, RegistryRead, Source,
@@ -53,7 +54,7 @@ impl Scheduler {
             Received {
                 bytes: bytes @ 1..,
                 from,
-            } if first.takes(from) => Received {
+            } if first.accepts_bytes_from(from) => Received {
                 bytes,
                 from: from.min(fresh.from),
             },
@@ -245,7 +246,9 @@ impl Scheduler {
         self.reads.get(reading).is_some_and(|read| {
             read.request.upstream == Upstream::Registry
                 && read.heard <= since
-                && read.places().any(|at| self.downloads.is(at, Download::is_owed))
+                && read
+                    .places()
+                    .any(|at| self.downloads.is(at, Download::is_needed_by_peers))
         })
     }
 
@@ -292,10 +295,14 @@ impl Scheduler {
     }
 
     fn give_way(&mut self, id: RegistryReadId, at: Place) {
-        let Some(download) = self.downloads.get_mut(at).filter(|download| download.is_owed()) else {
+        let Some(download) = self
+            .downloads
+            .get_mut(at)
+            .filter(|download| download.is_needed_by_peers())
+        else {
             return;
         };
-        if !std::mem::replace(&mut download.attempts.gave_way, true) {
+        if !std::mem::replace(&mut download.attempts.has_abandoned_read, true) {
             self.drop_from_read(id, at);
             self.return_lease(at);
             self.downloads.wake(at.object);
@@ -359,14 +366,14 @@ impl Scheduler {
         }
         let access = read.request.access();
         if read.request.authorizes {
-            self.checked(&access, Verdict::Granted);
+            self.apply_access_verdict(&access, Verdict::Granted);
         } else if read.provenance.is_trusted() && self.auth.is_fresh(&access, self.cx.now) {
             self.note_if_public(&access);
         }
     }
 
     /// Records that a read has received `got` bytes of `piece` so far.
-    pub(super) fn read_bytes(&mut self, id: RegistryReadId, piece: u32, got: u32) {
+    pub(super) fn note_read_progress(&mut self, id: RegistryReadId, piece: u32, got: u32) {
         // Bytes imply that the request was accepted, which grants access if this read doubles as the access check.
         self.read_accepted(id);
         let Some(read) = self
@@ -451,7 +458,7 @@ impl Scheduler {
         self.downloads.wake(object);
         if !self.catalog.has(object.at(piece)) {
             // Unless the piece is from an untrusted mirror, this also signs its hash and offers it to peers.
-            self.keep_read(object.at(piece), sum, provenance);
+            self.store_upstream_piece(object.at(piece), sum, provenance);
         }
 
         // This stops the read if none of its remaining pieces is needed any more.
@@ -460,7 +467,12 @@ impl Scheduler {
         }
     }
 
-    pub(super) fn keep_read(&mut self, at @ Place { object, piece }: Place, sum: Sum, provenance: Provenance) {
+    pub(super) fn store_upstream_piece(
+        &mut self,
+        at @ Place { object, piece }: Place,
+        sum: Sum,
+        provenance: Provenance,
+    ) {
         if !provenance.is_trusted() {
             // The piece is from an untrusted mirror, so only local readers get it. It stays out of the catalog,
             // and so away from peers, until the whole blob has matched its digest.
@@ -481,7 +493,7 @@ impl Scheduler {
         }
         self.cx.emit(Command::Attest { object, piece, sum });
         self.complete_piece(None, at);
-        self.plan_update(object, at.group(), false);
+        self.plan_update(object, at.group(), UpdateMode::Add);
     }
 
     /// Handles the end of a read, successful or not, and decides how the pieces that it has not delivered go on.
@@ -535,7 +547,7 @@ impl Scheduler {
     fn retry_or_fail(&mut self, read: &RegistryRead, end: ReadEnd) {
         if end == ReadEnd::Denied {
             // The denial counts as a failed access check, which marks the readers with this credential as `refused`.
-            self.checked(&read.request.access(), Verdict::Denied);
+            self.apply_access_verdict(&read.request.access(), Verdict::Denied);
             let refused = self.readers.of(read.request.object, |reader| reader.refused);
             for want in refused {
                 self.fail_reader(want, Failure::Denied);
@@ -621,10 +633,9 @@ impl Scheduler {
 
         self.note_read_end(read, end, failures, is_own);
 
-        // A report that no longer lists a lease returns it to the home node that granted it. With `false`, it adds to
-        // that node's record of the cached pieces instead of replacing it.
+        // A report that no longer lists a lease returns it to the home node that granted it.
         for (home, group) in lessors {
-            self.report(home, [((object, group), false)]);
+            self.report(home, [((object, group), UpdateMode::Add)]);
         }
         for at in hopeless {
             self.fail(at, Failure::Unavailable);
@@ -672,7 +683,7 @@ impl Scheduler {
                     blob.registry.denied_until = now + DENIAL_TTL;
                 }
                 // The denial counts as a failed access check, which revokes the credential's cached grant.
-                self.checked(&read.request.access(), Verdict::Denied);
+                self.apply_access_verdict(&read.request.access(), Verdict::Denied);
             }
         }
     }

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use super::serving::HELD_UP;
+use crate::access::LaterChecks;
+use crate::announcements::UpdateMode;
 use crate::catalog::SizeClaim;
 use crate::config::Trust;
 use crate::context::Timer;
@@ -30,9 +32,17 @@ const PING: u32 = MAX_PIECES - 1;
 /// source.
 const CHAIN_PIECES: u32 = 3;
 
+/// Whether this node waits for the answer to a request before it reads the registry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PeerAnswer {
+    Awaited,
+    /// The request is speculative: this node reads the same pieces from the registry meanwhile.
+    NotAwaited,
+}
+
 impl Scheduler {
     /// Asks a peer for a piece, and in the same request for the other pieces of its group that can come from that peer.
-    pub(super) fn request(&mut self, at: Place, peer: Peer, mode: RequestMode, speculative: bool) {
+    pub(super) fn request(&mut self, at: Place, peer: Peer, mode: RequestMode, answer: PeerAnswer) {
         // A home node is told if this node avoids a slow holder or home node, so that it grants a lease instead of
         // fetching from that same peer. The value `PASSES_OVER` in `below` says so.
         let passes_holder_over = self.passes_holder_over(at);
@@ -73,7 +83,7 @@ impl Scheduler {
 
         // The peer may let this request wait only for a download that is fewer than `below` hops from the registry,
         // which prevents cycles. The ceiling is the distance that this node has promised to its own waiting peers.
-        let ceiling = batch().map(Download::ceiling).min();
+        let ceiling = batch().map(Download::depth_ceiling).min();
         let below = match ceiling {
             Some(_) if is_probe => 0,
             Some(ceiling) if passes_over => ceiling.min(PASSES_OVER),
@@ -100,14 +110,14 @@ impl Scheduler {
         };
 
         let mut state = OutgoingRequest::new(&self.cx, scope, &request, batch().any(Download::has_readers));
-        state.speculative = speculative;
+        state.speculative = answer == PeerAnswer::NotAwaited;
         let outgoing = self.requests.insert(&mut self.cx, state);
         for at in scope.places(mask) {
             self.downloads.assign(at, Source::Peer(outgoing));
             // Asking a peer for the piece discards any bytes from the registry, because the peer sends it from the
             // start. A search for cached copies keeps them, because it may find nothing.
             self.downloads.update(at, |download| {
-                download.attempts.searched |= is_probe;
+                download.attempts.searched_for_replicas |= is_probe;
                 if !is_probe && download.received.from != Provenance::Peers {
                     download.received = Received::default();
                 }
@@ -181,8 +191,8 @@ impl Scheduler {
         let run = self.cx.timing.fitting(RUN_TIME, 1, config.run as usize) as u32;
         // In a bulk transfer, the pieces that the holder is still downloading are requested together.
         // Otherwise each of them would occupy a connection of its own while the holder waits for the registry.
-        let waits_together =
-            self.bulk.is_wide(at.object, self.cx.now) && holder.is_some_and(|holder| !holder.have.has(at.piece));
+        let waits_together = self.bulk.may_exceed_windows(at.object, self.cx.now)
+            && holder.is_some_and(|holder| !holder.have.has(at.piece));
 
         self.downloads
             .in_group(at.object, scope.group)
@@ -239,7 +249,7 @@ impl Scheduler {
         self.advance(now);
         if let Some(request) = self.requests.get_mut(outgoing) {
             request.connecting(&mut self.cx, self.peers.health.last_heard(&request.scope.peer));
-            if std::mem::replace(&mut request.is_accepted, true) {
+            if std::mem::replace(&mut request.is_connection_accepted, true) {
                 self.peers.health.responded(request.scope.peer, self.cx.now);
             } else {
                 self.peers.health.accepted(request.scope.peer, self.cx.now);
@@ -268,8 +278,8 @@ impl Scheduler {
                 Frame::Map(_) | Frame::Busy { .. } | Frame::Gone { .. } | Frame::Denied { .. }
             )
         {
-            // With `true`, no check of this repository is deferred again until a peer declares it public.
-            self.checks.run_deferred(&mut self.cx, scope.object, true);
+            self.checks
+                .run_deferred(&mut self.cx, scope.object, LaterChecks::StopDeferring);
         }
 
         // A node that alone reads a blob would have got a lease, so these frames suggest that others read it too.
@@ -294,10 +304,9 @@ impl Scheduler {
             Frame::Map(map) => {
                 // The peer is still receiving its `coming` pieces, so their speed does not show that of its link.
                 if let Some(request) = self.requests.get_mut(id) {
-                    request.streamed = map.coming.in_group(scope.group);
+                    request.relayed_pieces = map.coming.in_group(scope.group);
                 }
-                // This records which pieces the peer has, and the other holders that it names.
-                self.mapped(scope, map);
+                self.record_have_map(scope, map);
             }
             Frame::Public { size, lasts } => self.declared_public(id, scope, size, Duration::from_secs(lasts.into())),
         }
@@ -320,12 +329,12 @@ impl Scheduler {
                 Some(_) => Promise::Relaying,
             };
             if retry_after == HELD_UP {
-                request.excuse(&self.cx);
+                request.extend_for_late_registry(&self.cx);
             }
         }
 
         // Pieces of a bulk transfer do not load the peer's link while the peer waits for them itself.
-        if depth.is_some() && self.bulk.is_wide(scope.object, now) {
+        if depth.is_some() && self.bulk.may_exceed_windows(scope.object, now) {
             self.stop_counting_as_load(id);
         }
 
@@ -345,10 +354,10 @@ impl Scheduler {
     ///
     /// The peer would otherwise seem too busy to be asked for other pieces, which would then fall back to the registry.
     fn stop_counting_as_load(&mut self, id: OutgoingId) {
-        let Some(request) = self.requests.get_mut(id).filter(|request| request.is_load) else {
+        let Some(request) = self.requests.get_mut(id).filter(|request| request.counts_as_peer_load) else {
             return;
         };
-        request.is_load = false;
+        request.counts_as_peer_load = false;
         for _ in 0..request.mask().len() {
             self.peers.health.settled(request.scope.peer);
         }
@@ -389,7 +398,7 @@ impl Scheduler {
         let Some(download) = self.downloads.get_mut(at) else {
             return;
         };
-        if depth.is_some_and(|depth| depth >= download.ceiling()) {
+        if depth.is_some_and(|depth| depth >= download.depth_ceiling()) {
             // The peer is not closer to the registry than this node, so it may be waiting for this node, which would be
             // a cycle.
             download.attempts.back_off(peer, Backoff::Failed(now + RETRY));
@@ -417,7 +426,7 @@ impl Scheduler {
         if is_late && depth > Some(0) && !has_trouble && Rule::ChainHedge.holds() {
             // A chain of waiting peers may end at a dead one, so the piece that a reader needs next looks for a holder
             // meanwhile.
-            self.downloads.set_hedge(at, true);
+            self.downloads.seek_second_source(at);
             self.downloads.wake(at.object);
         } else if has_trouble
             || self
@@ -425,7 +434,7 @@ impl Scheduler {
                 .get(id)
                 .is_some_and(|request| !request.is_stalled(&self.cx))
         {
-            self.downloads.set_hedge(at, false);
+            self.downloads.stop_seeking_second_source(at);
         }
     }
 
@@ -438,11 +447,11 @@ impl Scheduler {
         // not recorded.
         if let Some(download) = self.downloads.get_mut(at) {
             self.directory.neighbours_mut(at.object).miss(&scope.peer, at.piece);
-            if was_wrong_role && !std::mem::replace(&mut download.attempts.home_missed, true) {
+            if was_wrong_role && !std::mem::replace(&mut download.attempts.home_failed_as_holder, true) {
                 backoff = Backoff::Busy(now);
             }
         }
-        self.give_back(id, at, backoff);
+        self.release_and_back_off(id, at, backoff);
     }
 
     /// Handles a home node's answer that `holders` should be asked for the pieces of `mask`.
@@ -462,7 +471,7 @@ impl Scheduler {
 
         for at in scope.places(mask) {
             // `Busy(now)` carries no penalty, whereas `Failed` makes the next node in rank the home for a while.
-            self.give_back(
+            self.release_and_back_off(
                 id,
                 at,
                 if useful || names_slow_peer {
@@ -494,7 +503,7 @@ impl Scheduler {
             .health
             .set_backlog(scope.peer, saturate(2 * self.cx.config.backlog), now);
         for at in scope.places(mask) {
-            self.give_back(id, at, Backoff::Busy(now + RETRY / 4));
+            self.release_and_back_off(id, at, Backoff::Busy(now + RETRY / 4));
             if scope.mode == RequestMode::Holder {
                 self.downloads.holder_busy(at, self.peers.health.piece_time(), now);
             }
@@ -508,7 +517,7 @@ impl Scheduler {
         }
     }
 
-    fn mapped(&mut self, scope: Scope, map: HaveMap) {
+    fn record_have_map(&mut self, scope: Scope, map: HaveMap) {
         let Scope { peer, object, .. } = scope;
         let now = self.cx.now;
         if let Some(Size { bytes, sure }) = map.size.filter(|_| self.known_size(&object).is_none()) {
@@ -575,7 +584,7 @@ impl Scheduler {
         // `more` is the number of new bytes, or `None` if they are the first of the piece.
         let more = request.received(piece, got, self.cx.now);
         let scope = request.scope;
-        let is_streamed = request.streamed.has(piece);
+        let is_streamed = request.relayed_pieces.has(piece);
         // The request's other pieces are queued behind this one, so they must not time out meanwhile.
         for at in scope.places(request.mask()) {
             self.downloads
@@ -622,7 +631,7 @@ impl Scheduler {
                     self.drop_source(source, at);
                 }
             }
-            self.downloads.set_hedge(at, false);
+            self.downloads.stop_seeking_second_source(at);
         }
     }
 
@@ -632,7 +641,8 @@ impl Scheduler {
             request.renew_deadline(self.cx.now);
         }
         if scope.mode != RequestMode::CachedOnly {
-            self.checks.run_deferred(&mut self.cx, at.object, true);
+            self.checks
+                .run_deferred(&mut self.cx, at.object, LaterChecks::StopDeferring);
         }
         self.peers.health.delivered(scope.peer, self.cx.now);
         self.has_other_readers(id, scope, at.mask());
@@ -640,7 +650,7 @@ impl Scheduler {
         self.complete_piece(Some(id), at);
         // The home node is told that this node now holds the piece, unless the home node has sent the piece itself.
         if !scope.is_to_home() {
-            self.plan_update(at.object, scope.group, false);
+            self.plan_update(at.object, scope.group, UpdateMode::Add);
         }
     }
 
@@ -659,7 +669,7 @@ impl Scheduler {
             End::Broken | End::Refused => self.mark_unreachable(scope.peer),
         }
         for at in scope.places(mask) {
-            self.give_back(id, at, backoff);
+            self.release_and_back_off(id, at, backoff);
         }
     }
 
@@ -679,7 +689,7 @@ impl Scheduler {
             silence: Rule::Silence.limit(timeout + self.cx.timing.message_slack(now) + grace),
             peer_heard: self.peers.health.last_heard(&scope.peer),
             registry: self.registries.registry_health(self.catalog.origin(scope.object), now),
-            unranged: self.is_slow_to_come(scope.object),
+            unranged: self.awaits_unranged_read(scope.object),
         };
 
         let Some(request) = self.requests.get_mut(id) else {
@@ -705,7 +715,7 @@ impl Scheduler {
                     .places(mask)
                     .filter(|_| unanswered || (stalled && Rule::StallHedge.holds()))
                 {
-                    self.downloads.set_hedge(at, true);
+                    self.downloads.seek_second_source(at);
                     self.downloads.wake(at.object);
                 }
                 return self.cx.set_timer(next, Timer::Outgoing(id));
@@ -744,12 +754,12 @@ impl Scheduler {
     /// Removes a piece from those that a request still expects. Returns the request's peer, or `None` if the piece was
     /// not expected.
     fn settle(&mut self, id: OutgoingId, at: Place) -> Option<Peer> {
-        let is_load = self.requests.get(id)?.is_load;
+        let counts_as_peer_load = self.requests.get(id)?.counts_as_peer_load;
         let peer = self.requests.settle(id, at.piece)?;
         if at.piece == PING && self.downloads.get(at).is_none() {
             return Some(peer);
         }
-        if is_load {
+        if counts_as_peer_load {
             self.peers.health.settled(peer);
         }
         self.downloads.unassign(at, Source::Peer(id));
@@ -759,7 +769,7 @@ impl Scheduler {
 
     /// Removes a piece from a request because the peer will not deliver it, and keeps the download from asking that
     /// peer during `backoff`.
-    pub(super) fn give_back(&mut self, id: OutgoingId, at: Place, backoff: Backoff) {
+    pub(super) fn release_and_back_off(&mut self, id: OutgoingId, at: Place, backoff: Backoff) {
         if let Some(peer) = self.settle(id, at) {
             self.downloads
                 .update(at, |download| download.attempts.back_off(peer, backoff));
@@ -776,7 +786,7 @@ impl Scheduler {
         let Some(request) = self.requests.get(id) else { return };
         self.cx.emit(Command::Cancel { outgoing: id });
         for at in request.scope.places(request.mask()) {
-            self.give_back(id, at, backoff);
+            self.release_and_back_off(id, at, backoff);
         }
     }
 

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use super::leasing::lessor_depth;
 use crate::access::Access;
+use crate::catalog::NamedBy;
 use crate::context::Timer;
+use crate::directory::Copies;
 use crate::download::{Accepts, Source};
 use crate::grid::{Mask, Object, PIECE};
 use crate::place::{Place, Scope};
@@ -149,8 +151,7 @@ impl Scheduler {
         let blob = self.track(request.object);
         if is_configured {
             blob.size.note_requested(request.size);
-            // `false` marks the origin as a peer's, which never replaces that of a local reader.
-            blob.offer_origin(&request.origin, false);
+            blob.offer_origin(&request.origin, NamedBy::Peer);
         }
 
         let have = blob.bound(request.have);
@@ -196,7 +197,7 @@ impl Scheduler {
                 origin: grant.origin.clone(),
             })
             && request
-                .unauthorized
+                .origin_awaiting_grant
                 .take_if(|asked| *asked == grant.origin && grant.until > self.cx.now)
                 .is_some()
         {
@@ -341,9 +342,14 @@ impl Scheduler {
 
         // A `below` under `PASSES_OVER` limits the downloads for which the requester may wait, so it is referred only
         // to complete copies.
+        let eager_copies = if below < PASSES_OVER {
+            Copies::CompleteOnly
+        } else {
+            Copies::AlsoExpected
+        };
         let referrals = [
-            group.refer(missing.without(eager), start, true, load, &self.cx),
-            group.refer(eager, start, below < PASSES_OVER, load, &self.cx),
+            group.refer(missing.without(eager), start, Copies::CompleteOnly, load, &self.cx),
+            group.refer(eager, start, eager_copies, load, &self.cx),
         ];
         referrals.into_iter().fold(Mask::NONE, |referred, (mask, holders)| {
             let Some(first) = holders.first() else { return referred };
@@ -540,7 +546,10 @@ impl Scheduler {
     fn is_held_up(&self, at: Place, time: Duration) -> bool {
         let now = self.cx.now;
         let is_late = |source: &Source| match *source {
-            Source::Peer(id) => self.requests.get(id).is_some_and(|request| request.is_excused(now)),
+            Source::Peer(id) => self
+                .requests
+                .get(id)
+                .is_some_and(|request| request.has_late_registry(now)),
             Source::Upstream(id) => self.reads.get(id).is_some_and(|read| {
                 // The many reads of a bulk transfer share the registry's link, so each may be slow without ever
                 // pausing.

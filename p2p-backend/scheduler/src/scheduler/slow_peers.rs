@@ -190,7 +190,7 @@ impl Scheduler {
         let held: Vec<Place> = stuck.filter(|at| self.directory.holders(*at).any(is_slow)).collect();
         for at in held {
             self.peers.lateness.recall(self.cx.now);
-            self.downloads.set_hedge(at, true);
+            self.downloads.seek_second_source(at);
             self.downloads.wake(at.object);
         }
     }
@@ -213,7 +213,8 @@ impl Scheduler {
         let has_usable_holder = self.directory.holders(at).any(|holder| self.usable(holder));
         if is_awaited && lacks_registry && !has_usable_holder {
             self.peers.lateness.recall(now);
-            self.downloads.update(at, |download| download.attempts.searched = false);
+            self.downloads
+                .update(at, |download| download.attempts.searched_for_replicas = false);
         }
     }
 

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::requesting::PeerAnswer;
 use crate::context::Timer;
 use crate::directory::WAITING_COST;
 use crate::download::{Accepts, BUSY_RETRY, Backoff, Download, Mandate, Provenance, RETRY, Source};
@@ -39,6 +40,14 @@ const REFUSALS_UNTIL_NEXT_HOME: u32 = 16;
 const PREFETCH_FALLBACK_FACTOR: u32 = 5;
 /// A backoff that only peers have reported delays a download for at most this long.
 const REPORTED_BACKOFF_TTL: Duration = Duration::from_secs(10);
+
+/// Which source a download lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Seeking {
+    FirstSource,
+    /// A hedge beside a source that is late.
+    SecondSource,
+}
 
 /// The next action for a download.
 #[derive(Debug)]
@@ -100,10 +109,10 @@ enum HomeLookup {
 
 impl Scheduler {
     /// Gives a download a source, or lets it wait or fail.
-    pub(super) fn find_source(&mut self, at: Place, hedges: bool) {
+    pub(super) fn find_source(&mut self, at: Place, seeking: Seeking) {
         self.prepare(at);
         if let Some(plan) = self.plan(at) {
-            self.execute(plan, at, hedges);
+            self.execute(plan, at, seeking);
         }
     }
 
@@ -125,7 +134,7 @@ impl Scheduler {
         let is_blob_held_up = || {
             self.requests
                 .iter()
-                .any(|request| request.scope.object == at.object && request.is_excused(now))
+                .any(|request| request.scope.object == at.object && request.has_late_registry(now))
         };
         if has_waited && is_blob_held_up() && Rule::HeldUp.holds() {
             self.downloads.update(at, |download| download.progress.last = now);
@@ -142,24 +151,24 @@ impl Scheduler {
         }
     }
 
-    /// Carries out the plan for a download. `hedges` says that it seeks a second source beside a late one.
-    fn execute(&mut self, plan: Plan, at: Place, hedges: bool) {
+    /// Carries out the plan for a download.
+    fn execute(&mut self, plan: Plan, at: Place, seeking: Seeking) {
         let soon = self.cx.now + BUSY_RETRY;
         match plan {
-            Plan::Request(peer, mode) => self.request(at, peer, mode, false),
-            Plan::Read(read) => self.read_beside_search(at, read, hedges),
+            Plan::Request(peer, mode) => self.request(at, peer, mode, PeerAnswer::Awaited),
+            Plan::Read(read) => self.read_beside_search(at, read, seeking),
             Plan::FallBack(read) => {
                 self.cx.emit(Command::Count(Incident::RegistryFallback));
                 if let Some(download) = self.downloads.get_mut(at) {
                     // The mandate keeps a peer's later promise of the piece from cancelling this read.
                     download.mandate.get_or_insert(Mandate::Fallback);
                 }
-                self.read_beside_search(at, read, hedges);
+                self.read_beside_search(at, read, seeking);
             }
             Plan::Search(candidates) => self.search(at, &candidates),
             // This node seems to be the blob's only reader, so it reads without waiting for the home node's lease.
             Plan::ReadSpeculatively(origin, credential, home) => {
-                self.request(at, home, RequestMode::Home, true);
+                self.request(at, home, RequestMode::Home, PeerAnswer::NotAwaited);
                 self.read(at, origin, credential);
             }
             // A lease lets a waiting peer read the registry in place of this node.
@@ -190,20 +199,24 @@ impl Scheduler {
         }
     }
 
-    fn read_beside_search(&mut self, at: Place, read: UpstreamRead, hedges: bool) {
+    fn read_beside_search(&mut self, at: Place, read: UpstreamRead, seeking: Seeking) {
         self.search(at, &read.candidates);
         // A node that has just become a home node, and still awaits the reports of holders, does not read until the
         // candidates have answered. Otherwise a nearby registry would always be faster than they are, and pieces that
         // the cluster has would be read again.
         let has_lease = self.downloads.is(at, |download| download.lease_from().is_some());
-        if read.candidates.is_empty() || hedges || has_lease || !self.peers.awaits_reports(&self.cx) {
+        if read.candidates.is_empty()
+            || seeking == Seeking::SecondSource
+            || has_lease
+            || !self.peers.awaits_reports(&self.cx)
+        {
             self.read(at, read.origin, read.credential);
         }
     }
 
     fn search(&mut self, at: Place, candidates: &[Peer]) {
         for peer in candidates {
-            self.request(at, *peer, RequestMode::CachedOnly, false);
+            self.request(at, *peer, RequestMode::CachedOnly, PeerAnswer::Awaited);
         }
     }
 
@@ -229,9 +242,9 @@ impl Scheduler {
             Provenance::of(download.next_upstream(&self.cx.config), &self.cx.config) == Provenance::UntrustedMirror;
         let takes_any_peer = download.accepts() == Accepts::AnyPeer;
         let not_before = download.attempts.not_before;
-        let hedges = download.wants_hedge();
+        let wants_second_source = download.wants_hedge();
         // The only second source for a late read is a peer that holds the piece.
-        if hedges && download.read().is_some() {
+        if wants_second_source && download.read().is_some() {
             let holder = self.best_holder(at)?;
             return takes_any_peer.then_some(Plan::Request(holder, RequestMode::Holder));
         }
@@ -241,7 +254,7 @@ impl Scheduler {
         let must_read = download.accepts() == Accepts::RegistryOnly || self.is_alone(object) || has_lease;
         // A download that seeks a second source never counts as overdue, because its first request is still open and
         // has timeouts of its own.
-        let is_overdue = !hedges && self.is_overdue(object, download);
+        let is_overdue = !wants_second_source && self.is_overdue(object, download);
         if must_read {
             // These peers may have copies that the home node has not heard of, and are asked beside the read.
             let candidates = self.candidates_under_lease(at);
@@ -280,7 +293,7 @@ impl Scheduler {
             };
             return self.plan_read(at, candidates);
         }
-        if hedges {
+        if wants_second_source {
             return self.plan_hedge(at);
         }
 
@@ -346,7 +359,7 @@ impl Scheduler {
     /// Whether a download has been without progress for so long that it falls back to the registry.
     fn is_overdue(&self, object: Object, download: &Download) -> bool {
         let factor = match download.urgency() {
-            _ if self.is_slow_to_come(object) => UNRANGED_TIMEOUT_FACTOR,
+            _ if self.awaits_unranged_read(object) => UNRANGED_TIMEOUT_FACTOR,
             Urgency::Prefetch => PREFETCH_FALLBACK_FACTOR,
             Urgency::Demand => 1,
         };
@@ -434,7 +447,7 @@ impl Scheduler {
         let homes = self.homes(at.object, at.group());
         let download = self.downloads.get(at)?;
         let mut candidates = Vec::new();
-        if !download.attempts.searched && self.has_peers() {
+        if !download.attempts.searched_for_replicas && self.has_peers() {
             let neighbours = self.directory.neighbours(at.object).iter().map(|(peer, _)| *peer);
             for peer in self.directory.holders(at).copied().chain(homes.all).chain(neighbours) {
                 // A peer that waits here for the piece cannot have it.
@@ -481,7 +494,7 @@ impl Scheduler {
             && !download.for_peers
             // A bulk transfer does not read before the home node has answered, because home nodes limit the number of
             // such reads in the cluster.
-            && !self.bulk.is_wide(at.object, now)
+            && !self.bulk.may_exceed_windows(at.object, now)
             // This node must be idle. The home node gives no lease to a busy node but reads the piece itself, so the
             // piece would be read twice.
             && self.stated_backlog(at.object, RequestMode::Home) == 0
@@ -578,7 +591,7 @@ impl Scheduler {
     }
 
     pub(super) fn credential_for(&self, at: Place) -> Option<(Credential, &Origin)> {
-        self.token_for(at).or_else(|| {
+        self.reader_token_for(at).or_else(|| {
             let usual = self.catalog.origin(at.object);
             let origin = self.accesses(at).next().map_or(usual, |access| &access.origin);
             let denied = origin == usual && self.catalog.get(at.object).registry.denied_until > self.cx.now;
@@ -751,7 +764,7 @@ impl Scheduler {
         let unsearched = self
             .downloads
             .get(at)
-            .filter(|download| !download.attempts.searched && download.accepts() == Accepts::AnyPeer);
+            .filter(|download| !download.attempts.searched_for_replicas && download.accepts() == Accepts::AnyPeer);
         let Some(lessor) = unsearched.and_then(Download::lease_from) else {
             return Vec::new();
         };

@@ -22,7 +22,7 @@ impl Scheduler {
     }
 
     /// Whether pieces are late only because the blob comes in order. A failing registry may fail only the keeper.
-    pub(super) fn is_slow_to_come(&self, object: Object) -> bool {
+    pub(super) fn awaits_unranged_read(&self, object: Object) -> bool {
         self.is_unranged(object)
             && self
                 .registries
@@ -55,7 +55,7 @@ impl Scheduler {
     }
 
     /// The registry has begun to send the whole blob to this node.
-    pub(super) fn spooling(&mut self, object: Object) {
+    pub(super) fn begin_whole_blob_read(&mut self, object: Object) {
         self.track(object).registry.spooled_until = self.cx.now + UNRANGED_TTL;
         self.become_keeper(object);
     }

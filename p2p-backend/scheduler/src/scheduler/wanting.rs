@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use crate::access::{Access, Authorization};
+use crate::access::{Access, Authorization, LaterChecks};
 use crate::catalog::PublicGrant;
-use crate::catalog::{BlobSize, SizeClaim};
+use crate::catalog::{BlobSize, NamedBy, SizeClaim};
 use crate::config::Trust;
 use crate::context::Timer;
 use crate::download::{Accepts, Download};
@@ -48,8 +48,7 @@ impl Scheduler {
 
         let blob = self.track(object);
         blob.size.learn(size);
-        // `true` marks the origin as a local reader's, which replaces one that a peer has named.
-        blob.offer_origin(&reader.access.origin, true);
+        blob.offer_origin(&reader.access.origin, NamedBy::LocalReader);
         // A new reader cancels a pending eviction.
         blob.withdrawn = None;
         self.abandon_beyond_end(object);
@@ -160,7 +159,7 @@ impl Scheduler {
         }
     }
 
-    pub(super) fn checked(&mut self, access: &Access, verdict: Verdict) {
+    pub(super) fn apply_access_verdict(&mut self, access: &Access, verdict: Verdict) {
         match verdict {
             Verdict::Granted => {
                 self.auth
@@ -225,7 +224,7 @@ impl Scheduler {
 
     /// Returns the token of a reader of a piece with its origin, the only place to which it may be sent. A token that
     /// only a public grant let in may be invalid.
-    pub(super) fn token_for(&self, at: Place) -> Option<(Credential, &Origin)> {
+    pub(super) fn reader_token_for(&self, at: Place) -> Option<(Credential, &Origin)> {
         self.accesses(at).find_map(|access| {
             let token = Credential::Caller(access.caller?);
             let now = self.cx.now;
@@ -255,7 +254,7 @@ impl Scheduler {
         let Some(origin) = self
             .requests
             .get_mut(id)
-            .and_then(|request| request.unauthorized.take())
+            .and_then(|request| request.origin_awaiting_grant.take())
         else {
             return;
         };
@@ -265,7 +264,9 @@ impl Scheduler {
             // The sizes conflict, so the deferred access checks go to the registry, which also states the true size.
             Some(known) if known != bytes => {
                 self.doubt_size(object);
-                return self.checks.run_deferred(&mut self.cx, object, true);
+                return self
+                    .checks
+                    .run_deferred(&mut self.cx, object, LaterChecks::StopDeferring);
             }
             Some(_) => {}
             None => self.accept_size(
@@ -285,7 +286,9 @@ impl Scheduler {
         };
         // The peer may not have heard yet that the repository is private now.
         if self.auth.is_refused(&access) {
-            return self.checks.run_deferred(&mut self.cx, object, true);
+            return self
+                .checks
+                .run_deferred(&mut self.cx, object, LaterChecks::StopDeferring);
         }
 
         self.checks

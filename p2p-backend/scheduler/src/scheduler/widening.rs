@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use super::sources::Seeking;
 use crate::bulk::FixedLimits;
 use crate::download::{Download, ReadStage, RegistryRead};
 use crate::grid::{Mask, Object};
@@ -60,7 +61,7 @@ impl Scheduler {
 
     /// Whether requests to peers for a blob are to be marked as bulk.
     pub fn requests_in_bulk(&self, object: Object) -> bool {
-        self.bulk.is_wide(object, self.cx.now)
+        self.bulk.may_exceed_windows(object, self.cx.now)
     }
 
     /// Notes that a request of a peer is marked as bulk. Call it before the
@@ -86,7 +87,7 @@ impl Scheduler {
     /// Otherwise the registry would be idle while peers exchange the pieces they have, and the peers' links would be
     /// idle while the next are read.
     pub(super) fn advance_frontier(&mut self, object: Object) {
-        if !self.bulk.is_wide(object, self.cx.now) || self.is_disk_behind || !Rule::Frontier.holds() {
+        if !self.bulk.may_exceed_windows(object, self.cx.now) || self.is_disk_behind || !Rule::Frontier.holds() {
             return;
         }
 
@@ -120,8 +121,7 @@ impl Scheduler {
                 if !has_room || self.exceeds_bulk_limits(at) {
                     return;
                 }
-                // `false` asks for a first source, and not for a second one beside a late request.
-                self.find_source(at, false);
+                self.find_source(at, Seeking::FirstSource);
             }
             self.bulk.set_frontier(object, at.piece + 1);
         }
@@ -132,7 +132,7 @@ impl Scheduler {
     /// The caller of a bulk transfer has chosen the size of its ranges. Merging them into one read would leave fewer
     /// reads running at once.
     pub(super) fn may_merge(&self, object: Object, first: &Download, other: &Download) -> bool {
-        !self.bulk.is_wide(object, self.cx.now)
+        !self.bulk.may_exceed_windows(object, self.cx.now)
             || first.for_peers
             || first.readers().any(|id| other.readers().any(|theirs| theirs == id))
     }
@@ -153,7 +153,7 @@ impl Scheduler {
     /// Whether a bulk transfer may send no further request to a peer, because `MAX_PEER_REQUESTS` requests are open
     /// there already.
     pub(super) fn lacks_connection(&self, object: Object, peer: Peer) -> bool {
-        self.bulk.is_wide(object, self.cx.now)
+        self.bulk.may_exceed_windows(object, self.cx.now)
             && self
                 .requests
                 .iter()

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::sources::Seeking;
 use crate::download::BUSY_RETRY;
 use crate::grid::Object;
 use crate::place::Place;
@@ -49,13 +50,12 @@ impl Scheduler {
                 continue;
             };
             let urgency = download.urgency();
-            let hedges = download.wants_hedge();
-            // A piece is owed if peers wait here for it, or if its home node has leased it to this node.
-            let is_owed = download.is_owed();
+            let wants_second_source = download.wants_hedge();
+            let is_needed_by_peers = download.is_needed_by_peers();
 
             // The piece that a reader needs next skips the window, which may be full of pieces that the reader needs
             // later.
-            let skips_window = hedges || is_owed || self.downloads.is_next(at);
+            let skips_window = wants_second_source || is_needed_by_peers || self.downloads.is_next(at);
             if full_for != Some(urgency) && !skips_window && self.has_peers() {
                 full_for = self.is_window_full(object, urgency).then_some(urgency);
             }
@@ -77,21 +77,21 @@ impl Scheduler {
             }
 
             // While the disk lags, only the pieces that are owed to peers are fetched.
-            let waits = lacks_room || (self.is_disk_behind && !is_owed);
+            let waits = lacks_room || (self.is_disk_behind && !is_needed_by_peers);
             // The piece that a reader needs next may exceed (overtake) the node's window, up to twice its size.
             let has_room = || {
                 self.requests
                     .has_room(&self.cx, &self.peers, &self.reads, &self.bulk, &self.catalog, urgency)
                     || self.overtakes(at)
             };
-            if !(waits || is_owed || is_starved || has_room()) {
+            if !(waits || is_needed_by_peers || is_starved || has_room()) {
                 is_starved = true;
                 // The blob is scheduled again when the node's window has room.
                 self.downloads.starve(object, urgency);
             }
 
             // Pieces that peers wait for go ahead even if the node's window is full.
-            if waits || (is_starved && !is_owed) {
+            if waits || (is_starved && !is_needed_by_peers) {
                 // Waiting for room does not lead to a registry fallback, unless peers have failed the piece for `long`.
                 let long = self.cx.adaptive_timeout(2 * self.cx.config.deadline);
                 self.downloads
@@ -103,7 +103,12 @@ impl Scheduler {
                     pieces = Vec::from_iter(pieces.filter(|piece| pressing.contains(piece))).into_iter();
                 }
             } else {
-                self.find_source(at, hedges);
+                let seeking = if wants_second_source {
+                    Seeking::SecondSource
+                } else {
+                    Seeking::FirstSource
+                };
+                self.find_source(at, seeking);
             }
         }
 
@@ -122,14 +127,15 @@ impl Scheduler {
     }
 
     fn is_window_full(&self, object: Object, urgency: Urgency) -> bool {
-        let is_wide = self.bulk.is_wide(object, self.cx.now) && !self.bulk.limits(urgency, self.cx.now).window;
-        let least = if urgency == Urgency::Demand || is_wide {
+        let may_exceed_windows =
+            self.bulk.may_exceed_windows(object, self.cx.now) && !self.bulk.limits(urgency, self.cx.now).window;
+        let least = if urgency == Urgency::Demand || may_exceed_windows {
             MIN_WINDOW
         } else {
             MIN_WINDOW / 2
         };
         let window = self.cx.timing.fitting(WINDOW_TIME, least, self.cx.config.window);
-        if is_wide {
+        if may_exceed_windows {
             let factor = if Rule::DoubleWindow.holds() && self.cx.timing.pace() < ROUND_TRIP_PIECE {
                 2
             } else {

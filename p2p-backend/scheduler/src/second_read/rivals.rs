@@ -37,7 +37,7 @@ pub(crate) struct Rival {
     pub(crate) peer: Peer,
     pub(crate) at: Place,
     /// Whether the peer gets its pieces from the registry itself.
-    pub(crate) is_upstream: bool,
+    pub(crate) peer_reads_registry: bool,
     /// The delay that the peer may cause before it is raced.
     pub(crate) patience: Duration,
 }
@@ -66,7 +66,7 @@ impl Rivals<'_> {
         let own_pieces: u32 = to_peer.map(|request| request.mask().len()).sum();
         // A peer does not update its backlog in the middle of a piece. While it streams from the registry, it may thus
         // have many receivers although its stated backlog is small.
-        let serves_only_this_node = !late.is_upstream(self.cx.now)
+        let serves_only_this_node = !late.peer_reads_registry(self.cx.now)
             && self.peers.health.stated_backlog(&peer) <= own_pieces + 1
             && self
                 .directory
@@ -88,7 +88,7 @@ impl Rivals<'_> {
     pub(crate) fn find(&self, receivers: u32) -> Option<Rival> {
         let late = self.late_request()?;
         let Scope { peer, object, .. } = late.scope;
-        let is_upstream = late.is_upstream(self.cx.now);
+        let peer_reads_registry = late.peer_reads_registry(self.cx.now);
         // On a full link, even a healthy connection can go without bytes for this long, so a peer that is sending is
         // allowed at least that delay.
         let starvation = self.own_piece_time(object) * 2 * receivers;
@@ -97,7 +97,7 @@ impl Rivals<'_> {
             // The only peer that had the whole blob needs time to spread the first copies.
             _ if self.is_to_first_holder(late) => HOLDER_PATIENCE.max(self.spread_time(object)) + self.grace(late),
             // A peer that reads the registry itself is raced sooner than a holder, which spares the registry.
-            Some(_) if is_upstream => UPSTREAM_PATIENCE.max(starvation),
+            Some(_) if peer_reads_registry => UPSTREAM_PATIENCE.max(starvation),
             Some(_) => HOLDER_PATIENCE.max(starvation),
             // The peer has sent no byte, and has already waited before it reported its registry as late.
             // So this node adds no further patience, and only waits for its turn among the members.
@@ -117,7 +117,7 @@ impl Rivals<'_> {
         Some(Rival {
             peer,
             at,
-            is_upstream,
+            peer_reads_registry,
             patience,
         })
     }
@@ -162,7 +162,7 @@ impl Rivals<'_> {
         // A request counts only if it is no prefetch, and its peer is sending or waits for its own source.
         let waits = || {
             old().filter(move |request| {
-                let has_reached_source = request.receiving().is_some() || request.is_upstream(now);
+                let has_reached_source = request.receiving().is_some() || request.peer_reads_registry(now);
                 has_reached_source && request.urgency == Urgency::Demand
             })
         };
