@@ -160,8 +160,12 @@ struct Inner {
     logged: Mutex<HashMap<(BlobId, Discriminant<SourceError>), Instant>>,
 }
 
-/// A response, the name of its source, and whether that is a mirror.
-type Reply = (SourceResponse, Arc<str>, bool);
+/// A response with the name and the kind of its source.
+struct Reply {
+    response: SourceResponse,
+    source: Arc<str>,
+    from_mirror: bool,
+}
 
 enum Backend {
     LocalFs(LocalFs),
@@ -372,7 +376,11 @@ impl Route {
             });
         }
         match self.request_any(blob, request, urgency, is_valid).await? {
-            (SourceResponse::Bytes(bytes, ignores_ranges), source, from_mirror) => Ok(Served {
+            Reply {
+                response: SourceResponse::Bytes { bytes, ignores_ranges },
+                source,
+                from_mirror,
+            } => Ok(Served {
                 bytes,
                 source,
                 from_mirror,
@@ -387,8 +395,9 @@ impl Route {
         match self
             .request_any(blob, &SourceRequest::Size, Urgency::Demand, &|_| true)
             .await?
+            .response
         {
-            (SourceResponse::Size(size), ..) => Ok(size),
+            SourceResponse::Size(size) => Ok(size),
             _ => unreachable!("the size was asked for"),
         }
     }
@@ -396,19 +405,23 @@ impl Route {
     /// Streams all of `blob`: for sources that ignore ranges ([`Served::ignores_ranges`]), and for callers that need
     /// the whole blob. Opening is retried like a read; a broken stream is not.
     pub async fn stream(&self, blob: &BlobId, urgency: Urgency) -> Result<WholeBlob, SourceError> {
-        match self
+        let Reply {
+            response,
+            source,
+            from_mirror,
+        } = self
             .request_any(blob, &SourceRequest::Whole { urgency }, urgency, &|_| true)
-            .await?
-        {
-            (SourceResponse::Whole(stream), source, from_mirror) => Ok(WholeBlob::from_registry(
+            .await?;
+        match response {
+            SourceResponse::Whole(stream) => Ok(WholeBlob::from_registry(
                 self.clone(),
                 blob.clone(),
                 stream,
                 source,
                 from_mirror,
             )),
-            (SourceResponse::Size(size), ..) => Ok(WholeBlob::in_pieces(self.clone(), blob.clone(), size, urgency)),
-            (SourceResponse::Bytes(..), ..) => unreachable!("all of it was asked for"),
+            SourceResponse::Size(size) => Ok(WholeBlob::in_pieces(self.clone(), blob.clone(), size, urgency)),
+            SourceResponse::Bytes { .. } => unreachable!("all of it was asked for"),
         }
     }
 
@@ -422,8 +435,11 @@ impl Route {
     ) -> Result<Reply, SourceError> {
         let began = Instant::now();
         let length = request.length();
-        // A reply consists of the response, the name of its source, and whether that source is a mirror.
-        let size = |size| (SourceResponse::Size(size), self.place().into(), false);
+        let size = |size| Reply {
+            response: SourceResponse::Size(size),
+            source: self.place().into(),
+            from_mirror: false,
+        };
         let local = match (&self.0.backend, request) {
             (Backend::Remote(sources), _) => {
                 let reply = self.read_with_retry(sources, blob, request, urgency, deadline).await;
@@ -465,7 +481,14 @@ impl Route {
         self.0.options.counters.attempt(length, began.elapsed(), local.is_ok());
         let bytes = local.inspect_err(|error| self.log(blob, error, urgency))?;
         self.0.options.counters.arrived(length, false);
-        Ok((SourceResponse::Bytes(bytes, false), self.place().into(), false))
+        Ok(Reply {
+            response: SourceResponse::Bytes {
+                bytes,
+                ignores_ranges: false,
+            },
+            source: self.place().into(),
+            from_mirror: false,
+        })
     }
 
     /// Returns the sources of a registry: only those have manifests and shared profiles.

@@ -420,7 +420,9 @@ impl Route {
             let stalled = self.wait_for_stall(request, &flowing, began, budget);
             tokio::select! {
                 Some((place, outcome)) = running.next() => match outcome {
-                    Ok((reply, route)) if matches!(&reply.0, SourceResponse::Bytes(bytes, _) if !is_valid(bytes)) => {
+                    Ok((reply, route))
+                        if matches!(&reply.response, SourceResponse::Bytes { bytes, .. } if !is_valid(bytes)) =>
+                    {
                         tracing::debug!(%blob, source = route.place(), "a source of the image sent corrupt data");
                         rejected = Some(reply);
                     }

@@ -52,7 +52,7 @@ pub(super) struct Search {
 impl RouteSource {
     /// Whether `error` is a 404 from a host that has asked for a login, so that another credential might get the blob.
     pub(super) fn may_hide(&self, error: &RegistryError) -> bool {
-        self.last && error.status() == Some(StatusCode::NOT_FOUND) && self.client.was_challenged()
+        self.refusal_is_final && error.status() == Some(StatusCode::NOT_FOUND) && self.client.was_challenged()
     }
 }
 
@@ -130,7 +130,7 @@ impl Sources {
 
     async fn reads_with(&self, credential: &Credential, blob: &BlobId, hosts: &[Arc<str>]) -> bool {
         let mut sources = self.open_with(credential);
-        sources.retain(|source| source.last && hosts.contains(source.name()));
+        sources.retain(|source| source.refusal_is_final && hosts.contains(source.name()));
         self.ask(sources, blob, Proof::Offer, IN_TURN, |_, _| ControlFlow::Continue(()))
             .await
     }

@@ -93,9 +93,9 @@ impl Setup {
             };
             let source = open_mirror(mirror, config, &origin, options, common);
             let source = source.map_err(|error| format!("`mirrors[{index}]`: {error}"))?;
-            // A mirror's refusal is final (`last`) if there is no host behind it.
+            // A mirror's refusal is final if there is no host behind it.
             all.push(Arc::new(RouteSource {
-                last: maker.is_some() || hosts.is_empty(),
+                refusal_is_final: maker.is_some() || hosts.is_empty(),
                 ..source
             }));
         }
@@ -169,7 +169,7 @@ impl Setup {
             name: client.host().into(),
             client,
             ping: None,
-            last: true,
+            refusal_is_final: true,
             pause: ORIGIN_PAUSE,
             health: Mutex::new(Health::new(ORIGIN_FAILURE_LIMIT, ORIGIN_INTERVAL)),
             probing: Mutex::new(false),
@@ -221,7 +221,7 @@ fn open_mirror(
         name: format!("{}://{authority}", url.scheme()).into(),
         client,
         ping: Some(ping),
-        last: false,
+        refusal_is_final: false,
         pause: Duration::from_secs(mirror.health_check_pause_elapsed),
         health: Mutex::new(Health::new(
             mirror.failure_limit,
@@ -276,13 +276,13 @@ fn open_proxy(
         None => origin.mirror(origin.host(), options),
     };
     let client = client.map_err(|error| error.to_string())?;
-    // Without `fallback` the origin is never read directly, so the proxy's refusals are final (`last`).
+    // Without `fallback` the origin is never read directly, so the proxy's refusals are final.
     Ok(RouteSource {
         kind: Kind::Proxy,
         name: format!("proxy {}", crate::http::loggable(&parsed).trim_end_matches('/')).into(),
         client,
         ping,
-        last: !fallback,
+        refusal_is_final: !fallback,
         // Probes of a proxy that is down stop after this long without reads.
         pause: Duration::from_secs(*check_pause_elapsed),
         // The proxy is marked down after five connection failures in a row, or one timeout.

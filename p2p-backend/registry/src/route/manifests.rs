@@ -14,12 +14,30 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// A pull waits for the search.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
+/// What a search asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Sought {
+    Manifest,
+    /// A site's mirror that lacks it answers with an empty list, which the node's mirror passes on.
+    ReferrerList,
+}
+
+/// The sources whose answer is accepted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Answerers {
+    /// A digest proves the answer.
+    Any,
+    /// No digest proves the answer, so hosts without the `resolve` capability are skipped.
+    TrustedOnly,
+}
+
 impl Route {
     /// Returns a manifest or index by tag or digest; `None` for a backend that is no registry.
     #[doc(hidden)]
     pub async fn manifest(&self, target: &str) -> Result<Option<Manifest>, RegistryError> {
         let is_tag = !target.contains(':');
-        self.first_answer(is_tag, |client, repository| async move {
+        let answerers = if is_tag { Answerers::TrustedOnly } else { Answerers::Any };
+        self.first_answer(answerers, |client, repository| async move {
             client.manifest(&repository, target).await
         })
         .await
@@ -28,7 +46,7 @@ impl Route {
     /// Returns the manifests that refer to `digest`, likewise.
     #[doc(hidden)]
     pub async fn referrers(&self, digest: &str) -> Result<Option<ImageIndex>, RegistryError> {
-        self.first_answer(true, |client, repository| async move {
+        self.first_answer(Answerers::TrustedOnly, |client, repository| async move {
             client.referrers(&repository, digest, None).await
         })
         .await
@@ -37,7 +55,7 @@ impl Route {
     /// Returns the artifacts with signed layer indexes of `digest`; `None` if no host lists any.
     #[doc(hidden)]
     pub async fn signed_indexes(&self, digest: &str) -> Result<Option<ImageIndex>, RegistryError> {
-        self.search(true, |client, repository| async move {
+        self.search(Sought::ReferrerList, |client, repository| async move {
             let listed = client.referrers(&repository, digest, Some(ARTIFACT_TYPE)).await?;
             Ok(Some(listed).filter(|listed| !listed.manifests().is_empty()))
         })
@@ -47,7 +65,7 @@ impl Route {
     /// Returns one of those by tag or digest; `None` if no host has it.
     #[doc(hidden)]
     pub async fn signed_index(&self, target: &str) -> Result<Option<Manifest>, RegistryError> {
-        self.search(false, |client, repository| async move {
+        self.search(Sought::Manifest, |client, repository| async move {
             match client.manifest(&repository, target).await {
                 Err(error) if error.status().is_some_and(|status| status == 404) => Ok(None),
                 found => found.map(Some),
@@ -59,10 +77,10 @@ impl Route {
     /// Asks the sources in turn for something that a signature proves, so that any host may answer.
     ///
     /// A site's mirror may have an image without what is attached to it. containerd then goes on to the next host, and
-    /// so does this. With `is_list`, such a mirror's answer is an empty list, which the node's mirror passes on.
+    /// so does this.
     async fn search<T, F: Future<Output = Result<Option<T>, RegistryError>>>(
         &self,
-        is_list: bool,
+        sought: Sought,
         ask: impl Fn(Client, String) -> F,
     ) -> Result<Option<T>, RegistryError> {
         let Some(sources) = self.registry() else {
@@ -71,12 +89,12 @@ impl Route {
         let mut outcome = Ok(None);
         let mut has_asked_host = false;
         let has_site_mirror = sources.all().iter().filter(|source| !source.is_mirror()).count() > 1;
-        let mirror_asks_all = !(is_list && has_site_mirror);
+        let mirror_asks_all = !(sought == Sought::ReferrerList && has_site_mirror);
         for source in sources.choose(Avoid::Nothing) {
             let request = || source.ask(|client| ask(client, sources.repository.clone()));
             let answer = match request().await {
                 // Only a registry host or another final source gets a second try after a transient error status.
-                Err(error) if source.last && error.status().is_some() && error.is_transient() => {
+                Err(error) if source.refusal_is_final && error.status().is_some() && error.is_transient() => {
                     tokio::time::sleep(error.retry_after().unwrap_or(RETRY_PAUSE).min(MAX_RETRY_PAUSE)).await;
                     request().await
                 }
@@ -90,15 +108,14 @@ impl Route {
                 Err(RegistryError::Http(_)) if has_asked_host => {}
                 answer => outcome = answer,
             }
-            has_asked_host |= source.last;
+            has_asked_host |= source.refusal_is_final;
         }
         outcome
     }
 
-    /// With `needs_trust`, no digest proves the answer.
     async fn first_answer<T, F: Future<Output = Result<T, RegistryError>>>(
         &self,
-        needs_trust: bool,
+        answerers: Answerers,
         ask: impl Fn(Client, String) -> F,
     ) -> Result<Option<T>, RegistryError> {
         let Some(sources) = self.registry() else {
@@ -107,7 +124,7 @@ impl Route {
         let mut outcome = Ok(None);
         let mut has_host_failed = false;
         for source in sources.choose(Avoid::Nothing) {
-            if needs_trust && source.host.as_ref().is_some_and(|host| !host.resolves) {
+            if answerers == Answerers::TrustedOnly && source.host.as_ref().is_some_and(|host| !host.resolves) {
                 continue;
             }
             match source.ask(|client| ask(client, sources.repository.clone())).await {
@@ -116,7 +133,7 @@ impl Route {
                 Err(RegistryError::Http(_)) if has_host_failed => {}
                 Err(error) => outcome = Err(error),
             }
-            has_host_failed |= source.last;
+            has_host_failed |= source.refusal_is_final;
         }
         outcome
     }

@@ -21,6 +21,14 @@ use crate::registry::RegistryError;
 /// A mirror may be silent because it is itself waiting for those hosts.
 const HEDGE: Duration = Duration::from_secs(1);
 
+/// The sources that one part of a probe asks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Probed {
+    Mirrors,
+    /// All sources whose refusal is final.
+    RegistryHosts,
+}
+
 /// What a probe has found out about a blob.
 #[derive(Debug)]
 pub enum Readability {
@@ -118,7 +126,7 @@ impl Sources {
     }
 
     async fn probe_mirrors(&self, blob: &BlobId) -> Result<(), Readability> {
-        self.probe_each(blob, false, |_, error| {
+        self.probe_each(blob, Probed::Mirrors, |_, error| {
             is_unreachable(&error)
                 || error
                     .status()
@@ -146,20 +154,21 @@ impl Sources {
             on_failure();
             true
         };
-        self.probe_each(blob, true, is_definite).await?;
+        self.probe_each(blob, Probed::RegistryHosts, is_definite).await?;
         Ok(found)
     }
 
-    /// Asks the registry's hosts in turn if `are_hosts`, or else the mirrors. Returns `Ok` if all fail and
-    /// `is_definite` accepts each error. Otherwise `Err` has the probe's final result.
+    /// Asks the `probed` sources in turn. Returns `Ok` if all fail and `is_definite` accepts each error. Otherwise
+    /// `Err` has the probe's final result.
     async fn probe_each(
         &self,
         blob: &BlobId,
-        are_hosts: bool,
+        probed: Probed,
         mut is_definite: impl FnMut(&Arc<RouteSource>, RegistryError) -> bool,
     ) -> Result<(), Readability> {
+        let are_hosts = probed == Probed::RegistryHosts;
         let mut sources = self.all();
-        sources.retain(|source| source.last == are_hosts);
+        sources.retain(|source| source.refusal_is_final == are_hosts);
         let mut outcome = Ok(());
         let on_error = |source: &Arc<RouteSource>, error| {
             if is_definite(source, error) {

@@ -34,7 +34,7 @@ struct RetryState {
     /// The time that a request spends in a mirror's queue is added to it.
     deadline: Instant,
     /// The error to report if the read gives up.
-    last: Option<RegistryError>,
+    last_error: Option<RegistryError>,
     may_drop_token: bool,
 }
 
@@ -42,10 +42,9 @@ struct RetryState {
 #[derive(Default)]
 struct Round {
     /// The number of the registry's hosts that may yet serve the blob, including those that are down now.
-    undecided: usize,
+    hosts_not_refusing: usize,
     refusals: Vec<Failure>,
-    /// The number of malformed responses.
-    garbled: usize,
+    malformed_responses: usize,
     /// The first host that stayed silent.
     late: Option<Arc<RouteSource>>,
     /// The hosts that may have refused an expired token, and when each was asked.
@@ -58,7 +57,7 @@ struct Round {
 impl Round {
     fn new(sources: &Sources) -> Self {
         Self {
-            undecided: sources.all().iter().filter(|source| source.last).count(),
+            hosts_not_refusing: sources.all().iter().filter(|source| source.refusal_is_final).count(),
             ..Self::default()
         }
     }
@@ -69,7 +68,7 @@ impl Round {
             self.late.get_or_insert(source.clone());
         }
         // Not every registry refuses an expired token with 401.
-        if source.last && may_drop_token && matches!(error.status().map(u16::from), Some(400 | 403 | 404)) {
+        if source.refusal_is_final && may_drop_token && matches!(error.status().map(u16::from), Some(400 | 403 | 404)) {
             self.token_suspects.push((source.clone(), sent));
         }
         if source.may_hide(error) {
@@ -138,11 +137,16 @@ impl Route {
         let bytes = read
             .inspect_err(|error| tracing::debug!(%blob, %error, "no late answer either"))
             .ok()?;
-        // The answer ends an outage, in which reads would fail early.
-        sources.note_round(true);
+        sources.end_outage();
         self.0.options.counters.arrived(request.length(), false);
-        // The flags say that the range was not ignored, and that the source is no mirror.
-        Some((SourceResponse::Bytes(bytes, false), Arc::clone(source.name()), false))
+        Some(Reply {
+            response: SourceResponse::Bytes {
+                bytes,
+                ignores_ranges: false,
+            },
+            source: Arc::clone(source.name()),
+            from_mirror: false,
+        })
     }
 
     /// Tries each chosen source once per round, with a backoff between the rounds.
@@ -157,7 +161,7 @@ impl Route {
         let mut retry = RetryState {
             urgency,
             deadline,
-            last: None,
+            last_error: None,
             may_drop_token: true,
         };
         let mut backoff = BACKOFF.0;
@@ -197,22 +201,23 @@ impl Route {
             }
 
             // A refusal is final only when no host is left that may yet serve the blob.
-            if let Some(refusal) = refusal.filter(|_| round.undecided == 0) {
+            if let Some(refusal) = refusal.filter(|_| round.hosts_not_refusing == 0) {
                 return Err(refusal);
             }
 
             // A read gives up before its deadline if all remaining hosts keep sending malformed responses, or if it is
             // only a prefetch.
-            malformed += u32::from(round.garbled > 0 && round.garbled >= round.undecided);
-            // A failed round begins or continues an outage. After a long one, new reads get a shorter deadline.
-            sources.note_round(false);
+            malformed +=
+                u32::from(round.malformed_responses > 0 && round.malformed_responses >= round.hosts_not_refusing);
+            // After a long outage, new reads get a shorter deadline.
+            sources.begin_or_continue_outage();
             let is_exhausted =
                 malformed >= MALFORMED_ROUNDS || (urgency == Urgency::Prefetch && number >= PREFETCH_ROUNDS);
-            if is_exhausted && let Some(error) = retry.last {
+            if is_exhausted && let Some(error) = retry.last_error {
                 return Err(Failure::Unavailable(error));
             }
 
-            let wait = Self::wait_between_rounds(sources, backoff, retry.deadline, &mut retry.last)?;
+            let wait = Self::wait_between_rounds(sources, backoff, retry.deadline, &mut retry.last_error)?;
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 () = sources.revived() => {}
@@ -249,7 +254,11 @@ impl Route {
             let error = match outcome {
                 Ok(Ok(answer)) => {
                     self.note_success(sources, &source, request);
-                    let reply = (answer, Arc::clone(source.name()), source.is_mirror());
+                    let reply = Reply {
+                        response: answer,
+                        source: Arc::clone(source.name()),
+                        from_mirror: source.is_mirror(),
+                    };
                     return Ok(ControlFlow::Break(reply));
                 }
                 Ok(Err(error)) => error,
@@ -260,9 +269,9 @@ impl Route {
                         proxy: None,
                         limit: now.elapsed(),
                     };
-                    retry.last = retry.last.take().or(Some(silent.into()));
+                    retry.last_error = retry.last_error.take().or(Some(silent.into()));
                     if is_last || limit.is_zero() {
-                        return Err(Failure::Deadline(retry.last.take()));
+                        return Err(Failure::Deadline(retry.last_error.take()));
                     }
                     continue;
                 }
@@ -273,23 +282,23 @@ impl Route {
             round.note_symptoms(&source, &error, now, retry.may_drop_token);
             match source.classify(&error, retry.urgency) {
                 RetryAction::Retry => {}
-                RetryAction::RetryBriefly => round.garbled += 1,
+                RetryAction::RetryBriefly => round.malformed_responses += 1,
                 // A mirror stops a read only to shed a prefetch, whose load must not move on to the registry.
-                RetryAction::Stop(failure) if !source.last => return Err(failure(error)),
+                RetryAction::Stop(failure) if !source.refusal_is_final => return Err(failure(error)),
                 // One host has refused for good, but the undecided ones may still have the blob.
                 RetryAction::Stop(failure) => {
                     round.refusals.push(failure(error.clone()));
-                    round.undecided = round.undecided.saturating_sub(1);
-                    if round.undecided == 0 {
+                    round.hosts_not_refusing = round.hosts_not_refusing.saturating_sub(1);
+                    if round.hosts_not_refusing == 0 {
                         break;
                     }
                 }
             }
             // The first host's error is kept, because in a closed network the later hosts always fail.
             if !round.has_host_failed {
-                retry.last = Some(error);
+                retry.last_error = Some(error);
             }
-            round.has_host_failed |= source.last;
+            round.has_host_failed |= source.refusal_is_final;
         }
 
         // A host that stayed silent may only be slow, so `wait_for_late_host` sends it a request with a long timeout.
@@ -324,7 +333,7 @@ impl Route {
     fn note_success(&self, sources: &Sources, source: &RouteSource, request: &SourceRequest<'_>) {
         source.succeeded();
         sources.late.send_if_modified(|late| late.take().is_some());
-        sources.note_round(true);
+        sources.end_outage();
         self.0.options.counters.arrived(request.length(), source.is_mirror());
     }
 }

@@ -124,7 +124,10 @@ pub(super) enum RetryAction {
 /// A source's response.
 pub(super) enum SourceResponse {
     /// The requested bytes, and whether the source ignored the range and answered with the whole blob.
-    Bytes(Bytes, bool),
+    Bytes {
+        bytes: Bytes,
+        ignores_ranges: bool,
+    },
     Size(u64),
     Whole(Box<BlobStream>),
 }
@@ -144,7 +147,7 @@ pub(super) struct RouteSource {
     pub(super) ping: Option<Url>,
     /// Whether this source's refusals are final, as those of the registry's hosts are, or of a mirror or proxy with
     /// nothing behind it. A read ends when all such sources have refused it.
-    pub(super) last: bool,
+    pub(super) refusal_is_final: bool,
     pub(super) pause: Duration,
     pub(super) health: Mutex<Health>,
     pub(super) probing: Mutex<bool>,
@@ -247,13 +250,16 @@ impl RouteSource {
                             have: step @ MIN_STEP..,
                             ..
                         },
-                    ) if self.last => {
+                    ) if self.refusal_is_final => {
                         // The host may limit the length of its responses, so the range is read in steps of the length
                         // that it has sent. If that fails too, the blob itself is too short, and the first error is
                         // reported.
                         let bytes =
                             Box::pin(client.blob_range_in_steps(repository, &digest, range.clone(), step)).await;
-                        return Ok(SourceResponse::Bytes(bytes.map_err(|_| short)?, false));
+                        return Ok(SourceResponse::Bytes {
+                            bytes: bytes.map_err(|_| short)?,
+                            ignores_ranges: false,
+                        });
                     }
                     stream => stream?,
                 };
@@ -271,7 +277,7 @@ impl RouteSource {
                     stream.read_with_progress(range.end - range.start, *progress),
                 )
                 .await?;
-                Ok(SourceResponse::Bytes(bytes, ignores_ranges))
+                Ok(SourceResponse::Bytes { bytes, ignores_ranges })
             }
         }
     }
@@ -302,7 +308,7 @@ impl RouteSource {
 
     pub(super) fn failed(self: &Arc<Self>, cost: FailureCost) {
         if lock(&self.health).failed(cost, Instant::now()) {
-            let then = if self.last {
+            let then = if self.refusal_is_final {
                 "reads wait for it"
             } else {
                 "reads skip it"
@@ -326,7 +332,9 @@ impl RouteSource {
             // Only the 5xx of a final source, such as the registry, counts against its health. A mirror's usually
             // concerns its upstream, and asking that mirror again costs little, because it answers at once and the next
             // source is tried anyway.
-            _ if self.last && status.is_some_and(|status| status.is_server_error()) => self.failed(FailureCost::Quick),
+            _ if self.refusal_is_final && status.is_some_and(|status| status.is_server_error()) => {
+                self.failed(FailureCost::Quick);
+            }
             _ => {}
         }
 
@@ -344,7 +352,7 @@ impl RouteSource {
         }
 
         // The error of a mirror or proxy is not final if there is a source behind it.
-        if !self.last {
+        if !self.refusal_is_final {
             self.log_refusal(error);
             return RetryAction::Retry;
         }

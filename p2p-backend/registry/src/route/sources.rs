@@ -222,14 +222,14 @@ impl Sources {
         self.setup.common.revived.notified().await;
     }
 
-    /// Records whether a round succeeded.
-    pub(super) fn note_round(&self, answered: bool) {
-        let mut unanswered = lock(&self.unanswered);
-        *unanswered = if answered {
-            None
-        } else {
-            unanswered.or_else(|| Some(Instant::now()))
-        };
+    /// Records that a round has succeeded.
+    pub(super) fn end_outage(&self) {
+        *lock(&self.unanswered) = None;
+    }
+
+    /// Records that a round has failed.
+    pub(super) fn begin_or_continue_outage(&self) {
+        lock(&self.unanswered).get_or_insert_with(Instant::now);
     }
 
     /// Returns since when all reads have failed. A mirror may be healthy meanwhile, yet have nothing to serve without
