@@ -278,8 +278,7 @@ impl Daemons {
             }
         };
 
-        // The first sweep deletes the configurations of unrecorded images, and the second ends unused EROFS mounts.
-        inner.sweep(&instances);
+        inner.remove_unrecorded_configs(&instances);
         tokio::spawn(inner.erofs.clone().keep_sweeping(inner.closing.clone()));
 
         let mut names: BTreeSet<String> = instances.into_iter().map(|instance| instance.daemon).collect();
@@ -359,7 +358,7 @@ impl Daemons {
     /// # Errors
     /// If nydusd cannot provide the mapping.
     pub async fn show(&self, image: u64, map: &IdMap) -> Result<(), SnapshotError> {
-        self.inner.lowers().show(image, map).await
+        self.inner.lowers().ensure_id_mapped(image, map).await
     }
 
     /// Returns the backend section of the image that the daemon `name` has at `mountpoint`, with a credential that was
@@ -872,7 +871,7 @@ impl Inner {
     }
 
     /// Removes the configurations of unrecorded images, which a kill just before or after the record's lifetime leaves.
-    fn sweep(&self, instances: &[Instance]) {
+    fn remove_unrecorded_configs(&self, instances: &[Instance]) {
         // The snapshotter creates only numeric names.
         let unused = |image: &str, daemon: &str| {
             let recorded = |id| {

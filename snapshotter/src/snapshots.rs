@@ -56,7 +56,7 @@ use admission::Admission;
 use backfill::Backfill;
 use bases::Bases;
 use cache::Cache;
-use directories::Directories;
+use directories::{Directories, WorkDir};
 use downloads::Downloads;
 pub(crate) use downloads::downloaded_usage;
 use estargz::Indexer;
@@ -297,8 +297,9 @@ impl Snapshots {
         let is_confirmed = origin.is_some();
         let layer = self.layer_of(&parent, &labels).await?;
 
-        // A pulled layer tells the keychain that the pull's secret was accepted. A bare Nydus blob is refused here.
-        self.note_request(&key, &parent, &layer, &labels).await?;
+        // A pulled layer tells the keychain that the pull's secret was accepted.
+        self.announce_pull_or_refuse_bare_blob(&key, &parent, &layer, &labels)
+            .await?;
 
         // `skips` are the ways to serve this layer lazily instead of downloading it. They depend on the layers below.
         let mut lineage = self.lineage(&parent).await?;
@@ -351,7 +352,12 @@ impl Snapshots {
         self.with_inner(move |inner| {
             let owner = inner.directories.root_owner(layer.id_map.as_ref(), &chain, served)?;
             let set_up = |id: u64| -> Result<()> {
-                inner.directories.make_directories(id, kind == Kind::Active, owner)?;
+                let work_dir = if kind == Kind::Active {
+                    WorkDir::Create
+                } else {
+                    WorkDir::Omit
+                };
+                inner.directories.make_directories(id, work_dir, owner)?;
                 // Marker files tell later calls whether the snapshot is on EROFS, has a confirmed repository, or stands
                 // on placeholders.
                 inner.directories.mark_lower(id, lower.as_ref())?;
@@ -393,7 +399,13 @@ impl Snapshots {
     }
 
     /// Announces a pulled layer to the keychain and the TLS probe. Refuses to unpack a bare Nydus blob.
-    async fn note_request(&self, key: &str, parent: &str, layer: &Layer, labels: &Labels) -> Result<()> {
+    async fn announce_pull_or_refuse_bare_blob(
+        &self,
+        key: &str,
+        parent: &str,
+        layer: &Layer,
+        labels: &Labels,
+    ) -> Result<()> {
         if layer.target.is_some() && namespace_of(key).is_none_or(|namespace| namespace == CRI_NAMESPACE) {
             self.routes()
                 .keychain()

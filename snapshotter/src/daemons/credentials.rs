@@ -185,7 +185,7 @@ impl Credentials {
             };
             if !choice.has_failed || !backoff.repeats(&choice.search).await {
                 // This also records the choice, so that the next refusal continues the search from it.
-                return blocking::on(self, |this| Ok(Some(this.hand_out(choice)))).await;
+                return blocking::on(self, |this| Ok(Some(this.record_choice(choice)))).await;
             }
         }
     }
@@ -234,7 +234,7 @@ impl Credentials {
 
     /// Picks a credential for the repository, first that of its last pull.
     pub(super) fn next_credential(&self, image: u64, remote: RemoteSource, refused: bool) -> Result<Value> {
-        Ok(self.hand_out(self.choose_credential(image, remote, refused)?))
+        Ok(self.record_choice(self.choose_credential(image, remote, refused)?))
     }
 
     /// Chooses the first credential for a repository, or the next if the last was `refused`. Records nothing, so that
@@ -272,7 +272,7 @@ impl Credentials {
     }
 
     /// Records a choice, and returns its backend section.
-    fn hand_out(
+    fn record_choice(
         &self,
         Choice {
             image,

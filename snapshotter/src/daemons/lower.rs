@@ -61,8 +61,7 @@ impl Lowers<'_> {
             })
         };
         if let Some(map) = map {
-            // This fails unless nydusd serves the image with that mapping.
-            self.show(image, map).await?;
+            self.ensure_id_mapped(image, map).await?;
             return inspect(layout.mapped(image, map).unwrap_or_else(|| layout.rafs(image))).await;
         }
 
@@ -92,7 +91,7 @@ impl Lowers<'_> {
     }
 
     /// Checks that a mounted image is available with the ID mapping of a user namespace.
-    pub(super) async fn show(&self, image: u64, map: &IdMap) -> Result<(), SnapshotError> {
+    pub(super) async fn ensure_id_mapped(&self, image: u64, map: &IdMap) -> Result<(), SnapshotError> {
         let other =
             "remove \"remap-ids\" from the capabilities of containerd's proxy plugin, so that containerd maps the IDs";
         if self.mode == Mode::Dedicated {

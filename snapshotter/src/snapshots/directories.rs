@@ -19,6 +19,13 @@ use crate::meta::{Kind, Meta, Record};
 use crate::snapshots::mounts::Chain;
 use crate::status::SnapshotError;
 
+/// Whether a snapshot gets overlayfs's work directory, which only a writable one needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WorkDir {
+    Create,
+    Omit,
+}
+
 #[derive(Debug, Clone)]
 pub(super) struct Directories {
     pub(super) layout: Layout,
@@ -30,14 +37,14 @@ impl Directories {
     ///
     /// They are not synced, because on ext4 that would wait for all recently unpacked files. After a power cut
     /// [`Self::restore_directories`] recreates them.
-    pub(super) fn make_directories(&self, id: u64, writable: bool, owner: Option<Owner>) -> Result<()> {
+    pub(super) fn make_directories(&self, id: u64, work_dir: WorkDir, owner: Option<Owner>) -> Result<()> {
         let top = self.layout.snapshot(id);
         // An uncommitted transaction may have left a directory with this ID.
         remove_tree(&top)?;
         make_directory(&top, 0o700)?;
         let upper = self.layout.upper(id);
         make_directory(&upper, 0o755)?;
-        if writable {
+        if work_dir == WorkDir::Create {
             let work = self.layout.work(id);
             make_directory(&work, 0o711)?;
             // Overlayfs creates this directory itself. If the disk is full it mounts read-only instead, and the
@@ -72,7 +79,7 @@ impl Directories {
         );
         self.make_directories(
             record.id,
-            writable,
+            if writable { WorkDir::Create } else { WorkDir::Omit },
             self.root_owner(layer.id_map.as_ref(), chain, served)?,
         )
     }

@@ -54,7 +54,7 @@ impl LazyImages {
             };
 
             // The kernel must not parse a layer index from another node before this node has verified it.
-            may_use_erofs &= plain.is_proved(record, new.is_some()).await?;
+            may_use_erofs &= plain.has_only_verified_indexes(record, new.is_some()).await?;
 
             // Of the plain layers whose download was skipped, only an image's topmost has a bootstrap at first.
             if let Err(error) = plain.complete(record, new).await {

@@ -377,7 +377,7 @@ impl PlainImages {
         unreachable.insert(registry.to_owned(), (Instant::now(), times + 1));
     }
 
-    fn forget_old(&self) {
+    fn expire_pulls_and_outages(&self) {
         let ended: Vec<_> = lock(&self.pulls)
             .extract_if(|_, (called, _)| called.elapsed() >= ABANDONED)
             .collect();

@@ -12,7 +12,7 @@ use nydus_snapshotter::config::Config;
 use self::refusals::Request;
 use crate::client::{self, Client};
 use crate::containerd::edits::Edits;
-use crate::containerd::transaction::Transaction;
+use crate::containerd::transaction::{Restart, Transaction};
 use crate::containerd::{self, Containerd};
 use crate::document::Document;
 use crate::journal::{self, Change, Journal, Lock, Reader};
@@ -213,7 +213,7 @@ impl<'a> Plan<'a> {
         }
 
         // This keeps `reapply` from restoring what this run takes back or leaves to the operator.
-        self.record_intent(journal)?;
+        self.record_intent_for_reapply(journal)?;
 
         // The snapshotter restarts before pods depend on it, but its image service ends only after kubelet has left it.
         if !options.no_kubelet {
@@ -243,8 +243,7 @@ impl<'a> Plan<'a> {
         if options.no_kubelet {
             self.reconfigure(journal).await?;
         } else if options.kubelet {
-            // This checks that kubelet has the endpoint, and has `reapply` keep it.
-            self.keep_kubelet(journal)?;
+            self.verify_and_keep_kubelet_endpoint(journal)?;
         }
         if self.manual_step.is_none() || !self.edits.needs_restart {
             say!("containerd is configured for Shoal; `shoal-node doctor` checks the node");
@@ -253,7 +252,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Notes the socket, and clears what this run leaves to the operator or takes back.
-    fn record_intent(&self, journal: &mut Journal) -> Result<()> {
+    fn record_intent_for_reapply(&self, journal: &mut Journal) -> Result<()> {
         journal.kept.socket.clone_from(&self.snapshotter.address);
         journal.kept.has_snapshotter &= self.manual_step.is_none();
         journal.kept.is_falling_back &= self.manual_step.is_none();
@@ -288,9 +287,8 @@ impl<'a> Plan<'a> {
         let mut rest = None;
         if registers_first {
             let edits = Edits::install(containerd, change.journal, snapshotter, Stage::Registered)?;
-            // With `true`, containerd restarts even if its files need no change.
             change
-                .apply(&edits, true, reaches(snapshotter, Stage::Registered))
+                .apply(&edits, Restart::Always, reaches(snapshotter, Stage::Registered))
                 .await?;
             rest = Some(Edits::install(
                 containerd,
@@ -318,8 +316,13 @@ impl<'a> Plan<'a> {
 
         // containerd also restarts if its files are right but it does not run with them yet.
         let edits = rest.as_ref().unwrap_or(&self.edits);
+        let restart = if stage().await? < wanted {
+            Restart::Always
+        } else {
+            Restart::IfEditsNeedIt
+        };
         change
-            .apply(edits, stage().await? < wanted, reaches(snapshotter, Stage::Selected))
+            .apply(edits, restart, reaches(snapshotter, Stage::Selected))
             .await?;
         ensure!(
             stage().await? >= wanted,
@@ -395,7 +398,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Checks that kubelet has the endpoint, and notes that `reapply` is to keep it.
-    fn keep_kubelet(&self, journal: &mut Journal) -> Result<()> {
+    fn verify_and_keep_kubelet_endpoint(&self, journal: &mut Journal) -> Result<()> {
         let socket = &self.snapshotter.address;
         if self.endpoint.is_none() {
             say!("{}", flag_advice(self.kubelet.is_some(), socket));

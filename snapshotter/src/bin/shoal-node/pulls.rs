@@ -17,7 +17,7 @@ use self::config_path::ConfigPath;
 use crate::Node;
 use crate::containerd::Containerd;
 use crate::containerd::edits::Edits;
-use crate::containerd::transaction::Transaction;
+use crate::containerd::transaction::{Restart, Transaction};
 use crate::install::NO_CHANGE;
 use crate::journal::{self, Change, Journal, Lock, Reader};
 use crate::pull_mode::PullMode;
@@ -250,8 +250,7 @@ impl<'a> Plan<'a> {
         };
         journal.kept.containerd = Some(containerd.service.clone());
         Transaction::run(containerd, journal, async |change| {
-            // With `false`, containerd restarts only if these edits or those of a killed run need it.
-            change.apply(&self.config, false, goal).await
+            change.apply(&self.config, Restart::IfEditsNeedIt, goal).await
         })
         .await?;
         Ok(None)

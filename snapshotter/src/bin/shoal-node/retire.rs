@@ -13,7 +13,7 @@ use tonic::Code;
 
 use crate::client::{self, CRI_NAMESPACE, Client};
 use crate::containerd::edits::Edits;
-use crate::containerd::transaction::Transaction;
+use crate::containerd::transaction::{Restart, Transaction};
 use crate::containerd::{Containerd, template};
 use crate::images::{self, SNAPSHOT_REF};
 use crate::journal::{self, Change, Journal, Lock, Retirement};
@@ -245,7 +245,12 @@ async fn step_back(
         }
 
         // A containerd whose CRI still uses the snapshotter restarts even if its files need no change.
-        change.apply(&edits, running == Stage::Selected, check).await
+        let restart = if running == Stage::Selected {
+            Restart::Always
+        } else {
+            Restart::IfEditsNeedIt
+        };
+        change.apply(&edits, restart, check).await
     });
     steps.await.map(|()| None)
 }

@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 
 use super::PlainImages;
 use super::builder::{Built, Input};
+use super::mirror::IndexLookup;
 use crate::blocking;
 use crate::jobs;
 use crate::labels::{self, Content};
@@ -93,7 +94,7 @@ impl PlainImages {
             && let Some(file) = open_gzip(store, digest).await
             && self
                 .mirror
-                .find(vec![digest.to_owned()], false)
+                .find(vec![digest.to_owned()], IndexLookup::Background)
                 .await?
                 .iter()
                 .flatten()
@@ -123,7 +124,10 @@ impl PlainImages {
 
     /// Returns false if the layer can have no index.
     async fn index(&self, layer: &str, file: File) -> Result<bool> {
-        let known = self.mirror.find(vec![layer.to_owned()], false).await?;
+        let known = self
+            .mirror
+            .find(vec![layer.to_owned()], IndexLookup::Background)
+            .await?;
         if known.iter().flatten().any(|claim| claim.is_held) {
             return Ok(true);
         }

@@ -22,6 +22,14 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Bytes of an index in one call.
 const PART: u64 = 16 << 20;
 
+/// How soon a lookup of layer indexes needs its answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IndexLookup {
+    Urgent,
+    /// The lookup has the long timeout.
+    Background,
+}
+
 /// Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Mirror {
@@ -69,18 +77,23 @@ impl Mirror {
     }
 
     /// Returns what the cluster knows of each layer.
-    pub(crate) async fn find(&self, layers: Vec<String>, is_urgent: bool) -> Result<Vec<Option<Claim>>> {
-        self.find_at("/indexes/find", layers, is_urgent).await
+    pub(crate) async fn find(&self, layers: Vec<String>, lookup: IndexLookup) -> Result<Vec<Option<Claim>>> {
+        self.find_at("/indexes/find", layers, lookup).await
     }
 
     /// The same for a pull from `registry`. An index has file contents, so not every registry that names a layer gets
     /// it.
     pub(crate) async fn find_for_pull(&self, layers: Vec<String>, registry: &str) -> Result<Vec<Option<Claim>>> {
-        self.find_at(&format!("/indexes/find?registry={registry}"), layers, true)
-            .await
+        self.find_at(
+            &format!("/indexes/find?registry={registry}"),
+            layers,
+            IndexLookup::Urgent,
+        )
+        .await
     }
 
-    async fn find_at(&self, route: &str, layers: Vec<String>, is_urgent: bool) -> Result<Vec<Option<Claim>>> {
+    async fn find_at(&self, route: &str, layers: Vec<String>, lookup: IndexLookup) -> Result<Vec<Option<Claim>>> {
+        let is_urgent = lookup == IndexLookup::Urgent;
         let asked = Layers { layers, is_urgent };
         let limit = if is_urgent { LOOKUP_TIMEOUT } else { LONG_TIMEOUT };
         match tokio::time::timeout(limit, self.post(route, &asked)).await {

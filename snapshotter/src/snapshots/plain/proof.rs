@@ -16,6 +16,7 @@ use nydus_host::{private, text};
 use nydus_registry::Urgency;
 
 use super::copies::IndexJob;
+use super::mirror::IndexLookup;
 use super::stack::{Layer, READ_TIMEOUT, index_in, layers_of};
 use super::{PlainImages, within};
 use crate::blocking;
@@ -72,7 +73,7 @@ fn condemn(meta: &Meta, layout: &Layout, lie: &Claim) -> Result<Vec<(String, Vec
 impl PlainImages {
     /// Returns whether a lazy plain layer uses no unverified index from another node. If an index has proved false,
     /// this fails for a new container (`is_new`).
-    pub(crate) async fn is_proved(&self, record: &Record, is_new: bool) -> Result<bool, SnapshotError> {
+    pub(crate) async fn has_only_verified_indexes(&self, record: &Record, is_new: bool) -> Result<bool, SnapshotError> {
         let verdict = tokio::fs::read_to_string(self.layout.snapshot(record.id).join(VERDICT))
             .await
             .unwrap_or_default();
@@ -121,8 +122,7 @@ impl PlainImages {
             .map(|seconds| Duration::from_secs(seconds.into()));
         loop {
             jobs::idle(tokio::time::sleep(POLL_INTERVAL)).await;
-            // This timer also expires abandoned pulls and the record of unreachable registries.
-            self.forget_old();
+            self.expire_pulls_and_outages();
             let waiting: Vec<(u64, Option<Instant>)> =
                 lock(&self.unproved).iter().map(|(id, due)| (*id, *due)).collect();
             for (id, due) in waiting {
@@ -165,7 +165,7 @@ impl PlainImages {
             .flatten()
             .filter(|record| labels::is_skipped(&record.labels))
         {
-            self.is_proved(&record, false).await?;
+            self.has_only_verified_indexes(&record, false).await?;
         }
         Ok(())
     }
@@ -208,8 +208,7 @@ impl PlainImages {
         let route = self.daemons.routes().route(&record, within(READ_TIMEOUT)).await?;
         let unproved = Vec::from_iter(foreign(&layers).filter(|(layer, _)| seen.insert(&layer.digest)));
         for (layer, claim) in unproved {
-            // An index needs no check if this node has built the same one before.
-            if self.has_built(layer, claim).await {
+            if self.has_built_same_index(layer, claim).await {
                 continue;
             }
 
@@ -255,11 +254,11 @@ impl PlainImages {
     }
 
     /// Whether the mirror knows the claimed index as one that this node has built itself.
-    async fn has_built(&self, layer: &Layer, claim: &Claim) -> bool {
+    async fn has_built_same_index(&self, layer: &Layer, claim: &Claim) -> bool {
         // Without the mirror the layer is read from the registry.
         let known = self
             .mirror
-            .find(vec![layer.digest.clone()], true)
+            .find(vec![layer.digest.clone()], IndexLookup::Urgent)
             .await
             .unwrap_or_default();
         known

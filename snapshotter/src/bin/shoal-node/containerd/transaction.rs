@@ -8,6 +8,15 @@ use crate::journal::{Change, Journal, Reader};
 use crate::settings::Dump;
 use crate::{kubelet, starts};
 
+/// When containerd restarts after its files are written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Restart {
+    /// Only if these edits or earlier ones need it.
+    IfEditsNeedIt,
+    /// Even if its files need no change, because it does not run with them yet.
+    Always,
+}
+
 /// Changes of containerd's configuration that stand or fall together.
 #[derive(Debug)]
 pub(crate) struct Transaction<'a> {
@@ -71,9 +80,13 @@ impl<'a> Transaction<'a> {
         kubelet::reload_unit(self.journal)
     }
 
-    /// Has `goal` judge containerd's reading of the edits, writes them, and restarts it if they need that or it is
-    /// `stale`.
-    pub(crate) async fn apply(&mut self, edits: &Edits, stale: bool, goal: impl Fn(&Dump) -> Result<()>) -> Result<()> {
+    /// Has `goal` judge containerd's reading of the edits, writes them, and restarts it as `restart` says.
+    pub(crate) async fn apply(
+        &mut self,
+        edits: &Edits,
+        restart: Restart,
+        goal: impl Fn(&Dump) -> Result<()>,
+    ) -> Result<()> {
         edits.rehearse(self.containerd, &goal)?;
         let unrehearsed = self
             .containerd
@@ -85,7 +98,7 @@ impl<'a> Transaction<'a> {
             starts::wait(&self.containerd.client().impatient()).await;
         }
         edits.write(self.journal)?;
-        if std::mem::take(&mut self.is_restart_due) || stale || edits.needs_restart {
+        if std::mem::take(&mut self.is_restart_due) || restart == Restart::Always || edits.needs_restart {
             self.has_restarted = true;
             self.containerd.restart(self.had_cri).await?;
         }
