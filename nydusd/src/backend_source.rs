@@ -85,7 +85,7 @@ type OnResponse = Box<dyn Fn(&str, &Value) + Send + Sync>;
 impl BackendSource {
     /// Has this process reach registries at the hosts that the snapshotter has found. They are in a file, which
     /// outlasts the snapshotter.
-    pub(crate) fn follow_hosts(&self) {
+    pub(crate) fn use_registry_hosts_file(&self) {
         hosts::follow(self.socket.with_file_name(hosts::FILE));
     }
 

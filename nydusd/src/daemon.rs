@@ -178,7 +178,7 @@ impl Daemon {
     pub fn new(settings: Settings, runtime: Handle) -> Self {
         if let Some(source) = &settings.backend_source {
             // From here on, the whole process reaches registries at the hosts that the snapshotter lists in a file.
-            source.follow_hosts();
+            source.use_registry_hosts_file();
         }
         let state = State {
             reported: DaemonState::Init,

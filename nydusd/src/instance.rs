@@ -233,7 +233,7 @@ impl Instance {
                 &self.route,
                 self.stop.child_token(),
             )?;
-            loaded.prefetcher.follow_files(self.image(&loaded), runtime);
+            loaded.prefetcher.start_related_prefetch(self.image(&loaded), runtime);
             if self.progress().unread {
                 self.record(&loaded, runtime);
             }
@@ -331,7 +331,9 @@ impl Instance {
             if loaded.prefetches.swap(true, Ordering::Relaxed) && scope == Scope::Start {
                 return;
             }
-            loaded.prefetcher.follow_files(instance.image(&loaded), &handle);
+            loaded
+                .prefetcher
+                .start_related_prefetch(instance.image(&loaded), &handle);
             let stages = loaded.prefetcher.stages(instance.image(&loaded), scope);
             let jobs = instance.jobs();
             let instance = Arc::downgrade(instance);

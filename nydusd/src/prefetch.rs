@@ -106,7 +106,7 @@ impl Prefetcher {
 
     /// Allows [`neighbours`], and starts the read-ahead of [`related`] files, once. It runs until the image's `stop` is
     /// cancelled at the latest.
-    pub(crate) fn follow_files(&self, image: Image, runtime: &Handle) {
+    pub(crate) fn start_related_prefetch(&self, image: Image, runtime: &Handle) {
         let (sender, opened) = mpsc::channel(related::MAX_FILES);
         if image.prefetches_startup() && self.amplify > 0 && self.opened.set(sender).is_ok() {
             self.forecast.allow_guesses();
@@ -124,7 +124,7 @@ impl Prefetcher {
     }
 
     /// Called before a read waits for the bytes of a file at `offset`.
-    pub(crate) fn on_wait(&self, file: Ino, offset: u64) {
+    pub(crate) fn record_file_miss(&self, file: Ino, offset: u64) {
         self.report(Access::Missed(file, offset));
     }
 
@@ -140,7 +140,7 @@ impl Prefetcher {
         for at in chunks.clone() {
             cached.layout.slot(at).note(Event::Read);
         }
-        self.recorder.note(cached.chunks(chunks));
+        self.recorder.record_read(cached.chunks(chunks));
     }
 
     /// Called before a read on the slow path fetches; `waits` if some of its chunks are not ready.

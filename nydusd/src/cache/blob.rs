@@ -324,7 +324,7 @@ impl BlobCache {
     }
 
     /// Serves a chunk from the memory fallback, and tries again to write it. Returns the claim if it is not there.
-    pub(super) fn restore(&self, claim: Claim) -> Result<Bytes, Claim> {
+    pub(super) fn fill_from_memory(&self, claim: Claim) -> Result<Bytes, Claim> {
         let Some((bytes, is_checked)) = self.shared.memory.get(&self.key(claim.chunk(), claim.identity())) else {
             return Err(claim);
         };
@@ -399,7 +399,7 @@ impl BlobCache {
                     self.shared.memory.warn_throttled(&self.blob, &error);
                     if private::is_full(&error) {
                         // This holds back further writes, and asks the eviction thread to make room.
-                        self.shared.room.no_space(size);
+                        self.shared.room.report_disk_full(size);
                     }
                     break;
                 }

@@ -119,10 +119,9 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 
 #[derive(Debug, PartialEq, Eq)]
 struct Header {
-    /// The oldest sealed session.
-    from: u32,
-    /// The newest sealed session, or 0 if the data file was never sealed.
-    to: u32,
+    oldest_sealed_session: u32,
+    /// 0 if the data file was never sealed.
+    newest_sealed_session: u32,
     seal: SystemTime,
     inode: u64,
     size: u64,
@@ -137,8 +136,8 @@ impl Header {
             return None;
         }
         Some(Self {
-            from: u32_at(bytes, 12),
-            to: u32_at(bytes, 16),
+            oldest_sealed_session: u32_at(bytes, 12),
+            newest_sealed_session: u32_at(bytes, 16),
             seal: UNIX_EPOCH.checked_add(Duration::new(u64_at(bytes, 24), nanos))?,
             inode: u64_at(bytes, 32),
             size: u64_at(bytes, 40),
@@ -151,8 +150,8 @@ impl Header {
         let mut bytes = [0; HEADER];
         bytes[..8].copy_from_slice(&MAGIC);
         bytes[8..12].copy_from_slice(&VERSION.to_le_bytes());
-        bytes[12..16].copy_from_slice(&self.from.to_le_bytes());
-        bytes[16..20].copy_from_slice(&self.to.to_le_bytes());
+        bytes[12..16].copy_from_slice(&self.oldest_sealed_session.to_le_bytes());
+        bytes[16..20].copy_from_slice(&self.newest_sealed_session.to_le_bytes());
         bytes[20..24].copy_from_slice(&seal.subsec_nanos().to_le_bytes());
         bytes[24..32].copy_from_slice(&seal.as_secs().to_le_bytes());
         bytes[32..40].copy_from_slice(&self.inode.to_le_bytes());
@@ -165,7 +164,7 @@ impl Header {
 
     /// Returns whether the data file is unchanged since the seal.
     fn matches(&self, data: &Metadata) -> bool {
-        self.to != 0
+        self.newest_sealed_session != 0
             && self.inode == data.ino()
             && self.size == data.len()
             && data.modified().is_ok_and(|time| time == self.seal)
@@ -243,7 +242,7 @@ impl ChunkMap {
 
         // Each record carries the number of the session that wrote it, and the header's seal names the sessions that
         // were synced to disk. The new session gets a higher number than any in the map.
-        let sealed = header.as_ref().map_or(0, |header| header.to);
+        let sealed = header.as_ref().map_or(0, |header| header.newest_sealed_session);
         let mut newest = sealed;
         let mut records = 0;
         map.scan(|_, session| {
@@ -259,7 +258,7 @@ impl ChunkMap {
         let metadata = data.metadata()?;
         let trusted_from = match header {
             // A seal covers a contiguous range of sessions, so records after it force all to be verified.
-            Some(header) if newest == sealed && header.matches(&metadata) => header.from,
+            Some(header) if newest == sealed && header.matches(&metadata) => header.oldest_sealed_session,
             _ => session,
         };
         map.session.store(session, Ordering::Relaxed);
@@ -292,8 +291,8 @@ impl ChunkMap {
             // Without a header, the next open would discard the records as foreign. These zeros say that the data
             // file was never sealed.
             let none = Header {
-                from: 0,
-                to: 0,
+                oldest_sealed_session: 0,
+                newest_sealed_session: 0,
                 seal: UNIX_EPOCH,
                 inode: 0,
                 size: 0,
@@ -428,8 +427,8 @@ impl ChunkMap {
         let seal = UNIX_EPOCH + Duration::new(now.as_secs(), nanos);
         let metadata = stamp(seal)?;
         let header = Header {
-            from,
-            to,
+            oldest_sealed_session: from,
+            newest_sealed_session: to,
             seal,
             inode: metadata.ino(),
             size: metadata.len(),

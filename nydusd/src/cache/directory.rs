@@ -76,6 +76,14 @@ pub(crate) struct CacheDir {
     pub(crate) lock_wait: Mutex<Duration>,
 }
 
+/// Whether opening a cache file waits for its lock.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum LockWait {
+    /// This process holds no lock on the blob, but a killed predecessor may still hold one.
+    ForKilledPredecessor,
+    Never,
+}
+
 impl CacheDir {
     /// Creates `path` if needed. A full, read-only or failing disk is no error: blobs are then read through memory.
     pub(crate) fn open(path: PathBuf, verify: bool, jobs: Jobs) -> Result<Self, CacheError> {
@@ -139,7 +147,7 @@ impl CacheDir {
 
     /// Makes the evictor look at the images again.
     pub(crate) fn review(&self) {
-        self.shared.room.wake();
+        self.shared.room.request_measurement();
     }
 
     /// Starts the evictor unless it runs.
@@ -263,7 +271,7 @@ impl CacheDir {
         };
         if let Some(shared) = caches.iter().filter_map(Weak::upgrade).find_map(view) {
             if shared.cache.file().is_none()
-                && let Some(file) = self.open_file(&info.id, size, false)
+                && let Some(file) = self.open_file(&info.id, size, LockWait::Never)
             {
                 shared.cache.attach(file);
             }
@@ -276,8 +284,12 @@ impl CacheDir {
         }
         let cache = Arc::new(BlobCache::new(info.id.clone(), size, self.shared.clone()));
         let cached = view(cache).ok_or_else(|| invalid("it is inconsistent".into()))?;
-        // Only the blob's first cache waits for the file's lock, which a killed predecessor may still hold.
-        if let Some(file) = self.open_file(&info.id, size, caches.is_empty()) {
+        let lock_wait = if caches.is_empty() {
+            LockWait::ForKilledPredecessor
+        } else {
+            LockWait::Never
+        };
+        if let Some(file) = self.open_file(&info.id, size, lock_wait) {
             cached.cache.attach(file);
         }
         caches.push(Arc::downgrade(&cached.cache));
@@ -285,7 +297,7 @@ impl CacheDir {
     }
 
     /// Opens the existing file of a blob that no image has open. An image that is opened meanwhile shares the result.
-    fn borrow(&self, stem: &str) -> io::Result<Arc<BlobCache>> {
+    fn open_unused_blob(&self, stem: &str) -> io::Result<Arc<BlobCache>> {
         let blob: BlobId = stem.parse().map_err(io::Error::other)?;
         let mut blobs = self.blobs();
         let file = CacheFile::open_existing(self.path().ok_or(io::ErrorKind::NotFound)?, &blob, 0)?;
@@ -315,21 +327,23 @@ impl CacheDir {
         open.into_iter().filter_map(named).collect()
     }
 
-    /// Opens and locks a cache file for a blob; `None` leaves the blob uncached. With `is_first`, this process holds no
-    /// lock on the blob, so it waits for one that a killed predecessor may still hold.
-    fn open_file(&self, blob: &BlobId, size: u64, is_first: bool) -> Option<CacheFile> {
+    /// Opens and locks a cache file for a blob; `None` leaves the blob uncached.
+    fn open_file(&self, blob: &BlobId, size: u64, waits: LockWait) -> Option<CacheFile> {
         let dir = self.path()?;
         if !self.keeps_files() {
             // What was cached before is still served, in case it cannot be evicted.
             return CacheFile::open_existing(dir, blob, size).ok();
         }
         let mut lock_wait = lock(&self.lock_wait);
-        let wait = if is_first { *lock_wait } else { Duration::ZERO };
+        let wait = match waits {
+            LockWait::ForKilledPredecessor => *lock_wait,
+            LockWait::Never => Duration::ZERO,
+        };
         // An operator may have deleted the directory.
         match private::create_dir(dir).and_then(|()| CacheFile::open(dir, blob, size, wait)) {
             Ok(Some(file)) => {
                 // A lock that outlasts the wait belongs to a running daemon, so later blobs do not wait.
-                if is_first && !file.is_first() {
+                if waits == LockWait::ForKilledPredecessor && !file.is_first() {
                     *lock_wait = Duration::ZERO;
                     tracing::info!(
                         %blob,

@@ -127,8 +127,16 @@ pub(super) fn is_named(file: &File, path: &Path) -> bool {
     }
 }
 
+/// What [`lock`] does if the file does not exist.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfMissing {
+    Create,
+    Fail,
+}
+
 /// Opens and locks `path`; `None` if it is locked already.
-pub(super) fn lock(path: &Path, create: bool) -> io::Result<Option<File>> {
+pub(super) fn lock(path: &Path, if_missing: IfMissing) -> io::Result<Option<File>> {
+    let create = if_missing == IfMissing::Create;
     loop {
         let file = OpenOptions::new()
             .read(true)
@@ -159,7 +167,7 @@ pub(super) fn lock(path: &Path, create: bool) -> io::Result<Option<File>> {
 
 /// Returns whether a process has the data file at `path` open.
 pub(super) fn is_locked(path: &Path) -> bool {
-    lock(path, false).is_ok_and(|lock| lock.is_none())
+    lock(path, IfMissing::Fail).is_ok_and(|lock| lock.is_none())
 }
 
 pub(super) fn locked() -> io::Error {
@@ -188,10 +196,10 @@ impl CacheFile {
         };
         for n in (1..MAX_COPIES).filter(is_inherited).chain(0..MAX_COPIES) {
             let path = data_path(dir, blob, n);
-            let mut locked = lock(&path, true)?;
+            let mut locked = lock(&path, IfMissing::Create)?;
             while locked.is_none() && n == 0 && began.elapsed() < lock_wait {
                 std::thread::sleep(Duration::from_millis(5));
-                locked = lock(&path, true)?;
+                locked = lock(&path, IfMissing::Create)?;
             }
             if let Some(data) = locked {
                 if n > 0
@@ -208,7 +216,7 @@ impl CacheFile {
     /// Opens copy 0 if it exists. Fails with `WouldBlock` if it is locked.
     pub(super) fn open_existing(dir: &Path, blob: &BlobId, plain_size: u64) -> io::Result<Self> {
         let path = data_path(dir, blob, 0);
-        let data = lock(&path, false)?.ok_or_else(locked)?;
+        let data = lock(&path, IfMissing::Fail)?.ok_or_else(locked)?;
         Self::new(data, path, true, blob, plain_size)
     }
 

@@ -89,6 +89,13 @@ pub(super) struct Plan {
 #[derive(Debug)]
 pub(super) struct Reservation<'r>(&'r Room, u64);
 
+/// The running estimate of a directory's size, and its budget.
+#[derive(Debug)]
+pub(super) struct Estimate {
+    pub(super) used: u64,
+    pub(super) budget: Budget,
+}
+
 impl Room {
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
@@ -163,7 +170,7 @@ impl Room {
     }
 
     /// Reports that the disk has refused a write.
-    pub(super) fn no_space(&self, bytes: u64) {
+    pub(super) fn report_disk_full(&self, bytes: u64) {
         let mut state = self.state();
         state.credit = 0;
         self.request(
@@ -250,7 +257,7 @@ impl Room {
     }
 
     /// Makes the evictor measure again.
-    pub(super) fn wake(&self) {
+    pub(super) fn request_measurement(&self) {
         self.request(&mut self.state(), Request::default());
     }
 
@@ -298,13 +305,13 @@ impl Room {
     }
 
     /// Records the free space; returns the estimated size of the directory and its budget.
-    pub(super) fn observe(&self, disk: Disk) -> (u64, Budget) {
+    pub(super) fn observe(&self, disk: Disk) -> Estimate {
         let mut state = self.state();
         state.disk = disk;
-        (
-            state.used,
-            state.limits.unwrap_or(Limits::NONE).budget(disk, state.used),
-        )
+        Estimate {
+            used: state.used,
+            budget: state.limits.unwrap_or(Limits::NONE).budget(disk, state.used),
+        }
     }
 
     /// Replaces the credit according to a measurement.

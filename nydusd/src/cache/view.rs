@@ -131,8 +131,8 @@ impl CachedBlob {
     }
 
     /// Completes a claim from the memory fallback, and retries the write: the disk may have recovered.
-    pub(crate) fn restore(&self, claim: Claim) -> Result<Bytes, Claim> {
-        self.cache.restore(claim)
+    pub(crate) fn fill_from_memory(&self, claim: Claim) -> Result<Bytes, Claim> {
+        self.cache.fill_from_memory(claim)
     }
 
     /// Completes the claim of an unverified chunk if the cache file's bytes match its digest. Blocks.

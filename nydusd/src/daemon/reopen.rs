@@ -176,7 +176,7 @@ impl Daemon {
         if !self
             .0
             .namespace
-            .reopened(old.mount(), old.instance.as_ref(), instance.clone())
+            .install_reopened(old.mount(), old.instance.as_ref(), instance.clone())
         {
             return Ok(false);
         }

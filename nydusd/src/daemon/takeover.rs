@@ -42,7 +42,7 @@ impl Daemon {
         let session = self.state().session.clone();
         let session = session.ok_or_else(|| io::Error::other("no FUSE session is running"))?;
         let (device, requests) = session
-            .inheritance()
+            .device_and_requests()
             .ok_or_else(|| io::Error::other("shared request memory is unavailable"))?;
         self.save_changes_to(requests);
         let link = Link::start(

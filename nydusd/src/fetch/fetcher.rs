@@ -69,10 +69,10 @@ pub(crate) struct Fetcher {
     cached: OnceCell<CachedBlob>,
     fetches_whole: AtomicBool,
     /// Plain bytes that were requested for readers.
-    filled: AtomicU64,
-    filled_code: AtomicU64,
+    requested_bytes: AtomicU64,
+    requested_code_bytes: AtomicU64,
     /// Has [`COLLAPSED_DEMAND`] permits.
-    demand_turns: Semaphore,
+    collapsed_link_permits: Semaphore,
 }
 
 impl Fetcher {
@@ -105,9 +105,9 @@ impl Fetcher {
             table,
             cached,
             fetches_whole: false.into(),
-            filled: 0.into(),
-            filled_code: 0.into(),
-            demand_turns: Semaphore::new(COLLAPSED_DEMAND as usize),
+            requested_bytes: 0.into(),
+            requested_code_bytes: 0.into(),
+            collapsed_link_permits: Semaphore::new(COLLAPSED_DEMAND as usize),
         }))
     }
 
@@ -117,9 +117,9 @@ impl Fetcher {
 
     /// Returns the stored bytes that are worth fetching to save a reader one round trip, by the link and the room in
     /// the cache.
-    pub(crate) fn worth(&self) -> u64 {
+    pub(crate) fn round_trip_bytes(&self) -> u64 {
         self.queue
-            .product()
+            .bandwidth_delay_product()
             .min(self.context.dir.max_ahead() / CACHE_SHARE)
             .max(MIN_WORTH)
     }
@@ -160,7 +160,7 @@ impl Fetcher {
         // The blob is asked for even during a recovery: it may be back, and the other layer may be false.
         let outcome = tokio::select! {
             biased;
-            outcome = self.fetch_beside_scan(cached, chunks.clone()) => outcome,
+            outcome = self.fetch_racing_donor_scan(cached, chunks.clone()) => outcome,
             recovered = self.recover_if_stalled(cached, chunks.clone()) => return Ok(recovered),
         };
         let Err(error) = outcome else { return outcome };
@@ -170,7 +170,7 @@ impl Fetcher {
     }
 
     /// Starts over if a late scan finds a donor: the registry may be down.
-    async fn fetch_beside_scan(
+    async fn fetch_racing_donor_scan(
         self: &Arc<Self>,
         cached: &CachedBlob,
         chunks: Range<usize>,
@@ -183,7 +183,7 @@ impl Fetcher {
                 cached.chunks(chunks.clone()).iter().any(|chunk| donors.has(chunk))
             };
             tokio::select! {
-                outcome = Box::pin(self.fetch_beside_prefetch(cached, chunks.clone())) => {
+                outcome = Box::pin(self.fetch_retrying_forbidden(cached, chunks.clone())) => {
                     if outcome.is_ok() || !finds_donor().await {
                         return outcome;
                     }
@@ -191,12 +191,12 @@ impl Fetcher {
                 true = finds_donor() => {}
             }
         }
-        self.fetch_beside_prefetch(cached, chunks).await
+        self.fetch_retrying_forbidden(cached, chunks).await
     }
 
     /// Fetches `chunks` for a reader, and retries a 403 while prefetch still gets bytes: some servers limit concurrent
     /// requests with that status.
-    async fn fetch_beside_prefetch(
+    async fn fetch_retrying_forbidden(
         self: &Arc<Self>,
         cached: &CachedBlob,
         chunks: Range<usize>,
@@ -204,7 +204,7 @@ impl Fetcher {
         let mut _waiting = None;
         let mut tries = 0;
         loop {
-            let delivered = self.queue.delivered();
+            let delivered = self.queue.delivered_bytes();
             let outcome = tokio::select! {
                 biased;
                 outcome = self.fetch_from_blob(cached, chunks.clone()) => outcome,
@@ -219,7 +219,7 @@ impl Fetcher {
             // The queue throttles prefetch while it counts a waiting reader.
             _waiting = Some(self.queue.wait());
             tokio::time::sleep(FORBIDDEN_PAUSE * tries).await;
-            if self.queue.delivered() == delivered {
+            if self.queue.delivered_bytes() == delivered {
                 return outcome;
             }
         }
@@ -244,7 +244,7 @@ impl Fetcher {
                 match cached.claim(at, &signal) {
                     ClaimResult::Ready => {}
                     // A chunk that could not be written to disk may still be in memory.
-                    ClaimResult::Claimed(claim) => match cached.restore(claim) {
+                    ClaimResult::Claimed(claim) => match cached.fill_from_memory(claim) {
                         Ok(bytes) => {
                             fetched.insert(at, bytes);
                         }
@@ -396,7 +396,7 @@ impl Fetcher {
             .map(|group| self.transfer(cached, group, Some(&signal), permit.as_ref()));
         let transfers = async {
             // With a large bandwidth-delay product, each request needs its own connection, as in a bulk transfer.
-            match permit.as_ref().filter(|permit| permit.is_wide) {
+            match permit.as_ref().filter(|permit| permit.needs_own_connection) {
                 Some(_) => Bulk::fixed().of(try_join_all(transfers)).await,
                 None => try_join_all(transfers).await,
             }
@@ -498,7 +498,7 @@ impl Fetcher {
         class: Option<FetchPriority>,
     ) -> (ChunkBytes, Vec<Claim>) {
         match &self.reuse {
-            Some(reuse) => reuse.take(cached, claims, |plain| self.fill(class, plain, plain)),
+            Some(reuse) => reuse.take(cached, claims, |plain| self.choose_write_mode(class, plain, plain)),
             None => (ChunkBytes::new(), claims),
         }
     }
@@ -538,12 +538,14 @@ impl Fetcher {
     }
 
     /// Decides how `plain` more bytes are written, which came as `stored` bytes.
-    fn fill(&self, class: Option<FetchPriority>, plain: u64, stored: u64) -> Fill {
+    fn choose_write_mode(&self, class: Option<FetchPriority>, plain: u64, stored: u64) -> Fill {
         let is_code = class.is_none_or(|class| class < FetchPriority::ReadAhead) && plain > stored + stored / 2;
         match class {
             Some(class) if class >= FetchPriority::Bulk => Fill::Background,
-            _ if is_code && self.filled_code.fetch_add(plain, Ordering::Relaxed) < BUFFERED_CODE => Fill::Buffered,
-            _ if self.filled.fetch_add(plain, Ordering::Relaxed) < BUFFERED => Fill::Buffered,
+            _ if is_code && self.requested_code_bytes.fetch_add(plain, Ordering::Relaxed) < BUFFERED_CODE => {
+                Fill::Buffered
+            }
+            _ if self.requested_bytes.fetch_add(plain, Ordering::Relaxed) < BUFFERED => Fill::Buffered,
             _ => Fill::Streamed,
         }
     }
@@ -572,11 +574,11 @@ impl Fetcher {
         if urgency == Urgency::Demand && self.queue.has_collapsed() {
             let waiting = self.queue.wait();
             let share = stored.min(COLLAPSED_DEMAND) as u32;
-            turn = Some((waiting, self.demand_turns.acquire_many(share).await));
+            turn = Some((waiting, self.collapsed_link_permits.acquire_many(share).await));
         }
 
         // This decides whether the chunks are written through the page cache.
-        let fill = self.fill(permit.map(|permit| permit.class), plain, stored);
+        let fill = self.choose_write_mode(permit.map(|permit| permit.class), plain, stored);
 
         let write_behind = &|intake| self.write_behind(intake);
         let transfer = Transfer {

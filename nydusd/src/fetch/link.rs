@@ -128,7 +128,7 @@ impl Link {
             .max(bytes as f64 * seconds(first_byte.min(self.latency)) / seconds(took));
     }
 
-    pub(super) fn product(&self) -> u64 {
+    pub(super) fn bandwidth_delay_product(&self) -> u64 {
         #[cfg(test)]
         if let Some(assumed) = self.assumed {
             return assumed.min(MAX_PRODUCT);
@@ -190,9 +190,9 @@ mod tests {
         let mut now = Instant::now();
         request(&mut link, &mut now, FAR, 20 * MIB, true);
         (0..50).for_each(|_| request(&mut link, &mut now, FAR, MIB, false));
-        assert_eq!(link.product().div_ceil(MIB), 20);
+        assert_eq!(link.bandwidth_delay_product().div_ceil(MIB), 20);
         (0..50).for_each(|_| request(&mut link, &mut now, FAR, MIB, true));
-        assert_eq!(link.product().div_ceil(MIB), 1);
+        assert_eq!(link.bandwidth_delay_product().div_ceil(MIB), 1);
     }
 
     #[test]
@@ -209,7 +209,7 @@ mod tests {
             },
             now,
         );
-        assert_eq!(link.product().div_ceil(MIB), 5);
+        assert_eq!(link.bandwidth_delay_product().div_ceil(MIB), 5);
     }
 
     #[test]
@@ -219,9 +219,9 @@ mod tests {
             let mut now = Instant::now();
             request(&mut link, &mut now, FAR, megabytes * MIB, true);
             (0..1000).for_each(|_| request(&mut link, &mut now, HIT, 3 * MIB, true));
-            assert_eq!(link.product().div_ceil(MIB), megabytes);
+            assert_eq!(link.bandwidth_delay_product().div_ceil(MIB), megabytes);
             (0..5000).for_each(|_| request(&mut link, &mut now, HIT, MIB / 2, false));
-            assert!(link.product() <= MIB / 2, "all is near by now");
+            assert!(link.bandwidth_delay_product() <= MIB / 2, "all is near by now");
         }
     }
 }

@@ -162,7 +162,7 @@ pub(crate) struct Permit {
     /// Behind many outstanding bytes the time to the first byte measures the backlog, and the limit would feed itself.
     measures_latency: bool,
     /// Whether it is for a start, and the product exceeds [`WIDE`].
-    pub(super) is_wide: bool,
+    pub(super) needs_own_connection: bool,
     /// Set if it has passed the queue, which then does not count it.
     bulk_memory: Option<SemaphorePermit<'static>>,
 }
@@ -183,7 +183,7 @@ impl FetchQueue {
     }
 
     /// Returns the bytes that all permits have received.
-    pub(super) fn delivered(&self) -> u64 {
+    pub(super) fn delivered_bytes(&self) -> u64 {
         self.state().delivered
     }
 
@@ -193,13 +193,13 @@ impl FetchQueue {
     }
 
     /// Returns the [bandwidth-delay product](super::link).
-    pub(super) fn product(&self) -> u64 {
-        self.state().link.product()
+    pub(super) fn bandwidth_delay_product(&self) -> u64 {
+        self.state().link.bandwidth_delay_product()
     }
 
     /// Returns the stored bytes that a request should have.
     pub(crate) fn request_size(&self) -> u64 {
-        (self.state().link.product() / REQUESTS_PER_PRODUCT).max(SMALL_REQUEST)
+        (self.state().link.bandwidth_delay_product() / REQUESTS_PER_PRODUCT).max(SMALL_REQUEST)
     }
 
     /// Returns the stored bytes up to which a larger request of a bulk transfer costs little time.
@@ -236,9 +236,9 @@ impl FetchQueue {
             outstanding: AtomicU64::new(bytes),
             since: Instant::now(),
             first_byte: OnceLock::new(),
-            delivered_before: self.delivered(),
+            delivered_before: self.delivered_bytes(),
             finished_before: 0,
-            is_wide: false,
+            needs_own_connection: false,
             measures_latency: false,
         })
     }
@@ -254,7 +254,7 @@ impl FetchQueue {
     async fn detect_collapse(&self) {
         let mut was_flowing = false;
         loop {
-            let before = self.delivered();
+            let before = self.delivered_bytes();
             tokio::time::sleep(COLLAPSE_SAMPLE).await;
             let mut state = self.state();
             let arrived = state.delivered - before;
@@ -329,7 +329,7 @@ impl FetchQueue {
                 delivered_before: state.delivered,
                 finished_before: state.finished,
                 // With a large bandwidth-delay product, an urgent request gets a connection of its own.
-                is_wide: class < FetchPriority::ReadAhead && state.link.product() > WIDE,
+                needs_own_connection: class < FetchPriority::ReadAhead && state.link.bandwidth_delay_product() > WIDE,
                 // Behind many outstanding bytes, the time to the first byte would measure only the backlog.
                 measures_latency: state.outstanding <= SMALL_REQUEST,
                 bulk_memory: None,
@@ -384,7 +384,7 @@ impl State {
     }
 
     fn limit(&self, class: FetchPriority) -> u64 {
-        let product = self.link.product();
+        let product = self.link.bandwidth_delay_product();
         if self.readers > 0 {
             // With no more than the product in flight, its estimate could not grow.
             (product + product / 2).max(CONTENDED)
@@ -406,7 +406,7 @@ impl State {
         }
         let fits = self.outstanding == 0 || self.outstanding + bytes <= self.limit(*class);
         // This also bounds the bytes that have arrived and are still to be decoded.
-        if !fits || self.granted >= OPEN.max(3 * self.link.product()) {
+        if !fits || self.granted >= OPEN.max(3 * self.link.bandwidth_delay_product()) {
             self.last_full = Some(Instant::now());
             return None;
         }
@@ -424,10 +424,10 @@ impl Permit {
     pub(super) async fn falls_behind(&self, interval: Duration) {
         loop {
             let outstanding = self.outstanding.load(Ordering::Relaxed);
-            let delivered = self.queue.delivered();
+            let delivered = self.queue.delivered_bytes();
             tokio::time::sleep(interval).await;
             let own = outstanding - self.outstanding.load(Ordering::Relaxed);
-            if own == 0 || self.queue.delivered() - delivered < own + own / 2 {
+            if own == 0 || self.queue.delivered_bytes() - delivered < own + own / 2 {
                 return;
             }
         }

@@ -206,7 +206,7 @@ impl Fetcher {
             if cached.is_in_memory(at)
                 && let Some(claim) = cached.take_over(at)
             {
-                drop(cached.restore(claim));
+                drop(cached.fill_from_memory(claim));
             }
         }
         self.recovery.new_reader.notify_one();

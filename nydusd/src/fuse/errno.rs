@@ -119,7 +119,7 @@ impl From<FsError> for io::Error {
 }
 
 /// Reports a missing extended attribute of an unknown namespace as unsupported, as local filesystems do.
-pub(crate) fn of_attribute(name: &[u8], error: io::Error) -> io::Error {
+pub(crate) fn unsupported_if_unknown_namespace(name: &[u8], error: io::Error) -> io::Error {
     let known = || {
         ["user.", "trusted.", "security.", "system.posix_acl_"]
             .iter()

@@ -17,7 +17,7 @@ use fuse_backend_rs::api::filesystem::{
 use nydus_rafs::{Attr, Ino};
 use tokio::runtime::Handle;
 
-use super::errno::{FsError, UNKNOWN_IOCTL, of_attribute};
+use super::errno::{FsError, UNKNOWN_IOCTL, unsupported_if_unknown_namespace};
 use super::handles::Handles;
 use super::identity::EMPTY_DIRECTORY;
 use super::inodes::{EMPTY, MountIndex, NodeId, ROOT, USERNS};
@@ -286,7 +286,6 @@ impl FileSystem for Filesystem {
     }
 
     fn getxattr(&self, _ctx: &Context, node: u64, name: &CStr, size: u32) -> io::Result<GetxattrReply> {
-        // `of_attribute` reports a missing attribute of an unknown namespace as unsupported, as local file systems do.
         self.image(
             Op::Getxattr,
             node,
@@ -314,7 +313,7 @@ impl FileSystem for Filesystem {
             },
             |_, _| Err(FsError::NoAttribute),
         )
-        .map_err(|error| of_attribute(name.to_bytes(), error))
+        .map_err(|error| unsupported_if_unknown_namespace(name.to_bytes(), error))
     }
 
     fn listxattr(&self, _ctx: &Context, node: u64, size: u32) -> io::Result<ListxattrReply> {

@@ -228,11 +228,11 @@ impl Table {
 
     /// Looks up a name in a pseudo directory.
     pub(crate) fn child(&self, parent: &Pseudo, name: &OsStr) -> Option<NodeId> {
-        parent.children.get(name).map(|&child| self.covered(child))
+        parent.children.get(name).map(|&child| self.mounted_root_or_node(child))
     }
 
     /// Returns the root of the image on a pseudo directory, or the directory itself.
-    pub(crate) fn covered(&self, node: u64) -> NodeId {
+    pub(crate) fn mounted_root_or_node(&self, node: u64) -> NodeId {
         let mount = self.nodes.get(&node).and_then(|pseudo| pseudo.mount);
         match mount.and_then(|index| Some((index, self.mounts.get(&index)?))) {
             Some((index, instance)) => NodeId::new(index, instance.root()),
@@ -450,7 +450,12 @@ impl Namespace {
     }
 
     /// Replaces `old` with `instance` on an inherited mount; returns false if the mount has changed meanwhile.
-    pub(crate) fn reopened(&self, mount: MountIndex, old: Option<&Arc<Instance>>, instance: Arc<Instance>) -> bool {
+    pub(crate) fn install_reopened(
+        &self,
+        mount: MountIndex,
+        old: Option<&Arc<Instance>>,
+        instance: Arc<Instance>,
+    ) -> bool {
         let changed = self.change(|table| {
             if !table.is_served_by(mount, old) {
                 return Err(TreeError::Missing);

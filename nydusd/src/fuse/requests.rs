@@ -394,12 +394,13 @@ impl SharedSlot {
             .store(unique, Release);
     }
 
-    /// Stops or restarts the timer with which the holder detects hung requests.
-    pub(crate) fn park(&self, parked: bool) {
-        self.requests
-            .memory
-            .word(self.block, word::SINCE)
-            .store(if parked { 0 } else { now() }, Release);
+    /// Stops the timer with which the holder detects hung requests.
+    pub(crate) fn stop_hang_timer(&self) {
+        self.requests.memory.word(self.block, word::SINCE).store(0, Release);
+    }
+
+    pub(crate) fn restart_hang_timer(&self) {
+        self.requests.memory.word(self.block, word::SINCE).store(now(), Release);
     }
 
     /// Records that the reader of a request got a signal.

@@ -21,13 +21,12 @@ use super::handles::Handles;
 use super::namespace::{Changed, Namespace};
 use super::requests::{Requests, Unanswered};
 use super::slot::Slots;
-use super::waiting::Waiting;
 use crate::sys::{mount, own_mount};
 
 mod watcher;
 mod worker;
 
-use watcher::Watcher;
+use watcher::WatchedReads;
 use worker::Job;
 
 /// The kernel's read-ahead, which it also applies around each page fault: with 1 MiB nearly every fault needs two
@@ -62,7 +61,7 @@ struct Shared {
     requests: Option<Arc<Requests>>,
     slots: Slots,
     jobs: Mutex<VecDeque<Job>>,
-    waiting: Mutex<(Waiting, Watcher)>,
+    waiting: Mutex<WatchedReads>,
     watcher: Condvar,
     idle: AtomicUsize,
     threads: AtomicUsize,
@@ -140,7 +139,7 @@ impl Session {
     }
 
     /// Returns the device and the request memory, for the holder.
-    pub(crate) fn inheritance(&self) -> Option<(&File, &Arc<Requests>)> {
+    pub(crate) fn device_and_requests(&self) -> Option<(&File, &Arc<Requests>)> {
         self.shared
             .requests
             .as_ref()

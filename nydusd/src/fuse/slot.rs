@@ -45,10 +45,16 @@ impl Slot {
         }
     }
 
-    /// Marks the request as parked or not. The holder never counts a parked request as hung.
-    pub(crate) fn park(&self, parked: bool) {
+    /// Keeps the holder from counting the request as hung while it is parked.
+    pub(crate) fn stop_hang_timer(&self) {
         if let Some(shared_slot) = &self.shared_slot {
-            shared_slot.park(parked);
+            shared_slot.stop_hang_timer();
+        }
+    }
+
+    pub(crate) fn restart_hang_timer(&self) {
+        if let Some(shared_slot) = &self.shared_slot {
+            shared_slot.restart_hang_timer();
         }
     }
 

@@ -83,6 +83,15 @@ pub(super) enum Admission {
     Refused,
 }
 
+/// What a signal does to the process that waits for a read.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ReaderFate {
+    Dying,
+    Surviving,
+    /// Its signals cannot be inspected, as outside nydusd's PID namespace.
+    Invisible,
+}
+
 /// The reason for failing a waiting read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
@@ -163,11 +172,10 @@ impl Waiting {
         });
 
         if local || image.has_thread_for(read.node, self.fetching) {
-            image.begin(waiter, &mut self.fetching);
+            image.assign_thread(waiter, &mut self.fetching);
             Admission::Fetch
         } else {
-            // This keeps the holder process from taking the waiting request for a hung one.
-            slot.park(true);
+            slot.stop_hang_timer();
             image.parked.push_back(waiter);
             Admission::Parked
         }
@@ -192,12 +200,12 @@ impl Waiting {
             .iter()
             .position(|next| image.has_thread_for(next.read.node, self.fetching))?;
         let next = image.parked.remove(next)?;
-        Some(image.begin(next, &mut self.fetching))
+        Some(image.assign_thread(next, &mut self.fetching))
     }
 
     /// Returns the reads whose readers got a signal.
     pub(super) fn signalled(&self) -> Vec<Read> {
-        self.open()
+        self.unanswered()
             .filter(|waiter| waiter.is_signalled())
             .map(|waiter| waiter.read)
             .collect()
@@ -206,12 +214,12 @@ impl Waiting {
     /// Returns the reads without a known signal that have waited long enough for their readers to be polled.
     pub(super) fn overdue(&self, now: Instant) -> Vec<Read> {
         let overdue = self
-            .open()
+            .unanswered()
             .filter(|waiter| now >= waiter.arrived + OVERDUE && !waiter.is_signalled());
         overdue.map(|waiter| waiter.read).collect()
     }
 
-    fn open(&self) -> impl Iterator<Item = &Waiter> {
+    fn unanswered(&self) -> impl Iterator<Item = &Waiter> {
         let all = self
             .images
             .values()
@@ -228,7 +236,7 @@ impl Waiting {
                 let progress = progress_of(&waiter.read);
                 if progress > known {
                     // The holder would take the thread for hung, even after its reader has gone.
-                    waiter.slot.park(false);
+                    waiter.slot.restart_hang_timer();
                     image.recovery = image.recovery.max(progress);
                 }
             }
@@ -237,21 +245,20 @@ impl Waiting {
 
     /// Decides which waiting reads end, and which parked ones start to fetch.
     ///
-    /// `dying` has an entry for each signalled reader: whether it is dying, or `None` if it is not visible.
+    /// `fates` has an entry for each signalled reader.
     pub(super) fn review(
         &mut self,
-        dying: &HashMap<u64, Option<bool>>,
+        fates: &HashMap<u64, ReaderFate>,
         is_local: impl Fn(&Read) -> bool,
         now: Instant,
     ) -> Vec<Step> {
-        // If too many reads are parked, the latest ones that are only the kernel's read-ahead are dropped.
-        let shed = self.surplus();
+        let shed = self.surplus_read_ahead();
         let mut steps = Vec::new();
         for image in self.images.values_mut() {
             let progress = image.progress;
             let recovery = image.recovery;
             let mut end = |waiter: &mut Waiter| {
-                let end = waiter.end(dying.get(&waiter.read.unique).copied(), progress, recovery, now);
+                let end = waiter.reason_to_fail(fates.get(&waiter.read.unique).copied(), progress, recovery, now);
                 if end == Some(End::Expired) {
                     waiter.record_failure(&mut self.retries, now);
                 }
@@ -274,7 +281,7 @@ impl Waiting {
                 } else if image.has_thread_for(waiter.read.node, self.fetching)
                     || (left < MAX_RECHECKED && is_local(&waiter.read))
                 {
-                    steps.push(Step::Fetch(image.begin(waiter, &mut self.fetching)));
+                    steps.push(Step::Fetch(image.assign_thread(waiter, &mut self.fetching)));
                 } else {
                     image.parked.push_back(waiter);
                 }
@@ -292,7 +299,7 @@ impl Waiting {
 
     /// Returns the latest parked reads beyond [`MAX_PARKED`] that are certainly read-ahead: their thread has sent a
     /// later request.
-    fn surplus(&self) -> HashSet<u64> {
+    fn surplus_read_ahead(&self) -> HashSet<u64> {
         let count: usize = self.images.values().map(|image| image.parked.len()).sum();
         if count <= MAX_PARKED {
             return HashSet::new();
@@ -320,10 +327,10 @@ impl Image {
             && self.files.get(&file).is_none_or(|count| *count < MAX_PER_FILE)
     }
 
-    fn begin(&mut self, waiter: Waiter, total: &mut usize) -> Waiter {
+    fn assign_thread(&mut self, waiter: Waiter, total: &mut usize) -> Waiter {
         *total += 1;
         *self.files.entry(waiter.read.node).or_default() += 1;
-        waiter.slot.park(false);
+        waiter.slot.restart_hang_timer();
         self.fetching.insert(waiter.read.unique, waiter.clone());
         waiter
     }
@@ -338,17 +345,22 @@ impl Waiter {
         retries.failed(&self.read, [self.first_request, self.arrived], self.is_signalled(), now);
     }
 
-    /// Returns the reason to fail the read now, if any. `dying` is present for a signalled reader.
-    fn end(
+    /// Returns the reason to fail the read now, if any. `fate` is present for a signalled reader.
+    fn reason_to_fail(
         &mut self,
-        dying: Option<Option<bool>>,
+        fate: Option<ReaderFate>,
         progress: Instant,
         recovery: Option<Instant>,
         now: Instant,
     ) -> Option<End> {
-        if let Some(dying) = dying {
+        if let Some(fate) = fate {
             let signalled = *self.signalled.get_or_insert(now);
-            if dying.unwrap_or(now >= signalled + INVISIBLE_READER_TIMEOUT) {
+            let may_be_dying = match fate {
+                ReaderFate::Dying => true,
+                ReaderFate::Surviving => false,
+                ReaderFate::Invisible => now >= signalled + INVISIBLE_READER_TIMEOUT,
+            };
+            if may_be_dying {
                 return Some(End::Interrupted);
             }
         }

@@ -106,7 +106,7 @@ impl Residency {
             }
         })?);
         // This restarts the idle timer, with a longer timeout if the image is used periodically.
-        loader.timer.reloaded(Instant::now());
+        loader.timer.restart_after_reload(Instant::now());
         *write_lock(&self.loaded) = Some(loaded.clone());
         tracing::debug!(mountpoint, took = ?began.elapsed(), "image loaded");
         Ok(loaded)

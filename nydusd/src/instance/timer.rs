@@ -36,7 +36,7 @@ impl IdleTimer {
     }
 
     /// Restarts the timer after a load. The first one is usually a start, and no sign of a period.
-    pub(super) fn reloaded(&mut self, now: Instant) {
+    pub(super) fn restart_after_reload(&mut self, now: Instant) {
         let pause = now.saturating_duration_since(self.last_use);
         let is_periodic = self.was_reloaded && pause <= MAX_PERIOD;
         let timeout = if is_periodic { TIMEOUT.max(2 * pause) } else { TIMEOUT };
@@ -64,7 +64,7 @@ mod tests {
             now += Duration::from_secs(period);
             let loads = timer.has_expired(now);
             if loads {
-                timer.reloaded(now);
+                timer.restart_after_reload(now);
             } else {
                 timer.touch(now);
             }

@@ -62,7 +62,7 @@ pub(crate) async fn run(ranges: Vec<BlobRange>, config: Prefetch, stop: Cancella
             let due = limiter.lock().await.reserve(Instant::now(), stored);
             tokio::time::sleep_until(due).await;
             failures
-                .note(&blob, blob.prefetch(chunks, max, FetchPriority::Bulk).await)
+                .record_outcome(&blob, blob.prefetch(chunks, max, FetchPriority::Bulk).await)
                 .await;
         },
     );
@@ -86,7 +86,7 @@ impl Failures {
         *self.0.lock().await >= MAX_FAILURES
     }
 
-    pub(super) async fn note(&self, blob: &Fetcher, outcome: Result<(), ReadError>) {
+    pub(super) async fn record_outcome(&self, blob: &Fetcher, outcome: Result<(), ReadError>) {
         let mut failures = self.0.lock().await;
         let Err(error) = outcome else {
             *failures = 0;

@@ -19,7 +19,7 @@ const MAX_UNEXPECTED: usize = 32;
 pub(crate) struct Forecast {
     state: Mutex<State>,
     incomplete: CancellationToken,
-    follows_files: AtomicBool,
+    is_fetching_related: AtomicBool,
     may_guess: AtomicBool,
 }
 
@@ -30,6 +30,13 @@ struct State {
     /// The request of the latest expected miss.
     missed: Option<usize>,
     unexpected: usize,
+}
+
+/// Whether the startup prefetch lists the chunks that a reader has missed.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum MissKind {
+    Expected,
+    Unexpected,
 }
 
 impl Forecast {
@@ -49,8 +56,8 @@ impl Forecast {
         profile::key(chunk).is_some_and(|name| self.state().requests.contains_key(&name))
     }
 
-    /// Records a miss, and returns whether it was expected.
-    pub(crate) fn missed(&self, chunks: &[Chunk]) -> bool {
+    /// Records a miss. The startup prefetch jumps to an expected one.
+    pub(crate) fn record_miss(&self, chunks: &[Chunk]) -> MissKind {
         let mut state = self.state();
         let mut names = chunks.iter().filter_map(profile::key);
         let request = names.find_map(|name| state.requests.get(&name).copied());
@@ -61,11 +68,11 @@ impl Forecast {
                 self.incomplete.cancel();
             }
         }
-        request.is_some()
+        request.map_or(MissKind::Unexpected, |_| MissKind::Expected)
     }
 
     /// Returns whether the running forecast has had many unexpected misses.
-    pub(crate) fn is_poor(&self) -> bool {
+    pub(crate) fn has_many_unexpected_misses(&self) -> bool {
         let state = self.state();
         !state.requests.is_empty() && state.unexpected >= MAX_UNEXPECTED
     }
@@ -80,16 +87,20 @@ impl Forecast {
     }
 
     /// Returns whether related files are being fetched, so that read-ahead need not reach far beyond the end of a file.
-    pub(super) fn follows_files(&self) -> bool {
-        self.follows_files.load(Ordering::Relaxed)
+    pub(super) fn is_fetching_related(&self) -> bool {
+        self.is_fetching_related.load(Ordering::Relaxed)
     }
 
-    pub(super) fn follow_files(&self, on: bool) {
-        self.follows_files.store(on, Ordering::Relaxed);
+    pub(super) fn related_fetch_began(&self) {
+        self.is_fetching_related.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn related_fetch_ended(&self) {
+        self.is_fetching_related.store(false, Ordering::Relaxed);
     }
 
     /// Returns the request of the latest expected miss since the last call.
-    pub(super) fn take_missed(&self) -> Option<usize> {
+    pub(super) fn take_missed_request(&self) -> Option<usize> {
         self.state().missed.take()
     }
 

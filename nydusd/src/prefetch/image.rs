@@ -70,8 +70,8 @@ impl Image {
     }
 
     /// Returns the stored bytes that are worth fetching to save a reader one round trip. All blobs have the same link.
-    pub(super) fn worth(&self) -> u64 {
-        self.blobs.first().map_or(MIN_WORTH, |blob| blob.worth())
+    pub(super) fn round_trip_bytes(&self) -> u64 {
+        self.blobs.first().map_or(MIN_WORTH, |blob| blob.round_trip_bytes())
     }
 
     /// Resolves an absolute path without following symbolic links.

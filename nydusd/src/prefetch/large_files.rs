@@ -185,9 +185,9 @@ impl Reader {
         // Readers that have stopped still have a share for a while.
         let own = share.max(size.min(MIN_REST / 2));
         // The window learns nothing while a start competes. A wide link then stays busy with two round trips' worth.
-        let usual = 2 * blob.worth();
+        let usual = 2 * blob.round_trip_bytes();
         let ahead = room.min(match yields {
-            true if blob.worth() > MIN_WORTH => usual,
+            true if blob.round_trip_bytes() > MIN_WORTH => usual,
             true => own.min(usual),
             false => own.min(earned),
         });

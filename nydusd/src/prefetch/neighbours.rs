@@ -49,7 +49,7 @@ struct Area {
 impl Neighbours {
     /// Called when a reader has to request the chunk `at` itself. Returns whether its neighbours are taken care of.
     pub(super) fn on_miss(&self, blob: &Arc<Fetcher>, cached: &CachedBlob, at: usize) -> bool {
-        let Some(chunks) = self.choose(cached, at, blob.worth()) else {
+        let Some(chunks) = self.choose(cached, at, blob.round_trip_bytes()) else {
             return false;
         };
         let context = &blob.context;

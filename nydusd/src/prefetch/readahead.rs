@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use nydus_host::sync::lock;
 use nydus_rafs::Chunk;
 
-use super::forecast::Forecast;
+use super::forecast::{Forecast, MissKind};
 use super::large_files::{self, LargeFileReaders, MIN_REST};
 use super::neighbours::Neighbours;
 use super::window::{MAX_CHUNKS, Windows};
@@ -76,7 +76,7 @@ impl ReadAhead {
         let sequential = cached.span_len([origin, read.start]);
         let is_long = sequential >= LONG_READ;
         // A miss is expected if the startup prefetch lists its chunks. The call also makes that prefetch jump there.
-        let is_expected = forecast.missed(cached.chunks(read.clone()));
+        let is_expected = forecast.record_miss(cached.chunks(read.clone())) == MissKind::Expected;
 
         // A reader that streams a large file is left to `large_files`.
         if let Some(readers) = &self.large_files
@@ -102,7 +102,7 @@ impl ReadAhead {
         }
 
         // The further a reader has come in sequence, the further read-ahead may reach.
-        let mut priority = if forecast.is_poor() {
+        let mut priority = if forecast.has_many_unexpected_misses() {
             FetchPriority::Unexpected
         } else {
             FetchPriority::ReadAhead
@@ -114,8 +114,8 @@ impl ReadAhead {
         };
 
         // While related files are prefetched by name, read-ahead need not reach far beyond the end of this one.
-        let follows_files = forecast.follows_files() && !is_long;
-        if follows_files {
+        let is_fetching_related = forecast.is_fetching_related() && !is_long;
+        if is_fetching_related {
             let rest = rest_of_file(cached, read.end - 1, reach);
             reach = reach.min(rest.saturating_add(BEYOND_FILE)).max(sequential);
             if rest > 0 {
@@ -133,7 +133,7 @@ impl ReadAhead {
         let mut deferred = (!is_expected && !has_neighbours).then_some(Plan { read, reach, priority });
         // The rest of a file is likely enough to share the reader's round trip. Other neighbours must not compete with
         // its bytes.
-        if follows_files && let Some(plan) = deferred.take() {
+        if is_fetching_related && let Some(plan) = deferred.take() {
             self.start(plan);
         }
         Some(Miss {

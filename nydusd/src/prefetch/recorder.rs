@@ -56,7 +56,7 @@ impl Recorder {
         self.on.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn note(&self, chunks: &[Chunk]) {
+    pub(super) fn record_read(&self, chunks: &[Chunk]) {
         if !self.is_on() {
             return;
         }
@@ -82,7 +82,7 @@ impl Recorder {
     }
 
     /// Returns what the running recording has so far.
-    pub(crate) fn run(&self) -> Run {
+    pub(crate) fn chunks_read(&self) -> Run {
         self.log().run.clone()
     }
 
@@ -98,8 +98,7 @@ impl Recorder {
         let mut saved = 0;
         loop {
             let goes_on = stop.run_until_cancelled(self.next_pause(saved)).await.unwrap_or(false);
-            // A run is the list of chunks that this start has read so far.
-            let run = self.run();
+            let run = self.chunks_read();
             if run.len() > saved {
                 saved = run.len();
                 let profiles = profiles.clone();
@@ -194,19 +193,19 @@ mod tests {
             // A start may begin long after the mount.
             tokio::time::sleep(2 * MAX_DURATION).await;
             for (contents, pause) in steps {
-                recorder.note(&Vec::from_iter(contents.iter().map(|content| chunk(*content))));
+                recorder.record_read(&Vec::from_iter(contents.iter().map(|content| chunk(*content))));
                 tokio::time::sleep(Duration::from_secs(*pause)).await;
             }
         };
         let saving = async {
             let mut saved = Vec::<Run>::new();
             while recorder.next_pause(saved.last().map_or(0, Vec::len)).await {
-                saved.push(recorder.run());
+                saved.push(recorder.chunks_read());
             }
             saved
         };
         let (mut saved, ()) = tokio::join!(saving, program);
-        saved.push(recorder.run());
+        saved.push(recorder.chunks_read());
         saved.dedup();
         saved
     }

@@ -45,7 +45,7 @@ const FILES_PER_MIB: u64 = 1024;
 pub(super) const MAX_FILES: usize = 4096;
 /// The index is dropped after this time without work.
 const IDLE: Duration = Duration::from_secs(10);
-/// Of a larger program, only [a round trip's worth](Image::worth) is fetched at each end.
+/// Of a larger program, only [a round trip's worth](Image::round_trip_bytes) is fetched at each end.
 const WHOLE_PROGRAM: u64 = 24 << 20;
 /// Plain bytes of a package, and of its siblings together, in round trips' worth.
 const PACKAGE: u64 = 3;
@@ -108,7 +108,7 @@ pub(super) async fn run(image: Arc<Image>, forecast: Arc<Forecast>, mut opened: 
 }
 
 fn has_ended(image: &Image, seen: &Seen, spent: u64) -> bool {
-    let worth = image.worth();
+    let worth = image.round_trip_bytes();
     spent >= BUDGET * worth || seen.files.len() as u64 >= FILES_PER_MIB * (worth >> 20)
 }
 
@@ -271,7 +271,7 @@ impl Follower<'_> {
     /// open them all.
     fn detect_library_scan<'f>(&'f self, file: Ino, seen: &mut Seen, steps: &FuturesUnordered<Step<'f>>) {
         if let Some(directory) = self.catalog.index.directory_of_library(file)
-            && self.image.worth() > MIN_WORTH
+            && self.image.round_trip_bytes() > MIN_WORTH
             && !seen.files.contains(&file)
             && !self.catalog.table.contains(&file)
         {
@@ -314,11 +314,10 @@ impl Follower<'_> {
             .and_modify(|count| *count += 1)
             .or_insert(1);
         let reads_needed = if matches!(package.1, Language::Other(_)) { 2 } else { 1 };
-        // The budget is a multiple of `worth`, the bytes that are worth fetching to save one round trip.
         if reads == reads_needed {
             steps.push(Box::pin(self.modules(
                 package,
-                PACKAGE * self.image.worth(),
+                PACKAGE * self.image.round_trip_bytes(),
                 Relation::Package,
             )));
         }
@@ -329,7 +328,7 @@ impl Follower<'_> {
         {
             steps.push(Box::pin(self.modules(
                 parent,
-                SIBLINGS * self.image.worth(),
+                SIBLINGS * self.image.round_trip_bytes(),
                 Relation::Siblings,
             )));
         }
@@ -413,7 +412,7 @@ impl Follower<'_> {
         let headers = self.headers(file, size)?;
         let code = async {
             if self.catalog.index.is_library(file) || self.read(file, 0..size.min(64)).await?.starts_with(elf::MAGIC) {
-                let ends = self.image.worth();
+                let ends = self.image.round_trip_bytes();
                 let code = if size <= WHOLE_PROGRAM.max(2 * ends) {
                     self.image.ranges(file, 0..size)?
                 } else {
@@ -445,7 +444,7 @@ impl Follower<'_> {
     async fn headers_in(&self, directory: Ino) -> Result<Vec<Ino>, FollowError> {
         let bootstrap = &self.image.bootstrap;
         let mut ranges = Vec::new();
-        let mut bytes = SIBLINGS * self.image.worth();
+        let mut bytes = SIBLINGS * self.image.round_trip_bytes();
         for entry in bootstrap.entries(directory, 0)?.take(MAX_FILES) {
             let file = entry?.ino;
             if self.catalog.index.is_library(file) {

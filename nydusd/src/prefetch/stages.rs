@@ -97,7 +97,7 @@ async fn prefetch_startup(
         let mut stages = Stages {
             image,
             forecast,
-            is_warm: false,
+            has_opened_connections: false,
         };
         // The rate of 0 exempts the profile's chunks from the bandwidth limit.
         let has_profile = stages.stream(profile.clone(), 0).await;
@@ -115,7 +115,7 @@ async fn prefetch_startup(
         let ranks = image.compute(move |image| file_list::ranks(image, &named)).await?;
         stages.stream(ranks.into(), config.bandwidth_limit).await;
         // If no stage had anything to fetch, the incomplete blobs still get their token and connection.
-        stages.warm_up(&[]);
+        stages.open_connections(&[]);
     }
 
     if scope == Scope::Start {
@@ -128,7 +128,7 @@ async fn prefetch_startup(
 struct Stages<'i> {
     image: &'i Arc<Image>,
     forecast: &'i Forecast,
-    is_warm: bool,
+    has_opened_connections: bool,
 }
 
 impl Stages<'_> {
@@ -151,7 +151,7 @@ impl Stages<'_> {
         let (mut offered, chunks) = reuse::split(chunks).await;
 
         // Blobs that this download does not touch get their token and connection ahead of the first read.
-        self.warm_up(&chunks);
+        self.open_connections(&chunks);
         blob.context.counters.prefetch_began.mark_once();
         // The forecast tells the stream which request a reader has missed, so that it can continue there.
         join(
@@ -170,8 +170,8 @@ impl Stages<'_> {
     }
 
     /// Obtains token, redirect and connection for the incomplete blobs that `streamed` does not touch, once.
-    fn warm_up(&mut self, streamed: &[ChunkRef]) {
-        if std::mem::replace(&mut self.is_warm, true) {
+    fn open_connections(&mut self, streamed: &[ChunkRef]) {
+        if std::mem::replace(&mut self.has_opened_connections, true) {
             return;
         }
         let is_cold =

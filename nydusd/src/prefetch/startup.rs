@@ -68,7 +68,7 @@ pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) 
         } else {
             fetch.await
         };
-        failures.note(&blob, outcome).await;
+        failures.record_outcome(&blob, outcome).await;
     });
 
     if tokio::time::timeout(MAX_DURATION, work).await.is_err() {
@@ -94,15 +94,14 @@ impl Queue {
         loop {
             // If a reader has overtaken the stream, it continues there, and wraps around to the skipped requests.
             if let Some(missed) = forecast
-                .take_missed()
+                .take_missed_request()
                 .filter(|missed| self.requests.contains_key(missed))
             {
                 self.position = missed;
             }
             self.position = *self.requests.range(self.position..).chain(&self.requests).next()?.0;
             let mut request = self.requests.remove(&self.position)?;
-            // If the link has room, the request absorbs the queued ones that follow it in the blob.
-            self.extend(&mut request);
+            self.absorb_following_requests(&mut request);
             let blob = &request.blob;
             let cached = request.blob.try_cached()?;
             let span = cached.span(request.chunks.clone().filter(|&at| cached.is_missing(at)));
@@ -128,7 +127,7 @@ impl Queue {
     }
 
     /// Adds the requests that follow in the blob, if the link has room for bytes that are needed only later.
-    fn extend(&mut self, request: &mut ChunkRequest) {
+    fn absorb_following_requests(&mut self, request: &mut ChunkRequest) {
         if request.blob.queue.max_gap() == 0 {
             return;
         }

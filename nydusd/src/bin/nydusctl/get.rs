@@ -294,8 +294,7 @@ impl Download<'_> {
                 out.set_len(0)?;
             }
             if let Err(error) = self.append(file, from, &mut out).await {
-                // This pauses before the next attempt, or fails if the error is permanent or progress has stopped.
-                retries.after(error, out.metadata()?.len()).await?;
+                retries.pause_or_give_up(error, out.metadata()?.len()).await?;
                 continue;
             }
 

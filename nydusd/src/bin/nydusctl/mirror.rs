@@ -215,7 +215,7 @@ impl Retries {
     }
 
     /// Pauses if an attempt that has reached `done` bytes is to be repeated, and else returns its error.
-    pub(super) async fn after(&mut self, error: anyhow::Error, done: u64) -> anyhow::Result<()> {
+    pub(super) async fn pause_or_give_up(&mut self, error: anyhow::Error, done: u64) -> anyhow::Result<()> {
         if done > self.best.0 {
             self.best = (done, None);
         }

@@ -115,9 +115,11 @@ pub(super) async fn run(
                         text,
                     }),
                 ) => {
-                    retries.after(Failure::Broken(text.clone()).into(), held).await?;
+                    retries
+                        .pause_or_give_up(Failure::Broken(text.clone()).into(), held)
+                        .await?;
                 }
-                (Some(held), _) => retries.after(error, held).await?,
+                (Some(held), _) => retries.pause_or_give_up(error, held).await?,
             },
         }
     };

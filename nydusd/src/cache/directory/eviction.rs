@@ -110,6 +110,13 @@ pub(super) struct Outcome {
 #[derive(Debug)]
 pub(super) struct Holdings(pub(super) Vec<Holding>);
 
+/// What an eviction does with data in use that could not be fetched again, because its source fails.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Irreplaceable {
+    Keep,
+    EvictLast,
+}
+
 impl Holdings {
     /// Collects the cache files that this daemon may evict from, which are those that no daemon in `peers` claims.
     pub(super) fn new(dir: &CacheDir, inventory: Inventory, peers: &[Peer]) -> Self {
@@ -197,15 +204,16 @@ impl Holdings {
     }
 
     /// Frees `bytes` from `candidates`. Data in use stays if its source fails, because it could not be fetched again.
-    /// With `force` it goes too, after all other.
+    /// With [`Irreplaceable::EvictLast`] it goes too, after all other.
     pub(super) fn evict(
         &self,
         dir: &CacheDir,
         checks: &mut Checks,
         mut candidates: Vec<Candidate>,
         bytes: u64,
-        force: bool,
+        irreplaceable: Irreplaceable,
     ) -> Outcome {
+        let evicts_irreplaceable = irreplaceable == Irreplaceable::EvictLast;
         let mut outcome = Outcome::default();
         checks.retain(|_, (at, _)| at.elapsed() < CHECK_TTL);
 
@@ -226,8 +234,8 @@ impl Holdings {
                     .0
                     .iter()
                     .filter_map(|it| Some((it.entry.stem.clone(), it.failure(checks)?.clone())));
-                outcome.kept.extend(failures.filter(|_| !force));
-                candidates.retain(|candidate| force || !fails(candidate, checks));
+                outcome.kept.extend(failures.filter(|_| !evicts_irreplaceable));
+                candidates.retain(|candidate| evicts_irreplaceable || !fails(candidate, checks));
                 candidates.sort_by_cached_key(|candidate| fails(candidate, checks));
             }
 
@@ -433,7 +441,7 @@ impl Holding {
         let is_divisible = !self.goes_whole && self.entry.data > 0 && self.name.ends_with(file::DATA);
         let cache = match &self.open {
             Some(cache) => cache.clone(),
-            None if is_divisible => dir.borrow(&self.entry.stem)?,
+            None if is_divisible => dir.open_unused_blob(&self.entry.stem)?,
             None => return dir.remove(&self.entry).map(|()| self.entry.used),
         };
         let delete_whole = || cache.delete(&self.entry.files).map(|()| self.entry.used);

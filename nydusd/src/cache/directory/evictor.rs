@@ -14,11 +14,11 @@ use nydus_control::jobs::Job;
 use nydus_host::space::{Disk, Size};
 
 use super::CacheDir;
-use super::eviction::{Candidate, GRACE, Holding, Holdings, Outcome, Rank};
+use super::eviction::{Candidate, GRACE, Holding, Holdings, Irreplaceable, Outcome, Rank};
 use super::inventory::Inventory;
 use super::peers::{self, Member, Peer, Status};
 use crate::cache::file;
-use crate::cache::room::{Measurement, Plan, Request};
+use crate::cache::room::{Estimate, Measurement, Plan, Request};
 use crate::cache::shared::Shared;
 use crate::cache::state::millis;
 
@@ -178,8 +178,7 @@ impl Evictor {
                 files = deleted,
                 "cache files were deleted; their chunks are fetched again"
             );
-            // This requests a round of this same thread, which measures the directory again.
-            dir.shared.room.wake();
+            dir.shared.room.request_measurement();
         }
 
         // An idle daemon returns its credit, the bytes that it may still write, so that other daemons can use it.
@@ -197,9 +196,9 @@ impl Evictor {
     fn pressure(&self, dir: &CacheDir) -> Pressure {
         let disk = disk_of(&self.path);
         match dir.shared.room.observe(disk) {
-            (used, budget) if used > budget.hard && disk.is_full() => Pressure::Full,
-            (used, budget) if used > budget.hard => Pressure::Hard,
-            (used, budget) if used > budget.soft => Pressure::Soft,
+            Estimate { used, budget } if used > budget.hard && disk.is_full() => Pressure::Full,
+            Estimate { used, budget } if used > budget.hard => Pressure::Hard,
+            Estimate { used, budget } if used > budget.soft => Pressure::Soft,
             _ => Pressure::None,
         }
     }
@@ -283,7 +282,7 @@ impl Evictor {
             self.warn_once(Warning::Unmeasured, &error);
             Inventory {
                 // The running estimate of the directory's size replaces the measurement.
-                used: room.observe(disk).0,
+                used: room.observe(disk).used,
                 ..Inventory::default()
             }
         });
@@ -377,12 +376,11 @@ impl Evictor {
         if own > plan.any {
             candidates.retain(|candidate| !candidate.rank.in_use);
         }
-        // This first pass is not forced, so it spares data in use that could not be fetched again.
         let Outcome {
             mut freed,
             mut in_use,
             kept,
-        } = holdings.evict(dir, &mut dir.checks(), candidates, own, false);
+        } = holdings.evict(dir, &mut dir.checks(), candidates, own, Irreplaceable::Keep);
 
         // Data without a source is lost to its containers, so only as much goes as it takes to make the disk usable.
         let forced = own
@@ -396,7 +394,7 @@ impl Evictor {
                     &mut dir.checks(),
                     holdings.candidates(|it| it.in_use),
                     forced,
-                    true,
+                    Irreplaceable::EvictLast,
                 )
                 .freed;
             freed += lost;

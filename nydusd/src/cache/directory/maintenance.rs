@@ -7,7 +7,7 @@ use std::path::Path;
 use nydus_host::space::Disk;
 
 use super::CacheDir;
-use super::eviction::{Holding, Holdings};
+use super::eviction::{Holding, Holdings, Irreplaceable};
 use super::inventory::Inventory;
 use super::{evictor, peers};
 use crate::cache::blob::Verified;
@@ -62,8 +62,7 @@ impl CacheDir {
         }
         let candidates = holdings.candidates(|holding| filter(&holding.entry.stem, holding.in_use));
         let bytes = if to == 0 { u64::MAX } else { used.saturating_sub(to) };
-        // The eviction is not forced, so it spares data in use that could not be fetched again.
-        let mut outcome = holdings.evict(self, &mut checks, candidates, bytes, false);
+        let mut outcome = holdings.evict(self, &mut checks, candidates, bytes, Irreplaceable::Keep);
         let exported = holdings
             .0
             .iter()
@@ -76,7 +75,7 @@ impl CacheDir {
             outcome.kept.clear();
         }
         // The eviction thread measures the directory again, so that writers can use the freed space.
-        self.shared.room.wake();
+        self.shared.room.request_measurement();
         Ok((outcome.freed, outcome.kept))
     }
 
@@ -92,7 +91,7 @@ impl CacheDir {
         };
         let verify = |Holding { name, entry, open, .. }| {
             let verified = open
-                .map_or_else(|| self.borrow(&entry.stem), Ok)
+                .map_or_else(|| self.open_unused_blob(&entry.stem), Ok)
                 .and_then(|cache| cache.verify());
             // The daemon that has the file open checks it.
             let is_foreign = verified

@@ -82,7 +82,7 @@ impl Usage {
         let (data, others): (Vec<_>, Vec<_>) = self.files.iter().partition(|path| file::is_data_file(path));
         let mut locks = Vec::new();
         for path in &data {
-            match file::lock(path, false) {
+            match file::lock(path, file::IfMissing::Fail) {
                 Ok(None) => return Ok(false),
                 locked => check(path, locked.map(|lock| locks.push(lock)))?,
             }

@@ -50,8 +50,7 @@ impl Filesystem {
                 };
                 let from = usize::try_from(from).unwrap_or(usize::MAX);
                 for (position, (name, &child)) in pseudo.children.iter().enumerate().skip(from) {
-                    // A directory on which an image is mounted is listed as that image's root.
-                    let id = table.covered(child);
+                    let id = table.mounted_root_or_node(child);
                     let listed = DirEntry {
                         ino: table.number(id),
                         offset: position as u64 + 1,

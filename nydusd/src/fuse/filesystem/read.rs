@@ -101,7 +101,7 @@ impl Filesystem {
                 }
                 if !blob.is_local(plain) {
                     // The prefetcher may fetch the whole file after several misses at scattered offsets.
-                    loaded.prefetcher.on_wait(ino, range.start + filled as u64);
+                    loaded.prefetcher.record_file_miss(ino, range.start + filled as u64);
                 }
                 self.runtime.block_on(blob.read(part, plain.start))?;
             }

@@ -11,7 +11,7 @@ use super::worker::Job;
 use crate::fuse::errno::{FAILED, INTERRUPTED};
 use crate::fuse::signals::{is_dying, sleeps_dying};
 use crate::fuse::slot::Slot;
-use crate::fuse::waiting::{Admission, End, Read, Step};
+use crate::fuse::waiting::{Admission, End, Read, ReaderFate, Step, Waiting};
 
 /// Between checks of the waiting reads.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -20,24 +20,31 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) enum Watcher {
+enum Watcher {
     #[default]
     Awake,
     Asleep,
 }
 
+/// The waiting reads, and the state of the thread that watches them.
+#[derive(Debug, Default)]
+pub(super) struct WatchedReads {
+    pub(super) reads: Waiting,
+    watcher: Watcher,
+}
+
 impl Shared {
     /// Decides whether a read may block its thread, and registers it with the watcher.
     pub(super) fn admit(&self, read: Read, slot: &Arc<Slot>, deadline: Duration, local: bool) -> Admission {
-        let (waiting, watcher) = &mut *lock(&self.waiting);
+        let WatchedReads { reads, watcher } = &mut *lock(&self.waiting);
         if std::mem::take(watcher) == Watcher::Asleep {
             self.watcher.notify_one();
         }
-        waiting.enter(read, slot, deadline, local, Instant::now())
+        reads.enter(read, slot, deadline, local, Instant::now())
     }
 
     pub(super) fn wake_watcher(&self) {
-        lock(&self.waiting).1 = Watcher::Awake;
+        lock(&self.waiting).watcher = Watcher::Awake;
         self.watcher.notify_one();
     }
 
@@ -46,13 +53,13 @@ impl Shared {
         let mut logged: Option<Instant> = None;
         while self.wait_for_reads() {
             std::thread::sleep(CHECK_INTERVAL);
-            let dying = self.dying();
+            let fates = self.reader_fates();
             lock(&self.waiting)
-                .0
+                .reads
                 .follow_recoveries(|read| self.filesystem.recovery_progress(read), Instant::now());
             let steps = lock(&self.waiting)
-                .0
-                .review(&dying, |read| self.filesystem.is_local(read), Instant::now());
+                .reads
+                .review(&fates, |read| self.filesystem.is_local(read), Instant::now());
             let ends: Vec<End> = steps.into_iter().filter_map(|step| self.execute(step)).collect();
             let [expired, shed] = [End::Expired, End::Shed].map(|why| ends.iter().filter(|end| **end == why).count());
             if expired + shed > 0 && logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
@@ -67,26 +74,31 @@ impl Shared {
     }
 
     /// Returns, for each read whose reader has a signal, whether the reader is dying.
-    fn dying(&self) -> HashMap<u64, Option<bool>> {
+    fn reader_fates(&self) -> HashMap<u64, ReaderFate> {
         let state = lock(&self.waiting);
-        let signalled = state.0.signalled();
-        let mut overdue = state.0.overdue(Instant::now());
+        let signalled = state.reads.signalled();
+        let mut overdue = state.reads.overdue(Instant::now());
         drop(state);
         let mut threads = HashMap::new();
         overdue.retain(|read| *threads.entry(read.thread).or_insert_with(|| sleeps_dying(read.thread)));
-        let signalled = signalled.iter().map(|read| (read.unique, is_dying(read.thread)));
+        let fate_of = |thread| match is_dying(thread) {
+            Some(true) => ReaderFate::Dying,
+            Some(false) => ReaderFate::Surviving,
+            None => ReaderFate::Invisible,
+        };
+        let signalled = signalled.iter().map(|read| (read.unique, fate_of(read.thread)));
         signalled
-            .chain(overdue.iter().map(|read| (read.unique, Some(true))))
+            .chain(overdue.iter().map(|read| (read.unique, ReaderFate::Dying)))
             .collect()
     }
 
     /// Sleeps while no read waits; returns whether the connection is still open.
     fn wait_for_reads(&self) -> bool {
         let mut state = lock(&self.waiting);
-        if !state.0.prune(Instant::now()) && !*self.ended.borrow() {
-            state.1 = Watcher::Asleep;
+        if !state.reads.prune(Instant::now()) && !*self.ended.borrow() {
+            state.watcher = Watcher::Asleep;
             drop(ignore_poison(
-                self.watcher.wait_while(state, |state| state.1 == Watcher::Asleep),
+                self.watcher.wait_while(state, |state| state.watcher == Watcher::Asleep),
             ));
         }
         !*self.ended.borrow()

@@ -58,6 +58,14 @@ enum Outcome {
     Parked,
 }
 
+/// Where a thread got the request that it answers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    FuseDevice,
+    DeadPredecessor,
+    ParkedQueue,
+}
+
 struct Worker {
     shared: Arc<Shared>,
     server: Server<Filesystem>,
@@ -170,7 +178,7 @@ impl Worker {
                 shared.spawn();
             }
             // A parked read keeps its slot, and the thread takes a new one.
-            if self.answer(slot, &mut request, len, false) == Outcome::Parked {
+            if self.answer(slot, &mut request, len, Origin::FuseDevice) == Outcome::Parked {
                 own = None;
             }
         }
@@ -191,7 +199,7 @@ impl Worker {
         match job {
             Job::Resumed(Waiter { read, slot, .. }) => {
                 // The read has its turn, so it is given no slot in which it could be parked again.
-                self.read(&read, None, false);
+                self.read(&read, None, Origin::ParkedQueue);
                 self.shared.release(&slot, read.unique);
             }
             Job::Inherited(Unanswered {
@@ -215,7 +223,9 @@ impl Worker {
                     let opcode = header.opcode;
                     tracing::error!(node, opcode, "FUSE request crashed nydusd repeatedly; failing it");
                     self.shared.reply(header.unique, Err(FAILED));
-                } else if self.answer(&slot, &mut request, header.len as usize, true) == Outcome::Parked {
+                } else if self.answer(&slot, &mut request, header.len as usize, Origin::DeadPredecessor)
+                    == Outcome::Parked
+                {
                     return;
                 }
                 self.shared.release(&slot, header.unique);
@@ -224,7 +234,7 @@ impl Worker {
     }
 
     /// Handles a request of `len` bytes, whose start is in `request`.
-    fn answer(&mut self, slot: &Arc<Slot>, request: &mut [u8; REQUEST], len: usize, inherited: bool) -> Outcome {
+    fn answer(&mut self, slot: &Arc<Slot>, request: &mut [u8; REQUEST], len: usize, origin: Origin) -> Outcome {
         let Some(header) = header(&request[..len.min(REQUEST)]) else {
             return Outcome::Answered;
         };
@@ -242,7 +252,7 @@ impl Worker {
         } else {
             slot.begin(header.unique, header.opcode, header.nodeid);
             match as_read(&header, &request[..len]) {
-                Some(read) if self.read(&read, Some(slot), inherited) == Outcome::Parked => return Outcome::Parked,
+                Some(read) if self.read(&read, Some(slot), origin) == Outcome::Parked => return Outcome::Parked,
                 Some(_) => {}
                 None => self.serve(&header, &mut request[..len]),
             }
@@ -252,8 +262,8 @@ impl Worker {
     }
 
     /// Answers a read, or parks it in `slot` if it needs a fetch and too many threads are fetching. `slot` is `None`
-    /// for a read that was parked before and has its turn. `inherited` marks one that a dead nydusd left behind.
-    fn read(&mut self, read: &Read, slot: Option<&Arc<Slot>>, inherited: bool) -> Outcome {
+    /// for a read that was parked before and has its turn.
+    fn read(&mut self, read: &Read, slot: Option<&Arc<Slot>>, origin: Origin) -> Outcome {
         let shared = &self.shared;
         let mut admission = slot.is_none().then_some(Admission::Fetch);
         let may_wait = |deadline, local| {
@@ -261,7 +271,7 @@ impl Worker {
                 admission = Some(shared.admit(*read, slot, deadline, local));
             }
             let waits = admission == Some(Admission::Fetch);
-            if waits && inherited {
+            if waits && origin == Origin::DeadPredecessor {
                 // Another thread takes the remaining inherited requests.
                 shared.spawn();
             }
@@ -279,7 +289,7 @@ impl Worker {
 
         // The end of a fetch gives a parked read its turn.
         if admission == Some(Admission::Fetch) {
-            let next = lock(&shared.waiting).0.finish(read, result.is_ok(), Instant::now());
+            let next = lock(&shared.waiting).reads.finish(read, result.is_ok(), Instant::now());
             lock(&shared.jobs).extend(next.map(Job::Resumed));
         }
         shared.reply(read.unique, result.map(|len| &self.reply[..len]));

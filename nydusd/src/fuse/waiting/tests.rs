@@ -48,15 +48,15 @@ impl Fixture {
     }
 
     /// Advances the clock; returns the reads that fail.
-    fn after(&mut self, time: Duration, dying: Option<bool>) -> Vec<(u64, End)> {
+    fn after(&mut self, time: Duration, fate: ReaderFate) -> Vec<(u64, End)> {
         self.now += time;
-        let dying = self
+        let fates = self
             .waiting
             .signalled()
             .iter()
-            .map(|read| (read.unique, dying))
+            .map(|read| (read.unique, fate))
             .collect();
-        let steps = self.waiting.review(&dying, |_| false, self.now).into_iter();
+        let steps = self.waiting.review(&fates, |_| false, self.now).into_iter();
         let ended = steps.filter_map(|step| match step {
             Step::Answer(read, end) | Step::Drop(Waiter { read, .. }, end) => Some((read.unique, end)),
             Step::Fetch(_) => None,
@@ -82,11 +82,11 @@ fn parked_reads_expire_only_without_progress() {
     let mut fixture = Fixture::new();
     let first = fixture.flood(1, std::iter::repeat_n(1, MAX_PER_FILE + 10));
     for (at, read) in first[..3].iter().enumerate() {
-        assert_eq!(fixture.after(DEADLINE, None), []);
+        assert_eq!(fixture.after(DEADLINE, ReaderFate::Invisible), []);
         let next = fixture.waiting.finish(read, true, fixture.now).unwrap();
         assert_eq!(next.read.unique, 2 * (MAX_PER_FILE + at + 1) as u64);
     }
-    let ended = fixture.after(DEADLINE + GRACE, None);
+    let ended = fixture.after(DEADLINE + GRACE, ReaderFate::Invisible);
     assert!(
         ended.len() == MAX_PER_FILE + 7 && ended.iter().all(|(_, end)| *end == End::Expired),
         "{ended:?}"
@@ -97,18 +97,18 @@ fn parked_reads_expire_only_without_progress() {
 fn signal_ends_dying_or_invisible_reader() {
     let mut fixture = Fixture::new();
     let (read, _) = fixture.enter(1, 1, false);
-    assert_eq!(fixture.after(INVISIBLE_READER_TIMEOUT, Some(true)), []);
+    assert_eq!(fixture.after(INVISIBLE_READER_TIMEOUT, ReaderFate::Dying), []);
     fixture.slots.interrupt(read.unique);
-    assert_eq!(fixture.after(INVISIBLE_READER_TIMEOUT * 10, Some(false)), []);
+    assert_eq!(fixture.after(INVISIBLE_READER_TIMEOUT * 10, ReaderFate::Surviving), []);
     assert_eq!(
-        fixture.after(Duration::ZERO, Some(true)),
+        fixture.after(Duration::ZERO, ReaderFate::Dying),
         [(read.unique, End::Interrupted)]
     );
     let (read, _) = fixture.enter(1, 2, false);
     fixture.slots.interrupt(read.unique);
-    assert_eq!(fixture.after(Duration::ZERO, None), []);
+    assert_eq!(fixture.after(Duration::ZERO, ReaderFate::Invisible), []);
     assert_eq!(
-        fixture.after(INVISIBLE_READER_TIMEOUT, None),
+        fixture.after(INVISIBLE_READER_TIMEOUT, ReaderFate::Invisible),
         [(read.unique, End::Interrupted)]
     );
 }
@@ -120,11 +120,11 @@ fn signalled_reader_third_request_is_refused() {
         for _ in 0..2 {
             let (read, admission) = fixture.enter(1, 1, false);
             assert!(admission == Admission::Fetch && (!signalled || fixture.slots.interrupt(read.unique)));
-            fixture.after(DEADLINE, Some(false));
+            fixture.after(DEADLINE, ReaderFate::Surviving);
             fixture.waiting.finish(&read, false, fixture.now);
         }
         assert_eq!(fixture.enter(1, 1, false).1, third);
-        fixture.after(Duration::from_secs(1), None);
+        fixture.after(Duration::from_secs(1), ReaderFate::Invisible);
         assert_eq!(
             fixture.enter(1, 1, false).1,
             Admission::Fetch,
@@ -138,19 +138,22 @@ fn deadline_counts_from_first_request() {
     let mut fixture = Fixture::new();
     for _ in 0..2 {
         let (read, _) = fixture.enter(1, 1, false);
-        fixture.after(Duration::from_secs(25), None);
+        fixture.after(Duration::from_secs(25), ReaderFate::Invisible);
         fixture.waiting.finish(&read, false, fixture.now);
     }
     let (third, _) = fixture.enter(1, 1, false);
-    assert_eq!(fixture.after(Duration::from_secs(10), None), []);
-    assert_eq!(fixture.after(GRACE, None), [(third.unique, End::Expired)]);
+    assert_eq!(fixture.after(Duration::from_secs(10), ReaderFate::Invisible), []);
+    assert_eq!(
+        fixture.after(GRACE, ReaderFate::Invisible),
+        [(third.unique, End::Expired)]
+    );
 }
 
 #[test]
 fn surplus_read_ahead_is_shed() {
     let mut fixture = Fixture::new();
     fixture.flood(1, std::iter::repeat_n(1, MAX_PER_FILE + MAX_PARKED + 2));
-    let mut ended = fixture.after(Duration::ZERO, None);
+    let mut ended = fixture.after(Duration::ZERO, ReaderFate::Invisible);
     ended.sort_unstable_by_key(|(unique, _)| *unique);
     assert_eq!(
         ended,
@@ -162,13 +165,13 @@ fn surplus_read_ahead_is_shed() {
 fn reads_wait_while_recovery_advances_and_stay_killable() {
     let mut fixture = Fixture::new();
     let (failed, _) = fixture.enter(1, 1, false);
-    fixture.after(DEADLINE, None);
+    fixture.after(DEADLINE, ReaderFate::Invisible);
     fixture.waiting.finish(&failed, false, fixture.now);
     let retries = fixture.flood(1, std::iter::repeat_n(1, MAX_PER_FILE + 1));
     let (unrelated, _) = fixture.enter(2, 1, false);
     let mut ended = Vec::new();
     for _ in 0..5 {
-        ended.extend(fixture.after(DEADLINE, None));
+        ended.extend(fixture.after(DEADLINE, ReaderFate::Invisible));
         let now = fixture.now;
         fixture
             .waiting
@@ -177,8 +180,11 @@ fn reads_wait_while_recovery_advances_and_stay_killable() {
     assert_eq!(ended, [(unrelated.unique, End::Expired)]);
     fixture.slots.interrupt(retries[0].unique);
     assert_eq!(
-        fixture.after(Duration::ZERO, Some(true)),
+        fixture.after(Duration::ZERO, ReaderFate::Dying),
         [(retries[0].unique, End::Interrupted)]
     );
-    assert_eq!(fixture.after(DEADLINE + GRACE, None).len(), MAX_PER_FILE);
+    assert_eq!(
+        fixture.after(DEADLINE + GRACE, ReaderFate::Invisible).len(),
+        MAX_PER_FILE
+    );
 }

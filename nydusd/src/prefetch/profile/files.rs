@@ -9,7 +9,7 @@ impl Prefetcher {
     /// Lists the files that starts have read, also one that is still going on, in order and in the format of
     /// `nydusify optimize --prefetch-files`. Blocks.
     pub(crate) fn profiled_files(&self, image: &Image) -> Result<Value, FormatError> {
-        let ranks = profile::ranks(image.recorded_runs().into_iter().chain([self.recorder.run()]));
+        let ranks = profile::ranks(image.recorded_runs().into_iter().chain([self.recorder.chunks_read()]));
         let mut files = Vec::new();
         profile::visit_files(&image.bootstrap, |file| {
             // JSON cannot hold a name that is not UTF-8.

@@ -55,10 +55,10 @@ impl RelatedFetcher {
     /// Fetches the absent chunks of `ranges`, roughly in order.
     pub(crate) async fn fetch(&self, ranges: &[BlobRange], relation: Relation) -> Result<(), ReadError> {
         // This keeps the ordinary read-ahead from reaching far beyond the end of a file.
-        self.forecast.follow_files(true);
+        self.forecast.related_fetch_began();
 
         // What a program is about to read outranks the startup prefetch. A guess does so only if that predicts poorly.
-        let is_needed = relation <= Relation::Code || self.forecast.is_poor();
+        let is_needed = relation <= Relation::Code || self.forecast.has_many_unexpected_misses();
         let priority = if is_needed {
             FetchPriority::Needed(relation as u8)
         } else {
@@ -107,7 +107,7 @@ impl RelatedFetcher {
             return Ok(());
         };
         let missing = cached.span_len(chunks.clone().filter(|&at| cached.is_missing(at)));
-        if self.spent.fetch_add(missing, Relaxed) + missing > BUDGET * blob.worth() {
+        if self.spent.fetch_add(missing, Relaxed) + missing > BUDGET * blob.round_trip_bytes() {
             return Ok(());
         }
         blob.prefetch_group(chunks.collect(), Some(permit)).await
@@ -116,7 +116,7 @@ impl RelatedFetcher {
 
 impl Drop for RelatedFetcher {
     fn drop(&mut self) {
-        self.forecast.follow_files(false);
+        self.forecast.related_fetch_ended();
     }
 }
 

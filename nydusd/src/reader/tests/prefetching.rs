@@ -204,7 +204,7 @@ fn recorder_keeps_first_read_order() {
         sample.check(&blob, sample.chunks[at].plain.clone());
     }
     let names = |at: [usize; 3]| at.map(|at| profile::key(&sample.chunks[at]).unwrap()).to_vec();
-    assert_eq!(reads.run(), names([7, 9, 3]));
+    assert_eq!(reads.chunks_read(), names([7, 9, 3]));
 }
 
 #[test]

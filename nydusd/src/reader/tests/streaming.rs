@@ -8,6 +8,7 @@ use super::fake::{Fake, Fault};
 use super::prefetching::{large, of};
 use super::*;
 use crate::fetch::ChunkRef;
+use crate::prefetch::forecast::MissKind;
 use crate::prefetch::readahead::rest_of_file;
 use crate::prefetch::related::fetcher::{BUDGET, RelatedFetcher, Relation, peek};
 use crate::prefetch::{BlobRange, PrefetchMetrics, startup};
@@ -115,8 +116,13 @@ fn startup_follows_overtaking_reader() {
     let wanted = chunks(&blob, 0..12);
     let mut stream = Box::pin(startup::stream(&wanted, forecast, 0));
     advance(&fixture, &mut stream);
-    assert!(forecast.missed(&sample.chunks[10..11]) && !forecast.is_poor());
-    assert!((0..32).all(|_| !forecast.missed(&sample.chunks[12..])) && forecast.is_poor());
+    assert!(
+        forecast.record_miss(&sample.chunks[10..11]) == MissKind::Expected && !forecast.has_many_unexpected_misses()
+    );
+    assert!(
+        (0..32).all(|_| forecast.record_miss(&sample.chunks[12..]) == MissKind::Unexpected)
+            && forecast.has_many_unexpected_misses()
+    );
     fixture.fake.gate.as_ref().unwrap().add_permits(100);
     fixture.runtime().block_on(stream);
     let asked = of(&fixture, Urgency::Prefetch);

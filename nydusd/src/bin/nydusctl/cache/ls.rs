@@ -71,7 +71,7 @@ pub(super) fn kept(item: &Item, now: u64) -> String {
 }
 
 /// Names the containers of the images that were made from a peer's false checksums.
-fn refuted(survey: &Survey) -> Option<String> {
+fn falsified_images_error(survey: &Survey) -> Option<String> {
     let images = survey
         .images
         .iter()
@@ -137,8 +137,7 @@ fn list(survey: &Survey, now: u64) -> Outcome {
         // The ranges select the columns that are aligned to the right.
         text: format!("{}\n\n{item_table}{}", table(&rows, 2..), table(&caches, 1..6)),
         json,
-        // The command fails if an image was made from checksums that a peer has falsified.
-        failure: refuted(survey),
+        failure: falsified_images_error(survey),
     }
 }
 
