@@ -113,8 +113,7 @@ pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
         // The layer's nodes move into the merged tree, which shifts their IDs by `offset`.
         let names = count_names(&tree);
         for node in tree.nodes_mut() {
-            // This renumbers the node's blobs for the image, and drops the xattrs that an overlay mount hides.
-            prepare_node(node, index, count);
+            renumber_blobs_and_hide_xattrs(node, index, count);
         }
         let offset = merged.tree.append(tree);
         links.extend(
@@ -154,8 +153,7 @@ fn from_lowest(lowest: Layer, count: usize, links: &mut HashMap<NodeId, u32>) ->
             .map(|(id, names)| (NodeId(id), names)),
     );
     for node in tree.nodes_mut() {
-        // This renumbers the node's blobs for the image, and drops the xattrs that an overlay mount hides.
-        prepare_node(node, 0, count);
+        renumber_blobs_and_hide_xattrs(node, 0, count);
     }
 
     // The root's tar entry is not unpacked, so in a container it has mode 0755 and belongs to root.
@@ -176,7 +174,7 @@ fn from_lowest(lowest: Layer, count: usize, links: &mut HashMap<NodeId, u32>) ->
 }
 
 /// Prepares a node of layer `index`, of `count` layers, for the merged tree.
-fn prepare_node(node: &mut Node, index: usize, count: usize) {
+fn renumber_blobs_and_hide_xattrs(node: &mut Node, index: usize, count: usize) {
     node.implied = false;
     if !node.xattrs.is_empty() {
         // An overlay mount hides these.

@@ -291,14 +291,14 @@ fn differs(path: &[u8], what: &'static str, found: impl ToString, wanted: impl T
     }
 }
 
-/// Compares mode, owner and device number, and unless `lenient`, the modification time.
+/// Compares mode, owner and device number, and unless `is_upstream_build`, the modification time.
 ///
-/// `lenient` is for images from upstream's builder, which does not keep times.
+/// Upstream's builder does not keep times.
 fn compare_attributes(
     attr: &Attr,
     wanted: &Entry<'_>,
     rdev: u32,
-    lenient: bool,
+    is_upstream_build: bool,
     path: &[u8],
 ) -> Result<(), VerifyError> {
     let mode = |permissions| format!("{permissions:04o}");
@@ -316,7 +316,7 @@ fn compare_attributes(
     if attr.rdev != rdev {
         return Err(differs(path, "device number", attr.rdev, rdev));
     }
-    if !lenient && (attr.mtime, attr.mtime_nsec) != (wanted.mtime, wanted.mtime_nsec) {
+    if !is_upstream_build && (attr.mtime, attr.mtime_nsec) != (wanted.mtime, wanted.mtime_nsec) {
         let found = time(attr.mtime, attr.mtime_nsec);
         let wanted = time(wanted.mtime, wanted.mtime_nsec);
         return Err(differs(path, "modification time", found, wanted));
@@ -347,9 +347,9 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
         }
 
         // Upstream's builder keeps neither times nor the attributes of the root, whose path is empty here.
-        let lenient = self.mode == CompareMode::Established;
-        if !(lenient && path.is_empty()) {
-            compare_attributes(&attr, wanted, rdev, lenient, path)?;
+        let is_upstream_build = self.mode == CompareMode::Established;
+        if !(is_upstream_build && path.is_empty()) {
+            compare_attributes(&attr, wanted, rdev, is_upstream_build, path)?;
             self.xattrs(ino, wanted, path)?;
         }
 

@@ -102,7 +102,7 @@ pub fn optimize(
     rewriter.remap(|from| Some(moves.get(&from).copied().unwrap_or(from)))?;
 
     // The files that were listed without ranges go to the front of the bootstrap's prefetch table.
-    rewriter.prefetch_first(whole);
+    rewriter.prepend_to_prefetch_table(whole);
     let entries: Vec<Blob<'_>> = blobs
         .iter()
         .map(|(info, chunks)| Blob {

@@ -92,7 +92,7 @@ impl Rewriter {
 
     /// Puts `files` at the front of the prefetch table. Drops the root, which means "everything" only as the sole
     /// entry.
-    pub(super) fn prefetch_first(&mut self, mut files: Vec<PathBuf>) {
+    pub(super) fn prepend_to_prefetch_table(&mut self, mut files: Vec<PathBuf>) {
         if !files.is_empty() {
             files.extend(self.prefetch.drain(..).filter(|path| path != Path::new("/")));
             self.prefetch = files;
@@ -204,11 +204,11 @@ mod tests {
     fn prefetch_first_prepends_files() -> anyhow::Result<()> {
         let mut rewriter = Rewriter::of(&image()?)?;
         assert_eq!(rewriter.prefetch, [Path::new("/")]);
-        rewriter.prefetch_first(Vec::new());
+        rewriter.prepend_to_prefetch_table(Vec::new());
         assert_eq!(rewriter.prefetch, [Path::new("/")], "nothing is more urgent");
-        rewriter.prefetch_first(vec!["/file".into()]);
+        rewriter.prepend_to_prefetch_table(vec!["/file".into()]);
         assert_eq!(rewriter.prefetch, [Path::new("/file")], "not everything any more");
-        rewriter.prefetch_first(vec!["/first".into()]);
+        rewriter.prepend_to_prefetch_table(vec!["/first".into()]);
         assert_eq!(rewriter.prefetch, [Path::new("/first"), Path::new("/file")]);
         Ok(())
     }

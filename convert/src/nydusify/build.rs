@@ -244,7 +244,8 @@ fn compare(
                 whiteouts: Whiteouts::None,
                 ..Layer::of_image(parent)?
             };
-            let (lower, inherited) = base::adopt(lower, parent, &Dictionary::default(), recipe.algorithm)?;
+            let (lower, inherited) =
+                base::digest_files_and_renumber_blobs(lower, parent, &Dictionary::default(), recipe.algorithm)?;
             let root = layer.tree.node(Tree::ROOT);
             let attributes = (root.stat.clone(), root.xattrs.clone());
             let mut merged = overlay::merge(vec![lower, layer])?;

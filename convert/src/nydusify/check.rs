@@ -17,7 +17,7 @@ use super::copy;
 use super::source::artifact;
 use super::source::files;
 use super::source::layer::{BuildContext, Input};
-use super::transfer::fetch::{self, FetchedManifest, PlatformFilter, diff_ids};
+use super::transfer::fetch::{self, FetchedManifest, NydusImages, PlatformFilter, SplitLayers, diff_ids};
 use super::transfer::location::Location;
 use super::transfer::progress::Progress;
 use super::transfer::readback;
@@ -69,10 +69,14 @@ pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Ver
 /// Verifies each wanted platform of the target, and compares it with the source if there is one. This is [`check`] with
 /// object stores.
 pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress) -> anyhow::Result<Verdict> {
-    // With `true`, the Nydus images of an image index are included.
-    let (found, index) = fetch::manifests(&request.place, request.target.target(), &request.wanted, true)
-        .await
-        .with_context(|| format!("reading {}", request.target))?;
+    let (found, index) = fetch::manifests(
+        &request.place,
+        request.target.target(),
+        &request.wanted,
+        NydusImages::Include,
+    )
+    .await
+    .with_context(|| format!("reading {}", request.target))?;
     save_documents(&request.place, &found, index.as_ref(), &request.work_dir.join("target")).await?;
 
     // Of an original and its Nydus image in one index, the Nydus image is meant.
@@ -102,7 +106,7 @@ pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress)
         let source = match &request.source {
             None => None,
             Some((origin, name)) => {
-                let found = fetch::manifests(origin, name.target(), &wanted, true).await;
+                let found = fetch::manifests(origin, name.target(), &wanted, NydusImages::Include).await;
                 let (found, index) = found.with_context(|| format!("reading {name}"))?;
                 // If the source has both kinds for this platform, its original image is the reference.
                 let source = found
@@ -139,7 +143,7 @@ async fn check_image(
 ) -> anyhow::Result<Verdict> {
     let location = &request.place;
     let blobs = Blobs::of(location, stores.target.as_ref());
-    let (nydus, plain) = fetch::split(image)?;
+    let SplitLayers { nydus, plain } = fetch::split_layers(image)?;
     let config = image_config(location, image).await?;
     if !nydus.is_empty() {
         manifest(image, &config, nydus).context("the manifest is not that of a nydus image")?;
@@ -227,7 +231,7 @@ async fn save_documents(
     };
 
     for image in found {
-        let bootstrap = fetch::split(image)?.0.last();
+        let bootstrap = fetch::split_layers(image)?.nydus.last();
         let kind = if bootstrap.is_some() { "nydus" } else { "oci" };
         let config = image_config(location, image).await?;
         write(

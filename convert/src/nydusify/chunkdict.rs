@@ -10,7 +10,7 @@ use nydus_registry::store::Bucket;
 use serde_json::json;
 
 use super::transfer::draft::Draft;
-use super::transfer::fetch::{self, PlatformFilter, bootstrap_layer};
+use super::transfer::fetch::{self, NydusImages, PlatformFilter, bootstrap_layer};
 use super::transfer::location::Location;
 use super::transfer::progress::Progress;
 use super::transfer::push::Destination;
@@ -127,8 +127,7 @@ async fn read_sources(request: &Request) -> anyhow::Result<Survey<'_>> {
     for (location, name) in &request.sources {
         let context = || format!("reading {name}");
 
-        // With `true`, the Nydus images of an image index are included.
-        let (found, _) = fetch::manifests(location, name.target(), &request.wanted, true)
+        let (found, _) = fetch::manifests(location, name.target(), &request.wanted, NydusImages::Include)
             .await
             .with_context(context)?;
         let mut images = found

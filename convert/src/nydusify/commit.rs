@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use super::convert::conversion::Conversion;
 use super::convert::{self, Metrics};
 use super::source::layer::BuildContext;
-use super::transfer::fetch::{self, FetchedManifest, PlatformFilter};
+use super::transfer::fetch::{self, FetchedManifest, NydusImages, PlatformFilter};
 use super::transfer::location::Location;
 use super::transfer::progress::Progress;
 use super::transfer::push::Destination;
@@ -74,8 +74,8 @@ pub async fn commit(
     let image = until(&mut shutdown, image_of(container, &request.origin)).await?;
 
     // The bootstrap layer's annotation lists one blob for each earlier commit.
-    let earlier = fetch::split(&image)?
-        .0
+    let earlier = fetch::split_layers(&image)?
+        .nydus
         .last()
         .and_then(|layer| layer.annotations.get(names::ANNOTATION_COMMIT_BLOBS));
     let times = earlier.map_or(0, |blobs| blobs.split(',').count());
@@ -120,12 +120,11 @@ async fn until<T>(
 async fn image_of(container: &Container, origin: &Location) -> anyhow::Result<FetchedManifest> {
     let name = container.image();
 
-    // With `true`, the Nydus images of an image index are included.
     let found = fetch::manifests(
         origin,
         container.digest.as_deref().unwrap_or(name.target()),
         &PlatformFilter::All,
-        true,
+        NydusImages::Include,
     );
     let (found, _) = found
         .await

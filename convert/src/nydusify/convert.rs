@@ -29,10 +29,10 @@ use super::copy;
 use super::source::artifact;
 use super::source::layer::BuildContext;
 use super::transfer::draft::join;
-use super::transfer::fetch;
 pub use super::transfer::fetch::PlatformFilter;
 #[deprecated]
 pub use super::transfer::fetch::PlatformFilter as Wanted;
+use super::transfer::fetch::{self, NydusImages};
 use super::transfer::progress::Progress;
 use super::transfer::push::Destination;
 use super::transfer::store::{Blobs, Store};
@@ -71,10 +71,14 @@ pub async fn convert_with(
         bail!("the target {} names a digest; name a tag", request.target);
     }
 
-    // With `false`, the Nydus images of an image index are left out.
-    let (found, index) = fetch::manifests(&request.origin, request.source.target(), &request.wanted, false)
-        .await
-        .with_context(|| format!("reading {}", request.source))?;
+    let (found, index) = fetch::manifests(
+        &request.origin,
+        request.source.target(),
+        &request.wanted,
+        NydusImages::Exclude,
+    )
+    .await
+    .with_context(|| format!("reading {}", request.source))?;
     metrics.source_pull_elapsed = nanos(start.elapsed());
 
     let found = per_platform(request, found)?;
@@ -140,8 +144,7 @@ pub async fn convert_with(
     .await?;
     kept.extend_from_slice(&attestations);
 
-    // This warns of the entries of the source's index that the target will lack.
-    copy::name_omissions(index.as_ref(), &kept);
+    copy::warn_of_omitted_entries(index.as_ref(), &kept);
 
     let (media_type, bytes) =
         manifest_or_index(request, &destination, &manifests, originals, attestations, index).await?;

@@ -18,7 +18,7 @@ use nydus_registry::store::Bucket;
 
 use self::attachments::Copier;
 use super::transfer::draft::join;
-use super::transfer::fetch::{self, FetchedManifest, PlatformFilter};
+use super::transfer::fetch::{self, FetchedManifest, NydusImages, PlatformFilter};
 use super::transfer::layout::LayoutError;
 use super::transfer::location::{Location, LocationError};
 use super::transfer::progress::Progress;
@@ -138,8 +138,7 @@ async fn copy_image(
         contents(origin, &destination, &root, work_dir, progress).await?;
         (root.media_type.clone(), root.bytes.clone())
     } else {
-        // With `true`, the Nydus images of an image index are included.
-        let found = fetch::select(origin, root.clone(), &request.wanted, true).await;
+        let found = fetch::select(origin, root.clone(), &request.wanted, NydusImages::Include).await;
         let (mut found, index) = found.with_context(|| format!("reading {source}"))?;
         let mut kept: Vec<_> = found.iter().map(|found| found.descriptor.clone()).collect();
         for found in &mut found {
@@ -152,7 +151,7 @@ async fn copy_image(
         // A single manifest is tagged itself. Several get a new index, with their attestations.
         match <[_; 1]>::try_from(found) {
             Ok([FetchedManifest { descriptor, bytes, .. }]) => {
-                name_omissions(index.as_ref(), &kept);
+                warn_of_omitted_entries(index.as_ref(), &kept);
                 (descriptor.media_type, bytes)
             }
             Err(several) => {
@@ -164,7 +163,7 @@ async fn copy_image(
                 let mut entries: Vec<_> = several.into_iter().map(|found| found.descriptor).collect();
                 entries.extend(attestations(origin, &destination, index.as_ref(), &entries, work_dir, progress).await?);
                 kept.extend_from_slice(&entries);
-                name_omissions(index.as_ref(), &kept);
+                warn_of_omitted_entries(index.as_ref(), &kept);
                 // With `false`, the new index is not forced to OCI's media type.
                 join(entries, index, false)?
             }
@@ -267,7 +266,7 @@ pub(super) async fn attestations(
 }
 
 /// Logs the entries of `index` that are not among `kept`.
-pub(super) fn name_omissions(index: Option<&Index>, kept: &[Descriptor]) {
+pub(super) fn warn_of_omitted_entries(index: Option<&Index>, kept: &[Descriptor]) {
     if let Some(omitted) = omissions(index, kept) {
         tracing::warn!("left out of the source's image index: {omitted}");
     }
@@ -353,8 +352,8 @@ async fn with_blobs(
     progress: &Progress,
 ) -> anyhow::Result<FetchedManifest> {
     // The Nydus layers come first and end in the bootstrap. Plain layers may follow them.
-    let (bootstrap, listed) = fetch::split(found)?
-        .0
+    let (bootstrap, listed) = fetch::split_layers(found)?
+        .nydus
         .split_last()
         .context("the source has no bootstrap")?;
     let boot = readback::bootstrap(origin, bootstrap)

@@ -23,7 +23,7 @@ use serde_json::Value;
 pub use self::artifact::Tagging;
 use self::artifact::{Artifact, Earlier};
 use super::transfer::download;
-use super::transfer::fetch::{self, FetchedManifest, PlatformFilter};
+use super::transfer::fetch::{self, FetchedManifest, NydusImages, PlatformFilter};
 use super::transfer::location::Location;
 use super::transfer::progress::{LayerBar, Progress};
 use super::transfer::push::Destination;
@@ -96,8 +96,7 @@ pub async fn index_with(
         ..Publisher::new(image, location, key, progress)?
     };
 
-    // With `false`, the Nydus images of an image index are left out.
-    let (found, _) = fetch::manifests(location, image.target(), wanted, false).await?;
+    let (found, _) = fetch::manifests(location, image.target(), wanted, NydusImages::Exclude).await?;
 
     let mut indexed = Vec::new();
     for found in &found {
@@ -157,8 +156,12 @@ pub async fn is_indexed(
         return Ok(false);
     }
 
-    // With `false`, the Nydus images of an image index are left out.
-    let images = Vec::from_iter(wanted.choose(&index, false)?.into_iter().filter(is_linux_image));
+    let images = Vec::from_iter(
+        wanted
+            .choose(&index, NydusImages::Exclude)?
+            .into_iter()
+            .filter(is_linux_image),
+    );
     for entry in &images {
         if !publisher.artifact(&entry.digest).exists().await? {
             return Ok(false);
@@ -274,7 +277,7 @@ impl<'p> Publisher<'p> {
     ) -> anyhow::Result<Vec<Platform>> {
         let mut platforms = Vec::new();
         for entry in PlatformFilter::All
-            .choose(index, false)?
+            .choose(index, NydusImages::Exclude)?
             .into_iter()
             .filter(is_linux_image)
         {
@@ -356,6 +359,14 @@ struct Run<'r> {
     command: Option<Command>,
     /// Whether a blob had to be made.
     has_built: AtomicBool,
+}
+
+/// Where the readers of an indexed layer find its chunks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ChunkStorage {
+    OriginalLayer,
+    /// In a separate blob, for a layer that cannot be indexed as it is.
+    Recompressed,
 }
 
 impl Run<'_> {
@@ -464,11 +475,11 @@ impl Run<'_> {
         // A layer that cannot be indexed as it is gets a second pass, which recompresses its chunks.
         bar.set_status("indexing");
         self.has_built.store(true, Ordering::Relaxed);
-        let mut built = self.build(layer, false, &bar).await;
+        let mut built = self.build(layer, ChunkStorage::OriginalLayer, &bar).await;
         if let Some(why) = built.as_ref().err().and_then(needs_recompression) {
             bar.end(why);
             bar = self.progress.layer(&layer.digest, layer.size);
-            built = self.build(layer, true, &bar).await;
+            built = self.build(layer, ChunkStorage::Recompressed, &bar).await;
         }
         let (statement, chunks) = built?;
 
@@ -499,7 +510,12 @@ impl Run<'_> {
 
     /// Downloads a layer and writes its index into the scratch directory. Returns the statement to sign, and the file
     /// of the recompressed chunks, which is empty if there are none.
-    async fn build(&self, layer: &Descriptor, recompresses: bool, bar: &LayerBar) -> anyhow::Result<(Statement, File)> {
+    async fn build(
+        &self,
+        layer: &Descriptor,
+        storage: ChunkStorage,
+        bar: &LayerBar,
+    ) -> anyhow::Result<(Statement, File)> {
         ensure!(
             !layer.media_type.ends_with("+encrypted"),
             "it is encrypted, and an index would show its files"
@@ -515,7 +531,7 @@ impl Run<'_> {
             Pass {
                 size,
                 compression,
-                recompresses,
+                recompresses: storage == ChunkStorage::Recompressed,
                 index: &index,
                 chunks: &chunks,
             }

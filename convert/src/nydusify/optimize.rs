@@ -18,7 +18,7 @@ use super::copy;
 use super::mount::backend;
 use super::transfer::blob_file::BlobFile;
 use super::transfer::draft::Draft;
-use super::transfer::fetch::{self, PlatformFilter, bootstrap_layer};
+use super::transfer::fetch::{self, NydusImages, PlatformFilter, bootstrap_layer};
 use super::transfer::location::Location;
 use super::transfer::progress::Progress;
 use super::transfer::push::Destination;
@@ -80,10 +80,14 @@ pub async fn optimize_in(request: &Request, store: Option<&Bucket>, progress: &P
         bail!("only images in a registry can be optimized")
     };
 
-    // With `true`, the Nydus images of an image index are included.
-    let (found, _) = fetch::manifests(&request.origin, request.source.target(), &request.wanted, true)
-        .await
-        .with_context(|| format!("reading {}", request.source))?;
+    let (found, _) = fetch::manifests(
+        &request.origin,
+        request.source.target(),
+        &request.wanted,
+        NydusImages::Include,
+    )
+    .await
+    .with_context(|| format!("reading {}", request.source))?;
     let image = found.iter().find_map(|found| Some((found, bootstrap_layer(found)?)));
     let (found, layer) = image.with_context(|| format!("{} is not a nydus image: convert it first", request.source))?;
     let mut members = readback::members(&request.origin, layer)
@@ -119,7 +123,7 @@ pub async fn optimize_in(request: &Request, store: Option<&Bucket>, progress: &P
     let blob = Descriptor::blob(&format!("sha256:{}", info.id), size);
 
     // No upload has begun, so this pushes the whole blob unless the target has it.
-    destination.end_data(&blob, &file, None).await?;
+    destination.finish_data_upload(&blob, &file, None).await?;
     layers.push(blob);
 
     // The new bootstrap layer keeps the other members of the old one.

@@ -19,7 +19,7 @@ use nydus_registry::signed_index::SigningKey;
 use serde_json::Value;
 
 use super::index;
-use super::transfer::fetch::{self, FetchedManifest, PlatformFilter};
+use super::transfer::fetch::{self, FetchedManifest, NydusImages, PlatformFilter};
 use super::transfer::location::Location;
 use super::transfer::progress::Progress;
 use crate::image::index::BOOTSTRAP;
@@ -149,7 +149,7 @@ async fn select(
     location: &Location,
     document: nydus_registry::registry::Manifest,
 ) -> anyhow::Result<(FetchedManifest, Option<Index>)> {
-    let (found, image_index) = fetch::select(location, document, &request.wanted, true).await?;
+    let (found, image_index) = fetch::select(location, document, &request.wanted, NydusImages::Include).await?;
     let found = found
         .into_iter()
         .min_by_key(|found| fetch::is_nydus(found) == request.key.is_some());

@@ -60,9 +60,9 @@ pub fn predict(tree: &Tree, command: &Command, contents: &mut dyn Contents) -> V
         followed: HashSet::new(),
         libraries: Vec::new(),
         python: None,
-        dynamic: false,
+        has_dynamic_program: false,
     };
-    let first = shell::simple_command(&command.words, &command.directory, true);
+    let first = shell::simple_command(&command.words, &command.directory, shell::Origin::ContainerCommand);
     walk.push(first);
     while let Some(next) = walk.todo.pop().filter(|_| !walk.is_at_limit()) {
         if walk.followed.insert(next.clone()) {
@@ -104,7 +104,15 @@ struct Walk<'t> {
     libraries: Vec<PathBuf>,
     python: Option<Python>,
     /// Whether a dynamically linked program was seen.
-    dynamic: bool,
+    has_dynamic_program: bool,
+}
+
+/// What the prediction does with a file that a reference leads to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Visit {
+    ScanAndPrefetch,
+    /// Only its references are followed.
+    ScanOnly,
 }
 
 impl Walk<'_> {
@@ -122,19 +130,19 @@ impl Walk<'_> {
         match reference {
             Reference::Program(name) => {
                 if let Some(path) = self.program(&name) {
-                    self.open(&path, true);
+                    self.visit(&path, Visit::ScanAndPrefetch);
                 }
             }
-            Reference::File(path) => self.open(&path, true),
+            Reference::File(path) => self.visit(&path, Visit::ScanAndPrefetch),
             // The source of a compiled module is scanned for imports, but not prefetched.
-            Reference::Source(path) => self.open(&path, false),
+            Reference::Source(path) => self.visit(&path, Visit::ScanOnly),
             Reference::Directory(path) => {
                 let files = self.files.list(&path);
                 self.push(files.into_iter().map(Reference::File).collect());
             }
             Reference::Library { name, search } => {
                 if let Some(path) = self.shared_object(&name, search) {
-                    self.open(&path, true);
+                    self.visit(&path, Visit::ScanAndPrefetch);
                 }
             }
             Reference::Module { name, level, from } => {
@@ -186,8 +194,8 @@ impl Walk<'_> {
         found
     }
 
-    /// Queues the references of a file, and adds the file itself to the prediction if it is `read`.
-    fn open(&mut self, path: &Path, read: bool) {
+    /// Queues the references of a file, and adds the file itself to the prediction if `visit` says so.
+    fn visit(&mut self, path: &Path, visit: Visit) {
         let Some((id, real)) = self.files.find(path) else {
             return;
         };
@@ -195,10 +203,11 @@ impl Walk<'_> {
             return;
         };
         let size = *size;
-        if !self.seen.insert((id, read)) {
+        let is_prefetched = visit == Visit::ScanAndPrefetch;
+        if !self.seen.insert((id, is_prefetched)) {
             return;
         }
-        if read && (1..=MAX_FILE_SIZE).contains(&size) {
+        if is_prefetched && (1..=MAX_FILE_SIZE).contains(&size) {
             self.bytes += size;
             self.order.push(real.clone());
         }
@@ -210,7 +219,7 @@ impl Walk<'_> {
     /// or commands.
     fn references(&mut self, invoked: &Path, real: &Path, id: NodeId, size: u64) -> Vec<Reference> {
         // The first Python interpreter adds the imports of its own startup, and is kept to resolve later ones.
-        let interpreter = self.python(invoked, real);
+        let interpreter = self.detect_first_python(invoked, real);
         let Some(head) = self.files.contents.read(id, 0..size.min(64)) else {
             return interpreter;
         };
@@ -249,8 +258,11 @@ impl Walk<'_> {
             _ if runs.starts_with("python") => references.extend(python::imports(&text, &directory)),
             _ if runs.starts_with("node") => references.extend(javascript::imports(&text, &directory)),
             _ if extension == "sh" || runs.ends_with("sh") => {
-                // With `false`, arguments are not taken for further commands, as those of an entry point are.
-                references.extend(shell::commands(&text, &self.command.directory, false));
+                references.extend(shell::commands(
+                    &text,
+                    &self.command.directory,
+                    shell::Origin::ScriptFile,
+                ));
             }
             _ => {}
         }
@@ -268,7 +280,7 @@ impl Walk<'_> {
         // A program with an interpreter is dynamically linked. The first one adds the linker's cache and the locale.
         let mut references = Vec::new();
         references.extend(needs.interpreter.map(Reference::File));
-        if !references.is_empty() && !std::mem::replace(&mut self.dynamic, true) {
+        if !references.is_empty() && !std::mem::replace(&mut self.has_dynamic_program, true) {
             references.push(Reference::File("/etc/ld.so.cache".into()));
             references.extend(self.command.locale.iter().flat_map(|locale| self.files.locale(locale)));
         }
@@ -295,7 +307,7 @@ impl Walk<'_> {
     }
 
     /// Returns the imports of Python's own startup if this is the first Python interpreter seen.
-    fn python(&mut self, invoked: &Path, real: &Path) -> Vec<Reference> {
+    fn detect_first_python(&mut self, invoked: &Path, real: &Path) -> Vec<Reference> {
         let name = real.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let Some(version) = python::version(name).filter(|_| self.python.is_none()) else {
             return Vec::new();

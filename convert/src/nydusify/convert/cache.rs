@@ -21,7 +21,7 @@ use crate::layer::{Layer, Rules};
 use crate::nydusify::source::base;
 use crate::nydusify::source::layer::{BuildContext, ConvertedLayer, Input};
 use crate::nydusify::transfer::blob_file::BlobFile;
-use crate::nydusify::transfer::fetch::{self, PlatformFilter};
+use crate::nydusify::transfer::fetch::{self, NydusImages, PlatformFilter};
 use crate::nydusify::transfer::location::Location;
 use crate::nydusify::transfer::push::Destination;
 use crate::nydusify::transfer::retry::with_retry;
@@ -99,7 +99,8 @@ impl<'c> Cache<'c> {
             if with_retry("looking for the build cache", exists).await?.is_none() {
                 return Ok(Some(Vec::new()));
             }
-            let (found, _) = fetch::manifests(location, name.target(), &PlatformFilter::All, true).await?;
+            let (found, _) =
+                fetch::manifests(location, name.target(), &PlatformFilter::All, NydusImages::Include).await?;
             let is_marked = |key: &String| key == ANNOTATION_VERSION || key == ANNOTATION_CACHE;
             let Some(found) = found
                 .iter()
@@ -307,8 +308,7 @@ fn load(
 
     let image = Bootstrap::open(bytes)?;
 
-    // The files get digests from those of their chunks, and the blobs get the dictionary's numbers.
-    let (layer, bodies) = base::adopt(
+    let (layer, bodies) = base::digest_files_and_renumber_blobs(
         Layer::of_image(&image)?,
         &image,
         &build.dictionary,

@@ -26,7 +26,7 @@ use crate::nydusify::source::base::Base;
 use crate::nydusify::source::layer::{self, BuildContext, ConvertedLayer, CpuPriority, Input};
 use crate::nydusify::transfer::blob_file::BlobFile;
 use crate::nydusify::transfer::draft::Draft;
-use crate::nydusify::transfer::fetch::{self, FetchedManifest};
+use crate::nydusify::transfer::fetch::{self, FetchedManifest, SplitLayers};
 use crate::nydusify::transfer::progress::{LayerBar, Progress};
 use crate::nydusify::transfer::push::{Destination, EarlyUpload};
 use crate::nydusify::transfer::readback::{self, CheckedBlob};
@@ -72,7 +72,7 @@ impl Conversion<'_> {
         // A source that is all Nydus already is only copied, unless its manifest had lost annotations or its blobs move
         // into or out of an object store.
         let is_repaired = fetch::restore_annotations(&mut source);
-        let (nydus, plain) = fetch::split(&source)?;
+        let SplitLayers { nydus, plain } = fetch::split_layers(&source)?;
         let is_converted = !nydus.is_empty() && plain.is_empty() && changes.is_none();
         if is_converted && !is_repaired && !self.moves_blobs(nydus) {
             return self.copy_unchanged(source).await;
@@ -367,7 +367,7 @@ impl Conversion<'_> {
         bar.set_status("pushing");
         let sent = self
             .destination
-            .end_data(&blob.descriptor, &blob.file.file, begun)
+            .finish_data_upload(&blob.descriptor, &blob.file.file, begun)
             .await?;
 
         // With `--oci-ref` the data stays in the original layer, so the target needs that too.

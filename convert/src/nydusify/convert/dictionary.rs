@@ -8,7 +8,7 @@ use nydus_rafs::{BlobInfo, Bootstrap};
 use nydus_registry::registry::Reference;
 
 use crate::dictionary::Dictionary;
-use crate::nydusify::transfer::fetch::{self, PlatformFilter};
+use crate::nydusify::transfer::fetch::{self, NydusImages, PlatformFilter};
 use crate::nydusify::transfer::location::Location;
 use crate::nydusify::transfer::push::Destination;
 use crate::nydusify::transfer::readback;
@@ -53,9 +53,8 @@ impl ChunkDict {
     pub(super) async fn load(&self, recipe: Recipe) -> anyhow::Result<Dictionary> {
         let image = match (&self.named, &self.place) {
             (ChunkDictRef::Image(name), Some(location)) => {
-                // These arguments select the host's platform, and include the Nydus images of an index.
-                let wanted = PlatformFilter::of(false, &[]);
-                let (found, _) = fetch::manifests(location, name.target(), &wanted, true)
+                let host_platform = PlatformFilter::of(false, &[]);
+                let (found, _) = fetch::manifests(location, name.target(), &host_platform, NydusImages::Include)
                     .await
                     .with_context(|| format!("reading the chunk dictionary {name}"))?;
                 let layer = found

@@ -4,7 +4,7 @@
 use nydus_rafs::profile::FILE_NAME;
 
 use super::request::Request;
-use crate::nydusify::transfer::fetch::{self, FetchedManifest, PlatformFilter};
+use crate::nydusify::transfer::fetch::{self, FetchedManifest, NydusImages, PlatformFilter};
 use crate::nydusify::transfer::location::Location;
 use crate::nydusify::transfer::readback;
 use crate::nydusify::transfer::referrers::Repository;
@@ -73,7 +73,7 @@ async fn replaced(request: &Request, sources: &[Descriptor]) -> anyhow::Result<O
     let Some(document) = repository.manifest(request.target.target()).await? else {
         return Ok(None);
     };
-    let (images, _) = fetch::select(location, document.clone(), &PlatformFilter::All, true).await?;
+    let (images, _) = fetch::select(location, document.clone(), &PlatformFilter::All, NydusImages::Include).await?;
     let has_same_source = |image: &&FetchedManifest| {
         let stated = image.manifest.annotations.get(names::ANNOTATION_SOURCE_DIGEST);
         sources.iter().any(|source| Some(&source.digest) == stated)

@@ -23,7 +23,7 @@ use crate::nydusify::copy;
 use crate::nydusify::source::files::{self, Downloaded, Listed};
 use crate::nydusify::source::layer::{BuildContext, Input};
 use crate::nydusify::transfer::draft::{self, join};
-use crate::nydusify::transfer::fetch::{self, FetchedManifest};
+use crate::nydusify::transfer::fetch::{self, FetchedManifest, NydusImages, SplitLayers};
 use crate::nydusify::transfer::progress::Progress;
 use crate::nydusify::transfer::push::Destination;
 use crate::nydusify::transfer::store::Blobs;
@@ -52,8 +52,7 @@ pub async fn reverse(
         bail!("the target {target} names a digest; name a tag");
     }
 
-    // With `true`, the Nydus images of an image index are included.
-    let found = fetch::manifests(origin, source.target(), &request.wanted, true).await;
+    let found = fetch::manifests(origin, source.target(), &request.wanted, NydusImages::Include).await;
     let (mut found, index) = found.with_context(|| format!("reading {source}"))?;
     found.retain(fetch::is_nydus);
     if found.is_empty() {
@@ -61,7 +60,7 @@ pub async fn reverse(
     }
 
     // This warns of the entries of the source's index that the target will lack.
-    copy::name_omissions(
+    copy::warn_of_omitted_entries(
         index.as_ref(),
         &found.iter().map(|found| found.descriptor.clone()).collect::<Vec<_>>(),
     );
@@ -108,7 +107,7 @@ async fn image(
         verify,
         ..
     } = request;
-    let (nydus, plain) = fetch::split(&source)?;
+    let SplitLayers { nydus, plain } = fetch::split_layers(&source)?;
     let mut config = fetch::config(origin, &source.manifest.config).await?;
     let mut diff_ids = fetch::diff_ids(&config, source.manifest.layers.len())?;
     let bootstrap = nydus.last().context("the source has no bootstrap")?;

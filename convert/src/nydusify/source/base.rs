@@ -75,7 +75,7 @@ impl Base {
                 bodies: Vec::new(),
                 history,
             };
-            let files = adopt(layer, &image, &dictionary, recipe.algorithm)?;
+            let files = digest_files_and_renumber_blobs(layer, &image, &dictionary, recipe.algorithm)?;
             Ok(Self {
                 files,
                 recipe,
@@ -90,7 +90,7 @@ impl Base {
 
 /// Makes the tree of `image` look like a converted layer: its files get digests from those of their chunks, and its
 /// blobs the numbers of `dictionary`.
-pub(crate) fn adopt(
+pub(crate) fn digest_files_and_renumber_blobs(
     mut layer: Layer,
     image: &Bootstrap<Vec<u8>>,
     dictionary: &Dictionary,

@@ -39,7 +39,7 @@ pub(crate) async fn of_image(
 ) -> anyhow::Result<Inventory> {
     let (_, inputs) = Input::all(location, image).await?;
     let mut lowest = None;
-    if let Some(bootstrap) = fetch::split(image)?.0.last() {
+    if let Some(bootstrap) = fetch::split_layers(image)?.nydus.last() {
         let downloaded = Downloaded::new((location, blobs), bootstrap, &build.work_dir, progress).await?;
         let recipe = build.recipe;
         lowest = Some(downloaded.read(move |contents| list(contents, recipe)).await?);

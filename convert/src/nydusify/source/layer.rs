@@ -25,7 +25,7 @@ use crate::layer::{Layer, Rules};
 use crate::nydusify::transfer::blob_file::BlobFile;
 use crate::nydusify::transfer::download::{DownloadReader, channel, fetch, require_sha256};
 use crate::nydusify::transfer::fetch::{
-    FetchedManifest, config, declared_compression, diff_ids, reject_artifact, split,
+    FetchedManifest, config, declared_compression, diff_ids, reject_artifact, split_layers,
 };
 use crate::nydusify::transfer::location::Location;
 use crate::nydusify::transfer::progress::LayerBar;
@@ -60,7 +60,7 @@ impl Input {
             return Ok((artifact::config(&source.descriptor)?, inputs));
         }
 
-        let below = split(source)?.0.len();
+        let below = split_layers(source)?.nydus.len();
         if below == 0 {
             reject_artifact(manifest)?;
         }

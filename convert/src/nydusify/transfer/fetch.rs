@@ -41,6 +41,13 @@ impl FetchedManifest {
     }
 }
 
+/// Whether a selection from an image index takes its Nydus images too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NydusImages {
+    Include,
+    Exclude,
+}
+
 /// Reads the manifest or index that a tag or digest names.
 pub(crate) async fn document(location: &Location, target: &str) -> anyhow::Result<Document> {
     with_retry("reading the source's manifest", async || {
@@ -49,24 +56,22 @@ pub(crate) async fn document(location: &Location, target: &str) -> anyhow::Resul
     .await
 }
 
-/// Reads the manifest of an image, or those of an index that `wanted` selects. Nydus manifests in an index are included
-/// if `nydus` is set.
+/// Reads the manifest of an image, or those of an index that `wanted` selects.
 pub(crate) async fn manifests(
     location: &Location,
     target: &str,
     wanted: &PlatformFilter,
-    nydus: bool,
+    nydus: NydusImages,
 ) -> anyhow::Result<(Vec<FetchedManifest>, Option<Index>)> {
     select(location, document(location, target).await?, wanted, nydus).await
 }
 
-/// Returns the manifests of the wanted platforms in `document`, and its index if it is one, like [`manifests`]. With
-/// `nydus`, Nydus images count too.
+/// Returns the manifests of the wanted platforms in `document`, and its index if it is one, like [`manifests`].
 pub(crate) async fn select(
     location: &Location,
     document: Document,
     wanted: &PlatformFilter,
-    nydus: bool,
+    nydus: NydusImages,
 ) -> anyhow::Result<(Vec<FetchedManifest>, Option<Index>)> {
     if !document.is_index() {
         return Ok((vec![FetchedManifest::of(document)?], None));
@@ -154,8 +159,8 @@ fn has_image_config(manifest: &Manifest) -> bool {
     [names::OCI_CONFIG, names::DOCKER_CONFIG].contains(&manifest.config.media_type.as_str())
 }
 
-/// Returns whether an entry of an index is an image with a platform. A Nydus image counts only with `nydus`.
-fn is_image_entry(entry: &Descriptor, nydus: bool) -> bool {
+/// Returns whether an entry of an index is an image with a platform.
+fn is_image_entry(entry: &Descriptor, nydus: NydusImages) -> bool {
     let attestation = entry.annotations.contains_key("vnd.docker.reference.type")
         || entry.platform.as_ref().is_some_and(|platform| platform.os == "unknown");
     let is_nydus = entry.artifact_type.as_deref() == Some("application/vnd.nydus.image.manifest.v1+json")
@@ -165,7 +170,7 @@ fn is_image_entry(entry: &Descriptor, nydus: bool) -> bool {
                 .iter()
                 .any(|feature| feature == "nydus.remoteimage.v1")
         });
-    !attestation && (nydus || !is_nydus) && entry.platform.is_some()
+    !attestation && (nydus == NydusImages::Include || !is_nydus) && entry.platform.is_some()
 }
 
 /// Returns the platform from an image's configuration; `None` if the entry is not an image.
@@ -248,9 +253,8 @@ impl PlatformFilter {
         }
     }
 
-    /// Selects the entries of `index` that match the wanted platforms most closely. With `nydus`, Nydus images count
-    /// too.
-    pub(crate) fn choose(&self, index: &Index, nydus: bool) -> anyhow::Result<Vec<Descriptor>> {
+    /// Selects the entries of `index` that match the wanted platforms most closely.
+    pub(crate) fn choose(&self, index: &Index, nydus: NydusImages) -> anyhow::Result<Vec<Descriptor>> {
         let images = || index.manifests.iter().filter(|entry| is_image_entry(entry, nydus));
         let offered = || {
             let all: Vec<_> = images()
@@ -296,7 +300,7 @@ impl PlatformFilter {
                     }
                     // A platform may have both an original and a Nydus image.
                     let accepted = images().filter(|entry| distance(entry) == nearest);
-                    for entry in accepted.take(if nydus { usize::MAX } else { 1 }) {
+                    for entry in accepted.take(if nydus == NydusImages::Include { usize::MAX } else { 1 }) {
                         if !chosen.contains(entry) {
                             chosen.push(entry.clone());
                         }
@@ -402,9 +406,17 @@ pub(crate) fn bootstrap_layer(found: &FetchedManifest) -> Option<&Descriptor> {
         .filter(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP))
 }
 
-/// Splits the layers of an image into its Nydus part, which is empty or ends in the bootstrap, and the plain layers on
-/// top.
-pub(crate) fn split(found: &FetchedManifest) -> anyhow::Result<(&[Descriptor], &[Descriptor])> {
+/// The layers of an image, by kind.
+#[derive(Debug)]
+pub(crate) struct SplitLayers<'m> {
+    /// Empty, or ends in the bootstrap.
+    pub(crate) nydus: &'m [Descriptor],
+    /// They lie on top of the Nydus layers.
+    pub(crate) plain: &'m [Descriptor],
+}
+
+/// Splits the layers of an image into its Nydus part and the plain layers on top.
+pub(crate) fn split_layers(found: &FetchedManifest) -> anyhow::Result<SplitLayers<'_>> {
     let layers = &found.manifest.layers;
     let bootstrap = layers
         .iter()
@@ -425,7 +437,7 @@ pub(crate) fn split(found: &FetchedManifest) -> anyhow::Result<(&[Descriptor], &
             layer.digest
         );
     }
-    Ok((nydus, plain))
+    Ok(SplitLayers { nydus, plain })
 }
 
 /// Marks the data layers of an image whose annotations were dropped, and the next layer as its bootstrap. Returns

@@ -90,7 +90,7 @@ impl Destination {
     }
 
     /// Replaces the strategy, unless another layer has done so since it was `used`.
-    fn change_strategy(&self, used: Strategy, next: Strategy) {
+    fn change_shared_strategy(&self, used: Strategy, next: Strategy) {
         let mut strategy = lock(&self.strategy);
         if *strategy == used {
             *strategy = next;
@@ -103,7 +103,7 @@ impl Destination {
     }
 
     /// Like [`Self::end`], for a data blob.
-    pub(crate) async fn end_data(
+    pub(crate) async fn finish_data_upload(
         &self,
         blob: &Descriptor,
         file: &Arc<File>,
@@ -125,7 +125,7 @@ impl Destination {
         };
         Ok(!is_there
             && self
-                .end_data(blob, &download_to_temp_file(origin, blob, work_dir).await?, None)
+                .finish_data_upload(blob, &download_to_temp_file(origin, blob, work_dir).await?, None)
                 .await?)
     }
 
@@ -264,8 +264,7 @@ impl Destination {
             if attempt < MAX_ATTEMPTS {
                 if let Some(next) = next {
                     tracing::warn!(digest, %error, "uploading the blob {next}");
-                    // The other layers of this destination use the new strategy too.
-                    self.change_strategy(strategy, next);
+                    self.change_shared_strategy(strategy, next);
                     continue;
                 }
                 if let Some(upload) = &session

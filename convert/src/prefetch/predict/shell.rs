@@ -44,6 +44,14 @@ const PREFIXES: [&str; 26] = [
     ".",
 ];
 
+/// Where a shell command stands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// The container's own command, whose arguments may be further commands, as those of an entry point are.
+    ContainerCommand,
+    ScriptFile,
+}
+
 /// Returns the interpreter of a `#!` script and its first argument.
 pub(super) fn interpreter(text: &[u8]) -> Vec<Reference> {
     let line = text
@@ -57,9 +65,8 @@ pub(super) fn interpreter(text: &[u8]) -> Vec<Reference> {
     words.take(2).map(|word| Reference::Program(word.into())).collect()
 }
 
-/// Returns the references of a script, tracking constant variables and `cd`. `container` is set for the container's own
-/// command.
-pub(super) fn commands(text: &[u8], directory: &Path, container: bool) -> Vec<Reference> {
+/// Returns the references of a script, tracking constant variables and `cd`.
+pub(super) fn commands(text: &[u8], directory: &Path, origin: Origin) -> Vec<Reference> {
     let text = String::from_utf8_lossy(text);
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     let mut directory = directory.to_owned();
@@ -92,7 +99,7 @@ pub(super) fn commands(text: &[u8], directory: &Path, container: bool) -> Vec<Re
                     directory.push(target);
                 }
             }
-            _ => references.extend(simple_command(&words, &directory, container)),
+            _ => references.extend(simple_command(&words, &directory, origin)),
         }
     }
     references
@@ -126,14 +133,15 @@ fn expand(text: &str, variables: &HashMap<String, String>) -> String {
 
 /// Returns the references of one command. The arguments of a container's command may be another command, as with an
 /// entry point.
-pub(super) fn simple_command(words: &[String], directory: &Path, container: bool) -> Vec<Reference> {
+pub(super) fn simple_command(words: &[String], directory: &Path, origin: Origin) -> Vec<Reference> {
     let mut references = Vec::new();
+    let is_container_command = origin == Origin::ContainerCommand;
     let mut expects_program = true;
     let mut before = "";
     for word in words {
         // The argument of `sh -c` is a script itself.
-        if before == "-c" && container {
-            references.extend(commands(word.as_bytes(), directory, true));
+        if before == "-c" && is_container_command {
+            references.extend(commands(word.as_bytes(), directory, Origin::ContainerCommand));
             before = word;
             continue;
         }
@@ -167,14 +175,14 @@ pub(super) fn simple_command(words: &[String], directory: &Path, container: bool
         } else if !word.starts_with('-') {
             if word.starts_with('/') || word.contains('.') {
                 references.push(Reference::File(directory.join(word)));
-            } else if let Some((module, _)) = word.split_once(':').filter(|_| container) {
+            } else if let Some((module, _)) = word.split_once(':').filter(|_| is_container_command) {
                 // `gunicorn package.module:application`
                 references.push(Reference::Module {
                     name: module.into(),
                     level: 0,
                     from: directory.to_owned(),
                 });
-            } else if container && !word.contains('/') {
+            } else if is_container_command && !word.contains('/') {
                 references.push(Reference::Program(PathBuf::from(word)));
             }
         }
@@ -199,7 +207,7 @@ mod tests {
             interpreter(b"#!/usr/bin/env -S A=1 node\n"),
             [program("/usr/bin/env"), program("node")]
         );
-        let found = commands(script, Path::new("/"), false);
+        let found = commands(script, Path::new("/"), Origin::ScriptFile);
         for expected in [
             program("gosu"),
             program("server"),
@@ -216,26 +224,30 @@ mod tests {
     #[test]
     fn constant_variables_and_cd_are_tracked() {
         let script = b"B=/opt/bin\nU='gosu app'\nA=$A$A\ncd /srv\n$U ${B}/server --x=$Y\necho $(exec node main.js)\n";
-        let found = commands(script, Path::new("/"), false);
+        let found = commands(script, Path::new("/"), Origin::ScriptFile);
         for expected in [program("gosu"), program("node"), Reference::File("/srv/main.js".into())] {
             assert!(found.contains(&expected), "{expected:?} in {found:?}");
         }
         assert!(found.iter().any(|reference| matches!(reference, Reference::Program(path) | Reference::File(path) if path.ends_with("opt/bin/server"))), "{found:?}");
         let doubling = format!("A=xxxxxxxx\n{}", "A=$A$A$A$A\n".repeat(1000));
-        assert!(commands(doubling.as_bytes(), Path::new("/"), false).is_empty());
+        assert!(commands(doubling.as_bytes(), Path::new("/"), Origin::ScriptFile).is_empty());
     }
 
     #[test]
     fn container_command_may_nest_commands() {
         let words = |text: &str| -> Vec<String> { text.split(' ').map(str::to_owned).collect() };
-        let found = simple_command(&words("/entry.sh postgres -c x=1"), Path::new("/"), true);
+        let found = simple_command(
+            &words("/entry.sh postgres -c x=1"),
+            Path::new("/"),
+            Origin::ContainerCommand,
+        );
         assert_eq!(found[..2], [program("/entry.sh"), program("postgres")]);
         let shell = [
             vec!["sh".to_owned(), "-c".to_owned()],
             vec!["exec java -jar app.jar".to_owned()],
         ]
         .concat();
-        let found = simple_command(&shell, Path::new("/srv"), true);
+        let found = simple_command(&shell, Path::new("/srv"), Origin::ContainerCommand);
         assert!(
             found.contains(&program("java")) && found.contains(&Reference::File("/srv/app.jar".into())),
             "{found:?}"
