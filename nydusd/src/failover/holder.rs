@@ -230,9 +230,12 @@ impl Holder {
                 }
                 tracing::info!("signal ignored: nydus-holder ends with its nydusd");
             }
-            // Read nydusd's last message before handling its exit.
-            if socket && let Next::End = self.on_message()? {
-                break;
+            // All of nydusd's messages are read before its exit is handled: the last may forbid a successor.
+            if socket {
+                match self.on_message()? {
+                    Next::Hold => continue,
+                    Next::End => break,
+                }
             }
             if process {
                 self.on_exit();

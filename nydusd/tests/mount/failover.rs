@@ -390,6 +390,48 @@ fn upgrade_succeeds_or_rolls_back() {
 }
 
 #[test]
+fn daemon_that_stops_while_its_holder_is_paused_gets_no_successor() {
+    if !can_mount() {
+        return;
+    }
+    let sandbox = Sandbox::new();
+    let mut first = start_single(&sandbox);
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
+    // The successor cannot open this log, and so does not begin, until the log has a reader.
+    let log = sandbox.path("nydusd.log");
+    std::fs::remove_file(&log).unwrap();
+    nix::unistd::mkfifo(&log, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let killed = first.pid();
+    kill(killed, Signal::SIGKILL).unwrap();
+    let successor = wait::until("the successor", || {
+        holder.status().unwrap().pid.filter(|&pid| pid != killed.as_raw())
+    })
+    .unwrap();
+    let status = |field: &str| {
+        let lines = std::fs::read_to_string(format!("/proc/{successor}/status")).unwrap();
+        let value = lines.lines().find_map(|line| line.strip_prefix(field)).unwrap();
+        value.trim().to_owned()
+    };
+    let holder_pid = Pid::from_raw(status("PPid:").parse().unwrap());
+
+    // The holder then finds two messages and the exit at once.
+    assert!(!holder.status().unwrap().serving);
+    suspend(holder_pid).unwrap();
+    let _reader = std::fs::File::open(&log).unwrap();
+    std::fs::remove_file(&log).unwrap();
+    sandbox.wait_for_api();
+    kill(Pid::from_raw(successor), Signal::SIGTERM).unwrap();
+    wait::until("the end of the successor", || {
+        status("State:").starts_with('Z') && status("Threads:") == "1"
+    })
+    .unwrap();
+    kill(holder_pid, Signal::SIGCONT).unwrap();
+
+    holder.status().expect_err("the holder has ended");
+    first.wait();
+}
+
+#[test]
 fn lost_image_fails_until_remounted() {
     if !can_mount() {
         return;
