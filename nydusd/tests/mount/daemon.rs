@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
+use nix::mount::MsFlags;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_test_support::needs::{self, Need};
@@ -50,6 +51,14 @@ impl Sandbox {
     /// Waits until the nydusd that serves this directory has no background work.
     pub(crate) fn settle(&self) {
         jobs::settle(|| Ok(vec![jobs::of_socket(&self.path("api.sock"))?])).unwrap();
+    }
+
+    /// Makes the kernel forget the files of this mount that are not in use, which a remount does. `drop_caches` would
+    /// slow down everything else on the machine.
+    pub(crate) fn drop_kernel_caches(&self) {
+        let same = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOATIME;
+        let none = None::<&str>;
+        nix::mount::mount(none, &self.mnt(), none, MsFlags::MS_REMOUNT | same, none).unwrap();
     }
 
     pub(crate) fn log(&self) -> String {

@@ -98,10 +98,11 @@ fn readers_survive_daemon_kills() {
             let ended = &ended;
             let rounds = &rounds;
             let expected = &expected;
+            let sandbox = &sandbox;
             scope.spawn(move || {
                 while !ended.load(Ordering::Relaxed) {
                     // Forces new FUSE requests.
-                    std::fs::write("/proc/sys/vm/drop_caches", "3").unwrap();
+                    sandbox.drop_kernel_caches();
                     assert_eq!(
                         differences(&describe(&at), expected, DIR_BUILD_DIFFS),
                         Vec::<String>::new()

@@ -59,7 +59,7 @@ fn handle_resolves_only_in_its_mount() {
     let before = overlay.number("sizes/m1");
     std::fs::set_permissions(overlay.0.join("sizes/m1"), PermissionsExt::from_mode(0o600)).unwrap();
     drop(overlay);
-    std::fs::write("/proc/sys/vm/drop_caches", "2").unwrap();
+    sandbox.drop_kernel_caches();
     let overlay = Overlay::on(&sandbox, &sandbox.mnt().join("1"), "on");
     // The second use revalidates the dentry.
     assert_eq!([overlay.number("sizes/m1"), overlay.number("sizes/m1")], [before; 2]);
