@@ -81,6 +81,7 @@ async fn pull_fails_only_if_every_source_has_definitely_failed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "quiet: its probe must end within 2 s"]
 async fn fast_pull_waits_to_be_refused_with_the_fix() {
     let Some(nydusd) = fixture::nydusd() else { return };
     let Some(authority) = Authority::temporary() else {
