@@ -56,7 +56,7 @@ use admission::Admission;
 use backfill::Backfill;
 use bases::Bases;
 use cache::Cache;
-use directories::{Directories, WorkDir};
+use directories::{Directories, OverlayWorkDir};
 use downloads::Downloads;
 pub(crate) use downloads::downloaded_usage;
 use estargz::Indexer;
@@ -353,9 +353,9 @@ impl Snapshots {
             let owner = inner.directories.root_owner(layer.id_map.as_ref(), &chain, served)?;
             let set_up = |id: u64| -> Result<()> {
                 let work_dir = if kind == Kind::Active {
-                    WorkDir::Create
+                    OverlayWorkDir::Create
                 } else {
-                    WorkDir::Omit
+                    OverlayWorkDir::Omit
                 };
                 inner.directories.make_directories(id, work_dir, owner)?;
                 // Marker files tell later calls whether the snapshot is on EROFS, has a confirmed repository, or stands

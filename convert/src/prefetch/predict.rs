@@ -62,7 +62,11 @@ pub fn predict(tree: &Tree, command: &Command, contents: &mut dyn Contents) -> V
         python: None,
         has_dynamic_program: false,
     };
-    let first = shell::simple_command(&command.words, &command.directory, shell::Origin::ContainerCommand);
+    let first = shell::simple_command(
+        &command.words,
+        &command.directory,
+        shell::CommandPlace::ContainerCommand,
+    );
     walk.push(first);
     while let Some(next) = walk.todo.pop().filter(|_| !walk.is_at_limit()) {
         if walk.followed.insert(next.clone()) {
@@ -261,7 +265,7 @@ impl Walk<'_> {
                 references.extend(shell::commands(
                     &text,
                     &self.command.directory,
-                    shell::Origin::ScriptFile,
+                    shell::CommandPlace::ScriptFile,
                 ));
             }
             _ => {}

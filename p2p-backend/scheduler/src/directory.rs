@@ -18,7 +18,7 @@ use crate::time::Time;
 use crate::view::{Homes, Peer};
 use availability::PeerAvailability;
 use group::HolderDirectory;
-pub(crate) use group::{Copies, WAITING_COST};
+pub(crate) use group::{CountedCopies, WAITING_COST};
 
 /// The most groups per blob whose ranking of home nodes is cached.
 const MAX_HOMES: usize = 4096;

@@ -311,12 +311,14 @@ impl Reader {
                     sums.extend(std::mem::take(&mut hash).finalize().as_bytes());
                 }
             };
-            match self.read(&pin, &context, take).await {
+            let outcome = self.read(&pin, &context, take).await;
+            // It has got past its first piece, or to within a piece of its end.
+            let may_be_mismatch = read + PIECE >= file.size.min(2 * PIECE);
+            match outcome {
                 Ok(()) => return Ok(sums),
-                // A peer may have sent wrong bytes, and the next read then takes the origin's. A file of several pieces
-                // that has failed in its first is not read again.
+                // A peer may have sent wrong bytes, and the next read then takes the origin's.
                 Err(Error::Unavailable(error) | Error::Mismatch(error))
-                    if read + PIECE >= file.size.min(2 * PIECE) && tries.next().is_some() =>
+                    if may_be_mismatch && tries.next().is_some() =>
                 {
                     tracing::debug!(path = file.path, error, "reading a file of a collection again");
                     progress.done.fetch_sub(read, Ordering::Relaxed);

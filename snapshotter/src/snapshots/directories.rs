@@ -21,7 +21,7 @@ use crate::status::SnapshotError;
 
 /// Whether a snapshot gets overlayfs's work directory, which only a writable one needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum WorkDir {
+pub(super) enum OverlayWorkDir {
     Create,
     Omit,
 }
@@ -37,14 +37,14 @@ impl Directories {
     ///
     /// They are not synced, because on ext4 that would wait for all recently unpacked files. After a power cut
     /// [`Self::restore_directories`] recreates them.
-    pub(super) fn make_directories(&self, id: u64, work_dir: WorkDir, owner: Option<Owner>) -> Result<()> {
+    pub(super) fn make_directories(&self, id: u64, work_dir: OverlayWorkDir, owner: Option<Owner>) -> Result<()> {
         let top = self.layout.snapshot(id);
         // An uncommitted transaction may have left a directory with this ID.
         remove_tree(&top)?;
         make_directory(&top, 0o700)?;
         let upper = self.layout.upper(id);
         make_directory(&upper, 0o755)?;
-        if work_dir == WorkDir::Create {
+        if work_dir == OverlayWorkDir::Create {
             let work = self.layout.work(id);
             make_directory(&work, 0o711)?;
             // Overlayfs creates this directory itself. If the disk is full it mounts read-only instead, and the
@@ -77,11 +77,13 @@ impl Directories {
             id = record.id,
             "snapshot directories missing, possibly after a power cut; recreating them"
         );
-        self.make_directories(
-            record.id,
-            if writable { WorkDir::Create } else { WorkDir::Omit },
-            self.root_owner(layer.id_map.as_ref(), chain, served)?,
-        )
+        let work_dir = if writable {
+            OverlayWorkDir::Create
+        } else {
+            OverlayWorkDir::Omit
+        };
+        let owner = self.root_owner(layer.id_map.as_ref(), chain, served)?;
+        self.make_directories(record.id, work_dir, owner)
     }
 
     /// Records whether a snapshot is on EROFS.

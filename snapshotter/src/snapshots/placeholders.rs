@@ -132,7 +132,7 @@ impl Placeholders {
             top: parent.clone(),
             reads_data: false,
         };
-        let fill = self.start(need, pull.map(|origin| (origin, labels.clone())));
+        let fill = self.spawn_fill(need, pull.map(|origin| (origin, labels.clone())));
 
         // An open Prepare holds up containerd's garbage collection. So if the pull came through the image service, this
         // call waits only briefly, and hands the fill over to that service, which waits and repeats the pull.
@@ -155,7 +155,7 @@ impl Placeholders {
             top: top.clone(),
             reads_data: true,
         };
-        wait(top, self.start(need, None), PATIENCE).await
+        wait(top, self.spawn_fill(need, None), PATIENCE).await
     }
 
     async fn containerd(&self, namespace: Option<&str>, top: &Link) -> Result<(Containerd, String)> {
@@ -175,7 +175,7 @@ impl Placeholders {
 
     /// Starts to fetch the files of the empty snapshots in `need`, from the `first` manifest with the labels of its
     /// pull. If that fails, all other images that have the layer are tried side by side.
-    fn start(self: &Arc<Self>, need: Need, first: Option<(Origin, Labels)>) -> Fill {
+    fn spawn_fill(self: &Arc<Self>, need: Need, first: Option<(Origin, Labels)>) -> Fill {
         let this = self.clone();
         let task = jobs::spawn(async move {
             let mut failures = Vec::new();
@@ -302,7 +302,7 @@ impl Placeholders {
     }
 
     /// Fetches the files for each manifest of an image whose topmost snapshot is a placeholder, which was left empty
-    /// because it was taken for Nydus data.
+    /// because it was taken for Nydus data. containerd reuses such a snapshot without a call, so no Prepare fills it.
     async fn fill_image(
         self: &Arc<Self>,
         containerd: &Containerd,
@@ -328,9 +328,8 @@ impl Placeholders {
                         top,
                         reads_data: false,
                     };
-                    self.start(need, Some((origin.clone(), Labels::new())))
-                        .await
-                        .map_err(SnapshotError::Image)?;
+                    let fill = self.spawn_fill(need, Some((origin.clone(), Labels::new())));
+                    fill.await.map_err(SnapshotError::Image)?;
                 }
             }
         }

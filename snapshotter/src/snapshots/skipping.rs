@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::directories::{Directories, WorkDir, make_directory};
+use super::directories::{Directories, OverlayWorkDir, make_directory};
 use super::estargz::{Indexer, TempBootstrap};
 use super::plain::{NotLazy, PlainImages, Staged};
 use super::plan::Skip;
@@ -159,7 +159,7 @@ impl Skipper {
     }
 
     fn place(&self, id: u64, skipped: &Skipped, is_confirmed: bool) -> Result<()> {
-        self.directories.make_directories(id, WorkDir::Omit, None)?;
+        self.directories.make_directories(id, OverlayWorkDir::Omit, None)?;
         if is_confirmed && !matches!(skipped, Skipped::Data) {
             pulls::mark_confirmed(&self.layout, id)?;
         }

@@ -46,7 +46,7 @@ const PREFIXES: [&str; 26] = [
 
 /// Where a shell command stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(super) enum CommandPlace {
     /// The container's own command, whose arguments may be further commands, as those of an entry point are.
     ContainerCommand,
     ScriptFile,
@@ -66,7 +66,7 @@ pub(super) fn interpreter(text: &[u8]) -> Vec<Reference> {
 }
 
 /// Returns the references of a script, tracking constant variables and `cd`.
-pub(super) fn commands(text: &[u8], directory: &Path, origin: Origin) -> Vec<Reference> {
+pub(super) fn commands(text: &[u8], directory: &Path, place: CommandPlace) -> Vec<Reference> {
     let text = String::from_utf8_lossy(text);
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     let mut directory = directory.to_owned();
@@ -99,7 +99,7 @@ pub(super) fn commands(text: &[u8], directory: &Path, origin: Origin) -> Vec<Ref
                     directory.push(target);
                 }
             }
-            _ => references.extend(simple_command(&words, &directory, origin)),
+            _ => references.extend(simple_command(&words, &directory, place)),
         }
     }
     references
@@ -133,15 +133,15 @@ fn expand(text: &str, variables: &HashMap<String, String>) -> String {
 
 /// Returns the references of one command. The arguments of a container's command may be another command, as with an
 /// entry point.
-pub(super) fn simple_command(words: &[String], directory: &Path, origin: Origin) -> Vec<Reference> {
+pub(super) fn simple_command(words: &[String], directory: &Path, place: CommandPlace) -> Vec<Reference> {
     let mut references = Vec::new();
-    let is_container_command = origin == Origin::ContainerCommand;
+    let is_container_command = place == CommandPlace::ContainerCommand;
     let mut expects_program = true;
     let mut before = "";
     for word in words {
         // The argument of `sh -c` is a script itself.
         if before == "-c" && is_container_command {
-            references.extend(commands(word.as_bytes(), directory, Origin::ContainerCommand));
+            references.extend(commands(word.as_bytes(), directory, CommandPlace::ContainerCommand));
             before = word;
             continue;
         }
@@ -207,7 +207,7 @@ mod tests {
             interpreter(b"#!/usr/bin/env -S A=1 node\n"),
             [program("/usr/bin/env"), program("node")]
         );
-        let found = commands(script, Path::new("/"), Origin::ScriptFile);
+        let found = commands(script, Path::new("/"), CommandPlace::ScriptFile);
         for expected in [
             program("gosu"),
             program("server"),
@@ -224,13 +224,13 @@ mod tests {
     #[test]
     fn constant_variables_and_cd_are_tracked() {
         let script = b"B=/opt/bin\nU='gosu app'\nA=$A$A\ncd /srv\n$U ${B}/server --x=$Y\necho $(exec node main.js)\n";
-        let found = commands(script, Path::new("/"), Origin::ScriptFile);
+        let found = commands(script, Path::new("/"), CommandPlace::ScriptFile);
         for expected in [program("gosu"), program("node"), Reference::File("/srv/main.js".into())] {
             assert!(found.contains(&expected), "{expected:?} in {found:?}");
         }
         assert!(found.iter().any(|reference| matches!(reference, Reference::Program(path) | Reference::File(path) if path.ends_with("opt/bin/server"))), "{found:?}");
         let doubling = format!("A=xxxxxxxx\n{}", "A=$A$A$A$A\n".repeat(1000));
-        assert!(commands(doubling.as_bytes(), Path::new("/"), Origin::ScriptFile).is_empty());
+        assert!(commands(doubling.as_bytes(), Path::new("/"), CommandPlace::ScriptFile).is_empty());
     }
 
     #[test]
@@ -239,7 +239,7 @@ mod tests {
         let found = simple_command(
             &words("/entry.sh postgres -c x=1"),
             Path::new("/"),
-            Origin::ContainerCommand,
+            CommandPlace::ContainerCommand,
         );
         assert_eq!(found[..2], [program("/entry.sh"), program("postgres")]);
         let shell = [
@@ -247,7 +247,7 @@ mod tests {
             vec!["exec java -jar app.jar".to_owned()],
         ]
         .concat();
-        let found = simple_command(&shell, Path::new("/srv"), Origin::ContainerCommand);
+        let found = simple_command(&shell, Path::new("/srv"), CommandPlace::ContainerCommand);
         assert!(
             found.contains(&program("java")) && found.contains(&Reference::File("/srv/app.jar".into())),
             "{found:?}"

@@ -214,7 +214,7 @@ fn hostile_scripts_have_bounded_cost() {
     );
     let variable = Reference::Program("x".into());
     assert!(
-        shell::commands(script.as_bytes(), Path::new("/"), shell::Origin::ScriptFile)
+        shell::commands(script.as_bytes(), Path::new("/"), shell::CommandPlace::ScriptFile)
             .iter()
             .filter(|found| **found == variable)
             .count()

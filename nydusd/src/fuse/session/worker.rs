@@ -60,7 +60,7 @@ enum Outcome {
 
 /// Where a thread got the request that it answers.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Origin {
+enum TakenFrom {
     FuseDevice,
     DeadPredecessor,
     ParkedQueue,
@@ -178,7 +178,7 @@ impl Worker {
                 shared.spawn();
             }
             // A parked read keeps its slot, and the thread takes a new one.
-            if self.answer(slot, &mut request, len, Origin::FuseDevice) == Outcome::Parked {
+            if self.answer(slot, &mut request, len, TakenFrom::FuseDevice) == Outcome::Parked {
                 own = None;
             }
         }
@@ -199,7 +199,7 @@ impl Worker {
         match job {
             Job::Resumed(Waiter { read, slot, .. }) => {
                 // The read has its turn, so it is given no slot in which it could be parked again.
-                self.read(&read, None, Origin::ParkedQueue);
+                self.read(&read, None, TakenFrom::ParkedQueue);
                 self.shared.release(&slot, read.unique);
             }
             Job::Inherited(Unanswered {
@@ -223,7 +223,7 @@ impl Worker {
                     let opcode = header.opcode;
                     tracing::error!(node, opcode, "FUSE request crashed nydusd repeatedly; failing it");
                     self.shared.reply(header.unique, Err(FAILED));
-                } else if self.answer(&slot, &mut request, header.len as usize, Origin::DeadPredecessor)
+                } else if self.answer(&slot, &mut request, header.len as usize, TakenFrom::DeadPredecessor)
                     == Outcome::Parked
                 {
                     return;
@@ -234,7 +234,7 @@ impl Worker {
     }
 
     /// Handles a request of `len` bytes, whose start is in `request`.
-    fn answer(&mut self, slot: &Arc<Slot>, request: &mut [u8; REQUEST], len: usize, origin: Origin) -> Outcome {
+    fn answer(&mut self, slot: &Arc<Slot>, request: &mut [u8; REQUEST], len: usize, taken_from: TakenFrom) -> Outcome {
         let Some(header) = header(&request[..len.min(REQUEST)]) else {
             return Outcome::Answered;
         };
@@ -252,7 +252,7 @@ impl Worker {
         } else {
             slot.begin(header.unique, header.opcode, header.nodeid);
             match as_read(&header, &request[..len]) {
-                Some(read) if self.read(&read, Some(slot), origin) == Outcome::Parked => return Outcome::Parked,
+                Some(read) if self.read(&read, Some(slot), taken_from) == Outcome::Parked => return Outcome::Parked,
                 Some(_) => {}
                 None => self.serve(&header, &mut request[..len]),
             }
@@ -263,7 +263,7 @@ impl Worker {
 
     /// Answers a read, or parks it in `slot` if it needs a fetch and too many threads are fetching. `slot` is `None`
     /// for a read that was parked before and has its turn.
-    fn read(&mut self, read: &Read, slot: Option<&Arc<Slot>>, origin: Origin) -> Outcome {
+    fn read(&mut self, read: &Read, slot: Option<&Arc<Slot>>, taken_from: TakenFrom) -> Outcome {
         let shared = &self.shared;
         let mut admission = slot.is_none().then_some(Admission::Fetch);
         let may_wait = |deadline, local| {
@@ -271,7 +271,7 @@ impl Worker {
                 admission = Some(shared.admit(*read, slot, deadline, local));
             }
             let waits = admission == Some(Admission::Fetch);
-            if waits && origin == Origin::DeadPredecessor {
+            if waits && taken_from == TakenFrom::DeadPredecessor {
                 // Another thread takes the remaining inherited requests.
                 shared.spawn();
             }

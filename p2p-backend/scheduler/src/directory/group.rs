@@ -34,7 +34,7 @@ pub(crate) const WAITING_COST: u32 = 2;
 
 /// Which copies of a piece count for a referral.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Copies {
+pub(crate) enum CountedCopies {
     CompleteOnly,
     /// Pieces that a peer has requested, but does not hold yet, count too.
     AlsoExpected,
@@ -173,7 +173,7 @@ impl HolderDirectory {
         &self,
         mask: Mask,
         start: Peer,
-        copies: Copies,
+        copies: CountedCopies,
         load: impl Fn(&Peer) -> Option<u32>,
         cx: &Context,
     ) -> (Mask, Vec<Holder>) {
@@ -185,7 +185,7 @@ impl HolderDirectory {
             .chain(self.entries.range(..start))
             .take(SAMPLE);
         let candidates = sample.filter_map(|(peer, entry)| {
-            let coming = if copies == Copies::CompleteOnly || entry.heard < stale {
+            let coming = if copies == CountedCopies::CompleteOnly || entry.heard < stale {
                 Mask::NONE
             } else {
                 entry.coming

@@ -8,7 +8,7 @@ use super::leasing::lessor_depth;
 use crate::access::Access;
 use crate::catalog::NamedBy;
 use crate::context::Timer;
-use crate::directory::Copies;
+use crate::directory::CountedCopies;
 use crate::download::{Accepts, Source};
 use crate::grid::{Mask, Object, PIECE};
 use crate::place::{Place, Scope};
@@ -343,12 +343,18 @@ impl Scheduler {
         // A `below` under `PASSES_OVER` limits the downloads for which the requester may wait, so it is referred only
         // to complete copies.
         let eager_copies = if below < PASSES_OVER {
-            Copies::CompleteOnly
+            CountedCopies::CompleteOnly
         } else {
-            Copies::AlsoExpected
+            CountedCopies::AlsoExpected
         };
         let referrals = [
-            group.refer(missing.without(eager), start, Copies::CompleteOnly, load, &self.cx),
+            group.refer(
+                missing.without(eager),
+                start,
+                CountedCopies::CompleteOnly,
+                load,
+                &self.cx,
+            ),
             group.refer(eager, start, eager_copies, load, &self.cx),
         ];
         referrals.into_iter().fold(Mask::NONE, |referred, (mask, holders)| {

@@ -177,8 +177,8 @@ impl Snapshot {
         let anonymous = &Credential::default();
         let request = &Request::own(String::new(), credential);
 
-        // Access to one file behind the gate proves the right to the whole commit. So files are asked about until there
-        // is such a grant, beginning with those that a gate would protect.
+        // Only an answer about a file grants the whole commit, with or without a gate. So files are asked about until
+        // there is such a grant, beginning with those that a gate would protect.
         rows.retain(|[name, ..]| path::canonical(name).is_some());
         rows.sort_by_cached_key(|[name, ..]| !consent::protects(name));
         for [name, ..] in rows.iter().take(MAX_SINGLE) {

@@ -22,7 +22,7 @@ use crate::meta::Meta;
 use crate::names::name_of;
 use crate::repositories::Description;
 use crate::repositories::origins::Origin;
-use crate::snapshots::directories::{Directories, WorkDir, make_directory};
+use crate::snapshots::directories::{Directories, OverlayWorkDir, make_directory};
 use crate::snapshots::estargz::TempBootstrap;
 use crate::snapshots::lineage::{self, Lineage, Link};
 use crate::snapshots::lower::{LazyImages, Use};
@@ -134,7 +134,7 @@ impl Filler {
         let key = link.key.clone();
         let insert = move |this: &Self| {
             this.meta.insert_below(&key, layers, |id| {
-                this.directories.make_directories(id, WorkDir::Omit, None)
+                this.directories.make_directories(id, OverlayWorkDir::Omit, None)
             })
         };
         Ok(blocking::on(self, insert).await?)
