@@ -304,7 +304,7 @@ async fn stale_grant_skips_silent_registry() {
     let origin = MockRegistry::start();
     let path = origin.blob("private", b"secret thing");
     origin.only("private", "Bearer good");
-    let node = Node::start(dir.path(), &origin, "[timeouts]\nfirst_byte_registry = \"500ms\"").await;
+    let node = Node::start(dir.path(), &origin, "").await;
     let get = async || {
         send(
             node.get(&path)

@@ -417,7 +417,7 @@ async fn stalled_caller_is_disconnected_and_unpinned() {
     // Each blob is larger than the buffers of two sockets.
     let contents: Vec<Vec<u8>> = (0..2).map(|seed| random_bytes(40 * MIB, 70 + seed)).collect();
     let paths: Vec<String> = contents.iter().map(|content| origin.blob("open", content)).collect();
-    let node = Node::start(dir.path(), &origin, &format!("quota = \"46MiB\"\n{QUICK}")).await;
+    let node = Node::start(dir.path(), &origin, "quota = '46MiB'\n[timeouts]\nstall = '1500ms'").await;
     assert!(node.whole(&paths[0]).await == contents[0]);
     assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
     let mut idle = tokio::net::TcpStream::connect(node.at).await.unwrap();
