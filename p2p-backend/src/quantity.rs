@@ -14,8 +14,7 @@ pub(crate) fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D
 
 /// Deserializes a size, in all the spellings that `quota` takes.
 pub(crate) fn size<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    let text = String::deserialize(from)?;
-    parse_size(&text).ok_or_else(|| serde::de::Error::custom(format!("`{text}` is not a size such as 512MiB or 20GiB")))
+    Size::deserialize(from).map(|Size(bytes)| bytes)
 }
 
 /// Parses `20GiB`, `1.5Gi`, `10GB`, plain bytes.

@@ -392,6 +392,8 @@ impl Config {
     /// Returns `log_level` as the filter to install.
     ///
     /// The gossip libraries warn of what any restart of a peer causes, so they log only from `debug` on, or by name.
+    /// A filter takes an unknown word such as `warning` for the name of a module, and would then drop every line.
+    /// So warnings and errors are logged unless `log_level` has a level of its own.
     pub fn log_filter(&self) -> String {
         let verbose = self
             .log_level
@@ -402,7 +404,7 @@ impl Config {
         } else {
             "libp2p=off,yamux=off,multistream_select=off"
         };
-        format!("{libraries},{}", self.log_level)
+        format!("warn,{libraries},{}", self.log_level)
     }
 }
 
@@ -718,6 +720,26 @@ mod tests {
         );
         for name in ["index.docker.io", "registry-1.docker.io", "Docker.IO"] {
             assert_eq!(canonical(name), "docker.io");
+        }
+    }
+
+    #[test]
+    fn rates_may_be_plain_numbers() {
+        let config = parse("[swarm]\nupload_rate = 0\ndownload_rate = 1048576").unwrap();
+        let swarm = config.swarm.unwrap();
+        assert_eq!((swarm.upload_rate, swarm.download_rate), (0, 1 << 20));
+        let negative = parse("[swarm]\nupload_rate = -1").unwrap_err();
+        assert!(format!("{negative:?}").contains("is not a size"));
+    }
+
+    #[test]
+    fn only_a_level_silences_warnings() {
+        use tracing_subscriber::layer::SubscriberExt as _;
+        for (level, logs) in [("warning", true), ("loud", true), ("error", false), ("off", false)] {
+            let filter = parse(&format!("log_level = '{level}'")).unwrap().log_filter();
+            let subscriber = tracing_subscriber::registry().with(tracing_subscriber::EnvFilter::new(filter));
+            let warns = || tracing::enabled!(tracing::Level::WARN);
+            assert_eq!(tracing::subscriber::with_default(subscriber, warns), logs, "{level}");
         }
     }
 
