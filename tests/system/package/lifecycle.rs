@@ -5,7 +5,7 @@ use nydus_tests::node::machine::Machine;
 
 use super::artifacts::{Format, NEXT_COMMIT, PROGRAMS, Release, deliver};
 use super::page::Page;
-use super::testbed::{App, ROOT, Testbed, convert};
+use super::testbed::{App, ROOT, Testbed, convert, mount_on_host};
 
 pub(super) const TRACES: &str = r"find /etc /usr/{,local/}{bin,lib,share} /var/lib /run -maxdepth 5 \( -name '*nydus*' -o -name '*shoal*' \) | sort";
 const UNITS: &str = "nydus-p2p.service nydus-snapshotter.socket nydus-snapshotter.service";
@@ -117,6 +117,10 @@ async fn lifecycle(format: Format) -> Result<()> {
         app.read_cold().await?;
         app.remove().await?;
     }
+
+    mount_on_host(node, 1)?;
+    ensure_fails(node, remove, "nydusctl umount /srv/mounted")?;
+    node.sh("cat /srv/mounted/noise/* >/dev/null; nydusctl umount /srv/mounted")?;
 
     node.sh(Page::read("guides/remove.md")?.block("On a host", 0)?)?;
     ensure_stopped(node)?;

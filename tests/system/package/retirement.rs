@@ -6,7 +6,7 @@ use nydus_tests::node::machine::{Machine, WAIT_TIMEOUT};
 
 use super::artifacts::{Format, Release, deliver};
 use super::lifecycle::{TRACES, ensure_fails, ensure_stopped};
-use super::testbed::{APP, App, Testbed, convert, replace_containerd};
+use super::testbed::{APP, App, Testbed, convert, mount_on_host, replace_containerd};
 
 const FILES: &str = "sha256sum /etc/containerd/config.toml /etc/kubelet.yaml";
 const STARTS: &str = "systemctl show --value -p InvocationID containerd kubelet nydus-snapshotter";
@@ -101,7 +101,10 @@ async fn install_and_retire(testbed: &Testbed) -> Result<()> {
     node.sh("systemctl is-enabled shoal-retire; systemctl restart shoal-retire")?;
     ensure_runs(node, &plain).await?;
     app.read_cold().await?;
+    mount_on_host(node, 2)?;
     app.remove().await?;
+    node.until(&format!("journalctl {this_run} | grep 'nydusctl umount /srv/mounted'"))?;
+    node.sh("cat /srv/mounted/noise/* >/dev/null; nydusctl umount /srv/mounted")?;
 
     node.until("test ! -e /usr/local/lib/shoal; ! pgrep shoal-node")?;
     ensure_stopped(node)?;

@@ -152,6 +152,15 @@ pub(super) fn convert(node: &Machine, tag: u8) -> Result<String> {
     node.sh(&format!("nydusify convert --source {APP}:{tag} --target-suffix=-nydus"))
 }
 
+/// Lets the mirror serve the registry, and mounts `APP:tag-nydus` at `/srv/mounted` with `nydusctl mount`.
+pub(super) fn mount_on_host(node: &Machine, tag: u8) -> Result<()> {
+    node.sh(r#"printf '[[registry]]\nname = "registry.example.com"\n' >>/etc/nydus/nydus-p2p.toml"#)?;
+    node.sh("systemctl restart nydus-p2p")?;
+    node.until("curl -fsS 127.0.0.1:4003/healthy")?;
+    node.sh(&format!("nydusctl mount {APP}:{tag}-nydus /srv/mounted"))?;
+    Ok(())
+}
+
 /// Waits until the mirror of each node counts exactly these nodes.
 pub(super) fn await_cluster(nodes: &[Machine]) -> Result<()> {
     for node in nodes {

@@ -21,9 +21,12 @@ const UNITS: [&str; 3] = [
     "nydus-snapshotter.service",
     "nydus-p2p.service",
 ];
-const STATE: [&str; 4] = [
+/// `nydusctl mount` keeps a folder here for each mount, with its nydusd's socket and a link to its mountpoint.
+const HOST_MOUNTS: &str = "/var/lib/nydusctl";
+const STATE: [&str; 5] = [
     "/var/lib/containerd/io.containerd.snapshotter.v1.nydus",
     "/var/lib/nydus-p2p",
+    HOST_MOUNTS,
     "/run/containerd-nydus",
     "/etc/nydus",
 ];
@@ -42,6 +45,34 @@ fn mounts() -> Result<Vec<Mount>> {
 pub(crate) fn user_of(root: &Path) -> Result<Option<PathBuf>> {
     let uses_root = |mount: &Mount| mount.lowers().chain(mount.upper()).any(|layer| layer.starts_with(root));
     Ok(mounts()?.into_iter().find(uses_root).map(|mount| mount.path))
+}
+
+/// Returns the mountpoint of a `nydusctl mount` that is still served. Its reads need the mirror.
+pub(crate) fn host_mount() -> Result<Option<PathBuf>> {
+    let states = match fs::read_dir(HOST_MOUNTS) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        other => other.with_context(|| format!("reading {HOST_MOUNTS}"))?,
+    };
+    for state in states {
+        let state = state.with_context(|| format!("reading {HOST_MOUNTS}"))?.path();
+        // `nydusctl umount` deletes the link, and a reboot leaves it without a daemon.
+        if let Ok(mountpoint) = fs::read_link(state.join("mountpoint"))
+            && !daemons_in(&state)?.is_empty()
+        {
+            return Ok(Some(mountpoint));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns each nydusd and holder whose arguments name a path below `directory`.
+fn daemons_in(directory: &Path) -> Result<Vec<i32>> {
+    let is_daemon = |name: String| ["nydusd", "nydus-holder"].contains(&name.trim());
+    let names_directory = |args: Vec<String>| args.iter().any(|arg| Path::new(arg).starts_with(directory));
+    let mut all = nydus_snapshotter::processes::all().context("reading /proc")?;
+    all.retain(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(is_daemon));
+    all.retain(|pid| service::arguments(*pid).is_ok_and(names_directory));
+    Ok(all)
 }
 
 fn on_units(words: &[&str]) -> Result<()> {
@@ -69,14 +100,7 @@ pub(crate) async fn stop(root: &Path) -> Result<()> {
             Err(error) => return Err(error).with_context(|| format!("unmounting {}", mountpoint.display())),
         }
     }
-    let daemons = || {
-        let is_daemon = |name: String| ["nydusd", "nydus-holder"].contains(&name.trim());
-        let serves_root = |args: Vec<String>| args.iter().any(|arg| Path::new(arg).starts_with(root.join("socket")));
-        let mut all = nydus_snapshotter::processes::all().context("reading /proc")?;
-        all.retain(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(is_daemon));
-        all.retain(|pid| service::arguments(*pid).is_ok_and(serves_root));
-        anyhow::Ok(all)
-    };
+    let daemons = || daemons_in(&root.join("socket"));
     let are_gone = async || daemons()?.is_empty().then_some(()).context("nydusd does not exit");
     // nydusd ends with its mount, unless a pod that has mounted the host's directories holds a copy of it.
     if service::retry(Duration::from_secs(5), |_| true, are_gone)

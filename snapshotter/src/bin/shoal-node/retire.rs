@@ -433,8 +433,17 @@ async fn remaining_user(
             "{} containers on the snapshotter, such as {first}",
             living.len()
         )),
-        None => purge::user_of(&snapshotter.root)?.map(|mount| format!("the mount {}", mount.display())),
+        None => remaining_mount(snapshotter)?,
     })
+}
+
+/// Describes a mount that needs Shoal and belongs to no container, worded to follow "waiting for".
+fn remaining_mount(snapshotter: &Config) -> Result<Option<String>> {
+    if let Some(overlay) = purge::user_of(&snapshotter.root)? {
+        return Ok(Some(format!("the mount {}", overlay.display())));
+    }
+    let mountpoint = purge::host_mount()?;
+    Ok(mountpoint.map(|path| format!("`nydusctl umount {}`", path.display())))
 }
 
 /// Describes the containers on the snapshotter, except CRI's ended ones, whose IDs it adds to `ended`.
