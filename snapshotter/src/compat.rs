@@ -59,6 +59,15 @@ pub mod mounts {
     }
 }
 
+/// Notifies systemd of readiness.
+pub mod notify {
+    /// Sends `state`, such as `READY=1`, to `address`: a path, or `@` and an abstract name.
+    // This is no re-export, because cargo-semver-checks cannot follow one into another crate.
+    pub fn send(address: &std::ffi::OsStr, state: &str) -> std::io::Result<()> {
+        nydus_host::notify::send(address, state)
+    }
+}
+
 /// See [`crate::daemons::tls_probe`].
 #[deprecated = "moved to `daemons::tls_probe`"]
 pub mod plain {

@@ -39,8 +39,3 @@ mod turns;
 pub mod usage;
 
 pub use compat::*;
-
-/// Notifies systemd of readiness.
-pub mod notify {
-    pub use nydus_host::notify::send;
-}
