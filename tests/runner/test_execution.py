@@ -80,8 +80,8 @@ class ExecutionTest(unittest.TestCase):
 
     def test_filters_without_effect_are_explained(self):
         tests = self.named("plain") + self.named("timed", mark=Mark.QUIET)
-        typo, marked = unused_filters(tests, selection_parser().parse_args(["plain", "plian", "timed"]))
-        self.assertIn("'plian'", typo)
+        typo, marked = unused_filters(tests, selection_parser().parse_args(["plain", "plane", "timed"]))
+        self.assertIn("'plane'", typo)
         self.assertIn("--marks quiet", marked)
 
     def test_busy_threads_end_with_the_hunt(self):
