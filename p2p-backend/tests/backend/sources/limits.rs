@@ -3,6 +3,8 @@
 use std::io::Read as _;
 use std::process::{Command, Stdio};
 
+use nydus_test_support::wait;
+
 use super::*;
 
 /// Returns `VmRSS` of a node, or its peak `VmHWM`, in bytes.
@@ -90,11 +92,13 @@ fn endless_tree_is_paged_through_the_mirror() {
 #[ignore = "slow: hashes and writes 10 GB"]
 fn ten_gigabytes_pass_in_flat_memory() {
     const GB: u64 = 1_000_000_000;
-    const BEYOND_TRIM_INTERVAL: std::time::Duration = std::time::Duration::from_secs(7);
+    // The mirror keeps its last pieces for up to 4 s, and trims its heap within another 5 s.
+    const COMES_TO_REST: std::time::Duration = std::time::Duration::from_secs(12);
     let origins = Origins::start();
     let content = Content::noise(1, 10 * GB);
     origins.hub.push("org/large", &[("weights", content.clone())]);
-    let node = origins.node();
+    let mut node = prepare(&format!("[timeouts]\nstall = '600s'\n{}", origins.sources()), None);
+    node.run();
     let mut curl = Command::new("curl");
     curl.args([
         "-qsSf",
@@ -112,22 +116,16 @@ fn ten_gigabytes_pass_in_flat_memory() {
             assert!(received == part);
         }
     };
-    // While bytes flow, freed pieces stay resident until the next trim of the heap. So the reader pauses for one.
-    let at_rest = || {
-        let flowing = memory(&node, "VmRSS");
-        std::thread::sleep(BEYOND_TRIM_INTERVAL);
-        let resting = memory(&node, "VmRSS");
-        println!("bytes of memory: {flowing} while bytes flow, {resting} at rest");
-        resting
-    };
+    // While bytes flow, the memory varies with their speed. So the reader pauses for each comparison.
     read(0..1);
-    let first = at_rest();
+    std::thread::sleep(COMES_TO_REST);
+    let first = memory(&node, "VmRSS");
     read(1..9);
-    let last = at_rest();
+    let is_flat = || memory(&node, "VmRSS") < first + 16 * MIB;
+    wait::until("the memory to return to its level after the first gigabyte", is_flat).unwrap();
     read(9..10);
     assert!(curl.wait().unwrap().success());
-    let peak = memory(&node, "VmHWM");
-    assert!(last < first + 16 * MIB && peak < 256 * MIB);
+    assert!(memory(&node, "VmHWM") < 256 * MIB);
     assert!(origins.hub.sent() <= content.size * 105 / 100);
 }
 
