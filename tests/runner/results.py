@@ -18,7 +18,9 @@ from .tree import Part, Tree
 STAGE_SECONDS = 60 * 60
 PREPARATION_SECONDS = 120 * 60
 # Variables that select tests or programs, or rewrite expectations. With one of them a stage would not be that stage.
-WITHHELD = ("SHOAL_", "INSTA_", "PROPTEST_", "RUST_TEST_", "NYDUSD", "CTD", "HELM", "MAKEFLAGS", "GNUMAKEFLAGS")
+WITHHELD = ("SHOAL_", "INSTA_", "PROPTEST_", "RUST_TEST_", "NYDUSD", "CTD", "HELM")
+# What `make test-all` hands down to a `make` within a stage, which would then take other flags and print other lines than an operator's.
+OF_OUTER_MAKE = ("MAKEFLAGS", "GNUMAKEFLAGS", "MAKELEVEL")
 # Variables that change how the programs are compiled or run.
 BUILD_VARIABLE = re.compile(r"\w*RUST(DOC)?FLAGS|RUSTC|C(XX)?FLAGS|CARGO_PROFILE_\w+|CARGO_TARGET_\w+_(RUNNER|LINKER)")
 CAUSE = re.compile(r"^(?:(?:test|scene) .*FAILED|campaign: RED|tests: no |tests: the build).*", re.MULTILINE)
@@ -46,7 +48,7 @@ class Result:
 
 
 def stage_environment() -> dict[str, str]:
-    return {name: value for name, value in os.environ.items() if not name.startswith(WITHHELD)}
+    return {name: value for name, value in os.environ.items() if not name.startswith(WITHHELD + OF_OUTER_MAKE)}
 
 
 def execute(commands: list[str], seconds: float, path: Path, environment: Mapping[str, str], root: Path) -> list[str]:

@@ -100,7 +100,7 @@ class ResultsTest(unittest.TestCase):
         self.assertEqual(self.pending([one]), ["one"])
 
     def test_selecting_variable_is_withheld(self):
-        for name in ("SHOAL_CASE", "GNUMAKEFLAGS"):
+        for name in ("SHOAL_CASE", "GNUMAKEFLAGS", "MAKELEVEL"):
             with mock.patch.dict(os.environ, {name: "one"}):
                 self.assertIn("green", self.table_after(stage(name, f"test ! -v {name}")))
 
