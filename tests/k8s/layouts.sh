@@ -60,7 +60,7 @@ scene_regenerated_mirror() {
 scene_kind() {
   serves_private_pods
   on n1 'systemctl set-environment HTTPS_PROXY=socks5://127.0.0.1:9; systemctl restart containerd; systemctl unset-environment HTTPS_PROXY'
-  fails 'PROBLEM.*HTTPS_PROXY' on n1 'shoal-node doctor'
+  fails 'PROBLEM .*proxy is no HTTP proxy' on n1 'shoal-node doctor'
   # As when another installer takes CRI's section away, and leaves the plugin.
   on n1 'cd /etc/containerd; cp config.toml /run/
     awk "/^ *\[/ { is_cri = /\.cri/ } !(is_cri && /snapshotter = .nydus|disable_snapshot_annotations/)" /run/config.toml >config.toml
