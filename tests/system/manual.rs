@@ -156,8 +156,8 @@ fn mirror_keys_have_entries() -> Result<()> {
 fn nydusd_keys_have_entries() -> Result<()> {
     let modules = [
         "nydusd/src/config",
-        "p2p-backend/registry/src/config.rs",
-        "p2p-backend/registry/src/config",
+        "common/registry/src/config.rs",
+        "common/registry/src/config",
     ];
     let pages = section("nydusd")? + &read("docs/reference/buckets.md")?;
     ensure_entries(&serde_keys(&modules)?, 80, &key_parts(&pages))

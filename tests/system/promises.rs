@@ -69,6 +69,7 @@ fn security_checks_name_existing_tests() -> Result<()> {
         "-rhoP",
         "--include=*.rs",
         r"fn \K\w+(?=\()",
+        "common",
         "p2p-backend",
         "nydusd",
         "snapshotter",
