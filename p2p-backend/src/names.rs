@@ -62,7 +62,7 @@ pub(crate) struct Name {
     used: u64,
     /// If it may be made without a credential, the name is public.
     #[serde(skip)]
-    witness: Option<Access>,
+    anonymous_access: Option<Access>,
     #[serde(skip)]
     was_asked: bool,
 }
@@ -156,7 +156,7 @@ impl Names {
                 origin,
                 [(access.object.0, size)],
             )
-            .witness = Some(access.by(None));
+            .anonymous_access = Some(access.by(None));
     }
 
     /// A caller reads a file of a source. Without `is_whole`, other files have that name too.
@@ -195,7 +195,7 @@ impl Names {
             .layers
             .iter()
             .filter_map(|layer| Some((scopes.object(origin, Object(layer.sha256()?)).0, layer.size?)));
-        table.note(key, rank, &text, layers).witness = Some(scopes.access(origin, Object(digest)));
+        table.note(key, rank, &text, layers).anonymous_access = Some(scopes.access(origin, Object(digest)));
         Some(key)
     }
 
@@ -226,7 +226,7 @@ impl Names {
             .values()
             .filter(|name| !name.is_public && name.used >= since);
         recent
-            .filter_map(|name| Some((name.key, name.witness.clone()?)))
+            .filter_map(|name| Some((name.key, name.anonymous_access.clone()?)))
             .collect()
     }
 

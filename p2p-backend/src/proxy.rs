@@ -199,7 +199,7 @@ impl Proxy {
 
     /// Whether containerd's configuration has an account for a registry that the mirror is not given.
     pub(crate) fn lacks_account(&self, registry: &str) -> bool {
-        self.upstreams.links().way(registry).has_unlent_account
+        self.upstreams.links().containerd_route(registry).has_unlent_account
     }
 
     /// Makes containerd's pull end as it would without the mirror. The outcome for other callers stays as it is.
@@ -219,7 +219,7 @@ impl Proxy {
                 Ok(answer)
             }
             Err(failure) => {
-                let way = self.upstreams.links().way(&canonical(&registry));
+                let route = self.upstreams.links().containerd_route(&canonical(&registry));
                 // After a timeout, a second wait is worthwhile only if a known digest of the tag could then be served.
                 let has_record = match self.parser.read(&request.method, &request.uri, &request.headers) {
                     Ok(parsed) if failure.upstream_error().is_some_and(UpstreamError::is_timeout) => {
@@ -227,7 +227,7 @@ impl Proxy {
                     }
                     _ => false,
                 };
-                let answer = caller.step_aside(request, &failure, &way, has_record);
+                let answer = caller.step_aside(request, &failure, &route, has_record);
                 tracing::debug!(path = request.uri.path(), %failure, "containerd is left to its next host");
                 answer.ok_or(failure)
             }
@@ -343,9 +343,9 @@ impl Proxy {
         let Some(error) = failure.upstream_error().filter(|_| parsed.containerd.is_some()) else {
             return false;
         };
-        let way = self.upstreams.links().way(registry);
-        stale::awaits_detour(error, parsed.containerd, &way)
-            || !stale::is_shared_outage(error, parsed.containerd, &way)
+        let route = self.upstreams.links().containerd_route(registry);
+        stale::awaits_redirect(error, parsed.containerd, &route)
+            || !stale::is_shared_outage(error, parsed.containerd, &route)
             || !self.manifests.may_know(registry, repo, tag)
     }
 

@@ -8,6 +8,7 @@
 mod answer;
 mod challengers;
 pub(crate) mod consent;
+pub(crate) mod containerd_route;
 pub(crate) mod files;
 pub(crate) mod hosts;
 pub(crate) mod hub;
@@ -21,7 +22,6 @@ pub(crate) mod source;
 mod spool;
 mod stream;
 mod unlisted;
-pub(crate) mod way;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

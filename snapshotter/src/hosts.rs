@@ -5,7 +5,7 @@ mod local_pulls;
 mod runtime;
 mod section;
 mod survey;
-pub mod witness;
+pub mod tag_check;
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ pub use cri::Cri;
 pub use local_pulls::local_pull_causes;
 pub(crate) use runtime::Runtime;
 pub use survey::{Survey, registry_of};
-use witness::View;
+use tag_check::View;
 
 use crate::blocking;
 use crate::containerd::sockets::{self, is_containerd};
@@ -146,7 +146,7 @@ impl Watcher {
             hosts: hosts::of_node().unwrap_or_default(),
             socket: lock(&own.socket).clone(),
         };
-        tokio::spawn(witness::serve(watcher.mirror.clone(), view));
+        tokio::spawn(tag_check::serve(watcher.mirror.clone(), view));
         watcher
     }
 

@@ -12,8 +12,8 @@ pub mod plain;
 pub mod preheat;
 pub mod providers;
 pub mod status;
+pub mod tag_check;
 pub mod unshared;
-pub mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -64,9 +64,9 @@ struct Registry {
     /// The time at which the registry last began to send a piece to this node.
     last_bytes: Time,
     /// The end of the latest backoff that other home nodes have reported.
-    /// `witnesses` has up to `BACKOFF_QUORUM` of those nodes, and `reported_at` is the time of the last report.
+    /// `reporters` has up to `BACKOFF_QUORUM` of those nodes, and `reported_at` is the time of the last report.
     reported: Option<Time>,
-    witnesses: BTreeSet<Peer>,
+    reporters: BTreeSet<Peer>,
     reported_at: Time,
     unranged_until: Time,
     /// The time until which this node assumes that it cannot connect to the registry, although peers may.
@@ -85,9 +85,9 @@ struct Registry {
 
 impl Registry {
     /// Counts the peers that have reported a backoff within the last `RECOVERY`, up to `BACKOFF_QUORUM`.
-    fn witnesses(&self, now: Time) -> usize {
+    fn reporters(&self, now: Time) -> usize {
         if now.since(self.reported_at) < RECOVERY {
-            self.witnesses.len()
+            self.reporters.len()
         } else {
             0
         }
@@ -174,7 +174,7 @@ impl Registries {
             Rule::TrialLeases.holds()
                 && registry.backoff > Some(now)
                 && registry.trial_leases > 0
-                && registry.witnesses(now) == 0
+                && registry.reporters(now) == 0
         })
     }
 
@@ -192,11 +192,11 @@ impl Registries {
     pub(crate) fn backoff_reported(&mut self, origin: &Origin, by: Peer, backoff: Option<Duration>, now: Time) {
         let registry = self.entry(origin);
         if now.since(std::mem::replace(&mut registry.reported_at, now)) >= RECOVERY {
-            registry.witnesses.clear();
+            registry.reporters.clear();
         }
         registry
-            .witnesses
-            .extend((registry.witnesses.len() < BACKOFF_QUORUM).then_some(by));
+            .reporters
+            .extend((registry.reporters.len() < BACKOFF_QUORUM).then_some(by));
         let end = backoff.map(|wait| now + wait.min(MAX_BACKOFF));
         registry.reported = registry.reported.max(end);
     }
@@ -220,8 +220,8 @@ impl Registries {
             return RegistryHealth::None;
         };
         let recent = |at| now.since(at) < RECOVERY;
-        match registry.witnesses(now) {
-            witnesses if witnesses >= BACKOFF_QUORUM || registry.backoff.is_some_and(recent) => {
+        match registry.reporters(now) {
+            reporters if reporters >= BACKOFF_QUORUM || registry.backoff.is_some_and(recent) => {
                 RegistryHealth::Confirmed
             }
             0 => RegistryHealth::None,

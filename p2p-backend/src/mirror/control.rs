@@ -8,14 +8,14 @@
 //! | `PUT /hosts`, `GET /hosts` | replaces the [hosts of registries](nydus_registry::hosts); returns the sha256 of those in force |
 //! | `/status`, `/status/failures` | see [`nydus_control::socket::status`] |
 //! | `/status/registries`, `/status/unshared` | see [`nydus_control::socket::unshared`] |
-//! | `/witness` | see [`nydus_control::socket::witness`] |
+//! | `/witness` | see [`nydus_control::socket::tag_check`] |
 //! | `/providers` | see [`nydus_control::socket::providers`] |
 //! | `/indexes`, `/store` | see [`nydus_control::socket::plain`] |
 
 mod collections;
 mod plain;
+mod tag_check;
 mod unshared;
-mod witness;
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -148,7 +148,7 @@ impl Control {
             .with_state(services.clone())
             .merge(plain::routes(services, features.clone()))
             .merge(unshared::routes(features.status.clone()))
-            .merge(witness::routes(features.proxy.clone()))
+            .merge(tag_check::routes(features.proxy.clone()))
             .merge(collections::routes(features))
             .layer(DefaultBodyLimit::max(MAX_BODY))
     }

@@ -19,7 +19,7 @@ use super::outage::is_bearer;
 use super::request::Refused;
 use crate::origin::error::UpstreamError;
 use crate::serve::range;
-use crate::upstream::way::Way;
+use crate::upstream::containerd_route::ContainerdRoute;
 
 /// Marks a request that has come on [`OUTAGE_ROUTE`].
 const CAME_BACK: HeaderName = HeaderName::from_static("x-shoal-came-back");
@@ -54,7 +54,7 @@ impl Containerd {
         self,
         request: &Parts,
         failure: &Failure,
-        way: &Way,
+        route: &ContainerdRoute,
         has_record: bool,
     ) -> Option<Response> {
         let resolves = request.method == Method::HEAD && request.uri.path().contains("/manifests/");
@@ -69,7 +69,7 @@ impl Containerd {
                 let gives_tokens = challenges.iter().any(|challenge| is_bearer(Some(challenge)));
                 let is_denial = matches!(*status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
                 // containerd may succeed at the registry with an account that the mirror is not given.
-                let account_may_help = way.has_unlent_account && is_denial && (has_tried || !gives_tokens);
+                let account_may_help = route.has_unlent_account && is_denial && (has_tried || !gives_tokens);
                 if !(resolves && account_may_help) {
                     return Some(relay(request, failure, *status));
                 }
@@ -87,7 +87,7 @@ impl Containerd {
             _ if self.came_back || request.headers.contains_key(RANGE) => {}
             _ => {
                 // containerd is sent to the registry, so that it reports the failure in its own words.
-                if let Some(redirect) = detour(&request.uri, way) {
+                if let Some(redirect) = redirect_to_registry(&request.uri, route) {
                     return Some(redirect);
                 }
             }
@@ -148,15 +148,15 @@ fn relay(request: &Parts, failure: &Failure, status: StatusCode) -> Response {
 }
 
 /// Has containerd ask the registry itself, so that the first failure is in its own words.
-fn detour(uri: &Uri, way: &Way) -> Option<Response> {
-    let detour = way.detour.as_ref()?;
+fn redirect_to_registry(uri: &Uri, route: &ContainerdRoute) -> Option<Response> {
+    let redirect = route.redirect.as_ref()?;
     let path = uri.path().strip_prefix("/v2")?;
     let query = uri
         .query()
-        .filter(|_| detour.is_foreign)
+        .filter(|_| redirect.is_foreign)
         .map(|query| format!("?{query}"))
         .unwrap_or_default();
-    let location = HeaderValue::try_from(format!("{}{path}{query}", detour.root)).ok()?;
+    let location = HeaderValue::try_from(format!("{}{path}{query}", redirect.root)).ok()?;
     Some((StatusCode::TEMPORARY_REDIRECT, [(LOCATION, location)]).into_response())
 }
 

@@ -10,7 +10,7 @@ use axum::response::Response;
 use bytes::BytesMut;
 use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, ETAG, WARNING};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use nydus_control::socket::witness::Question;
+use nydus_control::socket::tag_check::Question;
 use nydus_host::sync::lock;
 use nydus_rafs::{Algorithm, Digest};
 use nydus_registry::registry::head::{is_page, length};
@@ -340,11 +340,11 @@ impl Manifests {
         begun: Instant,
     ) -> Result<Response, UpstreamError> {
         let registry = request.call.registry;
-        let way = self.upstreams.links().way(registry);
+        let route = self.upstreams.links().containerd_route(registry);
         let is_outage = |error: &UpstreamError| {
             // containerd first tries the registry itself, in case only the mirror lacks a route to it.
-            let awaits_detour = stale::awaits_detour(error, parsed.containerd, &way);
-            stale::is_shared_outage(error, parsed.containerd, &way) && !awaits_detour
+            let awaits_redirect = stale::awaits_redirect(error, parsed.containerd, &route);
+            stale::is_shared_outage(error, parsed.containerd, &route) && !awaits_redirect
         };
         if !self.serves_stale_tags || !is_outage(&error) || self.last_known(parsed, request, &error).await.is_none() {
             // The status of a single failure would hide that containerd's login is refused.
@@ -370,7 +370,7 @@ impl Manifests {
         }
 
         // containerd's own account would help unless its first request fails too, which has no credential.
-        if way.has_unlent_account && parsed.containerd.is_some() && request.call.authorization.is_some() {
+        if route.has_unlent_account && parsed.containerd.is_some() && request.call.authorization.is_some() {
             let first = Call {
                 authorization: None,
                 ..request.call.clone()

@@ -1,10 +1,10 @@
-//! Remembers the registries to which the mirror could not connect, so that callers with a way of their own do not wait
+//! Remembers the registries to which the mirror could not connect, so that callers with a route of their own do not wait
 //! each time.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use nydus_control::socket::witness::Question;
+use nydus_control::socket::tag_check::Question;
 use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use nydus_registry::http::HttpError;
@@ -17,12 +17,12 @@ use crate::upstream::Upstreams;
 
 /// With `*`, callers choose the names.
 const MAX_REGISTRIES: usize = 1024;
-/// The witness waits 3 s for a connection.
-const WITNESS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The node waits 3 s for a connection.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct Reachability {
-    pub(crate) witness: Questions<Question, bool>,
+    pub(crate) tag_check: Questions<Question, bool>,
     upstreams: Arc<Upstreams>,
     tasks: Tasks,
     unreachable: Mutex<Lru<String, Unreachable, MAX_REGISTRIES>>,
@@ -37,7 +37,7 @@ struct Unreachable {
 impl Reachability {
     pub(super) fn new(services: &Services) -> Arc<Self> {
         Arc::new(Self {
-            witness: Questions::default(),
+            tag_check: Questions::default(),
             upstreams: services.upstreams.clone(),
             tasks: services.tasks.clone(),
             unreachable: Mutex::default(),
@@ -115,9 +115,9 @@ impl Reachability {
 
     /// Whether the node knows better than the last known digest of a tag. False if no program answers for it.
     pub(super) async fn node_objects(&self, question: Question) -> bool {
-        let Some(reply) = self.witness.ask(question).await else {
+        let Some(reply) = self.tag_check.ask(question).await else {
             return false;
         };
-        matches!(tokio::time::timeout(WITNESS_TIMEOUT, reply).await, Ok(Ok(true)))
+        matches!(tokio::time::timeout(CHECK_TIMEOUT, reply).await, Ok(Ok(true)))
     }
 }

@@ -6,7 +6,7 @@ use nydus_registry::http::HttpError;
 
 use super::containerd::Containerd;
 use crate::origin::error::UpstreamError;
-use crate::upstream::way::Way;
+use crate::upstream::containerd_route::ContainerdRoute;
 
 /// Before each further attempt. containerd makes up to six in all, without a pause.
 pub(super) const PAUSES: [Duration; 5] = [millis(50), millis(100), millis(200), millis(400), millis(800)];
@@ -20,7 +20,7 @@ const fn millis(count: u64) -> Duration {
 }
 
 /// Whether the caller would meet this error as an outage too.
-pub(super) fn is_shared_outage(error: &UpstreamError, containerd: Option<Containerd>, way: &Way) -> bool {
+pub(super) fn is_shared_outage(error: &UpstreamError, containerd: Option<Containerd>, route: &ContainerdRoute) -> bool {
     match (error, containerd) {
         (UpstreamError::Refused { .. }, _) => false,
         // The registry is there, and it is the mirror's settings that do not fit.
@@ -33,7 +33,7 @@ pub(super) fn is_shared_outage(error: &UpstreamError, containerd: Option<Contain
         ) => false,
         (UpstreamError::Unreachable { source, .. }, _) if source.is_refused_by_proxy() => false,
         (_, None) => true,
-        (_, Some(_)) if way.differs => false,
+        (_, Some(_)) if route.differs => false,
         (UpstreamError::Unreachable { source, .. }, Some(_)) => !source.is_without_tls(),
         (UpstreamError::Busy { .. } | UpstreamError::Broken { .. } | UpstreamError::Silent { .. }, Some(_)) => true,
         (_, Some(_)) => false,
@@ -42,7 +42,7 @@ pub(super) fn is_shared_outage(error: &UpstreamError, containerd: Option<Contain
 
 /// Whether containerd is to try the registry itself first. Only that shows whether the missing route is the mirror's
 /// alone.
-pub(super) fn awaits_detour(error: &UpstreamError, containerd: Option<Containerd>, way: &Way) -> bool {
+pub(super) fn awaits_redirect(error: &UpstreamError, containerd: Option<Containerd>, route: &ContainerdRoute) -> bool {
     let is_first_visit = containerd.is_some_and(|containerd| !containerd.came_back);
-    is_first_visit && way.comes_back && matches!(error, UpstreamError::Unreachable { .. })
+    is_first_visit && route.comes_back && matches!(error, UpstreamError::Unreachable { .. })
 }

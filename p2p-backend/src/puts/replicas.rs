@@ -41,7 +41,7 @@ const LOST_AFTER: Duration = Duration::from_secs(30);
 /// Nodes that are told of a removal at once.
 const CONCURRENCY: usize = 32;
 /// Members that are asked about removals.
-const WITNESSES: usize = 3;
+const SAMPLE_SIZE: usize = 3;
 /// They are asked after each change of the members, but with these pauses at least and at most.
 const MIN_INQUIRY_PAUSE: Duration = Duration::from_secs(1);
 const MAX_INQUIRY_PAUSE: Duration = Duration::from_secs(30);
@@ -280,15 +280,15 @@ impl Replicas {
         };
         loop {
             let held: HashSet<PutId> = self.ledger.records().iter().filter_map(|record| record.put()).collect();
-            let witnesses = self
+            let sample = self
                 .peers
                 .other_members()
                 .into_iter()
-                .sample(&mut rand::make_rng::<StdRng>(), WITNESSES);
+                .sample(&mut rand::make_rng::<StdRng>(), SAMPLE_SIZE);
             for ids in Vec::from_iter(held).chunks(MAX_INQUIRED) {
-                join_all(witnesses.iter().map(|(peer, _)| self.inquire(*peer, ids))).await;
+                join_all(sample.iter().map(|(peer, _)| self.inquire(*peer, ids))).await;
             }
-            if !witnesses.is_empty() {
+            if !sample.is_empty() {
                 tokio::time::sleep(MIN_INQUIRY_PAUSE).await;
             }
             if let Ok(Err(_)) = tokio::time::timeout(MAX_INQUIRY_PAUSE, members.changed()).await {

@@ -122,17 +122,17 @@ fn total_traffic(all: &[Reported]) -> Traffic {
 
 /// Names the nodes that their peers pass over. One that is down has a problem already.
 fn slow_nodes(all: &[Reported]) -> Vec<Problem> {
-    let witnesses_of = |slow: &Reported| -> Vec<usize> {
+    let reporters_of = |slow: &Reported| -> Vec<usize> {
         (0..all.len())
             .filter(|at| all[*at].summary.slow_peers.contains(&slow.node.address))
             .collect()
     };
-    let witnesses: Vec<Vec<usize>> = all.iter().map(witnesses_of).collect();
+    let reporters: Vec<Vec<usize>> = all.iter().map(reporters_of).collect();
     let problem = |(node, own): (usize, &Vec<usize>)| {
-        // To a slow node all others seem slow, so a witness with more complaints against itself does not count.
+        // To a slow node all others seem slow, so a reporter with more complaints against itself does not count.
         let peers = match own
             .iter()
-            .filter(|witness| witnesses[**witness].len() <= own.len())
+            .filter(|reporter| reporters[**reporter].len() <= own.len())
             .count()
         {
             0 => return None,
@@ -144,7 +144,7 @@ fn slow_nodes(all: &[Reported]) -> Vec<Problem> {
         );
         matches!(all[node].node.state, NodeState::Ready | NodeState::Older).then_some(Problem { node, text })
     };
-    witnesses.iter().enumerate().filter_map(problem).collect()
+    reporters.iter().enumerate().filter_map(problem).collect()
 }
 
 fn nodes(all: &[Reported]) -> Vec<Node> {

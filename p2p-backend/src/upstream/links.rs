@@ -12,10 +12,10 @@ use nydus_registry::http::{Http, Pools, Proxy, Reach, Timeouts, Tls, authority};
 use nydus_registry::registry::{Client, ClientOptions, Scheme, Traffic};
 use nydus_scheduler::port::Upstream;
 
+use super::containerd_route::ContainerdRoute;
 use super::hosts::{self, Table};
 use super::link::Link;
 use super::unlisted::Unlisted;
-use super::way::Way;
 use crate::counters::{Metrics, NameLabel};
 use crate::origin::Origin;
 use crate::origin::error::UpstreamError;
@@ -241,17 +241,17 @@ impl Links {
             .any(|(name, link)| link.lends && !self.registry_client(name).is_some_and(|(_, lends)| lends))
     }
 
-    /// Compares containerd's way to a registry with the mirror's. Without a table they are taken to be the same.
-    pub(crate) fn way(&self, registry: &str) -> Way {
+    /// Compares containerd's route to a registry with the mirror's. Without a table they are taken to be the same.
+    pub(crate) fn containerd_route(&self, registry: &str) -> ContainerdRoute {
         let Some(table) = lock(&self.table).clone() else {
-            return Way::default();
+            return ContainerdRoute::default();
         };
         let own_url = self
             .followers
             .get(registry)
             .and_then(|follower| follower.own_url.as_ref());
         let lends = lock(&self.followed).get(registry).is_some_and(|link| link.lends);
-        Way::of(&table, registry, own_url, lends)
+        ContainerdRoute::of(&table, registry, own_url, lends)
     }
 
     /// Returns the `host:port` by which programs of the node reach this mirror.

@@ -102,7 +102,7 @@ impl Survey {
         self.stamps.entry(path.to_owned()).or_insert_with(|| stamp(path));
     }
 
-    /// Where an entry of `front` ends with the registry itself, it continues with containerd's way there.
+    /// Where an entry of `front` ends with the registry itself, it continues with containerd's hosts for it.
     fn put_in_front(&mut self, front: &Hosts) {
         let mut joined = BTreeMap::new();
         for name in front.registries.keys().chain(self.hosts.registries.keys()) {

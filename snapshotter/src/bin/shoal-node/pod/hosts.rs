@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use nydus_host::sync::lock;
-use nydus_snapshotter::hosts::witness::{self, View};
+use nydus_snapshotter::hosts::tag_check::{self, View};
 use nydus_snapshotter::hosts::{Cri, Handover, Survey};
 use nydus_snapshotter::snapshots::plain::registries;
 
@@ -25,9 +25,9 @@ pub(super) struct Courier {
 
 impl Courier {
     /// Answers the mirror's questions about tags from now on.
-    pub(super) fn start_witness(&self, data_dir: PathBuf) {
+    pub(super) fn start_tag_check(&self, data_dir: PathBuf) {
         let view = self.view.clone();
-        tokio::spawn(witness::serve(data_dir, move || lock(&view).clone()));
+        tokio::spawn(tag_check::serve(data_dir, move || lock(&view).clone()));
     }
 
     /// On a node without the snapshotter, hands containerd's hosts and registries to the mirror.

@@ -44,7 +44,7 @@ pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<
     let courier = Courier::default();
     if settings.snapshotter.is_none() {
         let data_dir = mirror::data_dir(&settings).await?;
-        courier.start_witness(data_dir.clone());
+        courier.start_tag_check(data_dir.clone());
         tokio::spawn(mirror::lend_providers(data_dir));
     }
 

@@ -1,4 +1,4 @@
-//! Compares the way on which containerd reaches a registry with the mirror's.
+//! Compares the route by which containerd reaches a registry with the mirror's.
 
 use nydus_registry::hosts::{Host, OUTAGE_ROUTE};
 use nydus_registry::http::authority;
@@ -9,27 +9,27 @@ use super::hosts::{Table, is_own_host};
 
 /// What the node's table says of containerd and one registry.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Way {
+pub(crate) struct ContainerdRoute {
     /// containerd has a host, a proxy, a client certificate or a header that the mirror lacks, and so may not share its
     /// outage.
     pub(crate) differs: bool,
     /// containerd's configuration has an account that the mirror is not given.
     pub(crate) has_unlent_account: bool,
     /// Stands for `https://REGISTRY/v2`, if containerd gets there by a redirect just as it would by itself.
-    pub(crate) detour: Option<Detour>,
-    /// containerd asks the mirror again after a failed detour.
+    pub(crate) redirect: Option<Redirect>,
+    /// containerd asks the mirror again after a failed redirect.
     pub(crate) comes_back: bool,
 }
 
 /// containerd's first host after the mirror.
 #[derive(Debug, Clone)]
-pub(crate) struct Detour {
+pub(crate) struct Redirect {
     pub(crate) root: String,
     /// It has to be told the registry's name.
     pub(crate) is_foreign: bool,
 }
 
-impl Way {
+impl ContainerdRoute {
     /// Compares how containerd and this mirror reach a registry, which tells whether containerd may succeed where the
     /// mirror fails, and where it can be redirected.
     ///
@@ -57,12 +57,12 @@ impl Way {
 
         // With TLS settings in the mirror's entry, containerd would fall back to plain HTTP wherever it is redirected.
         let may_redirect = !entries.is_empty() && entries.iter().all(|entry| !entry.has_either_scheme);
-        let detour = hosts.first().filter(|first| may_redirect && needs_no_settings(first));
+        let redirect = hosts.first().filter(|first| may_redirect && needs_no_settings(first));
         Self {
             differs: !hosts.iter().all(is_equal),
             has_unlent_account: hosts.iter().any(is_unlent),
-            comes_back: detour.is_some() && entries.iter().flat_map(Host::url).any(|url| url.path() == OUTAGE_ROUTE),
-            detour: detour.map(|first| Detour {
+            comes_back: redirect.is_some() && entries.iter().flat_map(Host::url).any(|url| url.path() == OUTAGE_ROUTE),
+            redirect: redirect.map(|first| Redirect {
                 root: root(first, registry),
                 is_foreign: first.is_foreign_to(registry),
             }),

@@ -1,5 +1,5 @@
 //! Keeps the mirror from answering a tag with its last known digest where the node knows better; see
-//! [`nydus_control::socket::witness`].
+//! [`nydus_control::socket::tag_check`].
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use axum::http::{Method, StatusCode};
 use futures::future::join_all;
 use nydus_control::client::Client;
 use nydus_control::socket::providers::{POLL_LIMIT, RETRY_PAUSE};
-use nydus_control::socket::witness::Question;
+use nydus_control::socket::tag_check::Question;
 use nydus_host::text;
 use nydus_registry::hosts::{Host, Hosts, is_same_host};
 use nydus_registry::registry::{self, Access, AuthIdentity, Call, ClientOptions, RegistryError};

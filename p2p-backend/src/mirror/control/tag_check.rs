@@ -1,4 +1,4 @@
-//! The control socket's routes for the program that tries registries; see [`nydus_control::socket::witness`].
+//! The control socket's routes for the program that tries registries; see [`nydus_control::socket::tag_check`].
 
 use std::sync::Arc;
 
@@ -20,11 +20,11 @@ pub(super) fn routes(proxy: Arc<Proxy>) -> Router {
 }
 
 async fn next_question(State(proxy): State<Arc<Proxy>>) -> Reply {
-    Ok(Json(proxy.reachability.witness.next().await).into_response())
+    Ok(Json(proxy.reachability.tag_check.next().await).into_response())
 }
 
 async fn answer(State(proxy): State<Arc<Proxy>>, body: Bytes) -> Reply {
     let (id, is_reached) = parse(&body)?;
-    proxy.reachability.witness.answer(id, is_reached);
+    proxy.reachability.tag_check.answer(id, is_reached);
     Ok(StatusCode::NO_CONTENT.into_response())
 }
