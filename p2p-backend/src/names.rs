@@ -145,18 +145,15 @@ impl Table {
 }
 
 impl Names {
-    /// A caller reads a blob of a repository.
-    pub(crate) fn note_blob(&self, access: &Access, size: u64) {
+    /// A caller reads a blob of a repository. Returns whether that blob was unknown there.
+    pub(crate) fn note_blob(&self, access: &Access, size: u64) -> bool {
         let mut table = lock(&self.0);
         let origin = split_hash(&access.origin).0;
-        table
-            .note(
-                key(&[origin.as_bytes()]),
-                Rank::Repository,
-                origin,
-                [(access.object.0, size)],
-            )
-            .anonymous_access = Some(access.by(None));
+        let key = key(&[origin.as_bytes()]);
+        let known = table.names.get(&key).map_or(0, |name| name.blobs.len());
+        let name = table.note(key, Rank::Repository, origin, [(access.object.0, size)]);
+        name.anonymous_access = Some(access.by(None));
+        name.blobs.len() > known
     }
 
     /// A caller reads a file of a source. Without `is_whole`, other files have that name too.

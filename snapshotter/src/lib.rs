@@ -27,6 +27,8 @@ mod jobs;
 mod kubernetes;
 pub mod labels;
 pub mod layout;
+#[doc(hidden)]
+pub mod log_link;
 pub mod meta;
 mod names;
 #[doc(hidden)]

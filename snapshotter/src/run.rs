@@ -29,6 +29,7 @@ use crate::hosts::Watcher;
 use crate::jobs;
 use crate::kubernetes;
 use crate::layout::Layout;
+use crate::log_link;
 use crate::meta::Meta;
 use crate::repositories::Address;
 use crate::snapshots::cache::Cache;
@@ -401,6 +402,10 @@ fn load_template(config: &Config) -> Result<Template> {
 
 /// Creates the root's directories, and replaces its path in `config` with the canonical one.
 fn prepare_root(config: &mut Config) -> Result<Layout> {
+    // A root that was moved to this directory needs logs of its own.
+    if config.root == Path::new(log_link::DIRECTORY) {
+        log_link::remove(&config.root).with_context(|| format!("emptying {}", log_link::DIRECTORY))?;
+    }
     refuse_foreign_root(&config.root)?;
     private_directory(&config.root)?;
     nydus_host::private::check_dir(&config.root);
@@ -411,6 +416,13 @@ fn prepare_root(config: &mut Config) -> Result<Layout> {
     layout
         .make_private()
         .with_context(|| format!("creating the directories in {}", config.root.display()))?;
+
+    // A second snapshotter on the machine has another socket, and leaves the link to the node's.
+    if config.address == Path::new(config::ADDRESS)
+        && let Err(error) = log_link::create(Path::new(log_link::DIRECTORY), &layout.logs())
+    {
+        tracing::warn!(directory = log_link::DIRECTORY, %error, "cannot link to the logs");
+    }
     Ok(layout)
 }
 

@@ -22,8 +22,8 @@ use crate::cache::store::Store;
 use crate::counters::Metrics;
 use crate::names::Names;
 use crate::orders::seeding::Seeder;
-use crate::origin::Origin;
 use crate::origin::error::UpstreamError;
+use crate::origin::{Origin, split_hash};
 use crate::serve::conditional::Precondition;
 use crate::serve::range::{Wanted, begins};
 use crate::serve::{body, prefetch};
@@ -282,7 +282,10 @@ impl Blobs {
         }
         if let Origin::Registry { .. } = Origin::parse(&context.access.origin) {
             pin.note_stated(context.stated_digest());
-            self.names.note_blob(&context.access, size);
+            if self.names.note_blob(&context.access, size) {
+                let repository = split_hash(&context.access.origin).0;
+                tracing::info!(%repository, digest = %context.stated_digest(), size, "serving a new blob");
+            }
         }
 
         let prefetches = content.prefetches && range.end - range.start < size;
