@@ -33,6 +33,12 @@ sources: []
 #      username: ""
 #      s3Region: ""
 #      role: false                         # true, with s3Region and without secret: the AWS role of the mirror's pod
+# Makes pip, uv and hf use the first source of their kind without a flag.
+clients:
+  # On each node. Settings of your own there stay in force.
+  nodes: false
+  # These namespaces get the ConfigMap shoal-sources, which a pod names in `envFrom`. The chart's own always has it.
+  namespaces: []
 # true: a node mounts a model that is named by a tag at once, on the word of the node that has read it, and checks it afterwards.
 trustPeerSums: false
 # Lets pods hand files to each other. See docs/guides/files.md.

@@ -107,6 +107,29 @@ fn listed_registries_are_mirrored_unless_a_value_says_no() -> Result<()> {
 }
 
 #[test]
+fn clients_get_the_first_source_of_their_kind_only_on_request() -> Result<()> {
+    if !has_helm() {
+        return Ok(());
+    }
+    let source = |index: u8| {
+        format!("sources[{index}].name=s{index},sources[{index}].kind=pypi,sources[{index}].url=https://i.example,")
+    };
+    let sources = source(0) + &source(1);
+    let default = helm("template", &sources)?;
+    ensure!(file(&default, "node.json")?["clients"].is_null());
+    ensure!(default.matches("PIP_INDEX_URL:").count() == 1, "{default}");
+
+    let values = format!("{sources}mirror.firstPort=5001,clients.nodes=true,clients.namespaces={{a,default}}");
+    let rendered = helm("template", &values)?;
+    let clients = &file(&rendered, "node.json")?["clients"];
+    ensure!(*clients == serde_json::json!({"index": "http://127.0.0.1:5001/pypi/s0/simple/"}));
+    let variable = r#"PIP_INDEX_URL: "http://release-name-shoal-sources.default.svc/pypi/s0/simple/""#;
+    ensure!(rendered.matches(variable).count() == 2, "{rendered}");
+    ensure!(rendered.contains("\n  namespace: a\n") && !rendered.contains("HF_ENDPOINT"));
+    Ok(())
+}
+
+#[test]
 fn mirror_lends_its_role_only_on_request() -> Result<()> {
     if has_helm() {
         let source =
@@ -278,6 +301,7 @@ fn bad_values_are_refused_by_name() {
     }
     for (values, named) in [
         ("image=", "--set image="),
+        ("clients.nodes=true", "sources"),
         ("cache.quota=1GiB", "quota"),
         ("preheat.jobs[0].name=a,preheat.jobs[0].nodes=some", "nodes"),
         ("cache.directory=relative", "directory"),

@@ -29,6 +29,17 @@
 
 {{- define "shoal.servesPods" }}{{ if or .Values.sources (include "shoal.handoffSecret" .) }}true{{ end }}{{ end }}
 
+{{/* Takes a list: the root, and the mirror's host. The URLs of the first package index and the first hub, where there is one. */}}
+{{- define "shoal.clientAddresses" }}
+{{- $addresses := dict }}
+{{- $host := last . }}
+{{- range reverse ((first .).Values.sources | default list) }}
+  {{- if eq .kind "pypi" }}{{ $_ := set $addresses "index" (printf "http://%s/pypi/%s/simple/" $host .name) }}{{ end }}
+  {{- if eq .kind "huggingface" }}{{ $_ := set $addresses "hub" (printf "http://%s/hf/%s" $host .name) }}{{ end }}
+{{- end }}
+{{- toJson $addresses }}
+{{- end }}
+
 {{- define "shoal.mirrorConfig" -}}
 data_dir: {{ include "shoal.mirrorDirectory" . }}/data
 {{- if not (has (toString .Values.cache.mirrorQuota) (list "" "<nil>")) }}
@@ -187,6 +198,11 @@ mirrorDirectory: {{ include "shoal.mirrorDirectory" . }}
 {{- end }}
 firstPort: {{ include "shoal.port" (list . 0) }}
 lendsHosts: {{ .Values.mirror.lendHosts | default false }}
+{{- if (.Values.clients).nodes }}
+{{- $addresses := include "shoal.clientAddresses" (list . (print "127.0.0.1:" (include "shoal.port" (list . 0)))) }}
+{{- if eq $addresses "{}" }}{{ fail "clients.nodes needs an entry of the kind pypi or huggingface in `sources`" }}{{ end }}
+clients: {{ $addresses }}
+{{- end }}
 mirroredPulls: {{ toJson $pulls }}
 mirrorsAllPulls: {{ and .Values.anyRegistry $pulls | empty | not }}
 {{- if .Values.snapshotter.enabled }}

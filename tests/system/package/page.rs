@@ -1,11 +1,11 @@
-//! The `sh` blocks of a page in `docs/`.
+//! The fenced blocks of a page in `docs/`.
 
 use std::cell::Cell;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-pub(super) struct Page(Vec<Block>);
+pub(crate) struct Page(Vec<Block>);
 
 struct Block {
     heading: String,
@@ -14,7 +14,12 @@ struct Block {
 }
 
 impl Page {
-    pub(super) fn read(name: &str) -> Result<Self> {
+    /// Reads the `sh` blocks.
+    pub(crate) fn read(name: &str) -> Result<Self> {
+        Self::in_language(name, "sh")
+    }
+
+    pub(crate) fn in_language(name: &str, wanted: &str) -> Result<Self> {
         let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name))?;
         let mut blocks = Vec::new();
         let mut heading = "";
@@ -27,7 +32,7 @@ impl Page {
                 let script = body
                     .flat_map(|line| [line.strip_prefix(indent).unwrap_or(line), "\n"])
                     .collect();
-                if language == "sh" {
+                if language == wanted {
                     blocks.push(Block {
                         heading: heading.to_owned(),
                         script,
@@ -40,7 +45,7 @@ impl Page {
     }
 
     /// Returns a block by its position below a heading.
-    pub(super) fn block(&self, heading: &str, index: usize) -> Result<&str> {
+    pub(crate) fn block(&self, heading: &str, index: usize) -> Result<&str> {
         let block = self.0.iter().filter(|block| block.heading == heading).nth(index);
         let block = block.with_context(|| format!("no block {index} below `{heading}`"))?;
         block.used.set(true);
@@ -49,7 +54,7 @@ impl Page {
 
     /// Fails if a block below any other heading was never requested. `tests/k8s` does the same for those that need
     /// Kubernetes.
-    pub(super) fn ensure_used_except(&self, headings: &[&str]) -> Result<()> {
+    pub(crate) fn ensure_used_except(&self, headings: &[&str]) -> Result<()> {
         for Block { heading, script, used } in &self.0 {
             let needs_kubernetes = ["kubectl ", "helm ", "shoal-node pod "]
                 .iter()

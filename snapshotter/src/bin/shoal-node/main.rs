@@ -12,6 +12,7 @@ macro_rules! say {
 }
 
 mod adopt;
+mod block;
 mod caveats;
 mod client;
 mod containerd;
@@ -33,6 +34,7 @@ mod retire;
 mod selinux;
 mod service;
 mod settings;
+mod sources;
 mod starts;
 
 use std::path::PathBuf;
@@ -72,6 +74,8 @@ enum Command {
     Adopt,
     /// Send containerd's own pulls through the mirror, from some registries or from all
     Mirror(pulls::Options),
+    /// Make pip, uv and hf on this node download through the mirror, from its first source of each kind
+    Sources(sources::Options),
     /// Return to overlayfs, and remove Shoal once its last container has gone
     Retire(retire::Options),
     /// Check the node, and print each problem with its fix
@@ -133,6 +137,7 @@ async fn run(Cli { node, command }: Cli) -> Result<()> {
         Command::Reapply { target } => reapply::run(target).await,
         Command::Adopt => adopt::run(&node).await,
         Command::Mirror(options) => pulls::run(&node, &options).await,
+        Command::Sources(options) => sources::run(&node, &options),
         Command::Retire(options) => retire::run(&node, &options).await,
         Command::Doctor(options) => doctor::run(&node, &options).await,
     }

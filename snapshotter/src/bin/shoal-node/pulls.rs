@@ -24,7 +24,7 @@ use crate::pull_mode::PullMode;
 use crate::settings::{Dump, NO_ANNOTATIONS};
 
 /// The mirror's default `listen`.
-const ADDRESS: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 4001));
+pub(crate) const ADDRESS: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 4001));
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("selection").required(true))]

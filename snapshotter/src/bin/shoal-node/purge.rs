@@ -12,6 +12,7 @@ use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_host::mounts::{self, Mount};
+use nydus_snapshotter::log_link;
 
 use crate::service::{self, systemctl};
 use crate::{journal, retire};
@@ -125,6 +126,7 @@ pub(crate) fn delete(extra: &[PathBuf], journal: Option<PathBuf>) -> Result<()> 
     {
         remove_tree(directory)?;
     }
+    log_link::remove(Path::new(log_link::DIRECTORY)).with_context(|| format!("deleting {}", log_link::DIRECTORY))?;
     if Path::new(DEBIAN).exists() {
         service::output(Command::new("dpkg").args(["--purge", "shoal"]))?;
         return retire::unschedule();

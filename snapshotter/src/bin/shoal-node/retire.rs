@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use nydus_control::socket::unshared::has_chart;
 use nydus_host::text;
 use nydus_snapshotter::config::Config;
 use tonic::Code;
@@ -21,6 +22,7 @@ use crate::kubelet::{self, Kubelet};
 use crate::pulls::{Plan, Selection};
 use crate::service::{self, systemctl};
 use crate::settings::{Dump, NYDUS, OVERLAYFS, Stage};
+use crate::sources::{self, Addresses};
 use crate::{Node, purge};
 
 const UNIT: &str = "shoal-retire.service";
@@ -340,6 +342,9 @@ async fn finish(node: &Node) -> Result<()> {
             // The Helm chart's mirror outlives the snapshotter, so its settings and the journal stay.
             if !journal.pulls.are_the_charts {
                 remove_mirror(&containerd, &mut journal).await?;
+            }
+            if !has_chart() {
+                sources::set(&Addresses::default())?;
             }
             journal.remove_empty_directories()?;
             purge::stop(&snapshotter.root).await?;

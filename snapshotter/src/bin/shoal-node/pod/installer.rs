@@ -13,6 +13,7 @@ use crate::install::REFUSED;
 use crate::journal::{self, Journal};
 use crate::pull_mode::{self, Idle};
 use crate::settings::Stage;
+use crate::sources::{self, Addresses};
 use crate::{doctor, purge, selinux};
 
 /// Exists while the pod is ready. Its directory is in memory, so that a full disk does not matter.
@@ -160,12 +161,14 @@ fn set_up(settings: &Settings, node: &str) -> Result<()> {
         None => package::retire(&settings.containerd, host::state("package"))?,
     }
     pulls::set(&settings.pulls(), &settings.containerd).unwrap_or_else(report);
+    sources::set(&settings.clients).unwrap_or_else(report);
     pulls::set_boot_hook(settings.snapshotter.is_none())
 }
 
 /// Removes what the chart has put on the node; the snapshotter stays until its last container has gone. Runs on the
 /// node.
 pub(super) fn leave(containerd: &Containerd) -> Result<()> {
+    sources::set(&Addresses::default())?;
     pulls::remove(containerd)?;
     files::remove(&host::state("kubeconfig"))?;
     mirror::remove()?;

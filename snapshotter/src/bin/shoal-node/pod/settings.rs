@@ -14,6 +14,7 @@ use serde_json::Value;
 use crate::pulls::Selection;
 use crate::service::Service;
 use crate::settings::Dump;
+use crate::sources::Addresses;
 
 /// What the installer makes of its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -41,6 +42,9 @@ pub(super) struct Settings {
     /// The mirror gets containerd's accounts, client certificates and headers.
     #[serde(default)]
     pub(super) lends_hosts: bool,
+    /// What pip, uv and hf on the node get.
+    #[serde(default)]
+    pub(super) clients: Addresses,
     /// The key of the taint to lift.
     pub(super) taint: Option<String>,
 }

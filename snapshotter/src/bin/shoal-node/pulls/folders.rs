@@ -14,6 +14,7 @@ use nydus_snapshotter::hosts::registry_of;
 use toml::{Table, Value};
 
 use super::{Selection, hosts_file};
+use crate::block;
 use crate::journal::{self, Change, Journal, Reader};
 use crate::pod::HEADER as CHART_HEADER;
 
@@ -137,8 +138,8 @@ fn originals(files: &[PathBuf], journal: &mut Journal) -> Result<BTreeMap<PathBu
                 None
             }
             (Some(_), Some(true)) => None,
-            (Some(edited), Some(false)) => Some(hosts_file::without_mirror(edited)),
-            (None, _) if text.contains(hosts_file::BEGIN) => Some(hosts_file::without_mirror(&text)),
+            (Some(edited), Some(false)) => Some(block::remove(edited)),
+            (None, _) if text.contains(block::BEGIN) => Some(block::remove(&text)),
             (None, _) => continue,
         };
         originals.insert(path.clone(), original);

@@ -1,5 +1,4 @@
-//! The text of one `hosts.toml`. All that is added stands between two comments, so taking it out leaves the bytes that
-//! were there.
+//! The text of one `hosts.toml`. All that is added is one [`block`].
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -10,8 +9,8 @@ use nydus_registry::hosts::OUTAGE_ROUTE;
 use toml::{Table, Value};
 use toml_edit::{DocumentMut, Item, TableLike};
 
-pub(super) const BEGIN: &str = "# Begin of Shoal's mirror. shoal-node rewrites these lines.";
-const END: &str = "# End of Shoal's mirror.";
+use crate::block;
+
 /// Also limits the connection to a registry to which the mirror redirects. containerd 2.0 and older ignore it, and wait
 /// 30 s.
 const DIAL_TIMEOUT: &str = "dial_timeout = \"5s\"\n";
@@ -43,7 +42,7 @@ pub(super) fn with_mirror(text: &str, mirror: SocketAddr, mut defaults: Table) -
     }
     // containerd 1.x takes a file without hosts for none, and so has read the certificates beside it.
     defaults.retain(|key, _| hosts.is_none() && !file.contains_key(key));
-    let mut block = lines(&defaults);
+    let mut added = lines(&defaults);
     // An operator's own mirror may be the only one that reaches the registry, or has the tag.
     let server = file
         .get("server")
@@ -58,21 +57,20 @@ pub(super) fn with_mirror(text: &str, mirror: SocketAddr, mut defaults: Table) -
     } else {
         r#"["pull", "resolve"]"#
     };
-    block += &format!("[host.\"{url}\"]\ncapabilities = {capabilities}\n{DIAL_TIMEOUT}");
+    added += &format!("[host.\"{url}\"]\ncapabilities = {capabilities}\n{DIAL_TIMEOUT}");
 
     // The mirror relays challenges, and containerd asks the token service with the CAs of the mirror's section.
     let authorities = authorities(hosts, &file, &defaults);
     if !authorities.is_empty() {
-        block += &format!("ca = {}\n", Value::Array(authorities));
+        added += &format!("ca = {}\n", Value::Array(authorities));
     } else if !has_mirrors {
         // The first entry redirects containerd to a registry that the mirror cannot reach. If that fails too, this one
         // answers with the tag's last known digest. It serves nothing else, but containerd resolves only at hosts that
         // may also pull.
-        block += &format!("[host.\"{url}{OUTAGE_ROUTE}\"]\ncapabilities = {capabilities}\noverride_path = true\n");
+        added += &format!("[host.\"{url}{OUTAGE_ROUTE}\"]\ncapabilities = {capabilities}\noverride_path = true\n");
     }
 
-    let (keys, tables) = text.split_at(first_table(text));
-    let edited = format!("{keys}\n{BEGIN}\n{block}{END}\n{tables}");
+    let edited = block::insert(text, first_table(text), &added);
     text::from_toml::<Table>(&edited)?;
     Ok(edited)
 }
@@ -102,21 +100,6 @@ fn first_table(text: &str) -> usize {
         text[*at..].trim_start_matches([' ', '\t']).starts_with('[') && text::from_toml::<Table>(&text[..*at]).is_ok()
     };
     starts.find(is_header).unwrap_or(text.len())
-}
-
-pub(super) fn without_mirror(text: &str) -> String {
-    let parts = text
-        .split_once(BEGIN)
-        .and_then(|(before, rest)| Some((before, rest.split_once(END)?.1)));
-    let Some((before, after)) = parts else {
-        return text.to_owned();
-    };
-    let after = after.strip_prefix("\r\n").or(after.strip_prefix('\n')).unwrap_or(after);
-    // The line end before the block is ours, unless it has come to separate two lines.
-    let own = before
-        .strip_suffix('\n')
-        .filter(|own| own.is_empty() || own.ends_with('\n') || after.is_empty());
-    [own.unwrap_or(before), after].concat()
 }
 
 /// Returns the text of a file in `folder` for use in another folder.
@@ -188,14 +171,14 @@ mod tests {
             assert_eq!(mirror.get("ca").is_some(), text.contains("m.crt"));
             old.entry("host").or_insert(Table::new().into());
             assert_eq!(new, old);
-            assert_eq!(without_mirror(&edited), text);
+            assert_eq!(block::remove(&edited), text);
         }
     }
 
     #[test]
     fn later_lines_stay_lines() {
         assert_eq!(
-            without_mirror(&(added("server = 'a'").unwrap() + "[host.b]\n")),
+            block::remove(&(added("server = 'a'").unwrap() + "[host.b]\n")),
             "server = 'a'\n[host.b]\n"
         );
     }

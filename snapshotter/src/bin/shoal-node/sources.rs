@@ -1,0 +1,180 @@
+//! `sources`: makes pip, uv and hf on this node download through the mirror, and undoes that. The chart's installer
+//! does the same.
+//!
+//! Each address goes where its client gives it the lowest priority, so every setting of an operator or a user wins.
+//! The files themselves record what to undo, so that a removal needs no journal.
+
+mod files;
+
+use std::fs::{self, Permissions};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use nydus_control::socket::unshared::has_chart;
+use nydus_host::text;
+use serde::Deserialize;
+
+use self::files::Plan;
+use crate::install::NO_CHANGE;
+use crate::journal::{self, Change};
+use crate::pulls::{self, port};
+use crate::{Node, purge};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// Restore the clients' files
+    #[arg(long)]
+    off: bool,
+    /// Print the changes as a diff, and make none
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// The URLs that the clients get. The default is none.
+#[derive(Debug, Clone, Default, Deserialize)]
+pub(crate) struct Addresses {
+    /// For pip and uv.
+    index: Option<String>,
+    /// For huggingface_hub.
+    hub: Option<String>,
+}
+
+/// What this command needs of the mirror's configuration.
+#[derive(Debug, Deserialize)]
+struct MirrorSources {
+    listen: Option<SocketAddr>,
+    #[serde(default)]
+    source: Vec<Source>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Source {
+    name: String,
+    kind: String,
+}
+
+impl MirrorSources {
+    /// Returns where programs of this node reach the mirror.
+    fn address(&self) -> SocketAddr {
+        let mut address = self.listen.unwrap_or(pulls::ADDRESS);
+        if address.ip() == Ipv4Addr::UNSPECIFIED {
+            address.set_ip(Ipv4Addr::LOCALHOST.into());
+        } else if address.ip() == Ipv6Addr::UNSPECIFIED {
+            address.set_ip(Ipv6Addr::LOCALHOST.into());
+        }
+        address
+    }
+
+    /// Takes the first source of each kind. With a second index, pip would take a package from whichever has the
+    /// higher version.
+    fn addresses(&self) -> Result<Addresses> {
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+        for Source { name, .. } in &self.source {
+            // A name becomes part of a script that every login runs.
+            ensure!(
+                name.bytes().all(is_plain),
+                "the source name {name:?} is invalid: run `nydus-p2p --check-config`"
+            );
+        }
+        let mirror = self.address();
+        let first = |kind: &str| self.source.iter().find(|source| source.kind == kind);
+        Ok(Addresses {
+            index: first("pypi").map(|source| format!("http://{mirror}/pypi/{}/simple/", source.name)),
+            hub: first("huggingface").map(|source| format!("http://{mirror}/hf/{}", source.name)),
+        })
+    }
+}
+
+/// Runs `shoal-node sources`.
+pub(crate) fn run(node: &Node, options: &Options) -> Result<()> {
+    let addresses = if options.off {
+        Addresses::default()
+    } else {
+        configured(&node.config.with_file_name("nydus-p2p.toml"))?
+    };
+    if options.dry_run {
+        let plan = Plan::new(Path::new("/"), &addresses)?;
+        let diffs: String = plan.changes.iter().map(Change::diff).collect();
+        say!("{}", if diffs.is_empty() { NO_CHANGE } else { diffs.trim_end() });
+        return Ok(());
+    }
+    ensure!(nix::unistd::geteuid().is_root(), "run this as root");
+    set(&addresses)
+}
+
+/// Returns the addresses of the sources in the mirror's configuration, if clients can use them.
+fn configured(path: &Path) -> Result<Addresses> {
+    ensure!(
+        !has_chart(),
+        "the chart manages this node: set its value `clients.nodes`"
+    );
+    let name = path.display();
+    let file = journal::read(path)?.with_context(|| format!("{name} does not exist: install Shoal's package first"))?;
+    let mirror: MirrorSources = text::from_toml(&file).with_context(|| format!("{name} is invalid"))?;
+    let addresses = mirror.addresses()?;
+    ensure!(
+        addresses.index.is_some() || addresses.hub.is_some(),
+        "{name} has no [[source]] of the kind pypi or huggingface: add one and restart nydus-p2p, or pass --off"
+    );
+
+    let address = mirror.address();
+    ensure!(
+        address.ip().is_loopback(),
+        "pip accepts plain HTTP only on loopback, and the mirror listens on {address}: change `listen` in {name}"
+    );
+    ensure_not_proxied(address)?;
+    port::ensure_not_taken(address)?;
+    Ok(addresses)
+}
+
+/// Fails if the clients would send their requests for the mirror to a proxy, as far as this environment shows that.
+fn ensure_not_proxied(mirror: SocketAddr) -> Result<()> {
+    let variable = |name: &str| {
+        let value = std::env::var(name).or_else(|_| std::env::var(name.to_uppercase()));
+        value.ok().filter(|value| !value.is_empty())
+    };
+    let has_proxy = variable("http_proxy").or(variable("all_proxy")).is_some();
+    let host = mirror.ip().to_string();
+    let covers_mirror = |entry: &str| entry == "*" || entry == host || entry.starts_with("127.0.0.0/");
+    let exceptions = variable("no_proxy").unwrap_or_default();
+    ensure!(
+        !has_proxy || exceptions.split(',').map(str::trim).any(covers_mirror),
+        "the clients would ask your proxy for the mirror's address: add {host} to no_proxy first"
+    );
+    Ok(())
+}
+
+/// Gives the clients exactly these addresses, and says what each will use.
+pub(crate) fn set(addresses: &Addresses) -> Result<()> {
+    let plan = Plan::new(Path::new("/"), addresses)?;
+    apply(&plan.changes)?;
+    for outcome in plan.outcomes {
+        say!("{outcome}");
+    }
+    Ok(())
+}
+
+fn apply(changes: &[Change]) -> Result<()> {
+    for Change { path, after, .. } in changes {
+        let directories = Vec::from_iter(path.ancestors().skip(1));
+        // Every user must get to the file, whatever root's umask is.
+        for directory in directories.iter().rev().filter(|directory| !directory.exists()) {
+            fs::create_dir(directory)
+                .and_then(|()| fs::set_permissions(directory, Permissions::from_mode(0o755)))
+                .with_context(|| format!("creating {}", directory.display()))?;
+        }
+        journal::replace(path, after.as_deref(), 0o644)?;
+        say!("changed {}", path.display());
+
+        let is_removable = |directory: &&&Path| after.is_none() && files::is_client_directory(directory);
+        for directory in directories.iter().take_while(is_removable) {
+            purge::remove_if_empty(directory)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

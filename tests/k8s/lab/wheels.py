@@ -1,0 +1,16 @@
+#!/usr/bin/env python3
+"""wheels.py DIR PROJECT...: writes a static package index, in which each project has a wheel with one empty module."""
+import pathlib
+import sys
+import zipfile
+
+for project in sys.argv[2:]:
+    folder = pathlib.Path(sys.argv[1], "simple", project)
+    folder.mkdir(parents=True)
+    name = f"{project}-1.0-py3-none-any.whl"
+    with zipfile.ZipFile(folder / name, "w") as wheel:
+        wheel.writestr(f"{project}.py", "")
+        wheel.writestr(f"{project}-1.0.dist-info/METADATA", f"Metadata-Version: 2.1\nName: {project}\nVersion: 1.0\n")
+        wheel.writestr(f"{project}-1.0.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr(f"{project}-1.0.dist-info/RECORD", "")
+    (folder / "index.html").write_text(f'<!DOCTYPE html><a href="{name}">{name}</a>')
