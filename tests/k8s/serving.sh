@@ -1,16 +1,20 @@
 # shellcheck shell=bash
 # Scenes of pods that serve a model, or hand files to each other.
 
+# Pushes an image that runs the programs of a mounted /usr, and prints its name.
+client_image() {
+  rm -rf client; mkdir client; ln -s usr/{lib,lib64} client/; chmod -R a+rX client
+  lab push curl:1 "$K8S_STATE/images/busybox" client >&2
+  echo "$registry/curl:1"
+}
 # client NAME NODE: an unprivileged pod with the machine's curl.
 client() {
-  rm -rf client; mkdir client; ln -s usr/{lib,lib64} client/; chmod -R a+rX client
-  lab push curl:1 "$K8S_STATE/images/busybox" client
   kubectl create -f - <<EOF
 apiVersion: v1
 kind: Pod
 metadata: {name: $1}
 spec: {nodeName: $2, terminationGracePeriodSeconds: 0,
-  containers: [{name: main, image: '$registry/curl:1', command: [sh, -c, '$idle'], workingDir: /tmp, securityContext: {runAsUser: 1000},
+  containers: [{name: main, image: '$(client_image)', command: [sh, -c, '$idle'], workingDir: /tmp, securityContext: {runAsUser: 1000},
     env: [{name: PATH, value: '/bin:/usr/bin'}], volumeMounts: [{name: usr, mountPath: /usr, readOnly: true}]}],
   volumes: [{name: usr, hostPath: {path: /usr}}]}
 EOF
@@ -33,6 +37,66 @@ scene_handoff() {
   chart
 }
 
+# The manual's plain downloads, on a node and in a pod. The lab has no route out, so they work only through the sources.
+scene_clients() {
+  local clients=${XDG_CACHE_HOME:-$HOME/.cache}/shoal-clients/current site before
+  "$repository/tests/setup.sh" clients
+  rm -rf model index tools; mkdir model index
+  head -c 3000000 /dev/urandom >model/weights.bin
+  "$repository/tests/k8s/lab/wheels.py" index numpy scipy
+  lab exec cp sh -c 'echo $$ >hub.pid; exec "$@"' - "$repository/tests/k8s/lab/hub.py" model 5002 >hub.log 2>hub.errors &
+  lab exec cp sh -c 'echo $$ >index.pid; exec /usr/bin/python3 -m http.server -d index 5003' >index.log 2>&1 &
+  trap 'kill "$(<hub.pid)" "$(<index.pid)"' EXIT
+  local sources=(--set 'sources[0].name=hub,sources[0].kind=huggingface,sources[0].url=http://10.88.0.1:5002'
+    --set 'sources[1].name=pypi,sources[1].kind=pypi,sources[1].url=http://10.88.0.1:5003/simple/')
+  local downloads sum
+  downloads=$(blocks | sed -n 's|^guides/models.md On a node 2\t||p' | grep .)
+  sum=$(sha256sum <model/weights.bin)
+  local run="cd \$(mktemp -d); export HOME=\$PWD PIP_TARGET=site HF_HUB_DISABLE_TELEMETRY=1 HF_HUB_DISABLE_UPDATE_CHECK=1
+    PATH=/clients/bin:\$PATH; uv venv -q --python /usr/bin/python3; $downloads
+    ls site/numpy.py .venv/lib/*/site-packages/scipy.py; cat .cache/huggingface/hub/*/snapshots/*/weights.bin | sha256sum"
+
+  installed
+  before=$(on n1 'touch /etc/environment; cat /etc/environment; ls /etc/profile.d')
+  chart "${sources[@]}" --set clients.nodes=true
+  site=$(echo "$clients"/lib/*/site-packages)
+  mkdir -p tools/clients/bin; cp -r "$site" tools/clients/site; cp "$clients/bin/uv" tools/clients/bin
+  printf '#!/bin/sh\nPYTHONPATH=/clients/site exec /usr/bin/python3 -m %s "$@"\n' pip >tools/clients/bin/pip
+  printf '#!/bin/sh\nPYTHONPATH=/clients/site exec /usr/bin/python3 -m %s "$@"\n' huggingface_hub.cli.hf >tools/clients/bin/hf
+  chmod -R a+rX tools; chmod +x tools/clients/bin/*
+  tar -C tools -c clients | lab exec n1 tar -C / -x
+  says "^$sum" lab exec n1 bash -lec "$run"
+
+  page guides/models 'In a pod' 1; rolled_out
+  kubectl create -f - <<EOF
+apiVersion: v1
+kind: Pod
+metadata: {name: downloader}
+spec:
+  nodeName: n1
+  terminationGracePeriodSeconds: 0
+  volumes: [{name: usr, hostPath: {path: /usr}}, {name: clients, hostPath: {path: /clients}}]
+  containers:
+    - name: main
+      image: $(client_image)
+      command: [sh, -c, '$idle']
+      env: [{name: PATH, value: '/bin:/usr/bin'}]
+      volumeMounts: [{name: usr, mountPath: /usr, readOnly: true}, {name: clients, mountPath: /clients, readOnly: true}]
+      $(grep ^envFrom: "$repository/docs/guides/models.md")
+EOF
+  started downloader
+  await says 'shoal-sources.*DNAT' on n1 'iptables-save -t nat'
+  says "^$sum" kubectl exec downloader -- sh -ec "$run"
+  kubectl delete pod downloader
+
+  chart "${sources[@]}"
+  on n1 'test ! -e /etc/uv -a ! -e /etc/profile.d/shoal.sh'
+  chart "${sources[@]}" --set clients.nodes=true
+  uninstalled
+  same "x$before" "x$(on n1 'cat /etc/environment; ls /etc/profile.d')"
+  on n1 'test ! -e /etc/uv -a ! -e /etc/xdg/pip; rm -r /clients'
+}
+
 # llama_image DIR PID: the manifest's image cannot be pulled here, so this packs a running server with the libraries that it uses.
 llama_image() {
   local library
@@ -50,18 +114,30 @@ llama_image() {
   GZIP_LEVEL=1 lab push llama:1 server
 }
 
-# ask BEFORE: prints the completion that the manual's request gets in the pod `asker`.
-ask() { page_in asker "key=$key; ${1:-}" guides/serve 'On Kubernetes' 4 | jq -er '.choices[0].text'; }
+reply() { jq -er '.choices[0].message.content'; }
+# ask BEFORE: prints the reply to the manual's question in the pod `asker`.
+ask() { page_in asker "key=$key; ${1:-}" guides/serve 'Talk to the model' 2 | reply; }
 answers() { for _ in $(seq 9); do same "$expected" "$(ask)"; done; }
+# The page is rendered by its script, which must therefore be there too.
+chats() {
+  local forwarder
+  same model "$(page_in asker "key=$key" guides/serve 'Talk to the model' 1 | jq -er '.data[].id')"
+  says Rome page_in asker "key=$key" guides/serve 'Talk to the model' 3
+  (page guides/serve 'Talk to the model' 4) >forward.log 2>&1 &
+  forwarder=$!
+  await says 'bundle\.js' lab exec cp curl -fsS --compressed http://127.0.0.1:8080/
+  says 'chat/completions' lab exec cp curl -fsS --compressed http://127.0.0.1:8080/bundle.js
+  kill $forwarder
+}
 replica_on() { kubectl get pods -l app=llama --field-selector "spec.nodeName=$1" -o "jsonpath={.items[0].$2}"; }
 
 scene_serving() {
   local clients=${XDG_CACHE_HOME:-$HOME/.cache}/shoal-clients/current llama model key=none expected size sent control
   "$repository/tests/setup.sh" clients
   llama=$("$repository/tests/setup.sh" llama)
-  rm -rf gpt2 model; mkdir model
-  "$clients/bin/hf" download distilbert/distilgpt2 config.json vocab.json merges.txt model.safetensors --local-dir gpt2 >/dev/null
-  "$clients/bin/python" "$repository/tests/k8s/lab/gguf.py" gpt2 model/model-F16.gguf
+  rm -rf weights model; mkdir model
+  "$clients/bin/hf" download HuggingFaceTB/SmolLM2-135M-Instruct {,tokenizer_}config.json vocab.json merges.txt model.safetensors --local-dir weights >/dev/null
+  "$clients/bin/python" "$repository/tests/k8s/lab/gguf.py" weights model/model-F16.gguf
   head -c 20000000 /dev/urandom >model/model-Q2_K.gguf
 
   "$llama/bin/llama-server" --model model/model-F16.gguf --host "$PWD/control.sock" --threads 1 >control.log 2>&1 &
@@ -69,8 +145,8 @@ scene_serving() {
   lab exec cp sh -c 'echo $$ >hub.pid; exec "$@"' - "$repository/tests/k8s/lab/hub.py" model 5002 >hub.log 2>hub.errors &
   trap 'kill $(jobs -p) "$(<hub.pid)" 2>/dev/null || true' EXIT
   await curl -fs --noproxy '*' --unix-socket control.sock http://llama/health
-  expected=$(curl() { command curl --noproxy '*' --unix-socket control.sock "$@"; }; page guides/serve 'On Kubernetes' 4 | jq -er '.choices[0].text')
-  echo "the local file says: $expected"
+  expected=$(curl() { command curl --noproxy '*' --unix-socket control.sock "$@"; }; page guides/serve 'Talk to the model' 2 | reply)
+  says Paris echo "$expected"
   llama_image "$llama" $control; kill $control
 
   chart --set 'sources[0].name=hub,sources[0].kind=huggingface,sources[0].url=http://10.88.0.1:5002'
@@ -83,6 +159,7 @@ scene_serving() {
   client asker n1
   await ask; answers
   fails 401 ask key=wrong
+  chats
 
   kubectl delete --wait=false pod "$(replica_on n2 metadata.name)"
   answers
