@@ -9,13 +9,15 @@ groups:
           sum without (pod) (increase(nydusd_failed_reads_total[10m])) > 0
           or (sum without (pod) (nydusd_failed_reads_total)
             unless sum without (pod) (last_over_time(nydusd_failed_reads_total[10m] offset 10m)))
-          or (sum without (pod) (nydus_p2p_unreadable_images) > 0 unless on () nydusd_failed_reads_total)
+          or (sum without (pod) (nydus_p2p_unreadable_images) > 0 unless on (cluster) nydusd_failed_reads_total)
         labels: {severity: critical}
         annotations:
           summary: 'Containers of {{ or $labels.image "an image" }} on {{ $labels.instance }} get I/O errors: {{ or $labels.cause "see the status page" }}'
       - alert: ShoalClusterSplit
-        # Mirrors without a cluster count no members.
-        expr: nydus_p2p_swarm_members < scalar(count(nydus_p2p_swarm_members)) and on () max(nydus_p2p_swarm_members) > 0
+        # Mirrors without a cluster count no members. Series without the label `cluster` are one cluster.
+        expr: >-
+          nydus_p2p_swarm_members < on (cluster) group_left () count by (cluster) (nydus_p2p_swarm_members)
+          and on (cluster) max by (cluster) (nydus_p2p_swarm_members) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -27,7 +29,7 @@ groups:
           summary: "The mirror on {{ $labels.instance }} has received corrupt data"
       - alert: ShoalMirrorDown
         # Whatever its job is called: a target that was a mirror within the hour, and fails its scrapes.
-        expr: up == 0 and on (job, instance) last_over_time(nydus_p2p_swarm_members[1h])
+        expr: up == 0 and on (cluster, job, instance) last_over_time(nydus_p2p_swarm_members[1h])
         for: 5m
         labels: {severity: warning}
         annotations:

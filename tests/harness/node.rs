@@ -39,6 +39,8 @@ pub struct Setup {
     pub pause: String,
     /// URLs of other nodes' mirrors, tried before the registry.
     pub upstream_mirrors: Vec<String>,
+    /// Further sections of the mirror's configuration.
+    pub mirror_sections: String,
     /// Set if the node joins a P2P cluster. Its containerd then pulls through the mirror.
     pub member: Option<SwarmSettings>,
     /// The snapshotter that CRI uses.
@@ -103,6 +105,7 @@ impl Setup {
             read_deadline: None,
             pause: pause.into(),
             upstream_mirrors: Vec::new(),
+            mirror_sections: String::new(),
             member: None,
             cri_snapshotter: "nydus",
             containerd: None,
@@ -510,7 +513,7 @@ pub fn start_mirror(dir: &Path, config: Config, environment: &[(String, String)]
 }
 
 fn mirror_config(setup: &Setup) -> Result<Config> {
-    let mut config = Config::stable_ports()?;
+    let mut config = Config::stable_ports()?.text(&setup.mirror_sections);
     if let Some(bytes) = setup.mirror_quota {
         config = config.set("quota", bytes.to_string());
     }

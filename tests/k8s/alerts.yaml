@@ -53,6 +53,21 @@ tests:
           - exp_labels: {severity: warning, instance: n2}
             exp_annotations: {summary: The mirror on n2 knows only 1 members}
 
+  - name: each cluster is counted by itself
+    interval: 1m
+    input_series:
+      - {series: 'nydus_p2p_swarm_members{cluster="east", instance="n1"}', values: 2x30}
+      - {series: 'nydus_p2p_swarm_members{cluster="east", instance="n2"}', values: 2x30}
+      - {series: 'nydus_p2p_swarm_members{cluster="west", instance="n1"}', values: 2x30}
+      - {series: 'nydus_p2p_swarm_members{cluster="west", instance="n2"}', values: 1x30}
+      - {series: 'nydus_p2p_swarm_members{cluster="common", instance="m"}', values: 0x30}
+    alert_rule_test:
+      - alertname: ShoalClusterSplit
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: west, instance: n2}
+            exp_annotations: {summary: The mirror on n2 knows only 1 members}
+
   - name: a mirror without a cluster is no split
     interval: 1m
     input_series:

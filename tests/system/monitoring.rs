@@ -16,6 +16,8 @@ use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use serde_json::{Value, json};
 
+use crate::cluster::common_mirror::Clusters;
+use crate::package::page::Page;
 use crate::runtime::doctor::doctor;
 
 fn chart_file(name: &str) -> PathBuf {
@@ -41,6 +43,43 @@ fn queries() -> Result<Vec<(String, String)>> {
 
 fn get(address: &str, path: &str) -> Result<String> {
     Ok(Answer::to("GET", &format!("http://{address}{path}"), &[])?.text())
+}
+
+/// The address of a Prometheus.
+struct Api(String);
+
+impl Api {
+    /// Evaluates a query as Grafana does for a selected cluster.
+    fn values(&self, query: &str, cluster: &str) -> Vec<f64> {
+        let query = query.replace("$__rate_interval", "5m").replace("$__range", "1h");
+        let query = query.replace("$cluster", cluster);
+        let encoded: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
+        let answer = get(&self.0, &format!("/api/v1/query?query={encoded}")).unwrap_or_default();
+        let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
+        let all = answer["data"]["result"].as_array().into_iter().flatten();
+        all.filter_map(|it| it["value"][1].as_str()?.parse().ok())
+            .filter(|value: &f64| value.is_finite())
+            .collect()
+    }
+}
+
+/// Starts a Prometheus with the chart's rules.
+fn start_prometheus(program: &Path, dir: &Path, jobs: &Value) -> Result<(Process, Api)> {
+    let address = format!("127.0.0.1:{}", free_port()?);
+    let config = json!({
+        "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+        "rule_files": [chart_file("alerts.yaml")],
+        "scrape_configs": jobs,
+    });
+    std::fs::write(dir.join("prometheus.yml"), config.to_string())?;
+    let mut command = Command::new(program);
+    command.current_dir(dir).args([
+        "--config.file=prometheus.yml",
+        "--storage.tsdb.path=data",
+        "--web.listen-address",
+        &address,
+    ]);
+    Ok((Process::start("prometheus", command, &dir.join("log"))?, Api(address)))
 }
 
 /// Two nodes with an image.
@@ -235,38 +274,19 @@ async fn each_panel_has_data_and_a_failed_read_alerts() -> Result<()> {
         return Ok(());
     };
     let site = Site::start().await?;
-    let address = format!("127.0.0.1:{}", free_port()?);
     let job = |name, path, targets: Vec<String>| json!({"job_name": name, "metrics_path": path, "static_configs": [{"targets": targets}]});
     let (mirrors, snapshotters) = site
         .nodes
         .iter()
         .map(|(node, own)| (node.mirror.metrics_listen.clone(), own.clone()))
         .unzip();
-    let config = json!({
-        "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
-        "rule_files": [chart_file("alerts.yaml")],
-        "scrape_configs": [job("mirror", "/metrics", mirrors), job("node", "/v1/metrics", snapshotters)],
-    });
-    let dir = site.scratch.dir("prometheus")?;
-    std::fs::write(dir.join("prometheus.yml"), config.to_string())?;
-    let mut command = Command::new(prometheus);
-    command.current_dir(&dir).args([
-        "--config.file=prometheus.yml",
-        "--storage.tsdb.path=data",
-        "--web.listen-address",
-        &address,
+    let jobs = json!([
+        job("mirror", "/metrics", mirrors),
+        job("node", "/v1/metrics", snapshotters)
     ]);
-    let mut server = Process::start("prometheus", command, &dir.join("log"))?;
-    let values = |query: &str| -> Vec<f64> {
-        let query = query.replace("$__rate_interval", "5m").replace("$__range", "1h");
-        let encoded: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
-        let answer = get(&address, &format!("/api/v1/query?query={encoded}")).unwrap_or_default();
-        let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
-        let all = answer["data"]["result"].as_array().into_iter().flatten();
-        all.filter_map(|it| it["value"][1].as_str()?.parse().ok())
-            .filter(|value: &f64| value.is_finite())
-            .collect()
-    };
+    let (mut server, api) = start_prometheus(&prometheus, &site.scratch.dir("prometheus")?, &jobs)?;
+    // Without the label `cluster`, the selector has only its choice "All".
+    let values = |query: &str| api.values(query, ".*");
     server.wait_until(|| values("sum(up)") == [4.0])?;
     ensure!(values("ALERTS").is_empty(), "an alert on idle nodes");
     site.work().await?;
@@ -276,8 +296,54 @@ async fn each_panel_has_data_and_a_failed_read_alerts() -> Result<()> {
             .with_context(|| format!("{title}: {query}"))?;
     }
     server.wait_until(|| values("count(ALERTS{alertname='ShoalReadsFail', alertstate='firing'})") == [1.0])?;
-    let rules: Value = serde_json::from_str(&get(&address, "/api/v1/rules")?)?;
+    let rules: Value = serde_json::from_str(&get(&api.0, "/api/v1/rules")?)?;
     let rules = rules["data"]["groups"][0]["rules"].as_array().context("no rules")?;
     ensure!(rules.iter().all(|rule| rule["health"] == "ok"), "{rules:?}");
+    Ok(())
+}
+
+#[test]
+fn every_query_follows_the_selected_cluster() -> Result<()> {
+    for (title, query) in queries()? {
+        let metrics = query.matches("nydus").count() + query.matches("snapshotter_").count();
+        let selectors = query.matches(r#"{cluster=~"$cluster""#).count();
+        ensure!(metrics > 0 && selectors == metrics, "{title}: {query}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "tool: Prometheus"]
+async fn dashboard_selects_a_cluster() -> Result<()> {
+    let Some(prometheus) = program("prometheus").filter(|_| can_run()) else {
+        skip_optional("prometheus");
+        return Ok(());
+    };
+    let clusters = Clusters::start()?;
+    let page = Page::in_language("guides/clusters.md", "yaml")?;
+    let mut config = page.block("One dashboard for all", 0)?.to_owned();
+    let mirrors = clusters.nodes.iter().map(|node| &node.mirror).chain([&clusters.common]);
+    for (name, mirror) in ["east-1", "east-2", "west-1", "west-2", "mirror.example.com"]
+        .iter()
+        .zip(mirrors)
+    {
+        config = config.replace(&format!("{name}:4002"), &mirror.metrics_listen);
+    }
+    let config: Value = serde_saphyr::from_str(&config)?;
+    let dir = clusters.scratch.dir("prometheus")?;
+    let (mut server, api) = start_prometheus(&prometheus, &dir, &config["scrape_configs"])?;
+    server.wait_until(|| api.values("sum(up)", "") == [5.0])?;
+
+    let queries = queries()?;
+    let (_, count) = queries
+        .iter()
+        .find(|(title, _)| title == r#""Mirrors""#)
+        .context("no such panel")?;
+    for (selected, mirrors) in [("east", 2.0), ("common", 1.0), ("(east|west)", 4.0), (".*", 5.0)] {
+        ensure!(api.values(count, selected) == [mirrors], "{selected}");
+    }
+    // A rule that counted all clusters as one would be pending by now.
+    server.wait_until(|| api.values("min(count_over_time(up[1m])) > 3", "").len() == 1)?;
+    ensure!(api.values("ALERTS", "").is_empty());
     Ok(())
 }
