@@ -15,7 +15,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use nydus_tests::needs::{Need, program};
 use nydus_tests::node::Node;
 use nydus_tests::node::six_starts::{self, SixStarts};
@@ -104,11 +104,27 @@ async fn run_lazy_container(stage: &Stage) -> Result<()> {
     let fetched = (stage.link.traffic() - before).bytes;
     println!("    `{}` prints: {}", stage.long.0, output.trim());
     println!(
-        "    the node has fetched {}; an ordinary pull fetches {}",
-        megabytes(fetched),
+        "    it needed {} of the image, of which an ordinary pull fetches all {}",
+        megabytes(needed_bytes(&node)?),
         megabytes(stage.size())
     );
+    println!(
+        "    the node has fetched {}, because it also prefetches files that a start is likely to read",
+        megabytes(fetched)
+    );
     Ok(())
+}
+
+/// Returns the compressed size of the chunks that the node's containers have read.
+fn needed_bytes(node: &Node) -> Result<u64> {
+    let daemons = node.nydusd("/api/v1/metrics/prefetch")?;
+    let metrics = daemons.first().context("the node has no nydusd")?;
+    let bytes = |key: &str| {
+        metrics[key]
+            .as_u64()
+            .with_context(|| format!("nydusd reports no {key}"))
+    };
+    Ok(bytes("hit_bytes")? + bytes("missed_bytes")?)
 }
 
 async fn compare_starts(stage: &Stage) -> Result<()> {
