@@ -250,7 +250,12 @@ fn has_anchor(page: &str, anchor: &str) -> bool {
 fn links_and_anchors_exist() -> Result<()> {
     let mut count = 0;
     let mut broken = Vec::new();
-    for name in [files(&["."], 1, "md")?, files(&["docs", "config", "systemd"], 9, "md")?].concat() {
+    for name in [
+        files(&[".", "tests"], 1, "md")?,
+        files(&["docs", "config", "systemd"], 9, "md")?,
+    ]
+    .concat()
+    {
         let page = root().join(&name);
         let text = prose(&read(&name)?);
         let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
