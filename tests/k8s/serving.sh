@@ -57,7 +57,9 @@ scene_clients() {
     ls site/numpy.py .venv/lib/*/site-packages/scipy.py; cat .cache/huggingface/hub/*/snapshots/*/weights.bin | sha256sum"
 
   installed
-  before=$(on n1 'touch /etc/environment; cat /etc/environment; ls /etc/profile.d')
+  # The lab's nodes have none of a distribution's files for logins.
+  lab exec n1 sh -c 'cat >/etc/profile; mkdir -p /etc/profile.d; : >/etc/environment' </etc/profile
+  before=$(on n1 'cat /etc/environment; ls /etc/profile.d')
   chart "${sources[@]}" --set clients.nodes=true
   site=$(echo "$clients"/lib/*/site-packages)
   mkdir -p tools/clients/bin; cp -r "$site" tools/clients/site; cp "$clients/bin/uv" tools/clients/bin

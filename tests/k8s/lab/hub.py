@@ -9,7 +9,7 @@ root = pathlib.Path(sys.argv[1])
 files = {str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*") if path.is_file() and ".cache" not in path.parts}
 
 def entry(path: str, data: bytes) -> dict[str, object]:
-    lfs = {"lfs": {"oid": hashlib.sha256(data).hexdigest(), "size": len(data)}} if len(data) > 1 << 20 else {}
+    lfs = {"lfs": {"oid": hashlib.sha256(data).hexdigest(), "size": len(data), "pointerSize": 132}} if len(data) > 1 << 20 else {}
     return {"type": "file", "path": path, "size": len(data), "oid": hashlib.sha1(b"blob %d\0" % len(data) + data).hexdigest(), **lfs}
 
 tree = {path: entry(path, data) for path, data in files.items()}
@@ -34,7 +34,8 @@ class Hub(BaseHTTPRequestHandler):
         if not any(name in self.path for name in ("gated", "/all-MiniLM-L6-v2/", "/example/model/")):
             self.send(404)
         elif self.path.startswith("/api/"):
-            self.send(200, json.dumps(list(tree.values()) if "/tree/" in self.path else {"sha": COMMIT}).encode())
+            info = {"id": "/".join(self.path.split("/")[3:5]), "sha": COMMIT, "siblings": [{"rfilename": name} for name in files]}
+            self.send(200, json.dumps(list(tree.values()) if "/tree/" in self.path else info).encode())
         elif "gated" in self.path and self.headers["Authorization"] != "Bearer secret":
             self.send(401, X_Error_Code="GatedRepo")
         elif asked := re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers["Range"] or ""):
