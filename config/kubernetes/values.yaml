@@ -39,6 +39,8 @@ clients:
   nodes: false
   # These namespaces get the ConfigMap shoal-sources, which a pod names in `envFrom`. The chart's own always has it.
   namespaces: []
+  # false: both leave uv alone. Set it if requirements files or projects name a private index, which uv would ignore.
+  uv: true
 # true: a node mounts a model that is named by a tag at once, on the word of the node that has read it, and checks it afterwards.
 trustPeerSums: false
 # Lets pods hand files to each other. See docs/guides/files.md.

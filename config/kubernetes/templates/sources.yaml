@@ -24,6 +24,8 @@ data:
   {{- with $addresses.index }}
   PIP_INDEX_URL: {{ quote . }}
   PIP_TRUSTED_HOST: {{ quote $host }}
+  {{- end }}
+  {{- with $addresses.uv }}
   UV_DEFAULT_INDEX: {{ quote . }}
   {{- end }}
 {{- end }}

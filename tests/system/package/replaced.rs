@@ -84,11 +84,17 @@ async fn plain_pip_uv_and_hf_use_the_sources() -> Result<()> {
         .block("Add a source", 0)?
         .replace("https://huggingface.co", &hub.server.url())
         .replace("https://index.example.com", &index.server.url());
-    node.sh(&format!(
-        "cat >>/etc/nydus/nydus-p2p.toml <<'EOF'\n{sources}EOF\nsystemctl restart nydus-p2p"
-    ))?;
-    node.until("curl -fsS 127.0.0.1:4003/healthy")?;
-    node.sh("echo OWN=1 >/etc/environment; printf '[global]\\ntimeout = 9\\n' >/etc/pip.conf")?;
+    let add_sources = || {
+        node.until("curl -fsS 127.0.0.1:4003/healthy")?;
+        node.sh(&format!("cat >>/etc/nydus/nydus-p2p.toml <<'EOF'\n{sources}EOF"))?;
+        let refusal = node.sh("shoal-node sources 2>&1 || true")?;
+        ensure!(refusal.contains("systemctl restart nydus-p2p"), "{refusal}");
+        node.sh("systemctl restart nydus-p2p")?;
+        node.until("curl -fsS 127.0.0.1:4003/healthy")
+    };
+    add_sources()?;
+    node.sh("echo OWN=1 >/etc/environment; mkdir -p /etc/xdg/pip")?;
+    node.sh("printf '[global]\\n\\n  timeout = 9\\n' >/etc/xdg/pip/pip.conf")?;
     let before = node.sh(CLIENT_FILES)?;
 
     let page = Page::read("guides/models.md")?;
@@ -114,15 +120,16 @@ async fn plain_pip_uv_and_hf_use_the_sources() -> Result<()> {
     let own = node.sh("HF_ENDPOINT=http://own bash -lc 'echo $HF_ENDPOINT'")?;
     ensure!(own.trim() == "http://own", "{own}");
 
+    node.sh("shoal-node sources --without-uv; test ! -e /etc/uv; grep 4001 /etc/xdg/pip/pip.conf")?;
+
     for turn_off in [page.block("On a node", 2)?, "shoal-node retire --wait"] {
         node.sh(turn_on)?;
         node.sh(turn_off)?;
         ensure!(node.sh(CLIENT_FILES)? == before, "{turn_off}");
     }
     install(node)?;
-    node.sh(&format!(
-        "cat >>/etc/nydus/nydus-p2p.toml <<'EOF'\n{sources}EOF\n{turn_on}"
-    ))?;
+    add_sources()?;
+    node.sh(turn_on)?;
     node.sh("shoal-*/install.sh remove")?;
     ensure!(node.sh(CLIENT_FILES)? == before, "the removal of the package");
     page.ensure_used_except(&[])

@@ -395,7 +395,7 @@ impl RouteSource {
         } else if refused && !self.logged_refusal.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 source = %self.name, %error,
-                "a mirror refuses this repository and reads skip it; let the mirror serve its registry"
+                "a mirror refuses this repository and reads skip it; let the mirrors serve its registry"
             );
         }
     }

@@ -137,7 +137,7 @@ async fn run(Cli { node, command }: Cli) -> Result<()> {
         Command::Reapply { target } => reapply::run(target).await,
         Command::Adopt => adopt::run(&node).await,
         Command::Mirror(options) => pulls::run(&node, &options).await,
-        Command::Sources(options) => sources::run(&node, &options),
+        Command::Sources(options) => sources::run(&node, &options).await,
         Command::Retire(options) => retire::run(&node, &options).await,
         Command::Doctor(options) => doctor::run(&node, &options).await,
     }

@@ -1,7 +1,8 @@
 //! `sources`: makes pip, uv and hf on this node download through the mirror, and undoes that. The chart's installer
 //! does the same.
 //!
-//! Each address goes where its client gives it the lowest priority, so every setting of an operator or a user wins.
+//! Each address goes where its client gives it the lowest priority, so the settings of an operator or a user win. Only
+//! uv has no such place: it ranks every setting above the index in a requirements file.
 //! The files themselves record what to undo, so that a removal needs no journal.
 
 mod files;
@@ -20,23 +21,28 @@ use self::files::Plan;
 use crate::install::NO_CHANGE;
 use crate::journal::{self, Change};
 use crate::pulls::{self, port};
-use crate::{Node, purge};
+use crate::{Node, http, purge};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
     /// Restore the clients' files
     #[arg(long)]
     off: bool,
+    /// Leave uv alone, which would ignore `--index-url` in requirements files
+    #[arg(long)]
+    without_uv: bool,
     /// Print the changes as a diff, and make none
     #[arg(long)]
     dry_run: bool,
 }
 
 /// The URLs that the clients get. The default is none.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub(crate) struct Addresses {
-    /// For pip and uv.
+    /// For pip.
     index: Option<String>,
+    /// For uv.
+    uv: Option<String>,
     /// For huggingface_hub.
     hub: Option<String>,
 }
@@ -80,20 +86,23 @@ impl MirrorSources {
         }
         let mirror = self.address();
         let first = |kind: &str| self.source.iter().find(|source| source.kind == kind);
+        let index = first("pypi").map(|source| format!("http://{mirror}/pypi/{}/simple/", source.name));
         Ok(Addresses {
-            index: first("pypi").map(|source| format!("http://{mirror}/pypi/{}/simple/", source.name)),
+            uv: index.clone(),
+            index,
             hub: first("huggingface").map(|source| format!("http://{mirror}/hf/{}", source.name)),
         })
     }
 }
 
 /// Runs `shoal-node sources`.
-pub(crate) fn run(node: &Node, options: &Options) -> Result<()> {
-    let addresses = if options.off {
+pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
+    let mut addresses = if options.off {
         Addresses::default()
     } else {
-        configured(&node.config.with_file_name("nydus-p2p.toml"))?
+        configured(&node.config.with_file_name("nydus-p2p.toml")).await?
     };
+    addresses.uv.take_if(|_| options.without_uv);
     if options.dry_run {
         let plan = Plan::new(Path::new("/"), &addresses)?;
         let diffs: String = plan.changes.iter().map(Change::diff).collect();
@@ -105,7 +114,7 @@ pub(crate) fn run(node: &Node, options: &Options) -> Result<()> {
 }
 
 /// Returns the addresses of the sources in the mirror's configuration, if clients can use them.
-fn configured(path: &Path) -> Result<Addresses> {
+async fn configured(path: &Path) -> Result<Addresses> {
     ensure!(
         !has_chart(),
         "the chart manages this node: set its value `clients.nodes`"
@@ -126,7 +135,25 @@ fn configured(path: &Path) -> Result<Addresses> {
     );
     ensure_not_proxied(address)?;
     port::ensure_not_taken(address)?;
+    ensure_served(address, &addresses).await?;
     Ok(addresses)
+}
+
+/// Fails unless the running mirror has the sources.
+async fn ensure_served(mirror: SocketAddr, addresses: &Addresses) -> Result<()> {
+    // The mirror lists its sources when it refuses a request for none.
+    let refusal = http::get_tcp(&mirror.to_string(), "/hf/").await;
+    let refusal = refusal.unwrap_or_else(|error| format!("{error:#}"));
+    for url in addresses.index.iter().chain(&addresses.hub) {
+        let route = url
+            .trim_start_matches(&format!("http://{mirror}"))
+            .trim_end_matches('/');
+        ensure!(
+            refusal.contains(&format!(" {route}/")),
+            "the mirror does not serve {url} yet: run `systemctl restart nydus-p2p`, and then this command again"
+        );
+    }
+    Ok(())
 }
 
 /// Fails if the clients would send their requests for the mirror to a proxy, as far as this environment shows that.

@@ -14,11 +14,15 @@ use crate::journal::{self, Change};
 /// pip reads this before all its other files, which therefore override it.
 const PIP: &str = "etc/xdg/pip/pip.conf";
 const PIP_OF_OPERATOR: &str = "etc/pip.conf";
+const PIP_OF_USER: [&str; 2] = [".config/pip/pip.conf", ".pip/pip.conf"];
 const PIP_HEADER: &str = "[global]";
 /// uv reads only one of these two: the first, if it exists.
 const UV_PREFERRED: &str = "etc/xdg/uv/uv.toml";
 const UV: &str = "etc/uv/uv.toml";
 const UV_OF_USER: &str = ".config/uv/uv.toml";
+const UV_WARNING: &str = "warning: uv pip now ignores --index-url in requirements files, and `index-url` outside the \
+                          section `pip` of its own. If these name a private index here, repeat this with --without-uv \
+                          (in the chart, clients.uv=false)";
 /// huggingface_hub has no file, but only this variable.
 const HUB_VARIABLE: &str = "HF_ENDPOINT";
 /// PAM reads it for every session, also for a command over SSH and for cron.
@@ -49,27 +53,46 @@ impl Plan {
             outcomes: Vec::new(),
         };
         plan.add_pip(addresses.index.as_deref())?;
-        plan.add_uv(addresses.index.as_deref())?;
+        plan.add_uv(addresses.uv.as_deref())?;
         plan.add_hub(addresses.hub.as_deref())?;
         Ok(plan)
     }
 
     fn add_pip(&mut self, url: Option<&str>) -> Result<()> {
-        let files = [PIP_OF_OPERATOR, PIP].map(|name| self.root.join(name));
-        let own = url.and_then(|_| files.into_iter().find(|path| pip_has_index(&operator_text(path))));
+        let own = url.and_then(|_| self.pip_file_in_conflict());
         let url = self.choose("pip", url, own);
         let edit = url.map(|url| move |text: &str| Ok(with_pip_index(text, url)));
         self.edit(PIP, Some(&format!("{PIP_HEADER}\n")), edit)
+    }
+
+    /// pip sends every request to the `proxy` of its files, even for loopback and despite `no_proxy`.
+    fn pip_file_in_conflict(&self) -> Option<PathBuf> {
+        let has_key = |path: &Path, key: &str| pip_has_key(&operator_text(path), key);
+        let mut of_system = [PIP_OF_OPERATOR, PIP].map(|name| self.root.join(name)).into_iter();
+        let mut of_users = self.homes().flat_map(|home| PIP_OF_USER.map(|name| home.join(name)));
+        let of_system = of_system.find(|path| has_key(path, "index-url") || has_key(path, "proxy"));
+        of_system.or_else(|| of_users.find(|path| has_key(path, "proxy") && !has_key(path, "index-url")))
+    }
+
+    /// Lists the homes of local accounts, and what else is in `/home`.
+    fn homes(&self) -> impl Iterator<Item = PathBuf> {
+        let accounts = lossy_text(&self.root.join("etc/passwd"));
+        let homes = accounts
+            .lines()
+            .filter_map(|line| line.split(':').nth(5)?.strip_prefix('/'));
+        let homes = Vec::from_iter(homes.map(|home| self.root.join(home)));
+        homes.into_iter().chain(entries(&self.root.join("home")))
     }
 
     fn add_uv(&mut self, url: Option<&str>) -> Result<()> {
         let has_preferred = self.root.join(UV_PREFERRED).exists();
         let system = self.root.join(if has_preferred { UV_PREFERRED } else { UV });
         let own = url.and_then(|_| {
-            let of_system = uv_has_index(&operator_text(&system)).then_some(system);
+            let of_system = uv_has_index_or_proxy(&operator_text(&system)).then_some(system);
             of_system.or_else(|| self.uv_user_that_would_lose_its_index())
         });
         let url = self.choose("uv pip", url, own);
+        self.outcomes.extend(url.map(|_| UV_WARNING.to_owned()));
         let edit = url.map(|url| move |text: &str| with_uv_index(text, url));
         self.edit(UV_PREFERRED, None, edit.filter(|_| has_preferred))?;
         self.edit(UV, Some(""), edit.filter(|_| !has_preferred))
@@ -77,8 +100,7 @@ impl Plan {
 
     /// uv ranks `pip.index-url` of any file above the deprecated `index-url` at the top of any other.
     fn uv_user_that_would_lose_its_index(&self) -> Option<PathBuf> {
-        let homes = entries(&self.root.join("home")).chain([self.root.join("root")]);
-        homes.map(|home| home.join(UV_OF_USER)).find(|path| {
+        self.homes().map(|home| home.join(UV_OF_USER)).find(|path| {
             let file = text::from_toml::<Table>(&operator_text(path));
             file.is_ok_and(|file| file.contains_key("index-url"))
         })
@@ -90,7 +112,9 @@ impl Plan {
             let mut files = files.into_iter().chain(entries(&self.root.join("etc/profile.d")));
             files.find(|path| settings(&operator_text(path)).any(|line| line.contains(HUB_VARIABLE)))
         });
-        let url = self.choose("after your next login, hf", url, own);
+        let url = self.choose("hf", url, own);
+        self.outcomes
+            .extend(url.map(|_| "hf needs a new login for that".to_owned()));
 
         // A later line overrides an earlier one, so ours come first.
         let prepend = |line: String| move |text: &str| Ok(block::insert(text, 0, &line));
@@ -105,7 +129,7 @@ impl Plan {
         let url = url?;
         self.outcomes.push(match &own {
             Some(path) => format!(
-                "{client} keeps the setting in {}; to use the mirror, change that to {url}",
+                "{client} is left alone because of a setting in {}; to use the mirror, give it {url}",
                 path.display()
             ),
             None => format!("{client} downloads from {url}"),
@@ -168,24 +192,31 @@ fn after_header(text: &str, header: &str) -> Option<usize> {
     })
 }
 
-fn pip_has_index(text: &str) -> bool {
+fn pip_has_key(text: &str, wanted: &str) -> bool {
     settings(text).any(|line| {
         let key = line.split(['=', ':']).next().unwrap_or_default();
         // As pip normalizes it.
         let key = key.trim().to_lowercase().replace('_', "-");
-        key.trim_start_matches('-') == "index-url"
+        key.trim_start_matches('-') == wanted
     })
 }
 
 fn with_pip_index(text: &str, url: &str) -> String {
     let line = format!("index-url = {url}\n");
     match after_header(text, PIP_HEADER) {
-        Some(at) => block::insert(text, at, &line),
+        Some(at) => {
+            // A line that is indented further than ours would continue its value.
+            let next = text[at..]
+                .lines()
+                .find(|line| settings(line).any(|line| !line.is_empty()));
+            let indent = next.map_or("", |next| &next[..next.len() - next.trim_start().len()]);
+            block::insert(text, at, &format!("{indent}{line}"))
+        }
         None => block::insert(text, text.len(), &format!("{PIP_HEADER}\n{line}")),
     }
 }
 
-fn uv_has_index(text: &str) -> bool {
+fn uv_has_index_or_proxy(text: &str) -> bool {
     let Ok(file) = text::from_toml::<Table>(text) else {
         return false;
     };
@@ -194,7 +225,9 @@ fn uv_has_index(text: &str) -> bool {
         let mut indexes = section.get("index").and_then(Value::as_array).into_iter().flatten();
         section.contains_key("index-url") || indexes.any(is_default)
     };
-    has_index(&file) || file.get("pip").and_then(Value::as_table).is_some_and(has_index)
+    file.contains_key("http-proxy")
+        || has_index(&file)
+        || file.get("pip").and_then(Value::as_table).is_some_and(has_index)
 }
 
 /// Sets the index of `uv pip` alone. That of projects would get into their lock files.

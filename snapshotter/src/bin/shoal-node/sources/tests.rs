@@ -121,6 +121,18 @@ fn client_with_an_address_of_its_own_is_left_alone() {
             "[global]\nINDEX_URL: http://own",
             "etc/xdg/pip/pip.conf",
         ),
+        ("etc/pip.conf", "[global]\nproxy = http://own", "etc/xdg/pip/pip.conf"),
+        (
+            "srv/ci/.pip/pip.conf",
+            "[global]\nproxy = http://own",
+            "etc/xdg/pip/pip.conf",
+        ),
+        (
+            "srv/ci/.config/uv/uv.toml",
+            "index-url = 'http://own'",
+            "etc/uv/uv.toml",
+        ),
+        ("etc/uv/uv.toml", "http-proxy = 'http://own'", "etc/uv/uv.toml"),
         ("etc/uv/uv.toml", "index-url = 'http://own'", "etc/uv/uv.toml"),
         ("etc/uv/uv.toml", "[pip]\nindex-url = 'http://own'", "etc/uv/uv.toml"),
         (
@@ -140,7 +152,7 @@ fn client_with_an_address_of_its_own_is_left_alone() {
             "etc/profile.d/shoal.sh",
         ),
     ] {
-        let root = Root::with(&[(name, content.as_bytes())]);
+        let root = Root::with(&[(name, content.as_bytes()), ("etc/passwd", b"ci:x:9:9::/srv/ci:/bin/sh")]);
         let outcomes = root.set(&addresses(CONFIG).unwrap()).unwrap().outcomes;
         assert_eq!(outcomes.iter().filter(|line| line.contains(name)).count(), 1, "{name}");
         assert_eq!(root.read(name), content);
