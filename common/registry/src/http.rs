@@ -11,7 +11,7 @@
 //!
 //! A pooled connection may die while idle, which shows only on the next request: as a reset, an EOF or a TCP timeout.
 //! That request is retried at once on a new connection, and does not count as a failure. A connection that dies
-//! silently, or stays open without responding, retires its whole pool (`lanes`).
+//! silently, stays open without responding, or answers with 429 or a 5xx, retires its whole pool (`lanes`).
 
 mod authorities;
 mod body;
@@ -27,6 +27,7 @@ mod pools;
 mod precedence;
 mod public;
 mod resolver;
+mod slow_lookup;
 mod steps;
 mod tunnel;
 
@@ -39,7 +40,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use nydus_host::sync::lock;
 use reqwest::header::{HeaderMap, HeaderValue};
-use reqwest::{Method, Request, Response, Url};
+use reqwest::{Method, Request, Response, StatusCode, Url};
 use rustls::{ClientConfig, RootCertStore};
 
 pub use body::Body;
@@ -67,6 +68,12 @@ use error::{certificate_error, connect_reason, is_unacknowledged, root_cause};
 use lanes::{Kind, Lane, Lanes};
 use precedence::Precedence;
 use resolver::Resolver;
+use slow_lookup::SlowLookup;
+
+/// What containerd allows for a name lookup and a connection, and again for a response's headers. The last way to a
+/// registry gets as much, so that no read fails where a pull would not.
+#[doc(hidden)]
+pub const PATIENCE: Duration = Duration::from_secs(30);
 
 /// How a pool treats its connections.
 #[derive(Debug, Clone, Copy)]
@@ -92,7 +99,7 @@ impl Tuning {
 /// The timeouts for the phases of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Timeouts {
-    /// From the first packet to an established connection, TLS included.
+    /// From the first packet to an established connection, TLS included. A slow name lookup has 30 s of its own.
     pub connect: Duration,
     /// From the request to the response headers, including the connect.
     pub first_byte: Duration,
@@ -101,14 +108,16 @@ pub struct Timeouts {
 }
 
 impl Timeouts {
-    /// The timeouts for a registry: it may have to read cold storage, so the first byte gets 10 s.
+    /// The timeouts for a registry: it may have to read cold storage, so the first byte gets 10 s. Only a request with
+    /// more patience than that uses all of `connect`. The kernel gives up on a dead address after a third of `stall`.
     pub const REGISTRY: Self = Self {
-        connect: Duration::from_secs(3),
+        connect: PATIENCE,
         first_byte: Duration::from_secs(10),
         stall: Duration::from_secs(10),
     };
     /// The timeouts for a mirror: it is near and the registry is the fallback, so the first byte gets 5 s.
     pub const MIRROR: Self = Self {
+        connect: Duration::from_secs(3),
         first_byte: Duration::from_secs(5),
         ..Self::REGISTRY
     };
@@ -305,13 +314,44 @@ impl Http {
     pub async fn send_for(&self, own: Option<&Url>, request: Request, limit: Duration) -> Result<Response, HttpError> {
         self.0
             .precedence
-            .send(request, |request| self.send_once(own, request, limit).boxed())
+            .send(request, |request| self.send_after_lookups(own, request, limit).boxed())
             .await
     }
 
+    /// Sends a request, and again after a slow name lookup, which thereby takes nothing from the other timeouts.
+    async fn send_after_lookups(
+        &self,
+        own: Option<&Url>,
+        request: Request,
+        limit: Duration,
+    ) -> Result<Response, HttpError> {
+        let again = request.try_clone();
+        let mut slow_lookup = None;
+        let outcome = self.send_once(own, request, limit, &mut slow_lookup).await;
+        let (Some(lookup), Some(again), Err(HttpError::Connect { host, proxy, .. })) = (slow_lookup, again, &outcome)
+        else {
+            return outcome;
+        };
+        if let Err(error) = step(Step::Connection, lookup.finish()).await {
+            return Err(HttpError::Connect {
+                host: host.clone(),
+                proxy: proxy.clone(),
+                reason: error.to_string(),
+                slow: true,
+            });
+        }
+        self.send_once(own, again, limit, &mut None).await
+    }
+
     /// Sends a request, and waits at most `limit` for its headers. `own` is the host that has directed this client to
-    /// the request's URL.
-    async fn send_once(&self, own: Option<&Url>, request: Request, limit: Duration) -> Result<Response, HttpError> {
+    /// the request's URL. If the connection fails for want of a lookup, that is left in `slow_lookup`.
+    async fn send_once(
+        &self,
+        own: Option<&Url>,
+        request: Request,
+        limit: Duration,
+        slow_lookup: &mut Option<SlowLookup>,
+    ) -> Result<Response, HttpError> {
         let url = request.url().clone();
         let kind = self.permitted_kind(own, &url).await?;
         // A host that the operator has named is recorded, so that a caller can test whether it is late or unreachable.
@@ -351,6 +391,7 @@ impl Http {
 
                     // The server may limit connections, so a failed bulk request closes the idle shared ones.
                     lane.make_room();
+                    *slow_lookup = SlowLookup::behind(&error);
                     self.failure(&url, kind, &error)
                 }
             };
@@ -361,6 +402,7 @@ impl Http {
                     let response = fresh.client.execute(again).await;
                     response
                         .map(|response| (response, fresh))
+                        .inspect_err(|error| *slow_lookup = SlowLookup::behind(error))
                         .map_err(|error| self.failure(&url, kind, &error))
                 }
                 _ => Err(error),
@@ -376,6 +418,10 @@ impl Http {
         wait.complete();
 
         let (mut response, lane) = outcome?;
+        // A load balancer keeps a connection on its replica, even on a sick one.
+        if response.status().is_server_error() || response.status() == StatusCode::TOO_MANY_REQUESTS {
+            lane.retire();
+        }
         if let Some(bulk) = bulk {
             // A status that means overload marks the transfer as throttled, so that it can lower its concurrency.
             bulk.note(response.status());

@@ -125,7 +125,7 @@ impl Lanes {
         lock(&self.unshared).retain(|(_, other)| Arc::strong_count(other) > 1 && !Arc::ptr_eq(other, client));
         let slot = &mut lock(&self.shared)[kind as usize];
         if slot.as_ref().is_some_and(|current| Arc::ptr_eq(current, client)) {
-            tracing::debug!(?kind, "retiring a connection pool after a timeout");
+            tracing::debug!(?kind, "retiring a connection pool");
             *slot = None;
         }
     }

@@ -1,6 +1,6 @@
 //! DNS resolution and the order in which addresses are tried.
 //!
-//! The system resolver is called for every connection, so DNS changes are followed. The first of several addresses may
+//! The system resolver is called for every connection unless it is slow, so DNS changes are followed. The first of several addresses may
 //! be dead: the HTTP library tries those of one family in turn within the connect timeout, and starts the other family
 //! in parallel after 300 ms. This module rotates the addresses, so that each connection starts with another one.
 
@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use reqwest::Url;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 
-use super::lookup::look_up;
 use super::public::{NOT_PUBLIC, is_public};
+use super::slow_lookup;
 
 pub(super) const TO_LOOPBACK: &str =
     "another machine has redirected or linked to this one's loopback, which is blocked";
@@ -99,7 +99,7 @@ impl Resolve for Resolver {
         let is_public_only = self.is_public_only;
         let is_remote_only = self.is_remote_only;
         Box::pin(async move {
-            let all: Vec<SocketAddr> = look_up(name.as_str(), 0).await?;
+            let all: Vec<SocketAddr> = slow_lookup::look_up_briefly(name.as_str()).await?;
             if is_remote_only && all.iter().any(|found| is_this_machine(found.ip())) {
                 return Err(TO_LOOPBACK.into());
             }

@@ -439,7 +439,9 @@ impl Client {
             patience: Some(limit),
             ..self.blob_call(Method::GET, repository, digest, &request).await?
         };
-        self.stream(self.fetch(&call).await?, &request)?.read(length).await
+        let mut stream = self.stream(self.fetch(&call).await?, &request)?;
+        stream.allow_pause(limit);
+        stream.read(length).await
     }
 
     /// The same from a host that sends at most `step` bytes for a request.

@@ -8,7 +8,7 @@ use http::{Method, StatusCode};
 use reqwest::{Request, Response, Url};
 
 use super::{Call, Client, RegistryError, Traffic, base_url};
-use crate::http::{Http, loggable};
+use crate::http::{Http, PATIENCE, loggable};
 
 /// Redirects followed for one request; S3 in front of a CDN needs two, so ten is a loop.
 const MAX_HOPS: usize = 10;
@@ -76,7 +76,7 @@ pub(super) async fn ask_token_service(
     let send = |request: &Request| {
         traffic.count_request();
         let copy = request.try_clone().expect("a form is in memory");
-        Box::pin(http.send_for(Some(challenger), copy, http.timeouts().first_byte))
+        Box::pin(http.send_for(Some(challenger), copy, http.timeouts().first_byte.max(PATIENCE)))
     };
     let mut response = send(&request).await?;
     for _ in 0..MAX_HOPS {

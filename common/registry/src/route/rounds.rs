@@ -45,7 +45,7 @@ struct Round {
     hosts_not_refusing: usize,
     refusals: Vec<Failure>,
     malformed_responses: usize,
-    /// The first host that stayed silent.
+    /// The first host that stayed silent, or paused in its body.
     late: Option<Arc<RouteSource>>,
     /// The hosts that may have refused an expired token, and when each was asked.
     token_suspects: Vec<(Arc<RouteSource>, Instant)>,
@@ -64,7 +64,11 @@ impl Round {
 
     /// Records whether `error` points to a late host, an expired token or a hidden blob.
     fn note_symptoms(&mut self, source: &Arc<RouteSource>, error: &RegistryError, sent: Instant, may_drop_token: bool) {
-        if matches!(error, RegistryError::Http(HttpError::Silent { .. })) && !source.is_mirror() {
+        let is_late = matches!(
+            error,
+            RegistryError::Http(HttpError::Silent { .. } | HttpError::Stalled { .. })
+        );
+        if is_late && !source.is_mirror() {
             self.late.get_or_insert(source.clone());
         }
         // Not every registry refuses an expired token with 401.
@@ -110,7 +114,7 @@ impl Route {
         })
     }
 
-    /// A host that scans or fetches a blob first outlasts each attempt of the rounds, which are short because a
+    /// A host that scans or fetches a blob first, or pauses within it, outlasts each attempt of the rounds, which are short because a
     /// connection may be dead. So one request waits beside them until the deadline.
     async fn wait_for_late_host(
         &self,
