@@ -8,13 +8,14 @@
 use std::io::{self, Read as _, Write as _};
 use std::net::Shutdown;
 use std::ops::Range;
+use std::os::fd::AsRawFd as _;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixStream};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nix::sys::socket::{getsockopt, sockopt};
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, getsockopt, socket, sockopt};
 use nydus_host::input;
 use nydus_rafs::Algorithm;
 use serde::{Deserialize, Serialize};
@@ -156,7 +157,11 @@ impl Name {
 
     /// Returns the address of its socket.
     pub fn address(self) -> io::Result<SocketAddr> {
-        SocketAddr::from_abstract_name(format!("shoal-offload-{}", self.0))
+        SocketAddr::from_abstract_name(self.socket_name())
+    }
+
+    fn socket_name(self) -> String {
+        format!("shoal-offload-{}", self.0)
     }
 
     /// Has it sent to the mirrors of `backend` that are on this machine; returns whether there is one.
@@ -191,17 +196,58 @@ impl Name {
 
     /// Returns the connection, from which the response can be read.
     fn send(self, message: &[u8]) -> io::Result<UnixStream> {
-        let mut stream = UnixStream::connect_addr(&self.address()?)?;
-        // Any user can take a free name.
+        // Any user can take a free name. A blocking call would wait forever for a listener that accepts nothing.
+        let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
+        let socket = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
+        connect(
+            socket.as_raw_fd(),
+            &UnixAddr::new_abstract(self.socket_name().as_bytes())?,
+        )?;
+        let mut stream = UnixStream::from(socket);
         if ![0, nix::unistd::geteuid().as_raw()].contains(&getsockopt(&stream, sockopt::PeerCredentials)?.uid()) {
             return Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
                 "another user listens on nydusd's socket",
             ));
         }
+        stream.set_nonblocking(false)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(message)?;
         stream.shutdown(Shutdown::Write)?;
         Ok(stream)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead as _, BufReader};
+    use std::os::unix::process::CommandExt as _;
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    /// Takes the name, accepts nothing, and ends with its input.
+    const SQUAT: &str = "import socket, sys
+taken = socket.socket(socket.AF_UNIX); taken.bind('\\0' + sys.argv[1]); taken.listen(0)
+print(flush=True); sys.stdin.read()";
+
+    #[test]
+    fn listener_of_another_user_cannot_hang_a_request() {
+        if !nix::unistd::geteuid().is_root() || !Path::new("/usr/bin/python3").exists() {
+            return;
+        }
+        let name = Name::of(Path::new(&format!("/squatted/{}", std::process::id())));
+        let mut squatter = Command::new("/usr/bin/python3");
+        squatter.args(["-c", SQUAT, &name.socket_name()]).uid(65534);
+        let mut squatter = squatter.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut ready = BufReader::new(squatter.stdout.take().unwrap());
+        ready.read_line(&mut String::new()).unwrap();
+
+        // The first connection fills its queue.
+        for kind in [io::ErrorKind::PermissionDenied, io::ErrorKind::WouldBlock] {
+            assert_eq!(name.send(b"{}").unwrap_err().kind(), kind);
+        }
+        drop(squatter.stdin.take());
+        squatter.wait().unwrap();
     }
 }
