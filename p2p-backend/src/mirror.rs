@@ -10,6 +10,7 @@ mod health;
 mod heap;
 mod hosts;
 mod listeners;
+mod ports;
 mod upkeep;
 
 use std::io::Read as _;
@@ -33,6 +34,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use self::ports::{PortList, listen};
 use crate::cache::auth_file::AuthCacheFile;
 use crate::cache::data_dir::DELIVERIES;
 use crate::cache::store::Store;
@@ -128,6 +130,7 @@ pub struct Mirror {
     health: Health,
     listeners: [TcpListener; 3],
     pod_listener: Option<TcpListener>,
+    port_list: PortList,
     /// Those of `listeners`, then that of `pod_listener`.
     servers: [HttpServer; 4],
     services: Services,
@@ -220,10 +223,13 @@ impl Mirror {
             .auth_cache(|cache, now| cache.restore(services.keys, &grants, now));
 
         let pod_listener = match settings.pod_listen {
-            Some(address) => Some(listen("pod_listen", address).await?),
+            Some(address) => Some(listen("pod_listen", address)?),
             None => None,
         };
-        let listeners = bind_listeners(&settings).await?;
+        let listeners = bind_listeners(&settings)?;
+        // Only now, so that a port of another program is never held against it.
+        let port_list = PortList::new(&settings);
+        port_list.save();
         let health = Health {
             listen: listeners[0].local_addr().unwrap_or(settings.listen),
             data_dir: settings.data_dir.clone(),
@@ -240,6 +246,7 @@ impl Mirror {
             health,
             listeners,
             pod_listener,
+            port_list,
             servers: listeners::servers(&settings),
             services,
             drain,
@@ -291,6 +298,7 @@ impl Mirror {
         let upkeep = Upkeep::new(services);
         upkeep.start();
         services.tasks.spawn_service(heap::trim_periodically());
+        services.tasks.spawn_service(self.port_list.keep_saved());
         let front = self.front;
         self.features.start(&services.tasks);
         let control = tokio::spawn(self.control.run(services.clone(), self.features.clone()));
@@ -359,11 +367,11 @@ fn random_bytes<const N: usize>() -> Result<[u8; N], MirrorError> {
 }
 
 /// Binds the addresses for requests, `/healthy` and `/metrics`.
-async fn bind_listeners(settings: &Settings) -> Result<[TcpListener; 3], MirrorError> {
+fn bind_listeners(settings: &Settings) -> Result<[TcpListener; 3], MirrorError> {
     Ok([
-        listen("listen", settings.listen).await?,
-        listen("health_listen", settings.health_listen).await?,
-        listen("metrics_listen", settings.metrics_listen).await?,
+        listen("listen", settings.listen)?,
+        listen("health_listen", settings.health_listen)?,
+        listen("metrics_listen", settings.metrics_listen)?,
     ])
 }
 
@@ -600,12 +608,6 @@ fn overview(overview: &Arc<Overview>) -> Router {
             "/swarm/blobs",
             handler(|overview| Json(overview.blobs()).into_response()),
         )
-}
-
-async fn listen(key: &'static str, address: SocketAddr) -> Result<TcpListener, MirrorError> {
-    TcpListener::bind(address)
-        .await
-        .map_err(|source| MirrorError::Listen { key, address, source })
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ mod artifacts;
 mod first_hour;
 mod installer;
 mod lifecycle;
+mod local_user;
 mod manual;
 pub(crate) mod page;
 mod pulls;

@@ -8,6 +8,7 @@ pub mod input;
 pub mod lru;
 pub mod mounts;
 pub mod notify;
+pub mod ports;
 pub mod private;
 pub mod space;
 pub mod sync;

@@ -60,6 +60,7 @@ impl Index {
                 }
                 // The cache id belongs to the node's identity.
                 _ if name == "id" => {}
+                _ if entry.path().ends_with(nydus_host::ports::LIST) => {}
                 _ => remove_stray(&entry.path()),
             }
         }

@@ -15,7 +15,10 @@ fn holds(node: &Member) -> bool {
 }
 
 fn is_empty(node: &Member) -> bool {
-    node.entries("p2p/blobs").iter().all(|name| name == "id") && node.entries("p2p/collections").is_empty()
+    node.entries("p2p/blobs")
+        .iter()
+        .all(|name| name == "id" || name == "ports")
+        && node.entries("p2p/collections").is_empty()
 }
 
 #[test]

@@ -23,7 +23,7 @@ pub(super) const ROOT: &str = "/var/lib/containerd/io.containerd.snapshotter.v1.
 
 pub(super) struct Testbed {
     pub(super) nodes: Vec<Machine>,
-    _scratch: Scratch,
+    scratch: Scratch,
 }
 
 impl Testbed {
@@ -85,10 +85,22 @@ impl Testbed {
             node.until("curl -fsS https://registry.example.com/v2/")?;
             nodes.push(node);
         }
-        Ok(Some(Self {
-            nodes,
-            _scratch: scratch,
-        }))
+        Ok(Some(Self { nodes, scratch }))
+    }
+
+    /// Boots the only node again, without its network. It keeps the tarball's installation, and what is at `paths`.
+    pub(super) fn reboot(&mut self, paths: &str) -> Result<()> {
+        let dir = self.scratch.dir("1")?;
+        let node = self.nodes.remove(0);
+        node.sh(&format!(
+            "systemctl add-wants machine.target nydus-snapshotter.service
+             tar -c $(sed 's|^|/usr/local/|' /usr/local/lib/shoal/manifest) /usr/local/lib/shoal/manifest \
+               /etc/nydus /etc/containerd /etc/systemd/system /var/lib/nydus-p2p {paths} | tar -xC {}/files",
+            dir.display()
+        ))?;
+        node.reboot()?;
+        self.nodes.push(Machine::boot(&dir, Network::Private)?);
+        Ok(())
     }
 }
 

@@ -18,6 +18,7 @@ mod client;
 mod containerd;
 mod doctor;
 mod document;
+mod hold_ports;
 mod http;
 mod images;
 mod install;
@@ -83,6 +84,9 @@ enum Command {
     /// Put Shoal's settings back into a generated file: what the service's unit runs before it starts
     #[command(hide = true)]
     Reapply { target: reapply::Target },
+    /// Keep the mirror's ports from other users: what nydus-p2p-ports.service runs
+    #[command(hide = true)]
+    HoldPorts(hold_ports::Options),
     /// What the pods of the Helm chart run
     #[command(hide = true, subcommand)]
     Pod(pod::Command),
@@ -135,6 +139,7 @@ async fn run(Cli { node, command }: Cli) -> Result<()> {
         Command::Install(options) => install::run(&node, &options).await,
         Command::Pod(command) => pod::run(command, node.containerd).await,
         Command::Reapply { target } => reapply::run(target).await,
+        Command::HoldPorts(options) => hold_ports::run(&options).await,
         Command::Adopt => adopt::run(&node).await,
         Command::Mirror(options) => pulls::run(&node, &options).await,
         Command::Sources(options) => sources::run(&node, &options).await,

@@ -11,6 +11,7 @@ mod intent;
 mod key;
 mod mirror;
 mod package;
+mod ports;
 mod pulls;
 mod requirements;
 mod settings;
@@ -18,6 +19,8 @@ mod settings;
 use std::path::PathBuf;
 
 use anyhow::{Result, bail};
+
+pub(crate) use self::mirror::chart_user;
 use clap::Subcommand;
 use tokio::signal::unix::{SignalKind, signal};
 

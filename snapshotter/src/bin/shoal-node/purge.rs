@@ -17,10 +17,11 @@ use nydus_snapshotter::log_link;
 use crate::service::{self, systemctl};
 use crate::{journal, retire};
 
-const UNITS: [&str; 3] = [
+const UNITS: [&str; 4] = [
     "nydus-snapshotter.socket",
     "nydus-snapshotter.service",
     "nydus-p2p.service",
+    "nydus-p2p-ports.service",
 ];
 /// `nydusctl mount` keeps a folder here for each mount, with its nydusd's socket and a link to its mountpoint.
 const HOST_MOUNTS: &str = "/var/lib/nydusctl";

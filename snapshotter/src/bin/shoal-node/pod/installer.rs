@@ -8,7 +8,7 @@ use nydus_host::text;
 
 use super::hosts::Courier;
 use super::settings::{Containerd, Settings, State};
-use super::{api, files, host, mirror, package, pulls, requirements};
+use super::{api, files, host, mirror, package, ports, pulls, requirements};
 use crate::install::REFUSED;
 use crate::journal::{self, Journal};
 use crate::pull_mode::{self, Idle};
@@ -162,7 +162,18 @@ fn set_up(settings: &Settings, node: &str) -> Result<()> {
     }
     pulls::set(&settings.pulls(), &settings.containerd).unwrap_or_else(report);
     sources::set(&settings.clients).unwrap_or_else(report);
+    hold_ports(settings).unwrap_or_else(report);
     pulls::set_boot_hook(settings.snapshotter.is_none())
+}
+
+/// The package has its own service for this. Without it, one is needed if the node's programs are sent to the mirror.
+fn hold_ports(settings: &Settings) -> Result<()> {
+    let is_mirror_used = !settings.pulls().is_empty() || settings.clients != Addresses::default();
+    if settings.snapshotter.is_none() && is_mirror_used {
+        ports::install(&settings.mirror_directory.join("data"))
+    } else {
+        ports::remove()
+    }
 }
 
 /// Removes what the chart has put on the node; the snapshotter stays until its last container has gone. Runs on the
@@ -172,6 +183,7 @@ pub(super) fn leave(containerd: &Containerd) -> Result<()> {
     pulls::remove(containerd)?;
     files::remove(&host::state("kubeconfig"))?;
     mirror::remove()?;
+    ports::remove()?;
     package::retire(containerd, host::state(""))
 }
 

@@ -2,10 +2,15 @@
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use nydus_control::socket::unshared::has_chart;
+use nydus_host::ports;
+
+use crate::{hold_ports, pod};
 
 /// The request needs neither the disk nor a registry, so even a busy mirror answers long before.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -16,18 +21,12 @@ const MAX_ANSWER: u64 = 16 << 10;
 /// Fails if another program has the address. A free one passes, because containerd goes on at once after a refused
 /// connection.
 pub(crate) fn ensure_not_taken(address: SocketAddr) -> Result<()> {
-    let Ok(stream) = TcpStream::connect_timeout(&address, TIMEOUT) else {
-        return Ok(());
+    let owners = ports::owners(address).context("reading the node's sockets in /proc")?;
+    let reason = match owners.into_iter().find(|owner| !may_run_mirror(*owner)) {
+        Some(owner) => format!("belongs to user {owner} and not to the mirror's"),
+        None if is_other_program(address) => "does not answer as the mirror".to_owned(),
+        None => return Ok(()),
     };
-    let mut answer = Vec::new();
-    let outcome = ask(stream, address, &mut answer);
-    if String::from_utf8_lossy(&answer).contains(SIGNATURE) {
-        return Ok(());
-    }
-    // A mirror that has just ended drops the connections that it had not accepted.
-    if outcome.is_err() && TcpStream::connect_timeout(&address, TIMEOUT).is_err() {
-        return Ok(());
-    }
     let fix = if has_chart() {
         "set the chart's value `mirror.firstPort` to the first of four free ports"
     } else {
@@ -35,9 +34,28 @@ pub(crate) fn ensure_not_taken(address: SocketAddr) -> Result<()> {
     };
     let port = address.port();
     bail!(
-        "what listens at {address} does not answer as the mirror, so containerd must not pull there: `ss -ltnp \
-         sport = {port}` names it; {fix}"
+        "what listens at {address} {reason}, so containerd must not pull there: `ss -ltnp sport = {port}` names it; \
+         {fix}"
     )
+}
+
+fn may_run_mirror(user: u32) -> bool {
+    let owns = |data_dir: PathBuf| data_dir.metadata().is_ok_and(|found| found.uid() == user);
+    user == 0 || pod::chart_user() == Some(user) || hold_ports::configured_data_dir().is_ok_and(owns)
+}
+
+/// Tells another program of a trusted user from the mirror, such as an etcd at the same port.
+fn is_other_program(address: SocketAddr) -> bool {
+    let Ok(stream) = TcpStream::connect_timeout(&address, TIMEOUT) else {
+        return false;
+    };
+    let mut answer = Vec::new();
+    let outcome = ask(stream, address, &mut answer);
+    if String::from_utf8_lossy(&answer).contains(SIGNATURE) {
+        return false;
+    }
+    // A mirror that has just ended drops the connections that it had not accepted.
+    outcome.is_ok() || TcpStream::connect_timeout(&address, TIMEOUT).is_ok()
 }
 
 fn ask(mut stream: TcpStream, address: SocketAddr, answer: &mut Vec<u8>) -> io::Result<()> {
