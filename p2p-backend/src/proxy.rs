@@ -45,7 +45,6 @@ use nydus_scheduler::{AuthKeys, Object};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::counters::{Metrics, ResponseLabels};
-use crate::origin::error::UpstreamError;
 use crate::origin::{Credential, Origin};
 use crate::scope::Scopes;
 use crate::serve::conditional::Precondition;
@@ -68,6 +67,7 @@ use pulls::Pulls;
 use reachability::Reachability;
 use realms::{Realm, Realms};
 use request::{ParsedRequest, RequestParser, Target};
+use stale::StaleTags;
 use tunnel::Tunnels;
 
 /// Maximum number of concurrent requests.
@@ -90,7 +90,7 @@ pub(crate) struct Proxy {
     pub(crate) naming: Arc<Naming>,
     pub(crate) records: Arc<PublicRecords>,
     pub(crate) realms: Realms,
-    pub(crate) reachability: Arc<Reachability>,
+    pub(crate) stale: Arc<StaleTags>,
     pub(crate) pulls: Pulls,
     manifests: Arc<Manifests>,
     outages: Arc<Outages>,
@@ -114,7 +114,16 @@ impl Proxy {
         let outages = Outages::new(services, &records);
         let reachability = Reachability::new(services);
         let admission = Admission::new(services, settings, &outages, &records, &reachability);
-        let manifests = Manifests::new(services, settings, &admission, &outages, &records, &reachability);
+        let stale = StaleTags::new(services, settings);
+        let manifests = Manifests::new(
+            services,
+            settings,
+            &admission,
+            &outages,
+            &records,
+            &reachability,
+            &stale,
+        );
         Arc::new(Self {
             blobs: Blobs::new(services, settings, &admission, &requests),
             naming: Naming::new(services, &parser, &manifests),
@@ -125,7 +134,7 @@ impl Proxy {
             records,
             manifests,
             outages,
-            reachability,
+            stale,
             pulls: Pulls::new(),
             upstreams: services.upstreams.clone(),
             scopes: services.scopes.clone(),
@@ -188,13 +197,19 @@ impl Proxy {
         if !containerd::take_outage_route(request) {
             return None;
         }
-        let parsed = self
-            .parser
-            .read(request.method(), request.uri(), request.headers())
-            .ok();
-        let tag = parsed.filter(|parsed| parsed.containerd.is_some() && matches!(parsed.target, Target::Tag { .. }));
-        let error = tag.and_then(|parsed| self.reachability.last_error(&parsed.registry?));
-        error.is_none().then(|| containerd::pass(request))
+        let has_failed = self.has_tag_failed(request.method(), request.uri(), request.headers());
+        (!has_failed).then(|| containerd::pass(request))
+    }
+
+    /// Whether containerd asks for a tag that may be answered with its last known digest.
+    fn has_tag_failed(&self, method: &Method, uri: &Uri, headers: &HeaderMap) -> bool {
+        let parsed = self.parser.read(method, uri, headers);
+        parsed.is_ok_and(|parsed| match (&parsed.containerd, &parsed.registry, &parsed.target) {
+            (Some(_), Some(registry), Target::Tag { repo, tag }) => {
+                self.stale.failure(&manifest::tag_key(registry, repo, tag)).is_some()
+            }
+            _ => false,
+        })
     }
 
     /// Whether containerd's configuration has an account for a registry that the mirror is not given.
@@ -220,14 +235,8 @@ impl Proxy {
             }
             Err(failure) => {
                 let route = self.upstreams.links().containerd_route(&canonical(&registry));
-                // After a timeout, a second wait is worthwhile only if a known digest of the tag could then be served.
-                let has_record = match self.parser.read(&request.method, &request.uri, &request.headers) {
-                    Ok(parsed) if failure.upstream_error().is_some_and(UpstreamError::is_timeout) => {
-                        Box::pin(self.manifests.has_record(&parsed)).await
-                    }
-                    _ => false,
-                };
-                let answer = caller.step_aside(request, &failure, &route, has_record);
+                let has_tag_failed = self.has_tag_failed(&request.method, &request.uri, &request.headers);
+                let answer = caller.step_aside(request, &failure, &route, has_tag_failed);
                 tracing::debug!(path = request.uri.path(), %failure, "containerd is left to its next host");
                 answer.ok_or(failure)
             }
@@ -328,25 +337,11 @@ impl Proxy {
             && let Some(answer) = self.manifests.recorded_manifest(parsed, &failure).await
         {
             return Ok(answer);
-        } else if self.is_challenge_useless(parsed, &failure) {
+        } else if matches!(parsed.target, Target::Tag { .. }) && parsed.containerd.is_some_and(|it| !it.came_back) {
+            // A login could only open the tag's record, and containerd has to try the registry before that.
             return Err(failure);
         }
         Err(self.outages.challenge_in_outage(parsed, failure))
-    }
-
-    /// Whether containerd's credential would lead to no record of a tag. A failure to log in would then only hide the
-    /// outage.
-    fn is_challenge_useless(&self, parsed: &ParsedRequest, failure: &Failure) -> bool {
-        let (Some(registry), Target::Tag { repo, tag }) = (&parsed.registry, &parsed.target) else {
-            return false;
-        };
-        let Some(error) = failure.upstream_error().filter(|_| parsed.containerd.is_some()) else {
-            return false;
-        };
-        let route = self.upstreams.links().containerd_route(registry);
-        stale::awaits_redirect(error, parsed.containerd, &route)
-            || !stale::is_shared_outage(error, parsed.containerd, &route)
-            || !self.manifests.may_know(registry, repo, tag)
     }
 
     fn note_pull(&self, parsed: &ParsedRequest, outcome: &Result<Response, Failure>) {

@@ -37,6 +37,8 @@ pub use released::{
 pub(crate) const ANY_REGISTRY: &str = "*";
 
 const ABANDON_AFTER: Duration = Duration::from_secs(30);
+/// Longer than the gaps of a registry's rollout, which kubelet's next pull after 10 s outlasts.
+const MIN_OUTAGE: Duration = Duration::from_secs(20);
 
 /// Every key of the file. [`Config`] describes those that it has too.
 #[derive(Debug, Clone, Deserialize)]
@@ -84,6 +86,9 @@ pub(crate) struct Settings {
     /// How long a transfer goes on without a caller or peer. It has no key; tests shorten it.
     #[serde(skip)]
     pub(crate) abandon_after: Duration,
+    /// How long an outage lasts before a tag is answered from its record. It has no key; tests shorten it.
+    #[serde(skip)]
+    pub(crate) min_outage: Duration,
     /// The registries that have a `url` in the file. [`Config::checked`] gives one to all.
     #[serde(skip)]
     with_url: Vec<String>,
@@ -122,6 +127,7 @@ impl Default for Settings {
             sources: Vec::new(),
             limits: Limits::default(),
             abandon_after: ABANDON_AFTER,
+            min_outage: MIN_OUTAGE,
             with_url: Vec::new(),
             swarm_keys: Vec::new(),
         }

@@ -89,6 +89,10 @@ pub(crate) struct Call<'a> {
     pub(crate) range: Option<Range<u64>>,
     pub(crate) accept: Option<&'a HeaderValue>,
     pub(crate) authorization: Option<&'a HeaderValue>,
+    /// The caller may have a login to answer a challenge with.
+    pub(crate) has_own_login: bool,
+    /// Replaces the mirror's own.
+    pub(crate) user_agent: Option<&'a HeaderValue>,
     /// All of it, for a source.
     pub(crate) credential: Option<&'a origin::Credential>,
     /// Whether the caller wants the whole blob, which has a longer first-byte timeout.

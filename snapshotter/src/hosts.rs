@@ -11,7 +11,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
 use axum::http::Method;
@@ -38,6 +38,8 @@ use crate::layout;
 
 /// How often the files and the mirror are checked. Each pull checks the files too.
 const INTERVAL: Duration = Duration::from_secs(2);
+/// After `containerd config dump` has failed. Pulls wait for each attempt.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Against a mirror that hangs while a pull waits.
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -86,14 +88,16 @@ pub(crate) struct Watcher {
     /// A copy from the state, for callers that must not wait for files.
     runtime: Mutex<Runtime>,
     handover: Mutex<Option<Handover>>,
-    /// That of the inspected containerd.
-    socket: Mutex<Option<PathBuf>>,
+    /// What the tag check needs of the inspected containerd, apart from its hosts.
+    view: Mutex<View>,
     is_mirror_failing: AtomicBool,
 }
 
 #[derive(Default)]
 struct State {
     inspected: Option<i32>,
+    /// When to inspect that process again, if that has failed.
+    retry_at: Option<Instant>,
     cri: Cri,
     survey: Survey,
 
@@ -120,6 +124,10 @@ impl Watcher {
         // containerd may be down now, so the settings of the previous run apply at first.
         let Saved { hosts, cri } = Saved::read(&file);
         let runtime = Mutex::new(cri.runtime.clone());
+        let view = Mutex::new(View {
+            headers: cri.headers(),
+            ..View::default()
+        });
         let state = Mutex::new(State {
             cri,
             survey: Survey::saved(hosts),
@@ -134,7 +142,7 @@ impl Watcher {
             state,
             runtime,
             handover: Mutex::default(),
-            socket: Mutex::default(),
+            view,
             is_mirror_failing: AtomicBool::new(false),
         });
         watcher.update();
@@ -144,7 +152,7 @@ impl Watcher {
         let own = watcher.clone();
         let view = move || View {
             hosts: hosts::of_node().unwrap_or_default(),
-            socket: lock(&own.socket).clone(),
+            ..lock(&own.view).clone()
         };
         tokio::spawn(tag_check::serve(watcher.mirror.clone(), view));
         watcher
@@ -183,23 +191,11 @@ impl Watcher {
         let caller = *self.caller.borrow();
         let caller = caller.or_else(|| find_containerd(self.options.containerd.as_deref()?, state.inspected));
         let mut is_outdated = state.survey.is_outdated();
+        let is_retry_due = state.retry_at.is_some_and(|at| at <= Instant::now());
         if let Some(pid) = caller
-            && state.inspected != Some(pid)
+            && (state.inspected != Some(pid) || is_retry_due)
         {
-            state.inspected = Some(pid);
-            match Cri::of_process(pid) {
-                Ok(cri) => {
-                    *lock(&self.socket) = sockets::of_process(pid).ok().and_then(|mut found| found.pop());
-                    lock(&self.runtime).clone_from(&cri.runtime);
-                    is_outdated |= cri != state.cri;
-                    state.cri = cri;
-                }
-                Err(error) => tracing::warn!(
-                    error = text::report(&*error),
-                    "cannot read containerd's configuration, so its settings for overlayfs and runtime handlers \
-                     are not followed; if it has a config_path, set remote.mirrors_config.dir to that"
-                ),
-            }
+            is_outdated |= self.inspect(state, pid);
         }
 
         if is_outdated {
@@ -231,6 +227,37 @@ impl Watcher {
             }
         }
         is_outdated
+    }
+
+    /// Reads the settings of containerd's process, and returns whether they have changed. Blocks.
+    fn inspect(&self, state: &mut State, pid: i32) -> bool {
+        let is_repeated = state.inspected.replace(pid) == Some(pid);
+        lock(&self.view).socket = sockets::of_process(pid).ok().and_then(|mut found| found.pop());
+        let outcome = Cri::of_process(pid);
+        state.retry_at = outcome.is_err().then(|| Instant::now() + RETRY_PAUSE);
+        match outcome {
+            Ok(cri) => {
+                lock(&self.view).headers = cri.headers();
+                lock(&self.runtime).clone_from(&cri.runtime);
+                std::mem::replace(&mut state.cri, cri) != state.cri
+            }
+            Err(error) if is_repeated => {
+                tracing::debug!(
+                    error = text::report(&*error),
+                    "still cannot read containerd's configuration"
+                );
+                false
+            }
+            Err(error) => {
+                tracing::warn!(
+                    error = text::report(&*error),
+                    "cannot read containerd's configuration, so its proxy and its settings for overlayfs and runtime \
+                     handlers are not followed yet; retrying; if it has a config_path, set remote.mirrors_config.dir \
+                     to that"
+                );
+                false
+            }
+        }
     }
 
     async fn tell_mirror(&self) {
@@ -265,7 +292,17 @@ pub struct Handover {
 impl Handover {
     /// Without `lends`, the mirror learns only that there are accounts and other secrets. It always gets the proxy's.
     pub fn of(hosts: &Hosts, lends: bool) -> Self {
+        Self::new(hosts, lends, true)
+    }
+
+    /// The same from a program that does not stay to check tags.
+    pub fn without_tag_check(hosts: &Hosts, lends: bool) -> Self {
+        Self::new(hosts, lends, false)
+    }
+
+    fn new(hosts: &Hosts, lends: bool, has_tag_check: bool) -> Self {
         let mut hosts = Hosts {
+            has_tag_check,
             problems: Vec::new(),
             ..hosts.clone()
         };

@@ -38,6 +38,8 @@ pub struct Hosts {
     pub bundles: BTreeMap<String, Vec<String>>,
     /// containerd's proxy.
     pub proxy: ProxyVariables,
+    /// The program that hands the table to the mirror stays, and answers its questions about tags.
+    pub has_tag_check: bool,
     /// What was passed over in containerd's files.
     pub problems: Vec<String>,
 }
@@ -167,7 +169,13 @@ impl Host {
             .unwrap_or_else(|| format!("https://{}/v2", host_of(registry)));
 
         let is_local = later.root.is_none() && root.parse().is_ok_and(|url| is_loopback(&url));
-        self == later || (later.is_bare() && !is_local && self.pulls && self.resolves && self.root == Some(root))
+        let has_same_settings = *self
+            == Self {
+                root: self.root.clone(),
+                ..later.clone()
+            };
+        let serves_as_much = has_same_settings || (later.is_bare() && self.pulls && self.resolves);
+        self == later || (serves_as_much && !is_local && self.root == Some(root))
     }
 
     /// Whether its requests show something that may open private content.

@@ -96,12 +96,9 @@ impl Node {
     }
 
     async fn with(config: Config, registry: String) -> Self {
-        Self::with_extra(
-            config,
-            ExtraConfig::parse("keep_free = \"0%\"", Path::new("test")).unwrap(),
-            registry,
-        )
-        .await
+        let mut extra = ExtraConfig::parse("keep_free = \"0%\"", Path::new("test")).unwrap();
+        extra.file.min_outage = Duration::from_millis(500);
+        Self::with_extra(config, extra, registry).await
     }
 
     async fn with_extra(config: Config, extra: ExtraConfig, registry: String) -> Self {

@@ -49,13 +49,13 @@ impl Containerd {
     /// Returns the answer that containerd gets in place of a failure's usual one, if any.
     ///
     /// containerd tries its next host after any failure but reports only one, so a 502 of the mirror would hide what
-    /// the registry says. `has_record` says whether a digest of the tag is known for an outage.
+    /// the registry says. `has_tag_failed` says that the tag's record waits for containerd's own attempt.
     pub(super) fn step_aside(
         self,
         request: &Parts,
         failure: &Failure,
         route: &ContainerdRoute,
-        has_record: bool,
+        has_tag_failed: bool,
     ) -> Option<Response> {
         let resolves = request.method == Method::HEAD && request.uri.path().contains("/manifests/");
         let error = match failure {
@@ -74,15 +74,15 @@ impl Containerd {
                     return Some(relay(request, failure, *status));
                 }
             }
-            Some(UpstreamError::Busy { .. }) if !resolves => {
+            Some(UpstreamError::Busy { .. }) if !resolves && !has_tag_failed => {
                 return Some(relay(request, failure, StatusCode::TOO_MANY_REQUESTS));
             }
-            Some(UpstreamError::Broken { status, .. }) if !resolves => return Some(relay(request, failure, *status)),
-            // The next host gets the same status, and containerd retries there.
-            Some(UpstreamError::Busy { .. } | UpstreamError::Broken { .. } | UpstreamError::Silent { .. }) => {}
-            // After a redirect containerd would wait once more. Only a known digest of the tag is worth that, unless
-            // `dial_timeout` keeps the wait short.
-            Some(error) if error.is_timeout() && !has_record && (self.is_version_1 || !resolves) => {}
+            Some(UpstreamError::Broken { status, .. }) if !resolves && !has_tag_failed => {
+                return Some(relay(request, failure, *status));
+            }
+            // The next host gets the same status, and containerd retries there. After a redirect it would also wait for
+            // a timeout twice, which only the tag's record is worth.
+            Some(error) if (is_status(error) || error.is_timeout()) && !has_tag_failed => {}
             // The further ranges of a parallel download would come back here.
             _ if self.came_back || request.headers.contains_key(RANGE) => {}
             _ => {
@@ -99,6 +99,11 @@ impl Containerd {
         }
         Some(failed_request(&error.map_or_else(|| failure.to_string(), describe)))
     }
+}
+
+/// Whether the registry has answered with 429 or a 5xx.
+pub(super) fn is_status(error: &UpstreamError) -> bool {
+    matches!(error, UpstreamError::Busy { .. } | UpstreamError::Broken { .. })
 }
 
 /// Returns the registry that containerd names in `?ns=`.

@@ -1,31 +1,33 @@
 //! Serves manifests: by digest from memory, by tag as the registry currently resolves it.
 
 use std::collections::HashMap;
-use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::body::Body;
 use axum::response::Response;
 use bytes::BytesMut;
-use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, ETAG, WARNING};
+use futures::FutureExt as _;
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, ETAG, USER_AGENT, WARNING};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use nydus_control::socket::tag_check::Question;
 use nydus_host::sync::lock;
 use nydus_rafs::{Algorithm, Digest};
+use nydus_registry::http::PATIENCE;
 use nydus_registry::registry::head::{is_page, length};
 use nydus_scheduler::port::{Caller, Upstream};
 use nydus_scheduler::{Access, Authorization, Object};
 use serde::de::IgnoredAny;
 
 use super::admission::{Admission, ContentRequest};
+use super::containerd::is_status;
 use super::failure::Failure;
 use super::manifest_cache::{MAX_MANIFEST, Manifest, ManifestCache};
 use super::outage::{ANONYMOUS_TOKEN, Outages, is_bearer};
 use super::public::{MEDIA_TYPE, PublicRecords};
 use super::reachability::Reachability;
 use super::request::{ParsedRequest, Target};
-use super::stale;
+use super::stale::{self, StaleTags, Verdict};
 use super::tags::{Descriptor, Resolution, TagKey, Tags, accepts};
 use super::{CONTENT_DIGEST, copy_headers, etag, relayed, text};
 use crate::counters::Metrics;
@@ -92,6 +94,7 @@ pub(super) struct Manifests {
     outages: Arc<Outages>,
     records: Arc<PublicRecords>,
     reachability: Arc<Reachability>,
+    stale: Arc<StaleTags>,
     metrics: Arc<Metrics>,
     serves_stale_tags: bool,
     /// The usual timeout for a registry's answer.
@@ -108,6 +111,7 @@ impl Manifests {
         outages: &Arc<Outages>,
         records: &Arc<PublicRecords>,
         reachability: &Arc<Reachability>,
+        stale: &Arc<StaleTags>,
     ) -> Arc<Self> {
         Arc::new(Self {
             driver: services.driver.clone(),
@@ -117,6 +121,7 @@ impl Manifests {
             outages: outages.clone(),
             records: records.clone(),
             reachability: reachability.clone(),
+            stale: stale.clone(),
             metrics: services.metrics.clone(),
             serves_stale_tags: settings.stale_tags,
             first_byte: settings.timeouts.first_byte_registry,
@@ -227,64 +232,127 @@ impl Manifests {
             repo,
             path: &path,
             accept: accept.as_ref(),
+            has_own_login: parsed.containerd.is_some(),
             ..relayed(parsed)
         };
         let request = TagRequest::new(call, parsed.head, caller);
-        let begun = Instant::now();
 
-        // containerd need not wait for a known connection failure again. `came_back` means that its own attempt at the
-        // registry has just failed too.
-        let known = match parsed.containerd {
-            Some(containerd) if containerd.came_back => self.reachability.last_error(registry),
-            Some(_) => self.reachability.check(registry).err(),
-            None => None,
-        };
-        let outcome = match known {
-            Some(error) => Err(error),
-            None if parsed.containerd.is_some() => Box::pin(self.ask_patiently(parsed, &request, mark)).await,
+        // containerd comes back after the mirror's request and its own have failed.
+        if parsed.containerd.is_some_and(|containerd| containerd.came_back) {
+            return Ok(Box::pin(self.fall_back(parsed, &request, mark)).await?);
+        }
+        let outcome = match parsed.containerd {
+            Some(_) => Box::pin(self.ask_for_containerd(&request, mark)).await,
             None => self.ask(&request, mark).await,
         };
-        match outcome {
-            Ok(answer) => Ok(answer),
-            Err(error) => Ok(Box::pin(self.fall_back(parsed, &request, mark, error, begun)).await?),
+        let may_fall_back = Box::pin(self.note_outcome(parsed, &request, outcome.as_ref().err(), headers)).await;
+        if may_fall_back && parsed.containerd.is_none() {
+            return Ok(Box::pin(self.fall_back(parsed, &request, mark)).await?);
         }
+        Ok(outcome?)
     }
 
-    /// Resolves a tag for containerd. If a stale digest would be served after a timeout, it waits nearly as long as
-    /// containerd would: a slow registry is not down.
-    async fn ask_patiently(
+    /// Resolves a tag for containerd, which does not wait long, because it can ask the registry itself.
+    async fn ask_for_containerd(
         self: &Arc<Self>,
-        parsed: &ParsedRequest,
         request: &TagRequest<'_>,
         mark: Caller,
     ) -> Result<Response, UpstreamError> {
-        let waiting = |patience| {
-            let call = Call {
-                patience: Some(patience),
-                ..request.call.clone()
-            };
-            TagRequest::new(call, request.head, request.access.caller)
+        self.reachability.check(request.call.registry)?;
+        let asking = async {
+            match self.ask(request, mark).await {
+                // The status of a single failure would hide that containerd's login is refused.
+                Err(error) if is_status(&error) => self.ask(request, mark).await,
+                outcome => outcome,
+            }
         };
-        let patience = self.first_byte.max(stale::PATIENCE);
-        let first = waiting(patience);
-        let mut first = pin!(self.ask(&first, mark));
-        if let Ok(outcome) = tokio::time::timeout(self.first_byte, &mut first).await {
-            return outcome;
+        let silent = |_| UpstreamError::Silent {
+            by: request.call.registry.to_owned(),
+            limit: self.first_byte,
+        };
+        tokio::time::timeout(self.first_byte, asking).await.map_err(silent)?
+    }
+
+    /// Tells [`StaleTags`] how a request has ended. Returns whether the tag's record may serve it.
+    async fn note_outcome(
+        self: &Arc<Self>,
+        parsed: &ParsedRequest,
+        request: &TagRequest<'_>,
+        error: Option<&UpstreamError>,
+        headers: &HeaderMap,
+    ) -> bool {
+        let Call { registry, accept, .. } = request.call;
+        let Some(error) = error.filter(|error| self.serves_stale_tags && stale::is_outage(error)) else {
+            // A challenge is only the beginning of a pull.
+            if !matches!(error, Some(UpstreamError::Refused { status, .. }) if *status == StatusCode::UNAUTHORIZED) {
+                self.stale.note_answer(&request.key, registry, request.call.repo);
+            }
+            return false;
+        };
+        let comes_back = || self.upstreams.links().containerd_route(registry).comes_back;
+        let has_own_record = lock(&self.tags).get(&request.key).is_some();
+        if (parsed.containerd.is_some() && !comes_back())
+            || !(has_own_record || self.public_manifest(parsed).await.is_some())
+        {
+            return false;
         }
 
-        // With no digest to fall back on, the usual timeout applies.
-        if !self.has_record(parsed).await {
-            return Err(UpstreamError::Silent {
-                by: request.call.registry.to_owned(),
-                limit: self.first_byte,
-            });
-        }
+        let mut repeated = HeaderMap::new();
+        repeated.extend(accept.map(|value| (ACCEPT, value.clone())));
+        repeated.extend(parsed.authorization.clone().map(|value| (AUTHORIZATION, value)));
+        repeated.extend(headers.get(USER_AGENT).map(|value| (USER_AGENT, value.clone())));
+        let as_text =
+            |(name, value): (&HeaderName, &HeaderValue)| Some((name.to_string(), value.to_str().ok()?.into()));
+        let question = Question {
+            wants_attempt: true,
+            headers: repeated.iter().filter_map(as_text).collect(),
+            ..self.question(request)
+        };
+        let this = self.clone();
+        let asked = question.clone();
+        let hops = parsed.hops.clone();
+        let is_answered = move || {
+            this.clone()
+                .is_answered(asked.clone(), repeated.clone(), hops.clone())
+                .boxed()
+        };
+        self.stale
+            .note_failure(request.key, error.clone(), question, is_answered);
+        true
+    }
 
-        // A second request runs beside the first, in case only that one is stuck.
-        let second = waiting(patience);
-        tokio::select! {
-            outcome = first => outcome,
-            outcome = self.ask(&second, mark) => outcome,
+    /// Describes a request to the node's tag check, which has nothing to do for it yet.
+    fn question(&self, request: &TagRequest<'_>) -> Question {
+        Question {
+            registry: request.call.registry.to_owned(),
+            repository: request.call.repo.to_owned(),
+            tag: request.call.path.rsplit('/').next().unwrap_or_default().to_owned(),
+            digest: String::new(),
+            recorded: SystemTime::now(),
+            wants_attempt: false,
+            mirror: self.upstreams.links().own_address(),
+            headers: Vec::new(),
+        }
+    }
+
+    /// Repeats a failed request with its caller's `headers`, and as patiently as containerd.
+    async fn is_answered(self: Arc<Self>, question: Question, headers: HeaderMap, hops: Vec<String>) -> bool {
+        let call = Call {
+            registry: &question.registry,
+            repo: &question.repository,
+            path: &format!("/v2/{}/manifests/{}", question.repository, question.tag),
+            accept: headers.get(ACCEPT),
+            authorization: headers.get(AUTHORIZATION),
+            user_agent: headers.get(USER_AGENT),
+            patience: Some(self.first_byte.max(PATIENCE)),
+            hops: &hops,
+            ..Call::default()
+        };
+        let outcome = self.request_headers(&call).await;
+        self.reachability.note(call.registry, outcome.as_ref().err());
+        match outcome {
+            Ok(answer) => answer.as_ref().and_then(age_of).is_none(),
+            Err(error) => !stale::is_outage(&error),
         }
     }
 
@@ -326,84 +394,47 @@ impl Manifests {
             }
             Err(_) => {}
         }
+
+        // An upstream mirror's stale answer has become this node's record, and is subject to this node's decision.
+        if outcome.as_ref().is_ok_and(|answer| age_of(answer.headers()).is_some()) {
+            return Err(UpstreamError::Broken {
+                by: request.call.registry.to_owned(),
+                status: StatusCode::SERVICE_UNAVAILABLE,
+                body: "an upstream mirror has only the tag's last known digest".into(),
+            });
+        }
         outcome
     }
 
-    /// Answers with the tag's last known digest, if there is one and repeated attempts meet an outage that the caller
-    /// would meet too.
+    /// Answers with the tag's last known digest, if the caller may have it and [`StaleTags`] agrees.
     async fn fall_back(
         self: &Arc<Self>,
         parsed: &ParsedRequest,
         request: &TagRequest<'_>,
         mark: Caller,
-        mut error: UpstreamError,
-        begun: Instant,
     ) -> Result<Response, UpstreamError> {
-        let registry = request.call.registry;
-        let route = self.upstreams.links().containerd_route(registry);
-        let is_outage = |error: &UpstreamError| {
-            // containerd first tries the registry itself, in case only the mirror lacks a route to it.
-            let awaits_redirect = stale::awaits_redirect(error, parsed.containerd, &route);
-            stale::is_shared_outage(error, parsed.containerd, &route) && !awaits_redirect
+        let Some(failed) = self.stale.failure(&request.key) else {
+            return self.ask(request, mark).await;
         };
-        if !self.serves_stale_tags || !is_outage(&error) || self.last_known(parsed, request, &error).await.is_none() {
-            // The status of a single failure would hide that containerd's login is refused.
-            let is_status = matches!(error, UpstreamError::Busy { .. } | UpstreamError::Broken { .. });
-            return if is_status && parsed.containerd.is_some() {
-                self.ask(request, mark).await
-            } else {
-                Err(error)
-            };
-        }
-
-        // For containerd, a second attempt has run beside the first.
-        let has_repeated = parsed.containerd.is_some() && matches!(error, UpstreamError::Silent { .. });
-        for pause in stale::PAUSES.into_iter().filter(|_| !has_repeated) {
-            tokio::time::sleep(pause).await;
-            error = match self.ask(request, mark).await {
-                Err(error) if is_outage(&error) => error,
-                outcome => return outcome,
-            };
-            if begun.elapsed() > stale::REPEAT_FOR {
-                break;
-            }
-        }
-
-        // containerd's own account would help unless its first request fails too, which has no credential.
-        if route.has_unlent_account && parsed.containerd.is_some() && request.call.authorization.is_some() {
-            let first = Call {
-                authorization: None,
-                ..request.call.clone()
-            };
-            // `request_headers` sends that request as HEAD.
-            if !self.request_headers(&first).await.is_err_and(|error| is_outage(&error)) {
-                return Err(error);
-            }
-        }
-
-        let Some((digest, answer)) = self.last_known(parsed, request, &error).await else {
+        let error = failed.error.clone();
+        let Some((digest, answer)) = self.last_known(parsed, request).await else {
             return Err(error);
         };
-
-        // The snapshotter or the installer objects if containerd has a newer digest, or can reach the registry.
-        if let (Some(_), Target::Tag { repo, tag }) = (parsed.containerd, &parsed.target) {
-            let question = Question {
-                registry: registry.to_owned(),
-                repository: repo.clone(),
-                tag: tag.clone(),
-                digest: format!("sha256:{digest}"),
-                recorded: SystemTime::now() - age_of(answer.headers()).unwrap_or_default(),
-                is_unreachable: matches!(error, UpstreamError::Unreachable { .. }),
-                mirror: self.upstreams.links().own_address(),
-            };
-            if self.reachability.node_objects(question).await {
-                return Err(error);
-            }
+        let question = Question {
+            digest: format!("sha256:{digest}"),
+            recorded: SystemTime::now() - age_of(answer.headers()).unwrap_or_default(),
+            ..self.question(request)
+        };
+        // Another mirror would take a long wait for a failure of this one.
+        match self.stale.decide(failed, question, parsed.hops.is_empty()).await {
+            Verdict::Stale => {}
+            Verdict::Recovered => return self.ask(request, mark).await,
+            Verdict::Refused => return Err(error),
         }
 
         if error.is_timeout() {
             // The blobs of this pull then need not wait for the registry too.
-            self.admission.note_timeout(registry);
+            self.admission.note_timeout(request.call.registry);
         }
         self.metrics.stale_tags.inc();
         tracing::warn!(
@@ -416,12 +447,7 @@ impl Manifests {
     }
 
     /// Answers with the newer of this node's last answer and the cluster's record.
-    async fn last_known(
-        &self,
-        parsed: &ParsedRequest,
-        request: &TagRequest<'_>,
-        error: &UpstreamError,
-    ) -> Option<(Digest, Response)> {
+    async fn last_known(&self, parsed: &ParsedRequest, request: &TagRequest<'_>) -> Option<(Digest, Response)> {
         let own = self
             .last_answer(request)
             .or_else(|| self.last_answer(&request.anonymous()));
@@ -435,7 +461,7 @@ impl Manifests {
         match recorded {
             Some((manifest, age)) if own.as_ref().is_none_or(|(digest, _)| *digest != manifest.digest) => {
                 let answer = manifest_response(&manifest, parsed.head, &stale_headers(age));
-                error.says_nothing().then_some((manifest.digest, answer))
+                Some((manifest.digest, answer))
             }
             _ => own,
         }
@@ -608,19 +634,6 @@ impl Manifests {
         ))
     }
 
-    /// Whether this node or the cluster knows a digest of the tag that a request is for.
-    pub(super) async fn has_record(&self, parsed: &ParsedRequest) -> bool {
-        let (Some(registry), Target::Tag { repo, tag }) = (&parsed.registry, &parsed.target) else {
-            return false;
-        };
-        self.may_know(registry, repo, tag) || (self.serves_stale_tags && self.public_manifest(parsed).await.is_some())
-    }
-
-    /// Whether a credential could open this node's last answer for a tag.
-    pub(super) fn may_know(&self, registry: &str, repo: &str, tag: &str) -> bool {
-        self.serves_stale_tags && lock(&self.tags).get(&tag_key(registry, repo, tag)).is_some()
-    }
-
     /// Whether this node has seen a tag name something else, or nothing, since a record of this age was made.
     fn knows_better(&self, [registry, repo, tag]: [&str; 3], digest: &Digest, age: Duration) -> bool {
         let key = tag_key(registry, repo, tag);
@@ -647,11 +660,12 @@ impl Manifests {
             ..call.clone()
         };
         let upstream = &self.upstreams;
+        let mut stale = None;
         for via in upstream.links().reachable_trusted_mirrors() {
-            if let Ok(answer) = upstream.send(via, &call).await
-                && !may_be_message(&answer.headers)
-            {
-                return Ok(Some(answer.headers));
+            match upstream.send(via, &call).await {
+                Ok(answer) if age_of(&answer.headers).is_some() => stale = stale.or(Some(answer.headers)),
+                Ok(answer) if !may_be_message(&answer.headers) => return Ok(Some(answer.headers)),
+                _ => {}
             }
         }
         match upstream.send(Upstream::Registry, &call).await {
@@ -660,6 +674,7 @@ impl Manifests {
             // Only a body tells the registry's 403 from a firewall's.
             Err(UpstreamError::Refused { status, .. }) if matches!(status.as_u16(), 400 | 403 | 405 | 406) => Ok(None),
             Err(UpstreamError::Broken { status, .. }) if status.as_u16() == 501 => Ok(None),
+            Err(error) if error.says_nothing() && stale.is_some() => Ok(stale),
             Err(error) => Err(error),
         }
     }
@@ -762,7 +777,7 @@ fn is_manifest(body: &[u8]) -> bool {
     fields.is_ok_and(|fields| fields.contains_key("schemaVersion"))
 }
 
-fn tag_key(registry: &str, repo: &str, tag: &str) -> TagKey {
+pub(super) fn tag_key(registry: &str, repo: &str, tag: &str) -> TagKey {
     hash(&[registry.as_bytes(), format!("/v2/{repo}/manifests/{tag}").as_bytes()])
 }
 

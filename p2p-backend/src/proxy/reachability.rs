@@ -2,27 +2,21 @@
 //! each time.
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
-use nydus_control::socket::tag_check::Question;
 use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use nydus_registry::http::HttpError;
 
 use crate::origin::error::UpstreamError;
-use crate::questions::Questions;
 use crate::services::Services;
 use crate::tasks::Tasks;
 use crate::upstream::Upstreams;
 
 /// With `*`, callers choose the names.
 const MAX_REGISTRIES: usize = 1024;
-/// The node waits 3 s for a connection.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct Reachability {
-    pub(crate) tag_check: Questions<Question, bool>,
     upstreams: Arc<Upstreams>,
     tasks: Tasks,
     unreachable: Mutex<Lru<String, Unreachable, MAX_REGISTRIES>>,
@@ -37,7 +31,6 @@ struct Unreachable {
 impl Reachability {
     pub(super) fn new(services: &Services) -> Arc<Self> {
         Arc::new(Self {
-            tag_check: Questions::default(),
             upstreams: services.upstreams.clone(),
             tasks: services.tasks.clone(),
             unreachable: Mutex::default(),
@@ -66,11 +59,6 @@ impl Reachability {
                 );
             }
         }
-    }
-
-    /// Returns the error of the last request, if that could not connect.
-    pub(super) fn last_error(&self, registry: &str) -> Option<UpstreamError> {
-        lock(&self.unreachable).get(registry).map(|known| known.error.clone())
     }
 
     /// Fails at once if the last connection has timed out, and then tries another in the background.
@@ -111,13 +99,5 @@ impl Reachability {
         } else if let Some(known) = unreachable.get_mut(&registry) {
             known.is_probed = false;
         }
-    }
-
-    /// Whether the node knows better than the last known digest of a tag. False if no program answers for it.
-    pub(super) async fn node_objects(&self, question: Question) -> bool {
-        let Some(reply) = self.tag_check.ask(question).await else {
-            return false;
-        };
-        matches!(tokio::time::timeout(CHECK_TIMEOUT, reply).await, Ok(Ok(true)))
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use nydus_host::sync::lock;
 use nydus_registry::credentials::Credential;
 use nydus_registry::hosts::{Host, Hosts};
-use nydus_registry::http::{Http, Pools, Proxy, Reach, Timeouts, Tls, authority};
+use nydus_registry::http::{Http, PATIENCE, Pools, Proxy, Reach, Timeouts, Tls, authority};
 use nydus_registry::registry::{Client, ClientOptions, Scheme, Traffic};
 use nydus_scheduler::port::Upstream;
 
@@ -169,7 +169,11 @@ impl Links {
                 ca_cert_files: source.ca_files.clone(),
             },
             // An index may be a cache that fetches a whole file before it answers.
-            timeouts: timeouts(settings, settings.timeouts.first_byte_registry.max(FIRST_BYTE)),
+            timeouts: Timeouts {
+                // A source's callers have no other way to it.
+                connect: settings.timeouts.connect.max(PATIENCE),
+                ..timeouts(settings, settings.timeouts.first_byte_registry.max(FIRST_BYTE))
+            },
             ..ClientOptions::default()
         };
         let name = format!("source {}", source.name);
@@ -241,17 +245,19 @@ impl Links {
             .any(|(name, link)| link.lends && !self.registry_client(name).is_some_and(|(_, lends)| lends))
     }
 
-    /// Compares containerd's route to a registry with the mirror's. Without a table they are taken to be the same.
     pub(crate) fn containerd_route(&self, registry: &str) -> ContainerdRoute {
         let Some(table) = lock(&self.table).clone() else {
             return ContainerdRoute::default();
         };
-        let own_url = self
-            .followers
-            .get(registry)
-            .and_then(|follower| follower.own_url.as_ref());
         let lends = lock(&self.followed).get(registry).is_some_and(|link| link.lends);
-        ContainerdRoute::of(&table, registry, own_url, lends)
+        ContainerdRoute::of(&table, registry, lends)
+    }
+
+    /// Whether the program that has handed over the table also checks tags.
+    pub(crate) fn has_tag_check(&self) -> bool {
+        lock(&self.table)
+            .as_ref()
+            .is_some_and(|table| table.hosts.has_tag_check)
     }
 
     /// Returns the `host:port` by which programs of the node reach this mirror.

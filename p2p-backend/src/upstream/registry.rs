@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use http::header::{ACCEPT, ACCEPT_ENCODING, RANGE};
-use http::{HeaderName, HeaderValue, Method};
+use http::header::{ACCEPT, ACCEPT_ENCODING, RANGE, USER_AGENT};
+use http::{HeaderName, HeaderValue, Method, StatusCode};
 use nydus_registry::registry::head::CONFIRM;
 use nydus_registry::registry::{Access, AuthIdentity, RegistryError};
 use nydus_scheduler::port::Upstream;
@@ -58,11 +58,20 @@ impl Registry<'_> {
 
     /// Asks one host, and returns a successful response.
     pub(super) async fn read(&self, call: &Call<'_>) -> Result<reqwest::Response, RegistryError> {
-        let request = self.request(call).await?;
+        let mut request = self.request(call).await?;
         if call.blob.is_some() && call.method == Method::GET {
-            self.link.client.fetch(&request).await
-        } else {
-            self.follow(&request).await
+            return self.link.client.fetch(&request).await;
+        }
+        match self.follow(&request).await {
+            // With the challenge, containerd shows its pull secret, and the wrong login is not repeated for each blob.
+            Err(error @ RegistryError::Token { .. })
+                if call.has_own_login && self.link.lends && error.status() == Some(StatusCode::UNAUTHORIZED) =>
+            {
+                tracing::warn!(registry = call.registry, %error, "the lent login is refused; renew it");
+                request.who = AuthIdentity::Caller(None);
+                self.follow(&request).await
+            }
+            outcome => outcome,
         }
     }
 
@@ -94,6 +103,9 @@ impl Registry<'_> {
         }
         if let Some(accept) = call.accept {
             request.headers.insert(ACCEPT, accept.clone());
+        }
+        if let Some(agent) = call.user_agent {
+            request.headers.insert(USER_AGENT, agent.clone());
         }
 
         // Only the registry gets a longer first-byte timeout, because a silent mirror must leave time for the fallback.

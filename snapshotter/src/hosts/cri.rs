@@ -9,6 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nydus_host::{input, text};
@@ -35,6 +36,8 @@ pub struct Cri {
     /// By registry or `*`. This and `tls` are the older form of `hosts.toml`.
     pub(super) mirrors: BTreeMap<String, Mirrors>,
     pub(super) configs: BTreeMap<String, HostConfig>,
+    /// Sent to every registry.
+    pub(super) headers: BTreeMap<String, Vec<String>>,
     /// The `config_path` of the transfer service.
     pub(super) transfer_path: String,
     /// containerd 1.x passes over a file without `host` tables.
@@ -120,6 +123,18 @@ impl Cri {
             proxy: ProxyVariables::of_environ(&environ),
             ..self
         })
+    }
+
+    /// Returns the headers that CRI sends to every registry. With an invalid one it cannot pull at all.
+    pub fn headers(&self) -> HeaderMap {
+        let lists = self.headers.iter();
+        let pairs = lists.flat_map(|(name, values)| values.iter().map(move |value| (name, value)));
+        let parse = |(name, value): (&String, &String)| {
+            let mut value: HeaderValue = value.parse().ok()?;
+            value.set_sensitive(true);
+            Some((name.parse::<HeaderName>().ok()?, value))
+        };
+        pairs.filter_map(parse).collect()
     }
 
     /// Returns a runtime handler that has a snapshotter of its own. On such a node only Nydus images are lazy.

@@ -1,8 +1,12 @@
 //! A pull through the mirror ends as it does without it. Two containerds live the same seeded history, each with a
 //! registry of its own.
 
+mod names;
 mod registry;
 mod side;
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use nydus_test_support::authority::Authority;
@@ -12,9 +16,14 @@ use nydus_tests::registry::connect_proxy::State;
 use nydus_tests::scratch::Scratch;
 
 use self::registry::{Fault, PASSWORD, REPOSITORIES, Repository};
-use self::side::{Kind, Side};
+use self::side::{Kind, Pulled, Side};
 
 const STATUSES: [u16; 12] = [400, 401, 403, 404, 405, 408, 412, 429, 500, 502, 503, 504];
+const OUTAGES: [Option<u16>; 4] = [None, Some(429), Some(502), Some(503)];
+/// For the mirror's checks whether an image is public, and for the attempts that end an earlier outage.
+const BACKGROUND_REFUSALS: u32 = 4;
+/// How long an outage must last for a tag's record to answer.
+const MIN_OUTAGE: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Tag {
@@ -55,7 +64,7 @@ impl Step {
     fn random(rng: &mut fastrand::Rng, kind: Kind) -> Self {
         let repository = REPOSITORIES[rng.usize(..REPOSITORIES.len())];
         let status = STATUSES[rng.usize(..STATUSES.len())];
-        let fault = match rng.u8(..14) {
+        let fault = match rng.u8(..18) {
             0..3 => Fault::Once(Some(status)),
             3 => Fault::Once(None),
             4..6 => Fault::Lasting(Some(status)),
@@ -64,6 +73,11 @@ impl Step {
             8 => Fault::Refused,
             9 => Fault::BadCertificate,
             10 => Fault::DropsMirror,
+            11 => Fault::FailsMirror(status),
+            12 => Fault::SickReplica,
+            13 => Fault::Brief(rng.u64(2..=15), OUTAGES[rng.usize(..OUTAGES.len())]),
+            14 if kind == Kind::NameServers => Fault::DeadNameServer,
+            15 if kind == Kind::NameServers => Fault::SlowNameServers,
             _ => Fault::None,
         };
         let tag = [Tag::Stays, Tag::Moves, Tag::Moves, Tag::Moves, Tag::Goes][rng.usize(..5)];
@@ -71,16 +85,35 @@ impl Step {
         if repository.is_private {
             step.secret = [Some(PASSWORD), Some(PASSWORD), Some("wrong"), None][rng.usize(..4)];
         }
-        // A lent account serves a caller before it has shown its own.
-        step.secret = step
-            .secret
-            .filter(|secret| kind != Kind::LentAccount || *secret == PASSWORD);
         step.mirror = match rng.u8(..8) {
             0 => Mirror::Replaced,
             1 => Mirror::Stopped,
             _ => Mirror::Runs,
         };
         step
+    }
+
+    fn is_outage(self) -> bool {
+        matches!(self.fault, Fault::Refused | Fault::Lasting(None | Some(429 | 500..)))
+    }
+
+    fn may_read(self, kind: Kind) -> bool {
+        // A lent account serves a caller before it has shown its own.
+        let has_login = match self.secret {
+            Some(secret) => secret == PASSWORD || kind == Kind::LentAccount,
+            None => kind.has_account(),
+        };
+        !self.repository.is_private || has_login
+    }
+
+    /// Whether the new image must come through the mirror.
+    fn is_shared(self, kind: Kind) -> bool {
+        let mirror_gets_through = matches!(
+            self.fault,
+            Fault::None | Fault::SickReplica | Fault::DeadNameServer | Fault::SlowNameServers
+        );
+        let lacks_login = kind == Kind::Account && self.repository.is_private && self.secret.is_none();
+        self.tag == Tag::Moves && self.mirror != Mirror::Stopped && mirror_gets_through && !lacks_login
     }
 }
 
@@ -113,6 +146,8 @@ struct Pair {
     control: Side,
     shoal: Side,
     kind: Kind,
+    /// The digest that the node with Shoal has last pulled, by repository.
+    pulled: HashMap<&'static str, String>,
     _scratch: Scratch,
 }
 
@@ -133,64 +168,103 @@ impl Pair {
             control,
             shoal,
             kind,
+            pulled: HashMap::new(),
             _scratch: scratch,
         }))
     }
 
     /// Returns whether the pull with Shoal has succeeded.
     async fn play(&mut self, step: Step) -> Result<bool> {
-        let stale_before = self.shoal.prepare_mirror(step.mirror)?;
+        // An earlier outage has ended, which this one would otherwise continue.
+        if matches!(step.fault, Fault::Brief(..)) {
+            Box::pin(self.play(Step::new(step.repository, Tag::Moves, Fault::None))).await?;
+        }
+        self.shoal.prepare_mirror(step.mirror)?;
+        let before = self.shoal.counters()?;
         let (expected, found) = tokio::try_join!(self.control.pull(step), self.shoal.pull(step))?;
-        let current = self.shoal.registry.digest(step.repository);
-        let is_outage = matches!(step.fault, Fault::Refused | Fault::Lasting(None | Some(429 | 500..)));
-        let has_login = step.secret.map_or(self.kind.has_account(), |secret| secret == PASSWORD);
-        let may_read = !step.repository.is_private || has_login;
-        let check = || match (&expected.outcome, &found.outcome) {
-            (Ok(_), Ok(digest)) => {
-                ensure!(Some(digest) == current.as_ref(), "it has another digest");
-                ensure!(found.counted <= expected.counted, "it costs more counted pulls");
-                Ok(())
-            }
-            (Ok(_), Err(_)) => bail!("it fails"),
-            (Err(_), Ok(digest)) if is_outage || Some(digest) != current.as_ref() => {
-                ensure!(is_outage, "it has an older digest without an outage");
-                ensure!(
-                    self.shoal.stale_tags()? > stale_before,
-                    "the record's answer was not counted"
-                );
-                Ok(())
-            }
-            (Err(_), Ok(_)) => {
-                ensure!(may_read, "it opens a private image");
-                Ok(())
-            }
-            // containerd reports its first failure, and a stopped mirror cannot take that back.
-            (Err(_), Err(_)) if step.mirror == Mirror::Stopped => Ok(()),
-            (Err(expected), Err(found)) => {
-                // The mirror may get past a failure, and then the next cause shows.
-                let is_next_cause = match &*cause(found) {
-                    "401" => !may_read,
-                    "404" => current.is_none() && matches!(step.fault, Fault::Once(_)),
-                    _ => false,
-                };
-                // Without a redirect, a missing login ranks no higher than the mirror's own failure.
-                let is_mirrors_cause =
-                    self.kind == Kind::OwnCa && step.fault == Fault::DropsMirror && cause(expected) == "401";
-                ensure!(
-                    cause(expected) == cause(found) || is_next_cause || is_mirrors_cause,
-                    "it names another cause"
-                );
-                Ok(())
-            }
+        let after = self.shoal.counters()?;
+
+        let check = || {
+            let is_stale = after.stale_tags > before.stale_tags;
+            ensure!(step.is_outage() || !is_stale, "a record has answered without an outage");
+            self.compare_outcomes(step, &expected, &found, is_stale)?;
+            compare_costs(self.kind, step, &expected, &found)?;
+            let must_share = found.outcome.is_ok() && step.is_shared(self.kind);
+            ensure!(
+                !must_share || after.served_bytes > before.served_bytes,
+                "the mirror has served nothing"
+            );
+            Ok(())
         };
-        check().with_context(|| {
+        let verdict = check().with_context(|| {
             format!(
                 "{:?}, {step:?}\nwithout Shoal: {expected:?}\nwith it: {found:?}",
                 self.kind
             )
-        })?;
-        Ok(found.outcome.is_ok())
+        });
+        if let Ok(digest) = &found.outcome {
+            self.pulled.insert(step.repository.name, digest.clone());
+        }
+        verdict.map(|()| found.outcome.is_ok())
     }
+
+    fn compare_outcomes(&self, step: Step, expected: &Pulled, found: &Pulled, is_stale: bool) -> Result<()> {
+        let current = self.shoal.registry.digest(step.repository);
+        let may_read = step.may_read(self.kind);
+        match (&expected.outcome, &found.outcome) {
+            (Ok(_), Err(_)) => bail!("it fails"),
+            (_, Ok(_)) if !may_read => bail!("it opens a private image"),
+            (Err(_), Ok(digest)) if step.is_outage() => {
+                let last = self.pulled.get(step.repository.name);
+                ensure!(Some(digest) == last, "it is not the digest that was last pulled");
+                ensure!(is_stale, "the record's answer was not counted");
+            }
+            (_, Ok(digest)) => ensure!(Some(digest) == current.as_ref(), "it has another digest"),
+            // containerd reports its first failure, and a stopped mirror cannot take that back.
+            (Err(_), Err(found)) if step.mirror == Mirror::Stopped && cause(found) == "refused" => {}
+            (Err(expected), Err(found)) => {
+                // The mirror may get past a failure, and then the next cause shows.
+                let is_passing = matches!(step.fault, Fault::Once(_) | Fault::Brief(..));
+                let is_lent = self.kind == Kind::LentAccount && step.secret == Some("wrong");
+                let is_next_cause = match &*cause(found) {
+                    "401" => !may_read || is_lent || self.kind == Kind::WrongLentAccount && step.secret.is_none(),
+                    "404" => current.is_none() && (is_passing || is_lent),
+                    status => is_lent && matches!(step.fault, Fault::Blobs(fault) if fault.to_string() == status),
+                };
+                let is_mirrors_cause = match step.fault {
+                    // Without a redirect, a missing login ranks no higher than the mirror's own failure.
+                    Fault::DropsMirror => self.kind == Kind::OwnCa && cause(expected) == "401",
+                    // The mirror cannot know that a refusal is for it alone.
+                    Fault::FailsMirror(status @ ..429) => cause(found) == status.to_string(),
+                    _ => false,
+                };
+                ensure!(
+                    cause(expected) == cause(found) || is_next_cause || is_mirrors_cause,
+                    "it names another cause"
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+fn compare_costs(kind: Kind, step: Step, expected: &Pulled, found: &Pulled) -> Result<()> {
+    // A pull that gets further than the control needs its manifest.
+    let manifests = expected.cost.manifests.max(u32::from(expected.outcome.is_err()));
+    ensure!(found.cost.manifests <= manifests, "it costs more counted pulls");
+    if !matches!(step.fault, Fault::None | Fault::Lasting(Some(400..429))) {
+        return Ok(());
+    }
+
+    // After a refusal, containerd begins anew at each further entry of `hosts.toml`.
+    let entries = if kind == Kind::OwnCa { 3 } else { 2 };
+    // The mirror's own login costs a challenge, and a POST and a GET at the token service.
+    let of_mirror = if kind.lends() { 3 } else { 0 };
+    let wrong_logins = entries * expected.cost.wrong_logins + if kind == Kind::WrongLentAccount { 2 } else { 0 };
+    ensure!(found.cost.wrong_logins <= wrong_logins, "it tries more wrong logins");
+    let refusals = entries * expected.cost.refusals + of_mirror + BACKGROUND_REFUSALS;
+    ensure!(found.cost.refusals <= refusals, "it is refused more often");
+    Ok(())
 }
 
 fn number(name: &str, default: u64) -> Result<u64> {
@@ -234,7 +308,15 @@ async fn short_history_ends_as_without_the_mirror() -> Result<()> {
 #[ignore = "slow: two hundred pulls on two containerds"]
 async fn long_histories_end_as_without_the_mirror() -> Result<()> {
     live_histories(
-        &[Kind::Plain, Kind::OwnCa, Kind::Proxy, Kind::Account, Kind::LentAccount],
+        &[
+            Kind::Plain,
+            Kind::OwnCa,
+            Kind::Proxy,
+            Kind::Account,
+            Kind::LentAccount,
+            Kind::WrongLentAccount,
+            Kind::NameServers,
+        ],
         36,
     )
     .await
@@ -251,19 +333,26 @@ async fn record_answers_only_in_an_outage() -> Result<()> {
         Fault::Once(Some(503)),
         Fault::Once(Some(429)),
         Fault::DropsMirror,
+        Fault::FailsMirror(503),
+        Fault::SickReplica,
+        Fault::Brief(2, Some(503)),
         Fault::None,
     ] {
         ensure!(pair.play(step(Tag::Moves, fault)).await?, "{fault:?}");
     }
     ensure!(!pair.play(step(Tag::Moves, Fault::BadCertificate)).await?);
     ensure!(!pair.play(step(Tag::Goes, Fault::DropsMirror)).await?);
-    ensure!(pair.shoal.stale_tags()? == 0);
+    ensure!(!pair.play(step(Tag::Goes, Fault::FailsMirror(503))).await?);
+    ensure!(pair.shoal.counters()?.stale_tags == 0);
 
+    ensure!(pair.play(step(Tag::Moves, Fault::None)).await?);
+    let began = Instant::now();
     for fault in [Fault::Lasting(Some(503)), Fault::Refused] {
         ensure!(
             pair.play(step(Tag::Moves, fault)).await?,
             "no pull in the outage {fault:?}"
         );
+        ensure!(began.elapsed() >= MIN_OUTAGE);
     }
     let top = pair.shoal.top()?;
     ensure!(top.contains("last known digest in an outage (2 since"), "{top}");
@@ -346,6 +435,27 @@ async fn refusals_are_no_outage() -> Result<()> {
             .is_err_and(|message| message.contains("Proxy Authentication Required")),
         "{found:?}"
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: waits for name servers and for outages to end"]
+async fn slow_lookups_and_brief_outages_give_the_new_image() -> Result<()> {
+    let Some(mut pair) = Pair::start(Kind::NameServers, custom_binaries().pop()).await? else {
+        return Ok(());
+    };
+    for fault in [
+        Fault::None,
+        Fault::DeadNameServer,
+        Fault::SlowNameServers,
+        Fault::Brief(8, None),
+        Fault::Brief(15, Some(429)),
+    ] {
+        ensure!(
+            pair.play(Step::new(REPOSITORIES[0], Tag::Moves, fault)).await?,
+            "{fault:?}"
+        );
+    }
     Ok(())
 }
 

@@ -1,5 +1,6 @@
 //! What containerd has is shared.
 
+use nydus_registry::hosts::OUTAGE_ROUTE;
 use nydus_tests::node::containerd::Containerd;
 use nydus_tests::scratch::only_file;
 
@@ -9,7 +10,10 @@ const SHARED: &str = "image of the content store shared";
 
 /// Makes containerd's pulls go through its mirror, tags too, or past it.
 fn set_hosts(containerd: &Containerd, registry: &str, mirror: Option<&str>) -> Result<()> {
-    let mirror = mirror.map(|url| format!("[host.\"{url}\"]\ncapabilities = [\"pull\", \"resolve\"]\n"));
+    let keys = "capabilities = [\"pull\", \"resolve\"]";
+    let entries =
+        |url| format!("[host.\"{url}\"]\n{keys}\n[host.\"{url}{OUTAGE_ROUTE}\"]\n{keys}\noverride_path = true\n");
+    let mirror = mirror.map(entries);
     let text = format!("server = \"http://{registry}\"\n{}", mirror.unwrap_or_default());
     Ok(std::fs::write(
         containerd.dir.join("certs.d").join(registry).join("hosts.toml"),

@@ -20,11 +20,11 @@ pub(super) fn routes(proxy: Arc<Proxy>) -> Router {
 }
 
 async fn next_question(State(proxy): State<Arc<Proxy>>) -> Reply {
-    Ok(Json(proxy.reachability.tag_check.next().await).into_response())
+    Ok(Json(proxy.stale.tag_check.next().await).into_response())
 }
 
 async fn answer(State(proxy): State<Arc<Proxy>>, body: Bytes) -> Reply {
-    let (id, is_reached) = parse(&body)?;
-    proxy.reachability.tag_check.answer(id, is_reached);
+    let (id, objects) = parse(&body)?;
+    proxy.stale.tag_check.answer(id, objects);
     Ok(StatusCode::NO_CONTENT.into_response())
 }

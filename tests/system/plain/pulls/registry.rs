@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use base64::Engine as _;
@@ -16,7 +16,7 @@ use nydus_tests::image::Layer;
 use nydus_tests::image::rawtar::file;
 use nydus_tests::process::free_port;
 use serde_json::json;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
@@ -62,25 +62,45 @@ pub(super) enum Fault {
     None,
     Once(Option<u16>),
     Lasting(Option<u16>),
+    /// Lasting, but only for these seconds.
+    Brief(u64, Option<u16>),
     /// Lasting, but only for blobs.
     Blobs(u16),
     Refused,
     BadCertificate,
     /// As behind a firewall that lets only root out.
     DropsMirror,
+    /// As with a limit for each client.
+    FailsMirror(u16),
+    /// The mirror's next connection stays open, and answers only with 503.
+    SickReplica,
+    /// The first of two does not answer.
+    DeadNameServer,
+    SlowNameServers,
     /// A tag takes longer than the mirror usually waits.
     Slow,
+}
+
+/// The requests that a registry holds against its user.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Cost {
+    /// Downloads of manifests, which Docker Hub counts.
+    pub(super) manifests: u32,
+    /// They may lock an account.
+    pub(super) wrong_logins: u32,
+    /// Answers with a 4xx other than 429.
+    pub(super) refusals: u32,
 }
 
 #[derive(Default)]
 struct State {
     fault: Fault,
+    fault_began: Option<Instant>,
     content: HashMap<String, Vec<u8>>,
     /// By repository.
     tags: HashMap<&'static str, String>,
     versions: u32,
-    /// Downloads of manifests, which Docker Hub counts.
-    counted: u32,
+    cost: Cost,
     blobs_of_containerd: u32,
 }
 
@@ -127,6 +147,7 @@ impl Registry {
         })
         .await?;
         lock(&self.state).fault = fault;
+        lock(&self.state).fault_began = Some(Instant::now());
         if fault == Fault::Refused {
             return Ok(());
         }
@@ -178,8 +199,8 @@ impl Registry {
         lock(&self.state).tags.get(repository.name).cloned()
     }
 
-    pub(super) fn take_counted(&self) -> u32 {
-        std::mem::take(&mut lock(&self.state).counted)
+    pub(super) fn take_cost(&self) -> Cost {
+        std::mem::take(&mut lock(&self.state).cost)
     }
 
     pub(super) fn blobs_of_containerd(&self) -> u32 {
@@ -193,9 +214,7 @@ impl Drop for Registry {
     }
 }
 
-/// Serves one request, so that each meets the current fault.
-async fn serve(stream: TcpStream, acceptor: TlsAcceptor, state: Arc<Mutex<State>>) -> Result<()> {
-    let mut stream = BufReader::new(acceptor.accept(stream).await?);
+async fn read_request(stream: &mut (impl AsyncBufRead + Unpin)) -> Result<Request> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         anyhow::ensure!(stream.read_line(&mut head).await? > 0, "the client has left");
@@ -207,18 +226,33 @@ async fn serve(stream: TcpStream, acceptor: TlsAcceptor, state: Arc<Mutex<State>
         .collect();
     let mut body = vec![0; headers.get("content-length").map_or(Ok(0), |length| length.parse())?];
     stream.read_exact(&mut body).await?;
-    let request = Request {
+    Ok(Request {
         method: words.next().context("a method")?,
         path: words.next().context("a path")?,
         headers,
         body: String::from_utf8(body)?,
-    };
+    })
+}
 
+/// Serves one request, so that each meets the current fault.
+async fn serve(stream: TcpStream, acceptor: TlsAcceptor, state: Arc<Mutex<State>>) -> Result<()> {
+    let mut stream = BufReader::new(acceptor.accept(stream).await?);
+    let request = read_request(&mut stream).await?;
+    if lock(&state).fault == Fault::SickReplica && request.is_of_mirror() {
+        lock(&state).fault = Fault::None;
+        loop {
+            stream
+                .write_all(b"HTTP/1.1 503 Sick\r\nContent-Length: 0\r\n\r\n")
+                .await?;
+            read_request(&mut stream).await?;
+        }
+    }
     if lock(&state).fault == Fault::Slow && request.path.ends_with("/latest") {
         tokio::time::sleep(Duration::from_secs(12)).await;
     }
     let answer = lock(&state).answer(&request);
     if let Some((status, lines, body)) = answer {
+        lock(&state).cost.refusals += u32::from((400..429).contains(&status));
         let head = format!(
             "HTTP/1.1 {status} Status\r\nConnection: close\r\nContent-Length: {}\r\n{lines}\r\n",
             body.len()
@@ -234,6 +268,15 @@ impl Request {
         self.headers.get(name).map_or("", String::as_str)
     }
 
+    fn is_of_mirror(&self) -> bool {
+        self.header("user-agent").starts_with("nydus-p2p")
+    }
+
+    fn has_wrong_password(&self) -> bool {
+        let has_login = self.header("authorization").starts_with("Basic") || self.body.contains("password=");
+        has_login && !self.has_password()
+    }
+
     fn has_password(&self) -> bool {
         self.header("authorization") == format!("Basic {}", STANDARD.encode(format!("{USER}:{PASSWORD}")))
             || self.body.split('&').any(|pair| pair == format!("password={PASSWORD}"))
@@ -243,14 +286,21 @@ impl Request {
 impl State {
     fn answer(&mut self, request: &Request) -> Option<Answer> {
         let bare = |status| (status, String::new(), Vec::new());
+        self.cost.wrong_logins += u32::from(request.has_wrong_password());
+        let is_younger = |seconds| {
+            self.fault_began
+                .is_some_and(|began| began.elapsed().as_secs() < seconds)
+        };
         match self.fault {
+            Fault::Brief(seconds, status) if is_younger(seconds) => return status.map(bare),
+            Fault::FailsMirror(status) if request.is_of_mirror() => return Some(bare(status)),
             Fault::Once(status) => {
                 self.fault = Fault::None;
                 return status.map(bare);
             }
             Fault::Lasting(status) => return status.map(bare),
             Fault::Blobs(status) if request.path.contains("/blobs/") => return Some(bare(status)),
-            Fault::DropsMirror if request.header("user-agent").starts_with("nydus-p2p") => return None,
+            Fault::DropsMirror if request.is_of_mirror() => return None,
             _ => {}
         }
         Some(if request.path == "/token" {
@@ -278,7 +328,7 @@ impl State {
         let lines = format!("Docker-Content-Digest: {digest}\r\n");
         match kind {
             "manifests" => {
-                self.counted += u32::from(is_download);
+                self.cost.manifests += u32::from(is_download);
                 Some((200, format!("{lines}Content-Type: {MANIFEST}\r\n"), bytes))
             }
             "blobs" => {

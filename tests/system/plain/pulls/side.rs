@@ -11,11 +11,12 @@ use nydus_test_support::mirror::{self, Config};
 use nydus_test_support::wait;
 use nydus_tests::node::containerd::{Containerd, Options};
 use nydus_tests::node::cri::Cri;
-use nydus_tests::node::{start_mirror, template};
+use nydus_tests::node::template;
 use nydus_tests::process::{Process, bin, kill_all_below, run};
 use nydus_tests::registry::connect_proxy::ConnectProxy;
 
-use super::registry::{PASSWORD, Registry, USER};
+use super::names::{self, NameServers};
+use super::registry::{Cost, PASSWORD, Registry, USER};
 use super::{Mirror, Step, Tag};
 
 pub(super) const PROXY_PASSWORD: &str = "proxy-example";
@@ -32,11 +33,19 @@ pub(super) enum Kind {
     /// Its configuration has a login.
     Account,
     LentAccount,
+    /// The lent login has expired, so only a pull secret opens an image.
+    WrongLentAccount,
+    /// It looks the registry's name up.
+    NameServers,
 }
 
 impl Kind {
     pub(super) fn has_account(self) -> bool {
         matches!(self, Self::Account | Self::LentAccount)
+    }
+
+    pub(super) fn lends(self) -> bool {
+        matches!(self, Self::LentAccount | Self::WrongLentAccount)
     }
 }
 
@@ -44,12 +53,19 @@ impl Kind {
 pub(super) struct Pulled {
     /// The manifest's digest, or containerd's message.
     pub(super) outcome: Result<String, String>,
-    pub(super) counted: u32,
+    pub(super) cost: Cost,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Counters {
+    pub(super) stale_tags: u64,
+    pub(super) served_bytes: u64,
 }
 
 pub(super) struct Side {
     pub(super) registry: Registry,
     pub(super) proxy: Option<ConnectProxy>,
+    name_servers: Option<NameServers>,
     name: String,
     kind: Kind,
     dir: PathBuf,
@@ -64,16 +80,26 @@ impl Side {
     pub(super) async fn start(
         dir: &Path,
         kind: Kind,
-        binary: Option<PathBuf>,
+        mut binary: Option<PathBuf>,
         authorities: &[Authority; 2],
     ) -> Result<Self> {
         let registry = Registry::start(authorities).await?;
         let address = registry.address.to_string();
-        let name = if kind == Kind::Proxy {
-            "registry.example.com".to_owned()
-        } else {
-            address.clone()
+        let port = registry.address.port();
+        let name = match kind {
+            Kind::Proxy => names::HOST.to_owned(),
+            Kind::NameServers => format!("{}:{port}", names::HOST),
+            _ => address.clone(),
         };
+        let mut name_servers = None;
+        if kind == Kind::NameServers {
+            let servers = name_servers.insert(NameServers::start(dir, port).await?);
+            let installed = run(Command::new("sh").args(["-c", "command -v containerd"]))?;
+            let containerd = binary.unwrap_or(installed.trim().into());
+            // The harness looks for `ctr` beside containerd.
+            servers.wrap(&containerd.with_file_name("ctr"))?;
+            binary = Some(servers.wrap(&containerd)?);
+        }
         let ca = authorities[0].ca();
         let mut hosts = format!("server = \"https://{name}\"\n");
         let mut environment = Vec::new();
@@ -102,15 +128,17 @@ impl Side {
                 format!("http://node:{PROXY_PASSWORD}@{}", proxy.host),
             ));
         }
-        if kind.has_account() {
+        if kind.has_account() || kind.lends() {
+            let password = if kind.has_account() { PASSWORD } else { "expired" };
             options.more_config = format!(
-                "[plugins.\"io.containerd.grpc.v1.cri\".registry.configs.{name:?}.auth]\nusername = {USER:?}\npassword = {PASSWORD:?}\n"
+                "[plugins.\"io.containerd.grpc.v1.cri\".registry.configs.{name:?}.auth]\nusername = {USER:?}\npassword = {password:?}\n"
             );
         }
         let containerd = Containerd::start(&dir.join("ctd"), &options)?;
         Ok(Self {
             registry,
             proxy,
+            name_servers,
             name,
             kind,
             dir: dir.to_owned(),
@@ -125,8 +153,9 @@ impl Side {
     pub(super) async fn share(&mut self) -> Result<()> {
         let config = Config::stable_ports()?
             .set("stale_tags", true)
+            .set("data_dir", self.dir.join("p2p"))
             .text(&format!("[[registry]]\nname = {:?}", self.name));
-        let mirror = start_mirror(&self.dir, config, &self.environment)?;
+        let mirror = mirror::Mirror::start(self.command("nydus-p2p")?, &self.dir, &config)?;
         let dir = self.dir.display();
         std::fs::write(
             self.dir.join("template.json"),
@@ -136,14 +165,11 @@ impl Side {
             "version = 1\nroot = '{dir}/snap'\naddress = '{dir}/snap.sock'\n[log]\nlevel = 'debug'\nlog_to_stdout = true\n\
              [daemon]\nnydusd_config = '{dir}/template.json'\nnydusd_path = {:?}\n[mirror]\ndata_dir = '{dir}/p2p'\nlend_hosts = {}\n",
             bin("nydusd")?,
-            self.kind == Kind::LentAccount
+            self.kind.lends()
         );
         std::fs::write(self.dir.join("config.toml"), settings)?;
-        let mut command = Command::new(bin("containerd-nydus-grpc")?);
-        command
-            .arg("--config")
-            .arg(self.dir.join("config.toml"))
-            .envs(self.environment.clone());
+        let mut command = self.command("containerd-nydus-grpc")?;
+        command.arg("--config").arg(self.dir.join("config.toml"));
         let mut snapshotter = Process::start("containerd-nydus-grpc", command, &self.dir.join("snapshotter.log"))?;
         snapshotter.wait_until(|| std::os::unix::net::UnixStream::connect(self.dir.join("snap.sock")).is_ok())?;
 
@@ -176,19 +202,24 @@ impl Side {
         Ok(())
     }
 
-    /// Returns the number of stale answers so far.
-    pub(super) fn prepare_mirror(&mut self, wanted: Mirror) -> Result<u64> {
+    fn command(&self, program: &str) -> Result<Command> {
+        let mut command = match &self.name_servers {
+            Some(servers) => Command::new(servers.wrap(&bin(program)?)?),
+            None => Command::new(bin(program)?),
+        };
+        command.envs(self.environment.clone());
+        Ok(command)
+    }
+
+    pub(super) fn prepare_mirror(&mut self, wanted: Mirror) -> Result<()> {
         let mirror = self.mirror.as_mut().context("this side has a mirror")?;
         if wanted != Mirror::Runs && mirror.is_running() {
             mirror.stop()?;
         }
-        if wanted == Mirror::Stopped {
-            return Ok(0);
-        }
-        if !mirror.is_running() {
+        if wanted != Mirror::Stopped && !mirror.is_running() {
             self.run_mirror()?;
         }
-        self.stale_tags()
+        Ok(())
     }
 
     pub(super) fn turn_records_off(&mut self) -> Result<()> {
@@ -199,16 +230,19 @@ impl Side {
     }
 
     fn run_mirror(&mut self) -> Result<()> {
-        let mut command = Command::new(bin("nydus-p2p")?);
-        command.envs(self.environment.clone());
+        let command = self.command("nydus-p2p")?;
         self.mirror.as_mut().context("this side has a mirror")?.run(command)
     }
 
-    pub(super) fn stale_tags(&self) -> Result<u64> {
-        self.mirror
-            .as_ref()
-            .context("this side has a mirror")?
-            .metric("nydus_p2p_stale_tags_total")
+    pub(super) fn counters(&mut self) -> Result<Counters> {
+        let mirror = self.mirror.as_mut().context("this side has a mirror")?;
+        if !mirror.is_running() {
+            return Ok(Counters::default());
+        }
+        Ok(Counters {
+            stale_tags: mirror.metric("nydus_p2p_stale_tags_total")?,
+            served_bytes: mirror.metric("nydus_p2p_served_bytes_total")?,
+        })
     }
 
     pub(super) async fn pull(&mut self, step: Step) -> Result<Pulled> {
@@ -222,6 +256,7 @@ impl Side {
             Tag::Goes => self.registry.delete(step.repository),
         }
         self.registry.set(step.fault).await?;
+        self.name_servers.iter().for_each(|servers| servers.set(step.fault));
         let image = format!("{}/{}{reference}", self.name, step.repository.name);
         let cri = Cri::connect(&self.containerd.socket, &self.dir.join("pods")).await?;
         let outcome = match step.secret {
@@ -245,7 +280,7 @@ impl Side {
         };
         Ok(Pulled {
             outcome,
-            counted: self.registry.take_counted(),
+            cost: self.registry.take_cost(),
         })
     }
 

@@ -52,6 +52,7 @@ impl Courier {
             };
             // `host::enter` runs a closure in the node's mount namespace.
             if let Some((cri, path)) = host::enter(inspect).await? {
+                lock(&self.view).headers = cri.headers();
                 self.cri = cri;
                 socket = Some(path);
                 lock(&self.view).socket.clone_from(&socket);

@@ -106,7 +106,8 @@ fn file_with_mirror(
             // The defaults go outside the mirror's lines, so that they stay if the operator takes the file over.
             None => HEADER.to_owned() + &hosts_file::lines(&defaults),
         };
-        hosts_file::with_mirror(&text, selection.mirror, defaults)
+        let registry = Some(name).filter(|name| *name != DEFAULT);
+        hosts_file::with_mirror(&text, registry, selection.mirror, defaults)
     };
     let file = source.as_ref().map_or(path.clone(), |source| source.join(FILE));
     let context = || {

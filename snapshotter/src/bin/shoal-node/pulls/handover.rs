@@ -33,7 +33,7 @@ pub(super) async fn send(node: &Node) -> Result<()> {
              hosts and proxy"
         );
     }
-    Handover::of(&hosts, lends)
+    Handover::without_tag_check(&hosts, lends)
         .send(&mirror.data_dir)
         .await
         .context("handing containerd's hosts to the mirror")

@@ -6,14 +6,16 @@ use std::path::Path;
 use anyhow::Result;
 use nydus_host::text;
 use nydus_registry::hosts::OUTAGE_ROUTE;
+use nydus_registry::http::is_loopback;
+use nydus_registry::registry::host_of;
 use toml::{Table, Value};
 use toml_edit::{DocumentMut, Item, TableLike};
 
 use crate::block;
 
-/// Also limits the connection to a registry to which the mirror redirects. containerd 2.0 and older ignore it, and wait
-/// 30 s.
-const DIAL_TIMEOUT: &str = "dial_timeout = \"5s\"\n";
+const RESOLVES: &str = r#"["pull", "resolve"]"#;
+/// The keys of a section that a request does not get by a redirect from the mirror's section.
+const OWN_SETTINGS: [&str; 4] = ["ca", "client", "header", "skip_verify"];
 
 /// Whether k3s asks a host of this file for repositories under other names, which the mirror cannot.
 pub(super) fn rewrites(text: &str) -> bool {
@@ -31,9 +33,14 @@ pub(super) fn rewrites(text: &str) -> bool {
         .any(|section| section.contains_key("rewrite"))
 }
 
-/// Returns `text` with the mirror as its first host. `defaults` are keys for the registry itself, for a file without
-/// hosts.
-pub(super) fn with_mirror(text: &str, mirror: SocketAddr, mut defaults: Table) -> Result<String> {
+/// Returns `text` with the mirror as its first host. `registry` is the one that the file is for, unless it is for all.
+/// `defaults` are keys for the registry itself, for a file without hosts.
+pub(super) fn with_mirror(
+    text: &str,
+    registry: Option<&str>,
+    mirror: SocketAddr,
+    mut defaults: Table,
+) -> Result<String> {
     let file = text::from_toml::<Table>(text)?;
     let url = format!("http://{mirror}");
     let hosts = file.get("host").and_then(Value::as_table);
@@ -52,27 +59,65 @@ pub(super) fn with_mirror(text: &str, mirror: SocketAddr, mut defaults: Table) -
         .into_iter()
         .flat_map(Table::keys)
         .any(|host| Some(host.trim_end_matches('/')) != server);
-    let capabilities = if has_mirrors {
-        r#"["pull"]"#
-    } else {
-        r#"["pull", "resolve"]"#
-    };
-    added += &format!("[host.\"{url}\"]\ncapabilities = {capabilities}\n{DIAL_TIMEOUT}");
+    let capabilities = if has_mirrors { r#"["pull"]"# } else { RESOLVES };
 
     // The mirror relays challenges, and containerd asks the token service with the CAs of the mirror's section.
+    let mut keys = format!("capabilities = {capabilities}\n");
     let authorities = authorities(hosts, &file, &defaults);
     if !authorities.is_empty() {
-        added += &format!("ca = {}\n", Value::Array(authorities));
-    } else if !has_mirrors {
-        // The first entry redirects containerd to a registry that the mirror cannot reach. If that fails too, this one
-        // answers with the tag's last known digest. It serves nothing else, but containerd resolves only at hosts that
-        // may also pull.
-        added += &format!("[host.\"{url}{OUTAGE_ROUTE}\"]\ncapabilities = {capabilities}\noverride_path = true\n");
+        keys += &format!("ca = {}\n", Value::Array(authorities));
+    }
+    added += &format!("[host.\"{url}\"]\n{keys}");
+
+    // The second entry may answer a tag with its last known digest, after containerd has failed at the registry. It
+    // serves nothing else, but containerd resolves only at hosts that may also pull.
+    let mut top = file.clone();
+    top.extend(defaults);
+    if let Some(attempt) = own_attempt(&top, registry).filter(|_| !has_mirrors) {
+        added += &format!("{attempt}[host.\"{url}{OUTAGE_ROUTE}\"]\n{keys}override_path = true\n");
     }
 
     let edited = block::insert(text, first_table(text), &added);
     text::from_toml::<Table>(&edited)?;
     Ok(edited)
+}
+
+/// Returns the entry by which containerd tries the registry between the mirror's two. It is empty where the mirror's
+/// redirect does that, and `None` if the registry's address is unknown. `file` has no other host than its `server`.
+fn own_attempt(file: &Table, registry: Option<&str>) -> Option<String> {
+    let first_host = file
+        .get("host")
+        .and_then(Value::as_table)
+        .and_then(|hosts| hosts.values().next());
+    let section = first_host.and_then(Value::as_table).unwrap_or(file);
+    let has_settings = |section: &Table| OWN_SETTINGS.iter().any(|key| section.contains_key(*key));
+    if !has_settings(section) && !has_settings(file) {
+        return Some(String::new());
+    }
+
+    let server = file.get("server").and_then(Value::as_str).filter(|url| !url.is_empty());
+    let mut address = server.or(registry.map(host_of))?.trim_end_matches('/').to_owned();
+    if !address.contains("://") {
+        // Without a scheme, containerd tries both on this machine.
+        let is_local = format!("https://{address}").parse().is_ok_and(|url| is_loopback(&url));
+        if is_local && server.is_none() {
+            return None;
+        }
+        address.insert_str(0, "https://");
+    }
+    // The operator's own section for this host has the address as its key, so ours is spelled in another way.
+    let hosts = file.get("host").and_then(Value::as_table);
+    while hosts.is_some_and(|hosts| hosts.contains_key(&address)) {
+        address.push('/');
+    }
+
+    let mut settings = section.clone();
+    settings.retain(|key, _| OWN_SETTINGS.contains(&key) || ["dial_timeout", "override_path"].contains(&key));
+    Some(format!(
+        "[host.{}]\ncapabilities = {RESOLVES}\n{}",
+        Value::from(address),
+        lines(&settings)
+    ))
 }
 
 /// Returns the values of `ca` in all these sections.
@@ -139,7 +184,7 @@ mod tests {
     use super::*;
 
     fn added(text: &str) -> Result<String> {
-        with_mirror(text, ADDRESS, Table::new())
+        with_mirror(text, Some("r.example"), ADDRESS, Table::new())
     }
 
     #[test]
@@ -173,6 +218,34 @@ mod tests {
             assert_eq!(new, old);
             assert_eq!(block::remove(&edited), text);
         }
+    }
+
+    #[test]
+    fn registry_with_settings_is_tried_between_the_mirrors_entries() {
+        let hosts = |text: &str| {
+            let edited: DocumentMut = added(text).unwrap().parse().unwrap();
+            let hosts = edited["host"].as_table().unwrap().iter();
+            Vec::from_iter(hosts.map(|(name, keys)| format!("{name} {}", keys.to_string().replace('\n', ";"))))
+        };
+        let resolves = format!("capabilities = {RESOLVES};");
+        for (text, attempt) in [
+            ("ca = 'r.crt'", format!(r#"https://r.example {resolves}ca = "r.crt";"#)),
+            (
+                "server = 'http://s.example/v2/a'\noverride_path = true\n[header]\nx = 'y'",
+                format!(r#"http://s.example/v2/a {resolves}header = {{ x = "y" }};override_path = true;"#),
+            ),
+            (
+                "server = 'https://r.example'\n[host.'https://r.example']\nskip_verify = true",
+                format!("https://r.example/ {resolves}skip_verify = true;"),
+            ),
+        ] {
+            let found = hosts(text);
+            assert_eq!(found[1], attempt);
+            assert!(found[2].contains(OUTAGE_ROUTE), "{found:?}");
+        }
+        assert!(hosts("server = 'https://r.example'")[1].contains(OUTAGE_ROUTE));
+        let for_all = with_mirror("ca = 'r.crt'", None, ADDRESS, Table::new()).unwrap();
+        assert!(!for_all.contains(OUTAGE_ROUTE) && !for_all.contains("dial_timeout"));
     }
 
     #[test]
