@@ -387,6 +387,7 @@ async fn plain_snapshots_work_without_daemon() {
 }
 
 #[tokio::test]
+#[ignore = "slow: a mount times out after two minutes"]
 async fn hung_daemon_times_out_and_is_replaced() {
     let Some((mut fixture, golden)) = ready(&[]).await else {
         return;
@@ -394,6 +395,9 @@ async fn hung_daemon_times_out_and_is_replaced() {
     let one = pull(&mut fixture, &golden, "one").await;
     fixture.prepare("c", &one, none()).await.expect("prepared");
     let stuck = fixture.nydusds();
+    // The holder would replace nydusd before the call times out.
+    let holder = fixture.holders()[0];
+    fixture::suspend(holder);
     fixture::suspend(stuck[0]);
     let two = pull(&mut fixture, &golden, "two").await;
     assert_eq!(code(fixture.prepare("d", &two, none()).await), Code::Unavailable);
@@ -401,6 +405,7 @@ async fn hung_daemon_times_out_and_is_replaced() {
         .prepare("p", "", none())
         .await
         .expect("plain snapshots do not wait for it");
+    signal(holder, Signal::SIGCONT);
     fixture.kill();
     // The kernel resumes a stopped process whose parent has exited, and kills it unless it ignores SIGHUP (as under
     // nohup).
