@@ -10,6 +10,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, Once, OnceLock};
 use std::time::Duration;
 
 use nydus_control::jobs::Jobs;
+use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::space::Limits;
 use nydus_host::sync::lock;
 use nydus_registry::http::Pools;
@@ -43,7 +44,7 @@ pub use takeover::Termination;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long an operation waits for the previous one on the same mountpoint.
-const MOUNTPOINT_LOCK_TIMEOUT: Duration = Duration::from_secs(4);
+const MOUNTPOINT_LOCK_TIMEOUT: Duration = RUNTIME_REQUEST;
 
 /// How long shutdown waits for the cache to be synced.
 const SYNC_TIMEOUT: Duration = Duration::from_millis(1000);

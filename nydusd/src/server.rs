@@ -16,6 +16,7 @@ use axum::http::{Method, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
 use nydus_control::jobs;
+use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::{private, text};
 use serde::Serialize;
 use tokio::net::UnixListener;
@@ -38,8 +39,9 @@ const MAX_BODY_SIZE: usize = 51_200;
 
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// After this time a blocking operation is answered with 503, and continues in the background.
-const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// After this time a blocking operation is answered with 503, and continues in the background. A container waits for a
+/// mount, which takes as long as its bootstrap is large.
+const OPERATION_TIMEOUT: Duration = RUNTIME_REQUEST;
 
 /// How long shutdown waits for calls in progress.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);

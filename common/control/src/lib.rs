@@ -9,3 +9,4 @@ pub mod launch;
 pub mod listener;
 pub mod offload;
 pub mod socket;
+pub mod timeouts;

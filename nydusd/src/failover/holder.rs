@@ -17,6 +17,7 @@ use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
+use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::private;
 
 use super::client::{HolderStatus, Request, Takeover};
@@ -28,8 +29,11 @@ use crate::crashed::restore_parent_dir;
 use crate::fuse::requests::Observer;
 use crate::sys::shared;
 
-/// How long readers wait for a successor before they get errors.
+/// For how long successors are started. When the last has failed, readers get errors.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long the first successor may take to start, before another is tried or an upgrade is rolled back.
+const FIRST_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// nydusd counts as hung if a request is overdue by more milliseconds.
 const MAX_OVERDUE_MS: u64 = 10_000;
@@ -507,7 +511,13 @@ impl Holder {
             },
         );
         let stopped = self.last_heartbeat.1 >= MAX_MISSED_HEARTBEATS;
-        if overdue > MAX_OVERDUE_MS || stopped || (!server.serving && server.since.elapsed() > FAILOVER_TIMEOUT / 2) {
+
+        // After a failure this successor may be the last, and without it the containers lose their files.
+        let start_timeout = match self.failing_since {
+            Some(_) => RUNTIME_REQUEST,
+            None => FIRST_START_TIMEOUT,
+        };
+        if overdue > MAX_OVERDUE_MS || stopped || (!server.serving && server.since.elapsed() > start_timeout) {
             let killed = kill(server.pid, Signal::SIGKILL);
             tracing::error!(
                 pid = server.pid.as_raw(),

@@ -433,6 +433,60 @@ fn daemon_that_stops_while_its_holder_is_paused_gets_no_successor() {
 }
 
 #[test]
+#[ignore = "slow: no successor can start for 70 s"]
+fn last_successor_may_start_slowly() {
+    if !can_mount() {
+        return;
+    }
+    let sandbox = Sandbox::new();
+    let mut first = start_single(&sandbox);
+    let holder = HolderClient::of(&sandbox.path("api.sock"));
+    // A successor cannot open this log, and so does not begin, until the log has a reader.
+    let log = sandbox.path("nydusd.log");
+    std::fs::remove_file(&log).unwrap();
+    nix::unistd::mkfifo(&log, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    kill(first.pid(), Signal::SIGKILL).unwrap();
+
+    // Time is the subject: the holder starts no further successor after 60 s.
+    std::thread::sleep(std::time::Duration::from_secs(70));
+    holder.status().expect("the holder still waits");
+    let _reader = std::fs::File::open(&log).unwrap();
+    std::fs::remove_file(&log).unwrap();
+    assert_eq!(std::fs::read(sandbox.mnt().join("sizes/m1")).unwrap().len(), 1 << 20);
+    sandbox.wait_for_api();
+    first.wait();
+    end(&sandbox, &holder);
+}
+
+#[test]
+#[ignore = "slow: each open of the bootstrap takes 7 s"]
+fn slow_mount_is_answered_when_it_ends() {
+    if !can_mount() || !has_programs(&["strace"]) {
+        return;
+    }
+    let sandbox = Sandbox::new();
+    let bootstrap = file("v6-none", "bootstrap");
+    let mut command = Command::new("strace");
+    command.args("-D -f -qqq -o /dev/null -e trace=openat -e inject=openat:delay_enter=7s -P".split(' '));
+    command.arg(&bootstrap).arg(env!("CARGO_BIN_EXE_nydusd"));
+    let daemon = sandbox.spawn_as(command, &[]);
+    sandbox.wait_for_api();
+
+    // The second request stands for a retry, which waits for the first.
+    let config = sandbox.localfs(&file("v6-none", "blobs")).to_string();
+    let request = MountRequest::rafs(bootstrap.to_str().unwrap(), config);
+    let client = daemon.client().with_timeout(wait::PATIENCE);
+    let outcomes = block_on(futures::future::join(
+        client.mount("/1", &request),
+        client.mount("/1", &request),
+    ));
+    match outcomes {
+        (Ok(()), Err(error)) | (Err(error), Ok(())) => assert!(error.already_mounted(), "{error}"),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
 fn lost_image_fails_until_remounted() {
     if !can_mount() {
         return;
