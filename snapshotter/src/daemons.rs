@@ -5,8 +5,8 @@
 //! bootstrap snapshot is removed, with or without containers. If a daemon dies, a successor takes over its mount
 //! (`daemon`).
 //!
-//! Concurrent requests for an image share one mount attempt. Each waits at most 19 seconds; the attempt continues, so a
-//! retry finds it further along. A daemon mounts images concurrently, and only its start and stop are exclusive.
+//! Concurrent requests for an image share one mount attempt. Each waits at most two minutes; the attempt continues, so
+//! a retry finds it further along. A daemon mounts images concurrently, and only its start and stop are exclusive.
 //!
 //! The intent to mount an image is recorded first, then nydusd mounts, then the image is recorded as live. After a kill
 //! at any point, the database therefore lists every mount that nydusd may have. At startup, running daemons are adopted
@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt as _, StreamExt as _};
+use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::mounts::is_mounted;
 use nydus_host::sync::lock;
 use nydus_registry::BackendKind;
@@ -77,10 +78,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The longest delay between attempts to restart a daemon.
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(5);
-
-/// How long a call waits for its image, including the start of nydusd. The whole call, with database and directories,
-/// has 20 s.
-const SERVE_TIMEOUT: Duration = Duration::from_secs(19);
 
 /// Name of the daemon that serves all images.
 const SHARED: &str = "shared";
@@ -310,7 +307,7 @@ impl Daemons {
     /// Mounts the image of the bootstrap snapshot `record` if necessary, and returns the owner of its root.
     ///
     /// # Errors
-    /// `Unavailable` if nydusd does not start or the mount takes more than 19 seconds; otherwise the image's error.
+    /// `Unavailable` if nydusd does not start or the mount takes more than two minutes; otherwise the image's error.
     pub async fn serve(&self, record: &Record) -> Result<Owner, SnapshotError> {
         let image = record.id;
         // A registry without TLS would give the container only I/O errors, so it is probed during the mount. That
@@ -320,7 +317,7 @@ impl Daemons {
             if let Some(owner) = self.inner.daemon_of(image).and_then(|daemon| daemon.serving(image)) {
                 return Ok(Ok(owner));
             }
-            tokio::time::timeout(SERVE_TIMEOUT, self.inner.attempt(record)).await
+            tokio::time::timeout(RUNTIME_REQUEST, self.inner.attempt(record)).await
         };
         let (refused, served) = tokio::join!(refused, served);
         if let Some(reason) = refused
@@ -334,7 +331,7 @@ impl Daemons {
             Err(_) => Err(SnapshotError::Unavailable(format!(
                 "mount of snapshot {image} timed out after {} s and continues in the background: retry, or check \
                  nydusd's log",
-                SERVE_TIMEOUT.as_secs()
+                RUNTIME_REQUEST.as_secs()
             ))),
         }
     }

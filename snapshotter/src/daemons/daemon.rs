@@ -18,6 +18,7 @@ use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_control::launch::{self, Launch, Service};
+use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::mounts::is_mounted;
 use nydus_host::private;
 use nydus_host::sync::lock;
@@ -36,9 +37,6 @@ use crate::layout::Layout;
 use crate::meta::{Instance, Meta, Record};
 use crate::status::SnapshotError;
 
-/// The limit for one mount or unmount request to nydusd.
-const API_TIMEOUT: Duration = Duration::from_secs(5);
-const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a daemon may take to exit after SIGTERM, and how often that is checked.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -47,8 +45,6 @@ const HOLDER_POLL: Duration = Duration::from_millis(10);
 const HOLDER_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a call is retried after nydusd died during it.
 const MAX_RETRIES: usize = 5;
-/// How long the API of a running nydusd may be unresponsive before another nydusd is started.
-const UNRESPONSIVE: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scope {
@@ -126,8 +122,9 @@ impl Daemon {
         }
     }
 
+    /// Returns a client that outwaits a slow daemon. The holder kills one that hangs, which ends the call.
     pub(super) fn client(&self) -> Client {
-        Client::new(&self.socket).with_timeout(API_TIMEOUT)
+        Client::new(&self.socket).with_timeout(RUNTIME_REQUEST)
     }
 
     /// Returns the process that listens on the socket.
@@ -172,7 +169,7 @@ impl Daemon {
             socket: &self.socket,
             log: &log,
             log_rotation: settings.log_rotation,
-            start_timeout: START_TIMEOUT,
+            start_timeout: RUNTIME_REQUEST,
         };
         let failed = |why: String| ServeError::Start {
             program: program.to_owned(),
@@ -348,13 +345,14 @@ impl Daemon {
                 return true;
             }
 
+            // Starting another nydusd takes the files from all containers, so a slow one is waited for.
             // The timeout does not run while a holder answers and has no serving nydusd yet.
             if status.is_some() && process.is_none() {
                 unresponsive_since = None;
             } else if unresponsive_since
                 .get_or_insert_with(tokio::time::Instant::now)
                 .elapsed()
-                > UNRESPONSIVE
+                > RUNTIME_REQUEST
             {
                 return false;
             }

@@ -2,8 +2,8 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
-use std::time::Duration;
 
+use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydusd::fuse::identity::{EMPTY_DIRECTORY, fits_xino};
 
 use super::{Mode, Owner, ServeError};
@@ -11,9 +11,6 @@ use crate::blocking;
 use crate::labels::IdMap;
 use crate::layout::Layout;
 use crate::status::SnapshotError;
-
-/// The limit for a `stat` of a mount's root.
-const STAT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The lower directory of a mounted image.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -128,10 +125,10 @@ async fn stat(path: PathBuf) -> Result<std::fs::Metadata, ServeError> {
         path: path.clone(),
         why,
     };
-    match tokio::time::timeout(STAT_TIMEOUT, task).await {
+    match tokio::time::timeout(RUNTIME_REQUEST, task).await {
         Ok(Ok(Ok(found))) => Ok(found),
         Ok(Ok(Err(error))) => Err(dead(error.to_string())),
         Ok(Err(error)) => Err(dead(error.to_string())),
-        Err(_) => Err(dead(format!("timed out after {} s", STAT_TIMEOUT.as_secs()))),
+        Err(_) => Err(dead(format!("timed out after {} s", RUNTIME_REQUEST.as_secs()))),
     }
 }

@@ -16,4 +16,5 @@ mod procfs;
 mod providers;
 mod readability;
 mod renewal;
+mod slow_daemon;
 mod unusual_clients;
