@@ -11,6 +11,7 @@ use nydus_containerd::messages::{
     WriteBlob, named,
 };
 use nydus_containerd::{Code, Connection, Status, service};
+use nydus_control::timeouts::RUNTIME_REQUEST;
 use prost::Message;
 use tokio::fs::File;
 use tokio::io::AsyncReadExt as _;
@@ -21,7 +22,6 @@ pub(crate) mod sockets;
 
 pub(crate) const CRI_NAMESPACE: &str = "k8s.io";
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// containerd deletes a lease after this long, should the snapshotter be killed while it holds one.
 const LEASE_LIFETIME: Duration = Duration::from_secs(6 * 3600);
 /// With this type, containerd tells gzip, zstd and plain tars by their first bytes.
@@ -90,7 +90,7 @@ pub(crate) struct Containerd(Connection);
 impl Containerd {
     /// Connects at the first call.
     pub(crate) fn at(socket: &Path) -> Self {
-        Self(Connection::to(socket, CALL_TIMEOUT))
+        Self(Connection::to(socket, RUNTIME_REQUEST))
     }
 
     /// Returns the content store's directory of SHA-256 blobs, unless the store is a proxy plugin.

@@ -67,6 +67,7 @@ pub(crate) use lower::Lower;
 use lower::{Lowers, root_owner};
 pub use process::Process;
 pub(crate) use routes::Routes;
+use template::ConfigureError;
 use tls_probe::TlsProbe;
 use version::{Version, version};
 
@@ -677,6 +678,23 @@ impl Inner {
 
     /// Writes the configuration of an image and records the intent to mount it.
     async fn prepare(&self, daemon: &Daemon, record: &Record, stage: Stage) -> Result<Prepared, ServeError> {
+        match self.prepare_as_recorded(daemon, record, stage).await {
+            // A slow containerd may have yet to tell the image's source.
+            Err(ServeError::Configure(ConfigureError::NoReference)) => {
+                self.repositories.refresh_patiently().await;
+                self.prepare_as_recorded(daemon, record, stage).await
+            }
+            prepared => prepared,
+        }
+    }
+
+    /// As [`Self::prepare`], but waits only briefly for containerd.
+    async fn prepare_as_recorded(
+        &self,
+        daemon: &Daemon,
+        record: &Record,
+        stage: Stage,
+    ) -> Result<Prepared, ServeError> {
         let image = record.id;
         let layout = self.layout.clone();
         let labels = record.labels.clone();
@@ -686,7 +704,7 @@ impl Inner {
         // An image that was loaded from an archive names no repository, so containerd's records must tell its source.
         let no_reference = local_blobs::lacks_reference(&template, &labels);
         if no_reference {
-            self.repositories.refresh_for_loaded().await;
+            self.repositories.refresh().await;
         }
         let file = self.layout.image_config(&daemon.name, image);
         let meta = self.meta.clone();

@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::sync::lock;
 use nydus_registry::registry::Reference;
 use tokio::net::UnixStream;
@@ -36,8 +37,11 @@ use listing::{Listing, Listings};
 
 /// How long a caller waits for a scan before it uses the recorded state.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same for the start of a loaded image while nothing is recorded, because it fails without the scan.
-const FIRST_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a caller that has another way waits for containerd to be found, or for a listing that makes no progress.
+const BRIEF_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the sockets of containerd's process get to answer, at the first try and at the last. A containerd that is
+/// starting may so far have only sockets that never answer.
+const GUESS_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(30));
 /// First and longest delay between attempts to reach containerd, which calls its snapshotters before it listens.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 /// Followed by a host, it is the label that lists the repositories from which containerd has pulled some content.
@@ -50,6 +54,14 @@ pub(crate) struct Address {
     pub(crate) configured: Option<PathBuf>,
     /// The target of the image service proxy, used if no other socket is found.
     pub(crate) fallback: Option<PathBuf>,
+}
+
+/// A place to look for containerd.
+enum Candidate {
+    /// A socket that is said to be containerd's.
+    Socket(PathBuf),
+    /// All sockets of a process, and how long they get to answer.
+    Process(i32, Duration),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -100,7 +112,7 @@ pub(crate) struct Repositories {
     layers: std::sync::Mutex<HashMap<String, BTreeSet<String>>>,
     /// Whether a warning was logged since the last successful scan.
     warned: AtomicBool,
-    /// Whether a call has waited for containerd's location; only the first does.
+    /// Whether a call has waited for containerd's location in full; later ones do not.
     awaited: AtomicBool,
 }
 
@@ -206,11 +218,9 @@ impl Repositories {
         self.refresh_within(SCAN_TIMEOUT).await;
     }
 
-    /// The same for an image whose labels name no registry.
-    pub(crate) async fn refresh_for_loaded(self: &Arc<Self>) {
-        let is_located = matches!(self.with_meta(Meta::containerd).await, Ok(Some(_)));
-        self.refresh_within(if is_located { SCAN_TIMEOUT } else { FIRST_SCAN_TIMEOUT })
-            .await;
+    /// Updates the records for a caller that fails without them.
+    pub(crate) async fn refresh_patiently(self: &Arc<Self>) {
+        self.refresh_within(RUNTIME_REQUEST).await;
     }
 
     async fn refresh_within(self: &Arc<Self>, limit: Duration) {
@@ -253,15 +263,24 @@ impl Repositories {
     /// Returns the blob directory of containerd's content store. containerd's first call may arrive before it is known.
     pub(crate) async fn blob_directory(self: &Arc<Self>) -> Result<Option<PathBuf>, SnapshotError> {
         let mut location = self.with_meta(Meta::containerd).await?;
-        if location.is_none() && self.caller.borrow().is_some() && !self.awaited.swap(true, Ordering::Relaxed) {
-            self.refresh().await;
+        if location.is_none() && self.caller.borrow().is_some() && !self.awaited.load(Ordering::Relaxed) {
+            // Finding containerd records its location.
+            self.client().await;
+            self.awaited.store(true, Ordering::Relaxed);
             location = self.with_meta(Meta::containerd).await?;
         }
         Ok(location.and_then(|location| location.blobs))
     }
 
-    /// Returns containerd's client; `None` if no containerd is found.
+    /// Returns containerd's client; `None` if no containerd is found soon.
     pub(crate) async fn client(&self) -> Option<Containerd> {
+        tokio::time::timeout(BRIEF_TIMEOUT, self.client_patiently())
+            .await
+            .ok()?
+    }
+
+    /// The same for a caller that fails without containerd.
+    pub(crate) async fn client_patiently(&self) -> Option<Containerd> {
         self.containerd().await.inspect_err(|error| self.warn_once(error)).ok()
     }
 
@@ -325,21 +344,36 @@ impl Repositories {
         let mut failure = ScanError::NoSocket;
 
         // A configured socket is the only candidate. Otherwise the calling process's sockets come first, then the
-        // recorded one, then the fallback.
-        let mut groups = Vec::from_iter(address.and_then(|address| Some(vec![address.configured.clone()?])));
-        if groups.is_empty() {
-            if let Some(pid) = caller {
-                match self.with_meta(move |_| Ok(sockets::of_process(pid))).await? {
-                    Ok(found) => groups.push(found),
-                    Err(error) => failure = ScanError::Process(error),
-                }
+        // recorded one, then the fallback. If containerd has never been found, the process gets a longer try at last.
+        let mut candidates =
+            Vec::from_iter(address.and_then(|address| address.configured.clone().map(Candidate::Socket)));
+        if candidates.is_empty() {
+            candidates.extend(caller.map(|pid| Candidate::Process(pid, GUESS_TIMEOUTS.0)));
+            candidates.extend(
+                recorded
+                    .iter()
+                    .map(|location| Candidate::Socket(location.socket.clone())),
+            );
+            candidates.extend(address.and_then(|address| address.fallback.clone().map(Candidate::Socket)));
+            if recorded.is_none() {
+                candidates.extend(caller.map(|pid| Candidate::Process(pid, GUESS_TIMEOUTS.1)));
             }
-            groups.extend(recorded.iter().map(|location| vec![location.socket.clone()]));
-            groups.extend(address.and_then(|address| Some(vec![address.fallback.clone()?])));
         }
-        for group in groups.into_iter().filter(|group| !group.is_empty()) {
+        for candidate in candidates {
+            let (group, limit) = match candidate {
+                Candidate::Socket(socket) => (vec![socket], RUNTIME_REQUEST),
+                Candidate::Process(pid, limit) => match self.with_meta(move |_| Ok(sockets::of_process(pid))).await? {
+                    Ok(found) if found.is_empty() => continue,
+                    Ok(found) => (found, limit),
+                    Err(error) => {
+                        failure = ScanError::Process(error);
+                        continue;
+                    }
+                },
+            };
+
             // Concurrently, because containerd's other sockets accept the connection and never respond.
-            match futures::future::select_ok(group.into_iter().map(|socket| Box::pin(probe(socket)))).await {
+            match futures::future::select_ok(group.into_iter().map(|socket| Box::pin(probe(socket, limit)))).await {
                 Ok(((containerd, location), _)) => {
                     if recorded.as_ref() != Some(&location) {
                         tracing::info!(socket = %location.socket.display(), "containerd found");
@@ -469,15 +503,14 @@ fn names_by_digest(images: &[Image]) -> HashMap<&str, Vec<Name>> {
     by_digest
 }
 
-async fn probe(socket: PathBuf) -> Result<(Containerd, Location), ScanError> {
+async fn probe(socket: PathBuf, limit: Duration) -> Result<(Containerd, Location), ScanError> {
     let containerd = Containerd::at(&socket);
-    match containerd.blob_directory().await {
-        Ok(blobs) => Ok((containerd, Location { socket, blobs })),
-        Err(status) => Err(ScanError::Connect {
-            socket,
-            why: status.message().to_owned(),
-        }),
-    }
+    let why = match tokio::time::timeout(limit, containerd.blob_directory()).await {
+        Ok(Ok(blobs)) => return Ok((containerd, Location { socket, blobs })),
+        Ok(Err(status)) => status.message().to_owned(),
+        Err(_) => format!("no answer in {} s", limit.as_secs()),
+    };
+    Err(ScanError::Connect { socket, why })
 }
 
 /// containerd commits a layer as `NAMESPACE/NUMBER/CHAIN_ID`.

@@ -4,20 +4,18 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::sync::lock;
 use nydus_registry::registry::Reference;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
 use super::descriptions::Described;
-use super::{Description, Outcome, Repositories, ScanError, descriptions};
+use super::{BRIEF_TIMEOUT, Description, Outcome, Repositories, ScanError, descriptions};
 use crate::containerd::{Image, Target};
 use crate::jobs;
 use crate::names::name_of;
 use crate::status::{SnapshotError, full_text};
-
-/// How long a container waits for a listing that makes no progress.
-const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An image record with the layers of its manifests.
 pub(crate) struct ScannedImage {
@@ -62,20 +60,30 @@ struct Lister {
 }
 
 impl Repositories {
-    /// Returns the images that containerd has now.
+    /// Returns the images that containerd has now, unless it is slow.
     pub(crate) async fn current_images(self: &Arc<Self>) -> Listed {
+        self.images_unless_stalled(BRIEF_TIMEOUT).await
+    }
+
+    /// The same for a caller that has no other way.
+    pub(crate) async fn current_images_patiently(self: &Arc<Self>) -> Listed {
+        self.images_unless_stalled(RUNTIME_REQUEST).await
+    }
+
+    /// Gives up on a listing that makes no progress for `limit`.
+    async fn images_unless_stalled(self: &Arc<Self>, limit: Duration) -> Listed {
         let mut progress = self.listings.progress.subscribe();
-        let stalled = async { while let Ok(Ok(())) = tokio::time::timeout(STALL_TIMEOUT, progress.changed()).await {} };
+        let stalled = async { while let Ok(Ok(())) = tokio::time::timeout(limit, progress.changed()).await {} };
         tokio::select! {
             listed = self.spawn_listing(Instant::now()) => listed.expect("a listing does not panic"),
             () = stalled => Err(Unlisted::Failing),
         }
     }
 
-    /// As [`Self::current_images`], for a caller that cannot go on without them.
+    /// As [`Self::current_images_patiently`], but with an error for containerd.
     pub(crate) async fn require_images(self: &Arc<Self>) -> Result<Arc<[ScannedImage]>, SnapshotError> {
         // The listing has logged the cause.
-        self.current_images().await.map_err(|_| {
+        self.current_images_patiently().await.map_err(|_| {
             SnapshotError::Unavailable("containerd does not list its images: check containerd.address".to_owned())
         })
     }
@@ -199,7 +207,7 @@ mod tests {
 
         let slow_listing = async {
             for _ in 0..10 {
-                tokio::time::sleep(STALL_TIMEOUT / 2).await;
+                tokio::time::sleep(BRIEF_TIMEOUT / 2).await;
                 repositories.listings.progress.send_replace(());
             }
             let listing = Listing {

@@ -88,7 +88,15 @@ impl Admission {
         .await?;
         let needs_images =
             !unconfirmed.is_empty() || layers.iter().any(|layer| layer.claim.basis() != Basis::RemovedKey);
-        let images = if needs_images {
+        let fails_without = |layer: &Unproved| {
+            matches!(
+                decide(layer.claim.basis(), layer.verdict.as_ref(), Testimony::Failing),
+                Decision::TryAgain
+            )
+        };
+        let images = if layers.iter().any(fails_without) {
+            self.daemons.repositories().current_images_patiently().await
+        } else if needs_images {
             self.daemons.repositories().current_images().await
         } else {
             Ok(Arc::default())

@@ -162,7 +162,7 @@ impl Placeholders {
         let found = self
             .daemons
             .repositories()
-            .client()
+            .client_patiently()
             .await
             .zip(namespace.map(str::to_owned));
         found.ok_or_else(|| {

@@ -178,3 +178,33 @@ async fn first_start_does_not_wait_for_the_list_of_images() -> Result<()> {
     kill(fixture.node.containerd.process.pid(), Signal::SIGCONT)?;
     outcome
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: containerd is stopped for 15 s"]
+async fn start_waits_for_slow_containerd() -> Result<()> {
+    let Some(fixture) = Fixture::new("boot-slow", &[])? else {
+        return Ok(());
+    };
+    // An image without chunk digests cannot start without the list of images.
+    fixture.deploy("raw", &fixture.raw_image("unverified")?).await?;
+    let mut snapshotter = stack::snapshots(&fixture.node.dir.join("snap.sock"));
+    let mut listed = snapshotter.list(ListSnapshotsRequest::default()).await?.into_inner();
+    let listed = listed.message().await?.context("no snapshots")?.info;
+    let top = listed.into_iter().find(|info| info.labels.contains_key(BOOTSTRAP));
+    let request = PrepareSnapshotRequest {
+        key: "c".to_owned(),
+        parent: top.context("no bootstrap")?.name,
+        ..Default::default()
+    };
+
+    let containerd = fixture.node.containerd.process.pid();
+    suspend(containerd)?;
+    let resume = async {
+        // Time is the subject.
+        tokio::time::sleep(std::time::Duration::from_secs(15)).await;
+        kill(containerd, Signal::SIGCONT)
+    };
+    let (prepared, resumed) = tokio::join!(snapshotter.prepare(request), resume);
+    resumed?;
+    Ok(prepared.map(drop)?)
+}
