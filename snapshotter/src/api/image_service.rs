@@ -6,11 +6,13 @@
 
 use std::convert::Infallible;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use futures::future::maybe_done;
 use nydus_registry::registry::Reference;
 use prost::Message;
 use tonic::body::BoxBody;
@@ -31,6 +33,9 @@ use crate::status::SnapshotError;
 const MAX_REQUEST: usize = 1 << 20;
 /// The bytes before a gRPC message: the compression flag and the length.
 const PREFIX: usize = 5;
+/// How long a pull waits for the check of its secret. The check then goes on beside the pull, which needs more requests
+/// before it unpacks.
+const CHECK_HEAD_START: Duration = Duration::from_secs(4);
 
 #[derive(Clone, PartialEq, Message)]
 struct PullImage {
@@ -278,18 +283,9 @@ async fn pull(
 
     // Another pull of the image runs with a different secret. containerd does not say for which pull it unpacks, so the
     // registry is asked whether this secret is valid.
-    if offer.is_contested() {
-        match snapshots.routes().check_secret(image, offer.secret()).await {
-            Ok(()) => offer.accept(),
-            // containerd decides about the pull, and words its error.
-            Err(error) => {
-                tracing::info!(
-                    %image,
-                    error = format!("{error:#}"),
-                    "the secret of a concurrent pull is not confirmed"
-                );
-            }
-        }
+    let mut check = pin!(maybe_done(check_if_contested(snapshots, image, &offer)));
+    if tokio::time::timeout(CHECK_HEAD_START, &mut check).await.is_err() {
+        tracing::info!(%image, "a pull begins while its secret is still being checked");
     }
 
     let downloads = snapshots.downloads();
@@ -301,7 +297,11 @@ async fn pull(
     // A placeholder is the empty snapshot of a layer that was taken for Nydus data. A Prepare that needs its files
     // fails after a brief wait, so the pull is repeated here once they have arrived.
     let mut awaited = snapshots.placeholders().await_pull(image);
-    let mut response = call.send().await?;
+    let mut sent = pin!(call.send());
+    let mut response = tokio::select! {
+        response = &mut sent => response?,
+        () = check => sent.await?,
+    };
     while is_error(&response) {
         if !awaited.wait_for_fill().await.map_err(failure)? {
             return Ok(response);
@@ -325,6 +325,22 @@ async fn pull(
     // The image is no longer reported to kubelet as absent.
     downloads.unfinished().unmark(image).await.map_err(failure)?;
     Ok(response)
+}
+
+/// Accepts a contested secret if the registry does.
+async fn check_if_contested(snapshots: &Snapshots, image: &Reference, offer: &Offer) {
+    if !offer.is_contested() {
+        return;
+    }
+    match snapshots.routes().check_secret(image, offer.secret()).await {
+        Ok(()) => offer.accept(),
+        // containerd decides about the pull, and words its error.
+        Err(error) => tracing::info!(
+            %image,
+            error = format!("{error:#}"),
+            "the secret of a concurrent pull is not confirmed"
+        ),
+    }
 }
 
 fn failure(error: SnapshotError) -> Status {

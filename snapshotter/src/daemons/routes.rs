@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_registry::registry::Reference;
 use nydus_registry::route::{Candidates, Readability};
 use nydus_registry::{BackendKind, Credential, CredentialSource, Route, RouteOptions};
@@ -23,7 +24,7 @@ use crate::labels::{self, Labels, PullSecret};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
 
-/// For the test whether the node's own identity, or a pull's secret, may read an image.
+/// For the test whether the node's own identity may read an image. After it, the image is downloaded.
 const IDENTITY_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a missing blob waits for fresh credentials. It asks only once, so that a pull is refused in time.
 const CANDIDATES_TIMEOUT: Duration = Duration::from_secs(20);
@@ -59,8 +60,12 @@ impl Routes {
         let mut template = template::with_registry_backend(&self.template)?;
         template::set_repository(&mut template, image, self.settings.skip_verify);
         template::set_credential(&mut template, &secret.into());
-        let route = Route::to(&template.resolve_any()?.config.backend, RouteOptions::default())?;
-        tokio::time::timeout(IDENTITY_TIMEOUT, Box::pin(route.manifest(image.target()))).await??;
+        let options = RouteOptions {
+            deadline: RUNTIME_REQUEST,
+            ..RouteOptions::default()
+        };
+        let route = Route::to(&template.resolve_any()?.config.backend, options)?;
+        tokio::time::timeout(RUNTIME_REQUEST, Box::pin(route.manifest(image.target()))).await??;
         Ok(())
     }
 
