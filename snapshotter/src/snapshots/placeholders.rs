@@ -22,6 +22,7 @@ use futures::future::{BoxFuture, Shared};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use nydus_containerd::Status;
+use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::sync::lock;
 use nydus_host::text;
 use nydus_registry::registry::Reference;
@@ -43,8 +44,8 @@ use crate::repositories::{ScannedImage, chain_id};
 use crate::status::SnapshotError;
 use filler::{Filler, LayerSource};
 
-/// How long a Prepare waits. kubelet gives up after two minutes, and would not show the reason.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// How long a Prepare waits.
+const PATIENCE: Duration = RUNTIME_REQUEST;
 /// The same if the image service will wait instead. An open Prepare holds up containerd's garbage collection, and
 /// behind that all starts.
 const BRIEF_PATIENCE: Duration = Duration::from_secs(2);

@@ -3,7 +3,6 @@
 
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -18,8 +17,6 @@ use super::copies::LayerCopy;
 use super::stack::{Layer, index_in, startup_files_in};
 use crate::snapshots::estargz::{IndexError, error_summary};
 
-/// A pull waits for a merge.
-const MERGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes of a read of a layer, and reads in flight.
 const READ: u64 = 4 << 20;
 const CONCURRENT: usize = 2;
@@ -85,8 +82,7 @@ impl PlainImages {
         for Layer { digest, diff_id, .. } in layers {
             command.arg(format!("{digest}:{diff_id}:{}", index_in(directory, digest).display()));
         }
-        let merged = tokio::time::timeout(MERGE_TIMEOUT, run(&mut command, &[])).await;
-        merged.context("merging its layer indexes takes too long")?.map(drop)
+        run(&mut command, &[]).await.map(drop)
     }
 
     /// Writes the files of a bootstrap layer into `output`.

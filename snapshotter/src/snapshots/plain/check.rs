@@ -4,15 +4,15 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use futures::future::join_all;
+use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::{input, private, text};
 use nydus_registry::{Route, Urgency};
 use serde::{Deserialize, Serialize};
 
-use super::copies::LayerCopy;
+use super::copies::{Finder, LayerCopy};
 use super::manifest::hex;
 use super::stack::{READ_TIMEOUT, layers_of};
 use super::{PlainImages, within};
@@ -25,8 +25,6 @@ use crate::meta::{Meta, Record};
 use crate::status::SnapshotError;
 
 const CHECKED: &str = "checked.json";
-/// How long a container waits. kubelet gives up after two minutes, and would not show the reason.
-const PATIENCE: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -57,7 +55,7 @@ impl PlainImages {
     /// Checks a snapshot once. The work goes on if the caller leaves, and its next call joins it.
     pub(crate) async fn check(self: &Arc<Self>, record: &Record, why: String) -> Result<Verdict> {
         let task = jobs::spawn(self.clone().check_in_turn(record.clone(), why));
-        tokio::time::timeout(PATIENCE, task)
+        tokio::time::timeout(RUNTIME_REQUEST, task)
             .await
             .context("it is still being read")??
     }
@@ -99,6 +97,25 @@ impl PlainImages {
         id: u64,
         chain_id: &str,
     ) -> Result<Option<String>> {
+        let brief = Finder::brief();
+        match self.compare_found_copies(route, blobs, id, chain_id, &brief).await {
+            Err(_) if brief.has_timed_out() => {
+                self.compare_found_copies(route, blobs, id, chain_id, &Finder::patient())
+                    .await
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// The same with the copies that `finder` finds.
+    async fn compare_found_copies(
+        &self,
+        route: &Route,
+        blobs: &[String],
+        id: u64,
+        chain_id: &str,
+        finder: &Finder,
+    ) -> Result<Option<String>> {
         let bootstrap = &self.layout.upper(id).join(bootstrap::PATH);
         let compare = |copies: Vec<LayerCopy>| async move {
             let layers = Vec::from_iter(
@@ -118,7 +135,7 @@ impl PlainImages {
 
         // The first attempt reads the image's own blobs.
         let own = join_all(Vec::from_iter(
-            blobs.iter().map(|blob| LayerCopy::at(route.clone(), blob.clone())),
+            blobs.iter().map(|blob| finder.at(route.clone(), blob.clone())),
         ))
         .await;
         let mut candidates = Vec::from_iter(own.iter().map(|copy| Vec::from_iter(copy.iter().cloned())));
@@ -132,7 +149,7 @@ impl PlainImages {
 
         // Each further attempt takes the next copy of every layer, or the first of a layer that has no more.
         for (copies, blob) in candidates.iter_mut().zip(blobs) {
-            copies.extend(LayerCopy::others(route, blob).await?);
+            copies.extend(finder.others(route, blob).await?);
         }
         for attempt in tried..candidates.iter().map(Vec::len).max().unwrap_or(0) {
             let copies = candidates

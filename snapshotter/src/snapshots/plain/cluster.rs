@@ -19,6 +19,8 @@ use crate::labels::Labels;
 /// The transfer of an image's indexes may take this long, and a second for each [`MIN_RATE`] bytes.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 const MIN_RATE: u64 = 2 << 20;
+/// How long a pull waits for a merge, before its layers are unpacked instead.
+const MERGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// What remains to download must be this many times larger than the indexes that replace it.
 const MIN_SAVING: u64 = 4;
 
@@ -121,7 +123,8 @@ impl PlainImages {
     ) -> Result<()> {
         let merge = async {
             fetch.await?;
-            self.merge(layers, staged.path(), &staged.image()).await
+            let merged = tokio::time::timeout(MERGE_TIMEOUT, self.merge(layers, staged.path(), &staged.image())).await;
+            merged.context("merging its layer indexes takes too long")?
         };
         let check = async { check_readable(&route.await?, blobs_of(layers)).await };
         tokio::try_join!(merge, check).map(drop)

@@ -1,10 +1,12 @@
 //! The places from which the snapshotter can read a skipped layer whole. They are those that nydusd has.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::join_all;
+use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::text;
 use nydus_rafs::BlobId;
 use nydus_registry::{Route, Urgency};
@@ -13,7 +15,7 @@ use super::PlainImages;
 use super::builder::{Built, Input};
 use super::stack::Layer;
 
-/// For finding out whether a source still has a layer.
+/// For finding out whether a source still has a layer, before the next is tried.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 
@@ -25,25 +27,53 @@ pub(super) struct LayerCopy {
     pub(super) size: u64,
 }
 
-impl LayerCopy {
+/// Asks sources whether they have a layer.
+pub(super) struct Finder {
+    limit: Duration,
+    has_timed_out: AtomicBool,
+}
+
+impl Finder {
+    /// For the first round, in which a silent source must not hold up the others.
+    pub(super) fn brief() -> Self {
+        Self {
+            limit: LOOKUP_TIMEOUT,
+            has_timed_out: false.into(),
+        }
+    }
+
+    /// For the last round, when only slow sources are left.
+    pub(super) fn patient() -> Self {
+        Self {
+            limit: RUNTIME_REQUEST,
+            ..Self::brief()
+        }
+    }
+
+    /// Whether a source was passed over only because it was slow.
+    pub(super) fn has_timed_out(&self) -> bool {
+        self.has_timed_out.load(Ordering::Relaxed)
+    }
+
     /// Fails unless `route` has the blob.
-    pub(super) async fn at(route: Route, digest: String) -> Result<Self> {
-        let size = tokio::time::timeout(LOOKUP_TIMEOUT, route.size(&digest.parse()?)).await;
+    pub(super) async fn at(&self, route: Route, digest: String) -> Result<LayerCopy> {
+        let size = tokio::time::timeout(self.limit, route.size(&digest.parse()?)).await;
+        self.has_timed_out.fetch_or(size.is_err(), Ordering::Relaxed);
         let size = size.with_context(|| format!("{} has not answered in time", route.place()))??;
-        Ok(Self { route, digest, size })
+        Ok(LayerCopy { route, digest, size })
     }
 
     /// Returns the blob at each alternative of `route`, because one that sends wrong bytes must not block the others;
     /// then its equivalents.
-    pub(super) async fn others(route: &Route, digest: &str) -> Result<Vec<Self>> {
+    pub(super) async fn others(&self, route: &Route, digest: &str) -> Result<Vec<LayerCopy>> {
         let blob: BlobId = digest.parse()?;
         let routes = route
-            .other_routes(&blob, tokio::time::Instant::now() + LOOKUP_TIMEOUT)
+            .other_routes(&blob, tokio::time::Instant::now() + self.limit)
             .await;
-        let same = join_all(routes.into_iter().map(|route| Self::at(route, digest.to_owned())));
+        let same = join_all(routes.into_iter().map(|route| self.at(route, digest.to_owned())));
         let sources = route.equivalents(&blob).into_iter();
         let equivalent =
-            join_all(sources.map(|source| async move { Self::at(source.route().await?, source.layer.blob).await }));
+            join_all(sources.map(|source| async move { self.at(source.route().await?, source.layer.blob).await }));
         let (same, equivalent) = tokio::join!(same, equivalent);
         let log =
             |error: &anyhow::Error| tracing::debug!(digest, error = text::report(&**error), "a source lacks a layer");
@@ -73,14 +103,29 @@ impl PlainImages {
         route: &Route,
         unlisted: Option<LayerCopy>,
     ) -> Result<Built> {
+        let brief = Finder::brief();
+        match self.index_found_copy(job, route, unlisted, &brief).await {
+            Err(_) if brief.has_timed_out() => self.index_found_copy(job, route, None, &Finder::patient()).await,
+            outcome => outcome,
+        }
+    }
+
+    /// The same with the sources that `finder` finds.
+    async fn index_found_copy(
+        &self,
+        job: &IndexJob<'_>,
+        route: &Route,
+        unlisted: Option<LayerCopy>,
+        finder: &Finder,
+    ) -> Result<Built> {
         let digest = &job.layer.digest;
         let mut outcome = async {
-            self.index_copy(job, &LayerCopy::at(route.clone(), digest.clone()).await?)
+            self.index_copy(job, &finder.at(route.clone(), digest.clone()).await?)
                 .await
         }
         .await;
         if outcome.is_err() {
-            for copy in unlisted.into_iter().chain(LayerCopy::others(route, digest).await?) {
+            for copy in unlisted.into_iter().chain(finder.others(route, digest).await?) {
                 let Err(error) = &outcome else { break };
                 tracing::info!(
                     layer = digest,

@@ -1,5 +1,8 @@
 //! The removal of a key ends the trust in what only that key has signed.
 
+use nix::sys::signal::{Signal, kill};
+use nydus_test_support::process::suspend;
+
 use super::*;
 
 const CHECKING: &str = "checking a skipped layer against its diff ID";
@@ -99,5 +102,31 @@ async fn false_files_of_removed_key_serve_no_new_container() -> Result<()> {
             .context("it runs on false files")?
     );
     ensure!(refusal.contains("does not match its diff ID (`/name`"), "{refusal}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: the registry is stopped for 20 s"]
+async fn check_waits_for_slow_registry() -> Result<()> {
+    let Some(site) = Site::new("signed-slow")? else {
+        return Ok(());
+    };
+    let [old, new] = [key(&site, "old")?, key(&site, "new")?];
+    let image = site.push("app", &[noise("data", 1, 3 * MIB)?, shell()?]).await?;
+    old.index(&image)?;
+    let mut node = lone(&site, "n", &trusting(&site, &[&old]))?;
+    node.cri().await?.pull(&image).await?;
+    replace_key(&mut node, &old, &new)?;
+
+    let registry = site.registry.process.pid();
+    suspend(registry)?;
+    let resume = std::thread::spawn(move || {
+        // Time is the subject: the search for a new signature and the first round of lookups both time out.
+        std::thread::sleep(std::time::Duration::from_secs(20));
+        kill(registry, Signal::SIGCONT)
+    });
+    let said = output(&node, &image, "echo runs");
+    resume.join().expect("no panic")?;
+    ensure!(said? == "runs\n" && node.snapshotter.log().contains(CHECKING));
     Ok(())
 }
