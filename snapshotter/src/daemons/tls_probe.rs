@@ -25,6 +25,9 @@ use crate::labels::{self, Labels};
 
 /// How long a container waits for the probe. A later result applies to the next container.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// containerd's limit for response headers. A registry that misses it counts as plain if its port 80 answers, even with
+/// a redirect to HTTPS.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether a registry lacks TLS and no mirror serves it.
 type ProbeResult = Shared<BoxFuture<'static, bool>>;
@@ -170,7 +173,10 @@ async fn is_plain(host: String, pools: Pools) -> bool {
             skip_verify: true,
             ..Tls::default()
         },
-        timeouts: Timeouts::MIRROR,
+        timeouts: Timeouts {
+            first_byte: RESPONSE_TIMEOUT,
+            ..Timeouts::REGISTRY
+        },
         pools,
         ..ClientOptions::default()
     };
