@@ -30,10 +30,11 @@ use crate::api::client::{Client, ClientError, with_query};
 /// The environment variable for `--backend-source`.
 pub const BACKEND_SOURCE: &str = "NYDUSD_BACKEND_SOURCE";
 
-const LIST_TIMEOUT: Duration = Duration::from_secs(8);
-/// The snapshotter may have to run a credential helper that calls a cloud service. The read's deadline ends the wait
-/// earlier.
-const CREDENTIAL_TIMEOUT: Duration = Duration::from_secs(100);
+/// How long a failing read waits for a snapshotter that is down, to ask it for other sources.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(8);
+/// The snapshotter may be busy, or have to run a credential helper that calls a cloud service. The read's deadline ends
+/// the wait earlier.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(100);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -116,7 +117,7 @@ impl BackendSource {
             async move {
                 credential(
                     &mount
-                        .get_with_retry("", &[], CREDENTIAL_TIMEOUT)
+                        .get_with_retry("", &[], RESPONSE_TIMEOUT)
                         .await
                         .map_err(|error| error.to_string())?,
                 )
@@ -137,13 +138,13 @@ struct ImageClient {
 }
 
 impl ImageClient {
-    async fn get(&self, route: &str, query: &[(&str, &str)], timeout: Duration) -> Result<Value, ClientError> {
+    async fn get(&self, route: &str, query: &[(&str, &str)]) -> Result<Value, ClientError> {
         // The first parameter is the repository.
         let key = format!("{route} {}", query.first().map_or("", |(_, value)| value));
         let query = [&[("mountpoint", self.mountpoint.as_str())], query].concat();
         let path = with_query(&format!("{}{route}", self.source.path), &query);
         let response = Client::new(&self.source.socket)
-            .with_timeout(timeout)
+            .with_timeout(RESPONSE_TIMEOUT)
             .raw(Method::GET, &path, bytes::Bytes::new())
             .await;
         let inherited = lock(&self.inherited).remove(&key);
@@ -153,16 +154,17 @@ impl ImageClient {
         }
     }
 
-    /// As [`Self::get`], but waits for a restarting snapshotter: the read would fail without the response.
+    /// As [`Self::get`], but waits up to `downtime` for a restarting snapshotter: the read would fail without the
+    /// response.
     async fn get_with_retry(
         &self,
         route: &str,
         query: &[(&str, &str)],
-        timeout: Duration,
+        downtime: Duration,
     ) -> Result<Value, ClientError> {
-        let deadline = Instant::now() + timeout;
+        let deadline = Instant::now() + downtime;
         loop {
-            match self.get(route, query, timeout).await {
+            match self.get(route, query).await {
                 Err(ClientError::Connect { .. } | ClientError::Broken { .. }) if Instant::now() < deadline => {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
@@ -172,7 +174,7 @@ impl ImageClient {
     }
 
     async fn alternatives(self: Arc<Self>) -> Result<Vec<Alternative>, String> {
-        match self.get_with_retry("/alternatives", &[], LIST_TIMEOUT).await {
+        match self.get_with_retry("/alternatives", &[], RESTART_TIMEOUT).await {
             Ok(list) => alternatives(list, |repository| self.clone().credentials_of(repository)),
             // Other snapshotters have no such route.
             Err(ClientError::Refused {
@@ -186,7 +188,7 @@ impl ImageClient {
     async fn candidates(self: Arc<Self>, repository: Option<String>) -> Result<Candidates, String> {
         let query = repository.as_deref().map(|name| ("repository", name));
         match self
-            .get_with_retry("/candidates", query.as_slice(), CREDENTIAL_TIMEOUT)
+            .get_with_retry("/candidates", query.as_slice(), RESPONSE_TIMEOUT)
             .await
         {
             Ok(list) => candidates(&list),
@@ -217,7 +219,7 @@ impl ImageClient {
                 };
                 let query = [("repository", repository.as_str()), ("refused", refused)];
                 let section = mount
-                    .get_with_retry("/credential", &query, CREDENTIAL_TIMEOUT)
+                    .get_with_retry("/credential", &query, RESPONSE_TIMEOUT)
                     .await
                     .map_err(|error| error.to_string())?;
                 answered.store(true, Ordering::Relaxed);
@@ -310,6 +312,38 @@ mod tests {
             let error = bad.parse::<BackendSource>().unwrap_err().to_string();
             assert!(error.contains("/api/v1/daemons/ID/backend"), "{error}");
         }
+    }
+
+    #[tokio::test]
+    #[ignore = "slow: the snapshotter answers after 10 s"]
+    async fn slow_snapshotter_names_alternatives() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("s.sock");
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        let respond = || async {
+            tokio::time::sleep(RESTART_TIMEOUT + Duration::from_secs(2)).await;
+            json!([{"type": "localfs", "config": {"dir": "/blobs"}}]).to_string()
+        };
+        tokio::spawn(async move {
+            let (stream, _) = listener.accept().await.unwrap();
+            let service = hyper::service::service_fn(|_| async move {
+                Ok::<_, std::convert::Infallible>(hyper::Response::new(respond().await))
+            });
+            let connection = hyper_util::rt::TokioIo::new(stream);
+            hyper::server::conn::http1::Builder::new()
+                .serve_connection(connection, service)
+                .await
+        });
+        let client = ImageClient {
+            source: BackendSource {
+                socket,
+                path: "/api/v1/daemons/x/backend".into(),
+            },
+            mountpoint: "/1".into(),
+            inherited: Mutex::default(),
+            on_response: Box::new(|_, _| ()),
+        };
+        assert_eq!(Arc::new(client).alternatives().await.unwrap().len(), 1);
     }
 
     #[test]
