@@ -1,6 +1,5 @@
 //! What containerd has is shared.
 
-use nydus_registry::hosts::OUTAGE_ROUTE;
 use nydus_tests::node::containerd::Containerd;
 use nydus_tests::scratch::only_file;
 
@@ -12,7 +11,7 @@ const SHARED: &str = "image of the content store shared";
 fn set_hosts(containerd: &Containerd, registry: &str, mirror: Option<&str>) -> Result<()> {
     let keys = "capabilities = [\"pull\", \"resolve\"]";
     let entries =
-        |url| format!("[host.\"{url}\"]\n{keys}\n[host.\"{url}{OUTAGE_ROUTE}\"]\n{keys}\noverride_path = true\n");
+        |url| format!("[host.\"{url}\"]\n{keys}\n[host.\"{url}/v2/_outage\"]\n{keys}\noverride_path = true\n");
     let mirror = mirror.map(entries);
     let text = format!("server = \"http://{registry}\"\n{}", mirror.unwrap_or_default());
     Ok(std::fs::write(
