@@ -158,6 +158,7 @@ impl Manifests {
         let accept = accepted(headers);
         let call = Call {
             accept: accept.as_ref(),
+            has_own_login: content.can_bypass_mirror,
             ..content.context.call()
         };
         let note = |error: &UpstreamError| {

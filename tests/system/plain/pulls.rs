@@ -258,9 +258,10 @@ fn compare_costs(kind: Kind, step: Step, expected: &Pulled, found: &Pulled) -> R
 
     // After a refusal, containerd begins anew at each further entry of `hosts.toml`.
     let entries = if kind == Kind::OwnCa { 3 } else { 2 };
-    // The mirror's own login costs a challenge, and a POST and a GET at the token service.
-    let of_mirror = if kind.lends() { 3 } else { 0 };
-    let wrong_logins = entries * expected.cost.wrong_logins + if kind == Kind::WrongLentAccount { 2 } else { 0 };
+    // For the tag and for the manifest, the mirror's login costs a challenge, and a POST and a GET for a token.
+    let of_mirror = if kind.lends() { 6 } else { 0 };
+    let wrong_of_mirror = if kind == Kind::WrongLentAccount { 4 } else { 0 };
+    let wrong_logins = entries * expected.cost.wrong_logins + wrong_of_mirror;
     ensure!(found.cost.wrong_logins <= wrong_logins, "it tries more wrong logins");
     let refusals = entries * expected.cost.refusals + of_mirror + BACKGROUND_REFUSALS;
     ensure!(found.cost.refusals <= refusals, "it is refused more often");
@@ -401,6 +402,18 @@ async fn mirror_takes_the_proxy_and_the_lent_account() -> Result<()> {
             !pair.shoal.logs().contains(side::PROXY_PASSWORD),
             "a log has the proxy's password"
         );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pull_secret_replaces_a_wrong_lent_account() -> Result<()> {
+    let Some(mut pair) = Pair::start(Kind::WrongLentAccount, custom_binaries().pop()).await? else {
+        return Ok(());
+    };
+    for repository in REPOSITORIES {
+        let has_pulled = pair.play(Step::new(repository, Tag::Moves, Fault::None)).await?;
+        ensure!(has_pulled || !repository.is_private, "{repository:?}");
     }
     Ok(())
 }
