@@ -133,8 +133,11 @@ mirror:
   # Merged into nydus-p2p.toml.
   config: {}
   env: []
+  # The CPU request is also the mirror's weight against busy pods, and every pull passes through the mirror.
   resources:
-    requests: {cpu: 50m, memory: 128Mi}
+    requests: {cpu: 250m, memory: 128Mi}
+  # An upgrade keeps the earlier default of 50m, because a full node would have to evict a pod for more. false: raise it.
+  keepCpuRequest: true
 
 # The key of a taint that the installer lifts when its node is ready, such as startup-taint.cluster-autoscaler.kubernetes.io/shoal.
 startupTaint: ""

@@ -79,6 +79,10 @@ scene_default_sharing() {
 
 mirror_on() { kubectl -n shoal get pods -l app.kubernetes.io/component=mirror --field-selector "spec.nodeName=$1" -o name; }
 
+# take NODE PORT: listens for a moment, as an unprivileged user.
+take() { on "$1" "setpriv --reuid=65534 /usr/bin/python3 -c 'import socket; socket.create_server((\"127.0.0.1\", $2), reuse_port=True)'"; }
+stop_mirrors() { kubectl -n shoal delete daemonset shoal-mirror --cascade=foreground; }
+
 # Pulls pass a mirror by that is away, and outlast one that is replaced or hangs.
 scene_mirror_trouble() {
   local name=trouble$RANDOM tag began pid
@@ -99,7 +103,8 @@ scene_mirror_trouble() {
   echo "its pod ran after $((SECONDS - began)) s"
   rolled_out
 
-  kubectl -n shoal delete daemonset shoal-mirror --cascade=foreground
+  stop_mirrors
+  fails 'already in use' take n1 4001
   once n1 "$registry/$name:3" 'restartPolicy: Never'
   kubectl delete pod replaced hung
   chart
@@ -697,8 +702,24 @@ scene_mirror_only() {
   echo "the registry sent $(egress $name) bytes of a plain image of 32 MiB and busybox"
   [ "$(egress $name)" -le $((36 << 20)) ]
   helm test shoal -n shoal --logs
+  stop_mirrors
+  fails 'already in use' take n1 4001
   uninstalled
+  take n1 4001
   same "$before" "$(pids containerd kubelet)"
+}
+
+cpu_request() { kubectl -n shoal get daemonset shoal-mirror -o 'jsonpath={.spec.template.spec.containers[0].resources.requests.cpu}'; }
+
+# An upgrade asks a node for no more CPU than the earlier default, unless it is told to.
+scene_cpu_request() {
+  local default
+  chart; default=$(cpu_request)
+  [ "$default" != 50m ]
+  chart --set mirror.resources.requests.cpu=50m
+  chart; same 50m "$(cpu_request)"
+  chart --set mirror.keepCpuRequest=false; same "$default" "$(cpu_request)"
+  chart; same "$default" "$(cpu_request)"
 }
 
 # advice NODE NUMBER: prints that diff of the installer's log.

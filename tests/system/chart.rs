@@ -135,6 +135,18 @@ fn clients_get_the_first_source_of_their_kind_only_on_request() -> Result<()> {
 }
 
 #[test]
+fn default_cpu_request_stays_within_a_limit() -> Result<()> {
+    if has_helm() {
+        for (limit, request) in [("200m", "200m"), ("0.1", "0.1"), ("2", "250m")] {
+            let rendered = helm("template", &format!("mirror.resources.limits.cpu={limit}"))?;
+            let wanted = format!(r#""requests":{{"cpu":"{request}","memory":"128Mi"}}"#);
+            ensure!(rendered.contains(&wanted), "{limit}: {rendered}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn mirror_lends_its_role_only_on_request() -> Result<()> {
     if has_helm() {
         let source =

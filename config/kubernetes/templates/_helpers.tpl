@@ -113,3 +113,21 @@ securityContext:
 {{- define "shoal.events" }}{{ if and .Values.snapshotter.enabled .Values.snapshotter.events }}true{{ end }}{{ end }}
 
 {{- define "shoal.mirrorDirectory" }}{{ printf "%s/shoal-mirror" (.Values.cache.directory | default "/var/lib") | clean }}{{ end }}
+
+{{/* The mirror's resources. The default request of values.yaml gives way to a lower limit, and to a running mirror's 50m. */}}
+{{- define "shoal.mirrorResources" }}
+{{- $resources := deepCopy (.Values.mirror.resources | default dict) }}
+{{- if eq (toString ($resources.requests).cpu) "250m" }}
+  {{- with ($resources.limits).cpu }}
+    {{- $millicores := hasSuffix "m" (toString .) | ternary 1 1000 | mulf (toString . | trimSuffix "m") }}
+    {{- if lt $millicores 250.0 }}{{ $_ := set $resources.requests "cpu" . }}{{ end }}
+  {{- end }}
+  {{- if ne (toString .Values.mirror.keepCpuRequest) "false" }}
+    {{- $running := lookup "apps/v1" "DaemonSet" .Release.Namespace (printf "%s-mirror" (include "shoal.name" .)) }}
+    {{- range dig "spec" "template" "spec" "containers" list $running }}
+      {{- if and (eq .name "mirror") (eq (dig "resources" "requests" "cpu" "" .) "50m") }}{{ $_ := set $resources.requests "cpu" "50m" }}{{ end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- toJson $resources }}
+{{- end }}

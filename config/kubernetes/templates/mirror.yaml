@@ -87,7 +87,7 @@ spec:
             {{- if $makesKey }}
             - {name: SHOAL_MAKE_KEY, value: {{ $name }}}
             {{- end }}
-          resources: {{ toJson .Values.mirror.resources }}
+          resources: {{ include "shoal.mirrorResources" . }}
           volumeMounts:
             - {name: config, mountPath: /etc/shoal, readOnly: true}
             - {name: run, mountPath: /run/shoal}
@@ -136,7 +136,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
             terminationGracePeriodSeconds: 2
-          resources: {{ toJson .Values.mirror.resources }}
+          resources: {{ include "shoal.mirrorResources" . }}
           volumeMounts:
             - {name: config, mountPath: /etc/shoal, readOnly: true}
             - {name: key, mountPath: /etc/shoal-key, readOnly: true}
