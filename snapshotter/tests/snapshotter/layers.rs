@@ -12,6 +12,7 @@ const LAYERS: &[&[&str]] = &[
         "jobs",
         "kubernetes",
         "labels",
+        "log_link",
         "names",
         "notify",
         "processes",
