@@ -79,7 +79,10 @@ async fn port_of_a_stopped_mirror_is_held_until_it_is_given_up() -> Result<()> {
     }
     // This status of curl says that the connection was refused.
     node.sh("curl -s 127.0.0.1:4001 || test $? = 7")?;
-    node.sh("systemctl start nydus-p2p")?;
+    let holder = "systemctl show --value -p MainPID nydus-p2p-ports";
+    let before_upgrade = node.sh(holder)?;
+    node.sh("shoal-*/install.sh")?;
+    ensure!(node.sh(holder)? == before_upgrade, "an upgrade has opened the ports");
     node.until("curl -fsS 127.0.0.1:4003/healthy")?;
     node.sh("echo 'data_dir = \"/tmp/second\"' >/tmp/second.toml")?;
     let second = node.sh("timeout 60 nydus-p2p --config /tmp/second.toml 2>&1 || true")?;

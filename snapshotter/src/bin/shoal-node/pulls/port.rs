@@ -30,7 +30,7 @@ pub(crate) fn ensure_not_taken(address: SocketAddr) -> Result<()> {
     let fix = if has_chart() {
         "set the chart's value `mirror.firstPort` to the first of four free ports"
     } else {
-        "set `listen` in nydus-p2p.toml to a free port, and pass that to `shoal-node mirror --address`"
+        "set `listen` in nydus-p2p.toml and `mirrors` in config.json to a free port, and pass that to `shoal-node mirror --address`"
     };
     let port = address.port();
     bail!(
