@@ -30,8 +30,8 @@ pub use template::Template;
 /// Maximum size of a document in bytes, as upstream.
 pub const MAX_SIZE: u64 = input::MAX_CONFIG;
 
-/// The default deadline of a cold read.
-pub const READ_DEADLINE: Duration = Duration::from_secs(60);
+/// The default deadline of a cold read. Half of it must leave the registry containerd's 30 s after a slow mirror.
+pub const READ_DEADLINE: Duration = Duration::from_secs(100);
 
 /// An unusable configuration.
 #[derive(Debug, thiserror::Error)]

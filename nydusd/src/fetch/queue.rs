@@ -368,7 +368,7 @@ impl State {
     fn is_overloaded(&self, arrived: u64) -> bool {
         let outstanding = self.outstanding + self.bulk_outstanding;
         let backlog = COLLAPSE_SAMPLE.mul_f64(outstanding as f64 / arrived as f64);
-        // Without a start that competes, they give way only if their own readers would reach the default deadline.
+        // Without a start that competes, they give way only if their own readers would wait for half a minute.
         let limit = MAX_BACKLOG * if self.is_contended() { 2 } else { 8 };
         !self.has_collapsed && outstanding > WIDE && backlog > limit
     }
