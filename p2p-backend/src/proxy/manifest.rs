@@ -376,7 +376,8 @@ impl Manifests {
             Err(error @ UpstreamError::Refused { status, .. }) => {
                 // Some registries return 404 to callers without access, so other callers keep the tag. Only its public
                 // record ends.
-                if matches!(*status, StatusCode::NOT_FOUND | StatusCode::GONE) && self.is_granted(&request.access) {
+                let was_readable = self.is_granted(&request.access) || self.is_granted(&anonymous.access);
+                if matches!(*status, StatusCode::NOT_FOUND | StatusCode::GONE) && was_readable {
                     let gone = Resolution {
                         descriptor: None,
                         accept: request.accept,
@@ -430,7 +431,13 @@ impl Manifests {
         match self.stale.decide(failed, question, parsed.hops.is_empty()).await {
             Verdict::Stale => {}
             Verdict::Recovered => return self.ask(request, mark).await,
-            Verdict::Refused => return Err(error),
+            Verdict::Refused => {
+                tracing::info!(
+                    path = request.call.path,
+                    "the node does not confirm the outage; the pull fails"
+                );
+                return Err(error);
+            }
         }
 
         if error.is_timeout() {
@@ -449,9 +456,13 @@ impl Manifests {
 
     /// Answers with the newer of this node's last answer and the cluster's record.
     async fn last_known(&self, parsed: &ParsedRequest, request: &TagRequest<'_>) -> Option<(Digest, Response)> {
-        let own = self
-            .last_answer(request)
-            .or_else(|| self.last_answer(&request.anonymous()));
+        let is_gone = {
+            let tags = lock(&self.tags);
+            let asked = |key: &TagKey| tags.get(key).map(|known| known.asked);
+            asked(&gone_key(&request.key)) > asked(&request.key)
+        };
+        let public = || self.last_answer(&request.anonymous()).filter(|_| !is_gone);
+        let own = self.last_answer(request).or_else(public);
         let recorded = match &own {
             Some(_) => tokio::time::timeout(RECORD_TIMEOUT, self.public_manifest(parsed))
                 .await

@@ -22,7 +22,7 @@ use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use nydus_registry::http::{HttpError, PATIENCE};
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::tags::TagKey;
@@ -33,13 +33,14 @@ use crate::settings::Settings;
 use crate::tasks::Tasks;
 use crate::upstream::Upstreams;
 
-/// The least number of attempts within the time that an outage must last.
+/// The usual number of attempts within the time that an outage must last.
 const ATTEMPTS: u32 = 10;
+const OUTAGES_PER_PAUSE: u32 = 4;
 /// The attempts go on for this long after the last failed pull, so that the next one need not wait.
 const WATCH_FOR: Duration = Duration::from_secs(120);
 /// How long a request waits for the decision. containerd waits 30 s for an answer.
 const MAX_HOLD: Duration = Duration::from_secs(27);
-/// Each costs a request a second. Beyond these, pulls fail as they do without the mirror.
+/// Beyond these, pulls fail as they do without the mirror.
 const MAX_OUTAGES: usize = 64;
 const MAX_TAGS: usize = 4096;
 
@@ -110,10 +111,10 @@ impl StaleTags {
         question: Question,
         is_answered: impl Fn() -> BoxFuture<'static, bool> + Send + 'static,
     ) {
-        // A status may concern one repository alone.
+        // A 5xx may concern one repository alone.
         let scope = match error {
-            UpstreamError::Unreachable { .. } => question.registry.clone(),
-            _ => format!("{}/{}", question.registry, question.repository),
+            UpstreamError::Broken { .. } => format!("{}/{}", question.registry, question.repository),
+            _ => question.registry.clone(),
         };
         let mut outages = lock(&self.outages);
         if outages.len() >= MAX_OUTAGES && !outages.contains_key(&scope) {
@@ -180,8 +181,7 @@ impl StaleTags {
     ) {
         let began = Instant::now();
         let is_wanted = || lock(&self.outages)[&scope].last_pull.elapsed() < WATCH_FOR;
-        let mut ticks = interval(self.min_outage / ATTEMPTS);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut next_attempt = tokio::time::Instant::now();
 
         // Attempts overlap, because one that hangs says nothing about the time since.
         let mut own = FuturesUnordered::new();
@@ -191,7 +191,8 @@ impl StaleTags {
         while is_wanted() {
             tokio::select! {
                 () = answered.cancelled() => break,
-                _ = ticks.tick() => {
+                () = sleep_until(next_attempt) => {
+                    next_attempt = tokio::time::Instant::now() + self.pause();
                     own.push(is_answered());
                     let attempt = Question { recorded: SystemTime::now(), ..question.clone() };
                     of_node.push(self.node_objects(attempt).boxed());
@@ -203,6 +204,12 @@ impl StaleTags {
         }
         lock(&self.outages).remove(&scope);
         has_lasted.send_replace(false);
+    }
+
+    /// Returns the time between two attempts. It grows with the number of outages, to spare an overloaded registry.
+    fn pause(&self) -> Duration {
+        let outages = u32::try_from(lock(&self.outages).len()).unwrap_or(u32::MAX);
+        (self.min_outage / ATTEMPTS * outages.div_ceil(OUTAGES_PER_PAUSE)).min(self.min_outage / 2)
     }
 
     async fn node_objects(&self, question: Question) -> bool {

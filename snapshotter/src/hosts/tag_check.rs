@@ -103,12 +103,16 @@ async fn is_reached(question: &Question, view: &View) -> bool {
         headers.remove(AUTHORIZATION);
     }
 
-    let attempts = FuturesUnordered::from_iter(hosts.iter().map(|host| head(question, host, &view.hosts, &headers)));
+    // The limit also covers the probes for TLS, which containerd does not need.
+    let attempt = |host| tokio::time::timeout(PATIENCE, head(question, host, &view.hosts, &headers));
+    let attempts = FuturesUnordered::from_iter(hosts.iter().map(attempt));
     let is_answer = |outcome: Result<StatusCode, RegistryError>| match outcome {
         Ok(status) => !status.is_server_error() && status != StatusCode::TOO_MANY_REQUESTS,
         Err(error) => !error.is_transient(),
     };
-    attempts.any(|outcome| std::future::ready(is_answer(outcome))).await
+    attempts
+        .any(|outcome| std::future::ready(outcome.is_ok_and(is_answer)))
+        .await
 }
 
 /// Asks for the tag on a new connection, with containerd's account for the host if it has one.
@@ -132,7 +136,7 @@ async fn head(
         ..ClientOptions::default()
     };
     let client = registry::Client::for_host(&question.registry, host, options)?;
-    let path = format!("{}/manifests/{}", question.repository, question.tag);
+    let path = format!("v2/{}/manifests/{}", question.repository, question.tag);
     let call = Call {
         headers,
         who,

@@ -407,6 +407,22 @@ async fn mirror_takes_the_proxy_and_the_lent_account() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn deleted_tag_stays_deleted_in_an_outage() -> Result<()> {
+    let Some(mut pair) = Pair::start(Kind::Plain, custom_binaries().pop()).await? else {
+        return Ok(());
+    };
+    for repository in REPOSITORIES {
+        ensure!(pair.play(Step::new(repository, Tag::Moves, Fault::None)).await?);
+    }
+    for (tag, fault) in [(Tag::Goes, Fault::None), (Tag::Stays, Fault::Refused)] {
+        for repository in REPOSITORIES {
+            ensure!(!pair.play(Step::new(repository, tag, fault)).await?, "{repository:?}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn pull_secret_replaces_a_wrong_lent_account() -> Result<()> {
     let Some(mut pair) = Pair::start(Kind::WrongLentAccount, custom_binaries().pop()).await? else {
         return Ok(());

@@ -292,6 +292,8 @@ impl State {
                 .is_some_and(|began| began.elapsed().as_secs() < seconds)
         };
         match self.fault {
+            // A front end answers other paths itself.
+            _ if !request.path.starts_with("/v2/") && request.path != "/token" => return Some(bare(404)),
             Fault::Brief(seconds, status) if is_younger(seconds) => return status.map(bare),
             Fault::FailsMirror(status) if request.is_of_mirror() => return Some(bare(status)),
             Fault::Once(status) => {
@@ -359,7 +361,7 @@ fn challenge(request: &Request, repository: Repository) -> Option<String> {
     let challenge = format!("Bearer realm=\"https://{host}/token\",service=\"test\",scope=\"repository:{name}:pull\"");
     match request.header("authorization") {
         "Bearer account" => None,
-        "Bearer anonymous" => repository
+        token if token.starts_with("Bearer anonymous") => repository
             .is_private
             .then(|| format!("{challenge},error=\"insufficient_scope\"")),
         _ => Some(challenge),
@@ -371,7 +373,12 @@ fn token(request: &Request) -> Answer {
     if !is_anonymous && !request.has_password() {
         return (401, String::new(), Vec::new());
     }
-    let token = if is_anonymous { "anonymous" } else { "account" };
+    // As at most registries, no two anonymous tokens are the same.
+    let token = if is_anonymous {
+        format!("anonymous-{}", fastrand::u64(..))
+    } else {
+        "account".to_owned()
+    };
     (
         200,
         "Content-Type: application/json\r\n".into(),
