@@ -259,7 +259,12 @@ fn compare_costs(kind: Kind, step: Step, expected: &Pulled, found: &Pulled) -> R
     // After a refusal, containerd begins anew at each further entry of `hosts.toml`.
     let entries = if kind == Kind::OwnCa { 3 } else { 2 };
     // For the tag and for the manifest, the mirror's login costs a challenge, and a POST and a GET for a token.
-    let of_mirror = if kind.lends() { 6 } else { 0 };
+    let of_mirror = match kind {
+        Kind::LentAccount | Kind::WrongLentAccount => 6,
+        // Without the account, the tag, the manifest and both blobs are each refused without a token, and with one.
+        Kind::Account => 8,
+        _ => 0,
+    };
     let wrong_of_mirror = if kind == Kind::WrongLentAccount { 4 } else { 0 };
     let wrong_logins = entries * expected.cost.wrong_logins + wrong_of_mirror;
     ensure!(found.cost.wrong_logins <= wrong_logins, "it tries more wrong logins");

@@ -44,7 +44,7 @@ impl Kind {
         matches!(self, Self::Account | Self::LentAccount)
     }
 
-    pub(super) fn lends(self) -> bool {
+    fn lends(self) -> bool {
         matches!(self, Self::LentAccount | Self::WrongLentAccount)
     }
 }
