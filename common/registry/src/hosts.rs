@@ -96,15 +96,14 @@ impl Hosts {
 
     /// Returns the hosts of a registry, in the order in which they are tried.
     pub fn of(&self, registry: &str) -> Vec<Host> {
-        let mut hosts = self
-            .entry(&namespace(registry))
-            .cloned()
-            .unwrap_or_else(|| vec![Host::default()]);
-        // Many files name one server twice, as a `host` and as `server`. A second refusal could lock the account.
-        if let [earlier @ .., last] = &hosts[..]
-            && earlier.iter().any(|host| host.covers(last, registry))
-        {
-            hosts.pop();
+        let named = self.entry(&namespace(registry)).cloned();
+        // Many files name one server twice, as a `host` and as `server`, and Shoal's lines may repeat it. A second
+        // refusal could lock the account.
+        let mut hosts: Vec<Host> = Vec::new();
+        for host in named.unwrap_or_else(|| vec![Host::default()]) {
+            if !hosts.iter().any(|earlier| earlier.covers(&host, registry)) {
+                hosts.push(host);
+            }
         }
 
         // Hosts without the `pull` capability are the last resort, because containerd fetches by digest from all hosts.
@@ -219,4 +218,29 @@ pub fn is_same_host(url: &Url, host: &str) -> bool {
     Url::parse(&format!("{}://{host}", url.scheme())).is_ok_and(|other| {
         other.port() == url.port() && (other.host() == url.host() || (is_loopback(&other) && is_loopback(url)))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn server_that_is_named_three_times_is_tried_once() {
+        let bare = |root: &str| Host {
+            root: Some(root.to_owned()),
+            ..Host::default()
+        };
+        let server = bare("https://r.example/v2");
+        let lenient = Host {
+            skip_verify: true,
+            ..server.clone()
+        };
+        let other = bare("https://other.example/v2");
+        let named = vec![lenient.clone(), other.clone(), lenient.clone(), server];
+        let table = Hosts {
+            registries: [("r.example".to_owned(), named)].into(),
+            ..Hosts::default()
+        };
+        assert_eq!(table.of("r.example"), [lenient, other]);
+    }
 }
