@@ -78,6 +78,7 @@ pub async fn serve_all(settings: Settings) -> Result<()> {
     // and plain images need no nydusd.
     start_recovery(daemons, snapshots).await;
     let service = containerd_snapshots::server(Arc::new(Service::new(snapshots.clone(), components.metrics.clone())));
+    link_logs(config);
     tracing::info!(address = %config.address.display(), root = %config.root.display(), "snapshotter is ready");
     notify_ready();
 
@@ -317,6 +318,15 @@ async fn serve_http_apis(
     Ok(())
 }
 
+/// A second snapshotter on the machine has another socket or fails to start, and so leaves the link to the node's.
+fn link_logs(config: &Config) {
+    if config.address == Path::new(config::ADDRESS)
+        && let Err(error) = log_link::create(Path::new(log_link::DIRECTORY), &Layout::new(&config.root).logs())
+    {
+        tracing::warn!(directory = log_link::DIRECTORY, %error, "cannot link to the logs");
+    }
+}
+
 fn notify_ready() {
     if let Some(address) = std::env::var_os("NOTIFY_SOCKET").filter(|address| !address.is_empty())
         && let Err(error) = nydus_host::notify::send(&address, "READY=1")
@@ -416,13 +426,6 @@ fn prepare_root(config: &mut Config) -> Result<Layout> {
     layout
         .make_private()
         .with_context(|| format!("creating the directories in {}", config.root.display()))?;
-
-    // A second snapshotter on the machine has another socket, and leaves the link to the node's.
-    if config.address == Path::new(config::ADDRESS)
-        && let Err(error) = log_link::create(Path::new(log_link::DIRECTORY), &layout.logs())
-    {
-        tracing::warn!(directory = log_link::DIRECTORY, %error, "cannot link to the logs");
-    }
     Ok(layout)
 }
 
