@@ -225,11 +225,12 @@ impl Pair {
             (Err(expected), Err(found)) => {
                 // The mirror may get past a failure, and then the next cause shows.
                 let is_passing = matches!(step.fault, Fault::Once(_) | Fault::Brief(..));
-                let is_lent = self.kind == Kind::LentAccount && step.secret == Some("wrong");
+                let gets_past_login = self.kind.lends() && cause(expected) == "401";
                 let is_next_cause = match &*cause(found) {
-                    "401" => !may_read || is_lent || self.kind == Kind::WrongLentAccount && step.secret.is_none(),
-                    "404" => current.is_none() && (is_passing || is_lent),
-                    status => is_lent && matches!(step.fault, Fault::Blobs(fault) if fault.to_string() == status),
+                    status if gets_past_login && status.parse().map(Fault::Blobs) == Ok(step.fault) => true,
+                    "401" => !may_read || (self.kind.lends() && step.secret != Some(PASSWORD)),
+                    "404" => current.is_none() && (is_passing || gets_past_login),
+                    _ => false,
                 };
                 let is_mirrors_cause = match step.fault {
                     // Without a redirect, a missing login ranks no higher than the mirror's own failure.

@@ -44,7 +44,7 @@ impl Kind {
         matches!(self, Self::Account | Self::LentAccount)
     }
 
-    fn lends(self) -> bool {
+    pub(super) fn lends(self) -> bool {
         matches!(self, Self::LentAccount | Self::WrongLentAccount)
     }
 }
