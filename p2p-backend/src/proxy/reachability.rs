@@ -1,5 +1,5 @@
-//! Remembers the registries to which the mirror could not connect, so that callers with a route of their own do not wait
-//! each time.
+//! Remembers the registries to which the mirror could not connect, so that callers with a route of their own do not
+//! wait each time.
 
 use std::sync::{Arc, Mutex};
 

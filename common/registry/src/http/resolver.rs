@@ -1,8 +1,9 @@
 //! DNS resolution and the order in which addresses are tried.
 //!
-//! The system resolver is called for every connection unless it is slow, so DNS changes are followed. The first of several addresses may
-//! be dead: the HTTP library tries those of one family in turn within the connect timeout, and starts the other family
-//! in parallel after 300 ms. This module rotates the addresses, so that each connection starts with another one.
+//! The system resolver is called for every connection unless it is slow, so DNS changes are followed. The first of
+//! several addresses may be dead: the HTTP library tries those of one family in turn within the connect timeout, and
+//! starts the other family in parallel after 300 ms. This module rotates the addresses, so that each connection starts
+//! with another one.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

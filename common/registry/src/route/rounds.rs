@@ -114,8 +114,8 @@ impl Route {
         })
     }
 
-    /// A host that scans or fetches a blob first, or pauses within it, outlasts each attempt of the rounds, which are short because a
-    /// connection may be dead. So one request waits beside them until the deadline.
+    /// A host that scans or fetches a blob first, or pauses within it, outlasts each attempt of the rounds, which are
+    /// short because a connection may be dead. So one request waits beside them until the deadline.
     async fn wait_for_late_host(
         &self,
         sources: &Sources,
