@@ -20,6 +20,15 @@ fn set_hosts(containerd: &Containerd, registry: &str, mirror: Option<&str>) -> R
     )?)
 }
 
+/// Also waits until the snapshotter has told the mirror of its entries.
+fn share_pulls(node: &Node, registry: &str) -> Result<()> {
+    set_hosts(&node.containerd, registry, Some(&node.mirror_url))?;
+    let table = node.dir.join("p2p/hosts.json");
+    node.mirror.until("containerd's hosts", || {
+        std::fs::read_to_string(&table).is_ok_and(|text| text.contains("_outage"))
+    })
+}
+
 fn allocated(node: &Node) -> Result<u64> {
     let du = run(std::process::Command::new("du")
         .args(["-sB1"])
@@ -71,7 +80,7 @@ async fn existing_image_is_pulled_while_registry_is_down() -> Result<()> {
     [&first, &second]
         .iter()
         .try_for_each(|node| node.mirror.wait_for_members(2))?;
-    set_hosts(&second.containerd, &site.link.host, Some(&second.mirror_url))?;
+    share_pulls(&second, &site.link.host)?;
     let cri = second.cri().await?;
     cri.pull(&image).await.with_context(|| second.mirror.log())?;
     ensure!(
@@ -145,7 +154,7 @@ async fn outage_gives_newest_tag_and_no_lazy_image() -> Result<()> {
     };
     let setup = site.setup(&["enable_cluster_index"]);
     let [first, second] = site.cluster([&setup, &setup])?;
-    set_hosts(&first.containerd, &site.link.host, Some(&first.mirror_url))?;
+    share_pulls(&first, &site.link.host)?;
     let image = site.push("app", &[noise("old", 5, 1000)?]).await?;
     first.cri().await?.pull(&image).await?;
     first.settle()?;
