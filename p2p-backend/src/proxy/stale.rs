@@ -3,7 +3,7 @@
 //! 1. The mirror's request for the tag has failed as in an outage: without an answer, or with 429 or a 5xx.
 //! 2. If the caller is containerd, its own attempt at the registry has failed since. It shows that by coming to the
 //!    mirror's second entry in `hosts.toml`, which follows a redirect or an entry for the registry itself.
-//! 3. The outage has lasted 20 s. From the first failure on, the request is repeated every 2 s by the mirror and by the
+//! 3. The outage has lasted 20 s. From the first failure on, the request is repeated regularly by the mirror and by the
 //!    node's [tag check](nydus_control::socket::tag_check), and one answer to either ends the outage. containerd also
 //!    moves on after a 404, so this is what keeps a deleted tag deleted.
 //! 4. The tag check finds no newer digest in containerd.
