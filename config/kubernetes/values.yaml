@@ -33,14 +33,14 @@ sources: []
 #      username: ""
 #      s3Region: ""
 #      role: false                         # true, with s3Region and without secret: the AWS role of the mirror's pod
-# Makes pip, uv and hf use the first source of their kind without a flag.
+# Makes pip, hf and optionally uv use the first source of their kind without a flag.
 clients:
   # On each node. Settings of your own there stay in force.
   nodes: false
   # These namespaces get the ConfigMap shoal-sources, which a pod names in `envFrom`. The chart's own always has it.
   namespaces: []
-  # false: both leave uv alone. Set it if requirements files or projects name a private index, which uv would ignore.
-  uv: true
+  # true: both configure uv too. It then ignores a private index that a requirements file or a project names.
+  uv: false
 # true: a node mounts a model that is named by a tag at once, on the word of the node that has read it, and checks it afterwards.
 trustPeerSums: false
 # Lets pods hand files to each other. See docs/guides/files.md.
@@ -76,7 +76,7 @@ preheat:
 cache:
   # Where the chart makes shoal-mirror and shoal-nydusd on each node. Empty: /var/lib, and containerd's directory for nydusd.
   directory: ""
-  # The share of the file system that both caches leave free. At 20%, without minFree, they follow kubelet's default thresholds.
+  # The share of the file system that both caches leave free. At 20%, without minFree, they follow the thresholds of each node's kubelet.
   keepFree: 20%
   # Below this share, they also evict data of running containers.
   minFree: ""

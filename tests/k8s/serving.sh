@@ -60,7 +60,7 @@ scene_clients() {
   # The lab's nodes have none of a distribution's files for logins.
   lab exec n1 sh -c 'cat >/etc/profile; mkdir -p /etc/profile.d; : >/etc/environment' </etc/profile
   before=$(on n1 'cat /etc/environment; ls /etc/profile.d')
-  chart "${sources[@]}" --set clients.nodes=true
+  chart "${sources[@]}" --set clients.nodes=true,clients.uv=true
   site=$(echo "$clients"/lib/*/site-packages)
   mkdir -p tools/clients/bin; cp -r "$site" tools/clients/site; cp "$clients/bin/uv" tools/clients/bin
   printf '#!/bin/sh\nPYTHONPATH=/clients/site exec /usr/bin/python3 -m %s "$@"\n' pip >tools/clients/bin/pip

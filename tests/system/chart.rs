@@ -120,7 +120,7 @@ fn clients_get_the_first_source_of_their_kind_only_on_request() -> Result<()> {
     ensure!(default.matches("PIP_INDEX_URL:").count() == 1, "{default}");
 
     let values = format!("{sources}mirror.firstPort=5001,clients.nodes=true,clients.namespaces={{a,default}}");
-    let rendered = helm("template", &values)?;
+    let rendered = helm("template", &format!("{values},clients.uv=true"))?;
     let clients = &file(&rendered, "node.json")?["clients"];
     let index = "http://127.0.0.1:5001/pypi/s0/simple/";
     ensure!(*clients == serde_json::json!({"index": index, "uv": index}));
@@ -128,7 +128,7 @@ fn clients_get_the_first_source_of_their_kind_only_on_request() -> Result<()> {
     ensure!(rendered.matches(variable).count() == 2, "{rendered}");
     ensure!(rendered.contains("\n  namespace: a\n") && !rendered.contains("HF_ENDPOINT"));
 
-    let without_uv = helm("template", &format!("{values},clients.uv=false"))?;
+    let without_uv = helm("template", &values)?;
     ensure!(file(&without_uv, "node.json")?["clients"] == serde_json::json!({"index": index}));
     ensure!(rendered.contains("UV_DEFAULT_INDEX:") && !without_uv.contains("UV_DEFAULT_INDEX:"));
     Ok(())

@@ -37,7 +37,7 @@
   {{- if eq .kind "pypi" }}{{ $_ := set $addresses "index" (printf "http://%s/pypi/%s/simple/" $host .name) }}{{ end }}
   {{- if eq .kind "huggingface" }}{{ $_ := set $addresses "hub" (printf "http://%s/hf/%s" $host .name) }}{{ end }}
 {{- end }}
-{{- if and $addresses.index (ne (toString ((first .).Values.clients).uv) "false") }}{{ $_ := set $addresses "uv" $addresses.index }}{{ end }}
+{{- if and $addresses.index ((first .).Values.clients).uv }}{{ $_ := set $addresses "uv" $addresses.index }}{{ end }}
 {{- toJson $addresses }}
 {{- end }}
 

@@ -120,7 +120,7 @@ async fn plain_pip_uv_and_hf_use_the_sources() -> Result<()> {
     let own = node.sh("HF_ENDPOINT=http://own bash -lc 'echo $HF_ENDPOINT'")?;
     ensure!(own.trim() == "http://own", "{own}");
 
-    node.sh("shoal-node sources --without-uv; test ! -e /etc/uv; grep 4001 /etc/xdg/pip/pip.conf")?;
+    node.sh("shoal-node sources; test ! -e /etc/uv; grep 4001 /etc/xdg/pip/pip.conf")?;
 
     for turn_off in [page.block("On a node", 2)?, "shoal-node retire --wait"] {
         node.sh(turn_on)?;

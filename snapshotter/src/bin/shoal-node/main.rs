@@ -75,7 +75,7 @@ enum Command {
     Adopt,
     /// Send containerd's own pulls through the mirror, from some registries or from all
     Mirror(pulls::Options),
-    /// Make pip, uv and hf on this node download through the mirror, from its first source of each kind
+    /// Make pip, hf and optionally uv on this node download through the mirror, from its first source of each kind
     Sources(sources::Options),
     /// Return to overlayfs, and remove Shoal once its last container has gone
     Retire(retire::Options),

@@ -2,7 +2,7 @@
 //! does the same.
 //!
 //! Each address goes where its client gives it the lowest priority, so the settings of an operator or a user win. Only
-//! uv has no such place: it ranks every setting above the index in a requirements file.
+//! uv has no such place: it ranks every setting above the index in a requirements file, so it is opt-in.
 //! The files themselves record what to undo, so that a removal needs no journal.
 
 mod files;
@@ -28,9 +28,9 @@ pub(crate) struct Options {
     /// Restore the clients' files
     #[arg(long)]
     off: bool,
-    /// Leave uv alone, which would ignore `--index-url` in requirements files
+    /// Configure uv too, which then ignores `--index-url` in requirements files
     #[arg(long)]
-    without_uv: bool,
+    uv: bool,
     /// Print the changes as a diff, and make none
     #[arg(long)]
     dry_run: bool,
@@ -102,7 +102,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     } else {
         configured(&node.config.with_file_name("nydus-p2p.toml")).await?
     };
-    addresses.uv.take_if(|_| options.without_uv);
+    let is_uv_left_out = addresses.uv.take_if(|_| !options.uv).is_some();
     if options.dry_run {
         let plan = Plan::new(Path::new("/"), &addresses)?;
         let diffs: String = plan.changes.iter().map(Change::diff).collect();
@@ -110,7 +110,11 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
         return Ok(());
     }
     ensure!(nix::unistd::geteuid().is_root(), "run this as root");
-    set(&addresses)
+    set(&addresses)?;
+    if is_uv_left_out {
+        say!("uv keeps its own index; add --uv unless your requirements files name a private one");
+    }
+    Ok(())
 }
 
 /// Returns the addresses of the sources in the mirror's configuration, if clients can use them.

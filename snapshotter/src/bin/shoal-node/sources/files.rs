@@ -21,7 +21,7 @@ const UV_PREFERRED: &str = "etc/xdg/uv/uv.toml";
 const UV: &str = "etc/uv/uv.toml";
 const UV_OF_USER: &str = ".config/uv/uv.toml";
 const UV_WARNING: &str = "warning: uv pip now ignores --index-url in requirements files, and `index-url` outside the \
-                          section `pip` of its own. If these name a private index here, repeat this with --without-uv \
+                          section `pip` of its own. If these name a private index here, repeat this without --uv \
                           (in the chart, clients.uv=false)";
 /// huggingface_hub has no file, but only this variable.
 const HUB_VARIABLE: &str = "HF_ENDPOINT";
