@@ -5,6 +5,7 @@
 pub mod buffer;
 pub mod heap;
 pub mod input;
+pub mod kubelet;
 pub mod lru;
 pub mod mounts;
 pub mod notify;

@@ -1,16 +1,21 @@
-//! The disk limits of nydusd's cache and the mirror's: a quota, and a share of the file system to keep free.
+//! The disk limits of nydusd's cache and the mirror's: a quota, and space to keep free.
 //!
-//! kubelet removes unused images when less than 16 % are free (it rounds the use up to its 85 %), until 20 % are. Below
-//! 15 % it evicts pods. So a node that has run for long has 15 to 20 % free, and the default limits give each kind of
-//! [`Data`] a place in that range.
+//! kubelet removes unused images when free space falls below one threshold, and evicts pods below another. The default
+//! limits give each kind of [`Data`] a line near those [`Thresholds`]. An [`Account`] holds all that decides how large a
+//! cache may be, and a [`Meter`] measures that.
+
+mod exchange;
+mod meter;
+mod units;
 
 use std::path::Path;
-use std::str::FromStr;
 use std::{fmt, io};
 
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, statfs};
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
+
+pub use meter::{Meter, Role};
+pub use units::{Share, Size};
 
 /// The working minimum is the smaller of these.
 const WORKING_BYTES: u64 = 2 << 30;
@@ -24,9 +29,18 @@ const AUTOMATIC: Share = Share {
     hundredths: 1600,
     is_automatic: true,
 };
-/// Below this, kubelet evicts pods.
-const DISK_PRESSURE: Share = Share::new(1500);
-/// Close to [`DISK_PRESSURE`], a cache keeps only this fraction of the working minimum, for manifests and records.
+/// Where no kubelet evicts pods, the smaller of these takes the place of its threshold.
+const RESERVE_BYTES: u64 = 10 << 30;
+const RESERVE_SHARE: Share = Share::new(500);
+/// How far each kind of data stays above the threshold for eviction.
+const COMPLETION_MARGIN: Share = Share::new(30);
+const SHARED_MARGIN: Share = Share::new(50);
+const IDLE_MARGIN: Share = Share::new(125);
+const PREFETCH_MARGIN: Share = Share::new(500);
+/// How far idle data stays above the threshold for image collection.
+const COLLECTION_MARGIN: Share = Share::new(25);
+/// Where that averts disk pressure, a cache keeps at most this fraction of the working minimum, for manifests and
+/// records.
 const RECORDS_FRACTION: u64 = 16;
 
 /// The limits of one cache.
@@ -100,6 +114,112 @@ pub struct Budget {
     pub hard: u64,
 }
 
+/// The free bytes of one file system at which kubelet acts. Each is 0 if it never does.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Thresholds {
+    /// Below this it evicts pods.
+    pub eviction: u64,
+    /// It then goes on until this much is free.
+    pub eviction_end: u64,
+    /// Below this it removes unused images.
+    pub collection: u64,
+    /// It then goes on until this much is free.
+    pub collection_end: u64,
+}
+
+impl Thresholds {
+    /// Returns kubelet's defaults for a node with one disk.
+    fn upstream(disk: Disk) -> Self {
+        crate::kubelet::Kubelet::default().thresholds(None, disk.size)
+    }
+}
+
+/// The thresholds of a cache's file system and their origin, for an operator.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ThresholdReport {
+    /// All 0 where no kubelet watches the file system.
+    #[serde(flatten)]
+    pub thresholds: Thresholds,
+    /// The size of the file system.
+    pub disk_size: u64,
+    /// Where they were read, or why there are none.
+    pub source: String,
+}
+
+impl fmt::Display for ThresholdReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let amount = |bytes: u64| format!("{} ({})", Size(bytes), Share::nearest(bytes, self.disk_size));
+        match self.thresholds.eviction {
+            0 => write!(f, "{} is the reserve", amount(reserve(self.disk_size)))?,
+            eviction => write!(f, "kubelet evicts pods below {} free", amount(eviction))?,
+        }
+        if self.thresholds.collection > 0 {
+            write!(
+                f,
+                ", and images are removed below {}",
+                amount(self.thresholds.collection)
+            )?;
+        }
+        write!(f, ": {}", self.source)
+    }
+}
+
+/// Returns the free bytes that a file system keeps where no kubelet evicts pods.
+fn reserve(disk_size: u64) -> u64 {
+    RESERVE_BYTES.min(RESERVE_SHARE.of(disk_size))
+}
+
+/// What caches hold and need, in bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Balance {
+    /// All that is allocated.
+    pub used: u64,
+    /// The part of it that does not give way: data of containers, pins and uploads.
+    pub kept: u64,
+    /// The free space that is awaited above the line of [`Data::Shared`].
+    pub wanted: u64,
+}
+
+impl Balance {
+    /// Returns the bytes that can give way.
+    pub fn idle(self) -> u64 {
+        self.used.saturating_sub(self.kept)
+    }
+
+    fn plus(self, other: Self) -> Self {
+        Self {
+            used: self.used.saturating_add(other.used),
+            kept: self.kept.saturating_add(other.kept),
+            wanted: self.wanted.saturating_add(other.wanted),
+        }
+    }
+}
+
+/// A file system, as one of its caches finds it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Space {
+    /// Its size and its free space.
+    pub disk: Disk,
+    /// What kubelet demands of it.
+    pub thresholds: Thresholds,
+    /// The sum of the other caches on it, as far as they have told.
+    pub others: Balance,
+}
+
+/// One cache on its file system.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Account {
+    /// What the operator has set.
+    pub limits: Limits,
+    /// The last measurement.
+    pub space: Space,
+    /// What this cache holds and needs.
+    pub own: Balance,
+}
+
 impl Default for Limits {
     fn default() -> Self {
         Self {
@@ -135,65 +255,179 @@ impl Limits {
         })
     }
 
-    /// Whether kubelet's default thresholds decide. That is so if `keep_free` is 20 %, and `min_free` is not set.
+    /// Whether the node's own thresholds decide. That is so if `keep_free` is 20 %, and `min_free` is not set.
     pub fn follows_kubelet(&self) -> bool {
         self.keep_free == DEFAULT_KEEP_FREE && self.min_free == AUTOMATIC
     }
 
-    /// Returns the bytes of `disk` that `data` leaves free.
+    /// Like [`Account::left_free`], with kubelet's default thresholds.
     pub fn left_free(&self, data: Data, disk: Disk) -> u64 {
-        let share = match (self.follows_kubelet(), data) {
-            (true, Data::Idle) => Share::new(1625),
-            (true, Data::Shared) => Share::new(1550),
-            (true, Data::Completion) => Share::new(1530),
-            (true, Data::InUse) => return disk.least_available(),
-            (false, Data::Idle | Data::Completion) => self.keep_free.max(self.min_free),
-            (false, Data::Shared | Data::InUse) => self.min_free,
-        };
-        share.of(disk.size)
+        self.alone(disk, 0).left_free(data)
     }
 
-    /// Returns the size up to which `data` may fill a cache that has `used` bytes on `disk`.
+    /// Like [`Account::limit`], for the only cache on a disk with kubelet's default thresholds.
     pub fn limit(&self, data: Data, disk: Disk, used: u64) -> u64 {
-        let quota = self.quota.unwrap_or(u64::MAX);
-        let left_free = self.left_free(data, disk);
-        if left_free == 0 && (disk.size > 0 || self.keep_free == Share::new(0)) {
+        self.alone(disk, used).limit(data)
+    }
+
+    /// Like [`Account::budget`], for such a cache.
+    pub fn budget(&self, disk: Disk, used: u64) -> Budget {
+        self.alone(disk, used).budget()
+    }
+
+    /// Like [`Account::remedy`], for such a cache.
+    pub fn remedy(&self, data: Data, disk: Disk, used: u64, needed: u64) -> String {
+        self.alone(disk, used).remedy(data, needed)
+    }
+
+    fn alone(self, disk: Disk, used: u64) -> Account {
+        let space = Space {
+            disk,
+            thresholds: Thresholds::upstream(disk),
+            others: Balance::default(),
+        };
+        let own = Balance {
+            used,
+            ..Balance::default()
+        };
+        Account {
+            limits: self,
+            space,
+            own,
+        }
+    }
+}
+
+impl Space {
+    /// Returns the bytes that `data` leaves free with the default limits.
+    pub fn left_free(&self, data: Data) -> u64 {
+        match data {
+            Data::Idle => {
+                let for_others = self.left_free(Data::Shared).saturating_add(self.others.wanted);
+                self.idle_line().max(for_others)
+            }
+            Data::Shared => self.above(self.eviction_line(), SHARED_MARGIN),
+            Data::Completion => self.above(self.eviction_line(), COMPLETION_MARGIN),
+            Data::InUse => self.disk.least_available(),
+        }
+    }
+
+    /// Whether idle data has had to go, so that the next write displaces data that is still wanted.
+    pub fn is_tight(&self) -> bool {
+        self.above(self.disk.available, COLLECTION_MARGIN) < self.idle_line()
+    }
+
+    fn eviction_line(&self) -> u64 {
+        match self.thresholds.eviction {
+            0 => reserve(self.disk.size),
+            eviction => eviction.max(self.disk.least_available()),
+        }
+    }
+
+    /// Idle data must not hold up the end of disk pressure either.
+    fn idle_line(&self) -> u64 {
+        let eviction_end = self.eviction_line().max(self.thresholds.eviction_end);
+        let for_images = self.above(self.thresholds.collection, COLLECTION_MARGIN);
+        self.above(eviction_end, IDLE_MARGIN).max(for_images)
+    }
+
+    fn prefetch_line(&self) -> u64 {
+        let for_pods = self.above(self.eviction_line(), PREFETCH_MARGIN);
+        for_pods.max(self.thresholds.collection_end).max(self.idle_line())
+    }
+
+    fn above(&self, line: u64, margin: Share) -> u64 {
+        line.saturating_add(margin.of(self.disk.size))
+    }
+}
+
+impl Account {
+    /// Returns the bytes of the disk that `data` leaves free.
+    pub fn left_free(&self, data: Data) -> u64 {
+        let share = match data {
+            _ if self.limits.follows_kubelet() => return self.space.left_free(data),
+            Data::Idle | Data::Completion => self.limits.keep_free.max(self.limits.min_free),
+            Data::Shared | Data::InUse => self.limits.min_free,
+        };
+        share.of(self.space.disk.size)
+    }
+
+    /// Whether the disk has too little room for prefetch, or would have with `more` bytes.
+    pub fn is_short(&self, more: u64) -> bool {
+        let line = if self.limits.follows_kubelet() {
+            self.space.prefetch_line()
+        } else {
+            self.limits.keep_free.of(self.space.disk.size)
+        };
+        self.space.disk.available.saturating_sub(more) < line
+    }
+
+    /// Returns the bytes that would be free without this cache.
+    pub fn reachable(&self) -> u64 {
+        self.own.used.saturating_add(self.space.disk.available)
+    }
+
+    /// Returns the size up to which `data` may fill the cache.
+    pub fn limit(&self, data: Data) -> u64 {
+        let quota = self.limits.quota.unwrap_or(u64::MAX);
+        let left_free = self.left_free(data);
+        if left_free == 0 && (self.space.disk.size > 0 || self.limits.keep_free == Share::new(0)) {
             return quota;
         }
-        let without_cache = Disk {
-            available: used.saturating_add(disk.available),
-            ..disk
-        };
-        let can_avert_pressure = self.follows_kubelet() && !without_cache.is_below(DISK_PRESSURE);
-        let least = disk.working_minimum() / if can_avert_pressure { RECORDS_FRACTION } else { 1 };
-        let by_disk = without_cache.available.saturating_sub(left_free);
-        by_disk.max(least).min(quota)
+        let by_disk = self.reachable().saturating_sub(left_free);
+        by_disk.max(self.minimum(data)).min(quota)
     }
 
-    /// Returns the budget of a cache that has `used` bytes on `disk`.
-    pub fn budget(&self, disk: Disk, used: u64) -> Budget {
+    /// Returns the size up to which `data` may fill the cache however little is free.
+    fn minimum(&self, data: Data) -> u64 {
+        let Space {
+            disk,
+            thresholds,
+            others,
+        } = self.space;
+        let all = self.own.plus(others);
+        let without_caches = disk.available.saturating_add(all.used);
+        let can_avert_pressure = thresholds.eviction > 0 && without_caches >= thresholds.eviction;
+        if !(self.limits.follows_kubelet() && can_avert_pressure) {
+            return disk.working_minimum();
+        }
+        let for_records = disk.working_minimum() / RECORDS_FRACTION;
+        if data == Data::InUse {
+            return for_records;
+        }
+
+        // The two caches divide what is left above the highest threshold that the node can reach.
+        let without_idle = disk.available.saturating_add(all.idle());
+        let above_end = without_idle.checked_sub(thresholds.eviction_end);
+        let spare = above_end.unwrap_or(without_idle.saturating_sub(thresholds.eviction));
+        for_records.min(spare / 2)
+    }
+
+    /// Returns the limits for idle data and for data in use.
+    pub fn budget(&self) -> Budget {
         Budget {
-            soft: self.limit(Data::Idle, disk, used),
-            hard: self.limit(Data::InUse, disk, used),
+            soft: self.limit(Data::Idle),
+            hard: self.limit(Data::InUse),
         }
     }
 
-    /// Tells an operator how `data` could fill a cache from `used` to `needed` bytes: each limit that binds, and a
-    /// value that would do.
-    pub fn remedy(&self, data: Data, disk: Disk, used: u64, needed: u64) -> String {
-        let low_quota = self.quota.filter(|quota| *quota < needed);
+    /// Tells an operator how `data` could fill the cache to `needed` bytes: each limit that binds, and a value that
+    /// would do.
+    pub fn remedy(&self, data: Data, needed: u64) -> String {
+        let low_quota = self.limits.quota.filter(|quota| *quota < needed);
         let for_quota = low_quota.map(|quota| format!("raise `quota` from {} to {}", Size(quota), at_least(needed)));
-        match (for_quota, self.remedy_for_disk(data, disk, used, needed)) {
+        match (for_quota, self.remedy_for_disk(data, needed)) {
             (Some(quota), Some(disk)) => format!("{quota}; also, {disk}"),
             (Some(only), None) | (None, Some(only)) => only,
             (None, None) => "check that the cache's directory can be written".to_owned(),
         }
     }
 
-    /// Tells an operator how a cache of `used` bytes can get disk space for `needed` bytes in all; `None` if it has it.
-    fn remedy_for_disk(&self, data: Data, disk: Disk, used: u64, needed: u64) -> Option<String> {
-        let left_free = self.left_free(data, disk);
-        let reachable = used.saturating_add(disk.available);
+    /// Tells an operator how the cache can get disk space for `needed` bytes in all; `None` if it has it.
+    fn remedy_for_disk(&self, data: Data, needed: u64) -> Option<String> {
+        let disk = self.space.disk;
+        let left_free = self.left_free(data);
+        let reachable = self.reachable();
         let lacking = needed.saturating_add(left_free).saturating_sub(reachable);
         if lacking == 0 || disk.size == 0 {
             return None;
@@ -209,16 +443,18 @@ impl Limits {
         let enough = Share::new(percent * 100);
 
         // A default `min_free` follows `keep_free`, so it is named only if it was set, and too high.
-        let min_free_binds = self.min_free != default_min_free(self.keep_free) && self.min_free > enough;
+        let min_free = self.limits.min_free;
+        let min_free_binds = min_free != default_min_free(self.limits.keep_free) && min_free > enough;
         let keys = match data {
             Data::Shared | Data::InUse if min_free_binds => "`min_free`",
             _ if min_free_binds => "`keep_free` and `min_free`",
             _ => "`keep_free`",
         };
-        let caveat = if enough <= DISK_PRESSURE {
-            " (kubelet evicts pods below 15% by default)"
+        let eviction = self.space.thresholds.eviction;
+        let caveat = if eviction > 0 && enough.of(disk.size) <= eviction {
+            format!(" (kubelet evicts pods below {})", Share::nearest(eviction, disk.size))
         } else {
-            ""
+            String::new()
         };
         let state = format!(
             "the disk has {available} free, of which {} must stay free",
@@ -320,291 +556,7 @@ fn unwritten_bytes() -> u64 {
         << 10
 }
 
-/// A share of a file system, in hundredths of a percent. Written as `20%` or `12.5%`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Share {
-    hundredths: u16,
-    /// Tells [`AUTOMATIC`] from the same share in a configuration.
-    is_automatic: bool,
-}
-
-impl Share {
-    const fn new(hundredths: u16) -> Self {
-        Self {
-            hundredths,
-            is_automatic: false,
-        }
-    }
-
-    /// Returns this share of `bytes`.
-    pub fn of(self, bytes: u64) -> u64 {
-        (u128::from(bytes) * u128::from(self.hundredths) / 10_000) as u64
-    }
-}
-
-impl FromStr for Share {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        // A bare number could mean bytes, a fraction or percent.
-        let number = text.trim().strip_suffix('%').or((text.trim() == "0").then_some("0"));
-        let share = number
-            .and_then(|number| scale(number.trim(), 100))
-            .filter(|share| *share <= 10_000);
-        share
-            .map(|share| Self::new(share as u16))
-            .ok_or_else(|| format!("{text:?} is not a share from \"0%\" to \"100%\""))
-    }
-}
-
-impl fmt::Display for Share {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}%", f64::from(self.hundredths) / 100.0)
-    }
-}
-
-impl Serialize for Share {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_str(self)
-    }
-}
-
-impl<'de> Deserialize<'de> for Share {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        parse_scalar(from)
-    }
-}
-
-/// Bytes. Written as a number, or with a unit such as `GiB`, `GB` or Kubernetes' `Gi` and `G`, in any case.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct Size(pub u64);
-
-impl FromStr for Size {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let lower = text.trim().to_ascii_lowercase();
-        let (number, unit) = lower.split_at(
-            lower
-                .find(|c: char| !c.is_ascii_digit() && c != '.')
-                .unwrap_or(lower.len()),
-        );
-        let unit = unit.trim_start();
-        let factor = match unit.strip_suffix('b').unwrap_or(unit).as_bytes() {
-            [] => (!number.contains('.')).then_some(1),
-            [prefix, rest @ ..] => (1..)
-                .zip(b"kmgtp")
-                .find(|(_, known)| *known == prefix)
-                .and_then(|(power, _)| match rest {
-                    [] => Some(1000_u64.pow(power)),
-                    b"i" => Some(1024_u64.pow(power)),
-                    _ => None,
-                }),
-        };
-        let size = factor.and_then(|factor| scale(number, factor));
-        size.map(Self)
-            .ok_or_else(|| format!("{text:?} is not a size such as 512MiB or 20GiB"))
-    }
-}
-
-impl fmt::Display for Size {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.0.max(1).ilog2() / 10).min(5) {
-            0 => f.pad(&format!("{} B", self.0)),
-            power => {
-                let unit = ["KiB", "MiB", "GiB", "TiB", "PiB"][power as usize - 1];
-                f.pad(&format!("{:.1} {unit}", self.0 as f64 / (1_u64 << (10 * power)) as f64))
-            }
-        }
-    }
-}
-
-impl<'de> Deserialize<'de> for Size {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        parse_scalar(from)
-    }
-}
-
-/// Parses a string, or the text of a number.
-fn parse_scalar<'de, T: FromStr<Err = String>, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
-    match Value::deserialize(from)? {
-        Value::String(text) => text.parse(),
-        other => other.to_string().parse(),
-    }
-    .map_err(de::Error::custom)
-}
-
-/// Multiplies a decimal number by `factor`, and rounds down.
-fn scale(number: &str, factor: u64) -> Option<u64> {
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let digits = format!("{whole}{fraction}");
-    let digits: u128 = digits
-        .bytes()
-        .all(|byte| byte.is_ascii_digit())
-        .then(|| digits.parse().ok())??;
-    let divisor = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
-    u64::try_from(digits.checked_mul(factor.into())? / divisor).ok()
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const GIB: u64 = 1 << 30;
-
-    #[test]
-    fn budget_follows_free_space() {
-        let budget = |quota, available: u64, used: u64| {
-            let limits = Limits::new(quota, None, "16%".parse().ok()).unwrap();
-            let Budget { soft, hard } = limits.budget(
-                Disk {
-                    size: 1000 * GIB,
-                    available: available * GIB,
-                },
-                used * GIB,
-            );
-            (soft / GIB, hard / GIB)
-        };
-        assert_eq!(budget(None, 300, 50), (150, 190));
-        assert_eq!(budget(None, 180, 50), (30, 70));
-        assert_eq!(budget(None, 10, 50), (2, 2), "the working minimum");
-        assert_eq!(budget(Some(40 * GIB), 180, 50), (30, 40));
-        assert_eq!(budget(Some(0), 10, 50), (0, 0), "a quota overrides the working minimum");
-        assert_eq!(
-            Disk {
-                size: 50 * GIB,
-                available: 0
-            }
-            .working_minimum(),
-            GIB
-        );
-        assert_eq!(
-            Limits::NONE
-                .budget(
-                    Disk {
-                        size: GIB,
-                        available: 0
-                    },
-                    GIB
-                )
-                .soft,
-            u64::MAX
-        );
-    }
-
-    fn terabyte(available: u64) -> Disk {
-        Disk {
-            size: 1000 * GIB,
-            available: available * GIB,
-        }
-    }
-
-    #[test]
-    fn default_limits_lie_between_the_thresholds_of_kubelet() {
-        let limits = |available, used| {
-            let kinds = [Data::Idle, Data::Shared, Data::Completion, Data::InUse];
-            kinds.map(|data| Limits::default().limit(data, terabyte(available), used * GIB) / GIB)
-        };
-        assert_eq!(limits(180, 0), [17, 25, 27, 179]);
-        assert_eq!(limits(145, 50), [32, 40, 42, 194]);
-        assert_eq!(
-            limits(151, 0),
-            [0, 0, 0, 150],
-            "the working minimum would get pods evicted"
-        );
-        assert_eq!(limits(100, 0), [2, 2, 2, 99]);
-    }
-
-    #[test]
-    fn json_tells_the_default_from_the_same_shares() {
-        let parse = |text: &str| serde_json::from_str::<Limits>(text).unwrap();
-        let default = serde_json::to_string(&Limits::default()).unwrap();
-        assert_eq!(
-            default,
-            r#"{"quota":null,"keep_free":"20%","min_free":"16%","follows_kubelet":true}"#
-        );
-        assert_eq!([parse(&default), parse("{}")], [Limits::default(); 2]);
-        assert!(!parse(r#"{"quota":null,"keep_free":"20%","min_free":"16%"}"#).follows_kubelet());
-        assert_eq!(parse(&default.replace("16%", "9%")).min_free.to_string(), "9%");
-        assert!(
-            Limits::new(Some(GIB), "20%".parse().ok(), None)
-                .unwrap()
-                .follows_kubelet()
-        );
-    }
-
-    #[test]
-    fn remedy_names_the_limits_that_bind() {
-        let remedy = |quota, min_free: &str, data, needed| {
-            let limits = Limits::new(quota, None, min_free.parse().ok()).unwrap();
-            limits.remedy(data, terabyte(190), 0, needed * GIB)
-        };
-        assert_eq!(
-            remedy(Some(GIB), "", Data::Shared, 3),
-            "raise `quota` from 1.0 GiB to 3072MiB"
-        );
-        assert_eq!(
-            remedy(None, "", Data::Shared, 200),
-            "the disk has only 190.0 GiB free: free 165GiB more"
-        );
-        let by_disk = remedy(None, "", Data::Shared, 55);
-        assert!(
-            by_disk.contains("free 20GiB more, or set `keep_free` to 13% (kubelet"),
-            "{by_disk}"
-        );
-        assert_eq!(
-            remedy(Some(GIB), "", Data::Shared, 55),
-            format!("raise `quota` from 1.0 GiB to 55GiB; also, {by_disk}")
-        );
-        assert!(remedy(None, "18%", Data::Idle, 5).ends_with("set `keep_free` to 18%"));
-        assert!(remedy(None, "18%", Data::Idle, 15).ends_with("set `keep_free` and `min_free` to 17%"));
-        assert!(remedy(None, "18%", Data::Shared, 15).ends_with("set `min_free` to 17%"));
-    }
-
-    #[test]
-    fn min_free_follows_keep_free() {
-        let share = |text: &str| text.parse::<Share>().ok();
-        assert_eq!(Limits::new(None, None, None), Ok(Limits::default()));
-        assert_eq!(Limits::new(None, share("0"), None), Ok(Limits::NONE));
-        assert_eq!(
-            Limits::new(None, share(" 12.5 %"), None).unwrap().min_free.to_string(),
-            "10%"
-        );
-        assert!(
-            Limits::new(None, None, share("21%"))
-                .unwrap_err()
-                .contains("keep_free (20%)")
-        );
-        assert_eq!(["20", "0.2", "101%", "-1%", "%", "1e1%", "5GiB"].map(share), [None; 7]);
-    }
-
-    #[test]
-    fn sizes_accept_common_spellings() {
-        for text in ["1610612736", "1536MiB", "1.5GiB", "1.5 Gi", " 1536mib ", "1610612736B"] {
-            assert_eq!(text.parse(), Ok(Size(3 * GIB / 2)), "{text}");
-        }
-        assert_eq!(
-            ["20G", "20GB"].map(str::parse),
-            [Ok(Size(20_000_000_000)), Ok(Size(20_000_000_000))]
-        );
-        for text in [
-            "",
-            "GiB",
-            "-1",
-            "1.5",
-            "1.2.3GiB",
-            "20%",
-            "1,5GiB",
-            "1GiBs",
-            "99999999PiB",
-            "２G",
-        ] {
-            assert!(text.parse::<Size>().is_err(), "{text}");
-        }
-        assert_eq!(
-            serde_json::from_str::<[Size; 2]>(r#"[0, "1Ki"]"#).unwrap(),
-            [Size(0), Size(1024)]
-        );
-        assert_eq!(format!("{:>6}|{}", Size(0), Size(3 * GIB / 2)), "   0 B|1.5 GiB");
-    }
-}
+mod model;
+#[cfg(test)]
+mod tests;
