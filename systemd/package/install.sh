@@ -7,6 +7,8 @@ prefix=/usr/local
 # The installed files, so that any version of this script can remove any other.
 manifest=$prefix/lib/shoal/manifest
 units='nydus-p2p.service nydus-snapshotter.socket nydus-snapshotter.service'
+# The chart sets this, because it deletes this tree afterwards.
+links=${SHOAL_LINK_PROGRAMS:-}
 
 usage() {
   cat <<EOF
@@ -37,6 +39,9 @@ refuse_other_nydus() {
   done
 }
 
+# Fails where the file has to be copied.
+link_program() { [ -n "$links" ] && [ "${1%%/*}" = bin ] && ln -f "$1" "$prefix/$1.new" 2>/dev/null; }
+
 install_files() {
   [ -d $prefix/lib/shoal ] || refuse_other_nydus
   bin/nydusd --version >/dev/null || fail "the programs do not run on this machine"
@@ -45,8 +50,9 @@ install_files() {
   for file in $files; do
     mode=644
     [ ! -x "$file" ] || mode=755
+    [ "${file%%/*}" != bin ] || [ -z "$links" ] || [ ! "$file" -ef "$prefix/$file" ] || continue
     # Renaming leaves running programs intact, and a restart never sees half a file.
-    install -D -m $mode "$file" "$prefix/$file.new"
+    link_program "$file" || install -D -m $mode "$file" "$prefix/$file.new"
     # Nor does a boot after a power cut. XFS may keep a new name without its data.
     case $file in bin/* | lib/*) sync "$prefix/$file.new" ;; esac
     mv -f "$prefix/$file.new" "$prefix/$file"

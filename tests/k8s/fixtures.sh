@@ -141,6 +141,19 @@ cleaned() {
 }
 uninstalled() { if is_installed; then helm uninstall shoal -n shoal --timeout 10m; fi; cleaned; }
 
+# Besides its image and its caches, Shoal takes the size of its programs and at most 8 MiB more of each node.
+has_one_copy() {
+  local programs node taken
+  programs=$(du -sm "$K8S_STATE/programs" | cut -f1)
+  for node in "${nodes[@]}"; do
+    taken=$(on "$node" 'cd /usr/local; { cat lib/shoal/manifest; ls -d bin/.shoal* /var/lib/shoal-{chart,node} /etc/nydus 2>/dev/null || true; } |
+      xargs du -scm | sed -n "\$s/\t.*//p"')
+    echo "the installation takes $taken MiB of $node, with programs of $programs"
+    [ "$taken" -ge $((programs - 1)) ]
+    [ "$taken" -le $((programs + 8)) ]
+  done
+}
+
 # stripped FROM TO
 stripped() { local name; for name in "${packaged[@]}"; do strip "$1/$name" -o "$2/$name"; done; }
 # sources_of COMMIT: puts that release's files into `released`.

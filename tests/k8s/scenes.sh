@@ -19,6 +19,7 @@ scene_install() {
   started early; intact early; kubectl delete pod early
 
   helm test shoal -n shoal --logs
+  has_one_copy
 
   # The reader's own Deployment, whose pull secret the start page does not touch.
   app app:0 1; app app:1 16; app app:2 32
@@ -207,6 +208,7 @@ scene_upgrade() {
   page guides/upgrade 'On Kubernetes' 1; rolled_out
   await runs_commit feedfacefeedface
   same "$before" "$(state)"
+  has_one_copy
   page guides/upgrade 'On Kubernetes' 2; rolled_out
   await runs_commit "$commit"
   intact deployment/reader
@@ -448,6 +450,24 @@ scene_pressure() {
   kubectl delete deployments,pods --all
   rolled_out
   once n3 "$registry/large:1-nydus"
+}
+
+# The programs would make kubelet evict pods, so the installer waits.
+scene_no_room() {
+  uninstalled
+  trap 'on n3 "rm -f /filler"' EXIT
+  # The node gets Shoal's image while it has room for that.
+  pod image n3 "$registry/shoal:1"
+  await says "$registry/shoal:1" on n3 'ctr -n k8s.io images ls -q'
+  kubectl delete pod image
+  leave_free 17
+  page start/kubernetes Install 2
+  await says 'waiting for room: the programs need .* kubelet evicts pods below .*15%.* Free [0-9]' installer_log n3
+  on n3 'test ! -e /usr/local/bin/nydusd'
+  pressure_is False
+  on n3 'rm /filler'
+  rolled_out
+  has_one_copy
 }
 
 # Running pods keep their files, new ones go to overlayfs, and the last one takes Shoal with it.

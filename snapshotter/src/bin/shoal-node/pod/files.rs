@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -59,36 +59,59 @@ pub(super) fn remove(path: &Path) -> Result<()> {
 
 /// Whether `copy` has exactly the files of `tree`.
 pub(super) fn is_copy(tree: &Path, copy: &Path) -> Result<bool> {
-    Ok(copy.exists() && list(tree)? == list(copy)? && is_within(tree, copy)?)
+    Ok(copy.exists() && list(tree)?.keys().eq(list(copy)?.keys()) && is_within(tree, copy)?)
 }
 
 /// Whether `copy` has at least the files of `tree`.
 pub(super) fn is_within(tree: &Path, copy: &Path) -> Result<bool> {
-    for (name, size) in &list(tree)? {
-        let theirs = copy.join(name);
-        if !theirs.metadata().is_ok_and(|found| found.len() == *size)
-            || !same_bytes(&tree.join(name), &theirs).with_context(|| format!("comparing {}", theirs.display()))?
-        {
+    for name in list(tree)?.keys() {
+        if !are_equal(&tree.join(name), &copy.join(name))? {
             return Ok(false);
         }
     }
     Ok(true)
 }
 
-/// Replaces `copy` with the files of `tree`.
-pub(super) fn copy(tree: &Path, copy: &Path) -> Result<()> {
-    remove(copy)?;
-    for name in list(tree)?.keys() {
-        let target = copy.join(name);
-        fs::create_dir_all(target.parent().unwrap_or(copy))
-            .and_then(|()| fs::copy(tree.join(name), &target))
-            .with_context(|| format!("writing {}", target.display()))?;
+/// Whether both files exist, and have the same bytes.
+pub(super) fn are_equal(one: &Path, other: &Path) -> Result<bool> {
+    match (one.metadata(), other.metadata()) {
+        (Ok(ours), Ok(theirs)) if (ours.dev(), ours.ino()) == (theirs.dev(), theirs.ino()) => Ok(true),
+        (Ok(ours), Ok(theirs)) if ours.len() == theirs.len() => {
+            same_bytes(one, other).with_context(|| format!("comparing {}", other.display()))
+        }
+        _ => Ok(false),
     }
-    Ok(())
 }
 
-/// Returns the size of each file of a tree, by its relative path.
-fn list(tree: &Path) -> Result<BTreeMap<PathBuf, u64>> {
+/// Runs `make` once the directory of `path` exists.
+fn create(path: &Path, make: impl FnOnce() -> io::Result<()>) -> Result<()> {
+    fs::create_dir_all(path.parent().unwrap_or(path))
+        .and_then(|()| make())
+        .with_context(|| format!("writing {}", path.display()))
+}
+
+/// Copies a file to a path that does not exist.
+pub(super) fn copy_new(source: &Path, path: &Path) -> Result<()> {
+    create(path, || fs::copy(source, path).map(drop))
+}
+
+/// The same with a hard link, where the file system allows one.
+pub(super) fn link_or_copy(source: &Path, path: &Path) -> Result<()> {
+    create(path, || {
+        let linked = fs::hard_link(source.canonicalize()?, path);
+        linked.or_else(|_| fs::copy(source, path).map(drop))
+    })
+}
+
+/// Makes `path` a symbolic link, whatever file it is.
+pub(super) fn link_symbolically(target: &Path, path: &Path) -> Result<()> {
+    let draft = path.with_extension("new");
+    remove(&draft)?;
+    create(path, || symlink(target, &draft).and_then(|()| fs::rename(&draft, path)))
+}
+
+/// Returns the size of each file of a tree, by its relative path. A symbolic link counts as a file.
+pub(super) fn list(tree: &Path) -> Result<BTreeMap<PathBuf, u64>> {
     let mut files = BTreeMap::new();
     let mut directories = vec![PathBuf::new()];
     while let Some(directory) = directories.pop() {
@@ -134,7 +157,8 @@ mod tests {
         write(&tree.join("bin/nydusd"), b"one", 0o755).unwrap();
         for (name, content) in [("bin/nydusd", "two"), ("bin/nydusd", ""), ("bin/retired", "one")] {
             assert!(!is_copy(&tree, &staged).unwrap());
-            copy(&tree, &staged).unwrap();
+            remove(&staged).unwrap();
+            copy_new(&tree.join("bin/nydusd"), &staged.join("bin/nydusd")).unwrap();
             assert!(is_copy(&tree, &staged).unwrap());
             assert_eq!(
                 staged.join("bin/nydusd").metadata().unwrap().permissions().mode() & 0o777,
@@ -143,5 +167,19 @@ mod tests {
             fs::write(staged.join(name), content).unwrap();
         }
         assert!(!is_copy(&tree, &staged).unwrap());
+    }
+
+    #[test]
+    fn link_is_a_copy_while_its_target_is_the_same() {
+        let dir = tempfile::tempdir().unwrap();
+        let [tree, record, program] = ["tree", "record", "nydusd"].map(|name| dir.path().join(name));
+        write(&tree.join("bin/nydusd"), b"one", 0o755).unwrap();
+        write(&record.join("bin/nydusd"), b"old", 0o755).unwrap();
+        link_symbolically(&program, &record.join("bin/nydusd")).unwrap();
+        assert!(!is_copy(&tree, &record).unwrap());
+        link_or_copy(&tree.join("bin/nydusd"), &program).unwrap();
+        assert!(is_copy(&tree, &record).unwrap() && program.metadata().unwrap().nlink() == 2);
+        write(&program, b"two", 0o755).unwrap();
+        assert!(!is_copy(&tree, &record).unwrap());
     }
 }

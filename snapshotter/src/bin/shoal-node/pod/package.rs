@@ -202,7 +202,7 @@ fn check(configuration: &Configuration, draft: &Path) -> Result<()> {
 
 /// Retires the chart's installation, if there is one. `last` is deleted with it, or at once without one.
 pub(super) fn retire(containerd: &Containerd, last: PathBuf) -> Result<()> {
-    let directories = CACHES.list()?.into_iter().chain([last]);
+    let directories = CACHES.list()?.into_iter().chain([deployment::STAGE.into(), last]);
     if is_ours() {
         host::await_earlier_step()?;
         if Path::new(PROGRAM).exists() {
