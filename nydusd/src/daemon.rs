@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, Once, OnceLock};
 use std::time::Duration;
 
@@ -162,6 +163,8 @@ struct Inner {
     takeover_socket: Mutex<Option<PathBuf>>,
     /// Notified when the session starts.
     session_started: Notify,
+    /// Whether an image has a mirror on this machine.
+    has_local_mirror: AtomicBool,
     /// Starts to serve the mirror.
     offloading: Once,
     ending: CancellationToken,
@@ -204,6 +207,7 @@ impl Daemon {
             link: OnceLock::new(),
             takeover_socket: Mutex::default(),
             session_started: Notify::new(),
+            has_local_mirror: AtomicBool::new(false),
             offloading: Once::new(),
             ending: CancellationToken::new(),
         });

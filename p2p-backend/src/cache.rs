@@ -3,6 +3,7 @@
 //! Nothing is trusted for being cached: a complete blob is compared with its digest, and a piece from an earlier
 //! process with its stored hash before its first use.
 
+pub(crate) mod accounting;
 pub(crate) mod attestations;
 pub(crate) mod auth_file;
 mod awaited;

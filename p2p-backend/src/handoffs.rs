@@ -23,7 +23,7 @@ use nydus_host::space::Size;
 use nydus_scheduler::grid::PIECE;
 
 use crate::cache::document::seconds_since_1970;
-use crate::cache::store::{Store, displace_idle_data};
+use crate::cache::store::Store;
 use crate::collections::ledger::Ledger;
 use crate::collections::lister::Lister;
 use crate::collections::put::PutId;
@@ -86,12 +86,14 @@ impl QuotaShare {
         let kept: u64 = kept
             .map(|record| record.blobs.values().sum::<u64>().max(LEAST_COST))
             .sum();
-        let quota = store.retainable() / 2;
+        let quota = store.space().retainable() / 2;
         let more = size - self.bytes;
         let add = |all: u64| all.checked_add(more).filter(|all| *all <= quota.saturating_sub(kept));
         if let Err(all) = claimed.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add) {
             let others = kept + all - self.bytes;
-            let remedy = store.remedy_to_retain(size.saturating_add(others).saturating_mul(2));
+            let remedy = store
+                .space()
+                .remedy_to_retain(size.saturating_add(others).saturating_mul(2));
             let state = format!(
                 "no room for {}: handoffs may take {} on this node",
                 Size(size),
@@ -109,9 +111,9 @@ impl QuotaShare {
         self.bytes = size;
 
         // Receiving what cannot be kept would only evict other data.
-        let retained = store.retained_bytes();
-        if retained + size > store.retainable() {
-            let remedy = store.remedy_to_retain(retained + size);
+        let retained = store.space().retained_bytes();
+        if retained + size > store.space().retainable() {
+            let remedy = store.space().remedy_to_retain(retained + size);
             let state = format!(
                 "no room for {} beside {} of pins and uploads",
                 Size(size),
@@ -224,9 +226,11 @@ impl Handoffs {
         let store = self.store.clone();
 
         // The file must fit beside the pins and uploads, and into the half of the room that handoffs may take.
-        let needed = stated.saturating_add(stated.max(store.retained_bytes()));
-        if !store.can_keep(needed) {
-            self.tasks.blocking(move || displace_idle_data(&store, needed)).await;
+        let needed = stated.saturating_add(stated.max(store.space().retained_bytes()));
+        if !store.space().can_keep(needed) {
+            self.tasks
+                .blocking(move || store.space().displace_idle_data(needed))
+                .await;
         }
         claim.grow_to(stated)?;
 

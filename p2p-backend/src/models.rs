@@ -127,12 +127,12 @@ impl Models {
 
     /// Returns the room of the cache if a listing does not fit beside nydusd's copy.
     pub(crate) fn lacking_room(&self, listing: &Listing) -> Option<u64> {
-        Some(self.store.room_with_copy_for(&listing.blobs())).filter(|room| *room < listing.size())
+        Some(self.store.space().room_with_copy_for(&listing.blobs())).filter(|room| *room < listing.size())
     }
 
     /// Tells an operator how to make that room.
     pub(crate) fn room_remedy(&self, listing: &Listing) -> String {
-        self.store.remedy_with_copy(listing.size())
+        self.store.space().remedy_with_copy(listing.size())
     }
 
     /// Builds the Nydus image of a listing. Fails if `wanted` is not the digest of one of its parts.
@@ -287,7 +287,7 @@ impl Models {
         let caller = caller.clone();
         self.tasks.spawn(async move {
             // A container is about to read the files of a pull, so they may take the room for data in use.
-            let is_awaited = urgency == Urgency::Demand && own.store.expect_reader(&listing.blobs());
+            let is_awaited = urgency == Urgency::Demand && own.store.space().expect_reader(&listing.blobs());
             let abandoned = async || {
                 while let Some(left) = { ABANDONED.checked_sub(lock(&task.asked).elapsed()) } {
                     tokio::time::sleep(left).await;

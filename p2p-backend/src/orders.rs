@@ -18,7 +18,7 @@ use nydus_scheduler::wire::MAX_ORIGIN;
 use nydus_scheduler::{Access, Object, Peer};
 use serde::{Deserialize, Serialize};
 
-use crate::cache::store::{Store, displace_idle_data};
+use crate::cache::store::Store;
 use crate::cluster::{DocumentRequest, PeerRoute};
 use crate::names::Names;
 use crate::origin::{Origin, shortened, split_hash};
@@ -231,14 +231,16 @@ impl Worker {
         admit: impl Fn(Part) -> F,
     ) -> Result<(), String> {
         // `total` is the size of the whole preheat. Idle data of nydusd may give way to it.
-        if !self.store.can_keep(total) {
+        if !self.store.space().can_keep(total) {
             let store = self.store.clone();
-            self.tasks.blocking(move || displace_idle_data(&store, total)).await;
+            self.tasks
+                .blocking(move || store.space().displace_idle_data(total))
+                .await;
         }
-        if !self.store.can_keep(total) {
-            let fix = self.store.remedy(total);
+        if !self.store.space().can_keep(total) {
+            let fix = self.store.space().remedy(total);
             let total = Size(total);
-            let room = Size(self.store.room());
+            let room = Size(self.store.space().room());
             return Err(format!(
                 "no room for {total} in a cache of {room}, of which a tenth is a reserve; {fix}"
             ));

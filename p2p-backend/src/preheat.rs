@@ -264,14 +264,14 @@ impl Preheater {
             ));
         }
         // The first order refuses what exceeds the whole cache. It cannot tell the pins of this listing from others.
-        let room = self.store.room_for(&listing.blobs());
-        if room < listing.size() && self.store.can_keep(listing.size()) {
+        let room = self.store.space().room_for(&listing.blobs());
+        if room < listing.size() && self.store.space().can_keep(listing.size()) {
             return Err(Error::NoRoom(format!(
                 "{}: no room for {} on this node, whose pins and uploads leave {}; {}, or use `nydusctl cache unpin`",
                 listing.address,
                 Size(listing.size()),
                 Size(room),
-                self.store.remedy(listing.size())
+                self.store.space().remedy(listing.size())
             )));
         }
         Ok(())

@@ -298,7 +298,7 @@ impl Status {
             name: host_name(),
             traffic,
             stored: self.store.cached(),
-            room: self.store.room(),
+            room: self.store.space().room(),
             problems,
             unreadable,
             slow_peers: self.slow_peers(),

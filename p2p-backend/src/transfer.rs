@@ -730,6 +730,27 @@ impl Driver {
         }
     }
 
+    /// Tells the cluster of pieces that were lost, and are back without a fetch. Blocks.
+    pub(crate) fn advertise_again(self: &Arc<Self>, digest: Digest, pieces: &[u64]) {
+        let Some(pin) = self.store.pin_if_awake(&digest) else {
+            return;
+        };
+        tracing::info!(blob = %digest, pieces = pieces.len(), "nydusd supplies offloaded pieces again");
+        // The report of their loss may have come too late to do this.
+        let numbers = || pieces.iter().copied().filter_map(narrow);
+        for piece in numbers() {
+            self.attestations.forget(&digest, piece);
+        }
+        self.advertise(&pin);
+
+        // Without a stored signature, only the blob's digest can attest a piece.
+        if numbers().any(|piece| self.attestations.get(&digest, piece).is_none()) {
+            self.checker().verify_soon(&pin);
+        } else {
+            self.checker().verify(&pin);
+        }
+    }
+
     fn discard(&self, state: &mut DriverState, digest: &Digest, pieces: &Pieces) {
         let Some(pin) = self.store.pin_if_awake(digest) else {
             return;

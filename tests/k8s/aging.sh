@@ -1,15 +1,15 @@
-# The scene of nodes that have run for months. n1 and n2 have Shoal, and n3 is the control.
+# The scene of nodes that have run for months, with the thresholds of EKS. n1 and n2 have Shoal, and n3 is the control.
 
 # outage -I|-D: begins or ends an outage of the registry and the hub.
 outage() { lab exec cp iptables "$1" INPUT -i br0 -p tcp --dport 5000:5002 -j DROP; }
 # reads_right POD DIR: reads DIR/data past the page cache.
 reads_right() { kubectl exec "$1" -- sh -c "dd if=$2/data bs=1M iflag=direct status=none | md5sum | sed s/-/data/ | cmp - $2/sum"; }
 is_complete() { on "$1" 'nydusctl cache ls --raw' | jq -e --arg name "$2" 'any(.images[]; .complete and any(.names[]; contains($name)))'; }
-# Whether kubelet has no room to make on a node. The mirror's cache has to give way by itself.
+# Whether a node has room for a rollout. kubelet removes unused images every five minutes, and the mirror's cache has to give way by itself.
 has_room() {
   on "$1" 'read -r size free < <(df -B1 --output=size,avail / | sed 1d)
     mirror=0; [ ! -d /var/lib/shoal-mirror ] || mirror=$(du -sB1 /var/lib/shoal-mirror | cut -f1)
-    [ $(((free + mirror) * 100 / size)) -ge 16 ]'
+    [ $(((free + mirror) * 1000 / size)) -ge 112 ]'
 }
 await_room() { local node; for node in "${nodes[@]}"; do PATIENCE=700 await has_room "$node"; done; }
 free_space() { on_all 'df -B1 --output=size,avail / | sed 1d' | awk '{ printf " %.1f %%", 100 * $2 / $1 }'; }
@@ -45,13 +45,16 @@ roll_out_model() {
 scene_aging() {
   local number node name reason size sent
   uninstalled
+  # As in nodeadm/internal/kubelet/config.go of amazon-eks-ami.
+  on_all 'echo "evictionHard: {memory.available: 100Mi, nodefs.available: 10%, nodefs.inodesFree: 5%}" >>/etc/kubernetes/kubelet.yaml; systemctl restart kubelet'
   for number in 1 2 3 4 5 6; do app unused$number:1 40; deploy unused "$registry/unused$number:1" "$idle"; done
   kubectl delete deployment unused
   kubectl label --overwrite node n1 n2 shoal=on
   # The shorter wait for a completion is the only value that is not the default.
   (nodes=(n1 n2); chart --set-string nodeSelector.shoal=on --set snapshotter.nydusdConfig.complete_after=4 \
     --set 'sources[0].name=hub,sources[0].kind=huggingface,sources[0].url=http://10.88.0.1:5002')
-  for node in "${nodes[@]}"; do leave_free 18 "$node"; done
+  for node in "${nodes[@]}"; do leave_free 13 "$node"; done
+  says 'For mirror, kubelet evicts pods below .* \(10%\) free.*set by /etc/kubernetes/kubelet.yaml' on n1 'nydusctl cache ls'
 
   roll_out_model
   : >blobs

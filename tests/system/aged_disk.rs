@@ -7,9 +7,19 @@ use std::process::Command;
 use anyhow::Result;
 use nydus_host::space::Disk;
 use nydus_tests::process::run;
+use serde_json::json;
 
 /// A sparse ext4, of which another program has a part. It is unmounted with its scratch directory.
 pub(crate) struct AgedDisk(PathBuf);
+
+/// Returns the environment of a program whose node has a kubelet that evicts below this free percent of any disk.
+pub(crate) fn with_kubelet(dir: &Path, percent: u8) -> Result<Vec<(String, String)>> {
+    let path = dir.join("kubelet.json");
+    let signal = json!({"hard": {"share": format!("{percent}%")}});
+    let kubelet = json!({"source": "set by the test", "nodefs": signal, "imagefs": signal});
+    std::fs::write(&path, kubelet.to_string())?;
+    Ok(vec![("SHOAL_KUBELET_FILE".to_owned(), path.display().to_string())])
+}
 
 impl AgedDisk {
     /// Mounts one that is 82 % full.

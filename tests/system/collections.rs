@@ -8,6 +8,7 @@ mod images;
 mod life_cycle;
 mod outage;
 mod put;
+mod restart;
 mod roles;
 mod selection;
 mod status;
@@ -42,6 +43,8 @@ struct Site {
     hub: Hub,
     files: Files,
     seeds: Vec<String>,
+    /// For the programs of the members that join from now on.
+    environment: Vec<(String, String)>,
     scratch: Scratch,
 }
 
@@ -50,6 +53,7 @@ struct Member {
     mirror: Mirror,
     dir: PathBuf,
     host: String,
+    environment: Vec<(String, String)>,
 }
 
 impl Site {
@@ -59,6 +63,7 @@ impl Site {
             hub: Hub::start(ip)?,
             files: Files::start(ip)?,
             seeds: Vec::new(),
+            environment: Vec::new(),
             scratch: Scratch::new(purpose)?,
         })
     }
@@ -83,9 +88,10 @@ impl Site {
             .source("data", "files", &format!("{}/public/", self.files.server.url()))
             .text(&swarm.section());
         self.seeds.push(swarm.listen);
-        let mirror = start_mirror(&dir, config, &[])?;
+        let mirror = start_mirror(&dir, config, &self.environment)?;
         let member = Member {
             host: mirror.listen.clone(),
+            environment: self.environment.clone(),
             mirror,
             dir,
         };
@@ -127,6 +133,7 @@ impl Member {
         isolate(&mut command)
             .current_dir(&self.dir)
             .args(words)
+            .envs(self.environment.iter().cloned())
             .env_remove("HF_TOKEN")
             .env("DOCKER_CONFIG", &self.dir);
         match words[0] {

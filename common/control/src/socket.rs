@@ -3,7 +3,7 @@
 //!
 //! | request | body | response |
 //! | --- | --- | --- |
-//! | `GET /cache` | | [`Cache`] |
+//! | `GET /cache` | | [`FullCache`] |
 //! | `POST /cache/prune` | [`Prune`] | [`Pruned`] |
 //! | `POST /cache/verify` | [`Verify`] | [`Verified`] |
 
@@ -18,7 +18,7 @@ pub mod unshared;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use nydus_host::space::{Disk, Limits};
+use nydus_host::space::{Disk, Limits, ThresholdReport};
 use serde::{Deserialize, Serialize};
 
 /// The socket's name in the mirror's `data_dir`.
@@ -39,6 +39,15 @@ pub struct Cache {
     pub sources: BTreeMap<String, BTreeSet<String>>,
     #[serde(default)]
     pub items: Vec<collections::Item>,
+}
+
+/// [`Cache`] with the later keys, which an earlier mirror lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FullCache {
+    #[serde(flatten)]
+    pub cache: Cache,
+    #[serde(default)]
+    pub thresholds: Option<ThresholdReport>,
 }
 
 /// A fully or partly cached blob.

@@ -108,6 +108,7 @@ spec:
             - {name: SSL_CERT_FILE, value: {{ $directory }}/node-ca.crt}
             - {name: SSL_CERT_DIR, value: /etc/ssl/certs}
             - {name: NYDUS_P2P_FALLBACK_RESOLV_CONF, value: {{ $directory }}/node-resolv.conf}
+            - {name: SHOAL_KUBELET_FILE, value: {{ $directory }}/node-kubelet.json}
             {{- range .Values.mirror.env }}
             - {{ toJson . }}
             {{- end }}

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use hyper::Method;
-use nydus_host::space::{Disk, Limits};
+use nydus_host::space::{Disk, Limits, ThresholdReport};
 use serde::{Deserialize, Serialize};
 
 use super::client::{Client, ClientError, json};
@@ -31,6 +31,8 @@ pub struct FullCacheReport {
     pub reused: BTreeMap<String, u64>,
     /// Why images in use could not be completed, by mountpoint.
     pub cannot_complete: BTreeMap<String, String>,
+    /// The thresholds of each directory's file system.
+    pub thresholds: BTreeMap<PathBuf, ThresholdReport>,
 }
 
 /// One cache directory. `used` and `blobs` include the files of other daemons; the counters and `images` do not.

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use nydus_control::jobs::Jobs;
-use nydus_host::space::Limits;
+use nydus_host::space::{Limits, Meter, Role};
 use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_rafs::{Algorithm, BlobId, BlobInfo, ChunkTable};
@@ -107,6 +107,7 @@ impl CacheDir {
     fn new(path: Option<PathBuf>, verify: bool, jobs: Jobs) -> Self {
         Self {
             shared: Arc::new(Shared {
+                meter: path.as_deref().map(|path| Meter::new(path, Role::Member)),
                 path,
                 verify,
                 ..Shared::default()
@@ -140,8 +141,8 @@ impl CacheDir {
 
     /// From the first call on, chunks are cached only while the evictor runs.
     pub(crate) fn set_limits(&self, limits: Limits) {
-        if let Some(path) = self.path() {
-            self.shared.room.set_limits(limits, evictor::disk_of(path));
+        if self.path().is_some() {
+            self.shared.room.set_limits(limits, self.shared.measure());
         }
     }
 
@@ -187,9 +188,7 @@ impl CacheDir {
 
     /// Measures the disk, and returns the bytes that may be added now to complete images. Blocks briefly.
     pub(crate) fn completion_room(&self) -> u64 {
-        if let Some(path) = self.path() {
-            self.shared.room.observe(evictor::disk_of(path));
-        }
+        self.shared.room.observe(self.shared.measure());
         self.shared.room.for_completion()
     }
 

@@ -8,7 +8,7 @@ use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use nydus_control::jobs::{Job, Jobs};
-use nydus_host::space::{Budget, Data, Disk, Limits};
+use nydus_host::space::{Account, Balance, Budget, Data, Disk, Limits, Space};
 use nydus_host::sync::{ignore_poison, lock};
 
 /// How long a writer waits for credit.
@@ -30,7 +30,7 @@ pub(super) struct Room {
 struct State {
     /// `None`: no evictor runs, and every write is admitted.
     limits: Option<Limits>,
-    disk: Disk,
+    space: Space,
     /// The bytes of the directory, and those of images in use: as last measured, plus this process's writes.
     used: u64,
     in_use: u64,
@@ -66,7 +66,7 @@ pub(super) struct Request {
 pub(super) struct Measurement {
     /// [`Room::written`] before it began.
     pub(super) written: u64,
-    pub(super) disk: Disk,
+    pub(super) space: Space,
     pub(super) used: u64,
     pub(super) in_use: u64,
     /// The credit that other daemons have or wait for, and how many do.
@@ -105,12 +105,17 @@ impl Room {
         self.state().limits.unwrap_or(Limits::NONE)
     }
 
+    /// Returns the directory's account, as last measured.
+    pub(super) fn account(&self) -> Account {
+        self.state().account()
+    }
+
     /// From now on writes need credit.
-    pub(super) fn set_limits(&self, limits: Limits, disk: Disk) {
+    pub(super) fn set_limits(&self, limits: Limits, space: Space) {
         let mut state = self.state();
         if state.limits.replace(limits) != Some(limits) {
             state.credit = 0;
-            state.disk = disk;
+            state.space = space;
             state.is_stuck = false;
             self.request(&mut state, Request::default());
         }
@@ -191,9 +196,7 @@ impl Room {
     /// Returns the most that the cache can hold at the moment.
     pub(super) fn capacity(&self) -> u64 {
         let state = self.state();
-        state
-            .limits
-            .map_or(u64::MAX, |limits| limits.budget(state.disk, state.used).hard)
+        state.account().budget().hard
     }
 
     /// Returns the bytes that fit without evicting data in use, and 0 where idle data is evicted.
@@ -213,10 +216,8 @@ impl Room {
             return self.free();
         }
         let state = self.state();
-        let by_disk = state
-            .disk
-            .available
-            .saturating_sub(limits.left_free(Data::Completion, state.disk));
+        let left_free = state.account().left_free(Data::Completion);
+        let by_disk = state.space.disk.available.saturating_sub(left_free);
         if state.is_stuck {
             0
         } else {
@@ -231,8 +232,13 @@ impl Room {
             return self.free();
         }
         let state = self.state();
-        let taken = state.in_use + limits.left_free(Data::Completion, state.disk);
-        let by_disk = state.disk.size.max(state.disk.available).saturating_sub(taken);
+        let taken = state.in_use + state.account().left_free(Data::Completion);
+        let by_disk = state
+            .space
+            .disk
+            .size
+            .max(state.space.disk.available)
+            .saturating_sub(taken);
         by_disk.min(state.below_quota(limits))
     }
 
@@ -242,18 +248,18 @@ impl Room {
         let state = self.state();
         let size = state.used + bytes;
         // Three portions are at most 15 % of a budget.
-        let needed = size + (size / 5).min(3 * portion(limits, state.disk, u64::MAX));
-        limits.remedy(Data::Completion, state.disk, state.used, needed)
+        let needed = size + (size / 5).min(3 * portion(limits, state.space.disk, u64::MAX));
+        state.account().remedy(Data::Completion, needed)
     }
 
     fn beside(&self, kept: fn(&State) -> u64) -> u64 {
         let state = self.state();
         let Some(limits) = state.limits else { return u64::MAX };
-        if state.is_stuck || state.disk.available < limits.left_free(Data::Idle, state.disk) {
+        if state.is_stuck || state.space.disk.available < state.account().left_free(Data::Idle) {
             return 0;
         }
-        let soft = limits.budget(state.disk, state.used).soft;
-        soft.saturating_sub(kept(&state) + 3 * portion(limits, state.disk, soft))
+        let soft = state.account().budget().soft;
+        soft.saturating_sub(kept(&state) + 3 * portion(limits, state.space.disk, soft))
     }
 
     /// Makes the evictor measure again.
@@ -305,12 +311,12 @@ impl Room {
     }
 
     /// Records the free space; returns the estimated size of the directory and its budget.
-    pub(super) fn observe(&self, disk: Disk) -> Estimate {
+    pub(super) fn observe(&self, space: Space) -> Estimate {
         let mut state = self.state();
-        state.disk = disk;
+        state.space = space;
         Estimate {
             used: state.used,
-            budget: state.limits.unwrap_or(Limits::NONE).budget(disk, state.used),
+            budget: state.account().budget(),
         }
     }
 
@@ -319,7 +325,7 @@ impl Room {
         let mut state = self.state();
         let unmeasured = state.admitted - measured.written;
         let plan = plan(state.limits.unwrap_or(Limits::NONE), measured, unmeasured, request);
-        state.disk = measured.disk;
+        state.space = measured.space;
         state.used = measured.used + unmeasured;
         state.in_use = measured.in_use + unmeasured;
         state.credit = plan.credit;
@@ -340,11 +346,30 @@ impl Room {
     }
 }
 
+impl Measurement {
+    pub(super) fn account(&self, limits: Limits) -> Account {
+        account(limits, self.space, self.used, self.in_use)
+    }
+}
+
+fn account(limits: Limits, space: Space, used: u64, in_use: u64) -> Account {
+    let own = Balance {
+        used,
+        kept: in_use,
+        wanted: 0,
+    };
+    Account { limits, space, own }
+}
+
 impl State {
+    fn account(&self) -> Account {
+        account(self.limits.unwrap_or(Limits::NONE), self.space, self.used, self.in_use)
+    }
+
     /// Returns the bytes that can be added before the quota causes an eviction.
     fn below_quota(&self, limits: Limits) -> u64 {
         let Some(quota) = limits.quota else { return u64::MAX };
-        quota.saturating_sub(self.used + 3 * portion(limits, self.disk, quota))
+        quota.saturating_sub(self.used + 3 * portion(limits, self.space.disk, quota))
     }
 }
 
@@ -367,13 +392,9 @@ fn portion(limits: Limits, disk: Disk, budget: u64) -> u64 {
 /// Decides how many bytes this daemon may write (its credit), and how many must be evicted. `unmeasured` bytes were
 /// admitted during the measurement.
 fn plan(limits: Limits, measured: Measurement, unmeasured: u64, request: Request) -> Plan {
-    let Measurement {
-        disk,
-        promised,
-        writers,
-        ..
-    } = measured;
-    let Budget { soft, mut hard } = limits.budget(disk, measured.used);
+    let Measurement { promised, writers, .. } = measured;
+    let disk = measured.space.disk;
+    let Budget { soft, mut hard } = measured.account(limits).budget();
 
     // After `ENOSPC` the cache must not grow, whatever the disk reports as free.
     if request.no_space {
@@ -420,7 +441,10 @@ mod tests {
         };
         let writers = promised.min(1);
         let measured = Measurement {
-            disk,
+            space: Space {
+                disk,
+                ..Space::default()
+            },
             used: used * MIB,
             promised: promised * MIB,
             writers,

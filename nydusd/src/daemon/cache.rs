@@ -233,7 +233,9 @@ impl Daemon {
 
         let images = self.0.namespace.all();
         let failure = |image: &Arc<Instance>| Some((image.mountpoint().to_owned(), image.completion_failure()?));
+        let thresholds = |(path, dir): (PathBuf, Arc<CacheDir>)| Some((path, dir.thresholds()?));
         Ok(FullCacheReport {
+            thresholds: self.directories().into_iter().filter_map(thresholds).collect(),
             cannot_complete: images.iter().filter_map(failure).collect(),
             directories: self.directories().into_iter().map(report).collect::<io::Result<_>>()?,
             reused_bytes: self.directories().values().map(|dir| dir.history().reused.get()).sum(),

@@ -37,6 +37,7 @@ impl Daemon {
         let instance = self.open(spec.into(), extensions)?;
         let changed = self.0.namespace.mount(instance.clone())?;
         self.enforce_cache_limits();
+        self.serve_mirror();
         instance.announce();
         instance.record_profile(&self.0.runtime);
         instance.start_prefetch(&self.0.runtime);
@@ -55,6 +56,7 @@ impl Daemon {
         let old = self.0.namespace.replace(instance.clone())?;
         old.stop();
         self.enforce_cache_limits();
+        self.serve_mirror();
         instance.announce();
         instance.record_profile(&self.0.runtime);
         instance.start_prefetch(&self.0.runtime);

@@ -3,6 +3,7 @@
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use nydus_control::offload::{Inquiry, Listing, Message, Name, PIECE, Presence, Request};
 use nydus_rafs::{Algorithm, BlobId};
@@ -12,26 +13,38 @@ use crate::cache::CachedBlob;
 use crate::instance::{AnySpec, Instance, Loaded};
 
 impl Daemon {
-    /// Returns `spec` with the socket announced to the mirrors of this machine, and listens if there is one.
+    fn offload_name(&self) -> Name {
+        Name::of(&self.0.settings.session.mountpoint)
+    }
+
+    /// Returns `spec` with the socket announced to the mirrors of this machine.
     pub(super) fn offering_cache(&self, spec: &AnySpec) -> AnySpec {
-        let name = Name::of(&self.0.settings.session.mountpoint);
         let mut spec = spec.clone();
-        if name.announce(&mut spec.config.backend) {
-            let daemon = Arc::downgrade(&self.0);
-            let images = move || {
-                daemon
-                    .upgrade()
-                    .map(|daemon| daemon.namespace.all())
-                    .unwrap_or_default()
-            };
-            let serving = name.serve_messages(move |message| match message {
-                Message::Request(request) => respond(&images(), request),
-                Message::Inquiry(inquiry) => report_presence(&images(), &inquiry),
-            });
-            let serving = self.0.ending.clone().run_until_cancelled_owned(serving);
-            self.0.offloading.call_once(|| drop(self.0.runtime.spawn(serving)));
+        if self.offload_name().announce(&mut spec.config.backend) {
+            self.0.has_local_mirror.store(true, Ordering::Relaxed);
         }
         spec
+    }
+
+    /// Listens if there is such a mirror. Call it when the images are in the namespace: before, the mirror would be told
+    /// that their pieces are gone.
+    pub(super) fn serve_mirror(&self) {
+        if !self.0.has_local_mirror.load(Ordering::Relaxed) {
+            return;
+        }
+        let daemon = Arc::downgrade(&self.0);
+        let images = move || {
+            daemon
+                .upgrade()
+                .map(|daemon| daemon.namespace.all())
+                .ok_or(io::ErrorKind::NotConnected)
+        };
+        let serving = self.offload_name().serve_messages(move |message| match message {
+            Message::Request(request) => respond(&images()?, request),
+            Message::Inquiry(inquiry) => report_presence(&images()?, &inquiry),
+        });
+        let serving = self.0.ending.clone().run_until_cancelled_owned(serving);
+        self.0.offloading.call_once(|| drop(self.0.runtime.spawn(serving)));
     }
 }
 

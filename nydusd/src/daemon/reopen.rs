@@ -182,6 +182,7 @@ impl Daemon {
         }
 
         self.enforce_cache_limits();
+        self.serve_mirror();
         tracing::info!(mountpoint = instance.mountpoint(), complete, "image reopened");
         // This continues the prefetch that the previous daemon has left unfinished.
         instance.resume(&self.0.runtime);

@@ -91,6 +91,7 @@ impl Daemon {
         options.mode = saved.mode;
         saved.restore(&self.0.namespace, mounts);
         self.enforce_cache_limits();
+        self.serve_mirror();
 
         let device = inherited.device.try_clone().map_err(failed)?;
         let namespace = self.0.namespace.clone();

@@ -13,12 +13,13 @@
 
 mod offload;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::ops::{Deref, Range};
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use nydus_control::offload::{Listing, Name, Request};
@@ -41,6 +42,9 @@ const LARGE: u64 = 32 << 20;
 
 /// A piece is in demand if it is read twice without a pause of this length.
 const DEMAND_WINDOW: Stamp = 60_000_000;
+
+/// How often a reader tries a nydusd that may be restarting.
+const RESTART_POLL: Duration = Duration::from_millis(50);
 
 /// How the disk is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -271,6 +275,11 @@ impl Blob {
         !self.is_pinned() && Arc::strong_count(&self.table) == 1
     }
 
+    /// Whether its files record nothing: no piece is ready or suspended.
+    pub(super) fn is_void(&self) -> bool {
+        self.is_empty() && lock(&self.offload).suspended().is_empty()
+    }
+
     /// Whether something else has deleted its files. Blocks.
     pub(super) fn is_deleted(&self) -> bool {
         self.files.are_deleted()
@@ -287,6 +296,7 @@ impl Blob {
 
     /// Marks a stored piece as absent, and returns its source. Its disk space stays allocated for the next copy.
     pub(crate) fn drop_piece(&self, piece: u64) -> Option<PieceSource> {
+        self.forget_if_suspended(piece);
         self.table.drop_piece(piece, || {
             self.files.dir.cached.fetch_sub(self.length(piece), Ordering::Relaxed);
             lock(&self.offload).forget(piece);
@@ -295,6 +305,13 @@ impl Blob {
                 tracing::debug!(blob = %self.digest, piece, %error, "could not record a dropped piece");
             }
         })
+    }
+
+    fn forget_if_suspended(&self, piece: u64) {
+        let mut offload = lock(&self.offload);
+        if offload.suspended().contains_key(&piece) {
+            offload.forget(piece);
+        }
     }
 
     fn write_map(&self, write: impl FnOnce(&std::fs::File) -> io::Result<()>) -> io::Result<()> {
@@ -395,7 +412,7 @@ impl Blob {
             .filter(|piece| self.drop_piece(*piece).is_some())
             .collect();
         gone(&dropped);
-        if self.is_empty() {
+        if self.is_void() {
             self.remove_all(Disposal::UnlinkFiles);
         } else if let Err(error) = self.punch(pieces)
             && !dropped.is_empty()
@@ -430,6 +447,9 @@ impl Blob {
             lock(&self.offload).forget(piece);
         };
         pieces.retain(|piece| self.table.drop_piece(*piece, || uncount(*piece)).is_some());
+        for (piece, _) in self.suspended() {
+            self.forget_if_suspended(piece);
+        }
         self.hole_punches.fetch_add(1, Ordering::SeqCst);
         self.files.release(disposal);
         pieces
@@ -593,12 +613,13 @@ impl Blob {
                     blob = %self.digest,
                     piece,
                     %error,
-                    "nydusd did not supply a piece; it is fetched again"
+                    "nydusd lists a piece, but does not supply it; it is fetched again"
                 );
-                self.give_up_offloaded(piece);
+                self.drop_piece(piece);
+                lock(&self.offload).note_given_up(piece);
                 return None;
             }
-            // Another reader has given it up meanwhile.
+            // It has been suspended, or another reader has given it up meanwhile.
             Err(_) if self.ready(piece).is_none() => return None,
             // A deleted file is not logged here, because the store reports all deleted files in one message.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -732,25 +753,93 @@ impl Blob {
         }
     }
 
+    /// Reads a piece from nydusd, and waits briefly if that may be restarting. A failure suspends all pieces that nydusd
+    /// does not list, or a reader would wait for it and then for the origin at each of them.
     fn read_offloaded(&self, piece: u64, sum: Sum) -> io::Result<Bytes> {
         let daemon = self.daemon().ok_or(io::ErrorKind::NotFound)?;
-        let request = Request::Read {
-            blob: self.stated_digest().to_string(),
+        let blob = self.stated_digest().to_string();
+        let read = Request::Read {
+            blob: blob.clone(),
             piece,
             sum,
         };
-        let bytes = buffers::filled(self.length(piece) as usize, |bytes| daemon.ask_into(&request, bytes))?;
-        lock(&self.offload).note_hit();
-        Ok(bytes)
+        let list = Request::List {
+            blob,
+            unless_version: None,
+        };
+        let mut was_listed = false;
+        loop {
+            let began = self.files.dir.now();
+            let error = match buffers::filled(self.length(piece) as usize, |bytes| daemon.ask_into(&read, bytes)) {
+                Ok(bytes) => {
+                    lock(&self.offload).note_hit();
+                    return Ok(bytes);
+                }
+                Err(error) if lacks_descriptors(&error) => return Err(error),
+                Err(error) => error,
+            };
+
+            // An empty answer also comes from a nydusd that is just ending, so only its list tells what it lacks.
+            let is_empty_answer = error.kind() == io::ErrorKind::UnexpectedEof;
+            let listing = is_empty_answer.then(|| ask_for_listing(daemon, &list));
+            let listed = listing.and_then(|listing| listing.ok()?.pieces);
+            match &listed {
+                Some(listed) if contains(listed, piece) && was_listed => return Err(error),
+                Some(listed) if contains(listed, piece) => {
+                    was_listed = true;
+                    continue;
+                }
+                Some(_) => {}
+                None => lock(&self.offload).note_silence(began),
+            }
+            if !lock(&self.offload).may_be_restarting(self.files.dir.now()) {
+                self.suspend_except(&listed.unwrap_or_default());
+                return Err(error);
+            }
+            std::thread::sleep(RESTART_POLL);
+        }
     }
 
-    /// Drops an offloaded piece and, after several misses in a row, ever more of the next ones.
-    fn give_up_offloaded(&self, first: u64) {
-        let pieces = lock(&self.offload).note_miss(first);
-        for piece in &pieces {
-            self.drop_piece(*piece);
+    /// Suspends the offloaded pieces that are not `listed`.
+    fn suspend_except(&self, listed: &[Range<u64>]) {
+        let mut pieces = self.offloaded();
+        pieces.retain(|piece| !contains(listed, *piece));
+        if !pieces.is_empty() {
+            tracing::debug!(blob = %self.digest, pieces = pieces.len(), "nydusd does not supply pieces; suspending them");
         }
-        lock(&self.offload).note_given_up(pieces);
+        for piece in pieces {
+            let Some((sum, _)) = self.ready(piece) else { continue };
+            self.table.drop_piece(piece, || {
+                self.files.dir.cached.fetch_sub(self.length(piece), Ordering::Relaxed);
+                lock(&self.offload).suspend(piece, sum);
+            });
+        }
+    }
+
+    fn suspended(&self) -> BTreeMap<u64, Sum> {
+        lock(&self.offload).suspended().clone()
+    }
+
+    /// Makes the suspended pieces that are `listed` ready again, unless they are being fetched. Returns them.
+    fn resume(&self, listed: &[Range<u64>]) -> Vec<u64> {
+        let _alone = write_lock(&self.writing);
+        // The claims belong to no caller, hence the key of zeros.
+        let group = FetchGroup::new([0; 32], false);
+        let mut resumed = Vec::new();
+        for (piece, sum) in self
+            .suspended()
+            .into_iter()
+            .filter(|(piece, _)| contains(listed, *piece))
+        {
+            let Some(claim) = self.claim(piece..piece + 1, &group).0.pop() else {
+                continue;
+            };
+            lock(&self.offload).extend(std::iter::once(piece));
+            self.files.dir.cached.fetch_add(self.length(piece), Ordering::Relaxed);
+            claim.adopt(sum);
+            resumed.push(piece);
+        }
+        resumed
     }
 
     /// Returns the offloaded pieces that were given up since the last call.
@@ -770,19 +859,25 @@ impl Blob {
         Ok(())
     }
 
-    /// Updates which pieces are offloaded to nydusd, unless the blob was read lately. `gone` is told which became
-    /// absent. It uses blocking I/O.
-    pub(super) fn follow_daemon(&self, now: Stamp, gone: impl Fn(&[u64])) {
+    /// Updates which pieces are offloaded to nydusd, if that is due. `gone` is told which became absent. Returns those
+    /// that are ready again. Blocks.
+    pub(super) fn follow_daemon(&self, now: Stamp, gone: impl Fn(&[u64])) -> Vec<u64> {
         let blob = self.stated_digest().to_string();
         let last_read = self.summary().last_read;
-        let poll = lock(&self.offload).poll_if_quiet(blob, last_read, now);
-        let outcome = match poll {
-            Some(poll) => self.apply(ask_for_listing(&poll), gone),
-            None => Ok(()),
-        };
+        let poll = lock(&self.offload).poll_if_due(blob, last_read, now);
+        let mut resumed = Vec::new();
+        let outcome = poll.map_or(Ok(()), |DaemonPoll { daemon, request }| {
+            let answer = ask_for_listing(daemon, &request);
+            let mut listing = lock(&self.offload).end_poll(answer, now)?;
+            // A blob that is being read keeps its own copies.
+            listing.evicts |= !Offload::is_quiet(last_read, now);
+            resumed = self.resume(listing.pieces.as_deref().unwrap_or_default());
+            self.apply(listing, now, &gone)
+        });
         if let Err(error) = outcome.and(self.save_offload()) {
             tracing::debug!(blob = %self.digest, %error, "could not offload pieces to nydusd");
         }
+        resumed
     }
 
     /// Offloads what nydusd has of a blob that is still being read. Blocks.
@@ -790,37 +885,48 @@ impl Blob {
         let blob = self.stated_digest().to_string();
         let last_read = self.summary().last_read;
         let poll = lock(&self.offload).poll_early(blob, last_read, now);
-        let Some(poll) = poll else { return };
+        let Some(DaemonPoll { daemon, request }) = poll else {
+            return;
+        };
         // The pieces would otherwise be evicted, so it does not matter whether nydusd may evict them too.
-        let listing = ask_for_listing(&poll).map(|listing| Listing {
-            evicts: false,
-            ..listing
-        });
-        if let Err(error) = self.apply(listing, gone) {
+        let offload = || {
+            let answer = ask_for_listing(daemon, &request);
+            let listing = lock(&self.offload).end_poll(answer, now)?;
+            self.apply(
+                Listing {
+                    evicts: false,
+                    ..listing
+                },
+                now,
+                gone,
+            )
+        };
+        if let Err(error) = offload() {
             tracing::debug!(blob = %self.digest, %error, "could not offload pieces to nydusd");
         }
     }
 
-    /// Drops the offloaded pieces that the daemon has lost, and offloads those that it has unless it may evict them.
-    fn apply(&self, listing: io::Result<Listing>, gone: impl Fn(&[u64])) -> io::Result<()> {
-        let Listing {
-            version,
-            pieces,
-            evicts,
-        } = lock(&self.offload).end_poll(listing)?;
-        let Some(pieces) = pieces else { return Ok(()) };
-        let lost: Vec<u64> = self
-            .offloaded()
-            .into_iter()
-            .filter(|piece| !contains(&pieces, *piece))
-            .collect();
-        if !lost.is_empty() {
-            self.evict(&lost, gone);
+    /// Suspends the offloaded pieces that the daemon lacks, and in time drops them. Offloads those that it has, unless it
+    /// may evict them.
+    fn apply(&self, listing: Listing, now: Stamp, gone: impl Fn(&[u64])) -> io::Result<()> {
+        let Some(pieces) = listing.pieces else { return Ok(()) };
+        self.suspend_except(&pieces);
+        let given_up = self.take_given_up();
+        if !given_up.is_empty() {
+            gone(&given_up);
         }
-        if !evicts {
+        let mut overdue = lock(&self.offload).overdue(now);
+        overdue.retain(|piece| !contains(&pieces, *piece));
+        if !overdue.is_empty() {
+            self.evict(&overdue, |_| gone(&overdue));
+        }
+        if !listing.evicts {
             self.offload_pieces(&pieces)?;
         }
-        lock(&self.offload).note_applied(version);
+        // What a blob that is being read has kept is offloaded later, with the same listing.
+        if !listing.evicts || Offload::is_quiet(self.summary().last_read, now) {
+            lock(&self.offload).note_applied(listing.version);
+        }
         Ok(())
     }
 
@@ -889,7 +995,7 @@ impl Blob {
     pub(super) fn save_offload(&self) -> io::Result<()> {
         // The lock keeps the blob's files from being removed meanwhile.
         let _writing = read_lock(&self.writing);
-        if self.is_empty() { Ok(()) } else { self.write_offload() }
+        if self.is_void() { Ok(()) } else { self.write_offload() }
     }
 
     fn write_offload(&self) -> io::Result<()> {
@@ -911,8 +1017,8 @@ impl Blob {
     }
 }
 
-fn ask_for_listing(poll: &DaemonPoll) -> io::Result<Listing> {
-    let answer = poll.daemon.ask(&poll.request)?;
+fn ask_for_listing(daemon: Name, request: &Request) -> io::Result<Listing> {
+    let answer = daemon.ask(request)?;
     Ok(serde_json::from_slice(&answer)?)
 }
 

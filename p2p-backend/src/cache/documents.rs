@@ -18,9 +18,10 @@ use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_rafs::Digest;
 
+use super::accounting::Allocation;
 use super::document::Document;
 use super::files::{Stamp, allocated, stamp};
-use super::store::{Allocation, Store};
+use super::store::Store;
 
 /// Documents take this fraction of the cache's room, up to this many bytes.
 const SHARE_FRACTION: u64 = 16;
@@ -66,7 +67,7 @@ impl DocumentStore {
     /// It is empty until [`DocumentStore::load`].
     pub(crate) fn new(store: Arc<Store>) -> Self {
         let dir = store.dir().with_file_name("documents");
-        let allocation = store.allocation();
+        let allocation = store.space().allocation();
         Self {
             store,
             dir,
@@ -209,13 +210,13 @@ impl DocumentStore {
     }
 
     fn budget(&self) -> u64 {
-        (self.store.room() / SHARE_FRACTION).min(MAX_SHARE)
+        (self.store.space().room() / SHARE_FRACTION).min(MAX_SHARE)
     }
 
     /// Evicts what exceeds the documents' share of the cache. Blocks.
     pub(crate) fn trim(&self) {
         if self.store.owns_data_dir() {
-            self.prune(self.store.room());
+            self.prune(self.store.space().room());
         }
     }
 
@@ -274,12 +275,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let key = |number| Digest([number; 32]);
         let documents = open(dir.path());
-        let empty = documents.store.used();
+        let empty = documents.store.space().used();
         for number in 0..20 {
             documents.put(&key(number), &[number]);
             assert_eq!(documents.get(&key(0)).unwrap(), [0][..], "it is in use");
         }
-        assert!((6 * BLOCK..=8 * BLOCK).contains(&(documents.store.used() - empty)));
+        assert!((6 * BLOCK..=8 * BLOCK).contains(&(documents.store.space().used() - empty)));
         documents.put(&key(18), &[0; 9 * BLOCK as usize]);
         drop(documents);
         std::fs::write(dir.path().join("documents").join(key(17).to_string()), [0; 40]).unwrap();

@@ -13,9 +13,9 @@ use std::sync::atomic::Ordering;
 use nydus_host::private;
 use nydus_rafs::Digest;
 
+use super::accounting::Retained;
 use super::blob::Blob;
 use super::files::{BlobDir, Disposal, Stamp, is_small, stamp};
-use super::store::Retained;
 
 /// Idle small blobs that stay awake.
 pub(super) const MAX_AWAKE: usize = 1024;
@@ -105,7 +105,7 @@ impl Index {
 
     /// Takes out a blob that nothing uses and that has no pieces; returns whether it did.
     pub(super) fn remove_if_empty(&mut self, digest: &Digest) -> bool {
-        let Some(blob) = self.awake.get(digest).filter(|blob| blob.is_idle() && blob.is_empty()) else {
+        let Some(blob) = self.awake.get(digest).filter(|blob| blob.is_idle() && blob.is_void()) else {
             return false;
         };
         blob.clear(Disposal::UnlinkFiles);

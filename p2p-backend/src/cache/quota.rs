@@ -4,7 +4,7 @@
 //! evicts data in use at `min_free`, what the cache holds beyond [`LEAST`] gives way at `keep_free` even while it is
 //! being read.
 
-use nydus_host::space::{Budget, Data, Disk, Limits};
+use nydus_host::space::{Account, Budget, Data, Disk, Limits};
 
 /// The quota on a small file system.
 pub(crate) const LEAST: u64 = 20 << 30;
@@ -16,12 +16,10 @@ pub(super) fn of(limits: Limits, disk: Disk) -> u64 {
     limits.quota.unwrap_or(LEAST.max(disk.size / 2))
 }
 
-/// Returns `limits` with that quota.
-pub(super) fn in_force(limits: Limits, disk: Disk) -> Limits {
-    Limits {
-        quota: Some(of(limits, disk)),
-        ..limits
-    }
+/// Returns `account` with that quota.
+pub(super) fn applied(mut account: Account) -> Account {
+    account.limits.quota = Some(of(account.limits, account.space.disk));
+    account
 }
 
 /// Whether a large cache gives way at `keep_free` even while it is being read.
@@ -29,11 +27,10 @@ pub(super) fn yields_early(limits: Limits) -> bool {
     limits.quota.is_none() && !limits.follows_kubelet()
 }
 
-/// Returns the budget of a cache that has `used` bytes on `disk`.
-pub(super) fn budget(limits: Limits, disk: Disk, used: u64) -> Budget {
-    let soft = in_force(limits, disk).limit(Data::Idle, disk, used);
-    let hard = in_force(limits, disk).limit(Data::Shared, disk, used);
-    let hard = if yields_early(limits) {
+pub(super) fn budget(account: Account) -> Budget {
+    let soft = applied(account).limit(Data::Idle);
+    let hard = applied(account).limit(Data::Shared);
+    let hard = if yields_early(account.limits) {
         hard.min(LEAST).max(soft)
     } else {
         hard
@@ -50,6 +47,8 @@ pub(super) fn retainable(limits: Limits, disk: Disk) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use nydus_host::space::{Balance, Space};
+
     use super::*;
 
     const GIB: u64 = 1 << 30;
@@ -71,7 +70,15 @@ mod tests {
                 size: size * GIB,
                 available: available * GIB,
             };
-            let Budget { soft, hard } = budget(limits, disk, used * GIB);
+            let space = Space {
+                disk,
+                ..Space::default()
+            };
+            let own = Balance {
+                used: used * GIB,
+                ..Balance::default()
+            };
+            let Budget { soft, hard } = budget(Account { limits, space, own });
             assert_eq!(
                 (soft / GIB, hard / GIB, retainable(limits, disk) / GIB),
                 expected,

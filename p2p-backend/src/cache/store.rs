@@ -4,7 +4,6 @@
 //! passed through uncached. Every write measures the disk, because other programs fill it too. Eviction looks at all
 //! pieces, and so frees a batch at a time.
 
-mod ballast;
 mod inspection;
 pub(crate) mod renaming;
 mod upkeep;
@@ -13,13 +12,13 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::ops::{Deref, Range};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use nydus_control::offload::Name;
-use nydus_host::space::{Budget, Data, Disk, Limits, Size, lacks_inodes};
+use nydus_host::space::{Budget, Limits, lacks_inodes};
 use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_rafs::Digest;
@@ -27,10 +26,10 @@ use nydus_scheduler::Object;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::awaited::Awaited;
+use super::accounting::{Accounting, BLOCK, Measurement, Reservation, Retained};
 use super::blob::Blob;
 use super::data_dir::DataDir;
-use super::eviction::{Candidate, Evicted, Load, choose, fits, needed_room, usable};
+use super::eviction::{Candidate, Evicted, Load, choose, fits};
 use super::files::{BlobDir, Disposal, Stamp, lacks_descriptors};
 use super::hash::WholeHash;
 use super::index::{Index, MAX_AWAKE, Summary};
@@ -38,7 +37,6 @@ use super::pieces::{PIECE, PieceClaim, PieceSource, Sum};
 use super::quota;
 use crate::counters::Metrics;
 
-pub(crate) use ballast::displace_idle_data;
 pub(crate) use inspection::Inspector;
 pub(crate) use upkeep::{Caretaker, Condition};
 
@@ -47,8 +45,6 @@ const BATCH_FRACTION: u64 = 32;
 /// It is at most this large, or this smaller fraction of a large cache, whose many pieces take longer to look at.
 const MAX_BATCH: u64 = 64 << 20;
 const LARGE_BATCH_FRACTION: u64 = 320;
-/// The block size of common file systems.
-const BLOCK: u64 = 4096;
 /// Evictions for one piece that does not fit on the disk.
 const FULL_DISK_TRIES: u32 = 3;
 /// How long a caller waits for the users of a blob that has another size.
@@ -62,26 +58,8 @@ fn batch(size: u64) -> u64 {
     (size / BATCH_FRACTION).min(MAX_BATCH).max(size / LARGE_BATCH_FRACTION)
 }
 
-/// The last measurement.
-#[derive(Debug, Clone, Copy)]
-struct Space {
-    disk: Disk,
-    budget: Budget,
-    /// Replaces the hard limit while awaited blobs need more; else 0.
-    awaited: u64,
-}
-
 /// What a piece may take beside its bytes: a block each for the map, the attestations and the extents.
 const RECORDS: u64 = 3 * BLOCK;
-
-/// The blobs that are pinned or put, and so neither evicted nor offloaded, with their sizes.
-pub(crate) type Retained = HashMap<Digest, u64>;
-
-fn cost(blobs: &Retained) -> u64 {
-    blobs.values().fold(0, |sum, size| {
-        sum.saturating_add(size.div_ceil(BLOCK).saturating_mul(BLOCK))
-    })
-}
 
 /// Why the cache cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -133,29 +111,17 @@ struct Eviction {
 /// The blobs of one data directory.
 #[derive(Debug)]
 pub(crate) struct Store {
-    data_dir: DataDir,
+    data_dir: Arc<DataDir>,
     dir: Arc<BlobDir>,
     index: Mutex<Index>,
     /// False if the disk had no room for the lock at the start.
     is_loaded: AtomicBool,
-    limits: Limits,
-    space: Mutex<Space>,
-    /// Allocated bytes of the directories and the state files.
-    overhead: AtomicU64,
-    /// Bytes that are being written.
-    reserved: Arc<AtomicU64>,
+    space: Accounting,
     /// Held while room is made.
     evicting: Mutex<()>,
     evicted: Mutex<Evicted>,
     /// The warning about `min_free` was given, and the disk has not recovered since.
     warned: AtomicBool,
-    retained: Mutex<Arc<Retained>>,
-    /// The same for the warning that retained blobs break `keep_free`.
-    warned_of_retained: AtomicBool,
-    awaited: Mutex<Awaited>,
-    /// The bytes of the [`ballast`], and the lock of the one caller that has any.
-    ballast: AtomicU64,
-    displacing: Mutex<()>,
     losses: OnceLock<mpsc::UnboundedSender<Loss>>,
     metrics: Arc<Metrics>,
 }
@@ -164,27 +130,17 @@ impl Store {
     /// Opens or creates `data_dir`, and loads the existing blobs. Without a [`quota`] in `limits` it follows the disk.
     /// Blocks.
     pub(crate) fn open(data_dir: &Path, limits: Limits, metrics: Arc<Metrics>) -> Result<Arc<Self>, StoreError> {
+        let dir = BlobDir::new(data_dir.join("blobs"));
+        let data_dir = Arc::new(DataDir::new(data_dir));
         let store = Self {
-            data_dir: DataDir::new(data_dir),
-            dir: BlobDir::new(data_dir.join("blobs")),
+            space: Accounting::new(data_dir.clone(), dir.clone(), limits),
+            data_dir,
+            dir,
             index: Mutex::default(),
             is_loaded: AtomicBool::new(false),
-            limits,
-            space: Mutex::new(Space {
-                disk: Disk::default(),
-                budget: quota::budget(limits, Disk::default(), 0),
-                awaited: 0,
-            }),
-            overhead: AtomicU64::new(0),
-            reserved: Arc::default(),
             evicting: Mutex::default(),
             evicted: Mutex::default(),
             warned: AtomicBool::new(false),
-            retained: Mutex::default(),
-            warned_of_retained: AtomicBool::new(false),
-            awaited: Mutex::default(),
-            ballast: AtomicU64::new(0),
-            displacing: Mutex::default(),
             losses: OnceLock::new(),
             metrics,
         };
@@ -201,9 +157,9 @@ impl Store {
             outcome => outcome?,
         }
 
-        store.overhead.store(store.data_dir.overhead(), Ordering::Relaxed);
+        store.space.count_overhead();
         // The first measurement of the disk sets the cache's budget.
-        store.measure();
+        store.space.measure();
         store.update_gauges();
         Ok(Arc::new(store))
     }
@@ -449,140 +405,17 @@ impl Store {
         let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         self.metrics.blobs.set(gauge(self.index().len() as u64));
         self.metrics.disk_usage.set(gauge(self.cached()));
-        self.metrics.allocated.set(gauge(self.used()));
+        self.metrics.allocated.set(gauge(self.space.used()));
     }
 
-    /// Returns the allocated bytes of the data directory.
-    pub(crate) fn used(&self) -> u64 {
-        self.dir.allocated.load(Ordering::Relaxed) + self.overhead.load(Ordering::Relaxed)
-    }
-
-    /// Returns the bytes that may stay cached after their reads, if kubelet does its part; never blocks.
-    pub(crate) fn room(&self) -> u64 {
-        let Space { disk, budget, .. } = *lock(&self.space);
-        let limit = if self.limits.follows_kubelet() {
-            budget.hard
-        } else {
-            budget.soft
-        };
-        let room = limit.min(self.used().saturating_add(disk.available));
-        if self.data_dir.is_locked() { room } else { 0 }
+    /// Returns what the cache takes of its disk, and may take.
+    pub(crate) fn space(&self) -> &Accounting {
+        &self.space
     }
 
     /// Keeps new pieces in memory for callers that are so many behind.
     pub(crate) fn keep_recent(&self, pieces: u64) {
         self.dir.recent.raise_capacity(pieces as usize, self.dir.now());
-    }
-
-    /// Whether this many bytes can be cached at once.
-    pub(crate) fn fits(&self, size: u64) -> bool {
-        let awaited = lock(&self.space).awaited;
-        fits(size, self.room().max(awaited))
-    }
-
-    /// Whether they can also stay.
-    pub(crate) fn can_keep(&self, size: u64) -> bool {
-        fits(size, self.room())
-    }
-
-    /// Tells an operator how to make [room](Self::room) for `size` bytes beside the retained blobs.
-    pub(crate) fn remedy(&self, size: u64) -> String {
-        let disk = lock(&self.space).disk;
-        let data = if self.limits.follows_kubelet() {
-            Data::Shared
-        } else {
-            Data::Idle
-        };
-        let needed = needed_room(size.saturating_add(cost(&self.retained())));
-        quota::in_force(self.limits, disk).remedy(data, disk, self.used(), needed)
-    }
-
-    /// The same if nydusd is to keep a copy of them on this disk.
-    pub(crate) fn remedy_with_copy(&self, size: u64) -> String {
-        self.remedy(if self.room_on_disk() / 2 < size {
-            size.saturating_mul(2)
-        } else {
-            size
-        })
-    }
-
-    /// Counts the files of a model as data in use for a while. Returns `false` if the limits do not allow for that.
-    /// Never blocks.
-    pub(crate) fn expect_reader(&self, blobs: &Retained) -> bool {
-        let disk = lock(&self.space).disk;
-        let most = quota::in_force(self.limits, disk).limit(Data::InUse, disk, self.used());
-        if !self.limits.follows_kubelet() || !fits(cost(blobs), most) {
-            return false;
-        }
-        lock(&self.awaited).insert(blobs.clone(), self.dir.now());
-        let room = self.room_for_awaited(disk);
-        lock(&self.space).awaited = room;
-        true
-    }
-
-    fn review_awaited(&self) {
-        lock(&self.awaited).discount_offloaded(&self.index(), self.dir.now());
-    }
-
-    fn room_for_awaited(&self, disk: Disk) -> u64 {
-        let awaited = lock(&self.awaited).bytes();
-        if awaited == 0 {
-            return 0;
-        }
-        let others = cost(&self.retained()) + self.overhead.load(Ordering::Relaxed);
-        let most = quota::in_force(self.limits, disk).limit(Data::InUse, disk, self.used());
-        needed_room(awaited).saturating_add(others).min(most)
-    }
-
-    /// Returns the bytes that `blobs` may take beside the other retained ones; never blocks.
-    pub(crate) fn room_for(&self, blobs: &Retained) -> u64 {
-        let mut others = Retained::clone(&self.retained());
-        others.retain(|digest, _| !blobs.contains_key(digest));
-        usable(self.room()).saturating_sub(cost(&others))
-    }
-
-    /// The same if nydusd is to keep a copy of them on this disk.
-    pub(crate) fn room_with_copy_for(&self, blobs: &Retained) -> u64 {
-        self.room_for(blobs).min(self.room_on_disk() / 2)
-    }
-
-    /// Returns the most that the cache could have without a quota.
-    fn room_on_disk(&self) -> u64 {
-        let disk = lock(&self.space).disk;
-        let limit = Limits {
-            quota: None,
-            ..self.limits
-        }
-        .limit(Data::Shared, disk, self.used());
-        limit.min(self.used().saturating_add(disk.available))
-    }
-
-    /// Whether the disk has less than `keep_free`, or would have with `more` bytes.
-    pub(crate) fn is_short_of_disk(&self, more: u64) -> bool {
-        let disk = lock(&self.space).disk;
-        Disk {
-            available: disk.available.saturating_sub(more),
-            ..disk
-        }
-        .is_below(self.limits.keep_free)
-    }
-
-    /// Measures the disk; the last measurement stands if the directory is gone. Blocks.
-    fn measure(&self) -> Space {
-        let used = self.used();
-        let disk = Disk::of(&self.dir.path).inspect_err(|error| tracing::debug!(%error, "could not measure the disk"));
-        let Ok(disk) = disk else { return *lock(&self.space) };
-        let hard = quota::budget(self.limits, disk, used).hard;
-        // The ballast must not displace this cache's own data, because the request that it is for may yet be refused.
-        let ballast = self.ballast.load(Ordering::Relaxed);
-        let soft = quota::budget(self.limits, disk, used + ballast).soft.min(hard);
-        let space = Space {
-            disk,
-            budget: Budget { soft, hard },
-            awaited: self.room_for_awaited(disk),
-        };
-        *lock(&self.space) = space;
-        space
     }
 
     /// Stores a fully received piece if there is room, and returns whether it did. `also` writes what belongs to it.
@@ -597,7 +430,7 @@ impl Store {
         let length = pin.length(claim.piece());
         self.count_if_refetched(pin, claim.piece());
         // Each small blob takes an inode, and those can run out long before the bytes do.
-        if pin.is_small() && lacks_inodes(&self.dir.path, self.limits.keep_free).unwrap_or(false) {
+        if pin.is_small() && lacks_inodes(&self.dir.path, self.space.limits.keep_free).unwrap_or(false) {
             self.free_inodes();
         }
 
@@ -655,54 +488,44 @@ impl Store {
     /// Evicts until `bytes` fit, and reserves them; blocks. None if they do not fit and must not be written.
     pub(crate) fn make_room(&self, bytes: u64) -> Option<Reservation> {
         let _alone = lock(&self.evicting);
-        (self.data_dir.is_locked() && self.evict_to_fit(bytes)).then(|| {
-            self.reserved.fetch_add(bytes, Ordering::Relaxed);
-            Reservation {
-                reserved: self.reserved.clone(),
-                bytes,
-            }
-        })
+        (self.data_dir.is_locked() && self.evict_to_fit(bytes)).then(|| self.space.reserve(bytes))
     }
 
     /// Evicts what exceeds the limits with `more` bytes, and returns whether these fit. The caller holds `evicting`.
     fn evict_to_fit(&self, more: u64) -> bool {
         // Near kubelet's disk threshold, this first frees the pieces that nydusd has cached too.
-        let Space {
-            disk,
+        let Measurement {
+            space,
             mut budget,
             awaited,
         } = self.measure_without_copies();
+        let disk = space.disk;
+        let limits = self.space.limits;
         // A model that a container waits for may exceed the hard limit, since evicting it would cause a second
         // download.
         budget.hard = budget.hard.max(awaited);
-        if more > 0 && more + self.overhead.load(Ordering::Relaxed) > budget.hard {
+        if more > 0 && more + self.space.overhead() > budget.hard {
             return false;
         }
 
         // Running writes have made their room, and count twice just before they end. Only another write has to allow
         // for them.
-        let reserved = || {
-            if more > 0 {
-                self.reserved.load(Ordering::SeqCst)
-            } else {
-                0
-            }
-        };
+        let reserved = || if more > 0 { self.space.reserved() } else { 0 };
         // The order of the terms matters: a piece is counted as used before its reservation ends.
-        let needed = || more + reserved() + self.used();
+        let needed = || more + reserved() + self.space.used();
         let mut at_most = needed();
-        let is_critical = disk.is_below(self.limits.min_free) && at_most > budget.hard;
+        let is_critical = disk.is_below(limits.min_free) && at_most > budget.hard;
 
         if at_most > budget.soft {
             // Each eviction looks at all pieces, so a write frees a whole batch.
             let slack = if more > 0 {
-                batch(self.room().max(budget.soft))
+                batch(self.space.room().max(budget.soft))
             } else {
                 0
             };
             // Under kubelet's thresholds, recently read blobs stay up to the hard limit, as a rollout may need them
             // again.
-            let spares_recent = self.limits.follows_kubelet() && budget.soft < budget.hard;
+            let spares_recent = limits.follows_kubelet() && budget.soft < budget.hard;
             let recent = if spares_recent {
                 self.dir.now().saturating_sub(ROLLOUT_TIME)
             } else {
@@ -712,14 +535,14 @@ impl Store {
             at_most = at_most.saturating_sub(eviction.freed_bytes);
 
             // The warning comes once per shortage. With the default limits such evictions are normal, and get none.
-            let is_for_disk = !self.limits.follows_kubelet() && budget.hard < quota::of(self.limits, disk);
+            let is_for_disk = !limits.follows_kubelet() && budget.hard < quota::of(limits, disk);
             if is_for_disk && (eviction.hit_blob_in_use || is_critical) && !self.warned.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
-                    path = %self.data_dir.path.display(), available = disk.available, min_free = %self.limits.min_free,
+                    path = %self.data_dir.path.display(), available = disk.available, min_free = %limits.min_free,
                     "disk nearly full: evicting also from blobs that are being read; free some space, or lower min_free"
                 );
             }
-        } else if !self.is_short_of_disk(2 * batch(disk.size)) {
+        } else if !self.space.is_short_of_disk(2 * batch(disk.size)) {
             self.warned.store(false, Ordering::Relaxed);
         }
 
@@ -729,10 +552,10 @@ impl Store {
 
     /// Measures the disk. Before it fills so far that data of a rollout has to go, this frees the pieces that nydusd
     /// has too. Blocks.
-    fn measure_without_copies(&self) -> Space {
-        let space = self.measure();
-        if !(self.limits.follows_kubelet() && space.disk.is_below(self.limits.min_free)) {
-            return space;
+    fn measure_without_copies(&self) -> Measurement {
+        let measured = self.space.measure();
+        if !(self.space.limits.follows_kubelet() && measured.space.is_tight()) {
+            return measured;
         }
         let retained = self.retained();
         let mut blobs: Vec<_> = self.index().awake.values().cloned().collect();
@@ -740,13 +563,13 @@ impl Store {
         for blob in blobs {
             blob.offload_early(self.dir.now(), |gone| self.notify(blob.digest(), gone.to_vec()));
         }
-        self.measure()
+        self.space.measure()
     }
 
     /// Evicts a batch after ENOSPC, so that the cache replaces its oldest pieces. Returns whether it could.
     fn give_up(&self, bytes: u64) -> bool {
         let _alone = lock(&self.evicting);
-        let used = self.used();
+        let used = self.space.used();
         let most = used.saturating_sub(bytes);
         self.evict(used, Budget { soft: most, hard: most }, batch(used), |_| true)
             .freed_bytes
@@ -764,7 +587,7 @@ impl Store {
             .map(|blob| blob.digest());
         let small: HashSet<Digest> = awake.chain(index.asleep.keys().copied()).collect();
         drop(index);
-        let used = self.used();
+        let used = self.space.used();
         let budget = Budget {
             soft: used.saturating_sub(1),
             hard: u64::MAX,
@@ -822,7 +645,7 @@ impl Store {
             let digest = blob.digest();
             let allocated = blob.summary().allocated;
             // The files of a model that a container waits for go last of all, because they would be downloaded again.
-            let is_awaited = recent != Stamp::MAX && lock(&self.awaited).contains(&digest);
+            let is_awaited = recent != Stamp::MAX && self.space.is_awaited(&digest);
             // A blob that cannot be cached whole may go first, because one pass over it would displace all others.
             let is_oversized = !is_awaited && !fits(blob.size(), budget.hard);
             let is_in_use = is_awaited || blob.is_pinned() || blob.summary().last_read > recent;
@@ -902,97 +725,14 @@ impl Store {
         freed
     }
 
-    /// Starts to count the bytes of a file that is not a blob's.
-    pub(crate) fn allocation(&self) -> Allocation {
-        Allocation {
-            dir: self.dir.clone(),
-            bytes: AtomicU64::new(0),
-        }
-    }
-
     pub(crate) fn retained(&self) -> Arc<Retained> {
-        lock(&self.retained).clone()
+        self.space.retained()
     }
 
     /// Replaces the retained blobs. No eviction that has chosen one of them is running afterwards. Blocks.
     pub(crate) fn retain(&self, blobs: Retained) {
         let _alone = lock(&self.evicting);
-        *lock(&self.retained) = Arc::new(blobs);
-    }
-
-    /// Checks whether `blobs` can replace the set of pinned and uploaded blobs, which are never evicted. Returns a
-    /// message for the operator if the quota or the disk is too small. Blocks.
-    pub(crate) fn refuses_to_retain(&self, blobs: &Retained) -> Option<String> {
-        let all = cost(blobs);
-        let before = cost(&self.retained());
-        if all <= before {
-            return None;
-        }
-
-        // nydusd shares the disk, and gets a chance to evict its idle data before anything is refused.
-        displace_idle_data(self, all);
-        let Space { disk, budget, .. } = self.measure();
-        let more = Size(all - before);
-        let most = quota::retainable(self.limits, disk);
-        if all > most {
-            let remedy = self.remedy_to_retain(all);
-            let share = if self.limits.quota.is_some() {
-                "half of"
-            } else {
-                "all but 10 GiB of"
-            };
-            return Some(format!(
-                "no room for {more}: pinned and put data may take {share} the mirror's quota, {}, and takes {}; \
-                 {remedy}, or use `nydusctl cache unpin` or `rm`",
-                Size(most),
-                Size(before)
-            ));
-        }
-
-        // Without a configured quota, a large set may have to stay within the soft limit, as idle data does.
-        let room = if self.retained_as(all) == Data::Idle {
-            budget.soft
-        } else {
-            budget.hard
-        };
-        if self.owns_data_dir() && fits(all, room.min(self.used().saturating_add(disk.available))) {
-            return None;
-        }
-        let path = self.data_dir.path.display();
-        Some(format!(
-            "no room for {more} and a reserve of a tenth in {path}; {}",
-            self.remedy_to_retain(all)
-        ))
-    }
-
-    /// Returns the kind of data whose limit applies if so many `bytes` are retained.
-    fn retained_as(&self, bytes: u64) -> Data {
-        if quota::yields_early(self.limits) && bytes > quota::LEAST_RETAINED {
-            Data::Idle
-        } else {
-            Data::Shared
-        }
-    }
-
-    /// Tells an operator how so many `bytes` could be retained in all.
-    pub(crate) fn remedy_to_retain(&self, bytes: u64) -> String {
-        let disk = lock(&self.space).disk;
-        if bytes > quota::retainable(self.limits, disk) {
-            return format!("raise `quota` to {}MiB", bytes.saturating_mul(2).div_ceil(1 << 20));
-        }
-        self.limits
-            .remedy(self.retained_as(bytes), disk, self.used(), needed_room(bytes))
-    }
-
-    /// Returns the bytes of the retained blobs.
-    pub(crate) fn retained_bytes(&self) -> u64 {
-        cost(&self.retained())
-    }
-
-    /// Returns about how many bytes may be retained in all; never blocks.
-    pub(crate) fn retainable(&self) -> u64 {
-        let Space { disk, budget, .. } = *lock(&self.space);
-        quota::retainable(self.limits, disk).min(budget.hard)
+        self.space.set_retained(blobs);
     }
 
     /// Like [`Pin::bytes`], and reports the offloaded pieces that a failure has cost.
@@ -1011,60 +751,6 @@ impl Store {
         if !pieces.is_empty() {
             pin.evict(&pieces, |gone| self.notify(pin.digest(), gone.to_vec()));
         }
-    }
-
-    fn warn_of_retained(&self) {
-        let retained = cost(&self.retained());
-        let space = *lock(&self.space);
-        let breaks = retained > 0 && self.used() > space.budget.soft && self.is_short_of_disk(0);
-        if breaks && !self.warned_of_retained.swap(true, Ordering::Relaxed) {
-            tracing::warn!(
-                path = %self.data_dir.path.display(),
-                retained,
-                available = space.disk.available,
-                keep_free = %self.limits.keep_free,
-                "pinned and put data is not evicted, and the disk has less than keep_free; free some space, or use \
-                 `nydusctl cache unpin` or `rm`"
-            );
-        } else if !self.is_short_of_disk(0) {
-            self.warned_of_retained.store(false, Ordering::Relaxed);
-        }
-    }
-}
-
-/// Room for bytes that are being written; released on drop.
-#[derive(Debug)]
-#[must_use = "dropping the reservation releases it"]
-pub(crate) struct Reservation {
-    reserved: Arc<AtomicU64>,
-    bytes: u64,
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        self.reserved.fetch_sub(self.bytes, Ordering::SeqCst);
-    }
-}
-
-/// Bytes on the disk that count as used until this is dropped.
-#[derive(Debug)]
-pub(crate) struct Allocation {
-    dir: Arc<BlobDir>,
-    bytes: AtomicU64,
-}
-
-impl Allocation {
-    pub(crate) fn set(&self, bytes: u64) {
-        self.dir.allocated.fetch_add(
-            bytes.wrapping_sub(self.bytes.swap(bytes, Ordering::Relaxed)),
-            Ordering::Relaxed,
-        );
-    }
-}
-
-impl Drop for Allocation {
-    fn drop(&mut self) {
-        self.set(0);
     }
 }
 
@@ -1148,7 +834,7 @@ mod tests {
         let store = Store::open(dir.path(), limits, Arc::default()).unwrap();
         // The bytes are on the disk, and their reservation has not ended yet.
         let _room = store.make_room(PIECE).unwrap();
-        let written = store.allocation();
+        let written = store.space.allocation();
         written.set(PIECE);
         assert!(store.is_asleep(&cached));
         Caretaker::of(&store).run_upkeep(Condition::Intact);

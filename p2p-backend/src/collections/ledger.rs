@@ -24,8 +24,9 @@ use super::address::Address;
 use super::listing::Listing;
 use super::put::PutId;
 use super::removals::Removals;
+use crate::cache::accounting::Retained;
 use crate::cache::document::seconds_since_1970;
-use crate::cache::store::{Inspector, Retained, Store};
+use crate::cache::store::{Inspector, Store};
 use crate::tasks::Tasks;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -196,7 +197,7 @@ impl Ledger {
         let mut reservations = lock(&self.reservations);
         let mut all = self.retained(&mut reservations);
         all.extend(&blobs);
-        if let Some(reason) = self.store.refuses_to_retain(&all) {
+        if let Some(reason) = self.store.space().refuses_to_retain(&all) {
             return Err(Error::NoRoom(reason));
         }
         self.store.retain(all);

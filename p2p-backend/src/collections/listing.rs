@@ -10,7 +10,7 @@ use nydus_scheduler::{Access, Object};
 
 use super::Error;
 use super::address::Address;
-use crate::cache::store::Retained;
+use crate::cache::accounting::Retained;
 use crate::origin::Origin;
 use crate::scope;
 use crate::sources::{Listed, Snapshot};

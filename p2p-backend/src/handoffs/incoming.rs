@@ -10,7 +10,8 @@ use nydus_host::private;
 use nydus_rafs::{Digest, Sha256};
 use nydus_scheduler::grid::PIECE;
 
-use crate::cache::store::{Allocation, Store};
+use crate::cache::accounting::Allocation;
+use crate::cache::store::Store;
 use crate::collections::Error;
 
 /// It has no name on the disk, and counts toward the quota until it is dropped.
@@ -29,7 +30,7 @@ impl Incoming {
         let file = private::options().read(true).write(true).create_new(true).open(&path)?;
         fs::remove_file(&path)?;
         Ok(Self {
-            allocation: store.allocation(),
+            allocation: store.space().allocation(),
             store,
             file,
             size: 0,

@@ -30,7 +30,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use bytes::Bytes;
 use http::StatusCode;
-use nydus_control::socket::{Cache, Prune, Pruned, SOCKET, Verify};
+use nydus_control::socket::{Cache, FullCache, Prune, Pruned, SOCKET, Verify};
 use nydus_host::private;
 use nydus_rafs::Digest;
 use serde::Serialize;
@@ -186,14 +186,15 @@ async fn forget(State(services): State<Services>, Part(digest): Part<String>) ->
 async fn list(State(services): State<Services>, pins: Arc<Pins>) -> Reply {
     json_from_blocking(move || {
         let (items, sources) = pins.items();
-        by_digests(
-            Cache {
-                items,
-                sources,
-                ..Inspector::of(&services.store).describe()
-            },
-            &services,
-        )
+        let cache = Cache {
+            items,
+            sources,
+            ..Inspector::of(&services.store).describe()
+        };
+        FullCache {
+            cache: by_digests(cache, &services),
+            thresholds: services.store.space().thresholds(),
+        }
     })
     .await
 }

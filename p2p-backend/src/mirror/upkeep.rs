@@ -78,19 +78,18 @@ impl Upkeep {
         loop {
             tokio::time::sleep(INTERVAL).await;
             let own = self.clone();
+            let follow = move || {
+                Caretaker::of(&own.store).follow_daemons(|digest, pieces| own.driver.advertise_again(digest, pieces));
+            };
             // It fails only when the runtime shuts down.
-            drop(
-                self.tasks
-                    .spawn_blocking(move || Caretaker::of(&own.store).follow_daemons())
-                    .await,
-            );
+            drop(self.tasks.spawn_blocking(follow).await);
         }
     }
 
     fn tend_once(&self, before: Condition) -> Condition {
         let condition = Caretaker::of(&self.store).run_upkeep(before);
         self.upstreams
-            .close_idle(condition != Condition::Intact || self.store.used() > self.store.room());
+            .close_idle(condition != Condition::Intact || self.store.space().used() > self.store.space().room());
         if condition == Condition::Restored {
             self.documents.disk().load();
         }

@@ -122,8 +122,8 @@ impl Seeder {
                 Ok(()) => continue,
                 Err(why) => tracing::debug!(%digest, group, why, "seeding a group here"),
             }
-            if !store.can_keep(size) {
-                tracing::warn!(%digest, size, remedy = store.remedy(size), "no room to seed a blob for an outage");
+            if !store.space().can_keep(size) {
+                tracing::warn!(%digest, size, remedy = store.space().remedy(size), "no room to seed a blob for an outage");
                 return Ok(());
             }
             self.worker.take_unheld(&part, context.clone()).await?;

@@ -61,7 +61,12 @@ impl Filler {
         });
         self.driver.tasks.spawn(async move {
             if let Ok(_turn) = own.driver.fills.turns.acquire().await {
-                let has_room = || !own.driver.store.is_short_of_disk(u64::from(MAX_READ_PIECES) * PIECE);
+                let has_room = || {
+                    !own.driver
+                        .store
+                        .space()
+                        .is_short_of_disk(u64::from(MAX_READ_PIECES) * PIECE)
+                };
                 if let Err(error) = own
                     .fill_range(&pin, &context, 0..pin.pieces(), Fill::Background, has_room)
                     .await
@@ -95,7 +100,7 @@ impl Filler {
                     piece += 1;
                     continue;
                 }
-                _ if !(self.driver.store.fits(pin.size()) && may_go_on()) => return Err(None),
+                _ if !(self.driver.store.space().fits(pin.size()) && may_go_on()) => return Err(None),
                 PieceLookup::Inflight(subscription) => vec![(piece, subscription)],
                 PieceLookup::Absent => {
                     self.driver

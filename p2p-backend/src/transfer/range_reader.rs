@@ -101,7 +101,7 @@ impl RangeReader {
         // With `trust = "proof"`, a peer's bytes reach such a caller only after the whole blob has matched its digest.
         // A blob that has no hash, or does not fit into the cache, is therefore read directly from the registry.
         let needs_proof = driver.peers.wants_proof() && !context.verifies;
-        let registry_only = needs_proof && !(pin.has_check() && driver.store.fits(pin.size()));
+        let registry_only = needs_proof && !(pin.has_check() && driver.store.space().fits(pin.size()));
         let whole = at == 0 && end == pin.size() && !registry_only;
 
         // The hold protects the next pieces from eviction until they are read.
@@ -413,7 +413,9 @@ impl RangeReader {
 
             // The blob cannot become complete for a digest check if it does not fit, or if an earlier piece is missing,
             // which this reader does not fetch again. The reader then turns to the registry.
-            if self.pin.next_absent(0).is_some_and(|absent| absent < piece) || !driver.store.fits(self.pin.size()) {
+            if self.pin.next_absent(0).is_some_and(|absent| absent < piece)
+                || !driver.store.space().fits(self.pin.size())
+            {
                 self.switch_to_registry_only();
             }
             // Only a reader of the whole blob waits for that check. Any other fetches the piece again.

@@ -58,7 +58,7 @@ impl ReadAhead {
                 size: pin.size(),
                 bytes: start..end,
                 reads_all: context.whole || end < pin.size(),
-                room: driver.store.room(),
+                room: driver.store.space().room(),
             };
             let is_in_cluster = driver.peers.node().is_some();
             plan = read_ahead::ReadAhead::new(reading, is_in_cluster, &mut driver.state().windows);

@@ -175,7 +175,7 @@ impl Checker {
     /// hashes that copy.
     fn drop_unless_proved(&self, pin: &Pin, mismatches: u64) {
         let is_gone = || pin.is_empty() && !self.driver.state().uncached.has(Object(pin.digest()));
-        let is_dropped = !self.verify_now(pin) || (is_gone() && self.driver.store.fits(pin.size()));
+        let is_dropped = !self.verify_now(pin) || (is_gone() && self.driver.store.space().fits(pin.size()));
         // If the blob was dropped while the reader ran, its wrong bytes are gone already, and the cached pieces are
         // their replacements.
         let is_replaced = pin.mismatches.load(Ordering::SeqCst) != mismatches;

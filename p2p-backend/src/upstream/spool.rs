@@ -22,7 +22,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cache::store::{Allocation, Store};
+use crate::cache::accounting::Allocation;
+use crate::cache::store::Store;
 use crate::origin::error::UpstreamError;
 
 /// How long an idle file is kept.
@@ -143,7 +144,7 @@ impl Spools {
         let file = self
             .store
             .as_ref()
-            .filter(|store| store.fits(expected.unwrap_or(0).saturating_mul(2)));
+            .filter(|store| store.space().fits(expected.unwrap_or(0).saturating_mul(2)));
         let file = file.and_then(|store| {
             self.create(store)
                 .inspect_err(|error| tracing::debug!(%error, "could not create a spool file"))
@@ -184,7 +185,7 @@ impl Spools {
         Ok(SpoolFile {
             file,
             store: store.clone(),
-            allocation: store.allocation(),
+            allocation: store.space().allocation(),
         })
     }
 }
@@ -195,6 +196,7 @@ impl SpoolFile {
         let end = at + bytes.len() as u64;
         let room = self
             .store
+            .space()
             .fits(2 * end)
             .then(|| self.store.make_room(bytes.len() as u64))
             .flatten();
@@ -353,10 +355,10 @@ mod tests {
         tokio::time::advance(IDLE).await;
         assert!(spools.find("a").is_none());
         let store = spools.store.clone().unwrap();
-        let with_spool = store.used();
+        let with_spool = store.space().used();
         drop(spool);
         spools.close_idle(false);
-        assert_eq!(store.used(), with_spool - 5);
+        assert_eq!(store.space().used(), with_spool - 5);
     }
 
     #[tokio::test]

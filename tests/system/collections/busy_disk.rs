@@ -3,12 +3,17 @@
 use nydus_tests::needs::met;
 
 use super::*;
-use crate::aged_disk::AgedDisk;
+use crate::aged_disk::{AgedDisk, with_kubelet};
 
 const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::Program("mkfs.ext4")];
 
-/// Starts a member on a disk of 1 GiB.
+/// Starts a member on a disk of 1 GiB, whose kubelet has the default thresholds.
 fn join(site: &mut Site) -> Result<(Member, AgedDisk)> {
+    join_with_threshold(site, 15)
+}
+
+fn join_with_threshold(site: &mut Site, percent: u8) -> Result<(Member, AgedDisk)> {
+    site.environment = with_kubelet(site.scratch.path(), percent)?;
     let disk = AgedDisk::mount(&site.scratch.dir(&format!("n{}", site.seeds.len()))?, 1024)?;
     let mut member = site.join("")?;
     member.mirror.edit("\"0%\"", "\"20%\"")?;
@@ -67,16 +72,9 @@ fn preheat_stays_or_names_a_limit_that_would_do() -> Result<()> {
     node.run(&["preheat", "hf://o/large"]).map(drop)
 }
 
-#[test]
-#[ignore = "quiet: the mirror gives nydusd a few seconds"]
-fn idle_data_of_nydusd_gives_way_to_a_preheat() -> Result<()> {
-    if !met(NEEDS) {
-        return Ok(());
-    }
-    let mut site = Site::new("busy-idle")?;
+/// Starts a nydusd whose cache has 15 MiB that nothing uses.
+fn add_idle_data(site: &Site, node: &Member) -> Result<()> {
     site.hub.push("o/small", &model(1, 1000));
-    site.hub.push("o/fits", &model(2, 18 * MIB));
-    let (node, disk) = join(&mut site)?;
     node.run(&["mount", "hf://o/small", "here"])?;
     let state = node
         .entries("mounts")
@@ -93,6 +91,19 @@ fn idle_data_of_nydusd_gives_way_to_a_preheat() -> Result<()> {
     run(report
         .args(["-fsS", "-XPUT", "-d{}", "http://nydusd/api/v1/cache", "--unix-socket"])
         .arg(socket))?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "quiet: the mirror gives nydusd a few seconds"]
+fn idle_data_of_nydusd_gives_way_to_a_preheat() -> Result<()> {
+    if !met(NEEDS) {
+        return Ok(());
+    }
+    let mut site = Site::new("busy-idle")?;
+    site.hub.push("o/fits", &model(2, 18 * MIB));
+    let (node, disk) = join(&mut site)?;
+    add_idle_data(&site, &node)?;
     ensure!(disk.free()? < 17.0);
     // It spares data for its first three seconds.
     std::thread::sleep(std::time::Duration::from_secs(3));
@@ -100,4 +111,52 @@ fn idle_data_of_nydusd_gives_way_to_a_preheat() -> Result<()> {
     node.run(&["preheat", "hf://o/fits"])?;
     ensure!(disk.free()? > 15.0);
     Ok(())
+}
+
+#[test]
+fn caches_end_the_pressure_together_that_neither_can_end_alone() -> Result<()> {
+    if !met(NEEDS) {
+        return Ok(());
+    }
+    let mut site = Site::new("busy-account")?;
+    site.hub.push("o/read", &model(2, 15 * MIB));
+    let (node, disk) = join_with_threshold(&mut site, 10)?;
+    disk.leave_free(30.0)?;
+    add_idle_data(&site, &node)?;
+    node.run(&["preheat", "hf://o/read"])?;
+    node.mirror.settle()?;
+
+    // Each cache has 1.5 %, which is less than its working minimum.
+    disk.leave_free(8.0)?;
+    node.mirror
+        .until("the pressure has ended", || disk.free().map(|free| free >= 10.0))
+}
+
+#[test]
+fn mirror_without_capabilities_reads_its_kubelets_process() -> Result<()> {
+    if !met(&[Need::Root, Need::Program("unshare"), Need::Program("setpriv")]) {
+        return Ok(());
+    }
+    let mut site = Site::new("busy-kubelet")?;
+    let mut node = site.join("")?;
+    node.mirror.edit("\"0%\"", "\"20%\"")?;
+    let kubelet = node.dir.join("kubelet");
+    let settings = node.dir.join("kubelet.yaml");
+    std::os::unix::fs::symlink("/bin/sh", &kubelet)?;
+    std::fs::write(&settings, "evictionHard: {nodefs.available: 10%}")?;
+    let script = r#""$0" -c 'sleep 999; :' - --root-dir="${0%/*}" --config="$0.yaml" &
+        exec setpriv --bounding-set=-all --inh-caps=-all "$@""#;
+    let mut command = Command::new("unshare");
+    command.args(["-pf", "--mount-proc", "--kill-child", "sh", "-c", script]);
+    command.arg(&kubelet).arg(bin("nydus-p2p")?);
+    node.mirror.run(command)?;
+
+    let lists = |node: &Member, text: &str| {
+        let listed = || node.run(&["cache", "ls"]).map(|listed| listed.contains(text));
+        node.mirror.until(text, listed)
+    };
+    lists(&node, "(10%) free")?;
+    std::fs::write(&settings, "evictionHard: {nodefs.available: 3Gi}")?;
+    lists(&node, "below 3.0 GiB")?;
+    lists(&node, &format!("set by {}", settings.display()))
 }

@@ -36,12 +36,12 @@ impl Member {
         ))
     }
 
-    fn stack(&self) -> Result<Stack> {
+    pub(super) fn stack(&self) -> Result<Stack> {
         Stack::of_mirror(&self.dir.join("stack"), &self.host)
     }
 
     /// Mounts the only image of a stack as a volume.
-    fn volume(&self, stack: &Stack, name: &str) -> Result<PathBuf> {
+    pub(super) fn volume(&self, stack: &Stack, name: &str) -> Result<PathBuf> {
         std::fs::create_dir(self.dir.join(name))?;
         stack
             .mount_volume(&stack.only_chain_id()?, name, &self.dir.join(name))

@@ -33,6 +33,7 @@ impl Cloud {
             bucket,
             roles,
             node: Member {
+                environment: Vec::new(),
                 host: mirror.listen.clone(),
                 mirror,
                 dir,

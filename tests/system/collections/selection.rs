@@ -135,6 +135,7 @@ fn stranger(site: &Site, name: &str, weights: &str) -> Result<Member> {
         .text(weights);
     let mirror = start_mirror(&dir, config, &[])?;
     Ok(Member {
+        environment: Vec::new(),
         host: mirror.listen.clone(),
         mirror,
         dir,

@@ -17,7 +17,7 @@ use nydus_tests::scratch::mounts_below;
 
 use super::cache::{DATA, Images, content, expect, raw};
 use super::doctor::doctor;
-use crate::aged_disk::AgedDisk;
+use crate::aged_disk::{AgedDisk, with_kubelet};
 
 const SLEEP: &[&str] = &["/bin/sh", "-c", "sleep 1000"];
 
@@ -109,6 +109,40 @@ async fn only_running_images_that_fit_complete() -> Result<()> {
     expect_content(&cri, &web, "web").await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn image_completes_two_points_above_the_nodes_own_threshold() -> Result<()> {
+    if !met(CONTAINERD) || !met(&[Need::Program("mkfs.ext4")]) {
+        return Ok(());
+    }
+    let images = Images::push("managed", &["web"]).await?;
+    let dir = images.scratch.dir("node")?;
+    let disk = AgedDisk::mount(&dir, 2000)?;
+    let setup = Setup {
+        complete_after: 1,
+        environment: with_kubelet(images.scratch.path(), 10)?,
+        ..images.setup()
+    };
+    let mut node = Node::start(&dir, &setup)?;
+    use_shipped_limits(&mut node)?;
+    disk.leave_free(12.0)?;
+    let cri = node.cri().await?;
+    cri.pull(&images.name("web")).await?;
+    let web = cri.start("web", &images.name("web"), SLEEP).await?;
+    wait::until("web is complete", || is_complete(&node, "web"))?;
+    node.settle()?;
+    ensure!(disk.free()? > 10.0, "{} % are free", disk.free()?);
+    expect(
+        &node,
+        "ls",
+        0,
+        &["For nydusd and mirror, kubelet evicts pods below", "(10%) free"],
+    )?;
+
+    drop(images.registry);
+    node.mirror.crash()?;
+    expect_content(&cri, &web, "web").await
+}
+
 /// Gives both caches the `keep_free` of the chart and the packages.
 fn use_shipped_limits(node: &mut Node) -> Result<()> {
     node.mirror.edit("\"0%\"", "\"20%\"")?;
@@ -138,6 +172,7 @@ async fn image_on_a_busy_disk_waits_for_kubelet_completes_and_stays() -> Result<
         &Setup {
             complete_after: 1,
             metrics: Some(metrics.clone()),
+            environment: with_kubelet(images.scratch.path(), 15)?,
             ..images.setup()
         },
     )?;

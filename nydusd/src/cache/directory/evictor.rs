@@ -1,8 +1,8 @@
 //! The thread that keeps a cache directory within its limits.
 //!
-//! Once a second it looks at the free space and for deleted files. It runs a *round* when a writer needs credit, the
-//! pressure rises, the use of an image changes or another daemon asks: it measures the directory, grants credit, evicts
-//! the excess and measures again.
+//! Once a second it looks at the free space and for deleted files, and exchanges balances with the mirror. It runs a
+//! *round* when a writer needs credit, the pressure rises, the use of an image changes or another daemon asks: it
+//! measures the directory, grants credit, evicts the excess and measures again.
 
 use std::collections::HashMap;
 use std::io;
@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use nydus_control::jobs::Job;
-use nydus_host::space::{Disk, Size};
+use nydus_host::space::Size;
 
 use super::CacheDir;
 use super::eviction::{Candidate, GRACE, Holding, Holdings, Irreplaceable, Outcome, Rank};
@@ -121,14 +121,6 @@ pub(super) fn spawn(dir: &Arc<CacheDir>, path: &Path) -> io::Result<()> {
         .map(drop)
 }
 
-/// Measures the file system of `path`, or of its nearest existing parent. No share applies if that fails.
-pub(super) fn disk_of(path: &Path) -> Disk {
-    path.ancestors().find_map(|path| Disk::of(path).ok()).unwrap_or(Disk {
-        size: 0,
-        available: u64::MAX,
-    })
-}
-
 impl Evictor {
     /// Runs the eviction thread until the directory is closed. A round starts when a writer or another daemon asks for
     /// one, when its timer expires, or when space gets scarcer.
@@ -167,6 +159,10 @@ impl Evictor {
     fn tick(&mut self, dir: &CacheDir, is_idle: bool) {
         // This frees the copies in memory of streamed chunks that no reader came for.
         dir.shared.unread.expire();
+        let account = dir.shared.room.account();
+        if let Some(meter) = dir.shared.meter.as_ref().filter(|_| account.limits.follows_kubelet()) {
+            meter.exchange(account.own);
+        }
         let deleted = dir
             .open_files()
             .into_values()
@@ -194,9 +190,9 @@ impl Evictor {
     }
 
     fn pressure(&self, dir: &CacheDir) -> Pressure {
-        let disk = disk_of(&self.path);
-        match dir.shared.room.observe(disk) {
-            Estimate { used, budget } if used > budget.hard && disk.is_full() => Pressure::Full,
+        let space = dir.shared.measure();
+        match dir.shared.room.observe(space) {
+            Estimate { used, budget } if used > budget.hard && space.disk.is_full() => Pressure::Full,
             Estimate { used, budget } if used > budget.hard => Pressure::Hard,
             Estimate { used, budget } if used > budget.soft => Pressure::Soft,
             _ => Pressure::None,
@@ -265,10 +261,11 @@ impl Evictor {
     fn survey(&mut self, dir: &CacheDir, request: Request) -> Survey {
         let room = &dir.shared.room;
         let limits = dir.shared.room.limits();
+        room.observe(dir.shared.measure());
         // Without a quota, daemons have nothing to share until the disk fills.
         let is_shared = match limits.quota {
             Some(quota) => quota > 0,
-            None => self.member.is_some() || request.no_space || disk_of(&self.path).is_below(limits.keep_free),
+            None => self.member.is_some() || request.no_space || room.account().is_short(0),
         };
         let lock = is_shared.then(|| peers::lock(&self.path)).and_then(log_sharing_error);
         let peers = lock
@@ -277,12 +274,12 @@ impl Evictor {
         let peers = peers.unwrap_or_default();
 
         let written = room.written();
-        let disk = disk_of(&self.path);
+        let space = dir.shared.measure();
         let inventory = Inventory::of(&self.path).unwrap_or_else(|error| {
             self.warn_once(Warning::Unmeasured, &error);
             Inventory {
                 // The running estimate of the directory's size replaces the measurement.
-                used: room.observe(disk).used,
+                used: room.observe(space).used,
                 ..Inventory::default()
             }
         });
@@ -291,7 +288,7 @@ impl Evictor {
         let credits = peers.iter().map(|peer| peer.status.credit).filter(|credit| *credit > 0);
         let measured = Measurement {
             written,
-            disk,
+            space,
             used,
             in_use: used.saturating_sub(unused_bytes(&holdings, &peers)),
             promised: credits.clone().sum(),
@@ -315,7 +312,8 @@ impl Evictor {
                 }
             }
         }
-        if plan.unused == 0 && !disk.is_below(limits.keep_free) && limits.quota.is_none_or(|quota| used < quota / 2) {
+        let is_short = measured.account(limits).is_short(0);
+        if plan.unused == 0 && !is_short && limits.quota.is_none_or(|quota| used < quota / 2) {
             // One eviction can take a small cache below half, so that alone is no end of the pressure.
             self.warned
                 .retain(|warning, at| *warning == Warning::Unmeasured || at.elapsed() < MAX_BACKOFF);
@@ -346,7 +344,7 @@ impl Evictor {
             holdings,
             peers,
         } = survey;
-        let disk = measured.disk;
+        let disk = measured.space.disk;
         let limits = dir.shared.room.limits();
         let recent = millis(SystemTime::now() - GRACE);
 
@@ -408,7 +406,7 @@ impl Evictor {
             Size(disk.available),
             Size(disk.size)
         );
-        if in_use > 0 && limits.quota == Some(limits.budget(disk, measured.used).hard) && !request.no_space {
+        if in_use > 0 && limits.quota == Some(measured.account(limits).budget().hard) && !request.no_space {
             self.warn_once(Warning::Quota, &sizes);
         } else if in_use > 0 {
             self.warn_once(Warning::Disk, &sizes);

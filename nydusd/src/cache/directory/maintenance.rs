@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use nydus_host::space::Disk;
+use nydus_host::space::{Disk, ThresholdReport};
 
 use super::CacheDir;
 use super::eviction::{Holding, Holdings, Irreplaceable};
 use super::inventory::Inventory;
-use super::{evictor, peers};
+use super::peers;
 use crate::cache::blob::Verified;
 use crate::cache::file;
 
@@ -37,10 +37,15 @@ impl CacheDir {
             );
         }
         Ok(Contents {
-            disk: evictor::disk_of(path),
+            disk: self.shared.measure().disk,
             used,
             blobs,
         })
+    }
+
+    /// Says which thresholds the disk has, and why; `None` if it cannot be measured.
+    pub(crate) fn thresholds(&self) -> Option<ThresholdReport> {
+        self.shared.meter.as_ref()?.report().ok()
     }
 
     /// Evicts from the blobs that `filter` accepts, given their id and whether they are in use, until the directory has

@@ -133,7 +133,7 @@ async fn dropped_claim_releases_piece_and_wakes_waiters() {
     let waiting = tokio::spawn(async move { joined.after(0).await });
     tokio::task::yield_now().await;
     drop(claims);
-    let woken = tokio::time::timeout(std::time::Duration::from_secs(30), waiting)
+    let woken = tokio::time::timeout(Duration::from_secs(30), waiting)
         .await
         .expect("the waiter is woken");
     assert!(matches!(woken.unwrap(), Step::End(End::Abandoned)));
@@ -489,6 +489,8 @@ fn offloaded_pieces_follow_nydusd_and_are_never_wrong() {
         piece(8),
         piece(7),
         listing(3, 0..3, false),
+        listing(4, 0..4, false),
+        listing(5, 0..3, false),
     ];
     let nydusd = std::thread::spawn(move || {
         for answer in answers {
@@ -510,15 +512,20 @@ fn offloaded_pieces_follow_nydusd_and_are_never_wrong() {
     assert!(blob.read(1, blob.extent(1), Buffered).unwrap() == piece(7));
     follow();
     assert_eq!(ready(), [1, 2, 4], "nydusd has lost one");
-    nydusd.join().unwrap();
+    assert_eq!(follow(), [3], "it has it again");
     follow();
-    assert_eq!(ready(), [1, 2, 4], "it may be restarting");
-    (0..15).for_each(|_| follow());
+    nydusd.join().unwrap();
+    for _ in 0..5 {
+        follow();
+        assert_eq!(ready(), [1, 2, 4], "it may be restarting");
+    }
+    follow();
     assert_eq!(ready(), [4]);
+    assert!(blob.suspended().is_empty());
 }
 
 #[test]
-fn unwritten_pieces_outlast_a_kill_and_are_given_up_in_few_steps() {
+fn unwritten_pieces_outlast_a_kill_and_a_silent_nydusd() {
     let dir = tempfile::tempdir().unwrap();
     let blob = Blob::create(&BlobDir::new(dir.path().to_owned()), digest(), 300 * PIECE);
     let absent_nydusd = Name(fastrand::u64(..));
@@ -531,10 +538,34 @@ fn unwritten_pieces_outlast_a_kill_and_are_given_up_in_few_steps() {
 
     let blob = Blob::reopen(&BlobDir::new(dir.path().to_owned()), digest(), blob.summary()).unwrap();
     assert_eq!(blob.offloaded().len(), 300);
-    let mut steps = Vec::new();
-    while let Some(&piece) = blob.offloaded().first() {
-        assert_eq!(blob.read(piece, blob.extent(piece), Buffered), None);
-        steps.push(blob.take_given_up().len());
-    }
-    assert_eq!(steps, [1, 15, 240, 44]);
+    assert_eq!(blob.read(7, blob.extent(7), Buffered), None);
+    assert_eq!(blob.take_given_up().len(), 300, "readers get them elsewhere");
+    assert!(blob.is_empty() && !blob.is_void());
+    let now = blob.files.dir.now();
+    assert!(blob.follow_daemon(now, |_| {}).is_empty());
+    let restarted = Blob::reopen(&BlobDir::new(dir.path().to_owned()), digest(), blob.summary()).unwrap();
+    assert_eq!(restarted.offloaded().len(), 300);
+
+    // One piece is being fetched when nydusd is back, and nydusd lacks the last.
+    let listener = std::os::unix::net::UnixListener::bind_addr(&absent_nydusd.address().unwrap()).unwrap();
+    let nydusd = std::thread::spawn(move || {
+        for stream in listener.incoming().take(3).map(Result::unwrap) {
+            serde_json::from_reader::<_, Request>(&stream).unwrap();
+            let listing = Listing {
+                pieces: Some(std::iter::once(0..299).collect()),
+                ..Listing::default()
+            };
+            serde_json::to_writer(&stream, &listing).unwrap();
+        }
+    });
+    let fetch = blob.claim(5..6, &FetchGroup::new([0; 32], true));
+    assert_eq!(blob.follow_daemon(now, |_| {}).len(), 298);
+    drop(fetch);
+    assert_eq!(blob.follow_daemon(now, |_| {}), [5]);
+    assert!(
+        blob.follow_daemon(now + 60_000_000, |gone| assert_eq!(gone, [299]))
+            .is_empty()
+    );
+    nydusd.join().unwrap();
+    assert!(blob.suspended().is_empty() && blob.stored() == 299 * PIECE);
 }

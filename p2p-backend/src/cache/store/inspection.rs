@@ -63,12 +63,14 @@ impl<'s> Inspector<'s> {
             .map(|(digest, blob, _)| (digest.to_string(), blob))
             .collect();
         let path = self.store.data_dir.path.clone();
-        let disk = self.store.measure().disk;
+        let disk = self.store.space.measure().space.disk;
+        let mut limits = self.store.space.limits;
+        limits.quota = Some(quota::of(limits, disk));
         Cache {
             path,
-            limits: quota::in_force(self.store.limits, disk),
+            limits,
             disk,
-            used: self.store.used(),
+            used: self.store.space().used(),
             blobs,
             sources: BTreeMap::new(),
             items: Vec::new(),
@@ -81,7 +83,7 @@ impl<'s> Inspector<'s> {
         let selects = |digest: &Digest| blobs.is_none_or(|blobs| blobs.contains(digest));
         let mut freed = self
             .store
-            .evict(self.store.used(), Budget { soft: to, hard: to }, 0, selects)
+            .evict(self.store.space().used(), Budget { soft: to, hard: to }, 0, selects)
             .freed_bytes;
 
         // Pieces whose bytes are in nydusd's cache (offloaded) free only their records, so they go last.
@@ -94,13 +96,13 @@ impl<'s> Inspector<'s> {
             .cloned()
             .collect();
         for (digest, pieces) in awake.into_iter().map(|blob| (blob.digest(), blob.offloaded())) {
-            if !pieces.is_empty() && self.store.used() > to {
+            if !pieces.is_empty() && self.store.space().used() > to {
                 freed += self.store.evict_from(digest, pieces);
             }
         }
 
         // If the target was missed, the operator is told why each selected blob has stayed.
-        let left = if self.store.used() > to {
+        let left = if self.store.space().used() > to {
             self.list()
         } else {
             Vec::new()

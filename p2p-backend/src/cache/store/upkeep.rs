@@ -64,24 +64,24 @@ impl<'s> Caretaker<'s> {
         for digest in removed {
             self.store.notify(digest, Vec::new());
         }
-        self.store
-            .overhead
-            .store(self.store.data_dir.overhead(), Ordering::Relaxed);
+        self.store.space.count_overhead();
+        self.store.space.exchange();
         // Without the directory's lock the files may be another process's, and must not be evicted.
         if self.store.data_dir.is_locked() {
             // A model that a container waits for has extra room, which ends once it is no longer read.
-            self.store.review_awaited();
+            self.store.space.review_awaited(&self.store.index());
             // This evicts what exceeds the limits, and makes no room for a write.
             self.store.evict_to_fit(0);
-            self.store.warn_of_retained();
+            self.store.space.warn_of_retained();
+            self.store.space.warn_of_min_free();
         }
         self.store.update_gauges();
         condition
     }
 
     /// Frees the pieces of idle blobs that nydusd has cached too, and drops such pieces once nydusd has lost them.
-    /// Blocks.
-    pub(crate) fn follow_daemons(&self) {
+    /// `resumed` is told of the pieces that nydusd supplies again. Blocks.
+    pub(crate) fn follow_daemons(&self, resumed: impl Fn(Digest, &[u64])) {
         let now = self.store.dir.now();
         // A blob that callers know by another digest is included, because that digest is saved with the offload state.
         let blobs: Vec<_> = self
@@ -98,7 +98,10 @@ impl<'s> Caretaker<'s> {
             .iter()
             .filter(|blob| self.store.owns_data_dir() && !self.store.retained().contains_key(&blob.digest()))
         {
-            blob.follow_daemon(now, |gone| self.store.notify(blob.digest(), gone.to_vec()));
+            let pieces = blob.follow_daemon(now, |gone| self.store.notify(blob.digest(), gone.to_vec()));
+            if !pieces.is_empty() {
+                resumed(blob.digest(), &pieces);
+            }
         }
 
         self.store.metrics.offloaded.set(

@@ -145,7 +145,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
         config.cache.clone(),
         mirror.map(|mirror| mirror.data_dir),
     ];
-    host::disk(found, directories.iter().flatten(), kubelet.is_some());
+    host::disk(found, directories.iter().flatten());
     count += found.print("disk");
 
     if let Some((name, template)) = options.image.as_ref().zip(template) {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use nydus_host::text;
 use serde_json::Value;
 
@@ -311,18 +311,7 @@ pub(crate) fn endpoint(socket: &Path) -> String {
 }
 
 fn parse(text: &str) -> Result<serde_json::Map<String, Value>> {
-    let text = text::without_bom(text);
-    if let Ok(object) = serde_json::from_str(text) {
-        return Ok(object);
-    }
-    let first_line = |error: serde_saphyr::Error| error.to_string().lines().next().unwrap_or_default().to_owned();
-    match serde_saphyr::from_str(text).map_err(first_line) {
-        Ok(Value::Object(object)) => Ok(object),
-        Ok(Value::Null) => Ok(serde_json::Map::new()),
-        Ok(_) => bail!("it is not a KubeletConfiguration"),
-        Err(_) if text.trim().is_empty() => Ok(serde_json::Map::new()),
-        Err(error) => bail!("it is not valid YAML or JSON: {error}"),
-    }
+    nydus_host::kubelet::config::parse(text).map_err(anyhow::Error::msg)
 }
 
 /// Sets or removes [`KEY`] in YAML or JSON, and leaves all other bytes.

@@ -1,10 +1,11 @@
 //! `nydusctl cache ls`: both caches by image, model, package and file.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::UNIX_EPOCH;
 
 use nydus_control::socket::collections::Item;
 use nydus_host::space::{Limits, Size};
+use nydus_host::text;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -125,6 +126,7 @@ fn list(survey: &Survey, now: u64) -> Outcome {
         table(&item_rows, 1..5) + "\n\n"
     };
 
+    let thresholds = thresholds_text(&survey.caches);
     let json = json!({
         "images": images,
         "items": items,
@@ -135,7 +137,11 @@ fn list(survey: &Survey, now: u64) -> Outcome {
     });
     Outcome {
         // The ranges select the columns that are aligned to the right.
-        text: format!("{}\n\n{item_table}{}", table(&rows, 2..), table(&caches, 1..6)),
+        text: format!(
+            "{}\n\n{item_table}{}{thresholds}",
+            table(&rows, 2..),
+            table(&caches, 1..6)
+        ),
         json,
         failure: falsified_images_error(survey),
     }
@@ -222,7 +228,28 @@ fn cache_json(cache: &Cache) -> Value {
         "used": cache.used,
         "limits": cache.limits,
         "disk": cache.disk,
+        "thresholds": cache.thresholds,
     })
+}
+
+/// Returns a paragraph with the thresholds that the automatic limits follow. Caches with the same share a line.
+fn thresholds_text(caches: &[Cache]) -> String {
+    let mut followers: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for cache in caches {
+        let is_automatic = cache.limits.is_some_and(|limits| limits.follows_kubelet());
+        if let Some(report) = cache.thresholds.as_ref().filter(|_| is_automatic) {
+            followers
+                .entry(report.to_string())
+                .or_default()
+                .push(cache.kind.to_string());
+        }
+    }
+    let line = |(report, mut kinds): (String, Vec<String>)| {
+        kinds.dedup();
+        format!("\nFor {}, {}", kinds.join(" and "), text::printable(&report))
+    };
+    let lines: String = followers.into_iter().map(line).collect();
+    if lines.is_empty() { lines } else { format!("\n{lines}") }
 }
 
 /// Adds the rows of all images, with one more for each further name, and returns their JSON.

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use hyper::{Method, StatusCode};
 use nydus_control::socket;
-use nydus_host::space::{Disk, Limits};
+use nydus_host::space::{Disk, Limits, Meter, Role, ThresholdReport};
 use nydusd::api::Client;
 use nydusd::api::cache::{BlobReport, DirectoryReport};
 use nydusd::api::client::ClientError;
@@ -94,6 +94,8 @@ pub(super) struct Cache {
     pub(super) path: PathBuf,
     pub(super) limits: Option<Limits>,
     pub(super) disk: Disk,
+    /// `None` for a program of an earlier release.
+    pub(super) thresholds: Option<ThresholdReport>,
     pub(super) used: u64,
     pub(super) blobs: BTreeMap<String, BlobReport>,
     /// The programs that have reported it. If there is none, the directory was read directly.
@@ -409,7 +411,8 @@ impl Survey {
                 Ok(report) => {
                     self.answered += 1;
                     for directory in report.directories {
-                        self.add(&socket, single, directory, &report.reused);
+                        let thresholds = report.thresholds.get(&directory.path).cloned();
+                        self.add(&socket, single, directory, thresholds, &report.reused);
                     }
                     self.daemons.push(socket);
                     continue;
@@ -431,7 +434,14 @@ impl Survey {
     }
 
     /// Adds one daemon's view of a directory.
-    fn add(&mut self, socket: &Path, single: bool, directory: DirectoryReport, reused: &BTreeMap<String, u64>) {
+    fn add(
+        &mut self,
+        socket: &Path,
+        single: bool,
+        directory: DirectoryReport,
+        thresholds: Option<ThresholdReport>,
+        reused: &BTreeMap<String, u64>,
+    ) {
         let DirectoryReport {
             path,
             limits,
@@ -493,6 +503,7 @@ impl Survey {
                 path,
                 limits,
                 disk,
+                thresholds,
                 used,
                 blobs,
                 servers,
@@ -532,6 +543,7 @@ impl Survey {
             let disk = Disk::of(&path)?;
             let used = blobs.values().map(|blob| blob.used).sum();
             Ok(Some(Cache {
+                thresholds: Some(Meter::new(&path, Role::Member).report()?),
                 kind: Kind::Nydusd,
                 path,
                 limits,
@@ -553,15 +565,16 @@ impl Survey {
         let client = Client::new(dir.join(socket::SOCKET));
         let at = dir.display();
         let (severity, text) = match call(&client, "/cache", None).await.map_err(Silence::from) {
-            Ok(socket::Cache {
-                path,
-                limits,
-                disk,
-                used,
-                blobs,
-                sources,
-                items,
-            }) => {
+            Ok(socket::FullCache { cache, thresholds }) => {
+                let socket::Cache {
+                    path,
+                    limits,
+                    disk,
+                    used,
+                    blobs,
+                    sources,
+                    items,
+                } = cache;
                 self.sources = sources;
                 self.items = items;
                 let report = |blob: socket::CachedBlob| BlobReport {
@@ -581,6 +594,7 @@ impl Survey {
                     path,
                     limits,
                     disk,
+                    thresholds,
                     used,
                     blobs,
                     servers,
@@ -631,6 +645,7 @@ impl Survey {
                 size: 4 << 30,
                 available: 1 << 30,
             },
+            thresholds: None,
             used: 5 << 20,
             blobs: ('a'..='e').map(blob).collect(),
             servers: Vec::new(),

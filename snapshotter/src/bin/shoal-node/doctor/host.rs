@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use nydus_host::space::{Disk, Size};
+use nydus_host::space::{Meter, Role, Size};
 use nydus_host::{input, text};
 use nydus_snapshotter::auth::providers::Providers;
 use nydus_snapshotter::config::Settings;
@@ -16,9 +16,6 @@ use nydusd::config::Template;
 
 use super::Findings;
 use crate::selinux;
-
-/// kubelet evicts pods when less of the image file system is free, in percent.
-const EVICTION: u64 = 15;
 
 pub(super) fn kernel(found: &mut Findings, root: &Path) {
     // Opening the device loads its module.
@@ -105,28 +102,29 @@ fn docker_logins(found: &mut Findings) {
     }
 }
 
-pub(super) fn disk<'a>(found: &mut Findings, directories: impl Iterator<Item = &'a PathBuf>, has_kubelet: bool) {
+pub(super) fn disk<'a>(found: &mut Findings, directories: impl Iterator<Item = &'a PathBuf>) {
     let mut devices = HashSet::new();
     for directory in directories {
-        let disk = match fs::metadata(directory) {
+        let meter = Meter::new(directory, Role::Member);
+        let measured = match fs::metadata(directory) {
             // Its program has not made it yet.
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             Ok(metadata) if !devices.insert(metadata.dev()) => continue,
-            other => other.and_then(|_| Disk::of(directory)),
+            other => other.and_then(|_| Ok((meter.measure()?.disk, meter.report()?))),
         };
         let path = directory.display();
-        let disk = disk.with_context(|| format!("cannot measure {path}"));
-        let Some(disk) = found.check(disk, "correct that path, or repair its file system") else {
+        let measured = measured.with_context(|| format!("cannot measure {path}"));
+        let Some((disk, report)) = found.check(measured, "correct that path, or repair its file system") else {
             continue;
         };
         let state = format!("{path} has {} of {} free", Size(disk.available), Size(disk.size));
         let fix = "run `nydusctl cache prune`, remove unused images, or enlarge the disk";
         if disk.is_full() {
             found.problem(format!("{state}: pulls and starts fail"), fix);
-        } else if has_kubelet && disk.available < disk.size / 100 * EVICTION {
-            found.problem(format!("{state}: below {EVICTION} % kubelet evicts pods"), fix);
+        } else if disk.available < report.thresholds.eviction {
+            found.problem(format!("{state}, and {report}"), fix);
         }
-        found.note(state);
+        found.note(format!("{state}, and {report}"));
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Args;
 use nydus_control::client::Client;
-use nydus_host::private;
+use nydus_host::{kubelet, private};
 use nydus_snapshotter::auth::lending;
 use serde_json::Value;
 
@@ -57,7 +57,7 @@ pub(crate) fn chart_user() -> Option<u32> {
     host::state(DIRECTORIES.0).exists().then_some(USER)
 }
 
-/// Makes the directory, with the node's CAs and name servers. Runs on the node.
+/// Makes the directory, with the node's CAs, name servers and disk thresholds. Runs on the node.
 pub(super) fn prepare(directory: &Path) -> Result<()> {
     DIRECTORIES.add(directory)?;
     let bundle = CA_BUNDLES.iter().map(Path::new).find(|path| path.exists());
@@ -72,6 +72,13 @@ pub(super) fn prepare(directory: &Path) -> Result<()> {
         other => other.with_context(|| format!("reading {RESOLV_CONF}"))?,
     };
     files::write(&directory.join("node-resolv.conf"), &servers, 0o644)?;
+    if let Some(kubelet) = kubelet::current() {
+        files::write(
+            &directory.join("node-kubelet.json"),
+            &serde_json::to_vec(&*kubelet)?,
+            0o644,
+        )?;
+    }
     let data = directory.join("data");
     fs::set_permissions(directory, Permissions::from_mode(0o755))
         .and_then(|()| private::create_dir(&data))
