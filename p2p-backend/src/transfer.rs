@@ -742,6 +742,11 @@ impl Driver {
             self.attestations.forget(&digest, piece);
         }
         self.advertise(&pin);
+        // The scheduler passes over a piece that it downloads for a reader, so that one has to come back later.
+        let is_passed_over = |piece: &u32| self.state().scheduler.piece_state(&Object(digest), *piece).is_some();
+        for piece in numbers().filter(is_passed_over) {
+            pin.suspend(piece.into());
+        }
 
         // Without a stored signature, only the blob's digest can attest a piece.
         if numbers().any(|piece| self.attestations.get(&digest, piece).is_none()) {

@@ -808,12 +808,19 @@ impl Blob {
             tracing::debug!(blob = %self.digest, pieces = pieces.len(), "nydusd does not supply pieces; suspending them");
         }
         for piece in pieces {
-            let Some((sum, _)) = self.ready(piece) else { continue };
-            self.table.drop_piece(piece, || {
-                self.files.dir.cached.fetch_sub(self.length(piece), Ordering::Relaxed);
-                lock(&self.offload).suspend(piece, sum);
-            });
+            self.suspend(piece);
         }
+    }
+
+    /// Makes an offloaded piece absent until nydusd next lists it.
+    pub(crate) fn suspend(&self, piece: u64) {
+        let Some((sum, _)) = self.ready(piece).filter(|_| self.is_offloaded(piece)) else {
+            return;
+        };
+        self.table.drop_piece(piece, || {
+            self.files.dir.cached.fetch_sub(self.length(piece), Ordering::Relaxed);
+            lock(&self.offload).suspend(piece, sum);
+        });
     }
 
     fn suspended(&self) -> BTreeMap<u64, Sum> {

@@ -33,6 +33,10 @@ impl Scheduler {
             blob.mark_verified();
         }
         for (piece, attestation) in pieces {
+            // A download for peers could fail again and again, and would hide this copy from them. They ask once more.
+            if self.downloads.is(object.at(piece), |download| !download.has_readers()) {
+                self.abandon(object.at(piece));
+            }
             let blob = self.catalog.entry(object);
             if self.downloads.get(object.at(piece)).is_none() && blob.insert(piece) {
                 blob.attestations.attested(piece, attestation);
