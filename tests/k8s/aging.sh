@@ -54,7 +54,7 @@ scene_aging() {
   (nodes=(n1 n2); chart --set-string nodeSelector.shoal=on --set snapshotter.nydusdConfig.complete_after=4 \
     --set 'sources[0].name=hub,sources[0].kind=huggingface,sources[0].url=http://10.88.0.1:5002')
   for node in "${nodes[@]}"; do leave_free 13 "$node"; done
-  says 'For mirror, kubelet evicts pods below .* \(10%\) free.*set by /etc/kubernetes/kubelet.yaml' on n1 'nydusctl cache ls'
+  await says 'For (nydusd and )?mirror, kubelet evicts pods below .* \(10%\) free.*set by /etc/kubernetes/kubelet.yaml' on n1 'nydusctl cache ls'
 
   roll_out_model
   : >blobs

@@ -21,6 +21,8 @@ use search::Search;
 const FILE_VARIABLE: &str = "SHOAL_KUBELET_FILE";
 /// How often kubelet is looked at.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// The same on a host that has long had none, because each look then lists all processes.
+const HOST_INTERVAL: Duration = Duration::from_secs(60);
 /// For this long the thresholds outlast their kubelet, which is probably restarting.
 const RESTART_TIME: Duration = Duration::from_secs(300);
 const ZFS_SUPER_MAGIC: FsType = FsType(0x2fc1_2fc1);
@@ -151,15 +153,32 @@ impl Kubelet {
 }
 
 /// What this process knows of kubelet.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Watch {
     search: Search,
+    began: Instant,
     looked: Option<Instant>,
     /// When it was last found.
     found: Option<(Instant, Arc<Kubelet>)>,
 }
 
 impl Watch {
+    fn new() -> Self {
+        Self {
+            search: Search::default(),
+            began: Instant::now(),
+            looked: None,
+            found: None,
+        }
+    }
+
+    fn is_due(&self) -> bool {
+        // At a boot, kubelet starts after the caches.
+        let is_host = self.found.is_none() && self.began.elapsed() > RESTART_TIME;
+        let interval = if is_host { HOST_INTERVAL } else { INTERVAL };
+        self.looked.is_none_or(|at| at.elapsed() >= interval)
+    }
+
     fn look(&mut self) {
         self.looked = Some(Instant::now());
         let kubelet = match std::env::var_os(FILE_VARIABLE) {
@@ -173,12 +192,12 @@ impl Watch {
     }
 }
 
-/// Returns the node's kubelet, as it was a few seconds ago at most. Blocks briefly.
+/// Returns the node's kubelet, as it was at the last look. Blocks briefly.
 pub fn current() -> Option<Arc<Kubelet>> {
     static WATCH: Mutex<Option<Watch>> = Mutex::new(None);
     let mut watch = lock(&WATCH);
-    let watch = watch.get_or_insert_default();
-    if watch.looked.is_none_or(|at| at.elapsed() >= INTERVAL) {
+    let watch = watch.get_or_insert_with(Watch::new);
+    if watch.is_due() {
         watch.look();
     }
     watch.found.as_ref().map(|(_, kubelet)| kubelet.clone())

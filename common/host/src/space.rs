@@ -1,8 +1,8 @@
 //! The disk limits of nydusd's cache and the mirror's: a quota, and space to keep free.
 //!
 //! kubelet removes unused images when free space falls below one threshold, and evicts pods below another. The default
-//! limits give each kind of [`Data`] a line near those [`Thresholds`]. An [`Account`] holds all that decides how large a
-//! cache may be, and a [`Meter`] measures that.
+//! limits give each kind of [`Data`] a line near those [`Thresholds`]. An [`Account`] holds all that decides how large
+//! a cache may be, and a [`Meter`] measures that.
 
 mod exchange;
 mod meter;

@@ -26,8 +26,8 @@ impl Daemon {
         spec
     }
 
-    /// Listens if there is such a mirror. Call it when the images are in the namespace: before, the mirror would be told
-    /// that their pieces are gone.
+    /// Listens if there is such a mirror. Call it when the images are in the namespace: before, the mirror would be
+    /// told that their pieces are gone.
     pub(super) fn serve_mirror(&self) {
         if !self.0.has_local_mirror.load(Ordering::Relaxed) {
             return;

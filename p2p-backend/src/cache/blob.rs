@@ -11,6 +11,7 @@
 //!
 //! A piece that nydusd has in its cache may be read from there: [`Offload`] has the state and the decisions.
 
+mod daemon_link;
 mod offload;
 
 use std::collections::{BTreeMap, HashMap};
@@ -19,10 +20,9 @@ use std::ops::{Deref, Range};
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
-use std::time::Duration;
 
 use bytes::Bytes;
-use nydus_control::offload::{Listing, Name, Request};
+use nydus_control::offload::Name;
 use nydus_host::sync::{lock, read_lock, write_lock};
 use nydus_host::{input, private, uncached};
 use nydus_rafs::Digest;
@@ -35,16 +35,14 @@ use super::index::Summary;
 use super::inflight::{FetchGroup, InflightPiece};
 use super::map::Map;
 use super::pieces::{PIECE, PieceClaim, PieceSource, Sum, Table};
-use offload::{DaemonPoll, Offload};
+use daemon_link::DaemonLink;
+use offload::Offload;
 
 /// From this size on a blob bypasses the page cache, and may be offloaded.
 const LARGE: u64 = 32 << 20;
 
 /// A piece is in demand if it is read twice without a pause of this length.
 const DEMAND_WINDOW: Stamp = 60_000_000;
-
-/// How often a reader tries a nydusd that may be restarting.
-const RESTART_POLL: Duration = Duration::from_millis(50);
 
 /// How the disk is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -608,19 +606,8 @@ impl Blob {
                 );
                 return None;
             }
-            Err(error) if self.is_offloaded(piece) => {
-                tracing::debug!(
-                    blob = %self.digest,
-                    piece,
-                    %error,
-                    "nydusd lists a piece, but does not supply it; it is fetched again"
-                );
-                self.drop_piece(piece);
-                lock(&self.offload).note_given_up(piece);
-                return None;
-            }
-            // It has been suspended, or another reader has given it up meanwhile.
-            Err(_) if self.ready(piece).is_none() => return None,
+            // The link to nydusd has suspended or dropped the piece, or another reader has given it up meanwhile.
+            Err(_) if self.is_offloaded(piece) || self.ready(piece).is_none() => return None,
             // A deleted file is not logged here, because the store reports all deleted files in one message.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
@@ -663,7 +650,7 @@ impl Blob {
             };
 
             let read = if is_offloaded {
-                self.read_offloaded(piece, sum)
+                self.daemon_link().read(piece, sum)
             } else {
                 self.read_file(&range, access)
             };
@@ -753,63 +740,9 @@ impl Blob {
         }
     }
 
-    /// Reads a piece from nydusd, and waits briefly if that may be restarting. A failure suspends all pieces that nydusd
-    /// does not list, or a reader would wait for it and then for the origin at each of them.
-    fn read_offloaded(&self, piece: u64, sum: Sum) -> io::Result<Bytes> {
-        let daemon = self.daemon().ok_or(io::ErrorKind::NotFound)?;
-        let blob = self.stated_digest().to_string();
-        let read = Request::Read {
-            blob: blob.clone(),
-            piece,
-            sum,
-        };
-        let list = Request::List {
-            blob,
-            unless_version: None,
-        };
-        let mut was_listed = false;
-        loop {
-            let began = self.files.dir.now();
-            let error = match buffers::filled(self.length(piece) as usize, |bytes| daemon.ask_into(&read, bytes)) {
-                Ok(bytes) => {
-                    lock(&self.offload).note_hit();
-                    return Ok(bytes);
-                }
-                Err(error) if lacks_descriptors(&error) => return Err(error),
-                Err(error) => error,
-            };
-
-            // An empty answer also comes from a nydusd that is just ending, so only its list tells what it lacks.
-            let is_empty_answer = error.kind() == io::ErrorKind::UnexpectedEof;
-            let listing = is_empty_answer.then(|| ask_for_listing(daemon, &list));
-            let listed = listing.and_then(|listing| listing.ok()?.pieces);
-            match &listed {
-                Some(listed) if contains(listed, piece) && was_listed => return Err(error),
-                Some(listed) if contains(listed, piece) => {
-                    was_listed = true;
-                    continue;
-                }
-                Some(_) => {}
-                None => lock(&self.offload).note_silence(began),
-            }
-            if !lock(&self.offload).may_be_restarting(self.files.dir.now()) {
-                self.suspend_except(&listed.unwrap_or_default());
-                return Err(error);
-            }
-            std::thread::sleep(RESTART_POLL);
-        }
-    }
-
-    /// Suspends the offloaded pieces that are not `listed`.
-    fn suspend_except(&self, listed: &[Range<u64>]) {
-        let mut pieces = self.offloaded();
-        pieces.retain(|piece| !contains(listed, *piece));
-        if !pieces.is_empty() {
-            tracing::debug!(blob = %self.digest, pieces = pieces.len(), "nydusd does not supply pieces; suspending them");
-        }
-        for piece in pieces {
-            self.suspend(piece);
-        }
+    /// Returns the link to the daemon that has its offloaded pieces.
+    pub(super) fn daemon_link(&self) -> DaemonLink<'_> {
+        DaemonLink::of(self)
     }
 
     /// Makes an offloaded piece absent until nydusd next lists it.
@@ -827,28 +760,6 @@ impl Blob {
         lock(&self.offload).suspended().clone()
     }
 
-    /// Makes the suspended pieces that are `listed` ready again, unless they are being fetched. Returns them.
-    fn resume(&self, listed: &[Range<u64>]) -> Vec<u64> {
-        let _alone = write_lock(&self.writing);
-        // The claims belong to no caller, hence the key of zeros.
-        let group = FetchGroup::new([0; 32], false);
-        let mut resumed = Vec::new();
-        for (piece, sum) in self
-            .suspended()
-            .into_iter()
-            .filter(|(piece, _)| contains(listed, *piece))
-        {
-            let Some(claim) = self.claim(piece..piece + 1, &group).0.pop() else {
-                continue;
-            };
-            lock(&self.offload).extend(std::iter::once(piece));
-            self.files.dir.cached.fetch_add(self.length(piece), Ordering::Relaxed);
-            claim.adopt(sum);
-            resumed.push(piece);
-        }
-        resumed
-    }
-
     /// Returns the offloaded pieces that were given up since the last call.
     pub(super) fn take_given_up(&self) -> Vec<u64> {
         lock(&self.offload).take_given_up()
@@ -862,77 +773,6 @@ impl Blob {
             if !self.is_offloaded(piece) && !files.has_blocks(piece)? {
                 lock(&self.offload).add(piece, daemon);
             }
-        }
-        Ok(())
-    }
-
-    /// Updates which pieces are offloaded to nydusd, if that is due. `gone` is told which became absent. Returns those
-    /// that are ready again. Blocks.
-    pub(super) fn follow_daemon(&self, now: Stamp, gone: impl Fn(&[u64])) -> Vec<u64> {
-        let blob = self.stated_digest().to_string();
-        let last_read = self.summary().last_read;
-        let poll = lock(&self.offload).poll_if_due(blob, last_read, now);
-        let mut resumed = Vec::new();
-        let outcome = poll.map_or(Ok(()), |DaemonPoll { daemon, request }| {
-            let answer = ask_for_listing(daemon, &request);
-            let mut listing = lock(&self.offload).end_poll(answer, now)?;
-            // A blob that is being read keeps its own copies.
-            listing.evicts |= !Offload::is_quiet(last_read, now);
-            resumed = self.resume(listing.pieces.as_deref().unwrap_or_default());
-            self.apply(listing, now, &gone)
-        });
-        if let Err(error) = outcome.and(self.save_offload()) {
-            tracing::debug!(blob = %self.digest, %error, "could not offload pieces to nydusd");
-        }
-        resumed
-    }
-
-    /// Offloads what nydusd has of a blob that is still being read. Blocks.
-    pub(super) fn offload_early(&self, now: Stamp, gone: impl Fn(&[u64])) {
-        let blob = self.stated_digest().to_string();
-        let last_read = self.summary().last_read;
-        let poll = lock(&self.offload).poll_early(blob, last_read, now);
-        let Some(DaemonPoll { daemon, request }) = poll else {
-            return;
-        };
-        // The pieces would otherwise be evicted, so it does not matter whether nydusd may evict them too.
-        let offload = || {
-            let answer = ask_for_listing(daemon, &request);
-            let listing = lock(&self.offload).end_poll(answer, now)?;
-            self.apply(
-                Listing {
-                    evicts: false,
-                    ..listing
-                },
-                now,
-                gone,
-            )
-        };
-        if let Err(error) = offload() {
-            tracing::debug!(blob = %self.digest, %error, "could not offload pieces to nydusd");
-        }
-    }
-
-    /// Suspends the offloaded pieces that the daemon lacks, and in time drops them. Offloads those that it has, unless it
-    /// may evict them.
-    fn apply(&self, listing: Listing, now: Stamp, gone: impl Fn(&[u64])) -> io::Result<()> {
-        let Some(pieces) = listing.pieces else { return Ok(()) };
-        self.suspend_except(&pieces);
-        let given_up = self.take_given_up();
-        if !given_up.is_empty() {
-            gone(&given_up);
-        }
-        let mut overdue = lock(&self.offload).overdue(now);
-        overdue.retain(|piece| !contains(&pieces, *piece));
-        if !overdue.is_empty() {
-            self.evict(&overdue, |_| gone(&overdue));
-        }
-        if !listing.evicts {
-            self.offload_pieces(&pieces)?;
-        }
-        // What a blob that is being read has kept is offloaded later, with the same listing.
-        if !listing.evicts || Offload::is_quiet(self.summary().last_read, now) {
-            lock(&self.offload).note_applied(listing.version);
         }
         Ok(())
     }
@@ -980,25 +820,6 @@ impl Blob {
         written
     }
 
-    fn offload_pieces(&self, listed: &[Range<u64>]) -> io::Result<()> {
-        let alone = write_lock(&self.writing);
-        let mut new: Vec<u64> = self.ready_pieces().into_iter().map(|(piece, _)| piece).collect();
-        new.retain(|piece| contains(listed, *piece) && self.length(*piece) == PIECE && !self.is_offloaded(*piece));
-        if new.is_empty() {
-            return Ok(());
-        }
-        lock(&self.offload).extend(new.iter().copied());
-        let freed = self.write_offload().and_then(|()| self.free_blocks(&new));
-        drop(alone);
-        self.files.measure(self.on_disk());
-        tracing::info!(
-            blob = %self.digest,
-            bytes = new.len() as u64 * PIECE,
-            "pieces offloaded: nydusd's cache has them"
-        );
-        freed
-    }
-
     pub(super) fn save_offload(&self) -> io::Result<()> {
         // The lock keeps the blob's files from being removed meanwhile.
         let _writing = read_lock(&self.writing);
@@ -1022,17 +843,6 @@ impl Blob {
         let mut runs = pieces.chunk_by(|piece, next| piece + 1 == *next);
         runs.try_for_each(|run| files.punch(run[0]..run[run.len() - 1] + 1))
     }
-}
-
-fn ask_for_listing(daemon: Name, request: &Request) -> io::Result<Listing> {
-    let answer = daemon.ask(request)?;
-    Ok(serde_json::from_slice(&answer)?)
-}
-
-fn contains(sorted: &[Range<u64>], piece: u64) -> bool {
-    sorted
-        .get(sorted.partition_point(|range| range.end <= piece))
-        .is_some_and(|range| range.contains(&piece))
 }
 
 /// Cuts the range `within` out of `bytes`, which begin at the offset `start` of the blob.

@@ -561,7 +561,8 @@ impl Store {
         let mut blobs: Vec<_> = self.index().awake.values().cloned().collect();
         blobs.retain(|blob| blob.has_daemon() && !retained.contains_key(&blob.digest()));
         for blob in blobs {
-            blob.offload_early(self.dir.now(), |gone| self.notify(blob.digest(), gone.to_vec()));
+            blob.daemon_link()
+                .offload_early(self.dir.now(), |gone| self.notify(blob.digest(), gone.to_vec()));
         }
         self.space.measure()
     }

@@ -123,7 +123,8 @@ impl Seeder {
                 Err(why) => tracing::debug!(%digest, group, why, "seeding a group here"),
             }
             if !store.space().can_keep(size) {
-                tracing::warn!(%digest, size, remedy = store.space().remedy(size), "no room to seed a blob for an outage");
+                let remedy = store.space().remedy(size);
+                tracing::warn!(%digest, size, remedy, "no room to seed a blob for an outage");
                 return Ok(());
             }
             self.worker.take_unheld(&part, context.clone()).await?;

@@ -1,5 +1,7 @@
 //! Claims, persistence across restarts, and detection of corruption.
 
+use std::time::Duration;
+
 use std::fs::OpenOptions;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
@@ -7,6 +9,8 @@ use std::path::PathBuf;
 use sha2::Digest as _;
 
 use super::Access::Buffered;
+use nydus_control::offload::{Listing, Request};
+
 use super::*;
 use crate::cache::index::Index;
 use crate::cache::inflight::{End, FetchGroup, Step};
@@ -460,8 +464,6 @@ fn concurrent_operations_keep_blob_consistent() {
 fn offloaded_pieces_follow_nydusd_and_are_never_wrong() {
     use std::io::Write as _;
 
-    use nydus_registry::offload::{Listing, Name, Request};
-
     let dir = tempfile::tempdir().unwrap();
     let content = vec![7; 32 * PIECE as usize];
     let blob = Arc::new(Blob::create(
@@ -501,7 +503,10 @@ fn offloaded_pieces_follow_nydusd_and_are_never_wrong() {
     });
     blob.note_daemon(name);
     let mut minutes = 1..;
-    let mut follow = || blob.follow_daemon(blob.files.dir.now() + minutes.next().unwrap() * 60_000_000, |_| {});
+    let mut follow = || {
+        blob.daemon_link()
+            .follow(blob.files.dir.now() + minutes.next().unwrap() * 60_000_000, |_| {})
+    };
     let ready = || (0..5).filter(|piece| is_ready(&blob, *piece)).collect::<Vec<_>>();
 
     follow();
@@ -542,7 +547,7 @@ fn unwritten_pieces_outlast_a_kill_and_a_silent_nydusd() {
     assert_eq!(blob.take_given_up().len(), 300, "readers get them elsewhere");
     assert!(blob.is_empty() && !blob.is_void());
     let now = blob.files.dir.now();
-    assert!(blob.follow_daemon(now, |_| {}).is_empty());
+    assert!(blob.daemon_link().follow(now, |_| {}).is_empty());
     let restarted = Blob::reopen(&BlobDir::new(dir.path().to_owned()), digest(), blob.summary()).unwrap();
     assert_eq!(restarted.offloaded().len(), 300);
 
@@ -559,11 +564,12 @@ fn unwritten_pieces_outlast_a_kill_and_a_silent_nydusd() {
         }
     });
     let fetch = blob.claim(5..6, &FetchGroup::new([0; 32], true));
-    assert_eq!(blob.follow_daemon(now, |_| {}).len(), 298);
+    assert_eq!(blob.daemon_link().follow(now, |_| {}).len(), 298);
     drop(fetch);
-    assert_eq!(blob.follow_daemon(now, |_| {}), [5]);
+    assert_eq!(blob.daemon_link().follow(now, |_| {}), [5]);
     assert!(
-        blob.follow_daemon(now + 60_000_000, |gone| assert_eq!(gone, [299]))
+        blob.daemon_link()
+            .follow(now + 60_000_000, |gone| assert_eq!(gone, [299]))
             .is_empty()
     );
     nydusd.join().unwrap();

@@ -98,7 +98,9 @@ impl<'s> Caretaker<'s> {
             .iter()
             .filter(|blob| self.store.owns_data_dir() && !self.store.retained().contains_key(&blob.digest()))
         {
-            let pieces = blob.follow_daemon(now, |gone| self.store.notify(blob.digest(), gone.to_vec()));
+            let pieces = blob
+                .daemon_link()
+                .follow(now, |gone| self.store.notify(blob.digest(), gone.to_vec()));
             if !pieces.is_empty() {
                 resumed(blob.digest(), &pieces);
             }

@@ -25,8 +25,8 @@ const IMAGE_TREE: &str = "/proc/self/root/opt/shoal";
 /// The configuration that was last installed. It is missing while an installation is under way, and `purge` deletes it.
 const INSTALLED: &str = "/etc/nydus/chart.json";
 const PROGRAMS: &str = "/usr/local/bin";
-/// Has the next and the earlier tree during a deployment. Only here do files get both the mount and the SELinux label of
-/// the programs, so that they can become those by a hard link.
+/// Has the next and the earlier tree during a deployment. Only here do files get both the mount and the SELinux label
+/// of the programs, so that they can become those by a hard link.
 pub(super) const STAGE: &str = "/usr/local/bin/.shoal-chart";
 const ROOM_POLL: Duration = Duration::from_secs(1);
 

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use nydus_host::space::{Meter, Role};
 use nydus_host::text;
 
 use super::hosts::Courier;
@@ -283,6 +284,8 @@ pub(super) async fn doctor(settings: &Settings, image: Option<String>) -> Result
             "this node runs only the mirror, which counts {} members",
             mirror::members().await?
         );
+        let meter = Meter::new(&settings.mirror_directory, Role::Member);
+        say!("for its cache, {}", host::enter(move || Ok(meter.report()?)).await?);
         let containerd = settings.containerd.clone();
         host::enter(move || check_verifiers(&containerd)).await?;
         doctor::sharing::print(&mirror::data_dir(settings).await?, image.as_deref()).await;
