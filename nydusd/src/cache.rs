@@ -48,7 +48,7 @@ pub use directory::CacheError;
 pub use directory::donors::SIBLING;
 pub(crate) use directory::donors::{Donors, Wanted};
 pub(crate) use directory::eviction::{Availability, Images};
-pub use directory::usage::{Usage, usage};
+pub use directory::usage::{Usage, list, usage};
 pub(crate) use identity::Scope;
 pub(crate) use layout::BLOCK;
 pub(crate) use pin::ChunkBytes;

@@ -13,8 +13,10 @@ pub use crate::metadata::{Attr, BlobInfo, Device, Entry, Extent, Ino, Kind, Tabl
 use crate::view::View;
 use crate::{v5, v6};
 
+mod head;
 mod limits;
 
+pub use head::Head;
 pub use limits::{HEAD_SIZE, MAX_SIZE, read};
 pub(crate) use limits::{check_head, check_size};
 

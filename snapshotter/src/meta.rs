@@ -15,9 +15,12 @@
 //! existing directory for a new ID is a leftover. Removals succeed on a full disk; if no space could be reserved for
 //! them, they become durable with the first later write that finds some.
 
+use std::collections::HashSet;
 use std::path::Path;
+use std::sync::Mutex;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use nydus_host::sync::lock;
 use redb::{ReadableTable, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
@@ -25,12 +28,16 @@ use crate::labels::{self, Labels};
 use crate::status::SnapshotError;
 use crate::usage::Usage;
 
+mod blobs;
+mod catalog;
 mod database;
 mod record;
 mod sources;
 mod storage;
 
-use database::Database;
+pub(crate) use catalog::Summary;
+use database::{Database, Transaction};
+pub(crate) use record::chain_id;
 pub use record::{Ancestor, Frozen, Instance, Kind, Record, Stage};
 pub(crate) use sources::{LayerBlob, Location, Repository, Sharers};
 
@@ -51,6 +58,8 @@ type Result<T> = std::result::Result<T, SnapshotError>;
 #[derive(Debug)]
 pub struct Meta {
     db: Database,
+    /// Held while the files of an unused blob are deleted.
+    deleting: Mutex<()>,
 }
 
 impl Meta {
@@ -61,6 +70,7 @@ impl Meta {
     pub fn open(path: &Path) -> Result<Self> {
         let meta = Self {
             db: Database::open(path)?,
+            deleting: Mutex::default(),
         };
         meta.db.write_reserved(|txn| {
             // Creates missing tables, so that readers can rely on them.
@@ -347,6 +357,46 @@ impl Meta {
         self.starting_with("")
     }
 
+    /// Returns the snapshots that `is_wanted` selects, sorted by key. No other record is read.
+    pub(crate) fn select(&self, is_wanted: impl Fn(&Summary) -> bool) -> Result<Vec<(String, Record)>> {
+        let mut keys = self.summarize(|summary| is_wanted(summary).then(|| summary.key.clone()))?;
+        keys.sort_unstable();
+        self.db.read(|txn| {
+            let table = txn.open_table(SNAPSHOTS)?;
+            let mut found = Vec::new();
+            for key in keys {
+                // It may have been removed meanwhile.
+                if let Some(value) = table.get(key.as_str())? {
+                    let record = decode(&key, value.value())?;
+                    found.push((key, record));
+                }
+            }
+            Ok(found)
+        })
+    }
+
+    /// Returns what `pick` takes from the summary of each snapshot.
+    pub(crate) fn summarize<T>(&self, pick: impl Fn(&Summary) -> Option<T>) -> Result<Vec<T>> {
+        self.db
+            .catalog(|catalog| catalog.snapshots.values().filter_map(pick).collect())
+    }
+
+    /// Returns the IDs of all snapshots, and the next one. A lower ID that is not among them is never used again.
+    pub(crate) fn ids(&self) -> Result<(HashSet<u64>, u64)> {
+        self.db.read(|txn| {
+            let names = txn.open_table(NAMES)?;
+            let ids = names.iter()?.map(|row| Ok(row?.0.value())).collect::<Result<_>>()?;
+            let next = txn.open_table(COUNTERS)?.get("next")?.map_or(1, |value| value.value());
+            Ok((ids, next))
+        })
+    }
+
+    /// Runs `work` if no snapshot has this ID, and lets none take it meanwhile.
+    pub(crate) fn unless_recorded<T>(&self, id: u64, work: impl FnOnce() -> T) -> Result<Option<T>> {
+        self.db
+            .write_reserved(|txn| Ok(txn.open_table(NAMES)?.get(id)?.is_none().then(work)))
+    }
+
     /// Returns the snapshots whose keys begin with `prefix`, sorted by key.
     pub(crate) fn starting_with(&self, prefix: &str) -> Result<Vec<(String, Record)>> {
         self.db.read(|txn| {
@@ -434,13 +484,18 @@ impl Meta {
             }
             let bytes = encode("an instance", instance)?;
             txn.open_table(INSTANCES)?.insert(instance.id, bytes.as_slice())?;
+            txn.changes(instance.id);
             Ok(())
-        })
+        })?;
+        // A deletion that has found one of its blobs unused must end before nydusd opens the files.
+        drop(lock(&self.deleting));
+        Ok(())
     }
 
     /// Removes an image's record, and marks its blobs as candidates for deletion.
     pub fn forget_instance(&self, id: u64) -> Result<()> {
         self.db.write_reserved(|txn| {
+            txn.changes(id);
             let mut instances = txn.open_table(INSTANCES)?;
             let gone: Option<Instance> = instances
                 .remove(id)?
@@ -509,7 +564,7 @@ impl Meta {
         })
     }
 
-    fn write<T>(&self, work: impl FnOnce(&WriteTransaction) -> Result<T>) -> Result<T> {
+    fn write<T>(&self, work: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
         self.db.write(work)
     }
 }
@@ -536,14 +591,16 @@ fn get(txn: &WriteTransaction, key: &str) -> Result<Option<Record>> {
     table.get(key)?.map(|value| decode(key, value.value())).transpose()
 }
 
-fn put(txn: &WriteTransaction, key: &str, record: &Record) -> Result<()> {
+fn put(txn: &Transaction<'_>, key: &str, record: &Record) -> Result<()> {
+    txn.changes(record.id);
     let bytes = encode(key, record)?;
     txn.open_table(SNAPSHOTS)?.insert(key, bytes.as_slice())?;
     txn.open_table(NAMES)?.insert(record.id, key)?;
     Ok(())
 }
 
-fn delete(txn: &WriteTransaction, key: &str, record: &Record) -> Result<()> {
+fn delete(txn: &Transaction<'_>, key: &str, record: &Record) -> Result<()> {
+    txn.changes(record.id);
     txn.open_table(SNAPSHOTS)?.remove(key)?;
     txn.open_table(NAMES)?.remove(record.id)?;
     sources::forget(txn, record.id)?;

@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use futures::FutureExt as _;
 use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::sync::lock;
 use nydus_registry::registry::Reference;
@@ -28,7 +29,8 @@ use crate::blocking;
 use crate::containerd::{Containerd, Image, Target, sockets};
 use crate::jobs;
 use crate::labels;
-use crate::meta::{Kind, Location, Meta, Record, Repository, Sharers};
+pub(crate) use crate::meta::chain_id;
+use crate::meta::{Location, Meta, Repository, Sharers, Summary};
 use crate::names::name_of;
 use crate::status::{SnapshotError, full_text};
 pub(crate) use descriptions::Description;
@@ -44,6 +46,8 @@ const BRIEF_TIMEOUT: Duration = Duration::from_secs(5);
 const GUESS_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(30));
 /// First and longest delay between attempts to reach containerd, which calls its snapshotters before it listens.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+/// How long a scan follows a change. A pull through CRI writes three records, and one scan serves them all.
+const SCAN_DELAY: Duration = Duration::from_millis(200);
 /// Followed by a host, it is the label that lists the repositories from which containerd has pulled some content.
 const PULLED_FROM: &str = "containerd.io/distribution.source.";
 
@@ -196,12 +200,18 @@ impl Repositories {
     async fn follow_events(&self) -> Result<std::convert::Infallible, Arc<ScanError>> {
         let containerd = self.scan().await?;
         let changed = Notify::new();
-        let note_change = || changed.notify_one();
+        let note_change = || {
+            self.listings.outdate();
+            changed.notify_one();
+        };
         // Covers the changes before the subscription began.
         note_change();
         let scans = async {
             loop {
                 jobs::idle(changed.notified()).await;
+                tokio::time::sleep(SCAN_DELAY).await;
+                // The scan covers the changes that have arrived meanwhile.
+                changed.notified().now_or_never();
                 self.changes.send_replace(Some(self.scan().await?));
             }
         };
@@ -453,9 +463,12 @@ impl Repositories {
         } in snapshots
         {
             let mut repositories = before.clone();
+            let mut positions: HashMap<String, usize> =
+                before.iter().map(|known| known.name.clone()).zip(0..).collect();
             for (image, reference) in names.get(chain).into_iter().flatten() {
                 let name = name_of(reference);
-                if let Some(known) = repositories.iter_mut().find(|known| known.name == name) {
+                if let Some(&position) = positions.get(&name) {
+                    let known = &mut repositories[position];
                     let recorded = known.clone().into_secrets();
                     *known = Repository::new(name, self.keychain.merged_with(reference, recorded));
                 } else {
@@ -463,6 +476,7 @@ impl Repositories {
                     // image.
                     let labels = containerd.labels(&image.target.namespace, &image.target.digest).await?;
                     if was_pulled(&image.name, reference, &labels) {
+                        positions.insert(name.clone(), repositories.len());
                         repositories.push(Repository::new(name, self.keychain.stored(reference)));
                     }
                 }
@@ -513,21 +527,10 @@ async fn probe(socket: PathBuf, limit: Duration) -> Result<(Containerd, Location
     Err(ScanError::Connect { socket, why })
 }
 
-/// containerd commits a layer as `NAMESPACE/NUMBER/CHAIN_ID`.
-pub(crate) fn chain_id<'r>(key: &'r str, record: &'r Record) -> &'r str {
-    record
-        .labels
-        .get(labels::TARGET)
-        .map_or_else(|| key.rsplit('/').next().unwrap_or_default(), String::as_str)
-}
-
 fn lazy_snapshots(meta: &Meta) -> Result<Vec<LazySnapshot>, SnapshotError> {
     let mut found = Vec::new();
-    for (name, record) in meta.list()? {
+    for (name, record) in meta.select(Summary::is_lazy)? {
         let content = labels::content(&record.labels);
-        if record.kind != Kind::Committed || !content.is_image() {
-            continue;
-        }
         found.push(LazySnapshot {
             id: record.id,
             chain: chain_id(&name, &record).to_owned(),

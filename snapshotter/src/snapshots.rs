@@ -613,47 +613,56 @@ impl Snapshots {
             Ok(())
         })
         .await?;
+        let is_awaited =
+            self.inner.sync_remove.load(Ordering::Relaxed) || self.inner.runtime.current().overlayfs.sync_remove;
         let snapshots = self.clone();
         let freed = jobs::spawn(async move {
-            snapshots.free_space(record.id, content).await;
+            if let Err(error) = snapshots.free_space(record.id, content, is_awaited).await {
+                tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs");
+            }
         });
-        if self.inner.sync_remove.load(Ordering::Relaxed) || self.inner.runtime.current().overlayfs.sync_remove {
+        if is_awaited {
             freed.await.map_err(|error| SnapshotError::Task(error.to_string()))?;
+        }
+        if let Some(bases) = self.bases().filter(|_| record.kind == Kind::Committed) {
+            bases.note_removal();
         }
         Ok(())
     }
 
     /// Deletes the directory of a removed snapshot and, for a lazy layer, the cached blobs that no image uses.
-    async fn free_space(&self, id: u64, content: Content) {
+    async fn free_space(&self, id: u64, content: Content, is_awaited: bool) -> Result<()> {
         let Inner {
             removal_lock,
             cache,
             meta,
             ..
         } = &*self.inner;
+        if content != Content::Files && !is_awaited {
+            cache.reclaim_soon(meta);
+        }
         let guard = removal_lock.lock().await;
-        let mut freed = self
-            .with_inner(move |inner| {
-                inner.directories.discard_or_warn(id);
-                Ok(())
-            })
-            .await;
+        self.with_inner(move |inner| {
+            inner.directories.discard_or_warn(id);
+            Ok(())
+        })
+        .await?;
         drop(guard);
-        if freed.is_ok() && content != Content::Files {
-            freed = cache.reclaim_and_retry(meta).await;
+        if content != Content::Files && is_awaited {
+            cache.reclaim_and_retry(meta).await?;
         }
-        if let Err(error) = freed {
-            tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs");
-        }
+        Ok(())
     }
 
     /// Returns the record of a snapshot.
     ///
     /// # Errors
     /// `NotFound`.
+    #[expect(clippy::unused_async, reason = "the released signature")]
     pub async fn stat(&self, key: String) -> Result<Record> {
-        self.with_inner(move |inner| inner.meta.stat(&key).map(|record| inner.shown(record)))
-            .await
+        // containerd asks for every snapshot every ten seconds. The database has the pages in memory, and the way to
+        // a blocking thread and back would cost more than the read.
+        self.inner.meta.stat(&key).map(|record| self.inner.shown(record))
     }
 
     /// Changes labels.
@@ -676,7 +685,14 @@ impl Snapshots {
     /// `InvalidArgument` for an invalid filter.
     pub async fn list(&self, filters: Vec<String>) -> Result<Vec<(String, Record)>> {
         let filters = Filters::parse(&filters).map_err(|error| SnapshotError::InvalidArgument(error.to_string()))?;
-        let all = self.with_inner(|inner| inner.meta.list()).await?;
+        // containerd searches for each skipped layer by its target.
+        let all = match filters.required_label(labels::TARGET).map(str::to_owned) {
+            Some(target) => {
+                self.with_inner(move |inner| inner.meta.select(|it| it.chain_id == target))
+                    .await?
+            }
+            None => self.with_inner(|inner| inner.meta.list()).await?,
+        };
         let mut all = Vec::from_iter(all.into_iter().map(|(name, record)| (name, self.inner.shown(record))));
         all.retain(|(name, record)| {
             !name.starts_with(HIDDEN)
@@ -748,7 +764,7 @@ impl Snapshots {
     /// Unmounts all ID-mapped layers. [`Snapshots::mounts`] mounts them again.
     pub async fn hide_all(&self) {
         let hidden = self.with_inner(|inner| {
-            directories::unmount_orphans(&inner.layout.ids(), &[]);
+            inner.directories.unmount_all_idmapped();
             Ok(())
         });
         if let Err(error) = hidden.await {

@@ -151,6 +151,11 @@ impl CacheDir {
         self.shared.room.request_measurement();
     }
 
+    /// The same after a change of the containers or images, but possibly later.
+    pub(crate) fn note_use(&self) {
+        self.shared.room.note_use();
+    }
+
     /// Starts the evictor unless it runs.
     pub(crate) fn enforce_limits(self: &Arc<Self>, images: impl Images + 'static) -> io::Result<()> {
         match self.path() {

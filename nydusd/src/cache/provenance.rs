@@ -85,6 +85,11 @@ impl Provenance {
             .map_err(|error| error.error)
     }
 
+    /// Undoes [`Self::offer`].
+    pub(crate) fn withdraw(&self, repository: Scope) -> io::Result<()> {
+        remove_if_present(&self.donor_path(repository))
+    }
+
     pub(crate) fn has_reused(&self) -> bool {
         self.reused_path().exists()
     }
@@ -95,9 +100,13 @@ impl Provenance {
 
     /// Records that the mirrors have the blob.
     pub(crate) fn unmark_reused(&self) -> io::Result<()> {
-        match std::fs::remove_file(self.reused_path()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
+        remove_if_present(&self.reused_path())
+    }
+}
+
+fn remove_if_present(path: &Path) -> io::Result<()> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
     }
 }

@@ -16,6 +16,8 @@ const CREDIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The portion of credit and of eviction is the smallest of these bytes, a twentieth of the budget and 0.5 % of the
 /// disk.
 const MAX_PORTION: u64 = 256 << 20;
+/// A directory with more blobs takes too long to measure for each container that comes or goes.
+const MANY_BLOBS: usize = 100;
 
 #[derive(Debug, Default)]
 pub(super) struct Room {
@@ -34,6 +36,10 @@ struct State {
     /// The bytes of the directory, and those of images in use: as last measured, plus this process's writes.
     used: u64,
     in_use: u64,
+    /// As last measured.
+    blobs: usize,
+    /// Images have come into use or out of it since then.
+    is_outdated: bool,
     credit: u64,
     /// Below this, more credit is requested.
     low_credit: u64,
@@ -69,6 +75,7 @@ pub(super) struct Measurement {
     pub(super) space: Space,
     pub(super) used: u64,
     pub(super) in_use: u64,
+    pub(super) blobs: usize,
     /// The credit that other daemons have or wait for, and how many do.
     pub(super) promised: u64,
     pub(super) writers: u64,
@@ -267,6 +274,23 @@ impl Room {
         self.request(&mut self.state(), Request::default());
     }
 
+    /// Notes that the use of an image has changed. That matters little while the directory could double without an
+    /// eviction, so a large one is then measured later.
+    pub(super) fn note_use(&self) {
+        let free = self.free();
+        let mut state = self.state();
+        if state.blobs > MANY_BLOBS && free > state.used {
+            state.is_outdated = true;
+        } else {
+            self.request(&mut state, Request::default());
+        }
+    }
+
+    /// Returns whether a measurement was put off since the last call.
+    pub(super) fn take_outdated(&self) -> bool {
+        std::mem::take(&mut self.state().is_outdated)
+    }
+
     pub(super) fn close(&self) {
         self.state().is_closed = true;
         self.requested.notify_all();
@@ -328,6 +352,7 @@ impl Room {
         state.space = measured.space;
         state.used = measured.used + unmeasured;
         state.in_use = measured.in_use + unmeasured;
+        state.blobs = measured.blobs;
         state.credit = plan.credit;
         state.low_credit = (plan.credit + plan.missing) / 2;
         state.is_stuck &= plan.credit < request.write.max(1);

@@ -174,7 +174,7 @@ impl Daemon {
         }
         self.0.namespace.save();
         for dir in self.directories().values() {
-            dir.review();
+            dir.note_use();
         }
     }
 

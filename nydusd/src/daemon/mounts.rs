@@ -69,6 +69,10 @@ impl Daemon {
         let (instance, changed) = self.0.namespace.remove(mountpoint)?;
         if let Some(instance) = instance.as_deref() {
             instance.stop();
+            // A snapshotter unmounts an image only when it is removed.
+            if self.0.settings.backend_source.is_some() {
+                instance.withdraw_offers(&self.0.namespace.all());
+            }
         }
         let mounted_as = instance.as_deref().map_or(mountpoint, Instance::mountpoint);
         lock(&self.0.dynamic).remove(mounted_as);
@@ -77,7 +81,7 @@ impl Daemon {
         self.invalidate(&changed);
         // Its data is no longer in use, which leaves room for prefetch.
         for dir in self.directories().values() {
-            dir.review();
+            dir.note_use();
         }
         tracing::info!(mountpoint, "unmounted");
         Ok(())

@@ -1,7 +1,6 @@
 //! The thread that unloads idle images, returns their memory to the kernel, and starts the completion of busy ones.
 
-use std::cell::LazyCell;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
@@ -29,6 +28,7 @@ pub(super) fn start(daemon: Weak<Inner>) {
 /// saves their progress for a successor.
 fn run(daemon: &Weak<Inner>) {
     let mut mounted = 0;
+    let mut overlays = Overlays::default();
     let mut sweeps_since_release = u32::MAX;
     loop {
         std::thread::sleep(INTERVAL);
@@ -41,16 +41,10 @@ fn run(daemon: &Weak<Inner>) {
         let mut released = false;
         let mut progressed = false;
 
-        // An image has a running container if an overlay mount has a lower directory in it.
-        let lowers = LazyCell::new(lower_directories);
         for instance in table.images() {
             let path =
                 || mount::resolved(&daemon.settings.session.mountpoint).join(instance.mountpoint().trim_matches('/'));
-            instance.complete_when_due(now, || {
-                lowers
-                    .as_ref()
-                    .is_none_or(|lowers| mount::has_any_below(lowers, &path()))
-            });
+            instance.complete_when_due(now, |max_age| overlays.have_lower_in(&path(), now, max_age));
             released |= instance.sweep(now);
             progressed |= instance.has_unsaved_progress();
         }
@@ -70,6 +64,27 @@ fn run(daemon: &Weak<Inner>) {
         if sweeps_since_release <= TRIM_SWEEPS && sweeps_since_release.is_power_of_two() {
             nydus_host::heap::trim();
         }
+    }
+}
+
+/// The last scan of the mount tables, which serves all images.
+#[derive(Default)]
+struct Overlays {
+    scanned: Option<Instant>,
+    /// `None` if the scan has failed.
+    lowers: Option<Vec<PathBuf>>,
+}
+
+impl Overlays {
+    /// Returns whether an overlay has a lower directory in an image, which then has a running container.
+    fn have_lower_in(&mut self, image: &Path, now: Instant, max_age: Duration) -> bool {
+        if self.scanned.is_none_or(|at| at < now && now - at >= max_age) {
+            self.scanned = Some(now);
+            self.lowers = lower_directories();
+        }
+        self.lowers
+            .as_ref()
+            .is_none_or(|lowers| mount::has_any_below(lowers, image))
     }
 }
 

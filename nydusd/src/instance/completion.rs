@@ -10,11 +10,15 @@ use tokio::sync::Semaphore;
 
 use super::{Instance, Loaded, seeding};
 use crate::fetch::blocking;
+use crate::metrics::Op;
 use crate::prefetch::completion::{self, Incomplete};
 use crate::prefetch::reuse;
 
 /// The longest time between two looks at whether containers run.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+/// After so many looks without an overlay, an image has none until another is mounted. A look may be as old as the
+/// interval between two, and the kernel lists an overlay only after it has asked for the image's `statfs`.
+const MAX_VAIN_LOOKS: u32 = 3;
 /// The shortest pause after an attempt has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The shortest time between the loss of chunks, or a lack of room, and the next completion.
@@ -40,6 +44,26 @@ pub(super) struct UseTimer {
     /// The cache's count of displaced bytes when the image was last seen complete. What an operator has pruned does not
     /// raise that count, and is not fetched again by this process.
     displaced: Option<u64>,
+    search: OverlaySearch,
+}
+
+/// Spares the search for the overlays of an image whose containers have ended, as those of a finished job have.
+#[derive(Debug, Default, Clone, Copy)]
+struct OverlaySearch {
+    /// The image's count of `statfs` calls. The kernel makes one for each new overlay, in whichever namespace.
+    statfs_calls: u64,
+    vain_looks: u32,
+}
+
+impl OverlaySearch {
+    fn has_overlay(&mut self, statfs_calls: u64, look: impl FnOnce() -> bool) -> bool {
+        if std::mem::replace(&mut self.statfs_calls, statfs_calls) != statfs_calls {
+            self.vain_looks = 0;
+        }
+        let is_found = self.vain_looks < MAX_VAIN_LOOKS && look();
+        self.vain_looks = if is_found { 0 } else { self.vain_looks.saturating_add(1) };
+        is_found
+    }
 }
 
 impl UseTimer {
@@ -54,7 +78,7 @@ impl UseTimer {
         if self.is_running || self.next_sample.is_some_and(|next| now < next) {
             return false;
         }
-        self.next_sample = Some(now + SAMPLE_INTERVAL.min(after / 8));
+        self.next_sample = Some(now + sample_interval(after));
         let delay = || after + after / 2 / 1024 * (RandomState::new().hash_one(()) % 1024) as u32;
         self.due = is_used().then(|| self.due.unwrap_or_else(|| now + delay()));
         if self.due.is_none() {
@@ -65,10 +89,15 @@ impl UseTimer {
     }
 }
 
+fn sample_interval(after: Duration) -> Duration {
+    SAMPLE_INTERVAL.min(after / 8)
+}
+
 impl Instance {
     /// Starts the completion, a download of all missing chunks, once containers have used the image for long enough.
-    /// `has_overlay` tells running containers from stopped ones, which the snapshotter counts too.
-    pub(crate) fn complete_when_due(self: &Arc<Self>, now: Instant, has_overlay: impl FnOnce() -> bool) {
+    /// `has_overlay` tells running containers from stopped ones, which the snapshotter counts too. It is given the
+    /// age that its answer may have.
+    pub(crate) fn complete_when_due(self: &Arc<Self>, now: Instant, has_overlay: impl FnOnce(Duration) -> bool) {
         let context = &self.store.context;
         let is_completed = lock(&self.progress).completed;
 
@@ -93,11 +122,17 @@ impl Instance {
         if is_completed {
             wait = lock(&self.use_timer).repetition_after(wait);
         }
+        let mut timer = lock(&self.use_timer);
+        let mut search = timer.search;
         let is_used = || {
+            let statfs_calls = self.counters.calls(Op::Statfs);
+            let look = || has_overlay(sample_interval(wait));
             self.containers()
-                .is_none_or(|containers| containers > 0 && (after == 0 || has_overlay()))
+                .is_none_or(|containers| containers > 0 && (after == 0 || search.has_overlay(statfs_calls, look)))
         };
-        if self.store.context.dir.keeps_files() && lock(&self.use_timer).is_due(now, wait, is_used) {
+        let is_due = self.store.context.dir.keeps_files() && timer.is_due(now, wait, is_used);
+        timer.search = search;
+        if is_due {
             context.spawn(self.stop.clone().run_until_cancelled_owned(self.clone().complete()));
         }
     }
@@ -242,6 +277,26 @@ mod tests {
         );
         assert!(times.iter().any(|time| *time != times[0]));
         assert_eq!(due(|second| second % 300 < 280), None, "jobs that follow each other");
+    }
+
+    #[test]
+    fn ended_containers_cause_no_search_until_the_next_overlay() {
+        let mut search = OverlaySearch::default();
+        let mut looks = |statfs_calls, is_mounted| {
+            let mut looks = 0;
+            for _ in 0..100 {
+                let look = || {
+                    looks += 1;
+                    is_mounted
+                };
+                assert_eq!(search.has_overlay(statfs_calls, look), is_mounted);
+            }
+            looks
+        };
+        assert_eq!(
+            [looks(1, true), looks(1, false), looks(1, false), looks(2, true)],
+            [100, 3, 0, 100]
+        );
     }
 
     #[test]

@@ -32,25 +32,22 @@ impl V5Layout {
     /// The root's index.
     pub(crate) const ROOT: Ino = Ino(1);
 
+    /// Returns the blobs of a bootstrap that begins with `head`.
+    pub(crate) fn blobs(head: View<'_>) -> Result<Vec<BlobInfo>, FormatError> {
+        let (superblock, flags) = read_superblock(head)?;
+        read_blobs(head, superblock, flags)
+    }
+
     /// Checks superblock and tables of a bootstrap.
     pub(crate) fn open(bytes: View<'_>) -> Result<(Self, Vec<BlobInfo>), FormatError> {
-        let superblock: &Super = bytes.read("superblock", 0)?;
+        let (superblock, flags) = read_superblock(bytes)?;
         let bad = |at: u64, why: String| Err(invalid("superblock", at, why));
-        if superblock.magic.get() != MAGIC || superblock.size.get() != SUPER_SIZE {
-            return bad(0, "not RAFS v5".into());
-        }
-        if superblock.version.get() != VERSION {
-            return Err(FormatError::Unsupported(format!(
-                "RAFS version {:#x}",
-                superblock.version
-            )));
-        }
         let chunk_size = superblock.chunk_size.get();
         if !chunk_size.is_power_of_two() || !(4096..=MAX_CHUNK_SIZE).contains(&chunk_size) {
             return bad(12, format!("a chunk size of {chunk_size} bytes"));
         }
         let layout = Self {
-            flags: Flags(superblock.flags.get()).check_v5(16)?,
+            flags,
             chunk_size,
             inode_count: superblock.inode_count.get(),
             inode_table: (
@@ -76,6 +73,20 @@ impl V5Layout {
         }
         Ok((layout, blobs))
     }
+}
+
+fn read_superblock(bytes: View<'_>) -> Result<(&Super, Flags), FormatError> {
+    let superblock: &Super = bytes.read("superblock", 0)?;
+    if superblock.magic.get() != MAGIC || superblock.size.get() != SUPER_SIZE {
+        return Err(invalid("superblock", 0, "not RAFS v5"));
+    }
+    if superblock.version.get() != VERSION {
+        return Err(FormatError::Unsupported(format!(
+            "RAFS version {:#x}",
+            superblock.version
+        )));
+    }
+    Ok((superblock, Flags(superblock.flags.get()).check_v5(16)?))
 }
 
 /// Reads the blob table, with the sizes and features from the extended table if the image has one.

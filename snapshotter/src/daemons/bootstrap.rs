@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use nydus_host::input;
-use nydus_rafs::bootstrap::{Bootstrap, FormatError, HEAD_SIZE, MAX_SIZE};
+use nydus_rafs::bootstrap::{BlobInfo, Head, MAX_SIZE};
 
 /// The usual path of a bootstrap in its layer.
 pub const PATH: &str = "image/image.boot";
@@ -152,51 +152,33 @@ pub(crate) struct Outline {
 }
 
 impl Outline {
-    /// Reads the whole bootstrap in `upper`.
+    /// Reads that of the bootstrap in `upper`.
     pub(crate) fn read(upper: &Path) -> anyhow::Result<Self> {
-        let bootstrap = open(upper)?;
-        let layers = Vec::from_iter(bootstrap.blobs().iter().map(|blob| blob.table_object().to_string()));
-        for blob in 0..u16::try_from(layers.len())? {
-            if has_digests(&bootstrap, blob)? {
-                return Ok(Self {
-                    layers,
-                    is_unverified: false,
-                });
-            }
-        }
+        let blobs = blobs_and_digests(upper)?;
         Ok(Self {
-            is_unverified: !layers.is_empty(),
-            layers,
+            layers: blobs.iter().map(|(blob, _)| blob.table_object().to_string()).collect(),
+            is_unverified: !blobs.is_empty() && blobs.iter().all(|(_, has_digests)| !has_digests),
         })
     }
 }
 
 /// Returns those of `blobs` whose chunks have digests in the bootstrap in `upper`.
 pub(super) fn with_chunk_digests(upper: &Path, mut blobs: Vec<String>) -> anyhow::Result<Vec<String>> {
-    let bootstrap = open(upper)?;
-    for (index, info) in (0..=u16::MAX).zip(bootstrap.blobs()) {
-        if blobs.iter().any(|blob| blob == info.id.as_str()) && !has_digests(&bootstrap, index)? {
-            blobs.retain(|blob| blob != info.id.as_str());
-        }
+    for (info, has_digests) in blobs_and_digests(upper)? {
+        blobs.retain(|blob| has_digests || blob != info.id.as_str());
     }
     Ok(blobs)
 }
 
-fn open(upper: &Path) -> anyhow::Result<Bootstrap<Vec<u8>>> {
+/// Returns the blobs of the bootstrap in `upper`, each with whether its chunks have digests.
+fn blobs_and_digests(upper: &Path) -> anyhow::Result<Vec<(BlobInfo, bool)>> {
     let path = locate(upper)?;
-    let context = || format!("reading {}", path.display());
-    let (file, size) = input::open(&path).with_context(context)?;
-    Bootstrap::open(nydus_rafs::bootstrap::read(file, size).with_context(context)?).with_context(context)
-}
-
-fn has_digests(bootstrap: &Bootstrap<Vec<u8>>, blob: u16) -> Result<bool, FormatError> {
-    // Version 5 has no form without them, and its chunks are found only by a walk of all files.
-    if bootstrap.version() == 5 {
-        return Ok(true);
-    }
-    let mut has_digests = false;
-    bootstrap.visit_chunks(blob, |chunk| has_digests |= chunk.digest.is_some())?;
-    Ok(has_digests)
+    let read = || {
+        let (file, size) = input::open(&path)?;
+        let head = Head::read(&file, size)??;
+        anyhow::Ok(head.blobs().iter().cloned().zip(head.have_digests(&file)?).collect())
+    };
+    read().with_context(|| format!("reading {}", path.display()))
 }
 
 /// Returns the IDs of a bootstrap's blobs, or `None` if it cannot be parsed. Checks file type, size and magic number,
@@ -207,23 +189,14 @@ fn blobs(path: &Path) -> Result<Option<Vec<String>>, BootstrapError> {
         source,
     };
     let (file, size) = input::open(path).map_err(failed)?;
-    let mut file = file.take(size);
     let mut bytes = Vec::new();
-    file.by_ref().take(HEAD_SIZE).read_to_end(&mut bytes).map_err(failed)?;
+    (&file).take(V6_BLOCK_SIZE).read_to_end(&mut bytes).map_err(failed)?;
     check_header(&bytes, size).map_err(|why| BootstrapError::Incomplete {
         path: path.to_owned(),
         why,
     })?;
-    let list =
-        |bytes: &[u8]| Bootstrap::open(bytes).map(|boot| boot.blobs().iter().map(|blob| blob.id.to_string()).collect());
-    let mut blobs = list(&bytes);
-    if matches!(blobs, Err(FormatError::Truncated { .. })) {
-        bytes
-            .try_reserve_exact(file.limit() as usize)
-            .map_err(|error| failed(error.into()))?;
-        file.read_to_end(&mut bytes).map_err(failed)?;
-        blobs = list(&bytes);
-    }
+    let head = Head::read(&file, size).map_err(failed)?;
+    let blobs = head.map(|head| head.blobs().iter().map(|blob| blob.id.to_string()).collect());
     // nydusd may support a format that this parser does not. Unknown blobs only delay cache cleanup.
     Ok(blobs
         .inspect_err(|error| tracing::debug!(path = %path.display(), %error, "cannot list the blobs of an image"))

@@ -139,18 +139,19 @@ impl CacheReports {
         let mut images = self.repositories.changes();
         let mut delay = RETRY_DELAYS.0;
         let mut warned = false;
+        let mut have_images_changed = true;
         loop {
-            match self.report_changes(daemon).await {
+            match self.report_changes(daemon, have_images_changed).await {
                 Ok(()) => {
                     delay = RETRY_DELAYS.0;
                     warned = false;
                     let change = async {
                         tokio::select! {
-                            changed = unreported.changed() => changed,
-                            changed = images.changed() => changed,
+                            changed = unreported.changed() => changed.map(|()| false),
+                            changed = images.changed() => changed.map(|()| true),
                         }
                     };
-                    jobs::idle(change).await.expect("`self` has the senders");
+                    have_images_changed = jobs::idle(change).await.expect("`self` has the senders");
                 }
                 Err(error) => {
                     // It is unknown what has arrived, so the next attempt sends everything.
@@ -174,15 +175,24 @@ impl CacheReports {
 
     /// Sends a daemon what it does not know yet: the cache limits, and for each image the number of its containers and
     /// the time after which it is fetched whole.
-    async fn report_changes(self: &Arc<Self>, daemon: &Daemon) -> Result<(), ReportError> {
-        let images: Vec<u64> = daemon.lock().mounted.keys().copied().collect();
+    async fn report_changes(self: &Arc<Self>, daemon: &Daemon, have_images_changed: bool) -> Result<(), ReportError> {
+        let (images, mut known) = {
+            let state = daemon.lock();
+            (
+                Vec::from_iter(state.mounted.keys().copied()),
+                state.reported.containers.clone(),
+            )
+        };
+        if have_images_changed {
+            known.clear();
+        }
         let count = move |this: &Self| -> Result<Vec<_>, SnapshotError> {
             let counts = this.meta.containers(&images)?.into_iter().map(|keys| keys.len() as u32);
-            images
-                .into_iter()
-                .zip(counts)
-                .map(|(image, count)| Ok((image, (count, this.complete_after(image)?))))
-                .collect()
+            let with_time = |(image, count): (u64, u32)| match known.get(&image) {
+                Some(state) if state.0 == count => Ok((image, *state)),
+                _ => Ok((image, (count, this.complete_after(image)?))),
+            };
+            images.into_iter().zip(counts).map(with_time).collect()
         };
         let mut changed = blocking::on(self, count).await?;
         // Noted before they are sent, so that a mount or a new process in the meantime has them sent again.

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-use crate::labels::{Content, Labels};
+use crate::labels::{self, Content, Labels};
 use crate::usage::Usage;
 
 /// The kind of a snapshot.
@@ -59,6 +59,14 @@ impl Record {
     pub fn updated_at(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_nanos(self.updated)
     }
+}
+
+/// containerd commits a layer as `NAMESPACE/NUMBER/CHAIN_ID`.
+pub(crate) fn chain_id<'r>(key: &'r str, record: &'r Record) -> &'r str {
+    record
+        .labels
+        .get(labels::TARGET)
+        .map_or_else(|| key.rsplit('/').next().unwrap_or_default(), String::as_str)
 }
 
 /// A committed snapshot below another.

@@ -49,6 +49,15 @@ pub(super) struct Listings {
     lister: Mutex<Lister>,
     /// Signals each answer of containerd.
     progress: watch::Sender<()>,
+    /// When the images were last known to change.
+    changed: std::sync::Mutex<Option<Instant>>,
+}
+
+impl Listings {
+    /// Notes that the listings so far lack a change.
+    pub(super) fn outdate(&self) {
+        *lock(&self.changed) = Some(Instant::now());
+    }
 }
 
 #[derive(Default)]
@@ -86,6 +95,21 @@ impl Repositories {
         self.current_images_patiently().await.map_err(|_| {
             SnapshotError::Unavailable("containerd does not list its images: check containerd.address".to_owned())
         })
+    }
+
+    /// Returns the images as of the last known change, for work that follows [`Self::changes`]. They may include one
+    /// that was removed.
+    pub(crate) async fn scanned_images(self: &Arc<Self>) -> Result<Arc<[ScannedImage]>, SnapshotError> {
+        let changed = lock(&self.listings.changed).unwrap_or_else(Instant::now);
+        match self.list(changed).await {
+            Ok(listing) => Ok(listing.images.clone()),
+            Err(_) => self.require_images().await,
+        }
+    }
+
+    /// Notes that an image may have been removed, which is not among the events that are followed.
+    pub(crate) fn note_removal(&self) {
+        self.listings.outdate();
     }
 
     /// Whether an image has been pulled from the repository of `reference`, by whichever name it has now.

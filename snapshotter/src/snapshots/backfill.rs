@@ -68,8 +68,7 @@ impl Backfill {
         if self.runtime.current().foreign_handler.is_none() {
             return Ok(());
         }
-        let mut records = blocking::on(&self.meta, Meta::list).await?;
-        records.retain(|(_, record)| labels::content(&record.labels) == Content::Indexed);
+        let records = blocking::on(&self.meta, |meta| meta.select(|it| it.content == Content::Indexed)).await?;
         if records.is_empty() {
             return Ok(());
         }

@@ -5,8 +5,10 @@
 //! Where both are the same, they share a file.
 
 use std::collections::{HashMap, HashSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
 
 use anyhow::Result;
 use nydus_host::{private, text};
@@ -16,6 +18,7 @@ use tokio::sync::Notify;
 
 use super::backfill::{RETRY_DELAYS, is_missed, store_layer};
 use super::downloads::Downloads;
+use super::lineage::is_chain_id;
 use super::plain::{self, NotLazy, PlainImages};
 use crate::blocking;
 use crate::containerd::{Containerd, Target};
@@ -23,13 +26,28 @@ use crate::daemons::Daemons;
 use crate::jobs;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
-use crate::meta::{Kind, Meta, Record, Repository};
+use crate::meta::{Kind, Meta, Record, Repository, Summary};
 use crate::names::name_of;
 use crate::repositories::descriptions::by_manifest;
 use crate::repositories::origins::Origin;
-use crate::repositories::{Description, ScannedImage, chain_id};
+use crate::repositories::{Description, ScannedImage};
 use crate::status::SnapshotError;
 use crate::turns::Turns;
+
+/// The beginnings of the marker files that say of a manifest whether its base stays lazy, or is on the node.
+const LAZY: &str = "lazy-";
+const ORDINARY: &str = "ordinary-";
+/// The marker files of removed images are deleted after this long, so that one look serves a series of removals.
+const REMOVAL_DELAY: Duration = Duration::from_secs(2);
+
+/// What the last look at the images has found.
+#[derive(Default)]
+struct Known {
+    /// The image records and snapshots that have got a job.
+    started: HashSet<(Target, u64)>,
+    /// The manifests that have each snapshot as the top of their base. `None` before the first look.
+    manifests: Option<HashMap<u64, HashSet<String>>>,
+}
 
 #[derive(Debug)]
 pub(crate) struct Bases {
@@ -39,6 +57,7 @@ pub(crate) struct Bases {
     plain: Arc<PlainImages>,
     downloads: Arc<Downloads>,
     unpacked: Notify,
+    removed: Notify,
     /// By registry and lowest chain ID, so that images download their common layers once, and a slow registry holds up
     /// no other.
     turns: Turns<(String, String)>,
@@ -75,6 +94,7 @@ impl Bases {
             plain,
             downloads,
             unpacked: Notify::new(),
+            removed: Notify::new(),
             turns: Turns::default(),
         }
     }
@@ -84,51 +104,95 @@ impl Bases {
         self.unpacked.notify_one();
     }
 
+    /// Looks at the images again soon, because one may have been removed.
+    pub(super) fn note_removal(&self) {
+        self.removed.notify_one();
+    }
+
     /// Runs until the snapshotter stops.
     pub(crate) async fn keep_fetching(self: Arc<Self>) {
         let mut changes = self.daemons.repositories().changes();
-        let mut started = HashSet::new();
+        let mut known = Known::default();
         loop {
             let containerd = changes.borrow_and_update().clone();
             if let Some(containerd) = containerd
-                && let Err(error) = self.start_new(&containerd, &mut started).await
+                && let Err(error) = self.start_new(&containerd, &mut known).await
             {
                 tracing::warn!(
                     error = error.full_text(),
                     "cannot look for ordinary images on lazy layers"
                 );
             }
+            let has_bases = !known.started.is_empty();
             let change = async {
                 tokio::select! {
-                    Ok(()) = changes.changed() => {}
-                    () = self.unpacked.notified() => {}
+                    Ok(()) = changes.changed() => false,
+                    () = self.unpacked.notified() => false,
+                    () = self.removed.notified(), if has_bases => true,
                 }
             };
-            jobs::idle(change).await;
+            let is_removal = jobs::idle(change).await;
+            if is_removal {
+                // A new image does not wait.
+                tokio::select! {
+                    Ok(()) = changes.changed() => {}
+                    () = tokio::time::sleep(REMOVAL_DELAY) => {}
+                }
+                self.daemons.repositories().note_removal();
+            }
         }
     }
 
-    /// `started` has the image records and snapshots that have got a job.
-    async fn start_new(
-        self: &Arc<Self>,
-        containerd: &Containerd,
-        started: &mut HashSet<(Target, u64)>,
-    ) -> Result<(), SnapshotError> {
+    /// Starts a job for each new base, and deletes the marker files of those that are gone.
+    async fn start_new(self: &Arc<Self>, containerd: &Containerd, known: &mut Known) -> Result<(), SnapshotError> {
         // A skipped layer has its chain ID as its name.
-        let skipped = blocking::on(&self.meta, |meta| meta.starting_with("sha256:")).await?;
-        if !skipped
-            .iter()
-            .any(|(_, record)| labels::content(&record.labels) == Content::Indexed)
-        {
+        let skipped = |it: &Summary| (it.content == Content::Indexed && is_chain_id(&it.key)).then_some(());
+        let skipped = blocking::on(&self.meta, move |meta| meta.summarize(skipped)).await?;
+        if skipped.is_empty() {
+            known.started.clear();
             return Ok(());
         }
-        let images = self.daemons.repositories().require_images().await?;
+        let images = self.daemons.repositories().scanned_images().await?;
         let bases = blocking::on(&self.meta, move |meta| find(meta, &images)).await?;
-        let earlier = std::mem::take(started);
+        let earlier = std::mem::take(&mut known.started);
+        let mut manifests: HashMap<u64, HashSet<String>> = HashMap::new();
         for base in bases {
-            let key = (base.target.clone(), base.top().1.id);
-            if started.insert(key.clone()) && !earlier.contains(&key) {
+            let (layer, top) = base.top();
+            manifests.entry(top.id).or_default().insert(layer.manifest.clone());
+            let key = (base.target.clone(), top.id);
+            if known.started.insert(key.clone()) && !earlier.contains(&key) {
                 jobs::spawn(self.clone().fetch_until_done(containerd.clone(), base));
+            }
+        }
+
+        let before = known.manifests.replace(manifests.clone());
+        blocking::on(self, move |this| this.delete_marks(before, &manifests)).await
+    }
+
+    /// Deletes the marker files of the manifests that snapshots have had `before`, and have no longer. Blocks.
+    fn delete_marks(
+        &self,
+        before: Option<HashMap<u64, HashSet<String>>>,
+        manifests: &HashMap<u64, HashSet<String>>,
+    ) -> Result<(), SnapshotError> {
+        let none = HashSet::new();
+        let current = |id: u64| manifests.get(&id).unwrap_or(&none);
+        let changed: Vec<u64> = match before {
+            Some(before) => before
+                .into_iter()
+                .filter_map(|(id, had)| (!had.is_subset(current(id))).then_some(id))
+                .collect(),
+            None => {
+                let all = self.meta.select(|it| it.content == Content::Indexed)?;
+                all.into_iter().map(|(_, record)| record.id).collect()
+            }
+        };
+        for id in changed {
+            let directory = self.layout.snapshot(id);
+            match delete_other_marks(&directory, current(id)) {
+                // The snapshot was removed too.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                deleted => deleted.map_err(SnapshotError::io("tidying", &directory))?,
             }
         }
         Ok(())
@@ -156,7 +220,11 @@ impl Bases {
             .take((base.image.registry().to_owned(), base.layers[0].chain_id.clone()))
             .await;
         let repositories = self.daemons.repositories();
-        let images = repositories.require_images().await?;
+        let images = if is_first_try {
+            repositories.scanned_images().await?
+        } else {
+            repositories.require_images().await?
+        };
         let Some(image) = images.iter().find(|image| image.target == base.target) else {
             return Ok(());
         };
@@ -167,14 +235,14 @@ impl Bases {
         // An image that would be lazy by itself keeps its lazy base. Marker files save the answer, so that the registry
         // is not asked again after each restart.
         let (layer, top) = base.top();
-        let mark = |kind: &str| self.layout.snapshot(top.id).join(format!("{kind}-{}", layer.manifest));
-        if tokio::fs::try_exists(mark("lazy")).await? {
+        let mark = |kind: &str| self.layout.snapshot(top.id).join(format!("{kind}{}", layer.manifest));
+        if tokio::fs::try_exists(mark(LAZY)).await? {
             return Ok(());
         }
         let labels = self.pull_labels(base).await?;
-        if !tokio::fs::try_exists(mark("ordinary")).await? {
+        if !tokio::fs::try_exists(mark(ORDINARY)).await? {
             match self.plain.check_lazy_alone(&labels, &base.image, top).await {
-                Ok(()) => return write_mark(mark("lazy")).await,
+                Ok(()) => return write_mark(mark(LAZY)).await,
                 // The secret of kubelet's pull is stored only after containerd has recorded the image.
                 Err(reason @ NotLazy::Failed(_)) if is_first_try => return Err(reason.into()),
                 Err(reason) => {
@@ -196,7 +264,7 @@ impl Bases {
         // A nydusd that has the base mounted is told to read the downloaded blobs before it asks a registry.
         self.daemons.prefer_local(top.id).await;
         stored?;
-        write_mark(mark("ordinary")).await?;
+        write_mark(mark(ORDINARY)).await?;
         tracing::info!(image = %base.image, "the base of an ordinary image is on the node");
         Ok(())
     }
@@ -292,23 +360,47 @@ async fn write_mark(path: PathBuf) -> Result<()> {
     Ok(blocking::spawn(move || private::write(&path, "").map_err(SnapshotError::io("creating", &path))).await??)
 }
 
+/// Deletes the marker files in a snapshot's directory, except those of `manifests`.
+fn delete_other_marks(directory: &Path, manifests: &HashSet<String>) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        let manifest = name.strip_prefix(LAZY).or_else(|| name.strip_prefix(ORDINARY));
+        if manifest.is_some_and(|manifest| is_chain_id(manifest) && !manifests.contains(manifest)) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
 /// Returns the base of each manifest that is unpacked here: its layers that are lazy because of another image. Blocks.
 fn find(meta: &Meta, images: &[ScannedImage]) -> Result<Vec<Base>, SnapshotError> {
-    let all = meta.list()?;
-    let mut keys: HashMap<&str, Vec<&str>> = HashMap::new();
-    for (key, record) in all.iter().filter(|(_, record)| record.kind == Kind::Committed) {
-        keys.entry(chain_id(key, record)).or_default().push(key);
+    let committed = |it: &Summary| (it.kind == Kind::Committed).then(|| (it.chain_id.clone(), it.key.clone()));
+    let mut keys: HashMap<String, Vec<String>> = HashMap::new();
+    for (chain_id, key) in meta.summarize(committed)? {
+        keys.entry(chain_id).or_default().push(key);
     }
+    let indexed = meta.summarize(|it| (it.content == Content::Indexed).then(|| it.chain_id.clone()))?;
+    let indexed = HashSet::<String>::from_iter(indexed);
+
     let mut bases = Vec::new();
     for image in images {
-        for layers in by_manifest(&image.layers) {
+        let has_indexed = |layers: &&[Description]| layers.iter().any(|layer| indexed.contains(&layer.chain_id));
+        for layers in by_manifest(&image.layers).filter(has_indexed) {
             for key in layers
                 .last()
                 .and_then(|top| keys.get(&*top.chain_id))
                 .into_iter()
                 .flatten()
             {
-                match meta.ancestors(key) {
+                // The topmost layer alone tells most images that are lazy by themselves.
+                let chain = match meta.stat(key) {
+                    Ok(top) if layers.last().is_some_and(|layer| is_own(&top, layer)) => continue,
+                    Ok(_) => meta.ancestors(key),
+                    Err(error) => Err(error),
+                };
+                match chain {
                     Ok(chain) => bases.extend(base_of(
                         image,
                         layers,
@@ -324,6 +416,11 @@ fn find(meta: &Meta, images: &[ScannedImage]) -> Result<Vec<Base>, SnapshotError
     Ok(bases)
 }
 
+/// Whether the snapshot of `layer` is lazy because of that layer's own manifest.
+fn is_own(record: &Record, layer: &Description) -> bool {
+    labels::content(&record.labels).is_image() && record.labels.get(labels::MANIFEST_DIGEST) == Some(&layer.manifest)
+}
+
 /// Returns the base of a manifest with these layers and snapshots, unless the manifest itself has made it lazy, or
 /// would have as eStargz.
 fn base_of(image: &ScannedImage, layers: &[Description], mut records: Vec<Record>) -> Option<Base> {
@@ -335,9 +432,8 @@ fn base_of(image: &ScannedImage, layers: &[Description], mut records: Vec<Record
         return None;
     }
     let layers = &layers[..=position];
-    let is_own = top.get(labels::MANIFEST_DIGEST) == Some(&layers[position].manifest);
     let is_estargz = !labels::is_skipped(top) && layers.iter().all(|layer| layer.toc.is_some());
-    if is_own || is_estargz {
+    if is_own(&records[position], &layers[position]) || is_estargz {
         return None;
     }
     records.truncate(layers.len());

@@ -9,7 +9,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use nydus_host::sync::lock;
@@ -18,8 +18,7 @@ use tokio::task::AbortHandle;
 
 use crate::blocking;
 use crate::jobs;
-use crate::labels;
-use crate::meta::{Frozen, Meta};
+use crate::meta::Meta;
 use crate::status::SnapshotError;
 use crate::usage::Usage;
 
@@ -27,6 +26,8 @@ use crate::usage::Usage;
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause doubles from 10 ms, which adds up to five minutes. After that the next cleanup tries again.
 const RECLAIM_RETRIES: u32 = 15;
+/// How long the blobs of a removed layer wait for containerd's cleanup, which deletes those of all layers at once.
+const CLEANUP_DELAY: Duration = Duration::from_secs(1);
 /// How long a listing is reused. A directory's modification time misses a second change within one clock tick.
 const LISTING_LIFETIME: Duration = Duration::from_secs(1);
 
@@ -38,9 +39,22 @@ pub struct Cache {
     deleted: AtomicU64,
     failed: AtomicU64,
     /// The unused blobs that a nydusd has open, and when that was first seen.
-    open: Mutex<HashMap<String, Instant>>,
+    open: Mutex<HashMap<String, (cache::Usage, Instant)>>,
+    /// The task that deletes blobs later. Each covers all blobs, so it replaces the one before.
     retries: Mutex<Option<AbortHandle>>,
     listing: Mutex<Option<Listing>>,
+}
+
+/// If unused blobs are still open, has the time at which the latest of them was first found so.
+type Attempt = Result<Option<Instant>, SnapshotError>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Deletion {
+    Done,
+    /// A nydusd still has the blob open.
+    Open,
+    /// It is in use again, or the deletion has failed.
+    Kept,
 }
 
 /// The files of each blob. containerd asks for the usage of all layers in a row.
@@ -87,7 +101,7 @@ impl Cache {
         listing.take_if(|listing| listing.modified != modified || listing.taken.elapsed() > LISTING_LIFETIME);
         let listing = listing.get_or_insert_with(|| {
             let files = self
-                .blobs()
+                .blobs(cache::list)
                 .into_iter()
                 .map(|files| (files.blob, files.files))
                 .collect();
@@ -116,7 +130,7 @@ impl Cache {
 
     /// Returns the disk usage of all blobs, in bytes.
     pub fn total(&self) -> u64 {
-        self.blobs().iter().map(|files| files.bytes).sum()
+        self.blobs(cache::usage).iter().map(|files| files.bytes).sum()
     }
 
     /// Deletes the files of unused blobs, except those that a nydusd has open.
@@ -130,36 +144,14 @@ impl Cache {
     /// Like [`Self::reclaim`], and retries open blobs: after an unmount, nydusd first ends its fetches and syncs the
     /// files.
     pub(super) async fn reclaim_and_retry(self: &Arc<Self>, meta: &Arc<Meta>) -> Result<(), SnapshotError> {
-        // Retries must not keep the database open.
-        let cache = self.clone();
+        self.replace_retries(None);
         let meta = Arc::downgrade(meta);
-        let attempt = move || {
-            let cache = cache.clone();
-            let meta = meta.upgrade();
-            let task = blocking::spawn(move || meta.map_or(Ok(None), |meta| cache.try_reclaim(&meta)));
-            async { task.await.map_err(|error| SnapshotError::Task(error.to_string()))? }
+        let open_since = self.attempt(&meta, Self::try_reclaim).await;
+        let Ok(Some(open_since)) = open_since else {
+            return open_since.map(drop);
         };
-        let Some(open_since) = attempt().await? else {
-            return Ok(());
-        };
-        let retries = jobs::spawn(async move {
-            for retry in 0..RECLAIM_RETRIES {
-                tokio::time::sleep(Duration::from_millis(10 << retry)).await;
-                match attempt().await {
-                    Ok(Some(_)) => {}
-                    Ok(None) => return,
-                    Err(error) => {
-                        return tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs");
-                    }
-                }
-            }
-        });
-
-        // Each attempt covers all blobs, so the new retries replace those of an earlier call.
-        let earlier = lock(&self.retries).replace(retries.abort_handle());
-        if let Some(earlier) = earlier {
-            earlier.abort();
-        }
+        let retries = jobs::spawn(self.clone().retry(meta));
+        self.replace_retries(Some(retries.abort_handle()));
         if tokio::time::timeout_at((open_since + RECLAIM_TIMEOUT).into(), retries)
             .await
             .is_err()
@@ -169,61 +161,114 @@ impl Cache {
         Ok(())
     }
 
-    /// Like [`Self::reclaim`]. If unused blobs are still open, returns when the latest of them was first found so.
-    fn try_reclaim(&self, meta: &Meta) -> Result<Option<Instant>, SnapshotError> {
-        let mut open = lock(&self.open);
-        let earlier = std::mem::take(&mut *open);
-        // Under the database lock, an image that is about to be mounted has either recorded its blobs, or opens their
-        // files only after the deletion.
-        meta.frozen(|frozen| {
-            let Some(in_use) = in_use(frozen) else {
-                tracing::warn!("cache cleanup skipped: cannot list the blobs of a mounted image");
-                return Vec::new();
-            };
-            let garbage: HashSet<&str> = frozen.garbage.iter().map(String::as_str).collect();
-            if !self.exclusive && garbage.is_empty() {
-                return Vec::new();
+    /// Reclaims in the background, unless a cleanup does so first.
+    pub(super) fn reclaim_soon(self: &Arc<Self>, meta: &Arc<Meta>) {
+        let cache = self.clone();
+        let meta = Arc::downgrade(meta);
+        let task = jobs::spawn(async move {
+            tokio::time::sleep(CLEANUP_DELAY).await;
+            match cache.attempt(&meta, Self::try_reclaim).await {
+                Ok(Some(_)) => cache.retry(meta).await,
+                Ok(None) => {}
+                Err(error) => tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs"),
             }
-
-            let mut remaining = HashSet::new();
-            for files in self.blobs() {
-                let blob = files.blob.as_str();
-                // In a directory that others use too, only the blobs that are recorded as garbage may go.
-                let is_ours = self.exclusive || garbage.contains(blob);
-                if in_use.contains(blob) || !files.is_named_by_digest() || !is_ours {
-                    continue;
-                }
-                match files.remove() {
-                    Ok(true) => {
-                        self.deleted.fetch_add(files.files.len() as u64, Ordering::Relaxed);
-                        tracing::debug!(blob, "unused cache files deleted");
-                        continue;
-                    }
-                    // A nydusd still has the blob open.
-                    Ok(false) => {
-                        open.insert(blob.to_owned(), earlier.get(blob).copied().unwrap_or_else(Instant::now));
-                    }
-                    Err(error) => {
-                        self.failed.fetch_add(1, Ordering::Relaxed);
-                        tracing::warn!(blob, %error, "cannot delete unused cache file");
-                    }
-                }
-                remaining.insert(files.blob);
-            }
-
-            // The returned blobs are removed from the garbage table.
-            frozen
-                .garbage
-                .iter()
-                .filter(|blob| !remaining.contains(*blob))
-                .cloned()
-                .collect()
-        })?;
-        Ok(open.values().max().copied())
+        });
+        self.replace_retries(Some(task.abort_handle()));
     }
 
-    fn blobs(&self) -> Vec<cache::Usage> {
-        cache::usage(&self.directory).unwrap_or_else(|error| {
+    fn replace_retries(&self, task: Option<AbortHandle>) {
+        let earlier = std::mem::replace(&mut *lock(&self.retries), task);
+        if let Some(earlier) = earlier {
+            earlier.abort();
+        }
+    }
+
+    async fn retry(self: Arc<Self>, meta: Weak<Meta>) {
+        for retry in 0..RECLAIM_RETRIES {
+            tokio::time::sleep(Duration::from_millis(10 << retry)).await;
+            match self.attempt(&meta, Self::try_open_blobs).await {
+                Ok(Some(_)) => {}
+                Ok(None) => return,
+                Err(error) => return tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs"),
+            }
+        }
+    }
+
+    /// Runs `work` on a blocking thread. Retries must not keep the database open.
+    async fn attempt(self: &Arc<Self>, meta: &Weak<Meta>, work: fn(&Self, &Meta) -> Attempt) -> Attempt {
+        let meta = meta.upgrade();
+        blocking::on(self, move |cache| meta.map_or(Ok(None), |meta| work(cache, &meta))).await
+    }
+
+    /// Like [`Self::reclaim`].
+    fn try_reclaim(&self, meta: &Meta) -> Attempt {
+        let mut open = lock(&self.open);
+        let earlier = std::mem::take(&mut *open);
+        let garbage = meta.garbage()?;
+        let Some(used) = meta.used_blobs()? else {
+            tracing::warn!("cache cleanup skipped: cannot list the blobs of a mounted image");
+            return Ok(None);
+        };
+        if !self.exclusive && garbage.is_empty() {
+            return Ok(None);
+        }
+
+        let mut gone: HashSet<String> = garbage.difference(&used).cloned().collect();
+        for files in self.blobs(cache::list) {
+            // In a directory that others use too, only the blobs that are recorded as garbage may go.
+            let is_ours = self.exclusive || garbage.contains(&files.blob);
+            if used.contains(&files.blob) || !files.is_named_by_digest() || !is_ours {
+                continue;
+            }
+            let deletion = self.delete(meta, &files)?;
+            if deletion != Deletion::Done {
+                gone.remove(&files.blob);
+            }
+            if deletion == Deletion::Open {
+                let since = earlier.get(&files.blob).map_or_else(Instant::now, |(_, since)| *since);
+                open.insert(files.blob.clone(), (files, since));
+            }
+        }
+        if !garbage.is_empty() {
+            meta.forget_garbage(&gone)?;
+        }
+        Ok(open.values().map(|(_, since)| *since).max())
+    }
+
+    /// Tries the blobs that were open. The directory is listed again only after the last of them, for the files that
+    /// nydusd has added meanwhile.
+    fn try_open_blobs(&self, meta: &Meta) -> Attempt {
+        let mut open = lock(&self.open);
+        for (blob, (files, since)) in std::mem::take(&mut *open) {
+            if self.delete(meta, &files)? == Deletion::Open {
+                open.insert(blob, (files, since));
+            }
+        }
+        let latest = open.values().map(|(_, since)| *since).max();
+        drop(open);
+        latest.map_or_else(|| self.try_reclaim(meta), |latest| Ok(Some(latest)))
+    }
+
+    fn delete(&self, meta: &Meta, files: &cache::Usage) -> Result<Deletion, SnapshotError> {
+        let blob = files.blob.as_str();
+        Ok(match meta.unless_used(blob, || files.remove())? {
+            None => Deletion::Kept,
+            Some(Ok(false)) => Deletion::Open,
+            Some(Ok(true)) => {
+                self.deleted.fetch_add(files.files.len() as u64, Ordering::Relaxed);
+                tracing::debug!(blob, "unused cache files deleted");
+                Deletion::Done
+            }
+            Some(Err(error)) => {
+                self.failed.fetch_add(1, Ordering::Relaxed);
+                tracing::warn!(blob, %error, "cannot delete unused cache file");
+                Deletion::Kept
+            }
+        })
+    }
+
+    fn blobs(&self, list: fn(&Path) -> Result<Vec<cache::Usage>, CacheError>) -> Vec<cache::Usage> {
+        list(&self.directory).unwrap_or_else(|error| {
             // nydusd creates the directory at its first mount.
             if !matches!(&error, CacheError::Directory { source, .. } if source.kind() == ErrorKind::NotFound) {
                 tracing::warn!(%error, "cannot list the cache");
@@ -233,25 +278,12 @@ impl Cache {
     }
 }
 
-/// Returns the IDs of the blobs in use; `None` if those of an image are unknown.
-fn in_use(frozen: &Frozen) -> Option<HashSet<String>> {
-    let mut in_use: HashSet<String> = frozen
-        .records
-        .iter()
-        .filter_map(|record| labels::data_blob(&record.labels))
-        .collect();
-    for instance in &frozen.instances {
-        in_use.extend(instance.blobs.clone()?);
-    }
-    Some(in_use)
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
 
     use super::*;
-    use crate::labels::Labels;
+    use crate::labels::{self, Labels};
     use crate::meta::{Instance, Kind, Stage};
 
     fn id(letter: char) -> String {

@@ -1,6 +1,6 @@
 //! The directories of snapshots, which are created before a record is committed and removed after it is deleted.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -216,25 +216,63 @@ impl Directories {
 
     /// Removes directories without a record.
     pub(super) fn sweep(&self) -> Result<()> {
+        let (recorded, next) = self.meta.ids()?;
         let snapshots = self.layout.snapshots();
-        let mut trash = Vec::new();
-        let mut failed = None;
-        self.meta.frozen(|frozen| {
-            unmount_orphans(&self.layout.ids(), &frozen.records);
-            match orphans(&snapshots, &frozen.records) {
-                Ok(found) => trash = found,
-                Err(error) => failed = Some(error),
+        let names = names_in(&snapshots).map_err(SnapshotError::io("reading", &snapshots))?;
+        let mut orphans = self.idmapped();
+        orphans.extend(names.iter().filter_map(|name| name.parse::<u64>().ok()));
+        orphans.retain(|id| !recorded.contains(id));
+
+        let mut trash = Vec::from_iter(
+            names
+                .iter()
+                .filter(|name| name.starts_with("rm-"))
+                .map(|name| snapshots.join(name)),
+        );
+        for id in orphans {
+            // The ID of a snapshot that is being created, or whose creation has failed, may yet be recorded.
+            if id < next {
+                trash.extend(self.set_aside(id)?);
+            } else if let Some(path) = self.meta.unless_recorded(id, || self.set_aside(id))? {
+                trash.extend(path?);
             }
-            Vec::new()
-        })?;
-        if let Some(error) = failed {
-            return Err(SnapshotError::io("reading", &snapshots)(error));
         }
         for path in &trash {
             remove_or_warn(path);
         }
         Ok(())
     }
+
+    /// Frees the names of a snapshot without a record, so that they cannot collide with a new one. Returns the path
+    /// that is left to delete.
+    fn set_aside(&self, id: u64) -> Result<Option<PathBuf>> {
+        self.unmount_idmapped_or_warn(id);
+        let path = self.move_to_trash(id)?;
+        if path != self.layout.snapshot(id) {
+            return Ok(Some(path));
+        }
+        remove_or_warn(&path);
+        Ok(None)
+    }
+
+    /// Returns the snapshots that have ID-mapped layers.
+    fn idmapped(&self) -> BTreeSet<u64> {
+        // The directory may be missing if no user namespace was ever used.
+        let names = names_in(&self.layout.ids()).unwrap_or_default();
+        names.iter().filter_map(|name| name.parse().ok()).collect()
+    }
+
+    pub(super) fn unmount_all_idmapped(&self) {
+        for id in self.idmapped() {
+            self.unmount_idmapped_or_warn(id);
+        }
+    }
+}
+
+fn names_in(directory: &Path) -> io::Result<Vec<String>> {
+    fs::read_dir(directory)?
+        .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+        .collect()
 }
 
 /// Unmounts and removes a directory below `ids/`. Never recursively: the mount contains all snapshots.
@@ -248,56 +286,6 @@ fn unmount(path: &Path) -> Result<()> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(SnapshotError::io("removing", path)(error)),
         _ => Ok(()),
     }
-}
-
-/// Unmounts the ID-mapped layers of snapshots without a record.
-pub(super) fn unmount_orphans(ids: &Path, records: &[Record]) {
-    // The directory may be missing if no user namespace was ever used.
-    for entry in fs::read_dir(ids).into_iter().flatten().flatten() {
-        let id = entry.file_name().to_str().and_then(|name| name.parse::<u64>().ok());
-        if id.is_some_and(|id| records.iter().all(|record| record.id != id))
-            && let Err(error) = unmount(&entry.path())
-        {
-            tracing::warn!(
-                error = error.full_text(),
-                "cannot unmount the layers of a removed snapshot"
-            );
-        }
-    }
-}
-
-/// Renames the directories without a record, so that they cannot collide with a new snapshot. Returns the paths to
-/// delete.
-fn orphans(snapshots: &Path, records: &[Record]) -> io::Result<Vec<PathBuf>> {
-    let known: HashSet<u64> = records.iter().map(|record| record.id).collect();
-    let mut found = Vec::new();
-    for entry in fs::read_dir(snapshots)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        let number = name.to_str().and_then(|name| name.parse::<u64>().ok());
-        match number {
-            Some(id) if known.contains(&id) => {}
-            Some(id) => {
-                let trash = snapshots.join(format!("rm-{id}"));
-                if trash.exists() {
-                    found.push(entry.path());
-                } else {
-                    match fs::rename(entry.path(), &trash) {
-                        Ok(()) => found.push(trash),
-                        // A concurrent removal renamed it first.
-                        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                        // The new name needs a block. Deleted at once, because the next snapshot may get this ID.
-                        Err(error) if is_full(&error) => remove_or_warn(&entry.path()),
-                        Err(error) => return Err(error),
-                    }
-                }
-            }
-            None if name.to_str().is_some_and(|name| name.starts_with("rm-")) => found.push(entry.path()),
-            // Not created by the snapshotter.
-            None => {}
-        }
-    }
-    Ok(found)
 }
 
 /// Creates a directory with exactly this mode, regardless of the umask.

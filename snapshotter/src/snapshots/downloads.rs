@@ -29,7 +29,7 @@ use crate::containerd::CRI_NAMESPACE;
 use crate::daemons::{Daemons, bootstrap};
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
-use crate::meta::{Kind, Meta, Record};
+use crate::meta::{Meta, Record, Summary};
 use crate::names::record_name;
 use crate::repositories::descriptions::by_manifest;
 use crate::repositories::{Description, ScannedImage, chain_id};
@@ -232,10 +232,9 @@ impl Downloads {
     /// Returns the snapshots whose bootstraps are mounted for an image with these layers. Blocks.
     fn lazy_tops(&self, layers: &[Description]) -> Result<Vec<Record>> {
         let mut lazy: HashMap<String, Vec<Record>> = HashMap::new();
-        for (key, record) in self.meta.list()? {
-            if record.kind == Kind::Committed && labels::content(&record.labels).is_image() {
-                lazy.entry(chain_id(&key, &record).to_owned()).or_default().push(record);
-            }
+        let is_wanted = |it: &Summary| it.is_lazy() && layers.iter().any(|layer| layer.chain_id == it.chain_id);
+        for (key, record) in self.meta.select(is_wanted)? {
+            lazy.entry(chain_id(&key, &record).to_owned()).or_default().push(record);
         }
         let manifests = by_manifest(layers);
         let tops = manifests.filter_map(|layers| layers.iter().rev().find_map(|layer| lazy.get(&layer.chain_id)));

@@ -64,6 +64,19 @@ impl Filters {
     pub fn admit(&self, subject: Subject<'_>) -> bool {
         self.0.is_empty() || self.0.iter().any(|parts| parts.iter().all(|part| part.holds(subject)))
     }
+
+    /// Returns the value that every match has for a label, if there is one.
+    pub(super) fn required_label(&self, label: &str) -> Option<&str> {
+        let [conditions] = &self.0[..] else { return None };
+        conditions
+            .iter()
+            .find_map(|condition| match (&condition.field[..], &condition.test) {
+                ([first, rest @ ..], Operator::Equal(value)) if first == "labels" && rest.join(".") == label => {
+                    Some(&**value)
+                }
+                _ => None,
+            })
+    }
 }
 
 impl Condition {

@@ -29,14 +29,14 @@ use nydus_registry::registry::Reference;
 
 use super::Result;
 use super::directories::Directories;
-use super::lineage::Link;
+use super::lineage::{Link, is_chain_id};
 use super::lower::LazyImages;
 use crate::blocking;
 use crate::containerd::{CRI_NAMESPACE, Containerd, Target};
 use crate::daemons::Daemons;
 use crate::jobs;
 use crate::labels::{self, Content, Labels};
-use crate::meta::Meta;
+use crate::meta::{Meta, Summary};
 use crate::names::record_name;
 use crate::repositories::descriptions::{self, by_manifest};
 use crate::repositories::origins::{self, Origin};
@@ -358,11 +358,10 @@ impl Placeholders {
     /// Starts to fill each image whose topmost layer is a placeholder, unless it was `tried` in the previous round. A
     /// placeholder is the empty snapshot of a layer that was taken for Nydus data. containerd reuses it without a call.
     async fn fill_new_images(self: &Arc<Self>, containerd: &Containerd, tried: &mut HashSet<Target>) -> Result<()> {
-        let skipped = blocking::on(&self.meta, |meta| meta.starting_with("sha256:")).await?;
-        let placeholders = skipped
-            .iter()
-            .filter(|(_, record)| labels::content(&record.labels) == Content::Data);
-        let placeholders: HashSet<&str> = placeholders.map(|(key, record)| chain_id(key, record)).collect();
+        let chain_id_of =
+            |it: &Summary| (it.content == Content::Data && is_chain_id(&it.key)).then(|| it.chain_id.clone());
+        let placeholders = blocking::on(&self.meta, move |meta| meta.summarize(chain_id_of)).await?;
+        let placeholders = HashSet::<String>::from_iter(placeholders);
         if placeholders.is_empty() {
             return Ok(());
         }
@@ -371,7 +370,7 @@ impl Placeholders {
                 .filter_map(<[_]>::last)
                 .any(|top| placeholders.contains(&*top.chain_id))
         };
-        let images = self.daemons.repositories().require_images().await?;
+        let images = self.daemons.repositories().scanned_images().await?;
         let earlier = std::mem::take(tried);
         for ScannedImage {
             name, target, layers, ..

@@ -144,6 +144,9 @@ impl Evictor {
                 self.tick(&dir, is_idle && request.is_none());
             }
 
+            if shared.room.take_outdated() {
+                self.due.get_or_insert_with(|| Instant::now() + MAX_BACKOFF);
+            }
             let was_woken = self.member.as_mut().is_some_and(Member::was_woken);
             self.woken = if was_woken { Some(Instant::now()) } else { self.woken };
             let is_due = self.due.is_some_and(|due| due <= Instant::now()) || self.pressure(&dir) > self.pressure;
@@ -291,6 +294,7 @@ impl Evictor {
             space,
             used,
             in_use: used.saturating_sub(unused_bytes(&holdings, &peers)),
+            blobs: holdings.0.len(),
             promised: credits.clone().sum(),
             writers: credits.count() as u64,
         };

@@ -23,6 +23,21 @@ pub struct Usage {
 
 /// Lists the blobs in a cache directory, including the files that upstream nydusd leaves there.
 pub fn usage(dir: &Path) -> Result<Vec<Usage>, CacheError> {
+    let mut blobs = list(dir)?;
+    for Usage { bytes, files, .. } in &mut blobs {
+        // A file may have been deleted since it was listed.
+        files.retain(|path| {
+            path.symlink_metadata()
+                .map(|file| *bytes += file.blocks() * 512)
+                .is_ok()
+        });
+    }
+    blobs.retain(|usage| !usage.files.is_empty());
+    Ok(blobs)
+}
+
+/// Like [`usage`], but measures no file, and leaves the bytes at 0.
+pub fn list(dir: &Path) -> Result<Vec<Usage>, CacheError> {
     let failed = |source| CacheError::Directory {
         dir: dir.to_owned(),
         source,
@@ -31,8 +46,7 @@ pub fn usage(dir: &Path) -> Result<Vec<Usage>, CacheError> {
     for entry in std::fs::read_dir(dir).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         let name = entry.file_name();
-        // A file may have been deleted since it was listed.
-        let (Some(blob), Ok(metadata)) = (name.to_str().and_then(blob_of), entry.metadata()) else {
+        let Some(blob) = name.to_str().and_then(blob_of) else {
             continue;
         };
         let empty = || Usage {
@@ -41,7 +55,6 @@ pub fn usage(dir: &Path) -> Result<Vec<Usage>, CacheError> {
             files: Vec::new(),
         };
         let usage = blobs.entry(blob.to_owned()).or_insert_with(empty);
-        usage.bytes += metadata.blocks() * 512;
         usage.files.push(entry.path());
     }
     Ok(blobs.into_values().collect())

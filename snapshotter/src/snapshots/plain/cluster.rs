@@ -19,8 +19,10 @@ use crate::labels::Labels;
 /// The transfer of an image's indexes may take this long, and a second for each [`MIN_RATE`] bytes.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 const MIN_RATE: u64 = 2 << 20;
-/// How long a pull waits for a merge, before its layers are unpacked instead.
-const MERGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a pull waits for a merge at least and at most, before its layers are unpacked instead.
+const MERGE_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(240));
+/// So many bytes of indexes add a second to the first. To unpack the files that they list would take longer.
+const MIN_MERGE_RATE: u64 = 256 << 10;
 /// What remains to download must be this many times larger than the indexes that replace it.
 const MIN_SAVING: u64 = 4;
 
@@ -123,7 +125,9 @@ impl PlainImages {
     ) -> Result<()> {
         let merge = async {
             fetch.await?;
-            let merged = tokio::time::timeout(MERGE_TIMEOUT, self.merge(layers, staged.path(), &staged.image())).await;
+            let size: u64 = claims_of(layers).values().map(|claim| claim.size).sum();
+            let limit = (MERGE_TIMEOUTS.0 + Duration::from_secs(size / MIN_MERGE_RATE)).min(MERGE_TIMEOUTS.1);
+            let merged = tokio::time::timeout(limit, self.merge(layers, staged.path(), &staged.image())).await;
             merged.context("merging its layer indexes takes too long")?
         };
         let check = async { check_readable(&route.await?, blobs_of(layers)).await };

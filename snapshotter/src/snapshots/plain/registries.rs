@@ -1,18 +1,19 @@
 //! Tells the mirror from which registries containerd has pulled, and what recently, so that `nydusctl top` and
 //! `shoal-node doctor` can name those that are not shared.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
+use nydus_containerd::messages::Blob;
 use nydus_control::socket::unshared::Pull;
 use nydus_host::text;
 use nydus_registry::registry::Reference;
 use tokio::sync::watch;
 
 use super::mirror::Mirror;
-use crate::containerd::{Containerd, Image, time_of};
+use crate::containerd::{Containerd, Image, Target, time_of};
 use crate::jobs;
 use crate::repositories::was_pulled;
 
@@ -22,6 +23,9 @@ const DELAY: Duration = Duration::from_secs(2);
 const REPEAT: Duration = Duration::from_secs(30);
 /// For this long a pull is compared with what the mirror has served.
 const RECENT: Duration = Duration::from_secs(3600);
+
+/// What containerd has said of the manifest of each image record. A pull changes the record.
+type Manifests = HashMap<Target, Blob>;
 
 /// What the mirror is told.
 #[derive(Debug, Default)]
@@ -51,6 +55,7 @@ fn is_recent(time: SystemTime) -> bool {
 pub(crate) async fn keep_reporting(mirror: Mirror, mut changes: watch::Receiver<Option<Containerd>>) {
     // None until containerd's images are listed.
     let mut known = None;
+    let mut manifests = Manifests::new();
     loop {
         match tokio::time::timeout(REPEAT, jobs::idle(changes.changed())).await {
             Ok(Ok(())) => known = None,
@@ -68,7 +73,7 @@ pub(crate) async fn keep_reporting(mirror: Mirror, mut changes: watch::Receiver<
             mirror.epoch().await?;
             let pulled = match known.take() {
                 Some(pulled) => pulled,
-                None => pulled_from(&containerd).await?,
+                None => pulled_from(&containerd, &mut manifests).await?,
             };
             known.insert(pulled).send(&mirror).await
         };
@@ -83,7 +88,7 @@ pub(crate) async fn keep_reporting(mirror: Mirror, mut changes: watch::Receiver<
 
 /// Does that once, for a node without a snapshotter. A mirror that is down is no error.
 pub async fn report(containerd: &Path, data_dir: &Path) -> Result<()> {
-    let pulled = pulled_from(&Containerd::at(containerd)).await?;
+    let pulled = pulled_from(&Containerd::at(containerd), &mut Manifests::new()).await?;
     match pulled.send(&Mirror::at(data_dir)).await {
         Err(error) if Mirror::is_absent(&error) => Ok(()),
         outcome => outcome,
@@ -91,7 +96,8 @@ pub async fn report(containerd: &Path, data_dir: &Path) -> Result<()> {
 }
 
 /// Returns the registries from which containerd has pulled, and the latest recent pull of each repository.
-async fn pulled_from(containerd: &Containerd) -> Result<Pulled> {
+async fn pulled_from(containerd: &Containerd, manifests: &mut Manifests) -> Result<Pulled> {
+    let mut earlier = std::mem::take(manifests);
     let mut pulled = Pulled::default();
     for Image { name, target } in containerd.images().await? {
         let Some(reference) = name.parse::<Reference>().ok().filter(|_| !name.starts_with("sha256:")) else {
@@ -103,9 +109,12 @@ async fn pulled_from(containerd: &Containerd) -> Result<Pulled> {
         if pulled.registries.contains(&registry) && !target.updated().is_some_and(is_recent) {
             continue;
         }
-        let Some(manifest) = containerd.blob(&target.namespace, &target.digest).await? else {
-            continue;
+        let manifest = match earlier.remove(&target) {
+            Some(manifest) => Some(manifest),
+            None => containerd.blob(&target.namespace, &target.digest).await?,
         };
+        let Some(manifest) = manifest else { continue };
+        let manifest = manifests.entry(target.clone()).or_insert(manifest);
         if !was_pulled(&name, &reference, &manifest.labels) {
             continue;
         }
