@@ -217,14 +217,28 @@ impl Daemon {
 
     /// Mounts and serves: INIT to RUNNING.
     pub fn run(&self) -> Result<(), DaemonError> {
+        self.run_with(|_| ())
+    }
+
+    /// The same, with [a second connection](crate::fuse::noxattr) if that can be mounted. Blocks.
+    pub fn run_with_noxattr(&self) -> Result<(), DaemonError> {
+        self.run_with(|session| {
+            if let Err(error) = session.mount_noxattr() {
+                tracing::warn!(%error, "cannot mount the second FUSE connection; containers look files up more slowly");
+            }
+        })
+    }
+
+    fn run_with(&self, extend: impl FnOnce(&mut Session)) -> Result<(), DaemonError> {
         let mut state = self.state();
         if state.reported != DaemonState::Init {
             return Err(DaemonError::Unexpected("Mount"));
         }
         let options = self.0.settings.session.clone();
         let mountpoint = options.mountpoint.clone();
-        let session = Session::mount(options, self.0.namespace.clone(), self.0.runtime.clone())
+        let mut session = Session::mount(options, self.0.namespace.clone(), self.0.runtime.clone())
             .map_err(|source| DaemonError::Kernel { mountpoint, source })?;
+        extend(&mut session);
         state.session = Some(Arc::new(session));
         state.reported = DaemonState::Running;
         self.0.session_started.notify_one();
@@ -331,7 +345,7 @@ impl Daemon {
     /// Returns the FUSE requests in progress.
     pub fn inflight(&self) -> Vec<crate::api::types::Inflight> {
         let session = self.state().session.clone();
-        session.map(|session| session.slots().inflight()).unwrap_or_default()
+        session.map(|session| session.inflight()).unwrap_or_default()
     }
 
     pub(crate) fn jobs(&self) -> &Jobs {

@@ -22,7 +22,7 @@ pub(crate) mod supervisor;
 pub use client::{HolderClient, HolderStatus, Takeover};
 pub use holder::run;
 pub(crate) use link::Link;
-pub(crate) use message::Inheritance;
+pub(crate) use message::{Connection, Inheritance};
 pub use program::runs;
 
 /// The environment variable that selects the [`Role`]: [`ON`], or one of two internal values.
@@ -49,7 +49,12 @@ pub fn layout() -> String {
 /// ones pass `all`.
 pub fn layouts(all: bool) -> String {
     let first = format!("{:#x}", crate::fuse::requests::LAYOUT_1);
-    if all { format!("{first} {}", layout()) } else { first }
+    let last = crate::fuse::requests::LAYOUT_3;
+    if all {
+        format!("{first} {} {last:#x}", layout())
+    } else {
+        first
+    }
 }
 
 /// The role of this process.

@@ -11,6 +11,7 @@ mod handles;
 pub mod identity;
 pub mod inodes;
 pub mod namespace;
+pub mod noxattr;
 pub mod owners;
 pub(crate) mod requests;
 pub mod session;

@@ -596,8 +596,7 @@ impl Instance {
         }
     }
 
-    /// Returns whether any inode may have extended attributes. The first call on a loaded image scans it for up to
-    /// about 30 ms.
+    /// Returns whether any inode may have extended attributes. The first call on a loaded image searches it.
     pub fn any_xattrs(&self) -> bool {
         let scan = |loaded: Arc<Loaded>| *self.any_xattrs.get_or_init(|| attributes::any(&loaded.bootstrap));
         self.any_xattrs

@@ -231,7 +231,11 @@ async fn mount_afresh(daemon: &Daemon, invocation: &Invocation, role: &Role) -> 
         })?;
     }
     // This mounts the FUSE file system and returns, while its own threads serve it.
-    daemon.run()?;
+    if invocation.fuse.bootstrap.is_none() && std::env::var_os(nydusd::fuse::noxattr::VARIABLE).is_some() {
+        daemon.run_with_noxattr()?;
+    } else {
+        daemon.run()?;
+    }
 
     if matches!(role, Role::First) || global.supervisor.is_some() {
         let daemon = daemon.clone();

@@ -5,7 +5,7 @@ use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 use super::Inner;
-use crate::fuse::owners;
+use crate::fuse::{noxattr, owners};
 use crate::sys::mount;
 
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -88,7 +88,7 @@ impl Overlays {
     }
 }
 
-/// Returns the lower directories of all overlays, with an image in place of its ID-mapped view.
+/// Returns the lower directories of all overlays, each image at its own mountpoint.
 fn lower_directories() -> Option<Vec<PathBuf>> {
     let lowers = mount::lower_directories().inspect_err(|error| tracing::debug!(%error, "cannot list the overlays"));
     let unmapped = |lower: &PathBuf| {
@@ -99,6 +99,7 @@ fn lower_directories() -> Option<Vec<PathBuf>> {
         lowers
             .ok()?
             .into_iter()
+            .map(|lower| PathBuf::from_iter(lower.iter().filter(|name| *name != noxattr::DIRECTORY)))
             .map(|lower| unmapped(&lower).unwrap_or(lower))
             .collect(),
     )

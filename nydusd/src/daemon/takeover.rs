@@ -9,9 +9,10 @@ use nydus_host::sync::lock;
 
 use super::{Daemon, DaemonError, Ending, Inheritance, Instance, Link, Saved, Session};
 use crate::api::types::DaemonState;
-use crate::failover::{HolderClient, Inherited, holder_socket, supervisor};
+use crate::failover::{Connection, HolderClient, Inherited, holder_socket, supervisor};
 use crate::fuse::namespace::Changed;
 use crate::fuse::requests::Requests;
+use crate::fuse::session::Resumed;
 use crate::sys::mount;
 
 /// Milliseconds that a request may exceed its deadline.
@@ -41,13 +42,9 @@ impl Daemon {
     pub fn start_holder(&self, apisock: Option<&Path>) -> io::Result<()> {
         let session = self.state().session.clone();
         let session = session.ok_or_else(|| io::Error::other("no FUSE session is running"))?;
-        let (device, requests) = session
-            .device_and_requests()
-            .ok_or_else(|| io::Error::other("shared request memory is unavailable"))?;
-        self.save_changes_to(requests);
+        self.save_changes(&session)?;
         let link = Link::start(
-            device,
-            requests,
+            &session,
             apisock.map(holder_socket),
             self.0.settings.supervisor.is_none(),
         )?;
@@ -66,8 +63,9 @@ impl Daemon {
             source,
         };
 
-        let memory = inherited.memory.try_clone().map_err(failed)?;
-        let (requests, unanswered) = Requests::inherit(memory, inherited.by_fault).map_err(failed)?;
+        let (main, requests) = inherit(&inherited.main, inherited.by_fault).map_err(failed)?;
+        let noxattr = inherited.noxattr.as_ref().map(|it| inherit(it, inherited.by_fault));
+        let noxattr = noxattr.transpose().map_err(failed)?.map(|(resumed, _)| resumed);
         let document = requests.document().map_err(failed)?;
         let mut saved: Saved = serde_json::from_slice(&document).map_err(|error| failed(error.into()))?;
         self.restore_settings(&mut saved);
@@ -86,35 +84,27 @@ impl Daemon {
             requests.extend();
         }
         let images = mounts.len();
-        let left = unanswered.len();
+        let left = main.unanswered.len() + noxattr.as_ref().map_or(0, |it| it.unanswered.len());
         // The saved mode overrides the command line, which need not match the mounts.
         options.mode = saved.mode;
         saved.restore(&self.0.namespace, mounts);
         self.enforce_cache_limits();
         self.serve_mirror();
 
-        let device = inherited.device.try_clone().map_err(failed)?;
         let namespace = self.0.namespace.clone();
         let runtime = self.0.runtime.clone();
-        let session = Session::resume(
-            device,
-            options.clone(),
-            namespace,
-            runtime,
-            Some(requests.clone()),
-            unanswered,
-        );
+        let session = Arc::new(Session::resume(main, noxattr, options, namespace, runtime));
         {
             let mut state = self.state();
-            state.session = Some(Arc::new(session));
+            state.session = Some(session.clone());
             state.reported = DaemonState::Running;
         }
         self.0.session_started.notify_one();
 
-        self.save_changes_to(&requests);
+        self.save_changes(&session).map_err(failed)?;
         // Without a supervisor, the holder process starts the next successor.
         let starts = self.0.settings.supervisor.is_none();
-        let link = Link::resume(inherited, &requests, holder, starts).map_err(failed)?;
+        let link = Link::resume(inherited, &session, holder, starts).map_err(failed)?;
         self.0.link.get_or_init(|| link);
         tracing::info!(images, requests = left, "took over the mounts of the previous nydusd");
 
@@ -249,14 +239,10 @@ impl Daemon {
     }
 
     /// Saves each change of the mounts for a successor, before the kernel can see it.
-    fn save_changes_to(&self, requests: &Arc<Requests>) {
+    fn save_changes(&self, session: &Session) -> io::Result<()> {
         let daemon = Arc::downgrade(&self.0);
-        let requests = requests.clone();
-        let mode = self
-            .state()
-            .session
-            .as_ref()
-            .map_or(self.0.settings.session.mode, |session| session.mode());
+        let memories = Vec::from_iter(session.connections()?.into_iter().map(|(_, requests)| requests));
+        let mode = session.mode();
         self.0.namespace.record(move |table, pending| {
             let Some(daemon) = daemon.upgrade() else { return };
             // The holder kills a nydusd with overdue requests, so its limit must cover the longest read deadline.
@@ -264,17 +250,32 @@ impl Daemon {
                 .images()
                 .map(|image| image.description().config.request_deadline().as_millis())
                 .max();
-            requests.raise_deadline(slowest.and_then(|limit| u64::try_from(limit).ok()).unwrap_or(0) + GRACE_MS);
+            let deadline = slowest.and_then(|limit| u64::try_from(limit).ok()).unwrap_or(0) + GRACE_MS;
+            for requests in &memories {
+                requests.raise_deadline(deadline);
+            }
             let values = lock(&daemon.dynamic).clone();
             let certificates = lock(&daemon.certificates).contents.clone();
             let responses = lock(&daemon.responses).clone();
             let written = Saved::of(table, mode, pending, values, certificates, responses)
                 .and_then(|saved| serde_json::to_vec(&saved.with_cache_limits(lock(&daemon.cache_limits).clone())))
                 .map_err(io::Error::from)
-                .and_then(|document| requests.write_document(&document));
+                .and_then(|document| memories[0].write_document(&document));
             if let Err(error) = written {
                 tracing::error!(%error, "cannot save the mount state; a failover would lose the last change");
             }
         });
+        Ok(())
     }
+}
+
+/// Takes over the requests of a dead daemon's connection.
+fn inherit(connection: &Connection, by_fault: bool) -> io::Result<(Resumed, Arc<Requests>)> {
+    let (requests, unanswered) = Requests::inherit(connection.memory.try_clone()?, by_fault)?;
+    let resumed = Resumed {
+        device: connection.device.try_clone()?,
+        requests: Some(requests.clone()),
+        unanswered,
+    };
+    Ok((resumed, requests))
 }

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
-use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
@@ -21,7 +20,7 @@ use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::private;
 
 use super::client::{HolderStatus, Request, Takeover};
-use super::message::{FromHolder, ToHolder, receive, send, socket_pair};
+use super::message::{Connection, FromHolder, ToHolder, receive, send, socket_pair};
 use super::program::Program;
 use super::{SUCCESSOR, VARIABLE, protocol_error};
 use crate::api::address::Address;
@@ -105,11 +104,26 @@ impl Server {
     }
 }
 
+/// A FUSE connection, and the view of its requests.
+#[derive(Debug)]
+struct Held {
+    connection: Connection,
+    observer: Observer,
+}
+
+impl Held {
+    fn new(connection: Connection) -> io::Result<Self> {
+        Ok(Self {
+            observer: Observer::new(connection.memory.try_clone()?)?,
+            connection,
+        })
+    }
+}
+
 #[derive(Debug)]
 struct Holder {
-    device: File,
-    memory: File,
-    observer: Observer,
+    main: Held,
+    noxattr: Option<Held>,
     arguments: Vec<OsString>,
     program: Program,
     /// The program to roll back to during an upgrade.
@@ -154,15 +168,15 @@ impl Holder {
                 "no FUSE connection received: only nydusd can start nydus-holder",
             ));
         };
-        let Ok([device, memory, process, program]) = <[OwnedFd; 4]>::try_from(descriptors) else {
+        let mut descriptors = descriptors.into_iter();
+        let main = Connection::take(&mut descriptors);
+        let (Some(main), Some(process), Some(program)) = (main, descriptors.next(), descriptors.next()) else {
             return Err(protocol_error("too few file descriptors received from nydusd"));
         };
 
-        let memory = File::from(memory);
         let mut holder = Self {
-            observer: Observer::new(memory.try_clone()?)?,
-            device: device.into(),
-            memory,
+            main: Held::new(main)?,
+            noxattr: Connection::take(&mut descriptors).map(Held::new).transpose()?,
             arguments: arguments.into_iter().map(OsString::from_vec).collect(),
             program: Program {
                 file: program.into(),
@@ -409,6 +423,17 @@ impl Holder {
         }
     }
 
+    fn held(&self) -> impl Iterator<Item = &Held> {
+        std::iter::once(&self.main).chain(&self.noxattr)
+    }
+
+    /// Returns what a successor needs.
+    fn descriptors(&self) -> Vec<&dyn AsFd> {
+        self.held()
+            .flat_map(|Held { connection, .. }| [&connection.device as &dyn AsFd, &connection.memory])
+            .collect()
+    }
+
     /// Returns to the previous program if an upgrade is in progress.
     fn roll_back(&mut self) {
         if let Some(fallback) = self.fallback.take() {
@@ -442,7 +467,7 @@ impl Holder {
                 by_fault: self.by_fault,
                 extended: false,
             };
-            match send(&successor.socket, &handed, &[&self.device, &self.memory]) {
+            match send(&successor.socket, &handed, &self.descriptors()) {
                 Ok(()) => {
                     self.server = Some(Server {
                         since: Instant::now(),
@@ -460,11 +485,14 @@ impl Holder {
     fn start(&self) -> io::Result<Server> {
         // An older program reads fewer request slots, so the pending requests are moved to where it finds them.
         if !self.program.extended {
-            self.observer.narrow(&self.device).map_err(|error| {
-                protocol_error(format!(
-                    "too many reads wait for the older program to take them over ({error}): try again later"
-                ))
-            })?;
+            self.main
+                .observer
+                .narrow(&self.main.connection.device)
+                .map_err(|error| {
+                    protocol_error(format!(
+                        "too many reads wait for the older program to take them over ({error}): try again later"
+                    ))
+                })?;
         }
 
         // The successor may use the additional slots only if the program of a rollback reads them too.
@@ -476,7 +504,7 @@ impl Holder {
                 by_fault: self.by_fault,
                 extended,
             },
-            &[&self.device, &self.memory],
+            &self.descriptors(),
         )?;
         let (name, rest) = self
             .arguments
@@ -499,9 +527,10 @@ impl Holder {
     /// Kills a nydusd that hangs, is stopped, or takes too long to start.
     fn check_health(&mut self) {
         let Some(server) = &self.server else { return };
-        let overdue = if server.serving { self.observer.overdue() } else { 0 };
+        let overdue = self.held().map(|held| held.observer.overdue()).max();
+        let overdue = overdue.filter(|_| server.serving).unwrap_or(0);
         let (last, missed) = self.last_heartbeat;
-        let last_heartbeat = self.observer.last_heartbeat();
+        let last_heartbeat = self.main.observer.last_heartbeat();
         self.last_heartbeat = (
             last_heartbeat,
             if server.serving && last_heartbeat == last {
@@ -595,7 +624,7 @@ impl Holder {
     /// Starts an upgrade, provided that `program` can take over.
     fn replace(&mut self, program: &Path) -> io::Result<()> {
         // nydusd is not monitored while the program is probed.
-        let new = Program::open(program, self.observer.layout())?;
+        let new = Program::open(program, self.main.observer.layout())?;
         let previous = std::mem::replace(&mut self.program, new);
         // The fallback stays the last program that served.
         self.fallback.get_or_insert(previous);

@@ -17,6 +17,7 @@ use nydus_host::sync::lock;
 
 use super::message::{FromHolder, Inheritance, ToHolder, receive, send, socket_pair};
 use super::{HOLDER, HOLDER_NAME as NAME, VARIABLE, protocol_error};
+use crate::fuse::Session;
 use crate::fuse::requests::Requests;
 use crate::sys::shared;
 
@@ -48,6 +49,7 @@ pub(crate) struct Link {
 struct HolderSpec {
     device: File,
     requests: Arc<Requests>,
+    noxattr: Option<(File, Arc<Requests>)>,
     /// The holder's control socket.
     socket: Option<PathBuf>,
     /// Whether the holder starts successors.
@@ -55,14 +57,9 @@ struct HolderSpec {
 }
 
 impl Link {
-    /// Starts a holder for a connection.
-    pub(crate) fn start(
-        device: &File,
-        requests: &Arc<Requests>,
-        socket: Option<PathBuf>,
-        starts: bool,
-    ) -> io::Result<Arc<Self>> {
-        let spec = HolderSpec::new(device, requests, socket, starts)?;
+    /// Starts a holder for the connections of a session.
+    pub(crate) fn start(session: &Session, socket: Option<PathBuf>, starts: bool) -> io::Result<Arc<Self>> {
+        let spec = HolderSpec::new(session, socket, starts)?;
         let socket = spec.start(None)?;
         Self::watch(spec, socket, false)
     }
@@ -70,12 +67,12 @@ impl Link {
     /// Continues with the holder that handed over the connection.
     pub(crate) fn resume(
         inherited: Inheritance,
-        requests: &Arc<Requests>,
+        session: &Session,
         socket: Option<PathBuf>,
         starts: bool,
     ) -> io::Result<Arc<Self>> {
         Self::watch(
-            HolderSpec::new(&inherited.device, requests, socket, starts)?,
+            HolderSpec::new(session, socket, starts)?,
             inherited.socket,
             starts && !inherited.extended,
         )
@@ -215,10 +212,13 @@ impl Link {
 }
 
 impl HolderSpec {
-    fn new(device: &File, requests: &Arc<Requests>, socket: Option<PathBuf>, starts: bool) -> io::Result<Self> {
+    fn new(session: &Session, socket: Option<PathBuf>, starts: bool) -> io::Result<Self> {
+        let mut connections = session.connections()?.into_iter();
+        let (device, requests) = connections.next().expect("a session has a connection");
         Ok(Self {
-            device: device.try_clone()?,
-            requests: requests.clone(),
+            device,
+            requests,
+            noxattr: connections.next(),
             socket,
             starts,
         })
@@ -252,7 +252,10 @@ impl HolderSpec {
             replaces,
         };
         let process = shared::pidfd_open(pid)?;
-        let given: [&dyn AsFd; 4] = [&self.device, self.requests.file(), &process, &program];
+        let mut given: Vec<&dyn AsFd> = vec![&self.device, self.requests.file(), &process, &program];
+        if let Some((device, requests)) = &self.noxattr {
+            given.extend([device as &dyn AsFd, requests.file()]);
+        }
         send(&local, &message, &given)?;
 
         match receive(&local)? {

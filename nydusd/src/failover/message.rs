@@ -17,11 +17,12 @@ use crate::sys::shared;
 const MAX_SIZE: usize = 128 << 10;
 
 /// Per packet.
-const MAX_DESCRIPTORS: usize = 4;
+const MAX_DESCRIPTORS: usize = 6;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ToHolder {
-    /// The first packet. Carries the FUSE device, the request memory, nydusd's pidfd and its executable.
+    /// The first packet. Carries the FUSE device, the request memory, nydusd's pidfd and its executable,
+    /// and then the device and memory of a second connection, if there is one.
     Hold {
         /// The command line of a successor.
         arguments: Vec<Vec<u8>>,
@@ -46,7 +47,7 @@ pub(super) enum ToHolder {
 pub(super) enum FromHolder {
     /// Acknowledges `Hold`.
     Held,
-    /// To a successor. Carries the FUSE device and the request memory.
+    /// To a successor. Carries the FUSE device and the request memory of each connection.
     Take {
         /// The previous nydusd crashed, as opposed to being killed.
         by_fault: bool,
@@ -58,11 +59,28 @@ pub(super) enum FromHolder {
     Leaving,
 }
 
+/// A FUSE device with its request memory.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(crate) device: File,
+    pub(crate) memory: File,
+}
+
+impl Connection {
+    /// Takes the next two descriptors of a packet.
+    pub(super) fn take(descriptors: &mut impl Iterator<Item = OwnedFd>) -> Option<Self> {
+        Some(Self {
+            device: descriptors.next()?.into(),
+            memory: descriptors.next()?.into(),
+        })
+    }
+}
+
 /// The state that a successor receives.
 #[derive(Debug)]
 pub(crate) struct Inheritance {
-    pub(crate) device: File,
-    pub(crate) memory: File,
+    pub(crate) main: Connection,
+    pub(crate) noxattr: Option<Connection>,
     pub(crate) by_fault: bool,
     pub(crate) extended: bool,
     pub(super) socket: OwnedFd,
@@ -77,11 +95,11 @@ impl Inheritance {
     /// Blocks until the holder sends the state.
     pub(super) fn wait(socket: OwnedFd) -> io::Result<Self> {
         let (message, descriptors) = receive(&socket)?;
-        let mut descriptors = descriptors.into_iter().map(File::from);
-        match (message, descriptors.next(), descriptors.next()) {
-            (Some(FromHolder::Take { by_fault, extended }), Some(device), Some(memory)) => Ok(Self {
-                device,
-                memory,
+        let mut descriptors = descriptors.into_iter();
+        match (message, Connection::take(&mut descriptors)) {
+            (Some(FromHolder::Take { by_fault, extended }), Some(main)) => Ok(Self {
+                main,
+                noxattr: Connection::take(&mut descriptors),
                 by_fault,
                 extended,
                 socket,

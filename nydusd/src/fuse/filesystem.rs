@@ -20,9 +20,10 @@ use tokio::runtime::Handle;
 use super::errno::{FsError, UNKNOWN_IOCTL, unsupported_if_unknown_namespace};
 use super::handles::Handles;
 use super::identity::EMPTY_DIRECTORY;
-use super::inodes::{EMPTY, MountIndex, NodeId, ROOT, USERNS};
+use super::inodes::{EMPTY, MountIndex, NOXATTR, NodeId, ROOT, USERNS};
 pub use super::namespace::Mode;
 use super::namespace::{ImageRef, Namespace, Node, Table};
+use super::noxattr::{self, Connection};
 use super::owners;
 use crate::instance::{Instance, Loaded};
 use crate::metrics::Op;
@@ -42,6 +43,7 @@ pub(super) struct Filesystem {
     pub(super) namespace: Namespace,
     pub(super) runtime: Handle,
     pub(super) mode: Mode,
+    pub(super) connection: Connection,
     pub(super) handles: Arc<Handles>,
 }
 
@@ -94,6 +96,21 @@ impl Filesystem {
             }),
             None => Err(FsError::NoEntry),
         }
+    }
+
+    /// Returns the entry of a node that was found in a pseudo directory, if this connection may serve it.
+    fn child_entry(&self, table: &Table, node: NodeId) -> Result<Entry, FsError> {
+        if self.connection == Connection::NoXattr
+            && let Some(Node::Image(_, instance, _)) = table.node(node)
+            && instance.xattrs()
+        {
+            // Only a loaded image is searched.
+            let _loaded = load(&instance)?;
+            if instance.any_xattrs() {
+                return Err(FsError::NoEntry);
+            }
+        }
+        self.pseudo_entry(table, node)
     }
 
     /// Returns the entry for a file handle. The kernel compares the generation.
@@ -199,12 +216,17 @@ impl FileSystem for Filesystem {
                 // A name in this directory stands for an image with its owners mapped for a user namespace.
                 Some(Node::Pseudo(number, _)) if number == USERNS.0 => {
                     let image = self.namespace.view(name).ok_or(FsError::NoEntry)?;
-                    self.pseudo_entry(&self.namespace.table(), image)
+                    self.child_entry(&self.namespace.table(), image)
                 }
                 Some(Node::Pseudo(number, pseudo)) => match table.child(pseudo, name) {
-                    Some(child) => self.pseudo_entry(table, child),
+                    Some(child) => self.child_entry(table, child),
                     None if number == ROOT.0 && name == owners::DIRECTORY => self.pseudo_entry(table, USERNS),
                     None if number == ROOT.0 && name == EMPTY_DIRECTORY => self.pseudo_entry(table, EMPTY),
+                    // The kernel would detach the mount on it if a later lookup failed.
+                    None if number == ROOT.0 && name == noxattr::DIRECTORY => Ok(Entry {
+                        entry_timeout: FOREVER,
+                        ..self.pseudo_entry(table, NOXATTR)?
+                    }),
                     None => Err(FsError::NoEntry),
                 },
                 _ => Err(FsError::NoEntry),
@@ -256,7 +278,8 @@ impl FileSystem for Filesystem {
     }
 
     fn opendir(&self, _ctx: &Context, node: u64, _flags: u32) -> io::Result<(Option<u64>, OpenOptions)> {
-        if self.mode == Mode::Single {
+        // Neither has a listing that changes, so the kernel may cache all of them without asking.
+        if self.mode == Mode::Single || self.connection == Connection::NoXattr {
             return Err(FsError::NotSupported.into());
         }
         self.image(
@@ -286,6 +309,9 @@ impl FileSystem for Filesystem {
     }
 
     fn getxattr(&self, _ctx: &Context, node: u64, name: &CStr, size: u32) -> io::Result<GetxattrReply> {
+        if self.connection == Connection::NoXattr {
+            return Err(FsError::NotSupported.into());
+        }
         self.image(
             Op::Getxattr,
             node,

@@ -14,6 +14,9 @@ pub const ROOT: NodeId = NodeId(1);
 /// The directory of ID-mapped views ([`super::owners`]): the last node of the pseudo tree.
 pub(crate) const USERNS: NodeId = NodeId((1 << INO_BITS) - 1);
 
+/// [`super::noxattr::DIRECTORY`].
+pub(crate) const NOXATTR: NodeId = NodeId(USERNS.0 - 1);
+
 /// [`super::identity::EMPTY_DIRECTORY`]. A container's root directory can take this number, so no image has it, also as
 /// a double.
 pub(crate) const EMPTY: NodeId = NodeId(1 << 44);

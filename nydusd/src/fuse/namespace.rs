@@ -15,7 +15,8 @@ use nydus_rafs::Ino;
 use serde::{Deserialize, Serialize};
 
 use super::identity::{EMPTY_DIRECTORY, Identity};
-use super::inodes::{EMPTY, MountIndex, NodeId, ROOT, USERNS};
+use super::inodes::{EMPTY, MountIndex, NOXATTR, NodeId, ROOT, USERNS};
+use super::noxattr;
 use super::owners::{self, Owners};
 use crate::instance::Instance;
 
@@ -395,6 +396,19 @@ impl Namespace {
             }
             // The first list goes to the caller. The second is saved, so that a successor can repeat the invalidations.
             Ok((changed.clone(), changed))
+        })
+    }
+
+    /// Creates [`noxattr::DIRECTORY`].
+    pub(super) fn add_noxattr_directory(&self) -> Result<(), TreeError> {
+        let directory = Pseudo {
+            parent: ROOT.0,
+            name: noxattr::DIRECTORY.into(),
+            ..Pseudo::default()
+        };
+        self.change(|table| {
+            table.nodes.insert(NOXATTR.0, directory);
+            Ok(((), Vec::new()))
         })
     }
 

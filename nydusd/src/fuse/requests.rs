@@ -8,6 +8,7 @@
 //! | --- | --- | --- |
 //! | 1 | 1,024 | no file handles |
 //! | 2 | up to 131,071 | file handles and generations, which a server of layout 1 would get wrong |
+//! | 3 | the same | the same, and [a second one](super::noxattr) with its own memory of layout 2 |
 //!
 //! A connection keeps the layout of the server that mounted it. A server of layout 2 adds slots to layout 1, and its
 //! holder vacates them before it starts a server of layout 1.
@@ -45,6 +46,8 @@ const RESIDENT_SLOTS: usize = 32;
 pub(crate) const LAYOUT_1: u64 = 0x5348_4f41_4c00_0001;
 /// See [`LAYOUT_1`].
 pub(crate) const LAYOUT: u64 = 0x5348_4f41_4c00_0002;
+/// See [`LAYOUT_1`].
+pub(crate) const LAYOUT_3: u64 = 0x5348_4f41_4c00_0003;
 
 /// A request fails once its servers' deaths add up to this. A crash counts [`CRASH_WEIGHT`], a kill counts 1.
 const MAX_DEATHS: u64 = 20;
@@ -146,10 +149,10 @@ impl Requests {
         let mut open = scan_pending(&memory);
         let highest = open.last().copied().unwrap_or(0);
         let unused = (1..highest).filter(|block| open.binary_search(block).is_err());
-        let limit = if memory.word(0, header::LAYOUT).load(Acquire) == LAYOUT {
-            MAX_SLOTS
-        } else {
+        let limit = if memory.word(0, header::LAYOUT).load(Acquire) == LAYOUT_1 {
             BASE_SLOTS
+        } else {
+            MAX_SLOTS
         };
         let free = Free {
             recycled: unused.map(Reverse).collect(),
@@ -196,7 +199,7 @@ impl Requests {
         // A file of layout 1 is long enough too: its documents come after all slots.
         let memory = Shared::map(file, MAX_SLOTS + 1)?;
         match memory.word(0, header::LAYOUT).load(Acquire) {
-            LAYOUT | LAYOUT_1 => Ok(memory),
+            LAYOUT_1 | LAYOUT | LAYOUT_3 => Ok(memory),
             other => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("incompatible request memory: layout {other:#x}, expected {LAYOUT:#x}"),
@@ -206,6 +209,11 @@ impl Requests {
 
     pub(crate) fn layout(&self) -> u64 {
         self.memory.word(0, header::LAYOUT).load(Acquire)
+    }
+
+    /// Keeps a program that would drop the second connection from taking over.
+    pub(crate) fn announce_noxattr(&self) {
+        self.memory.word(0, header::LAYOUT).store(LAYOUT_3, Release);
     }
 
     /// Enables all slots on a connection of layout 1. The holder must support them.

@@ -1,7 +1,7 @@
 //! One FUSE connection and the threads that serve it.
 //!
 //! The threads exit when the filesystem is unmounted and its last file is closed. They cannot be stopped earlier: to
-//! leave the mount to a successor, the process exits.
+//! leave the mount to a successor, the process exits. A session may own a second one, for the [`noxattr`] connection.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -13,14 +13,17 @@ use std::time::Duration;
 
 use fuse_backend_rs::abi::fuse_abi::OutHeader;
 use nix::unistd::{SysconfVar, sysconf};
+use nydus_host::mounts::{self, Mount};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::filesystem::{Filesystem, Mode};
 use super::handles::Handles;
 use super::namespace::{Changed, Namespace};
+use super::noxattr::{self, Connection};
 use super::requests::{Requests, Unanswered};
 use super::slot::Slots;
+use crate::api::types::Inflight;
 use crate::sys::{mount, own_mount};
 
 mod watcher;
@@ -49,6 +52,28 @@ pub struct Options {
 pub struct Session {
     shared: Arc<Shared>,
     ended: watch::Receiver<bool>,
+    noxattr: Option<Box<Self>>,
+}
+
+/// A connection, with the requests that a dead server has left unanswered on it.
+#[derive(Debug)]
+pub(crate) struct Resumed {
+    pub(crate) device: File,
+    pub(crate) requests: Option<Arc<Requests>>,
+    pub(crate) unanswered: Vec<Unanswered>,
+}
+
+impl Resumed {
+    fn new(device: File) -> Self {
+        let requests = Requests::new().map(Arc::new).inspect_err(|error| {
+            tracing::warn!(%error, "cannot allocate shared request memory; failover is disabled");
+        });
+        Self {
+            device,
+            requests: requests.ok(),
+            unanswered: Vec::new(),
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -73,27 +98,67 @@ struct Shared {
 impl Session {
     /// Mounts and serves.
     pub fn mount(options: Options, namespace: Namespace, runtime: Handle) -> io::Result<Self> {
-        let device = mount::attach(&options.mountpoint, true)?;
+        let device = mount::attach(&options.mountpoint)?;
         Ok(Self::serve(device, options, namespace, runtime))
     }
 
     /// Serves an existing connection.
     pub fn serve(device: File, options: Options, namespace: Namespace, runtime: Handle) -> Self {
-        let requests = Requests::new().map(Arc::new).inspect_err(|error| {
-            tracing::warn!(%error, "cannot allocate shared request memory; failover is disabled");
-        });
-        Self::resume(device, options, namespace, runtime, requests.ok(), Vec::new())
+        Self::resume(Resumed::new(device), None, options, namespace, runtime)
     }
 
-    /// Serves a connection on which a dead server left requests unanswered.
+    /// Mounts and serves the [`noxattr`] connection. Blocks.
+    pub(crate) fn mount_noxattr(&mut self) -> io::Result<()> {
+        self.shared
+            .filesystem
+            .namespace
+            .add_noxattr_directory()
+            .map_err(io::Error::other)?;
+        let device = mount::attach_within_own(&self.mountpoint().join(noxattr::DIRECTORY))?;
+        if let Some(requests) = &self.shared.requests {
+            requests.announce_noxattr();
+        }
+        self.serve_noxattr(Resumed::new(device));
+        Ok(())
+    }
+
+    /// Serves the connections of a dead server.
     pub(crate) fn resume(
-        device: File,
+        main: Resumed,
+        noxattr: Option<Resumed>,
         options: Options,
         namespace: Namespace,
         runtime: Handle,
-        requests: Option<Arc<Requests>>,
-        unanswered: Vec<Unanswered>,
     ) -> Self {
+        let mut session = Self::start(main, Connection::Main, options, namespace, runtime);
+        if let Some(noxattr) = noxattr {
+            session.serve_noxattr(noxattr);
+        }
+        session
+    }
+
+    fn serve_noxattr(&mut self, resumed: Resumed) {
+        let Filesystem { namespace, runtime, .. } = self.shared.filesystem.clone();
+        let options = Options {
+            mountpoint: self.mountpoint().join(noxattr::DIRECTORY),
+            ..self.shared.options.clone()
+        };
+        let session = Self::start(resumed, Connection::NoXattr, options, namespace, runtime);
+        self.noxattr = Some(Box::new(session));
+    }
+
+    fn start(
+        resumed: Resumed,
+        connection: Connection,
+        options: Options,
+        namespace: Namespace,
+        runtime: Handle,
+    ) -> Self {
+        let Resumed {
+            device,
+            requests,
+            unanswered,
+        } = resumed;
         let (sender, ended) = watch::channel(false);
         let handles = Arc::new(Handles::new(options.mountpoint.clone()));
         let shared = Arc::new(Shared {
@@ -102,6 +167,7 @@ impl Session {
                 namespace,
                 runtime,
                 mode: options.mode,
+                connection,
                 handles,
             },
             options,
@@ -131,31 +197,68 @@ impl Session {
         for _ in 0..shared.options.threads.max(1) {
             shared.spawn();
         }
-        Self { shared, ended }
+        Self {
+            shared,
+            ended,
+            noxattr: None,
+        }
     }
 
     pub(crate) fn mode(&self) -> Mode {
         self.shared.options.mode
     }
 
-    /// Returns the device and the request memory, for the holder.
-    pub(crate) fn device_and_requests(&self) -> Option<(&File, &Arc<Requests>)> {
-        self.shared
-            .requests
-            .as_ref()
-            .map(|requests| (&self.shared.device, requests))
+    /// Returns this session and its second one.
+    fn both(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(self.noxattr.as_deref())
+    }
+
+    /// Returns the device and the request memory of each connection, for the holder.
+    pub(crate) fn connections(&self) -> io::Result<Vec<(File, Arc<Requests>)>> {
+        let connection = |session: &Self| {
+            let requests = session.shared.requests.clone();
+            let requests = requests.ok_or_else(|| io::Error::other("shared request memory is unavailable"))?;
+            Ok((session.shared.device.try_clone()?, requests))
+        };
+        self.both().map(connection).collect()
     }
 
     /// Waits until the filesystem is gone.
     pub async fn ended(&self) {
+        self.connection_ended().await;
+        // Containers may use the second connection after the mount was detached. One that is still there was aborted.
+        if let Some(noxattr) = &self.noxattr
+            && matches!(self.mount_entry(), Ok(None))
+        {
+            noxattr.connection_ended().await;
+        }
+    }
+
+    async fn connection_ended(&self) {
         let mut ended = self.ended.clone();
         // The sender lives as long as `self`, so this cannot fail.
         let _ = ended.wait_for(|ended| *ended).await;
     }
 
-    /// Returns the requests in progress.
+    /// Returns the requests in progress on the first connection.
     pub fn slots(&self) -> &Slots {
         &self.shared.slots
+    }
+
+    /// Returns the requests in progress.
+    pub(crate) fn inflight(&self) -> Vec<Inflight> {
+        self.both().flat_map(|session| session.slots().inflight()).collect()
+    }
+
+    /// Looks the mount up without a request to this process.
+    fn mount_entry(&self) -> io::Result<Option<Mount>> {
+        match self.shared.filesystem.connection {
+            Connection::Main => mount::mounted(self.mountpoint()),
+            Connection::NoXattr => {
+                let main = mount::resolved(self.mountpoint().parent().unwrap_or(self.mountpoint()));
+                Ok(mount::find(mounts::list()?, &main.join(noxattr::DIRECTORY)))
+            }
+        }
     }
 
     /// Returns the directory of the FUSE mount.
@@ -166,11 +269,15 @@ impl Session {
     /// Sets the kernel's read-ahead, and makes the kernel cache the root's attributes. Must not be called on a FUSE
     /// thread, because it causes requests.
     pub fn tune(&self) {
+        self.both().for_each(Self::tune_connection);
+    }
+
+    fn tune_connection(&self) {
         // A `stat` of the mount during a failover is then served from the kernel's cache.
         if let Err(error) = own_mount::stat(self.mountpoint()) {
             tracing::debug!(%error, "cannot stat the mount's root");
         }
-        let tuned = match mount::mounted(self.mountpoint()) {
+        let tuned = match self.mount_entry() {
             Ok(Some(mounted)) => mount::set_read_ahead(&mounted.device, READ_AHEAD_KIB),
             Ok(None) => Err(io::ErrorKind::NotFound.into()),
             Err(error) => Err(error),
@@ -184,7 +291,8 @@ impl Session {
     /// the kernel may first wait for a reply about the same directory.
     pub fn invalidate(&self, changed: &[Changed]) {
         let messages: Vec<Vec<u8>> = changed.iter().map(invalidation).collect();
-        if let Err(error) = own_mount::notify(&self.shared.device, &messages) {
+        let devices = Vec::from_iter(self.both().map(|session| &session.shared.device));
+        if let Err(error) = own_mount::notify(&devices, &messages) {
             tracing::debug!(%error, ?changed, "the kernel had not cached a name");
         }
     }
@@ -192,12 +300,13 @@ impl Session {
     /// Detaches the mount, and waits for requests in progress. After `timeout` it aborts them.
     pub async fn umount(&self, timeout: Duration) {
         let mountpoint = self.mountpoint();
-        let device = mount::mounted(mountpoint).ok().flatten().map(|mounted| mounted.device);
+        let mounts = Vec::from_iter(self.both().filter_map(|session| session.mount_entry().ok().flatten()));
+        // This detaches the second mount too.
         if let Err(error) = mount::detach(mountpoint) {
             tracing::warn!(mountpoint = %mountpoint.display(), %error, "could not unmount");
         }
         let quiet = async {
-            while !self.slots().inflight().is_empty() {
+            while !self.inflight().is_empty() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
@@ -207,11 +316,12 @@ impl Session {
                 () = quiet => {}
             }
         });
-        if waited.await.is_err()
-            && let Some(device) = device
-        {
-            tracing::warn!(mountpoint = %mountpoint.display(), "aborting reads in progress");
-            if let Err(error) = mount::abort(&device) {
+        if waited.await.is_ok() {
+            return;
+        }
+        tracing::warn!(mountpoint = %mountpoint.display(), "aborting reads in progress");
+        for mounted in mounts {
+            if let Err(error) = mount::abort(&mounted.device) {
                 tracing::debug!(%error, "could not abort the connection; it ends with this process");
             }
         }

@@ -6,17 +6,17 @@
 
 use nydus_rafs::{Bootstrap, FormatError, Ino, Kind};
 
-/// About 30 ms of scanning. Larger images are assumed to have attributes.
-const MAX_INODES: usize = 100_000;
+/// The fewest bytes that a name takes in a bootstrap.
+const MIN_ENTRY_SIZE: usize = 12;
 
 /// Returns whether any inode may have extended attributes; `true` for a damaged bootstrap.
 pub(super) fn any(bootstrap: &Bootstrap<Vec<u8>>) -> bool {
     search(bootstrap).unwrap_or(true)
 }
 
-/// Returns whether any inode has extended attributes. An image that is too large to scan is assumed to have some.
+/// Returns whether any inode has extended attributes. A million take about 0.3 s.
 fn search(bootstrap: &Bootstrap<Vec<u8>>) -> Result<bool, FormatError> {
-    let mut left = MAX_INODES;
+    let mut left = bootstrap.bytes().len() / MIN_ENTRY_SIZE;
     let mut directories = vec![bootstrap.root()];
     let has = |ino: Ino| bootstrap.xattrs(ino).map(|found| !found.is_empty());
     if has(bootstrap.root())? {

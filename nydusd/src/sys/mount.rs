@@ -1,14 +1,19 @@
 //! Mounting and unmounting FUSE, and reading the mount table.
 
 use std::collections::HashSet;
+use std::ffi::{CStr, CString};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
+use nix::NixPath;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::{getgid, getuid};
 use nydus_host::mounts::{self, Mount};
+
+use super::own_mount;
 
 /// The maximum pages of a request or reply, which the FUSE library announces in its INIT reply.
 const PAGES: usize = 256;
@@ -22,20 +27,36 @@ pub(crate) fn buffer(page: usize) -> usize {
 }
 
 /// Mounts a FUSE filesystem at `mountpoint` and returns the device.
-pub(crate) fn attach(mountpoint: &Path, readonly: bool) -> io::Result<File> {
+pub(crate) fn attach(mountpoint: &Path) -> io::Result<File> {
+    let (device, options) = open_device()?;
+    mount_device(mountpoint, &options)?;
+    Ok(device)
+}
+
+/// The same on a directory that this process serves.
+pub(crate) fn attach_within_own(mountpoint: &Path) -> io::Result<File> {
+    let (device, options) = open_device()?;
+    let mountpoint = CString::new(mountpoint.as_os_str().as_bytes())?;
+    own_mount::run_isolated(&[device.as_raw_fd()], || mount_device(&*mountpoint, &options))?;
+    Ok(device)
+}
+
+/// Returns a new connection, and the options with which it is mounted.
+fn open_device() -> io::Result<(File, CString)> {
     let device = OpenOptions::new().read(true).write(true).open("/dev/fuse")?;
-    let mut flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOATIME;
-    if readonly {
-        flags |= MsFlags::MS_RDONLY;
-    }
     let options = format!(
         "default_permissions,fd={},rootmode=40000,user_id={},group_id={},max_read={MAX_READ},allow_other",
         device.as_raw_fd(),
         getuid(),
         getgid(),
     );
-    mount(Some("rafs"), mountpoint, Some("fuse"), flags, Some(options.as_str()))?;
-    Ok(device)
+    Ok((device, CString::new(options)?))
+}
+
+/// Does not allocate for a `CStr`.
+fn mount_device(mountpoint: &(impl NixPath + ?Sized), options: &CStr) -> nix::Result<()> {
+    let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOATIME;
+    mount(Some(c"rafs"), mountpoint, Some(c"fuse"), flags, Some(options))
 }
 
 /// Unmounts lazily: the filesystem lives until its last user is gone.
@@ -68,7 +89,7 @@ pub(crate) fn resolved(mountpoint: &Path) -> PathBuf {
 }
 
 /// Returns the topmost mount at a path.
-fn find(table: Vec<Mount>, mountpoint: &Path) -> Option<Mount> {
+pub(crate) fn find(table: Vec<Mount>, mountpoint: &Path) -> Option<Mount> {
     table.into_iter().rfind(|mount| mount.path == mountpoint)
 }
 

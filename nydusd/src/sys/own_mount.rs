@@ -24,7 +24,7 @@ use nix::unistd::{ForkResult, Pid, fork, read, write};
 /// Makes the kernel cache the attributes of `path`, including the absence of a birth time.
 pub(crate) fn stat(path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
-    run_isolated(None, || {
+    run_isolated(&[], || {
         let mask = libc::STATX_BASIC_STATS | libc::STATX_BTIME;
         let mut found = std::mem::MaybeUninit::uninit();
         // SAFETY: `path` is NUL-terminated, and `found` has room for the result.
@@ -41,24 +41,26 @@ pub(crate) fn stat(path: &Path) -> io::Result<()> {
     })
 }
 
-/// Writes all notifications to a FUSE device, and returns the first error. They wait for the lookups in their
+/// Writes all notifications to FUSE devices, and returns the first error. They wait for the lookups in their
 /// directories, and that wait is not killable on every kernel.
-pub(crate) fn notify(device: &File, messages: &[Vec<u8>]) -> io::Result<()> {
+pub(crate) fn notify(devices: &[&File], messages: &[Vec<u8>]) -> io::Result<()> {
     if messages.is_empty() {
         return Ok(());
     }
-    run_isolated(Some(device.as_raw_fd()), || {
+    run_isolated(&Vec::from_iter(devices.iter().map(|device| device.as_raw_fd())), || {
         let mut outcome = Ok(());
-        for message in messages {
-            outcome = outcome.and(write(device, message).map(drop));
+        for device in devices {
+            for message in messages {
+                outcome = outcome.and(write(device, message).map(drop));
+            }
         }
         outcome
     })
 }
 
-/// Runs `calls` in a child that has only the descriptor `keep`, or on this thread if that fails. `calls` must neither
+/// Runs `calls` in a child that has only the descriptors `keep`, or on this thread if that fails. `calls` must neither
 /// allocate nor lock.
-fn run_isolated(keep: Option<RawFd>, calls: impl Fn() -> nix::Result<()>) -> io::Result<()> {
+pub(super) fn run_isolated(keep: &[RawFd], calls: impl Fn() -> nix::Result<()>) -> io::Result<()> {
     match in_child(keep, &calls) {
         Ok(WaitStatus::Exited(_, 0)) => Ok(()),
         Ok(WaitStatus::Exited(_, errno)) => Err(io::Error::from_raw_os_error(errno)),
@@ -69,18 +71,18 @@ fn run_isolated(keep: Option<RawFd>, calls: impl Fn() -> nix::Result<()>) -> io:
     }
 }
 
-fn in_child(keep: Option<RawFd>, calls: impl Fn() -> nix::Result<()>) -> io::Result<WaitStatus> {
+fn in_child(keep: &[RawFd], calls: impl Fn() -> nix::Result<()>) -> io::Result<WaitStatus> {
     wait(spawn(keep, || {
         let dies_with_parent = set_pdeathsig(Signal::SIGKILL);
         calls().and(dies_with_parent)
     })?)
 }
 
-/// Starts a child that has only the descriptor `keep`, and exits with the `errno` of `calls`. They must neither
+/// Starts a child that has only the descriptors `keep`, and exits with the `errno` of `calls`. They must neither
 /// allocate nor lock.
-fn spawn(keep: Option<RawFd>, calls: impl FnOnce() -> nix::Result<()>) -> io::Result<Pid> {
+fn spawn(keep: &[RawFd], calls: impl FnOnce() -> nix::Result<()>) -> io::Result<Pid> {
     let open = std::fs::read_dir("/proc/self/fd")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    let others: Vec<RawFd> = open.filter(|descriptor| Some(*descriptor) != keep).collect();
+    let others: Vec<RawFd> = open.filter(|descriptor| !keep.contains(descriptor)).collect();
     // SAFETY: the child makes only async-signal-safe calls: `close`, `_exit`, and system calls on prepared arguments.
     let ForkResult::Parent { child } = (unsafe { fork() })? else {
         for descriptor in &others {
@@ -144,7 +146,7 @@ impl Opener {
 
         // The timeout ends an idle child, whose open files would keep the mount busy.
         remote.set_read_timeout(Some(Duration::from_secs(1)))?;
-        let child = spawn(Some(remote.as_raw_fd()), || {
+        let child = spawn(&[remote.as_raw_fd()], || {
             let mut path = [0; libc::PATH_MAX as usize];
             // The latest files stay open, so that their dentries are not evicted before the kernel uses them. The ring
             // is an array, because a forked child must not allocate.

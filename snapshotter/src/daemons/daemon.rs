@@ -220,6 +220,11 @@ impl Daemon {
         let source = format!("{}/api/v1/daemons/{}/backend", layout.own_socket().display(), self.name);
         command.env(BACKEND_SOURCE, source);
 
+        // A dedicated daemon stops the requests for attributes by itself.
+        if self.serves == Scope::All {
+            command.env(nydusd::fuse::noxattr::VARIABLE, "on");
+        }
+
         // systemd's socket activation is meant for the snapshotter alone.
         for variable in activation::VARIABLES {
             command.env_remove(variable);

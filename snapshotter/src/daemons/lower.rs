@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydusd::fuse::identity::{EMPTY_DIRECTORY, fits_xino};
+use nydusd::fuse::noxattr;
 
 use super::{Mode, Owner, ServeError};
 use crate::blocking;
@@ -34,8 +35,21 @@ impl Lowers<'_> {
     /// Returns the lower directory for a mounted image. `covered` means that local layers are stacked on the image.
     pub(super) async fn of(&self, image: u64, map: Option<&IdMap>, covered: bool) -> Result<Lower, SnapshotError> {
         let mut lower = self.directory(image, map).await?;
-        if covered && lower.xino && self.mode != Mode::Dedicated {
-            let empty = self.layout.mounts().join(EMPTY_DIRECTORY);
+        if self.mode == Mode::Dedicated {
+            return Ok(lower);
+        }
+
+        // nydusd has an image there only if it has no extended attributes, and is then never asked for any.
+        let mut root = self.layout.mounts();
+        let noxattr = root.join(noxattr::DIRECTORY);
+        let directory = noxattr.join(lower.directory.strip_prefix(&root).expect("an image is in the mount"));
+        match stat(directory.clone()).await {
+            Ok(_) => (lower.directory, root) = (directory, noxattr),
+            Err(error) => tracing::debug!(image, %error, "the image has extended attributes, or nydusd is outdated"),
+        }
+
+        if covered && lower.xino {
+            let empty = root.join(EMPTY_DIRECTORY);
             match stat(empty.clone()).await {
                 Ok(_) => lower.empty = Some(empty),
                 Err(error) => {

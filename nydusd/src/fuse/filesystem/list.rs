@@ -10,6 +10,7 @@ use super::{Filesystem, load};
 use crate::fuse::errno::FsError;
 use crate::fuse::inodes::NodeId;
 use crate::fuse::namespace::Node;
+use crate::fuse::noxattr::Connection;
 use crate::metrics::Op;
 
 impl Filesystem {
@@ -48,6 +49,9 @@ impl Filesystem {
                 let Some(Node::Pseudo(_, pseudo)) = table.node(NodeId(number)) else {
                     return Err(FsError::NoEntry);
                 };
+                if self.connection == Connection::NoXattr {
+                    return Ok(());
+                }
                 let from = usize::try_from(from).unwrap_or(usize::MAX);
                 for (position, (name, &child)) in pseudo.children.iter().enumerate().skip(from) {
                     let id = table.mounted_root_or_node(child);

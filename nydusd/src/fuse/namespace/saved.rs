@@ -164,8 +164,8 @@ impl Saved {
             nodes.insert(directory.node, pseudo);
         }
         for Directory { node, parent, name, .. } in self.directories {
-            // The root is its own parent, and two of its directories are unlisted.
-            let listed = node != parent && ![super::USERNS, super::EMPTY].contains(&NodeId(node));
+            // The root is its own parent, and some of its directories are unlisted.
+            let listed = node != parent && ![super::USERNS, super::EMPTY, super::NOXATTR].contains(&NodeId(node));
             if let Some(parent) = nodes.get_mut(&parent).filter(|_| listed) {
                 parent.children.insert(name.into(), node);
             }
