@@ -4,12 +4,13 @@
 //! The parts are container [`starts`] over 200 Mbit/s and 20 ms, [`six_starts`], [`updates`], those of [`plain`]
 //! images, their I/O share ([`cold`]), [`warm`] reads against overlayfs, [`bulk`] data, also from a [`cloud`], an
 //! [`inference`] image, [`conversion`], the P2P mirror ([`swarm`], [`crowds`], [`preheat`], [`sources`],
-//! [`small_files`], [`models`]), a [`reboot`], [`failover`], [`idle_images`], and the documented [`limits`].
+//! [`small_files`], [`models`]), a [`reboot`], [`failover`], [`idle_images`], a [`crowded`] node, and the documented
+//! [`limits`].
 //!
 //! * `ROUNDS`: repetitions, 5 by default.
 //! * `ONLY`: the parts to run, with commas between them: starts, updates, rebuilt, six, preheat, plain, signed, bulk,
 //!   cloud, cold, warm, conversion, swarm, crowds, uneven, sources, small_files, models, many_blobs, reboot, failover,
-//!   idle, limits. `large_model` ([`models::large`]) and `inference` run only if they are named.
+//!   idle, crowded, limits. `large_model` ([`models::large`]) and `inference` run only if they are named.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
 //! * `OTHER_NYDUSD`: a nydusd to compare with in `cold`, `updates` and `rebuilt` and, with `OTHER_SNAPSHOTTER`, in
@@ -25,6 +26,7 @@ mod cloud;
 mod cold;
 mod conversion;
 mod cpu_steal;
+mod crowded;
 mod crowds;
 mod failover;
 mod fixture;
@@ -85,7 +87,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     if !met(CONTAINERD) || !met(&[Need::Program("mmdebstrap")]) {
         bail!("run `make bench` as root on Debian 12: it installs what it needs");
     }
-    const PARTS: [&str; 23] = [
+    const PARTS: [&str; 24] = [
         "starts",
         "updates",
         "rebuilt",
@@ -108,6 +110,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
         "reboot",
         "failover",
         "idle",
+        "crowded",
         "limits",
     ];
     const SOAK: &str = "large_model";
@@ -170,6 +173,9 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     }
     if parts.contains(&"idle") {
         idle_images::run(fixture::rounds()?).await?;
+    }
+    if parts.contains(&"crowded") {
+        crowded::run().await?;
     }
     if parts.contains(&"limits") {
         limits::run(fixture::rounds()?).await?;

@@ -7,6 +7,7 @@ pub mod indexed;
 mod once;
 pub mod oracle;
 pub mod rawtar;
+pub mod services;
 pub mod signed;
 pub mod smoke;
 pub mod tree;

@@ -430,6 +430,24 @@ impl Node {
         Ok(responses)
     }
 
+    /// Returns how many FUSE requests the node's nydusd daemons have counted for their images.
+    pub fn fuse_requests(&self) -> Result<u64> {
+        let mut requests = 0;
+        for daemon in self.nydusd("/api/v1/daemon")? {
+            for mountpoint in daemon["backend_collection"]
+                .as_object()
+                .into_iter()
+                .flat_map(|all| all.keys())
+            {
+                for metrics in self.nydusd(&format!("/api/v1/metrics?id={mountpoint}"))? {
+                    let calls = metrics["fop_hits"].as_array().context("the calls are counted")?;
+                    requests += calls.iter().filter_map(Value::as_u64).sum::<u64>();
+                }
+            }
+        }
+        Ok(requests)
+    }
+
     /// Returns the API sockets of the node's nydusd daemons.
     pub fn nydusd_sockets(&self) -> Vec<PathBuf> {
         let Ok(dirs) = std::fs::read_dir(self.dir.join("snap/socket")) else {

@@ -5,6 +5,7 @@ mod cache;
 mod claims;
 mod complete;
 mod containerd;
+mod crowded;
 pub(crate) mod doctor;
 mod estargz;
 mod golden;
