@@ -33,7 +33,10 @@ pub fn parse(text: &str) -> Result<Map<String, Value>, String> {
         return Ok(object);
     }
     let first_line = |error: serde_saphyr::Error| error.to_string().lines().next().unwrap_or_default().to_owned();
-    match serde_saphyr::from_str(text).map_err(first_line) {
+    // kubelet reads only the first document, and takes the last value of a repeated key.
+    let options = serde_saphyr::options! { duplicate_keys: serde_saphyr::DuplicateKeyPolicy::LastWins };
+    let documents = serde_saphyr::from_multiple_with_options::<Value>(text, options).map_err(first_line);
+    match documents.map(|documents| documents.into_iter().next().unwrap_or_default()) {
         Ok(Value::Object(object)) => Ok(object),
         Ok(Value::Null) => Ok(Map::new()),
         Ok(_) => Err("it is not a KubeletConfiguration".to_owned()),

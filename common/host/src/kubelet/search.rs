@@ -2,6 +2,7 @@
 //!
 //! It needs only what `/proc` shows to every user, because the mirror has no capabilities.
 
+use std::collections::HashMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -16,6 +17,8 @@ const K3S_DATA: &str = "/var/lib/rancher/k3s";
 /// The flag with which k3s starts kubelet before 1.32. Since then, a drop-in has these values.
 const K3S_EVICTION: &str = "--eviction-hard=imagefs.available<5%,nodefs.available<5%";
 const K3S_RECLAIM: &str = "--eviction-minimum-reclaim=imagefs.available=10%,nodefs.available=10%";
+/// All processes are listed at one of so many searches, because containerd and the snapshotter may start after kubelet.
+const FULL_SEARCH: u32 = 12;
 const SNAPSHOTTER_PREFIX: &str = "io.containerd.snapshotter.v1.";
 
 /// The programs that matter.
@@ -47,6 +50,9 @@ impl Program {
         matches!(self, Self::Kubelet | Self::K3s | Self::Kubelite)
     }
 }
+
+/// A process's directory in `/proc`, and the time of its start.
+type Identity = (PathBuf, String);
 
 #[derive(Debug)]
 struct Process {
@@ -83,6 +89,12 @@ impl Process {
         };
         let is_query = command.args.iter().any(|arg| arg == "--version" || arg == "dump");
         (!is_query).then_some(Self { path, program, command })
+    }
+
+    fn identity(&self) -> Identity {
+        let stat = fs::read_to_string(self.path.join("stat")).unwrap_or_default();
+        let start = stat.rsplit(") ").next().and_then(|fields| fields.split(' ').nth(19));
+        (self.path.clone(), start.unwrap_or_default().to_owned())
     }
 
     /// Returns the command line that its kubelet has.
@@ -203,6 +215,9 @@ fn words(text: &str) -> Vec<String> {
 pub(super) struct Search {
     proc: PathBuf,
     known: Vec<PathBuf>,
+    searches: u32,
+    /// The settings of each kubelet when it was first seen.
+    loaded: HashMap<Identity, Kubelet>,
 }
 
 impl Default for Search {
@@ -216,12 +231,16 @@ impl Search {
         Self {
             proc: proc.to_owned(),
             known: Vec::new(),
+            searches: 0,
+            loaded: HashMap::new(),
         }
     }
 
     fn processes(&mut self) -> Vec<Process> {
         let known: Vec<Process> = self.known.iter().cloned().filter_map(Process::inspect).collect();
-        if known.len() == self.known.len() && known.iter().any(|process| process.program.is_kubelet()) {
+        self.searches = (self.searches + 1) % FULL_SEARCH;
+        let has_kubelet = known.iter().any(|process| process.program.is_kubelet());
+        if known.len() == self.known.len() && has_kubelet && self.searches > 0 {
             return known;
         }
         let entries = fs::read_dir(&self.proc).into_iter().flatten().flatten();
@@ -235,17 +254,29 @@ impl Search {
     pub(super) fn run(&mut self) -> Option<Kubelet> {
         let processes = self.processes();
         let kubelets = processes.iter().filter(|process| process.program.is_kubelet());
+        let mut earlier = std::mem::take(&mut self.loaded);
         let all = kubelets.map(|process| {
-            let described = describe(process, &processes);
+            let identity = process.identity();
+            let mut loaded = earlier.remove(&identity);
+            let described = describe(process, &processes, &mut loaded);
+            self.loaded.extend(loaded.map(|loaded| (identity, loaded)));
             described.unwrap_or_else(|why| Kubelet::assumed(&format!("its settings are unreadable: {why}")))
         });
-        all.max_by_key(|kubelet| kubelet.thresholds(None, 100 << 30).eviction)
+        all.max_by_key(strictness)
     }
 }
 
-fn describe(process: &Process, all: &[Process]) -> Result<Kubelet, String> {
+fn strictness(kubelet: &Kubelet) -> u64 {
+    kubelet.thresholds(None, 100 << 30).eviction
+}
+
+/// `loaded` keeps the first settings. kubelet reads its files only at its start, so until the next one an edit counts
+/// only if it is no less strict.
+fn describe(process: &Process, all: &[Process], loaded: &mut Option<Kubelet>) -> Result<Kubelet, String> {
     let command = process.kubelet_command()?;
-    let mut kubelet = config::effective(&command)?;
+    let written = config::effective(&command).or_else(|why| loaded.clone().ok_or(why))?;
+    let loaded = loaded.get_or_insert_with(|| written.clone());
+    let mut kubelet = std::cmp::max_by_key(loaded.clone(), written, strictness);
     let root = command.path("root-dir").unwrap_or(command.resolve("/var/lib/kubelet"));
     kubelet.nodefs.file_systems.extend(FileSystem::of(&root));
 

@@ -174,6 +174,49 @@ fn only_the_nodes_own_kubelet_counts_and_is_followed() {
 }
 
 #[test]
+fn lower_threshold_counts_only_after_a_restart() {
+    let node = Node::new(&[]);
+    let mut search = node.search();
+    let mut after_edit = |text: &str| {
+        node.write("k.yaml", text);
+        percents(&search.run().unwrap(), None)[0]
+    };
+    let with = |percent: u8| format!("evictionHard: {{nodefs.available: {percent}%}}");
+    node.start(7, "kubelet --config /k.yaml");
+    assert_eq!([25, 10, 30].map(|percent| after_edit(&with(percent))), [25, 25, 30]);
+    assert_eq!(after_edit("evictionHard: ["), 25);
+    node.write("proc/7/stat", &format!("7 (kubelet) S{} 4711 0", " 0".repeat(18)));
+    assert_eq!(after_edit(&with(10)), 10, "another process has its ID");
+}
+
+#[test]
+fn further_documents_and_repeated_keys_are_read_as_by_kubelet() {
+    let hard = "evictionHard: {nodefs.available: 25%}\n";
+    for text in [
+        format!("---\n{hard}---\n"),
+        format!("{hard}---\nevictionHard: {{nodefs.available: 5%}}\n"),
+        format!("maxPods: 1\nevictionHard: {{nodefs.available: 5%}}\n{hard}maxPods: 2\n"),
+    ] {
+        assert_eq!(
+            effective("kubelet --config /k.yaml", &[("k.yaml", &text)])[0],
+            25,
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn runtime_that_starts_after_kubelet_is_found() {
+    let node = Node::new(&[("var/lib/containerd/x", ""), ("var/lib/kubelet/x", "")]);
+    let mut search = node.search();
+    let other = FileSystem::of(Path::new("/proc")).unwrap();
+    node.start(7, "kubelet");
+    assert!(search.run().unwrap().watches(other));
+    node.start(8, "containerd");
+    assert!((0..20).any(|_| !search.run().unwrap().watches(other)));
+}
+
+#[test]
 fn unreadable_settings_are_named_and_give_the_defaults() {
     for (text, why) in [
         (None, "No such file"),
