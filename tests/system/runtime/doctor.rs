@@ -492,9 +492,12 @@ fn kubelet(node: &Node) -> Result<()> {
     std::os::unix::fs::symlink("/bin/sh", node.dir.join("kubelet"))?;
     let start = || {
         let mut command = Command::new(node.dir.join("kubelet"));
-        command
-            .current_dir(&node.dir)
-            .args(["-c", "while sleep 1; do :; done", "--config=kubelet.yaml"]);
+        command.current_dir(&node.dir).args([
+            "-c",
+            "while sleep 1; do :; done",
+            "--config=kubelet.yaml",
+            "--root-dir=p2p",
+        ]);
         command.args([
             "--image-credential-provider-config=.",
             "--image-credential-provider-bin-dir=.",
@@ -513,7 +516,10 @@ fn kubelet(node: &Node) -> Result<()> {
     ] {
         ensure_found(&broken(node, edits)?, "kubelet", problem, fix)?;
     }
-    let report = after(node, "mount -t tmpfs -o size=10m small p2p; fallocate -l 9M p2p/filler")?;
+    let report = after(
+        node,
+        "mount -t tmpfs -o size=10m small p2p; fallocate -l 9400K p2p/filler",
+    )?;
     ensure_found(&report, "disk", "kubelet evicts pods", "cache prune")?;
     let mut second = start()?;
     ensure_found(&doctor(node, None)?, "kubelet", "2 processes", "stop the kubelet")?;
