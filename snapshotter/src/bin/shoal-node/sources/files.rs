@@ -153,7 +153,8 @@ impl Plan {
         };
         let after = match add {
             Some(add) => Some(add(&own).with_context(|| format!("cannot edit {}", path.display()))?),
-            None => Some(own).filter(|own| Some(own.as_str()) != blank),
+            // A link leads to a file of the operator's.
+            None => Some(own).filter(|own| Some(own.as_str()) != blank || path.is_symlink()),
         };
         self.changes.extend(Change::new(&path, before, after));
         Ok(())

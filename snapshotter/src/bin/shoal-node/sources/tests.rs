@@ -171,3 +171,15 @@ fn broken_file_is_named_and_does_not_hinder_a_removal() {
         assert_eq!(root.files(), before);
     }
 }
+
+#[test]
+fn linked_file_outlasts_the_removal() {
+    let root = Root::with(&[("own/pip.conf", b"[global]\n"), ("etc/xdg/pip/other", b"")]);
+    let link = root.0.path().join("etc/xdg/pip/pip.conf");
+    std::os::unix::fs::symlink(root.0.path().join("own/pip.conf"), link).unwrap();
+    let before = root.files();
+    root.set(&addresses(CONFIG).unwrap()).unwrap();
+    assert!(root.read("own/pip.conf").contains(INDEX));
+    root.set(&Addresses::default()).unwrap();
+    assert_eq!(root.files(), before);
+}
