@@ -709,7 +709,7 @@ impl Driver {
                 .get(&pin.digest())
                 .is_some_and(|proved| proved.has(piece))
         };
-        pin.proved() || narrow(piece).is_some_and(proved)
+        pin.proved() || pin.was_proved(piece) || narrow(piece).is_some_and(proved)
     }
 
     fn attest(&self, digest: &Digest, piece: u32, sum: Sum) {

@@ -19,7 +19,7 @@ use std::io;
 use std::ops::{Deref, Range};
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, RwLock};
 
 use bytes::Bytes;
 use nydus_control::offload::Name;
@@ -67,6 +67,8 @@ pub(crate) struct Blob {
     hole_punches: AtomicU64,
     usage: Box<[Usage]>,
     offload: Mutex<Offload>,
+    /// See [`Self::was_proved`].
+    proved_sums: OnceLock<Vec<Sum>>,
     /// The pieces that readers are about to read, by [`Hold`].
     holds: Mutex<HashMap<u64, Range<u64>>>,
     /// This lock is held while the whole blob is hashed, and until the result has been acted on.
@@ -217,6 +219,7 @@ impl Blob {
                 })
                 .collect(),
             offload: Mutex::default(),
+            proved_sums: OnceLock::new(),
             holds: Mutex::default(),
             verifying: Mutex::default(),
             pins: AtomicUsize::new(0),
@@ -750,10 +753,21 @@ impl Blob {
         let Some((sum, _)) = self.ready(piece).filter(|_| self.is_offloaded(piece)) else {
             return;
         };
+        if let Some((sums, true)) = self.proved().then(|| self.inventory()) {
+            self.proved_sums
+                .get_or_init(|| sums.into_iter().map(|(_, sum)| sum).collect());
+        }
         self.table.drop_piece(piece, || {
             self.files.dir.cached.fetch_sub(self.length(piece), Ordering::Relaxed);
             lock(&self.offload).suspend(piece, sum);
         });
+    }
+
+    /// Whether a piece is ready with the bytes with which the blob had matched its digest, before a piece of it was
+    /// suspended. A reader that needs a proof would otherwise drop it.
+    pub(crate) fn was_proved(&self, piece: u64) -> bool {
+        let proved = self.proved_sums.get().and_then(|sums| sums.get(piece as usize));
+        proved.is_some_and(|proved| self.ready(piece).is_some_and(|(sum, _)| sum == *proved))
     }
 
     fn suspended(&self) -> BTreeMap<u64, Sum> {

@@ -58,6 +58,9 @@ pub(crate) enum UpstreamError {
     /// A malformed or unexpected response.
     #[error("{by}: {reason}")]
     Invalid { by: String, reason: String },
+    /// This node has stopped trying, with no answer to blame.
+    #[error("{by}: {reason}")]
+    GaveUp { by: String, reason: String },
     /// All bytes have arrived, and are not the blob.
     #[error("{by}: digest mismatch: the end is held back, and the next request fetches it again")]
     Mismatch { by: String },

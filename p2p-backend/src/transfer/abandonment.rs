@@ -41,7 +41,7 @@ pub(super) async fn end_abandoned_downloads(driver: Arc<Driver>) {
             // The pieces must fail, because a background fetch would claim them again if they were only released.
             state.inflight.fail_blob(
                 &object.0,
-                &Arc::new(UpstreamError::Invalid {
+                &Arc::new(UpstreamError::GaveUp {
                     by: "scheduler".into(),
                     reason,
                 }),

@@ -382,7 +382,7 @@ impl RangeReader {
             return Ok(());
         }
         let reason = format!("piece {} could not be fetched in {MAX_ATTEMPTS} tries", self.at / PIECE);
-        Err(Arc::new(UpstreamError::Invalid {
+        Err(Arc::new(UpstreamError::GaveUp {
             by: self.context.registry().into(),
             reason,
         }))

@@ -100,7 +100,7 @@ impl DriverState {
             Failure::Forgotten => "the blob was deleted with `nydusctl swarm forget`, and is refused for a day",
         };
         let own = || {
-            Arc::new(UpstreamError::Invalid {
+            Arc::new(UpstreamError::GaveUp {
                 by: "scheduler".into(),
                 reason: reason.into(),
             })
@@ -114,7 +114,8 @@ impl DriverState {
 
         // Such an error may concern only the range, as one beyond the end does. The authorization then goes on with a
         // HEAD request.
-        let is_inconclusive = error.is_refusal() || matches!(*error, UpstreamError::Invalid { .. });
+        let is_inconclusive =
+            error.is_refusal() || matches!(*error, UpstreamError::Invalid { .. } | UpstreamError::GaveUp { .. });
         if !(matches!(why, Failure::Unavailable | Failure::Refused) && is_inconclusive) {
             reader.decide(Err(error.clone()));
         }

@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use nydus_control::offload::{self, Message, Name, Presence, Request};
 
@@ -118,4 +119,66 @@ async fn pieces_that_the_mirror_prefetches_are_written() {
     let fixture = Fixture::new(Some(|_| Presence::Cached)).await;
     fixture.read("prefetch = true").await.settle().await;
     assert!(fixture.written_pieces() >= 32 - READ);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blob_returns_with_nydusd_although_a_read_has_failed_in_the_outage() {
+    const PIECES: usize = 64;
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
+    let mut content = random_bytes(MIB, 98);
+    content.resize(PIECES * MIB, 0);
+    let path = origin.blob("a", &content);
+    let nydusd = Name(fastrand::u64(..));
+    let is_up = Arc::new(AtomicBool::new(true));
+    let (cache, serves) = (content.clone(), is_up.clone());
+    tokio::spawn(nydusd.serve_messages(move |message| match message {
+        _ if !serves.load(Ordering::Relaxed) => Err(std::io::ErrorKind::NotFound.into()),
+        Message::Request(Request::Read { piece, .. }) => Ok(cache[piece as usize * MIB..][..MIB].to_vec()),
+        Message::Request(_) => Ok(serde_json::to_vec(&offload::Listing {
+            version: 1,
+            pieces: Some(Vec::from_iter(std::iter::once(0..PIECES as u64 - 1))),
+            evicts: false,
+        })?),
+        Message::Inquiry(inquiry) => {
+            let presence = |piece| {
+                if piece < PIECES as u64 - 1 {
+                    Presence::Cached
+                } else {
+                    Presence::Absent
+                }
+            };
+            Ok(serde_json::to_vec(&Vec::from_iter(
+                inquiry.pieces.into_iter().map(presence),
+            ))?)
+        }
+    }));
+    let node = Node::start(dir.path(), &origin, "").await;
+    // The pieces of the first request may arrive before the mirror has admitted its caller.
+    for start in [(PIECES - 1) * MIB, 0] {
+        let request = node
+            .get(&path)
+            .header("X-Shoal-Verifies", "1")
+            .header(offload::HEADER, nydusd.0);
+        let range = format!("bytes={start}-{}", content.len() - 1);
+        assert!(send(request.header("Range", range)).await.2 == content[start..]);
+    }
+    node.settle().await;
+    node.stop().await;
+
+    origin.set(Mode::Down);
+    let node = Node::start(dir.path(), &origin, "").await;
+    let is_offloaded = async || node.metric("nydus_p2p_offloaded_bytes").await == (content.len() - MIB) as u64;
+    wait::until_async("the offloaded pieces", is_offloaded).await.unwrap();
+    assert!(send(node.get(&path)).await.2 == content, "after the restart");
+    node.settle().await;
+    is_up.store(false, Ordering::Relaxed);
+    assert_eq!(send(node.get(&path)).await.0, 502);
+    // The mirror has this piece itself.
+    let last = (PIECES - 1) * MIB;
+    assert!(node.part(&path, &format!("bytes={last}-")).await.2 == content[last..]);
+    is_up.store(true, Ordering::Relaxed);
+    // A piece that is still being downloaded for the failed read comes back with a later listing.
+    let is_served = async || is_offloaded().await && send(node.get(&path)).await.2 == content;
+    wait::until_async("the blob's return", is_served).await.unwrap();
 }
