@@ -53,6 +53,7 @@ pub(crate) use identity::Scope;
 pub(crate) use layout::BLOCK;
 pub(crate) use pin::ChunkBytes;
 pub(crate) use provenance::Provenance;
+pub use provenance::withdraw_offers;
 pub(crate) use state::{ChunkState, Event};
 pub(crate) use stored::is_verbatim;
 pub(crate) use view::{CachedBlob, OpenFiles};

@@ -564,6 +564,11 @@ impl Meta {
         })
     }
 
+    /// Makes the removals durable that have waited for space, if there is some now.
+    pub(crate) fn flush(&self) -> Result<()> {
+        self.db.flush()
+    }
+
     fn write<T>(&self, work: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
         self.db.write(work)
     }

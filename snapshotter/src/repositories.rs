@@ -8,6 +8,7 @@
 pub(crate) mod descriptions;
 mod listing;
 pub(crate) mod origins;
+mod removed;
 mod sharers;
 
 use std::collections::{BTreeSet, HashMap, HashSet};

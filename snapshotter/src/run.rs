@@ -354,6 +354,7 @@ fn start_layer_fetches(snapshots: &Snapshots) {
     if let Some(bases) = snapshots.bases() {
         jobs::spawn(bases.clone().keep_fetching());
     }
+    jobs::spawn(snapshots.removals().clone().keep_tidying());
     jobs::spawn(snapshots.backfill().run(snapshots.repositories().changes()));
 }
 

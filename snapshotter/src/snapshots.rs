@@ -24,6 +24,7 @@ pub mod plain;
 pub mod plan;
 mod pulls;
 mod readability;
+mod removals;
 mod runtime_settings;
 mod skipping;
 mod volumes;
@@ -37,7 +38,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use nydus_host::private;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking;
@@ -69,6 +70,7 @@ use plain::PlainImages;
 use plan::Skip;
 use pulls::Pulls;
 use readability::Probes;
+use removals::Removals;
 use runtime_settings::RuntimeSettings;
 use skipping::Skipper;
 use walks::Walks;
@@ -105,6 +107,7 @@ struct Inner {
     admission: Option<Arc<Admission>>,
     downloads: Arc<Downloads>,
     bases: Option<Arc<Bases>>,
+    removals: Arc<Removals>,
     walks: Walks,
     /// Serializes the removal of directory trees in request order. [`Snapshots::cleanup`] queues behind pending
     /// removals.
@@ -200,7 +203,14 @@ impl Snapshots {
         ));
         let bases = plain
             .clone()
-            .map(|plain| Bases::new(layout.clone(), meta.clone(), daemons.clone(), plain, downloads.clone()));
+            .map(|plain| Bases::new(layout.clone(), meta.clone(), daemons.clone(), plain, downloads.clone()))
+            .map(Arc::new);
+        let removals = Removals {
+            daemons: daemons.clone(),
+            cache: cache.clone(),
+            bases: bases.clone(),
+            removed: Notify::new(),
+        };
 
         let inner = Inner {
             skipper: Arc::new(skipper),
@@ -214,7 +224,8 @@ impl Snapshots {
             placeholders,
             admission: admission.map(Arc::new),
             downloads,
-            bases: bases.map(Arc::new),
+            bases,
+            removals: Arc::new(removals),
             // Leaked once, because the released `Mount` has a static type.
             helper: helper.map(|program| &*format!("fuse.{program}").leak()),
             walks: Walks::default(),
@@ -240,6 +251,10 @@ impl Snapshots {
 
     pub(crate) fn bases(&self) -> Option<&Arc<Bases>> {
         self.inner.bases.as_ref()
+    }
+
+    pub(crate) fn removals(&self) -> &Arc<Removals> {
+        &self.inner.removals
     }
 
     pub(crate) fn routes(&self) -> &Arc<Routes> {
@@ -566,7 +581,7 @@ impl Snapshots {
         // Some clients unpack an image after recording it, so the search for lazy layers below ordinary images runs
         // again.
         if let Some(bases) = self.bases().filter(|_| !record.labels.contains_key(labels::TARGET)) {
-            bases.note_unpacked();
+            bases.look_again();
         }
         self.measure_in_background(record.id);
         Ok(())
@@ -624,8 +639,8 @@ impl Snapshots {
         if is_awaited {
             freed.await.map_err(|error| SnapshotError::Task(error.to_string()))?;
         }
-        if let Some(bases) = self.bases().filter(|_| record.kind == Kind::Committed) {
-            bases.note_removal();
+        if record.kind == Kind::Committed {
+            self.inner.removals.removed.notify_one();
         }
         Ok(())
     }
@@ -758,7 +773,8 @@ impl Snapshots {
         let guard = self.inner.removal_lock.lock().await;
         self.with_inner(|inner| inner.directories.sweep()).await?;
         drop(guard);
-        self.inner.cache.reclaim_and_retry(&self.inner.meta).await
+        self.inner.cache.reclaim_and_retry(&self.inner.meta).await?;
+        self.with_inner(|inner| inner.meta.flush()).await
     }
 
     /// Unmounts all ID-mapped layers. [`Snapshots::mounts`] mounts them again.

@@ -6,7 +6,7 @@
 //!
 //! `<blob id>.reused` is empty. It says that chunks were copied from donors, and so may be in no mirror.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
@@ -102,6 +102,27 @@ impl Provenance {
     pub(crate) fn unmark_reused(&self) -> io::Result<()> {
         remove_if_present(&self.reused_path())
     }
+}
+
+/// Deletes the files by which the blobs in `dir` are donors for these repositories, each named as by
+/// [`Template::repository`](crate::config::Template::repository). Blocks.
+pub fn withdraw_offers(dir: &Path, repositories: impl Iterator<Item = String>) -> io::Result<()> {
+    let scopes: HashSet<String> = repositories.map(|name| Scope::of(&name).to_string()).collect();
+    let entries = match std::fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries?,
+    };
+    for entry in entries {
+        let name = entry?.file_name();
+        if name
+            .to_string_lossy()
+            .split_once(DONOR)
+            .is_some_and(|(_, scope)| scopes.contains(scope))
+        {
+            remove_if_present(&dir.join(name))?;
+        }
+    }
+    Ok(())
 }
 
 fn remove_if_present(path: &Path) -> io::Result<()> {

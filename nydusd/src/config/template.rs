@@ -107,6 +107,13 @@ impl Template {
         self.backend_table()?.get(key)
     }
 
+    /// Returns the name by which the cache knows the repository of a registry backend, as
+    /// [`Route::repository`](nydus_registry::Route::repository) does for an ordinary image.
+    pub fn repository(&self) -> Option<String> {
+        let backend = self.backend_table()?;
+        Some(format!("{} {}", backend["host"].as_str()?, backend["repo"].as_str()?))
+    }
+
     /// Returns the backend's table.
     pub fn backend_table(&self) -> Option<&Value> {
         match self.dialect {

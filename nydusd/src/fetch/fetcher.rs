@@ -508,9 +508,9 @@ impl Fetcher {
         self.offer_to(async |reuse| Vec::from_iter(reuse.is_of_repository().await.then_some(reuse.image.repository)))
     }
 
-    /// The same for the other repositories from which the node has pulled this blob.
-    pub(crate) fn offer_to_others(&self) -> impl Future<Output = ()> + use<> {
-        self.offer_to(async |reuse| reuse.confirming_repositories().await)
+    /// The same for the other repositories from which the node has pulled the image, whose last blob is `top`.
+    pub(crate) fn offer_to_others(&self, top: BlobId) -> impl Future<Output = ()> + use<> {
+        self.offer_to(async move |reuse| reuse.confirming_repositories(&top).await)
     }
 
     fn offer_to<C, F>(&self, confirming: C) -> impl Future<Output = ()> + use<C, F>

@@ -112,9 +112,11 @@ impl BlobReuse {
 
     /// Asks the image's other repositories about the blob, each once, and returns those that confirm it. containerd
     /// reuses a layer for all of them, so the image is mounted only from the first.
-    pub(super) async fn confirming_repositories(&self) -> Vec<Scope> {
+    ///
+    /// They are those with its `top` blob. A common base is known in every repository that was ever used with it.
+    pub(super) async fn confirming_repositories(&self, top: &BlobId) -> Vec<Scope> {
         let mut confirming = Vec::new();
-        for route in self.source.others(&self.blob).await {
+        for route in self.source.others(top).await {
             let Some(repository) = route.repository().map(|name| Scope::of(&name)) else {
                 continue;
             };

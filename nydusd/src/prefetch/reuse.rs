@@ -183,8 +183,11 @@ fn offer_all(blobs: &[Arc<Fetcher>]) {
 /// Makes the cached blobs donors for the image's other repositories, once a new container has started.
 pub(crate) async fn offer_to_others(blobs: Vec<Weak<Fetcher>>) {
     tokio::time::sleep(DELAY).await;
+    let Some(top) = blobs.last().and_then(Weak::upgrade).map(|blob| blob.id().clone()) else {
+        return;
+    };
     let cached = blobs.iter().filter_map(Weak::upgrade).filter(|blob| blob.has_chunks());
-    let offers = Vec::from_iter(cached.map(|blob| blob.offer_to_others()));
+    let offers = Vec::from_iter(cached.map(|blob| blob.offer_to_others(top.clone())));
     // Together they need one lookup of those repositories.
     futures::future::join_all(offers).await;
 }

@@ -263,7 +263,7 @@ impl Locations {
         Ok(remotes)
     }
 
-    pub(super) fn template_for(&self, repository: &Reference) -> Template {
+    pub(crate) fn template_for(&self, repository: &Reference) -> Template {
         let mut template = self.template.clone().without_store();
         template::set_repository(&mut template, repository, self.skip_verify);
         template

@@ -146,6 +146,14 @@ impl Database {
         })
     }
 
+    /// Makes the removals durable that have waited for space, if there is some now.
+    pub(super) fn flush(&self) -> Result<()> {
+        self.with(|open| match open.storage.flush() {
+            Err(error) if private::is_full(&error) => Ok(()),
+            flushed => Ok(flushed?),
+        })
+    }
+
     /// A full disk does not close the database, which would drop the removals that wait for space.
     fn failed(&self, error: std::io::Error) -> SnapshotError {
         if private::is_full(&error) {

@@ -203,6 +203,9 @@ proptest! {
             rows.sort_by(|a, b| format!("{a:?}").cmp(&format!("{b:?}")));
             wanted.sort_by(|a, b| format!("{a:?}").cmp(&format!("{b:?}")));
             prop_assert_eq!(rows, wanted);
+            let mut committed = meta.list().expect("listed");
+            committed.retain(|(_, record)| record.kind == Kind::Committed);
+            prop_assert_eq!(meta.select(|it| it.kind == Kind::Committed).expect("selected"), committed);
         }
         let listed = meta.list().expect("listed");
         let mut ids: Vec<u64> = listed.iter().map(|(_, record)| record.id).collect();
@@ -310,4 +313,12 @@ fn update_keeps_what_skipped_layer_was_built_from() {
     let [first, other] = ["first", "other"].map(|value| Labels::from(keys.map(|key| (key.into(), value.into()))));
     meta.supply("sha256:a", "k", "", &first, |_| Ok(())).expect("supplied");
     assert_eq!(meta.update("sha256:a", &other, &[]).expect("updated").labels, first);
+}
+
+#[test]
+fn deletion_of_a_blob_holds_up_no_snapshot() {
+    let (_dir, meta) = open();
+    let create = || meta.create("c", "", Kind::Active, &Labels::new(), |_| Ok(()));
+    let created = meta.unless_used("unused", create).expect("read");
+    assert!(created.expect("it is unused").is_ok());
 }

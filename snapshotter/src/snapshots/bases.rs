@@ -7,7 +7,6 @@
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::Result;
@@ -37,8 +36,6 @@ use crate::turns::Turns;
 /// The beginnings of the marker files that say of a manifest whether its base stays lazy, or is on the node.
 const LAZY: &str = "lazy-";
 const ORDINARY: &str = "ordinary-";
-/// The marker files of removed images are deleted after this long, so that one look serves a series of removals.
-const REMOVAL_DELAY: Duration = Duration::from_secs(2);
 
 /// What the last look at the images has found.
 #[derive(Default)]
@@ -56,8 +53,7 @@ pub(crate) struct Bases {
     daemons: Daemons,
     plain: Arc<PlainImages>,
     downloads: Arc<Downloads>,
-    unpacked: Notify,
-    removed: Notify,
+    outdated: Notify,
     /// By registry and lowest chain ID, so that images download their common layers once, and a slow registry holds up
     /// no other.
     turns: Turns<(String, String)>,
@@ -93,20 +89,14 @@ impl Bases {
             daemons,
             plain,
             downloads,
-            unpacked: Notify::new(),
-            removed: Notify::new(),
+            outdated: Notify::new(),
             turns: Turns::default(),
         }
     }
 
-    /// Looks at the images again, because some clients unpack an image after they have recorded it.
-    pub(super) fn note_unpacked(&self) {
-        self.unpacked.notify_one();
-    }
-
-    /// Looks at the images again soon, because one may have been removed.
-    pub(super) fn note_removal(&self) {
-        self.removed.notify_one();
+    /// Looks at the images again: one may have been removed, and some clients unpack one after they have recorded it.
+    pub(super) fn look_again(&self) {
+        self.outdated.notify_one();
     }
 
     /// Runs until the snapshotter stops.
@@ -123,23 +113,13 @@ impl Bases {
                     "cannot look for ordinary images on lazy layers"
                 );
             }
-            let has_bases = !known.started.is_empty();
             let change = async {
                 tokio::select! {
-                    Ok(()) = changes.changed() => false,
-                    () = self.unpacked.notified() => false,
-                    () = self.removed.notified(), if has_bases => true,
+                    Ok(()) = changes.changed() => {}
+                    () = self.outdated.notified() => {}
                 }
             };
-            let is_removal = jobs::idle(change).await;
-            if is_removal {
-                // A new image does not wait.
-                tokio::select! {
-                    Ok(()) = changes.changed() => {}
-                    () = tokio::time::sleep(REMOVAL_DELAY) => {}
-                }
-                self.daemons.repositories().note_removal();
-            }
+            jobs::idle(change).await;
         }
     }
 
@@ -149,7 +129,6 @@ impl Bases {
         let skipped = |it: &Summary| (it.content == Content::Indexed && is_chain_id(&it.key)).then_some(());
         let skipped = blocking::on(&self.meta, move |meta| meta.summarize(skipped)).await?;
         if skipped.is_empty() {
-            known.started.clear();
             return Ok(());
         }
         let images = self.daemons.repositories().scanned_images().await?;

@@ -387,6 +387,30 @@ mod tests {
         assert_eq!(names(&dir), [format!("{}.blob.data", id('b'))]);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn removals_wait_for_one_cleanup() {
+        let root = tempfile::tempdir().expect("a directory");
+        let meta = Arc::new(Meta::open(&root.path().join("m.redb")).expect("opened"));
+        let dir = root.path().join("cache");
+        fs::create_dir(&dir).expect("made");
+        let cache = Arc::new(Cache::new(dir.clone(), true));
+        let remove = async |letter: char| {
+            touch(&dir, &[format!("{}.blob.data", id(letter))]);
+            cache.reclaim_soon(&meta);
+            tokio::time::sleep(CLEANUP_DELAY / 2).await;
+        };
+        for letter in 'a'..='e' {
+            remove(letter).await;
+        }
+        assert_eq!(names(&dir).len(), 5, "the directory was listed for a single layer");
+        cache.reclaim_and_retry(&meta).await.expect("reclaimed");
+        assert_eq!(names(&dir).len(), 0);
+
+        remove('f').await;
+        tokio::time::sleep(CLEANUP_DELAY).await;
+        assert_eq!(names(&dir).len(), 0, "some clients ask for no cleanup");
+    }
+
     #[test]
     fn usage_lists_unchanged_directory_once() {
         let dir = tempfile::tempdir().expect("a directory");
