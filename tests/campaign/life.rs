@@ -147,8 +147,8 @@ impl Life<'_> {
             }
             left.extend(nydus_tests::node::cache::data_files(&dir.join("cache")));
             ensure!(
-                left.is_empty() || left == [dir.join("snap/mnt")],
-                "only nydusd's mount may be left: {left:#?}"
+                left.is_empty() || left == ["snap/mnt/.noxattr", "snap/mnt"].map(|path| dir.join(path)),
+                "only nydusd's mounts may be left: {left:#?}"
             );
             Ok(())
         })

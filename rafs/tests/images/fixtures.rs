@@ -31,6 +31,11 @@ pub(crate) fn fixtures() -> &'static Fixtures {
 
 impl Fixtures {
     /// Returns a file.
+    pub(crate) fn bootstraps(&self) -> impl Iterator<Item = (&str, &[u8])> {
+        let bootstraps = self.0.iter().filter(|(path, _)| path.ends_with("bootstrap"));
+        bootstraps.map(|(path, bytes)| (path.as_str(), bytes.as_slice()))
+    }
+
     pub(crate) fn get(&self, path: &str) -> &[u8] {
         self.0.get(path).unwrap_or_else(|| panic!("no fixture {path}"))
     }

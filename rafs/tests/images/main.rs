@@ -2,6 +2,7 @@
 
 mod blob;
 mod fixtures;
+mod head;
 mod hostile;
 mod kernel;
 mod read;

@@ -55,7 +55,17 @@ impl Services {
             shell: Layer::of(&shell)?,
             dir: dir.to_owned(),
         };
-        services.push("pause", &[], 0, Form::Ordinary).await?;
+        // With the same layer, all images would stand on an unpacked one.
+        shell.push(rawtar::file("pause", ""));
+        let config = json!({"Cmd": ["/bin/sleep", "100000"]});
+        push(
+            &client(&services.registry.host)?,
+            "pause",
+            "1",
+            &[Layer::of(&shell)?],
+            config,
+        )
+        .await?;
         Ok(services)
     }
 
@@ -74,7 +84,7 @@ impl Services {
         for number in 0..own {
             layers.push(Layer::of(&[rawtar::file(format!("own{number}"), repository)])?);
         }
-        let config = json!({"Cmd": ["/bin/sleep", "100000"], "Env": ["PATH=/bin"]});
+        let config = json!({"Cmd": ["/bin/sh"], "Env": ["PATH=/bin"]});
         push(&client(&self.registry.host)?, repository, "1", &layers, config).await?;
 
         let name = format!("{}/{repository}:1", self.registry.host);

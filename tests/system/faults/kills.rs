@@ -187,8 +187,8 @@ async fn find_leaks(stack: &Stack) -> Result<Vec<Leak>> {
             .join("root/io.containerd.snapshotter.v1.overlayfs/snapshots");
         add(Kind::Snapshot, names(&overlayfs));
     }
-    let own = stack.dir.join("snap/mnt");
-    let mounts = mounts_below(&stack.dir).into_iter().filter(|at| *at != own);
+    let own = ["snap/mnt", "snap/mnt/.noxattr"].map(|path| stack.dir.join(path));
+    let mounts = mounts_below(&stack.dir).into_iter().filter(|at| !own.contains(at));
     add(Kind::Mount, mounts.map(|at| at.display().to_string()).collect());
     add(
         Kind::Shim,

@@ -13,7 +13,7 @@ use nydus_tests::node::{Node, Setup};
 use nydus_tests::process::{nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
-use nydus_tests::scratch::{Scratch, mounts_below};
+use nydus_tests::scratch::Scratch;
 use serde_json::json;
 
 /// A registry with the smoke image in both formats, behind a counting proxy.
@@ -156,7 +156,7 @@ async fn plain_image_runs_on_nydus_snapshotter() -> Result<()> {
     let ended = cri.run("plain", &fixture.image("oci"), &shell(smoke::CHECK)).await?;
     ensure!(ended.code == 0 && ended.output.ends_with("checked\n"), "{ended:?}");
     ensure!(
-        node.nydusd_sockets().is_empty() || mounts_below(&node.dir.join("snap/mnt")).len() <= 1,
+        node.nydusd_sockets().is_empty() || std::fs::read_dir(node.dir.join("snap/mnt"))?.count() == 0,
         "no RAFS is mounted"
     );
     Ok(())

@@ -63,9 +63,9 @@ async fn warm_files_cost_no_request_and_capabilities_stay() -> Result<()> {
 }
 
 /// Returns the files in the cache, and those beside the directories of the snapshots.
-fn files(root: &Path) -> Result<BTreeSet<PathBuf>> {
+fn files(node: &Path) -> Result<BTreeSet<PathBuf>> {
     let mut find = Command::new("find");
-    find.arg(root.join("cache")).arg(root.join("snapshots"));
+    find.arg(node.join("cache")).arg(node.join("snap/snapshots"));
     let found = run(find.args(["-maxdepth", "2", "-not", "-path", "*/cache/*/*", "-type", "f"]))?;
     Ok(found.lines().map(PathBuf::from).collect())
 }
@@ -90,16 +90,15 @@ async fn removed_images_leave_no_file_beside_their_base() -> Result<()> {
     };
     job("converted", Form::Converted).await?;
     job("signed", Form::Signed).await?;
-    let root = node.dir.join("snap");
-    let before = files(&root)?;
+    let before = files(&node.dir)?;
 
     for (name, form) in [("first", Form::Converted), ("second", Form::Signed)] {
         let image = job(name, form).await?;
-        ensure!(!files(&root)?.is_subset(&before), "{name} is not lazy");
+        ensure!(!files(&node.dir)?.is_subset(&before), "{name} is not lazy");
         cri.remove_image(&image).await?;
     }
     wait::until_ok("the end of their files", || {
-        let left = Vec::from_iter(files(&root)?.difference(&before).cloned());
+        let left = Vec::from_iter(files(&node.dir)?.difference(&before).cloned());
         ensure!(left.is_empty(), "{left:?}");
         Ok(())
     })?;
