@@ -14,7 +14,7 @@
 //!       snapshots/<id>/on-placeholders         this layer is being unpacked without the files of those below
 //!       snapshots/<id>/replaced                the raw tars below this bootstrap were unpacked, and serve in its place
 //!       mnt/ or mnt/<id>                       RAFS mounts; in mnt/.userns/ the same images, ID-mapped; mnt/.empty/
-//!       mnt/.noxattr/                          the same tree again, with only the images that have no extended attributes
+//!       mnt/.noxattr/                          the same tree, with only the images without extended attributes
 //!       snapshots/<id>/erofs                   marks a container that is on EROFS
 //!       erofs/<id>, erofs/<id>~<mapping>       EROFS mounts of complete images
 //!       ids/<id>/                              snapshots/, ID-mapped for the user namespace of snapshot <id>
