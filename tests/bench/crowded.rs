@@ -201,5 +201,6 @@ async fn common_base(dir: &Path, services: &Services, form: Form, images: &[Stri
     let exit = cri.run("second", &images[0], &["sh", "-c", WALK]).await?;
     ensure!(exit.output == "3000\n", "{exit:?}");
     println!("| {form:?} | {} | {mapped:.1} |", requests()? - before);
-    Ok(())
+    // Their shims would outlive containerd.
+    cri.remove_pods().await
 }
