@@ -131,7 +131,8 @@ async fn blob_returns_with_nydusd_although_a_read_has_failed_in_the_outage() {
     let path = origin.blob("a", &content);
     let nydusd = Name(fastrand::u64(..));
     let is_up = Arc::new(AtomicBool::new(true));
-    let (cache, serves) = (content.clone(), is_up.clone());
+    let cache = content.clone();
+    let serves = is_up.clone();
     tokio::spawn(nydusd.serve_messages(move |message| match message {
         _ if !serves.load(Ordering::Relaxed) => Err(std::io::ErrorKind::NotFound.into()),
         Message::Request(Request::Read { piece, .. }) => Ok(cache[piece as usize * MIB..][..MIB].to_vec()),
