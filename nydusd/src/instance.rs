@@ -3,7 +3,6 @@
 //! Opening an image reads only the local bootstrap, so it can be mounted and listed while its registry is down. An idle
 //! image keeps only a summary of it, and the next request that needs more loads it again.
 
-use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, OnceLock};
@@ -575,25 +574,6 @@ impl Instance {
     /// Returns whether extended attributes are shown.
     pub fn xattrs(&self) -> bool {
         self.spec.config.rafs.enable_xattr || self.summary.has_xattrs
-    }
-
-    /// Deletes the files which say that this image's repository has served its blobs, unless one of `others` is of that
-    /// repository and has the blob too. A common base would otherwise keep one for each repository ever used. Blocks.
-    pub(crate) fn withdraw_offers(&self, others: &[Arc<Self>]) {
-        let repository_of = |image: &Self| image.store.context.reuse.as_ref().map(|reuse| reuse.repository);
-        let Some((repository, dir)) = repository_of(self).zip(self.store.context.dir.path()) else {
-            return;
-        };
-        let siblings = others.iter().filter(|other| repository_of(other) == Some(repository));
-        let kept: HashSet<&BlobId> = siblings
-            .flat_map(|other| other.blob_sizes())
-            .map(|(blob, _)| blob)
-            .collect();
-        for (blob, _) in self.blob_sizes().filter(|(blob, _)| !kept.contains(blob)) {
-            if let Err(error) = cache::Provenance::new(dir, blob).withdraw(repository) {
-                tracing::warn!(%blob, %error, "cannot delete a cache file of a removed image");
-            }
-        }
     }
 
     /// Returns whether any inode may have extended attributes. The first call on a loaded image searches it.

@@ -876,8 +876,12 @@ impl Inner {
         }
         if daemon.serves == Scope::One(image) {
             lock(&self.daemons).remove(&daemon.name);
-            let directory = self.layout.daemon_config(&daemon.name);
-            log_removal_error(std::fs::remove_dir_all(&directory), &directory);
+            for directory in [
+                self.layout.daemon_config(&daemon.name),
+                self.layout.logs().join(&daemon.name),
+            ] {
+                log_removal_error(std::fs::remove_dir_all(&directory), &directory);
+            }
             log_removal_error(std::fs::remove_dir(&daemon.mountpoint), &daemon.mountpoint);
         }
         tracing::info!(image, daemon = daemon.name, "image unmounted");

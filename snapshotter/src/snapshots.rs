@@ -210,6 +210,7 @@ impl Snapshots {
             cache: cache.clone(),
             bases: bases.clone(),
             removed: Notify::new(),
+            repositories: Default::default(),
         };
 
         let inner = Inner {
@@ -609,7 +610,16 @@ impl Snapshots {
     pub async fn remove(&self, key: String) -> Result<()> {
         // This ends any test of whether nydusd can read the blobs of the snapshot's image.
         drop(self.inner.probes.take(&key));
-        let record = self.with_inner(move |inner| inner.meta.remove(&key)).await?;
+        let remove = move |inner: &Inner| {
+            // The removal reports a key that is unknown.
+            let repositories = inner
+                .meta
+                .stat(&key)
+                .ok()
+                .map(|record| inner.meta.repository_names(&record));
+            Ok((inner.meta.remove(&key)?, repositories.transpose()?.unwrap_or_default()))
+        };
+        let (record, repositories) = self.with_inner(remove).await?;
         self.inner.daemons.caches().containers_changed();
 
         // This ends any download that was filling the snapshot.
@@ -640,7 +650,7 @@ impl Snapshots {
             freed.await.map_err(|error| SnapshotError::Task(error.to_string()))?;
         }
         if record.kind == Kind::Committed {
-            self.inner.removals.removed.notify_one();
+            self.inner.removals.note(repositories);
         }
         Ok(())
     }

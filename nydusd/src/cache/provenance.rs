@@ -85,11 +85,6 @@ impl Provenance {
             .map_err(|error| error.error)
     }
 
-    /// Undoes [`Self::offer`].
-    pub(crate) fn withdraw(&self, repository: Scope) -> io::Result<()> {
-        remove_if_present(&self.donor_path(repository))
-    }
-
     pub(crate) fn has_reused(&self) -> bool {
         self.reused_path().exists()
     }

@@ -69,10 +69,6 @@ impl Daemon {
         let (instance, changed) = self.0.namespace.remove(mountpoint)?;
         if let Some(instance) = instance.as_deref() {
             instance.stop();
-            // A snapshotter unmounts an image only when it is removed.
-            if self.0.settings.backend_source.is_some() {
-                instance.withdraw_offers(&self.0.namespace.all());
-            }
         }
         let mounted_as = instance.as_deref().map_or(mountpoint, Instance::mountpoint);
         lock(&self.0.dynamic).remove(mounted_as);

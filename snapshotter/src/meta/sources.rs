@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Meta, NAMES, Record, Result, decode, encode};
 use crate::labels::{self, Labels, PullSecret};
+use crate::names::name_of;
 
 const REPOSITORIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("repositories");
 const SHARERS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("sharers");
@@ -133,6 +134,20 @@ impl Meta {
                 .and_then(|first| first.name.parse().ok())),
             labelled => Ok(labelled),
         }
+    }
+
+    /// Returns the names of all repositories from which a layer may have been read lazily.
+    pub(crate) fn repository_names(&self, record: &Record) -> Result<Vec<String>> {
+        if !labels::content(&record.labels).is_image() {
+            return Ok(Vec::new());
+        }
+        let recorded = self
+            .repositories(record.id)?
+            .into_iter()
+            .map(|repository| repository.name);
+        Ok(recorded
+            .chain(labels::reference(&record.labels).as_ref().map(name_of))
+            .collect())
     }
 
     /// Returns the recorded repositories of a snapshot, in the order in which they were found.

@@ -1,8 +1,10 @@
 //! Tidies up after removed images, whose traces lie beside the lazy layers that they have shared with others.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use nydus_host::sync::lock;
 use nydus_registry::registry::Reference;
 use tokio::sync::Notify;
 
@@ -23,9 +25,17 @@ pub(crate) struct Removals {
     pub(super) bases: Option<Arc<Bases>>,
     /// Signals that a layer was removed.
     pub(super) removed: Notify,
+    /// The repositories of the layers that were removed since the last round.
+    pub(super) repositories: Mutex<BTreeSet<String>>,
 }
 
 impl Removals {
+    /// Notes that a layer of these repositories was removed.
+    pub(super) fn note(&self, repositories: Vec<String>) {
+        lock(&self.repositories).extend(repositories);
+        self.removed.notify_one();
+    }
+
     /// Runs until the snapshotter stops.
     pub(crate) async fn keep_tidying(self: Arc<Self>) {
         loop {
@@ -43,7 +53,8 @@ impl Removals {
 
     /// Deletes the cache files which say that the repositories of removed images have served a blob.
     async fn withdraw_offers(self: &Arc<Self>) -> Result<(), SnapshotError> {
-        let removed = self.daemons.repositories().forget_removed().await?;
+        let of_removed_layers = std::mem::take(&mut *lock(&self.repositories));
+        let removed = self.daemons.repositories().forget_removed(of_removed_layers).await?;
         if removed.is_empty() {
             return Ok(());
         }

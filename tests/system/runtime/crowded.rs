@@ -62,22 +62,33 @@ async fn warm_files_cost_no_request_and_capabilities_stay() -> Result<()> {
     Ok(())
 }
 
-/// Returns the files in the cache, and those beside the directories of the snapshots.
+/// Returns the files in the cache, the logs, and the files beside the directories of the snapshots.
 fn files(node: &Path) -> Result<BTreeSet<PathBuf>> {
     let mut find = Command::new("find");
-    find.arg(node.join("cache")).arg(node.join("snap/snapshots"));
+    find.args(["cache", "snap/snapshots", "snap/logs"].map(|name| node.join(name)));
     let found = run(find.args(["-maxdepth", "2", "-not", "-path", "*/cache/*/*", "-type", "f"]))?;
     Ok(found.lines().map(PathBuf::from).collect())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_images_leave_no_file_beside_their_base() -> Result<()> {
+    leave_no_file(false).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dedicated_daemons_leave_no_file_either() -> Result<()> {
+    leave_no_file(true).await
+}
+
+async fn leave_no_file(dedicated: bool) -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
     let scratch = Scratch::new("jobs")?;
     let services = Services::start(scratch.path()).await?;
-    let node = Node::start(&scratch.dir("node")?, &services.setup())?;
+    let mut setup = services.setup();
+    setup.dedicated = dedicated;
+    let node = Node::start(&scratch.dir("node")?, &setup)?;
     let cri = node.cri().await?;
     let base = [tree(100)?];
     let job = async |name: &str, form: Form| {
@@ -90,6 +101,10 @@ async fn removed_images_leave_no_file_beside_their_base() -> Result<()> {
     };
     job("converted", Form::Converted).await?;
     job("signed", Form::Signed).await?;
+    if dedicated {
+        // From its second image on, the base has a daemon of its own, which lasts as long as the base.
+        job("other", Form::Signed).await?;
+    }
     let before = files(&node.dir)?;
 
     for (name, form) in [("first", Form::Converted), ("second", Form::Signed)] {
