@@ -1,7 +1,7 @@
 //! Registry credentials: a user and password, or a token.
 //!
-//! They come from nydusd's configuration (`auth`, `registry_token`), from docker's `config.json` and its credential
-//! helpers, or from the caller at run time. They never appear in `Debug` output.
+//! They come from nydusd's configuration (`auth`, `registry_token`), from Docker's `config.json` and its credential
+//! helpers, from podman's `auth.json`, or from the caller at run time. They never appear in `Debug` output.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -103,8 +103,8 @@ impl Credential {
     }
 
     /// Looks up `registry` in `DOCKER_AUTH_CONFIG`, which has the format of the file, and then in Docker's
-    /// configuration (`$DOCKER_CONFIG/config.json`, else `~/.docker/config.json`) and its credential helpers. Without a
-    /// file or an entry the result is anonymous.
+    /// configuration (`$DOCKER_CONFIG/config.json`, else `~/.docker/config.json`) and its credential helpers, and last
+    /// in the `auth.json` of podman and skopeo. Without a file or an entry the result is anonymous.
     ///
     /// `registry` is a host as in an image name; Docker Hub is found under all its names. Blocks for up to a minute
     /// while a helper runs, and fails if the file is unreadable or a helper fails.
@@ -121,10 +121,17 @@ impl Credential {
                 return Ok(found);
             }
         }
-        let Some(path) = docker_config::path() else {
-            return Ok(Self::Anonymous);
-        };
-        Self::from_docker_config_at(path, registry)
+
+        // A broken file is reported only if no other has a credential.
+        let mut first_error = None;
+        for path in docker_config::paths() {
+            match Self::from_docker_config_at(path, registry) {
+                Ok(Self::Anonymous) => {}
+                Ok(found) => return Ok(found),
+                Err(error) => drop(first_error.get_or_insert(error)),
+            }
+        }
+        first_error.map_or(Ok(Self::Anonymous), Err)
     }
 
     /// Like [`Credential::from_docker_config`], but reads the file at `path`.
@@ -196,6 +203,7 @@ pub mod docker_config {
     pub mod helpers;
 
     use std::collections::BTreeMap;
+    use std::os::unix::fs::MetadataExt as _;
     use std::path::PathBuf;
 
     use serde::Deserialize;
@@ -220,6 +228,24 @@ pub mod docker_config {
             _ => PathBuf::from(std::env::var_os("HOME")?).join(".docker"),
         };
         Some(dir.join("config.json"))
+    }
+
+    /// Returns the current user's file, and then those of podman and skopeo that exist. All have one format.
+    #[doc(hidden)]
+    pub fn paths() -> Vec<PathBuf> {
+        let variable = |name: &str| Some(PathBuf::from(std::env::var_os(name).filter(|value| !value.is_empty())?));
+        let user = std::fs::metadata("/proc/self").map_or(0, |process| process.uid());
+        // A service has no runtime directory, but a login session of its user has.
+        let runtime = variable("XDG_RUNTIME_DIR").unwrap_or_else(|| format!("/run/user/{user}").into());
+        let config = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")?.join(".config")));
+        let of_podman = [
+            variable("REGISTRY_AUTH_FILE"),
+            Some(runtime.join("containers/auth.json")),
+            Some(format!("/run/containers/{user}/auth.json").into()),
+            config.map(|directory| directory.join("containers/auth.json")),
+        ];
+        let existing = of_podman.into_iter().flatten().filter(|path| path.exists());
+        path().into_iter().chain(existing).collect()
     }
 
     /// The credential sections of the file. Other programs add unknown keys and null values.
@@ -344,19 +370,28 @@ pub mod docker_config {
         {
             return Account::Entry(name.clone(), "DOCKER_AUTH_CONFIG".into());
         }
-        let Some(path) = path() else { return Account::Nowhere };
-        let Ok(text) = input::read_named(&path, input::MAX_LIST) else {
-            return Account::Nowhere;
-        };
-        let file = File::parse(&text).unwrap_or_default();
-        if let Some((name, helper)) = entry(&file.cred_helpers, registry) {
-            return Account::Entry(format!("credHelpers {name}: {helper}"), path);
+
+        // Docker's default helper may know nothing of the registry, so an entry in a later file is named first.
+        let mut fallback = Account::Nowhere;
+        for path in paths() {
+            let Ok(text) = input::read_named(&path, input::MAX_LIST) else {
+                continue;
+            };
+            let file = File::parse(&text).unwrap_or_default();
+            if let Some((name, helper)) = entry(&file.cred_helpers, registry) {
+                return Account::Entry(format!("credHelpers {name}: {helper}"), path);
+            }
+            if let Some((name, _)) = entry(&file.auths, registry) {
+                return Account::Entry(name.clone(), path);
+            }
+            if fallback == Account::Nowhere {
+                fallback = match file.creds_store {
+                    Some(store) => Account::Entry(format!("credsStore: {store}"), path),
+                    None => Account::Unknown(path),
+                };
+            }
         }
-        match (entry(&file.auths, registry), file.creds_store) {
-            (Some((name, _)), _) => Account::Entry(name.clone(), path),
-            (None, Some(store)) => Account::Entry(format!("credsStore: {store}"), path),
-            (None, None) => Account::Unknown(path),
-        }
+        fallback
     }
 }
 

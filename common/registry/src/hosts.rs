@@ -7,7 +7,9 @@ mod followed;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
@@ -211,6 +213,11 @@ pub(crate) fn namespace(registry: &str) -> String {
     } else {
         registry.to_ascii_lowercase()
     }
+}
+
+/// Whether `network` is written as in `10.0.0.0/8`, and has `address`.
+pub fn is_in_network(address: IpAddr, network: &str) -> bool {
+    network.parse::<IpNet>().is_ok_and(|network| network.contains(&address))
 }
 
 /// Whether `host[:port]` is that of `url`; all names of the loopback address count as one.
