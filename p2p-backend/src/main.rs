@@ -3,14 +3,16 @@
 
 use std::io::Write as _;
 use std::net::SocketAddr;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser};
+use futures::FutureExt as _;
 use nydus_backend::mirror::config::DEFAULT_PATH;
-use nydus_backend::mirror::{Config, ExtraConfig, Mirror};
+use nydus_backend::mirror::{Config, ExtraConfig, Mirror, reload};
 use nydus_host::space::Size;
 use nydus_host::text::{self, OneLine};
 use tokio::signal::unix::{SignalKind, signal};
@@ -48,6 +50,10 @@ struct Flags {
     /// Check the configuration, and the keys and certificates that it names, and exit
     #[arg(long)]
     check_config: bool,
+    /// Check the configuration of the mirror with this process ID, and restart that mirror only if it is good: what
+    /// `systemctl reload` runs
+    #[arg(long, value_name = "PID", exclusive = true, value_parser = clap::value_parser!(i32).range(1..))]
+    reload: Option<i32>,
     /// Print the equivalent of Dragonfly's dfdaemon.yaml, with the keys that have none, and exit
     #[arg(long, value_name = "FILE", exclusive = true)]
     from_dragonfly: Option<PathBuf>,
@@ -80,8 +86,28 @@ impl Flags {
         if let Some(level) = &self.log_level {
             config.log_level.clone_from(level);
         }
-        Ok((config.checked().context("checking the configuration")?, extra))
+        let checked = config.checked();
+        let checked = checked.and_then(|config| extra.check_listeners(&config).map(|()| config));
+        Ok((checked.context("checking the configuration")?, extra))
     }
+
+    /// Returns the flags of a running mirror, and enters its directory, at which their paths begin.
+    fn of_process(pid: i32) -> anyhow::Result<Self> {
+        let process = PathBuf::from(format!("/proc/{pid}"));
+        let line = std::fs::read_to_string(process.join("cmdline"))?;
+        let words = Vec::from_iter(line.split_terminator('\0'));
+        let is_mirror = words.first().is_some_and(|program| program.ends_with("nydus-p2p"));
+        anyhow::ensure!(is_mirror, "it is no nydus-p2p");
+        std::env::set_current_dir(process.join("cwd"))?;
+        Ok(Self::try_parse_from(words)?)
+    }
+}
+
+/// What follows the mirror's shutdown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Next {
+    Exit,
+    Restart,
 }
 
 #[expect(clippy::print_stderr, reason = "reports why the program could not start")]
@@ -104,10 +130,12 @@ fn run() -> anyhow::Result<()> {
         let text = nydus_backend::mirror::from_dragonfly(path).context("translating dfdaemon's configuration")?;
         return Ok(write!(std::io::stdout(), "{text}")?);
     }
+    if let Some(pid) = flags.reload {
+        return reload(pid);
+    }
     let (config, extra) = flags.resolve()?;
     if flags.check_config {
-        Mirror::check_with(&config, &extra)
-            .context("reading the keys, certificates and passwords of the configuration")?;
+        check_files(&config, &extra)?;
         writeln!(std::io::stdout(), "the configuration is good")?;
         return Ok(());
     }
@@ -128,9 +156,36 @@ fn run() -> anyhow::Result<()> {
         .enable_all()
         .build()
         .context("starting the runtime")?;
-    runtime
+    let next = runtime
         .block_on(serve(config, extra))
-        .context("could not run the mirror")
+        .context("could not run the mirror")?;
+    drop(runtime);
+    match next {
+        Next::Exit => Ok(()),
+        Next::Restart => {
+            // By its name, because an upgrade may have replaced the program.
+            let mut words = std::env::args_os();
+            let program = words.next().context("this process has no name")?;
+            Err(Command::new(program).args(words).exec()).context("could not restart the mirror")
+        }
+    }
+}
+
+fn check_files(config: &Config, extra: &ExtraConfig) -> anyhow::Result<()> {
+    Mirror::check_with(config, extra).context("reading the keys, certificates and passwords of the configuration")
+}
+
+/// Restarts the mirror in process `pid`, unless it could not start again.
+fn reload(pid: i32) -> anyhow::Result<()> {
+    let flags = Flags::of_process(pid).with_context(|| format!("cannot reload process {pid}"))?;
+    let check = || {
+        let (config, extra) = flags.resolve()?;
+        check_files(&config, &extra)?;
+        reload::check(pid, &config, &extra)?;
+        anyhow::Ok(config)
+    };
+    let config = check().context("the mirror keeps running with its earlier configuration")?;
+    Ok(reload::restart(pid, &config)?)
 }
 
 /// Connections and the files of blobs in use can outgrow the usual soft limit.
@@ -161,12 +216,13 @@ async fn feed_watchdog() {
     }
 }
 
-/// Runs the mirror until SIGTERM or SIGINT, and waits for its shutdown.
-async fn serve(config: Config, extra: ExtraConfig) -> anyhow::Result<()> {
+/// Runs the mirror until a signal arrives, and waits for its shutdown.
+async fn serve(config: Config, extra: ExtraConfig) -> anyhow::Result<Next> {
     // This starts before the cache is opened, which may take longer than the watchdog waits.
     tokio::spawn(feed_watchdog());
     let mut term = signal(SignalKind::terminate())?;
     let mut int = signal(SignalKind::interrupt())?;
+    let mut restart = signal(SignalKind::from_raw(reload::SIGNAL as i32))?;
 
     let registries: Vec<String> = config.registries.iter().map(|registry| registry.name.clone()).collect();
     let mirrors: Vec<String> = config.mirrors.iter().map(|mirror| mirror.url.to_string()).collect();
@@ -196,9 +252,10 @@ async fn serve(config: Config, extra: ExtraConfig) -> anyhow::Result<()> {
 
     let quit = CancellationToken::new();
     let mut running = tokio::spawn(mirror.run(quit.clone()));
-    let name = tokio::select! {
-        _ = term.recv() => "SIGTERM",
-        _ = int.recv() => "SIGINT",
+    let (name, next) = tokio::select! {
+        _ = term.recv() => ("SIGTERM", Next::Exit),
+        _ = int.recv() => ("SIGINT", Next::Exit),
+        _ = restart.recv() => (reload::SIGNAL.as_str(), Next::Restart),
         ended = &mut running => {
             ended?;
             anyhow::bail!("data_dir was deleted; start nydus-p2p again");
@@ -207,5 +264,7 @@ async fn serve(config: Config, extra: ExtraConfig) -> anyhow::Result<()> {
     tracing::info!(signal = name, "stopping");
     quit.cancel();
     running.await?;
-    Ok(())
+    // A stop during the shutdown must not be lost in a restart.
+    let is_stopped = term.recv().now_or_never().is_some() || int.recv().now_or_never().is_some();
+    Ok(if is_stopped { Next::Exit } else { next })
 }

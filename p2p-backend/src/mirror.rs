@@ -11,6 +11,8 @@ mod heap;
 mod hosts;
 mod listeners;
 mod ports;
+#[doc(hidden)]
+pub mod reload;
 mod upkeep;
 
 use std::io::Read as _;
@@ -389,6 +391,7 @@ fn new_front(services: &Services, settings: &Settings, features: &Features) -> R
         rules,
         password,
         relays_challenges: settings.relay_challenges,
+        has_pod_registries: settings.pod_registries,
     }))
 }
 

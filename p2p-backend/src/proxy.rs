@@ -12,6 +12,7 @@ mod manifest_cache;
 pub(crate) mod naming;
 mod outage;
 pub(crate) mod own_realm;
+pub(crate) mod pods;
 pub(crate) mod prefixed;
 mod profile;
 mod public;
@@ -45,7 +46,7 @@ use nydus_scheduler::{AuthKeys, Object};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::counters::{Metrics, ResponseLabels};
-use crate::origin::{Credential, Origin};
+use crate::origin::{Credential, Listener, Origin};
 use crate::scope::Scopes;
 use crate::serve::conditional::Precondition;
 use crate::serve::{prefetch, range};
@@ -72,6 +73,8 @@ use tunnel::Tunnels;
 
 /// Maximum number of concurrent requests.
 const MAX_REQUESTS: usize = 1024;
+/// Those of pods count apart, so that they take none from the node.
+const MAX_POD_REQUESTS: usize = 512;
 pub(crate) const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 /// Without it a client of the referrers API filters the list again.
 const FILTERS_APPLIED: HeaderName = HeaderName::from_static("oci-filters-applied");
@@ -103,6 +106,7 @@ pub(crate) struct Proxy {
     keys: AuthKeys,
     challenged: Mutex<Challenged>,
     requests: Arc<Semaphore>,
+    pod_requests: Arc<Semaphore>,
     prefetch: bool,
 }
 
@@ -142,6 +146,7 @@ impl Proxy {
             keys: services.keys,
             challenged: Mutex::default(),
             requests,
+            pod_requests: Arc::new(Semaphore::new(MAX_POD_REQUESTS)),
             prefetch: settings.prefetch,
         })
     }
@@ -285,7 +290,11 @@ impl Proxy {
             Target::Manifest { .. } | Target::Tag { .. } => "manifest",
             Target::Other { .. } | Target::Profile { .. } => "other",
         };
-        let outcome = match self.requests.clone().try_acquire_owned() {
+        let requests = match request.extensions.get() {
+            Some(Listener::Pods) => &self.pod_requests,
+            Some(Listener::Node) | None => &self.requests,
+        };
+        let outcome = match requests.clone().try_acquire_owned() {
             Ok(permit) => {
                 let body = (request.method == Method::PUT).then_some(body);
                 let answer = self.execute(&parsed, &request.headers, body, permit).await;

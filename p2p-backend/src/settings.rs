@@ -14,6 +14,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nydus_host::ports;
 use nydus_host::space::{Limits, Share, Size};
 use nydus_host::text::{from_toml, without_userinfo};
 use nydus_registry::registry::{WHOLE_BLOB, host_of};
@@ -69,8 +70,10 @@ pub(crate) struct Settings {
     pub(crate) relay_challenges: bool,
     /// In an outage, a tag is answered with its last known digest.
     pub(crate) stale_tags: bool,
-    /// The address for callers that may use only the sources and handoffs.
+    /// The address for callers that are no part of the node.
     pub(crate) pod_listen: Option<SocketAddr>,
+    /// `pod_listen` serves the listed registries too.
+    pub(crate) pod_registries: bool,
     /// On the status page.
     pub(crate) show_private_names: bool,
     /// Further names by which the listeners on loopback may be called.
@@ -120,6 +123,7 @@ impl Default for Settings {
             relay_challenges: false,
             stale_tags: true,
             pod_listen: None,
+            pod_registries: false,
             show_private_names: false,
             allowed_hosts: Vec::new(),
             proxy: ProxyConfig::default(),
@@ -181,7 +185,8 @@ impl Settings {
             path: path.to_owned(),
             error: Box::new(error),
         };
-        let file: Self = from_toml(text).map_err(malformed)?;
+        let mut file: Self = from_toml(text).map_err(malformed)?;
+        remove_repeated(&mut file.sources);
 
         let whole_blob = file.timeouts.whole_blob;
         if whole_blob < Duration::from_secs(1) || whole_blob > Duration::from_secs(3600) {
@@ -196,6 +201,12 @@ impl Settings {
             key: "min_free".into(),
             reason,
         })?;
+        if file.pod_registries && file.pod_listen.is_none() {
+            return Err(ConfigError::Value {
+                key: "pod_registries".into(),
+                reason: "it needs `pod_listen`; add that, such as \"0.0.0.0:4004\"".into(),
+            });
+        }
         file.check_allowed_hosts()?;
         source::check(&file.sources)?;
         file.proxy.check()?;
@@ -233,6 +244,35 @@ impl Settings {
                 key: "allowed_hosts".into(),
                 reason,
             });
+        }
+        Ok(())
+    }
+
+    /// Returns the TCP addresses that the mirror listens on, each with its key.
+    pub(crate) fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
+        let mut all = vec![
+            ("listen", self.listen),
+            ("health_listen", self.health_listen),
+            ("metrics_listen", self.metrics_listen),
+        ];
+        all.extend(self.pod_listen.map(|address| ("pod_listen", address)));
+        if let Some(swarm) = &self.swarm {
+            all.push(("swarm.listen", swarm.listen));
+            all.push(("swarm.gossip_listen", swarm.gossip_listen));
+        }
+        all
+    }
+
+    fn check_listeners(&self) -> Result<(), ConfigError> {
+        let all = self.listeners();
+        for (at, (key, address)) in all.iter().enumerate() {
+            let is_same = |(_, other): &&(&str, SocketAddr)| address.port() != 0 && ports::overlap(*address, *other);
+            if let Some((other, taken)) = all[..at].iter().find(is_same) {
+                return Err(ConfigError::Value {
+                    key: (*key).into(),
+                    reason: format!("{address} is taken by `{other}`, which is {taken}; give one of them another port"),
+                });
+            }
         }
         Ok(())
     }
@@ -316,6 +356,15 @@ impl Default for TimeLimits {
             headers,
             drain,
             whole_blob: WHOLE_BLOB,
+        }
+    }
+}
+
+/// Keeps the first of equal entries, because instructions that append to the file may be followed twice.
+fn remove_repeated<T: PartialEq>(entries: &mut Vec<T>) {
+    for entry in std::mem::take(entries) {
+        if !entries.contains(&entry) {
+            entries.push(entry);
         }
     }
 }

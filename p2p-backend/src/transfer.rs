@@ -52,7 +52,7 @@ use nydus_scheduler::{Access, AuthCache, Command, Event, Object, Peer, PieceStat
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use crate::cache::attestations::Attestations;
+use crate::cache::attestations::{self, Attestations};
 use crate::cache::inflight::{FetchGroup, InflightPiece};
 use crate::cache::narrow;
 use crate::cache::pieces::{PieceClaim, PieceLookup, PieceSource};
@@ -713,10 +713,11 @@ impl Driver {
     }
 
     fn attest(&self, digest: &Digest, piece: u32, sum: Sum) {
-        if let Some(identity) = self.peers.identity() {
-            self.attestations
-                .note(digest, piece, SignedAttestation::sign(identity, digest, piece, sum));
-        }
+        let signed = match self.peers.identity() {
+            Some(identity) => SignedAttestation::sign(identity, digest, piece, sum),
+            None => attestations::unsigned(sum),
+        };
+        self.attestations.note(digest, piece, signed);
     }
 
     /// Notifies the scheduler of cached pieces that it does not know and that can be attested. Blocks.

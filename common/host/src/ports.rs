@@ -4,7 +4,7 @@
 //! so a connection is still refused at once. Both sockets have `SO_REUSEPORT`, with which the kernel admits further
 //! sockets only of the same user.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader};
 use std::net::{IpAddr, SocketAddr};
 
@@ -15,15 +15,42 @@ pub const LIST: &str = "blobs/ports";
 const TABLES: [&str; 2] = ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"];
 const LISTENING: &str = "0A";
 
+/// A listening TCP socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Listener {
+    /// Where it is bound.
+    pub address: SocketAddr,
+    owner: u32,
+    inode: u64,
+}
+
+/// Whether a connection could be meant for both addresses.
+pub fn overlap(one: SocketAddr, other: SocketAddr) -> bool {
+    // Only the wildcard of IPv6 covers both families.
+    let covers = |wide: IpAddr, narrow: IpAddr| wide.is_unspecified() && (wide.is_ipv6() || narrow.is_ipv4());
+    let [first, second] = [one, other].map(|address| address.ip().to_canonical());
+    one.port() == other.port() && (first == second || covers(first, second) || covers(second, first))
+}
+
 /// Returns the users whose listening sockets may get a connection to `address`.
 pub fn owners(address: SocketAddr) -> io::Result<Vec<u32>> {
-    let wanted = address.ip().to_canonical();
-    let overlaps = |bound: IpAddr| {
-        // Only the wildcard of IPv6 covers both families.
-        let covers = |wide: IpAddr, other: IpAddr| wide.is_unspecified() && (wide.is_ipv6() || other.is_ipv4());
-        bound == wanted || covers(bound, wanted) || covers(wanted, bound)
-    };
-    let mut owners = Vec::new();
+    let mut found = listeners()?;
+    found.retain(|listener| overlap(listener.address, address));
+    Ok(found.iter().map(|listener| listener.owner).collect())
+}
+
+/// Returns the listening sockets of a process.
+pub fn of_process(pid: i32) -> io::Result<Vec<Listener>> {
+    // A descriptor may be closed while they are listed.
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))?.flatten();
+    let targets = Vec::from_iter(descriptors.filter_map(|entry| fs::read_link(entry.path()).ok()));
+    let mut found = listeners()?;
+    found.retain(|listener| targets.contains(&format!("socket:[{}]", listener.inode).into()));
+    Ok(found)
+}
+
+fn listeners() -> io::Result<Vec<Listener>> {
+    let mut found = Vec::new();
     for table in TABLES {
         let file = match File::open(table) {
             // The kernel has no IPv6.
@@ -32,20 +59,18 @@ pub fn owners(address: SocketAddr) -> io::Result<Vec<u32>> {
         };
         for line in BufReader::new(file).lines().skip(1) {
             // The listeners come first, and there may be many connections.
-            let Some((bound, owner)) = parse_listener(&line?) else {
+            let Some(listener) = parse_listener(&line?) else {
                 break;
             };
-            if bound.port() == address.port() && overlaps(bound.ip().to_canonical()) {
-                owners.push(owner);
-            }
+            found.push(listener);
         }
     }
-    Ok(owners)
+    Ok(found)
 }
 
-fn parse_listener(line: &str) -> Option<(SocketAddr, u32)> {
+fn parse_listener(line: &str) -> Option<Listener> {
     let fields = Vec::from_iter(line.split_whitespace());
-    let [_, local, _, LISTENING, _, _, _, owner, ..] = fields[..] else {
+    let [_, local, _, LISTENING, _, _, _, owner, _, inode, ..] = fields[..] else {
         return None;
     };
     let (host, port) = local.split_once(':')?;
@@ -59,7 +84,11 @@ fn parse_listener(line: &str) -> Option<(SocketAddr, u32)> {
         Ok(v4) => IpAddr::from(v4),
         Err(_) => IpAddr::from(<[u8; 16]>::try_from(&bytes[..]).ok()?),
     };
-    Some(((ip, u16::from_str_radix(port, 16).ok()?).into(), owner.parse().ok()?))
+    Some(Listener {
+        address: (ip, u16::from_str_radix(port, 16).ok()?).into(),
+        owner: owner.parse().ok()?,
+        inode: inode.parse().ok()?,
+    })
 }
 
 #[cfg(test)]
@@ -88,7 +117,7 @@ mod tests {
     fn mapped_address_is_read() {
         let line =
             "0: 0000000000000000FFFF00000100007F:0FA1 00000000000000000000000000000000:0000 0A 0:0 0:0 0 1000 0 9";
-        let (address, owner) = parse_listener(line).unwrap();
+        let Listener { address, owner, .. } = parse_listener(line).unwrap();
         assert_eq!((address.to_string(), owner), ("[::ffff:127.0.0.1]:4001".into(), 1000));
     }
 }

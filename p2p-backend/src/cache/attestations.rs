@@ -2,6 +2,9 @@
 //!
 //! A file beside a blob's map has one 96-byte record per piece: the signer and its signature of the hash in the map.
 //! A lost or torn record does not verify. Its piece is not announced, and is fetched again on demand.
+//!
+//! Outside a cluster a node has no key, and writes an [`unsigned`] record where it would sign. It signs those pieces
+//! once it is a member.
 
 use std::collections::HashMap;
 use std::io;
@@ -25,6 +28,18 @@ use crate::cluster::identity::Identity;
 use crate::cluster::peer::{Peer, Signature};
 
 const RECORD: u64 = 96;
+
+/// Stands for this node's signature of `sum`. No peer can send it: the second half of a valid signature is a number
+/// below the order of the group.
+pub(crate) fn unsigned(sum: [u8; 32]) -> SignedAttestation {
+    let mut signature = [0xff; 64];
+    signature[..32].copy_from_slice(&sum);
+    SignedAttestation {
+        by: Peer([0; 32]),
+        sum,
+        signature: Signature(signature),
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct Attestations {
@@ -117,8 +132,8 @@ impl Attestations {
     /// Loads the attestations (signed hashes) of a blob's cached pieces, and returns the event that tells the scheduler
     /// of those pieces. Blocks.
     ///
-    /// This node signs the pieces of a blob that has matched its digest (`sealed`). Others need a valid stored
-    /// signature.
+    /// This node signs the pieces of a blob that has matched its digest (`sealed`), and those that it has read
+    /// alone. Others need a valid stored signature.
     pub(crate) fn restore(&self, pin: &Pin, identity: &Identity) -> Option<Event> {
         let digest = pin.digest();
         let (sums, sealed) = pin.inventory();
@@ -134,7 +149,7 @@ impl Attestations {
             let stored = records
                 .get(&piece)
                 .map(|&(by, signature)| SignedAttestation { by, sum, signature });
-            let signed = if sealed {
+            let signed = if sealed || stored == Some(unsigned(sum)) {
                 SignedAttestation::sign(identity, &digest, piece, sum)
             } else {
                 stored.filter(|signed| signed.holds(&digest, piece))?

@@ -3,7 +3,7 @@
 //! ```text
 //!     blobs/<digest>.data       the blob, with holes; its modification time is that of the last read
 //!     blobs/<digest>.pieces     the piece map
-//!     blobs/<digest>.vouches    the attestations, in a cluster
+//!     blobs/<digest>.vouches    the attestations
 //!     blobs/<digest>.offload    the pieces that only nydusd's cache has
 //! ```
 //!

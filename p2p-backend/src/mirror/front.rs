@@ -17,11 +17,11 @@ use crate::counters::{Metrics, ResponseLabels};
 use crate::handoffs::Handoffs;
 use crate::models::registry::ModelRegistry;
 use crate::origin::Listener;
-use crate::proxy::Proxy;
 use crate::proxy::logins::Logins;
 use crate::proxy::own_realm::{self, Guarded, OwnRealm};
 use crate::proxy::prefixed::Prefixed;
 use crate::proxy::request::Refused;
+use crate::proxy::{Proxy, pods};
 use crate::settings::PrepareError;
 use crate::settings::proxy::{ProxyConfig, Rule};
 use crate::sources::catalog::Catalog;
@@ -44,6 +44,7 @@ pub(super) struct Front {
     pub(super) rules: Vec<Rule>,
     pub(super) password: Option<Password>,
     pub(super) relays_challenges: bool,
+    pub(super) has_pod_registries: bool,
 }
 
 /// The hash of `USER:PASSWORD`, which compares in constant time.
@@ -129,7 +130,10 @@ impl Front {
             }
         }
 
-        // Pods may use the sources, but not the registries.
+        let is_for_registry = !is_proxied && !is_tunnel && request.uri().path().starts_with("/v2");
+        if listener == Listener::Pods && is_for_registry && self.has_pod_registries {
+            return Box::pin(self.answer_pod(request)).await;
+        }
         if listener == Listener::Pods || Sources::serves(request.uri()) {
             return self.sources.answer(request, listener, None).await;
         }
@@ -148,7 +152,7 @@ impl Front {
             return Box::pin(self.models.clone().answer(request)).await;
         }
 
-        // podman, CRI-O and skopeo name the registry in the path.
+        // podman, CRI-O and skopeo name the registry in the path, and Docker names none.
         if let Some(prefixed) = Prefixed::of(&self.proxy.parser, &request) {
             return Box::pin(prefixed.answer(request, self.proxy.clone(), &self.logins)).await;
         }
@@ -156,6 +160,17 @@ impl Front {
         // With a hub, a client's login may be a hub token, which must not go to a registry's token service.
         let has_realm = self.catalog.hubs().next().is_some() && !is_proxied && !is_tunnel;
         self.answer_as_registry(request, has_login, has_realm).await
+    }
+
+    /// Answers a registry request of `pod_listen`.
+    async fn answer_pod(&self, mut request: Request) -> Response {
+        if let Err(closed) = pods::admit(&self.proxy, &mut request) {
+            return self.refuse(closed.status(), &closed.to_string());
+        }
+        match Prefixed::of(&self.proxy.parser, &request) {
+            Some(prefixed) => prefixed.answer(request, self.proxy.clone(), &self.logins).await,
+            None => self.proxy.clone().answer(request).await,
+        }
     }
 
     /// Takes the proxy password out of a request. Returns the refusal if the caller may not make that request.

@@ -13,7 +13,7 @@ use nydus_registry::registry::RegistryError;
 use serde::{Deserialize, Deserializer};
 use url::Url;
 
-use super::{ANY_REGISTRY, Settings, TimeLimits};
+use super::{ANY_REGISTRY, Settings, TimeLimits, remove_repeated};
 use crate::cluster;
 use crate::quantity::duration;
 
@@ -67,7 +67,7 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Allocated bytes of `data_dir` before pieces are evicted; 0 caches nothing.
     pub quota: u64,
-    /// The registry of requests that name none; empty: such requests are refused.
+    /// The registry of requests that name none; empty: the host at the start of their path, or else Docker Hub.
     pub default_registry: String,
     /// Whether a ranged request starts a background fetch of the whole blob.
     pub prefetch: bool,
@@ -119,7 +119,7 @@ pub struct AuthTtl {
 }
 
 /// Another `nydus-p2p`.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Mirror {
     /// Its scheme, host and port.
@@ -137,7 +137,7 @@ pub struct Mirror {
 }
 
 /// A registry that callers may name.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Registry {
     /// `host[:port]` as callers name it, or `*` for all others that have HTTPS and a public address.
@@ -157,7 +157,7 @@ pub struct Registry {
 }
 
 /// A user of a registry.
-#[derive(Clone, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Account {
     /// The user's name.
@@ -284,6 +284,7 @@ impl Config {
             );
         }
         self.check_durations()?;
+        remove_repeated(&mut self.mirrors);
         for mirror in &self.mirrors {
             usable(&mirror.url, "mirror.url")?;
         }
@@ -342,9 +343,13 @@ impl Config {
 
     /// Validates the registries, makes their names canonical, and fills in their default URLs.
     fn check_registries(&mut self) -> Result<(), ConfigError> {
-        let mut names = BTreeSet::new();
         for registry in &mut self.registries {
             registry.name = canonical(&registry.name);
+        }
+        remove_repeated(&mut self.registries);
+
+        let mut names = BTreeSet::new();
+        for registry in &mut self.registries {
             if registry.name.is_empty() || registry.name.contains(['/', '@', ' ', '?', '#']) {
                 return invalid_value(
                     "registry.name",
@@ -354,7 +359,10 @@ impl Config {
             if !names.insert(registry.name.clone()) {
                 return invalid_value(
                     "registry.name",
-                    format!("`{}` is configured twice; remove one", registry.name),
+                    format!(
+                        "`{}` is configured twice, with different settings; remove one",
+                        registry.name
+                    ),
                 );
             }
             if registry.name == ANY_REGISTRY {
@@ -453,6 +461,12 @@ impl ExtraConfig {
             source,
         })?;
         Self::parse(&text, path)
+    }
+
+    /// Fails if two listeners of this and `config` have one address.
+    #[doc(hidden)]
+    pub fn check_listeners(&self, config: &Config) -> Result<(), ConfigError> {
+        Settings::new(config.clone(), self.clone()).check_listeners()
     }
 
     pub(crate) fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
@@ -586,6 +600,41 @@ mod tests {
     }
 
     #[test]
+    fn equal_entries_are_one() {
+        let entries = "[[registry]]\nname = 'r.example'\n[[mirror]]\nurl = 'http://m.example'\n\
+                       [[source]]\nname = 'a'\nkind = 'files'\nurl = 'http://f.example'\n";
+        let twice = format!("{entries}{}", entries.replace("r.example", "R.example"));
+        let extra = ExtraConfig::parse(&twice, Path::new("x")).unwrap();
+        let settings = Settings::new(parse(&twice).unwrap(), extra);
+        let names = Vec::from_iter(settings.registries.iter().map(|registry| &*registry.name));
+        assert_eq!(names, ["r.example", "docker.io"]);
+        assert_eq!((settings.mirrors.len(), settings.sources.len()), (1, 1));
+
+        let differing = parse(&format!(
+            "{entries}[[registry]]\nname = 'r.example'\nskip_verify = true"
+        ));
+        assert!(differing.unwrap_err().to_string().contains("different settings"));
+    }
+
+    #[test]
+    fn two_listeners_cannot_have_one_address() {
+        for (text, refused) in [
+            ("metrics_listen = '127.0.0.1:4001'", Some("`metrics_listen`")),
+            ("pod_listen = '0.0.0.0:4003'", Some("`pod_listen`")),
+            ("pod_listen = '[::]:4001'", Some("`pod_listen`")),
+            ("listen = '127.0.0.1:4012'\n[swarm]", Some("`swarm.gossip_listen`")),
+            ("listen = '127.0.0.1:4012'", None),
+            ("metrics_listen = '127.0.0.2:4001'", None),
+            ("listen = '127.0.0.1:0'\nmetrics_listen = '127.0.0.1:0'", None),
+        ] {
+            let extra = ExtraConfig::parse(text, Path::new("x")).unwrap();
+            let error = extra.check_listeners(&parse(text).unwrap()).err();
+            let error = error.map(|error| error.to_string());
+            assert_eq!(error.as_deref().and_then(|it| it.split(':').next()), refused, "{text}");
+        }
+    }
+
+    #[test]
     fn only_a_quota_that_nobody_has_set_follows_the_disk() {
         let extra = |text: &str| ExtraConfig::parse(text, Path::new("x")).unwrap();
         let quota = |config: Config, extra: ExtraConfig| Settings::new(config, extra).quota;
@@ -657,7 +706,9 @@ mod tests {
         assert!(error_of("[[registry]]\nname = \"x\"\nurl = \"http://169.254.169.254\"").contains("link-local"));
         assert!(error_of("[[registry]]\nname = \"x\"\nurl = \"http://u:p@x\"").contains("registry.lend"));
         assert!(error_of("[[registry]]\nname = \"a/b\"").contains("host[:port]"));
-        assert!(error_of("[[registry]]\nname = \"x\"\n[[registry]]\nname = \"X\"").contains("twice"));
+        assert!(
+            error_of("[[registry]]\nname = \"x\"\n[[registry]]\nname = \"X\"\nskip_verify = true").contains("twice")
+        );
         assert!(error_of("default_registry = \"quay.io\"").contains("[[registry]]"));
         for key in [
             "url = 'http://x'",

@@ -25,7 +25,7 @@ pub(crate) enum Kind {
 }
 
 /// A hub, index or file server that callers may name.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SourceConfig {
     pub(crate) name: String,
@@ -45,7 +45,7 @@ pub(crate) struct SourceConfig {
 }
 
 /// The account for callers without a credential.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Lend {
     pub(crate) username: Option<String>,
@@ -108,7 +108,7 @@ pub(super) fn check(sources: &[SourceConfig]) -> Result<(), ConfigError> {
             return Err(source.error("name", &fix));
         }
         if !names.insert(name) {
-            return Err(source.error("name", "it is configured twice; rename one"));
+            return Err(source.error("name", "it is configured twice, with different settings; rename one"));
         }
         source.url()?;
         if !source.weights.is_empty() && source.kind != Kind::HuggingFace {

@@ -8,6 +8,7 @@
 mod any_registry;
 mod auth;
 mod blobs;
+mod builders;
 mod child;
 mod containerd;
 mod credentials;

@@ -14,7 +14,7 @@ use nydus_test_support::process::suspend;
 use nydus_test_support::registry::{MockRegistry, Mode, blob_path};
 use nydus_test_support::wait;
 
-use crate::node::{ask, config, program, standalone};
+use crate::node::{Node, ask, config, program, settle, standalone};
 use crate::server::random_bytes;
 
 /// Requests a range; returns the status and the received body.
@@ -63,6 +63,67 @@ fn invalid_config_error_names_key() {
         "{text}"
     );
     assert!(logged(check(&dir.path().join("none.toml"), &[])).contains("none.toml"));
+}
+
+#[test]
+fn reload_stops_no_mirror_for_a_bad_configuration() {
+    let content = random_bytes(5000);
+    let registry = MockRegistry::with_blob(&content);
+    let dir = tempfile::tempdir().unwrap();
+    let mirror = Mirror::start(program(), dir.path(), &Config::stable_ports().unwrap()).unwrap();
+    let good = std::fs::read_to_string(mirror.config_file()).unwrap();
+    let reload = |text: &str| {
+        std::fs::write(mirror.config_file(), text).unwrap();
+        program()
+            .arg("--reload")
+            .arg(mirror.pid().to_string())
+            .output()
+            .unwrap()
+    };
+    for (line, named) in [
+        ("quotas = 1".to_owned(), "quotas"),
+        (format!("pod_listen = {:?}", mirror.listen), "is taken by `listen`"),
+        (format!("pod_listen = {:?}", registry.host), "cannot listen on"),
+        ("pod_listen = '192.0.2.1:4004'".to_owned(), "cannot listen on"),
+        ("swarm.cluster_key_file = '/none'".to_owned(), "/none"),
+    ] {
+        let output = reload(&format!("{line}\n{good}"));
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && said.contains(named), "{line}: {said}");
+    }
+    assert!(!mirror.log().contains("stopping"));
+
+    let entry = format!("[[registry]]\nname = {0:?}\nurl = 'http://{0}'\n", registry.host);
+    let output = reload(&format!("{good}{entry}{entry}"));
+    assert!(output.status.success(), "{output:?}");
+    let path = format!("{}?ns={}", blob_path("some/repo", &content), registry.host);
+    assert!(whole(&mirror, &path) == *content);
+}
+
+#[test]
+fn pieces_read_alone_are_shared_after_joining() {
+    const READ: usize = 3 << 20;
+    let content = random_bytes(2 * READ as u32);
+    let path = blob_path("some/repo", &content);
+    let registry = MockRegistry::with_blob(&content);
+    let mut first = Node::prepare(&registry.host, 7, &[], "");
+    let member = std::fs::read_to_string(first.config_file()).unwrap();
+    std::fs::write(first.config_file(), member.split("[swarm]").next().unwrap()).unwrap();
+    first.run();
+    assert_eq!(part(&first.listen, &path, 0..READ).unwrap().0, 206);
+    first.settle();
+    first.kill(Signal::SIGTERM);
+
+    std::fs::write(first.config_file(), member).unwrap();
+    first.run();
+    let second = Node::start(&registry.host, 7, &[&first]);
+    second.wait_for_members(2);
+    first.wait_for_members(2);
+    let nodes = [first, second];
+    settle(&nodes);
+    assert!(part(&nodes[1].listen, &path, 0..READ).unwrap().1 == content[..READ]);
+    settle(&nodes);
+    assert_eq!(nodes[1].peer_bytes(), READ as u64);
 }
 
 #[test]

@@ -112,13 +112,14 @@ impl Unshared {
             ),
             (
                 &self.with_login,
-                "because the client had no login for it, as nerdctl and ctr never have",
+                "because the client had no login for it, as nerdctl, ctr and Docker never have",
                 "use a lazy image or a pull secret, or lend the mirror an account with [registry.lend]",
             ),
             (
                 &self.unasked,
                 "without asking it",
-                "give ctr `--hosts-dir /etc/containerd/certs.d`; for other clients, check that the mirror answers",
+                "give ctr `--hosts-dir /etc/containerd/certs.d`; for Docker, run `shoal-node mirror` again; for other \
+                 clients, check that the mirror answers",
             ),
         ];
         for (registries, why, fix) in passes.into_iter().filter(|(registries, ..)| !registries.is_empty()) {
