@@ -152,6 +152,9 @@ pub struct Settings {
     /// The program that mounts the overlays on lazy images, if any.
     pub(crate) helper: Option<String>,
     pub(crate) hosts: hosts::Options,
+    /// `image.lazy_docker_pulls`, whose default depends on the state.
+    #[doc(hidden)]
+    pub lazy_docker_pulls: Option<bool>,
 }
 
 impl From<Config> for Settings {
@@ -167,6 +170,7 @@ impl From<Config> for Settings {
             shares_content: true,
             helper: None,
             hosts: hosts::Options::default(),
+            lazy_docker_pulls: None,
         }
     }
 }
@@ -275,6 +279,7 @@ impl Config {
             shares_content,
             helper,
             hosts,
+            lazy_docker_pulls: keys.flag("image.lazy_docker_pulls"),
         };
         Ok((settings, warnings))
     }

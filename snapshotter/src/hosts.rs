@@ -1,6 +1,8 @@
-//! Finds where containerd reaches each registry, and keeps nydusd and the mirror told; see [`nydus_registry::hosts`].
+//! Finds where containerd and Docker reach each registry, and keeps nydusd and the mirror told; see
+//! [`nydus_registry::hosts`].
 
 mod cri;
+mod docker;
 mod local_pulls;
 mod runtime;
 mod section;
@@ -34,6 +36,7 @@ use tag_check::View;
 
 use crate::blocking;
 use crate::containerd::sockets::{self, is_containerd};
+use crate::docker::{Docker, addresses_of};
 use crate::layout;
 
 /// How often the files and the mirror are checked. Each pull checks the files too.
@@ -49,16 +52,19 @@ pub(crate) struct Options {
     pub(crate) directories: String,
     /// Whether the mirror gets accounts, client certificates and headers.
     pub(crate) lends: bool,
-    /// The socket of the containerd to follow until one connects. One that uses only the mirror never does.
+    /// The socket of the containerd to follow until one connects. One that uses only the mirror never does. Without
+    /// it, the snapshotter is not the host's, and does not follow Docker either.
     pub(crate) containerd: Option<PathBuf>,
 }
 
-/// The file. It has CRI's settings too, because containerd may be down when the snapshotter starts.
+/// The file. It has the settings of CRI and Docker too, because they may be down when the snapshotter starts.
 #[derive(Default, Serialize, Deserialize)]
 struct Saved {
     #[serde(flatten)]
     hosts: Hosts,
     cri: Cri,
+    #[serde(default)]
+    docker: Docker,
 }
 
 impl Saved {
@@ -85,8 +91,9 @@ pub(crate) struct Watcher {
     caller: watch::Receiver<Option<i32>>,
     /// Held while files are read.
     state: Mutex<State>,
-    /// A copy from the state, for callers that must not wait for files.
+    /// Copies from the state, for callers that must not wait for files.
     runtime: Mutex<Runtime>,
+    docker: Mutex<Docker>,
     handover: Mutex<Option<Handover>>,
     /// What the tag check needs of the inspected containerd, apart from its hosts.
     view: Mutex<View>,
@@ -99,6 +106,7 @@ struct State {
     /// When to inspect that process again, if that has failed.
     retry_at: Option<Instant>,
     cri: Cri,
+    docker: Docker,
     survey: Survey,
 
     is_saved: bool,
@@ -122,7 +130,7 @@ impl Watcher {
         caller: watch::Receiver<Option<i32>>,
     ) -> Arc<Self> {
         // containerd may be down now, so the settings of the previous run apply at first.
-        let Saved { hosts, cri } = Saved::read(&file);
+        let Saved { hosts, cri, docker } = Saved::read(&file);
         let runtime = Mutex::new(cri.runtime.clone());
         let view = Mutex::new(View {
             headers: cri.headers(),
@@ -130,6 +138,7 @@ impl Watcher {
         });
         let state = Mutex::new(State {
             cri,
+            docker: docker.clone(),
             survey: Survey::saved(hosts),
             ..State::default()
         });
@@ -141,6 +150,7 @@ impl Watcher {
             caller,
             state,
             runtime,
+            docker: Mutex::new(docker),
             handover: Mutex::default(),
             view,
             is_mirror_failing: AtomicBool::new(false),
@@ -161,6 +171,31 @@ impl Watcher {
     /// Returns containerd's settings as of the last [`Self::refresh`].
     pub(crate) fn runtime(&self) -> Runtime {
         lock(&self.runtime).clone()
+    }
+
+    /// Whether Docker keeps its images in this namespace of containerd.
+    pub(crate) fn is_dockers(&self, namespace: &str) -> bool {
+        lock(&self.docker).has_namespace(namespace)
+    }
+
+    /// Finds out whether a registry from which Docker pulls is in one of its insecure networks.
+    pub(crate) async fn note_docker_pull(self: &Arc<Self>, registry: &str) {
+        if !lock(&self.docker).needs_address(registry) {
+            return;
+        }
+        let this = self.clone();
+        let registry = registry.to_owned();
+        let look_up = move || {
+            let addresses = addresses_of(&registry);
+            let state = &mut *lock(&this.state);
+            if state.docker.record(&registry, &addresses) {
+                state.survey.outdate();
+            }
+        };
+        match blocking::spawn(look_up).await {
+            Ok(()) => self.refresh().await,
+            Err(error) => tracing::warn!(%error, "cannot look up a registry of Docker"),
+        }
     }
 
     async fn run(self: Arc<Self>) {
@@ -199,7 +234,11 @@ impl Watcher {
         }
 
         if is_outdated {
-            let survey = Survey::take(&self.options.directories, &state.cri, &state.survey.hosts);
+            let mut survey = Survey::take(&self.options.directories, &state.cri, &state.survey.hosts);
+            if self.options.containerd.is_some() {
+                survey.follow_docker(&mut state.docker);
+                lock(&self.docker).clone_from(&state.docker);
+            }
             let is_new = |problem: &&String| !state.survey.hosts.problems.contains(problem);
             for problem in survey.hosts.problems.iter().filter(is_new) {
                 tracing::warn!("{problem}");
@@ -207,7 +246,7 @@ impl Watcher {
             tracing::debug!(hosts = ?survey.hosts, "hosts of registries read");
 
             // This is what the mirror is sent. It includes credentials only if `lends` is set.
-            *lock(&self.handover) = Some(Handover::of(&survey.hosts, self.options.lends));
+            *lock(&self.handover) = Some(Handover::of(survey.of_mirror(), self.options.lends));
             state.survey = survey;
         }
 
@@ -215,6 +254,7 @@ impl Watcher {
             let saved = Saved {
                 hosts: state.survey.hosts.clone(),
                 cri: state.cri.clone(),
+                docker: state.docker.clone(),
             };
             let written = layout::replace_file(&self.file, &serde_json::to_string(&saved).expect("all keys are text"));
             state.is_saved = written.is_ok();

@@ -22,6 +22,7 @@
 //!       socket/<daemon>/api.sock               nydusd's API
 //!       socket/own.sock                        the API for nydusd (credentials, sources) and nydusctl (images)
 //!       socket/hosts.json                      containerd's hosts of each registry, with client certificates (0600)
+//!       docker-pulls                           whether an upgrade has kept Docker's pulls lazy
 //!       logs/<daemon>/nydusd.log
 //!       index/                                 temporary files of indexes and bootstraps
 //!       cache/                                 blob caches, unless the template names another directory
@@ -82,6 +83,11 @@ impl Layout {
     /// The snapshot database.
     pub fn records(&self) -> PathBuf {
         self.root.join("metadata.redb")
+    }
+
+    /// Says whether Docker's pulls of unconverted images are lazy without a setting.
+    pub(crate) fn docker_pulls(&self) -> PathBuf {
+        self.root.join("docker-pulls")
     }
 
     /// The directory of all snapshots.

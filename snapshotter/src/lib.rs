@@ -22,6 +22,8 @@ pub mod config;
 mod containerd;
 pub mod daemons;
 #[doc(hidden)]
+pub mod docker;
+#[doc(hidden)]
 pub mod hosts;
 mod jobs;
 mod kubernetes;

@@ -38,7 +38,7 @@ use crate::snapshots::plain::mirror::Mirror;
 use crate::snapshots::plain::registries;
 use crate::snapshots::plain::sharing::Sharing;
 use crate::snapshots::plain::{self, PlainImages};
-use crate::snapshots::{self, Snapshots, overlay};
+use crate::snapshots::{self, Snapshots, docker_pulls, overlay};
 use crate::status::full_text;
 
 const TRIM_INTERVAL: Duration = Duration::from_secs(10);
@@ -154,10 +154,12 @@ async fn start_components(settings: Settings) -> Result<Components> {
         shares_content,
         helper,
         hosts,
+        lazy_docker_pulls,
     } = settings;
     let layout = prepare_root(&mut config)?;
     let template = load_template(&config)?;
     let nydusd = nydusd(&config)?;
+    let lazy_docker_pulls = docker_pulls::settle(&layout, lazy_docker_pulls);
     let meta = Arc::new(Meta::open(&layout.records()).context("opening the snapshot database")?);
 
     let (work_dir, exclusive) = work_dir(&config, &template, &layout);
@@ -206,6 +208,7 @@ async fn start_components(settings: Settings) -> Result<Components> {
             plain: Some(plain),
             watcher: Some(hosts),
             helper,
+            lazy_docker_pulls,
         },
     );
 

@@ -9,6 +9,8 @@ mod backfill;
 mod bases;
 pub mod cache;
 mod directories;
+#[doc(hidden)]
+pub mod docker_pulls;
 mod downloads;
 pub mod estargz;
 pub mod filter;
@@ -125,6 +127,8 @@ pub(crate) struct Options {
     pub(crate) watcher: Option<Arc<Watcher>>,
     /// The program that mounts the overlays on lazy images.
     pub(crate) helper: Option<String>,
+    /// See [`docker_pulls`].
+    pub(crate) lazy_docker_pulls: bool,
 }
 
 /// UID and GID of a directory.
@@ -167,6 +171,7 @@ impl Snapshots {
             plain,
             watcher,
             helper,
+            lazy_docker_pulls,
         }: Options,
     ) -> Self {
         let runtime = RuntimeSettings(watcher);
@@ -186,6 +191,7 @@ impl Snapshots {
             indexer,
             plain: plain.clone(),
             runtime: runtime.clone(),
+            lazy_docker_pulls,
         };
         let placeholders = Arc::new(Placeholders::new(directories.clone(), images.clone()));
         let admission = plain.clone().map(|plain| Admission {
@@ -311,6 +317,7 @@ impl Snapshots {
         // Labels may come from an image's annotations, so containerd must confirm the repository that they name.
         let origin = self.confirm_labels(&key, &mut labels).await;
         let is_confirmed = origin.is_some();
+        self.inner.runtime.note_pull(&key, &labels).await;
         let layer = self.layer_of(&parent, &labels).await?;
 
         // A pulled layer tells the keychain that the pull's secret was accepted.
@@ -329,7 +336,7 @@ impl Snapshots {
         // The probe tests whether nydusd can read a Nydus image's blobs, so that the pull fails instead of a container.
         let probe = self.inner.probes.probe(&labels, &lineage.records());
         for skip in skips {
-            if let Some((target, skipped)) = skipper.skip(skip, &labels, top).await {
+            if let Some((target, skipped)) = skipper.skip(skip, &key, &labels, top).await {
                 // The error `AlreadyExists` tells containerd not to download the layer.
                 return Err(skipper.supply(target, key, parent, labels, skipped, is_confirmed).await);
             }

@@ -14,8 +14,9 @@ use nydus_rafs::Algorithm;
 use nydus_registry::hosts::{DEFAULT, Host, Hosts};
 use nydus_registry::http::{CertificateFile, Certificates, HttpError, is_loopback};
 
-use super::Cri;
 use super::section::{self, Section};
+use super::{Cri, docker};
+use crate::docker::{CERTS, Docker, Launch, PID_FILE};
 
 /// nerdctl reads these, whatever CRI does.
 const USUAL_DIRECTORIES: &str = "/etc/containerd/certs.d:/etc/docker/certs.d";
@@ -35,6 +36,8 @@ enum Obeyed {
 #[derive(Debug, Default)]
 pub struct Survey {
     pub hosts: Hosts,
+    /// Those of the mirror, if it alone follows Docker.
+    of_mirror: Option<Hosts>,
     /// The table before this one.
     earlier: Hosts,
     /// The name in [`Hosts::bundles`] of each file that was read.
@@ -79,6 +82,48 @@ impl Survey {
         survey.hosts.accounts = accounts.collect();
         survey.hosts.proxy.clone_from(&cri.proxy);
         survey
+    }
+
+    /// Reads Docker's settings again, and follows them as far as Docker uses Shoal: on any other host they would only
+    /// weaken or divert containerd's pulls. Blocks.
+    pub fn follow_docker(&mut self, docker: &mut Docker) {
+        self.watch(Path::new(PID_FILE));
+        let launch = Launch::running();
+        self.watch(&launch.as_ref().unwrap_or(&docker.launch).config());
+        let failure = docker.reread(launch).err();
+
+        let of_containerd = std::mem::take(&mut self.hosts.registries);
+        let known_problems = self.hosts.problems.len();
+        self.read_directories(CERTS, |_| Obeyed::No);
+        let folders = Hosts {
+            registries: std::mem::replace(&mut self.hosts.registries, of_containerd),
+            ..Hosts::default()
+        };
+        let mut problems = self.hosts.problems.split_off(known_problems);
+        let table = docker::hosts_of(docker, &folders);
+        if !docker.uses_snapshotter && !docker::has_local_mirror(&table) {
+            return;
+        }
+
+        problems.retain(|problem| !self.hosts.problems.contains(problem));
+        problems.extend(failure.map(|error| format!("{}; its earlier settings stay", text::report(&*error))));
+        self.hosts.problems.extend(problems);
+        let joined = docker::join(&self.hosts, table, &docker.proxy);
+        if docker.uses_snapshotter {
+            self.hosts = joined;
+        } else {
+            self.of_mirror = Some(joined);
+        }
+    }
+
+    /// Returns the hosts at which the mirror is to read.
+    pub fn of_mirror(&self) -> &Hosts {
+        self.of_mirror.as_ref().unwrap_or(&self.hosts)
+    }
+
+    /// Has the next look read all files again.
+    pub(super) fn outdate(&mut self) {
+        self.stamps.clear();
     }
 
     /// Stands for a survey of an earlier process.

@@ -33,6 +33,7 @@ pub(super) struct Skipper {
     pub(super) indexer: Option<Indexer>,
     pub(super) plain: Option<Arc<PlainImages>>,
     pub(super) runtime: RuntimeSettings,
+    pub(super) lazy_docker_pulls: bool,
 }
 
 impl Skipper {
@@ -58,6 +59,7 @@ impl Skipper {
     pub(super) async fn skip(
         self: &Arc<Self>,
         skip: Skip,
+        key: &str,
         labels: &Labels,
         parent: Option<&Record>,
     ) -> Option<(String, Skipped)> {
@@ -65,6 +67,10 @@ impl Skipper {
             Skip::Data { target } => {
                 self.daemons.start_ahead();
                 Some((target, Skipped::Data))
+            }
+            Skip::Estargz { .. } | Skip::Plain { .. } if !self.lazy_docker_pulls && self.runtime.is_dockers(key) => {
+                tracing::debug!(key, "a layer is unpacked for Docker; see image.lazy_docker_pulls");
+                None
             }
             Skip::Estargz { target, table, below } => {
                 let bootstrap = self.index_estargz(&table, labels, below).await?;

@@ -9,6 +9,7 @@ const LAYERS: &[&[&str]] = &[
     &[
         "cli",
         "containerd",
+        "docker",
         "jobs",
         "kubernetes",
         "labels",

@@ -24,7 +24,7 @@ use crate::kubelet::Kubelet;
 use crate::pull_mode::PullMode;
 use crate::service::{self, Service};
 use crate::settings::{self, Dump, NYDUS, Plugin, Stage};
-use crate::{Node, http, starts};
+use crate::{Node, docker, http, starts};
 
 pub(crate) const SOCKET: &str = "/run/containerd/containerd.sock";
 /// A file without settings. Every containerd from 1.6 on reads this version.
@@ -62,6 +62,18 @@ impl Containerd {
                 .context("containerd is not running and has no unit: install and start it")?,
         };
         Self::of(service, node.containerd.clone())
+    }
+
+    /// Does the same on a host that may have none. One that dockerd or a rootless nerdctl runs for itself does not
+    /// count.
+    pub(crate) async fn find_if_any(node: &Node) -> Result<Option<Self>> {
+        let is_dockers = |found: &Service| {
+            let config = found.path_flag(&["config"]).unwrap_or_default();
+            config.ends_with("containerd/containerd.toml") && config.iter().any(|part| part == "docker")
+        };
+        let is_running = Service::of_root("containerd")?.is_some_and(|found| !is_dockers(&found));
+        let exists = is_running || node.containerd.is_some() || Service::of_unit("containerd.service")?.is_some();
+        Ok(if exists { Some(Self::find(node).await?) } else { None })
     }
 
     /// Finds the version, configuration file and socket of the containerd that `service` runs.
@@ -245,10 +257,16 @@ impl Containerd {
                  restart MicroK8s"
             ));
         }
-        self.service.own_unit("containerd").is_none().then(|| {
-            format!(
+        let Some(unit) = self.service.own_unit("containerd") else {
+            return Some(format!(
                 "containerd has no systemd unit of its own: make these changes in {config}, or in what \
                  generates it, and restart containerd"
+            ));
+        };
+        docker::restarts_with(unit).then(|| {
+            format!(
+                "systemd would restart Docker with {unit}, and so stop its containers: make these changes in \
+                 {config}, and restart containerd when they may stop"
             )
         })
     }

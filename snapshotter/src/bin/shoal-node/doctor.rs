@@ -1,5 +1,6 @@
 //! `doctor`: checks each part of the node, and prints each problem with its fix. It changes nothing.
 
+mod engines;
 mod host;
 mod image;
 mod runtime;
@@ -15,8 +16,9 @@ use nydus_host::text;
 use nydus_snapshotter::layout::Layout;
 
 pub(crate) use self::services::MirrorConfig;
+use crate::containerd::Containerd;
 use crate::kubelet::Kubelet;
-use crate::{Node, retire};
+use crate::{Node, pulls, retire};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -32,12 +34,18 @@ pub(crate) struct Options {
 struct Findings {
     /// Each with its fix.
     problems: Vec<(String, String)>,
+    /// What the operator may want otherwise, each with its fix.
+    advice: Vec<(String, String)>,
     notes: Vec<String>,
 }
 
 impl Findings {
     fn problem(&mut self, what: impl Display, fix: impl Display) {
         self.problems.push((what.to_string(), fix.to_string()));
+    }
+
+    fn advise(&mut self, what: impl Display, fix: impl Display) {
+        self.advice.push((what.to_string(), fix.to_string()));
     }
 
     fn note(&mut self, text: impl Display) {
@@ -51,12 +59,19 @@ impl Findings {
 
     /// Prints and forgets the findings, and returns the number of problems.
     fn print(&mut self, part: &str) -> usize {
-        let Self { problems, notes } = std::mem::take(self);
-        if problems.is_empty() {
+        let Self {
+            problems,
+            advice,
+            notes,
+        } = std::mem::take(self);
+        if problems.is_empty() && (advice.is_empty() || !notes.is_empty()) {
             say!("{}", format!("ok       {part:<12} {}", notes.join("; ")).trim_end());
         }
         for (what, fix) in &problems {
             say!("PROBLEM  {part:<12} {what}\n{:<21} fix: {fix}", "");
+        }
+        for (what, fix) in &advice {
+            say!("note     {part:<12} {what}\n{:<21} fix: {fix}", "");
         }
         problems.len()
     }
@@ -101,7 +116,13 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     services::snapshotter(found, config).await;
     count += found.print("snapshotter");
 
-    runtime::containerd(found, node, config).await;
+    let has_containerd = !matches!(Containerd::find_if_any(node).await, Ok(None));
+    let has_other_engine = pulls::engines::is_any_installed();
+    if has_containerd || !has_other_engine {
+        runtime::containerd(found, node, config).await;
+    } else {
+        found.note("none, so no image is lazy");
+    }
     for problem in nydus_registry::hosts::of_node()
         .iter()
         .flat_map(|hosts| &hosts.problems)
@@ -129,12 +150,19 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let has_mirror = services::mirror(found, template.as_ref(), config).await;
     count += found.print("mirror");
 
-    let is_in_cluster = services::cluster(found, mirror.as_ref().filter(|_| has_mirror)).await;
+    services::cluster(found, mirror.as_ref().filter(|_| has_mirror)).await;
     count += found.print("cluster");
-    if let Some(mirror) = mirror.as_ref().filter(|_| is_in_cluster) {
+    if let Some(mirror) = mirror.as_ref().filter(|_| has_mirror && has_containerd) {
         // The mirror is first told of containerd's latest pulls, so that its report covers them.
         sharing::report_pulls(node, &mirror.data_dir).await;
         sharing::print(&mirror.data_dir, options.image.as_deref()).await;
+    }
+    // The chart configures only containerd.
+    let mut docker = None;
+    if !has_chart() {
+        let (problems, pulls) = engines::check(found, &settings, mirror.as_ref()).await;
+        count += problems;
+        docker = pulls;
     }
 
     host::credentials(found, &settings, template.as_ref());
@@ -149,7 +177,10 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     count += found.print("disk");
 
     if let Some((name, template)) = options.image.as_ref().zip(template) {
-        image::check(found, name, template, node, &settings).await;
+        let format = image::check(found, name, template, node, &settings).await;
+        if let Some(exception) = docker.zip(format).and_then(|(docker, format)| docker.exception(format)) {
+            found.note(exception);
+        }
         if count > 0 {
             found.note("provided that the problems above are fixed");
         }

@@ -15,6 +15,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::pull_mode::PullMode;
 use crate::pulls::Selection;
+use crate::pulls::daemon_json::Addition;
+use crate::pulls::engines::Request;
+use crate::pulls::folders::Security;
 use crate::service::Service;
 
 pub(crate) const DIRECTORY: &str = "/var/lib/shoal-node";
@@ -134,6 +137,12 @@ pub(crate) struct Pulls {
     pub(crate) config: Vec<Change>,
     /// The chart's mirror outlives the snapshotter, so a retirement leaves them, and this journal.
     pub(crate) are_the_charts: bool,
+    /// What `shoal-node mirror` was last asked for; only in the journal of Docker and podman.
+    pub(crate) request: Option<Request>,
+    /// The edit that has given Docker the mirror; likewise.
+    pub(crate) docker: Option<Addition>,
+    /// The registries that have got a `hosts.toml` for Docker; likewise.
+    pub(crate) docker_hosts: BTreeMap<String, Security>,
 }
 
 /// The services whose settings `reapply` puts back, each as it ran: the command of a unit may have only variables.
@@ -330,7 +339,12 @@ pub(crate) fn replace(path: &Path, text: Option<&str>, mode: u32) -> Result<()> 
         let Some(text) = text else {
             return fs::remove_file(&path).and_then(|()| File::open(directory)?.sync_all());
         };
-        fs::create_dir_all(directory)?;
+        // Every user must get to the file, whatever root's umask is.
+        let missing = Vec::from_iter(directory.ancestors().take_while(|directory| !directory.exists()));
+        for directory in missing.into_iter().rev() {
+            fs::create_dir(directory)?;
+            fs::set_permissions(directory, fs::Permissions::from_mode(0o755))?;
+        }
         let temporary = path.with_extension(DRAFT);
         let mut file = private::options()
             .write(true)

@@ -16,6 +16,7 @@ mod block;
 mod caveats;
 mod client;
 mod containerd;
+mod docker;
 mod doctor;
 mod document;
 mod hold_ports;
@@ -73,7 +74,7 @@ enum Command {
     Install(install::Options),
     /// Let the snapshotter use the layers that overlayfs has unpacked
     Adopt,
-    /// Send containerd's own pulls through the mirror, from some registries or from all
+    /// Send the pulls of containerd, Docker, podman and CRI-O through the mirror, from some registries or from all
     Mirror(pulls::Options),
     /// Make pip, hf and optionally uv on this node download through the mirror, from its first source of each kind
     Sources(sources::Options),
@@ -87,6 +88,9 @@ enum Command {
     /// Keep the mirror's ports from other users: what nydus-p2p-ports.service runs
     #[command(hide = true)]
     HoldPorts(hold_ports::Options),
+    /// Fail while Docker or a `nydusctl mount` needs Shoal: what the package runs before its removal
+    #[command(hide = true)]
+    CheckRemoval,
     /// What the pods of the Helm chart run
     #[command(hide = true, subcommand)]
     Pod(pod::Command),
@@ -140,6 +144,7 @@ async fn run(Cli { node, command }: Cli) -> Result<()> {
         Command::Pod(command) => pod::run(command, node.containerd).await,
         Command::Reapply { target } => reapply::run(target).await,
         Command::HoldPorts(options) => hold_ports::run(&options).await,
+        Command::CheckRemoval => purge::check_removal().await,
         Command::Adopt => adopt::run(&node).await,
         Command::Mirror(options) => pulls::run(&node, &options).await,
         Command::Sources(options) => sources::run(&node, &options).await,

@@ -1,23 +1,31 @@
-//! `mirror`: sends containerd's own pulls through the mirror, and undoes that. The chart's installer does the same.
+//! `mirror`: sends the pulls of the host's engines through the mirror, and undoes that. The chart's installer does the
+//! same for containerd.
 
 pub(crate) mod config_path;
+pub(crate) mod daemon_json;
+pub(crate) mod engines;
 pub(crate) mod folders;
 mod handover;
 mod hosts_file;
 pub(crate) mod port;
+mod registries_conf;
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use nydus_snapshotter::docker::CERTS;
 use serde::{Deserialize, Serialize};
 
 use self::config_path::ConfigPath;
+use self::engines::Request;
+use self::folders::Security;
 use crate::Node;
 use crate::containerd::Containerd;
 use crate::containerd::edits::Edits;
 use crate::containerd::transaction::{Restart, Transaction};
+use crate::doctor::MirrorConfig;
 use crate::install::NO_CHANGE;
 use crate::journal::{self, Change, Journal, Lock, Reader};
 use crate::pull_mode::PullMode;
@@ -32,10 +40,10 @@ pub(crate) struct Options {
     /// The registries, as in the names of images. They replace those of an earlier run
     #[arg(value_name = "HOST[:PORT]", group = "selection", value_parser = registry_name)]
     registries: Vec<String>,
-    /// Every registry
+    /// Every registry; for Docker, podman and CRI-O, each that the mirror lists now
     #[arg(long, group = "selection")]
     all: bool,
-    /// No registry: restore containerd's files
+    /// No registry: restore the files of all engines
     #[arg(long, group = "selection")]
     off: bool,
     /// The mirror's `listen`
@@ -51,7 +59,7 @@ pub(crate) struct Options {
 }
 
 /// The name becomes that of a folder.
-fn registry_name(text: &str) -> Result<String, &'static str> {
+pub(crate) fn registry_name(text: &str) -> Result<String, &'static str> {
     let is_name = text.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '[')
         && text
             .bytes()
@@ -70,6 +78,9 @@ pub(crate) struct Selection {
     /// Each with the URL that containerd gets for it, if it has no `hosts.toml` yet.
     pub(crate) named: BTreeMap<String, Option<String>>,
     pub(crate) mirror: SocketAddr,
+    /// Those that get a `hosts.toml` for Docker. All else is for containerd.
+    #[serde(default)]
+    pub(crate) docker: BTreeMap<String, Security>,
 }
 
 impl Default for Selection {
@@ -78,6 +89,7 @@ impl Default for Selection {
             all: false,
             named: BTreeMap::new(),
             mirror: ADDRESS,
+            docker: BTreeMap::new(),
         }
     }
 }
@@ -88,49 +100,79 @@ impl Selection {
     }
 }
 
-/// Runs `shoal-node mirror`, which sends containerd's pulls from the selected registries through the mirror.
+/// Runs `shoal-node mirror`, which sends the pulls from the selected registries through the mirror.
 pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let _lock = if options.dry_run { None } else { Some(Lock::take()?) };
     let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
-    let containerd = Containerd::find(node).await?;
-    containerd.check_version()?;
-    let named = options.registries.iter().map(|name| (name.clone(), None)).collect();
-    let selection = Selection {
-        all: options.all,
-        named,
-        mirror: options.address,
-    };
-    let mut plan = Plan::new(&selection, Some((&containerd, &containerd.dump()?)), &journal)?;
+    let containerd = Containerd::find_if_any(node).await?;
+    containerd.iter().try_for_each(Containerd::check_version)?;
+    let dump = containerd.as_ref().map(Containerd::dump).transpose()?;
 
-    // `plan.port` is the error if another program has the mirror's address. It is put off only if an earlier run has
-    // sent containerd there, which this one must take back.
-    if (options.dry_run || plan.hosts.is_empty())
-        && let Some(error) = plan.port.take()
-    {
+    let mut request = None;
+    let mut taken = None;
+    if !options.off {
+        let config = MirrorConfig::checked(&node.config.with_file_name("nydus-p2p.toml"))?;
+        let named = (!options.all).then_some(&options.registries[..]);
+        request = Some(Request::new(named, options.address, &config));
+        taken = port::ensure_not_taken(options.address).err();
+    }
+    let others = engines::Plan::new(request.filter(|_| taken.is_none())).await?;
+    ensure!(
+        options.off || containerd.is_some() || others.docker.is_some() || others.podman.is_some(),
+        "this host has no containerd, Docker, podman or CRI-O: install and start one"
+    );
+
+    let mut selection = Selection {
+        mirror: options.address,
+        docker: others.hosts_files.clone(),
+        ..Selection::default()
+    };
+    if containerd.is_some() {
+        selection.all = options.all;
+        selection.named = options.registries.iter().map(|name| (name.clone(), None)).collect();
+    }
+    let plan = Plan::new(&selection, containerd.as_ref().zip(dump.as_ref()), &journal)?;
+
+    // The error of a taken address is put off only if an earlier run has sent an engine there, which this one must
+    // take back.
+    let has_changes = !plan.hosts.is_empty() || others.changes().next().is_some();
+    if let Some(error) = taken.take_if(|_| options.dry_run || !has_changes) {
         return Err(error);
     }
     if options.dry_run {
-        let diffs: String = plan
-            .config
-            .changes
-            .iter()
-            .chain(&plan.hosts)
-            .map(Change::diff)
-            .collect();
+        let changes = plan.config.changes.iter().chain(&plan.hosts).chain(others.changes());
+        let diffs: String = changes.map(Change::diff).collect();
         say!("{}", if diffs.is_empty() { NO_CHANGE } else { diffs.trim_end() });
         return Ok(());
     }
 
-    let step = plan.apply(&mut journal, !options.no_containerd).await?;
+    // A failure with one engine does not keep the others at an address that is not the mirror's.
+    let step = plan.apply(&mut journal, !options.no_containerd).await;
+    let outcomes = if step.is_ok() || taken.is_some() {
+        others.apply().await?
+    } else {
+        Vec::new()
+    };
+    let step = step?;
+    taken.map_or(Ok(()), Err)?;
     if !options.off {
-        // The mirror is told containerd's hosts and proxy, unless a snapshotter does that.
+        // The mirror is told the engines' hosts and proxy, unless a snapshotter does that.
         handover::send(node).await?;
+    }
+
+    for outcome in outcomes {
+        if options.off {
+            say!("{} pulls as it did before", outcome.name);
+        } else {
+            say!("{}", outcome.summary());
+        }
     }
     match step {
         Some(step) => {
             say!("{step}");
             ensure!(options.no_containerd, "containerd is not configured yet");
         }
+        None if containerd.is_none() => {}
         None if options.off => say!("containerd pulls as it did before"),
         None => say!("containerd pulls through the mirror at {}", options.address),
     }
@@ -190,7 +232,7 @@ impl<'a> Plan<'a> {
         } else {
             selection
         };
-        let hosts = folders::changes(&setting.directories(), routed, &mut hosts_journal)?;
+        let hosts = folders::changes(&setting.directories(), Path::new(CERTS), routed, &mut hosts_journal)?;
         Ok(Self {
             containerd: containerd.map(|found| found.0),
             selection: selection.clone(),

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 use std::{fs, io};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -15,7 +15,7 @@ use nydus_host::mounts::{self, Mount};
 use nydus_snapshotter::log_link;
 
 use crate::service::{self, systemctl};
-use crate::{journal, retire};
+use crate::{docker, journal, retire};
 
 const UNITS: [&str; 4] = [
     "nydus-snapshotter.socket",
@@ -23,12 +23,10 @@ const UNITS: [&str; 4] = [
     "nydus-p2p.service",
     "nydus-p2p-ports.service",
 ];
-/// `nydusctl mount` keeps a folder here for each mount, with its nydusd's socket and a link to its mountpoint.
-const HOST_MOUNTS: &str = "/var/lib/nydusctl";
 const STATE: [&str; 5] = [
     "/var/lib/containerd/io.containerd.snapshotter.v1.nydus",
     "/var/lib/nydus-p2p",
-    HOST_MOUNTS,
+    "/var/lib/nydusctl",
     "/run/containerd-nydus",
     "/etc/nydus",
 ];
@@ -49,22 +47,35 @@ pub(crate) fn user_of(root: &Path) -> Result<Option<PathBuf>> {
     Ok(mounts()?.into_iter().find(uses_root).map(|mount| mount.path))
 }
 
-/// Returns the mountpoint of a `nydusctl mount` that is still served. Its reads need the mirror.
+/// Returns the mountpoint of a `nydusctl mount` that is still served. Its reads need the mirror. Each has a folder, in
+/// any `--work-dir`, with its nydusd's socket and a link to its mountpoint.
 pub(crate) fn host_mount() -> Result<Option<PathBuf>> {
-    let states = match fs::read_dir(HOST_MOUNTS) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        other => other.with_context(|| format!("reading {HOST_MOUNTS}"))?,
-    };
-    for state in states {
-        let state = state.with_context(|| format!("reading {HOST_MOUNTS}"))?.path();
-        // `nydusctl umount` deletes the link, and a reboot leaves it without a daemon.
-        if let Ok(mountpoint) = fs::read_link(state.join("mountpoint"))
-            && !daemons_in(&state)?.is_empty()
-        {
+    for pid in daemons_in(Path::new("/"))? {
+        // The process may have ended meanwhile.
+        let args = service::arguments(pid).unwrap_or_default();
+        let mut states = args.iter().filter_map(|arg| Path::new(arg).parent());
+        // `nydusctl umount` deletes the link.
+        let link = |state: &Path| {
+            fs::read_link(state.join("mountpoint"))
+                .ok()
+                .filter(|_| state.is_absolute())
+        };
+        if let Some(mountpoint) = states.find_map(link) {
             return Ok(Some(mountpoint));
         }
     }
     Ok(None)
+}
+
+/// Fails while something needs Shoal that the mount table does not show.
+pub(crate) async fn check_removal() -> Result<()> {
+    if let Some(mountpoint) = host_mount()? {
+        bail!(
+            "a mount still uses Shoal: first run 'nydusctl umount {}'",
+            mountpoint.display()
+        );
+    }
+    docker::ensure_independent().await
 }
 
 /// Returns each nydusd and holder whose arguments name a path below `directory`.

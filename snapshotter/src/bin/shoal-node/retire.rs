@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use nydus_control::socket::unshared::has_chart;
-use nydus_host::text;
 use nydus_snapshotter::config::Config;
 use tonic::Code;
 
@@ -19,15 +18,14 @@ use crate::containerd::{Containerd, template};
 use crate::images::{self, SNAPSHOT_REF};
 use crate::journal::{self, Change, Journal, Lock, Retirement};
 use crate::kubelet::{self, Kubelet};
-use crate::pulls::{Plan, Selection};
+use crate::pulls::{Plan, Selection, engines};
 use crate::service::{self, systemctl};
 use crate::settings::{Dump, NYDUS, OVERLAYFS, Stage};
 use crate::sources::{self, Addresses};
-use crate::{Node, purge};
+use crate::{Node, docker, purge};
 
 const UNIT: &str = "shoal-retire.service";
 const UNIT_FILE: &str = "/etc/systemd/system/shoal-retire.service";
-const DOCKER_CONFIG: &str = "/etc/docker/daemon.json";
 const POLL: Duration = Duration::from_secs(2);
 /// How long kubelet gets to finish with containers that have just ended, before they lose their snapshots.
 const GRACE: Duration = Duration::from_secs(10);
@@ -65,6 +63,12 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
         return Ok(());
     }
     check_preconditions(options)?;
+    docker::ensure_independent().await?;
+    ensure!(
+        !node.config.exists() || Containerd::find_if_any(node).await?.is_some(),
+        "this host has no containerd, so nothing has to be waited for: purge Shoal's package, which also restores \
+         the settings of Docker and podman"
+    );
 
     let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
     journal.retirement = Retirement {
@@ -87,7 +91,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     if options.wait { finish(node).await } else { Ok(()) }
 }
 
-/// Refuses a removal that could not finish, or would break Docker or delete a top-level directory.
+/// Refuses a removal that could not finish, or would delete a top-level directory.
 fn check_preconditions(options: &Options) -> Result<()> {
     ensure!(
         service::has_systemd(),
@@ -102,12 +106,6 @@ fn check_preconditions(options: &Options) -> Result<()> {
             path.display()
         );
     }
-    let docker =
-        journal::read(Path::new(DOCKER_CONFIG))?.and_then(|file| text::from_json::<serde_json::Value>(file).ok());
-    ensure!(
-        docker.is_none_or(|config| config["storage-driver"] != NYDUS),
-        "Docker uses the snapshotter: remove \"storage-driver\" from {DOCKER_CONFIG}, and restart Docker"
-    );
     Ok(())
 }
 
@@ -345,6 +343,7 @@ async fn finish(node: &Node) -> Result<()> {
             }
             if !has_chart() {
                 sources::set(&Addresses::default())?;
+                engines::Plan::new(None).await?.apply().await?;
             }
             journal.remove_empty_directories()?;
             purge::stop(&snapshotter.root).await?;

@@ -91,6 +91,12 @@ impl Service {
         Ok(Self::running(name)?.into_iter().find(is_meant))
     }
 
+    /// Returns a process of that name which root has started, and so no rootless one.
+    pub(crate) fn of_root(name: &str) -> Result<Option<Self>> {
+        let is_roots = |found: &Self| found.is_started_by_root().is_ok_and(|is| is);
+        Ok(Self::running(name)?.into_iter().find(is_roots))
+    }
+
     pub(crate) fn of_unit(unit: &str) -> Result<Option<Self>> {
         if !has_systemd() {
             return Ok(None);
@@ -185,6 +191,11 @@ pub(crate) fn arguments(pid: i32) -> std::io::Result<Vec<String>> {
         .skip(1)
         .map(str::to_owned)
         .collect())
+}
+
+pub(crate) fn is_installed(program: &str) -> bool {
+    let path = std::env::var("PATH").map_or(PATH.to_owned(), |own| format!("{own}:{PATH}"));
+    processes::find_program(Path::new(program), None, Some(path.as_ref())).is_some()
 }
 
 pub(crate) fn has_systemd() -> bool {

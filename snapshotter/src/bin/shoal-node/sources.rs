@@ -7,9 +7,7 @@
 
 mod files;
 
-use std::fs::{self, Permissions};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
@@ -154,7 +152,7 @@ async fn ensure_served(mirror: SocketAddr, addresses: &Addresses) -> Result<()> 
             .trim_end_matches('/');
         ensure!(
             refusal.contains(&format!(" {route}/")),
-            "the mirror does not serve {url} yet: run `systemctl restart nydus-p2p`, and then this command again"
+            "the mirror does not serve {url} yet: run `systemctl reload nydus-p2p`, and then this command again"
         );
     }
     Ok(())
@@ -189,18 +187,11 @@ pub(crate) fn set(addresses: &Addresses) -> Result<()> {
 
 fn apply(changes: &[Change]) -> Result<()> {
     for Change { path, after, .. } in changes {
-        let directories = Vec::from_iter(path.ancestors().skip(1));
-        // Every user must get to the file, whatever root's umask is.
-        for directory in directories.iter().rev().filter(|directory| !directory.exists()) {
-            fs::create_dir(directory)
-                .and_then(|()| fs::set_permissions(directory, Permissions::from_mode(0o755)))
-                .with_context(|| format!("creating {}", directory.display()))?;
-        }
         journal::replace(path, after.as_deref(), 0o644)?;
         say!("changed {}", path.display());
 
-        let is_removable = |directory: &&&Path| after.is_none() && files::is_client_directory(directory);
-        for directory in directories.iter().take_while(is_removable) {
+        let is_removable = |directory: &&Path| after.is_none() && files::is_client_directory(directory);
+        for directory in path.ancestors().skip(1).take_while(is_removable) {
             purge::remove_if_empty(directory)?;
         }
     }

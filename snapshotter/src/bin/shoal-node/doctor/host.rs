@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use nydus_host::space::{Meter, Role, Size};
 use nydus_host::{input, text};
+use nydus_registry::credentials::docker_config;
 use nydus_snapshotter::auth::providers::Providers;
 use nydus_snapshotter::config::Settings;
 use nydus_snapshotter::daemons::template;
@@ -83,22 +84,24 @@ pub(super) fn credentials(found: &mut Findings, settings: &Settings, template: O
     }
 }
 
-/// Checks that the file of `docker login` can be parsed, if there is one.
+/// Checks that the files of `docker login` and `podman login` can be parsed, if there are any.
 fn docker_logins(found: &mut Findings) {
     // The snapshotter's unit sets this home.
     let docker = std::env::var_os("DOCKER_CONFIG")
         .map_or("/root/.docker".into(), PathBuf::from)
         .join("config.json");
-    if docker.exists() {
+    let mut paths = docker_config::paths();
+    paths.retain(|path| Some(path) != docker_config::path().as_ref());
+    for path in [docker].into_iter().chain(paths).filter(|path| path.exists()) {
         let parse = || {
             anyhow::Ok(text::from_json::<serde_json::Value>(input::read(
-                &docker,
+                &path,
                 input::MAX_LIST,
             )?)?)
         };
-        let parsed = parse().with_context(|| format!("cannot read {}", docker.display()));
+        let parsed = parse().with_context(|| format!("cannot read {}", path.display()));
         found.check(parsed, "correct that file, or delete it and run `docker login`");
-        found.note(docker.display());
+        found.note(path.display());
     }
 }
 

@@ -26,14 +26,15 @@ use crate::settings::NYDUS;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Reads an image's manifest and one byte of a layer as nydusd would, and reports whether it loads lazily.
+/// Reads an image's manifest and one byte of a layer as nydusd would, and reports whether it loads lazily. Returns
+/// its format if it does.
 pub(super) async fn check(
     found: &mut Findings,
     name: &str,
     template: Template,
     node: &Node,
     settings: &Settings,
-) -> Option<()> {
+) -> Option<&'static str> {
     let config = &settings.config;
     let image: Reference = found.check(name.parse().map_err(Into::into), "name an image as a pod does")?;
     let path = config.template.display();
@@ -75,7 +76,7 @@ pub(super) async fn check(
     if is_private && providers(settings).is_some_and(|providers| providers.takes_token(&image)) {
         let why = "only kubelet can renew its password (tokenAttributes), and the node's own identity may not read it";
         found.notes.insert(0, format!("{image} is downloaded whole: {why}"));
-        return Some(());
+        return None;
     }
     let usable_route = (!is_private).then_some(&route);
     let format = format(found, &image, &selected, usable_route, node, settings).await?;
@@ -104,7 +105,7 @@ pub(super) async fn check(
         }
     }
     found.notes.insert(0, format!("{image} loads lazily ({format})"));
-    Some(())
+    Some(format)
 }
 
 /// Returns what the operator can do about a failed request to the registry.

@@ -1,16 +1,19 @@
 //! Checks Shoal's own services. The mirror is judged by its ports, because it may run in a pod.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
 use nydus_control::socket::status::RECENT_FAILURE;
+use nydus_control::socket::unshared::has_chart;
 use nydus_host::text;
 use nydus_registry::config::Mirror;
 use nydus_registry::overview::Diagnosis;
+use nydus_registry::registry::host_of;
 use nydus_snapshotter::config::{Config, find_program};
+use nydus_snapshotter::docker::HUB;
 use nydus_snapshotter::layout::Layout;
 use nydusd::api::cache::FullCacheReport;
 use nydusd::api::failures::Failure;
@@ -20,7 +23,7 @@ use serde::Deserialize;
 use super::{Findings, setting};
 use crate::client::Client;
 use crate::install::SNAPSHOTTER_UNIT;
-use crate::{http, journal, service};
+use crate::{http, journal, pulls, service};
 
 const RESTART_MIRROR: &str =
     "read its log and restart it: `journalctl -u nydus-p2p` and `systemctl restart nydus-p2p`, or its pod";
@@ -209,17 +212,28 @@ pub(super) async fn mirror(found: &mut Findings, template: Option<&Template>, co
 #[derive(Debug, Deserialize)]
 #[serde(default)]
 pub(crate) struct MirrorConfig {
+    listen: SocketAddr,
     metrics_listen: SocketAddr,
     pub(crate) data_dir: PathBuf,
     swarm: Option<toml::Table>,
+    default_registry: String,
+    registry: Vec<Registry>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Registry {
+    name: String,
 }
 
 impl Default for MirrorConfig {
     fn default() -> Self {
         Self {
+            listen: pulls::ADDRESS,
             metrics_listen: (Ipv4Addr::LOCALHOST, 4002).into(),
             data_dir: "/var/lib/nydus-p2p".into(),
             swarm: None,
+            default_registry: String::new(),
+            registry: Vec::new(),
         }
     }
 }
@@ -229,25 +243,59 @@ impl MirrorConfig {
         let parsed = journal::read(path)?.map(|file| text::from_toml(&file)).transpose();
         parsed.with_context(|| format!("{} is invalid", path.display()))
     }
+
+    /// Loads a file with which the mirror can start. Without a file it has its defaults.
+    pub(crate) fn checked(path: &Path) -> Result<Self> {
+        // The chart's file is only an extract, for a mirror in a pod.
+        if let Some(program) = program(None, "nydus-p2p").filter(|_| path.exists() && !has_chart()) {
+            let checked = service::output(Command::new(program).arg("--check-config").arg("--config").arg(path));
+            checked.context("the mirror would not start with its configuration")?;
+        }
+        Ok(Self::load(path)?.unwrap_or_default())
+    }
+
+    pub(super) fn url(&self) -> String {
+        format!("http://{}", self.listen)
+    }
+
+    /// Returns the registries that the mirror serves by name.
+    pub(crate) fn registries(&self) -> BTreeSet<String> {
+        let listed = self.registry.iter().map(|entry| Self::canonical(&entry.name));
+        // A name becomes that of a folder.
+        listed
+            .chain([HUB.to_owned()])
+            .filter(|name| pulls::registry_name(name).is_ok())
+            .collect()
+    }
+
+    pub(crate) fn default_registry(&self) -> Option<String> {
+        Some(Self::canonical(&self.default_registry)).filter(|name| !name.is_empty())
+    }
+
+    /// Returns a registry's name as engines write it.
+    pub(crate) fn canonical(name: &str) -> String {
+        let name = name.trim().to_lowercase();
+        if host_of(&name) == host_of(HUB) {
+            HUB.to_owned()
+        } else {
+            name
+        }
+    }
 }
 
-/// Returns whether the mirror is in a cluster.
-pub(super) async fn cluster(found: &mut Findings, mirror: Option<&MirrorConfig>) -> bool {
+/// Checks the mirror's cluster, if it has one.
+pub(super) async fn cluster(found: &mut Findings, mirror: Option<&MirrorConfig>) {
     let Some(mirror) = mirror else {
-        found.note("not checked without a mirror");
-        return false;
+        return found.note("not checked without a mirror");
     };
     let status = match http::get_tcp(&mirror.metrics_listen.to_string(), "/swarm/status").await {
-        Err(error) if mirror.swarm.is_none() && http::status(&error).is_some() => {
-            found.note("none");
-            return false;
-        }
+        Err(error) if mirror.swarm.is_none() && http::status(&error).is_some() => return found.note("none"),
         other => other.and_then(|body| Ok(text::from_json::<Diagnosis>(body)?)),
     };
     let Some(Diagnosis { status, problems }) =
         found.check(status.context("the mirror is in no cluster"), RESTART_MIRROR)
     else {
-        return false;
+        return;
     };
     for problem in &problems {
         let (what, fix) = problem.rsplit_once("; ").unwrap_or((
@@ -263,5 +311,4 @@ pub(super) async fn cluster(found: &mut Findings, mirror: Option<&MirrorConfig>)
         );
     }
     found.note(format!("{} members", status.members));
-    true
 }

@@ -84,6 +84,7 @@ impl Settings {
             .map(|(name, url)| (name.clone(), Some(url.clone()).filter(|url| !url.is_empty())))
             .collect();
         Selection {
+            docker: BTreeMap::new(),
             all: self.mirrors_all_pulls,
             named,
             mirror: (Ipv4Addr::LOCALHOST, self.first_port).into(),

@@ -11,6 +11,7 @@ use std::{fs, io};
 use anyhow::{Context, Result};
 use nydus_host::input;
 use nydus_snapshotter::hosts::registry_of;
+use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 use super::{Selection, hosts_file};
@@ -21,11 +22,23 @@ use crate::pod::HEADER as CHART_HEADER;
 const FILE: &str = "hosts.toml";
 const DEFAULT: &str = "_default";
 /// Begins a file where there was none.
-const HEADER: &str = "# Written by shoal-node, which also removes it.\n";
+pub(super) const HEADER: &str = "# Written by shoal-node, which also removes it.\n";
+
+/// Whether Docker's `insecure-registries` has a registry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Security {
+    Verified,
+    Insecure,
+}
 
 /// Returns the changes after which exactly the selected registries have the mirror. New files go into the first of
-/// `directories`.
-pub(super) fn changes(directories: &[PathBuf], selection: &Selection, journal: &mut Journal) -> Result<Vec<Change>> {
+/// containerd's `directories`, and into that of `docker`, which may be one of them.
+pub(super) fn changes(
+    directories: &[PathBuf],
+    docker: &Path,
+    selection: &Selection,
+    journal: &mut Journal,
+) -> Result<Vec<Change>> {
     let mut folders = Vec::new();
     for directory in directories {
         folders.extend(list(directory)?.into_iter().filter(|path| path.is_dir()));
@@ -34,12 +47,24 @@ pub(super) fn changes(directories: &[PathBuf], selection: &Selection, journal: &
 
     // The plan starts from the operator's files as they would be without our edits.
     let originals = originals(&journal.with_edited(Reader::Hosts, files), journal)?;
-    let operators = Operators {
-        directories,
+    let mut wanted = originals.clone();
+    let docker = [docker.to_owned()];
+    let mut operators = Operators {
+        directories: &docker,
         originals,
         journal,
     };
+    for (name, security) in &selection.docker {
+        // A file with two hosts hides `insecure-registries`. With these keys, HTTP follows TLS as it does there.
+        let mut keys = Table::new();
+        if *security == Security::Insecure {
+            keys.insert("server".to_owned(), format!("http://{name}").into());
+            keys.insert("skip_verify".to_owned(), true.into());
+        }
+        wanted.extend(file_with_mirror(&operators, name, None, keys, selection)?);
+    }
 
+    operators.directories = directories;
     let mut names = selection.named.clone();
     // containerd reads only one folder for a registry, so `_default` does not cover those that have their own.
     if selection.all {
@@ -50,11 +75,14 @@ pub(super) fn changes(directories: &[PathBuf], selection: &Selection, journal: &
         }
         names.entry(DEFAULT.into()).or_default();
     }
-    let mut wanted = operators.originals.clone();
     for (name, server) in &names {
-        if let Some((path, text)) = file_with_mirror(&operators, name, server.as_deref(), selection)? {
-            wanted.insert(path, Some(text));
-        }
+        wanted.extend(file_with_mirror(
+            &operators,
+            name,
+            server.as_deref(),
+            Table::new(),
+            selection,
+        )?);
     }
 
     let mut changes = Vec::new();
@@ -67,13 +95,14 @@ pub(super) fn changes(directories: &[PathBuf], selection: &Selection, journal: &
 }
 
 /// Returns the path and text of the `hosts.toml` that gives the registry `name` the mirror. It starts from the
-/// operator's file for that registry, and is `None` if that file has rewrites.
+/// operator's file for that registry, and is `None` if that file has rewrites. `keys` are for the registry itself.
 fn file_with_mirror(
     operators: &Operators<'_>,
     name: &str,
     server: Option<&str>,
+    keys: Table,
     selection: &Selection,
-) -> Result<Option<(PathBuf, String)>> {
+) -> Result<Option<(PathBuf, Option<String>)>> {
     let first = &operators.directories[0];
     // `source` is the folder that containerd reads now. Unless it is the registry's own in the first directory, a new
     // file hides it, and must repeat its hosts and certificates.
@@ -83,6 +112,7 @@ fn file_with_mirror(
         .filter(|source| source.starts_with(first) && registry_of(source) == name);
     let path = real(&own.cloned().unwrap_or_else(|| first.join(name)).join(FILE));
     let mut defaults = source.as_deref().map(certificates).transpose()?.unwrap_or_default();
+    defaults.extend(keys);
     let text = source
         .as_deref()
         .map(|source| operators.text(source))
@@ -116,7 +146,7 @@ fn file_with_mirror(
             file.display()
         )
     };
-    Ok(Some((path, edit().with_context(context)?)))
+    Ok(Some((path, Some(edit().with_context(context)?))))
 }
 
 /// Returns, for those of `files` that have something of ours, the text without it; `None` if the whole file is ours.
@@ -185,6 +215,19 @@ impl Operators<'_> {
             .get(&path)
             .map_or_else(|| journal::read(&path), |text| Ok(text.clone()))
     }
+}
+
+/// Whether the file that is read for a registry has hosts of the operator's.
+pub(super) fn has_own_hosts(directory: &Path, name: &str) -> Result<bool> {
+    for folder in [name, DEFAULT].map(|name| directory.join(name)) {
+        match journal::read(&folder.join(FILE))? {
+            Some(text) if text.starts_with(HEADER) => {}
+            Some(text) => return Ok(hosts_file::has_hosts(&block::remove(&text))),
+            None if folder.is_dir() => break,
+            None => {}
+        }
+    }
+    Ok(false)
 }
 
 /// Returns the keys that stand for the certificates in a folder.

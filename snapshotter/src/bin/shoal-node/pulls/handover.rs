@@ -1,4 +1,4 @@
-//! Tells the mirror containerd's hosts and proxy once, on a host where no snapshotter does that.
+//! Tells the mirror the hosts and proxy of containerd and Docker once, on a host where no snapshotter does that.
 
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -6,13 +6,14 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use nydus_registry::hosts::Hosts;
 use nydus_snapshotter::config::ADDRESS;
+use nydus_snapshotter::docker::Docker;
 use nydus_snapshotter::hosts::{Cri, Handover, Survey};
 
 use crate::Node;
 use crate::containerd::Containerd;
 use crate::doctor::MirrorConfig;
 
-/// Tells the mirror containerd's hosts and proxy, unless a snapshotter runs, which does that itself.
+/// Tells the mirror those hosts and that proxy, unless a snapshotter runs, which does that itself.
 pub(super) async fn send(node: &Node) -> Result<()> {
     let settings = node.config.exists().then(|| node.settings()).transpose()?;
     let snapshotter = settings
@@ -23,17 +24,20 @@ pub(super) async fn send(node: &Node) -> Result<()> {
     }
     let mirror = MirrorConfig::load(&node.config.with_file_name("nydus-p2p.toml"))?.unwrap_or_default();
     // It may have been restarted just now.
-    let containerd = Containerd::find(node).await?;
-    let cri = Cri::of_dump(&containerd.dump()?.0.text())?.with_proxy_of(containerd.service.pid)?;
-    let hosts = Survey::take("", &cri, &Hosts::default()).hosts;
+    let cri = match Containerd::find_if_any(node).await? {
+        Some(containerd) => Cri::of_dump(&containerd.dump()?.0.text())?.with_proxy_of(containerd.service.pid)?,
+        None => Cri::default(),
+    };
+    let mut survey = Survey::take("", &cri, &Hosts::default());
+    survey.follow_docker(&mut Docker::default());
     let lends = settings.is_some_and(|settings| settings.lends_hosts());
     if !mirror.data_dir.join(nydus_control::socket::SOCKET).exists() {
         say!(
-            "the mirror is not running: start it, and run this command again, so that it learns containerd's \
-             hosts and proxy"
+            "the mirror is not running: start it, and run this command again, so that it learns the \
+             engines' hosts and proxy"
         );
     }
-    Handover::without_tag_check(&hosts, lends)
+    Handover::without_tag_check(survey.of_mirror(), lends)
         .send(&mirror.data_dir)
         .await
         .context("handing containerd's hosts to the mirror")

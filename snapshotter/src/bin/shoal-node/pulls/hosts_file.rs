@@ -33,6 +33,10 @@ pub(super) fn rewrites(text: &str) -> bool {
         .any(|section| section.contains_key("rewrite"))
 }
 
+pub(super) fn has_hosts(text: &str) -> bool {
+    text::from_toml::<Table>(text).is_ok_and(|file| file.contains_key("host"))
+}
+
 /// Returns `text` with the mirror as its first host. `registry` is the one that the file is for, unless it is for all.
 /// `defaults` are keys for the registry itself, for a file without hosts.
 pub(super) fn with_mirror(

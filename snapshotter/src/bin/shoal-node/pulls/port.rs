@@ -34,7 +34,7 @@ pub(crate) fn ensure_not_taken(address: SocketAddr) -> Result<()> {
     };
     let port = address.port();
     bail!(
-        "what listens at {address} {reason}, so containerd must not pull there: `ss -ltnp sport = {port}` names it; \
+        "what listens at {address} {reason}, so no pull must go there: `ss -ltnp sport = {port}` names it; \
          {fix}"
     )
 }

@@ -29,7 +29,8 @@ impl Fixture {
             ..Selection::default()
         };
         let mut journal = Journal::open(self.0.path()).unwrap();
-        let all = changes(&[self.path("first"), self.path("second")], &selection, &mut journal).unwrap();
+        let directories = [self.path("first"), self.path("second")];
+        let all = changes(&directories, &self.path("docker"), &selection, &mut journal).unwrap();
         journal.apply(Reader::Hosts, &all[..limit.min(all.len())]).unwrap();
         if limit >= all.len() {
             journal.remove_empty_directories().unwrap();

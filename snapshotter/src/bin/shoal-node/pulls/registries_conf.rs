@@ -1,0 +1,184 @@
+//! The mirror for podman, buildah and CRI-O: one drop-in of their `registries.conf`.
+//!
+//! An entry there replaces the operator's for the same registry as a whole. So a registry that the operator has
+//! blocked, moved or mirrored gets none.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use nydus_host::text;
+use serde::Deserialize;
+
+use super::engines::Request;
+use super::folders::{self, HEADER};
+use crate::journal;
+
+pub(super) const DIRECTORY: &str = "/etc/containers";
+/// They are read in the order of their names.
+const DROP_IN: &str = "registries.conf.d/zz-shoal.conf";
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct File {
+    registry: Vec<Entry>,
+    /// The lists `block` and `insecure` of the format's first version.
+    registries: BTreeMap<String, List>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct List {
+    registries: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Entry {
+    prefix: String,
+    location: String,
+    insecure: bool,
+    blocked: bool,
+    mirror: Vec<toml::Table>,
+}
+
+/// What becomes of some registries.
+#[derive(Debug, Default)]
+pub(super) struct DropIn {
+    /// `None` if it has no registry.
+    pub(super) text: Option<String>,
+    pub(super) shared: BTreeSet<String>,
+    /// Each with the file that has the operator's entry.
+    pub(super) left_alone: BTreeMap<String, PathBuf>,
+}
+
+pub(super) fn path(directory: &Path) -> PathBuf {
+    directory.join(DROP_IN)
+}
+
+/// Plans the drop-in below `directory`.
+pub(super) fn plan(directory: &Path, request: &Request) -> Result<DropIn> {
+    let entries = operators_entries(directory)?;
+    let mut drop_in = DropIn::default();
+    for registry in &request.registries {
+        let Some(location) = location(request, registry) else {
+            continue;
+        };
+        let host = registry.split(':').next().unwrap_or_default();
+        let is_wildcard = |prefix: &&String| prefix.strip_prefix('*').is_some_and(|domain| host.ends_with(domain));
+        let wildcard = entries.keys().filter(is_wildcard).max_by_key(|prefix| prefix.len());
+        let own = entries.get(registry).or(wildcard.map(|prefix| &entries[prefix]));
+        if let Some((entry, file)) = own
+            && (entry.blocked || !entry.mirror.is_empty() || !["", &**registry].contains(&&*entry.location))
+        {
+            drop_in.left_alone.insert(registry.clone(), file.clone());
+            continue;
+        }
+
+        let is_insecure = own.is_some_and(|(entry, _)| entry.insecure);
+        *drop_in.text.get_or_insert_with(|| HEADER.to_owned()) += &format!(
+            "\n[[registry]]\nlocation = \"{registry}\"\ninsecure = {is_insecure}\n\
+             [[registry.mirror]]\nlocation = \"{location}\"\ninsecure = true\n"
+        );
+        drop_in.shared.insert(registry.clone());
+    }
+    Ok(drop_in)
+}
+
+/// Returns what stands for a registry at the mirror, if these clients can name it there.
+fn location(request: &Request, registry: &str) -> Option<String> {
+    let mirror = request.mirror;
+    match &request.default_registry {
+        Some(default) => (default == registry).then(|| mirror.to_string()),
+        // An address of IPv6 cannot be part of a repository's name.
+        None => (!registry.starts_with('[')).then(|| format!("{mirror}/{}", registry.replace(':', "-"))),
+    }
+}
+
+/// Returns the entries in force without the drop-in, by prefix, each with its file.
+fn operators_entries(directory: &Path) -> Result<BTreeMap<String, (Entry, PathBuf)>> {
+    let mut drop_ins = folders::list(&directory.join("registries.conf.d"))?;
+    drop_ins.retain(|file| file.extension() == Some("conf".as_ref()) && *file != path(directory));
+    let mut entries = BTreeMap::new();
+    for path in [directory.join("registries.conf")].into_iter().chain(drop_ins) {
+        let text = journal::read(&path)?.unwrap_or_default();
+        let mut file: File = text::from_toml(&text).with_context(|| format!("{} is invalid", path.display()))?;
+        let [blocked, insecure] = ["block", "insecure"].map(|key| file.registries.remove(key).unwrap_or_default());
+        for name in blocked.registries.iter().chain(&insecure.registries) {
+            file.registry.push(Entry {
+                location: name.clone(),
+                blocked: blocked.registries.contains(name),
+                insecure: insecure.registries.contains(name),
+                ..Entry::default()
+            });
+        }
+        for mut entry in file.registry {
+            entry.location = entry.location.trim_end_matches('/').to_owned();
+            let prefix = Some(entry.prefix.trim_end_matches('/')).filter(|prefix| !prefix.is_empty());
+            entries.insert(prefix.unwrap_or(&entry.location).to_owned(), (entry, path.clone()));
+        }
+    }
+    Ok(entries)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::ADDRESS;
+    use super::*;
+
+    fn planned(main: &str, drop_in: &str, default_registry: Option<&str>) -> DropIn {
+        let directory = tempfile::tempdir().unwrap();
+        for (name, text) in [("registries.conf", main), ("registries.conf.d/a.conf", drop_in)] {
+            journal::replace(&directory.path().join(name), Some(text), 0o644).unwrap();
+        }
+        let request = Request {
+            is_all: true,
+            registries: ["docker.io", "r.example:5000"].map(String::from).into(),
+            default_registry: default_registry.map(String::from),
+            mirror: ADDRESS,
+        };
+        plan(directory.path(), &request).unwrap()
+    }
+
+    #[test]
+    fn insecure_registry_stays_insecure() {
+        let expected = "location = \"r.example:5000\"\ninsecure = true\n[[registry.mirror]]\n\
+                        location = \"127.0.0.1:4001/r.example-5000\"";
+        for main in [
+            "[[registry]]\nlocation = 'r.example:5000/'\ninsecure = true",
+            "[[registry]]\nprefix = '*.example'\ninsecure = true",
+            "[registries.insecure]\nregistries = ['r.example:5000']",
+        ] {
+            let text = planned(main, "", None).text.unwrap();
+            assert!(
+                text.contains(expected) && text.contains("\"docker.io\"\ninsecure = false"),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn operators_routes_and_blocks_are_not_replaced() {
+        for own in [
+            "[[registry]]\nlocation = 'docker.io'\nblocked = true",
+            "[[registry]]\nprefix = '*.io'\nblocked = true",
+            "[[registry]]\nprefix = 'docker.io'\nlocation = 'm.example/hub'",
+            "[[registry]]\nlocation = 'docker.io'\n[[registry.mirror]]\nlocation = 'm.example'",
+            "[registries.block]\nregistries = ['docker.io']",
+        ] {
+            for drop_in in [planned(own, "", None), planned("", own, None)] {
+                assert!(drop_in.left_alone.contains_key("docker.io"), "{own}");
+                assert!(!drop_in.text.unwrap().contains("docker.io"), "{own}");
+            }
+        }
+    }
+
+    #[test]
+    fn no_name_goes_to_the_default_registry() {
+        let text = planned("", "", Some("docker.io")).text.unwrap();
+        assert!(
+            text.contains("\"127.0.0.1:4001\"") && !text.contains("r.example"),
+            "{text}"
+        );
+    }
+}
