@@ -19,6 +19,9 @@ publicRegistries: [gcr.io, ghcr.io, mcr.microsoft.com, nvcr.io, public.ecr.aws, 
 # true: also every other registry that has HTTPS and a public address. Read "Any registry" in docs/reference/mirror.md first.
 anyRegistry: false
 
+# true: BuildKit and Docker in pods may read the listed registries through the mirror of their node. See docs/guides/builders.md.
+podRegistries: false
+
 # Model hubs, package indexes and file servers that pods reach through the mirror of their node. See docs/guides/models.md.
 sources: []
 #  - name: hub

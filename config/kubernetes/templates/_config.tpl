@@ -27,7 +27,7 @@
 
 {{- define "shoal.handoffSecret" }}{{ (.Values.handoff).secret | default "" }}{{ end }}
 
-{{- define "shoal.servesPods" }}{{ if or .Values.sources (include "shoal.handoffSecret" .) }}true{{ end }}{{ end }}
+{{- define "shoal.servesPods" }}{{ if or .Values.sources .Values.podRegistries (include "shoal.handoffSecret" .) }}true{{ end }}{{ end }}
 
 {{/* Takes a list: the root, and the mirror's host. The URLs of the first package index and the first hub, where there is one. */}}
 {{- define "shoal.clientAddresses" }}
@@ -77,6 +77,9 @@ registry:
 {{- if include "shoal.servesPods" . }}
 pod_listen: 0.0.0.0:{{ include "shoal.port" (list . 3) }}
 {{- end }}
+{{- if .Values.podRegistries }}
+pod_registries: true
+{{- end }}
 {{- if include "shoal.handoffSecret" . }}
 handoff:
   token_file: /etc/shoal-handoff/token
@@ -115,6 +118,23 @@ source:
     {{- end }}
 {{- end }}
 {{- end }}
+{{- end }}
+
+{{/* The same with `mirror.config`, as JSON. Two listeners on one address are refused here, where no hook has to run. */}}
+{{- define "shoal.mirrorJson" }}
+{{- $config := mergeOverwrite (include "shoal.mirrorConfig" . | fromYaml) .Values.mirror.config }}
+{{- $listeners := pick $config "listen" "health_listen" "metrics_listen" "pod_listen" }}
+{{- $_ := set $listeners "swarm.listen" (($config.swarm).listen | default "0.0.0.0:4011") }}
+{{- $_ := set $listeners "swarm.gossip_listen" (($config.swarm).gossip_listen | default "0.0.0.0:4012") }}
+{{- range $key, $address := $listeners }}
+  {{- $port := regexFind ":[1-9][0-9]*$" (toString $address) }}
+  {{- range $other, $taken := omit $listeners $key }}
+    {{- if and $port (has (toString $taken) (list (toString $address) (print "0.0.0.0" $port) (print "[::]" $port))) }}
+      {{- fail (printf "the mirror's %s and %s both have the port %s: change mirror.firstPort or mirror.config" $key $other (trimPrefix ":" $port)) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- toPrettyJson $config }}
 {{- end }}
 
 {{- define "shoal.snapshotterConfig" -}}

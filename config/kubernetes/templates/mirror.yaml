@@ -1,7 +1,7 @@
 {{- if eq .Values.state "present" }}
 {{- $name := printf "%s-mirror" (include "shoal.name" .) }}
 {{- $directory := include "shoal.mirrorDirectory" . }}
-{{- $config := mergeOverwrite (include "shoal.mirrorConfig" . | fromYaml) .Values.mirror.config | toPrettyJson }}
+{{- $config := include "shoal.mirrorJson" . }}
 {{- $checksum := print $config (include "shoal.authorities" .) (include "shoal.sourceAuthorities" .) | sha256sum }}
 {{- $annotations := dict "checksum/config" $checksum "kubectl.kubernetes.io/default-container" "mirror" }}
 {{- $secret := .Values.mirror.existingSecret | default $name }}
