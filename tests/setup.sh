@@ -6,6 +6,7 @@
 # `setup.sh clients` also installs the Python clients that tests of sources run, from the machine's index into
 # $XDG_CACHE_HOME/shoal-clients (~/.cache/shoal-clients), and conda-forge's Helm. `setup.sh helm` installs only that.
 # `setup.sh s3` installs conda-forge's SeaweedFS there, unless `weed` is on PATH, and prints the program's directory.
+# `setup.sh engines` unpacks Debian's Docker, podman and RootlessKit there, and prints their directory.
 # `setup.sh checkers` installs the tools of `make check`. `setup.sh llama` installs conda-forge's llama.cpp, and prints its directory.
 #
 # `setup.sh containerds` only installs the missing ones of containerd 1.7, 2.1 and 2.4 into $K8S_TOOLS/roots/VERSION/usr/bin
@@ -36,6 +37,20 @@ if [ "${1:-}" = containerds ]; then
     programs+=("$bin/containerd")
   done
   (IFS=:; echo "${programs[*]}")
+  exit 0
+fi
+
+if [ "${1:-}" = engines ]; then
+  engines=${XDG_CACHE_HOME:-$HOME/.cache}/shoal-clients/engines
+  if [ ! -d "$engines" ]; then
+    from_debian() { "$(dirname "$0")/../systemd/package/unpack.sh" "$1" "$(dpkg --print-architecture)" "$engines.new" "${@:2}" >&2; }
+    rm -rf "$engines.new"
+    from_debian bookworm podman conmon golang-github-containers-{common,image} libsubid4 uidmap rootlesskit slirp4netns libslirp0 libglib2.0-0
+    # Debian 12's own Docker has no containerd image store.
+    from_debian sid docker.io docker-cli docker-buildx containerd
+    mv "$engines.new" "$engines"
+  fi
+  echo "$engines"
   exit 0
 fi
 

@@ -268,6 +268,20 @@ scene_wrong_values() {
   same "$before" "$(containers_of reader)"
 }
 
+# A configuration that the mirror would reject replaces no mirror.
+scene_refused_upgrade() {
+  local before
+  installed
+  mirrors() { kubectl -n shoal get pods -l app.kubernetes.io/component=mirror -o jsonpath='{.items[*].metadata.uid}'; }
+  before=$(mirrors)
+  fails 'shoal-check' helm upgrade shoal config/kubernetes -n shoal --reset-then-reuse-values --set mirror.config.quotas=1
+  says 'quotas' kubectl -n shoal logs job/shoal-check
+  same "$before" "$(mirrors)"
+  chart --set mirror.config.quota=5GiB
+  lacks 'shoal-check' kubectl -n shoal get jobs,configmaps
+  chart
+}
+
 # A file that containerd cannot read fails the installer of its node, and nothing else.
 scene_broken() {
   local before

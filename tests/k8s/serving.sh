@@ -193,3 +193,27 @@ scene_serving() {
   kubectl delete -f llama.yaml; kubectl delete pod asker; kubectl delete secret llama
   chart
 }
+
+# Pods on two nodes read a layer as a builder does.
+scene_builders() {
+  local digest sum url node
+  installed
+  app base:1 16
+  app builder:1 1
+  digest=$(manifest base 1 | jq -r '.layers[-1].digest')
+  url="http://$(sed -n 's/^ *mirrors = \["\(.*\)"\]$/\1/p' "$repository/docs/guides/builders.md" | sort -u)/v2/base/blobs/$digest?ns=$registry"
+  page guides/builders 'Open the registries' 1
+  rolled_out
+  await is_one_cluster
+  for node in n1 n2; do
+    pod builder $node "$registry/builder:1"
+    started builder
+    await says 'shoal-sources.*DNAT' on $node 'iptables-save -t nat'
+    sum=$(kubectl exec builder -- sh -c "wget -qO- '$url' | sha256sum")
+    same "${digest#sha256:}" "${sum%% *}"
+    fails '502' kubectl exec builder -- wget -qO- "${url%=*}=unlisted.invalid"
+    kubectl delete pod builder
+  done
+  [ "$(egress base)" -le $(((16 << 20) * 105 / 100)) ] || fail "the registry has sent $(egress base) bytes"
+  chart
+}

@@ -28,6 +28,7 @@ SIMULATIONS = (
 )
 # Pods in user namespaces need the lab's newer runc.
 CONTAINERDS = exported("PATH", "$K8S_TOOLS/kube/bin:$PATH") + exported("SHOAL_CONTAINERD", "$(tests/setup.sh containerds)")
+WITH_ENGINES = exported("SHOAL_ENGINES", "$(tests/setup.sh engines)")
 SEAWEEDFS = exported("PATH", "$PATH:$(tests/setup.sh s3)")
 # d2a6b1c is the last release with failover layout 1, and its mirror knows no sources. That of a148f01 has no scopes.
 # That of 6626c7d takes a hub's tree for consent.
@@ -54,6 +55,7 @@ BY_CONTAINERD = [
     "archives::imported_",
     "containerd::tests",
 ]
+ENGINES = ["package::engines"]
 SOAK = ["large::full_8_gib"]
 
 
@@ -114,9 +116,15 @@ def all_stages() -> list[Stage]:
             [*BUILD, "tests/setup.sh machines", RELEASE_BUILD, LAB_TOOLS],
         ),
         Stage(
+            "engines",
+            manual,
+            [f"{SHIPPED} {WITH_ENGINES} {RUN} --marks tool {only(ENGINES)}"],
+            [*BUILD, "tests/setup.sh machines", RELEASE_BUILD, "tests/setup.sh engines"],
+        ),
+        Stage(
             "tools",
             system | own,
-            [f"{SEAWEEDFS} {RUN} --marks tool {without(BY_CONTAINERD + OF_RELEASES + prose)}"],
+            [f"{SEAWEEDFS} {RUN} --marks tool {without(BY_CONTAINERD + OF_RELEASES + ENGINES + prose)}"],
             [*BUILD, "tests/setup.sh viewers", "tests/setup.sh s3"],
         ),
         Stage("releases", system | own, [f"{RELEASES} {RUN} --marks tool {only(OF_RELEASES)}"], [*BUILD, RELEASES]),

@@ -20,7 +20,8 @@ use tokio_rustls::rustls::{RootCertStore, ServerConfig, crypto};
 use crate::needs::{Need, met};
 use crate::process::{Process, free_port};
 
-const NAMES: &str = "DNS:localhost,DNS:registry.test,DNS:inner.test,DNS:registry.shoal.test,DNS:registry.example.com";
+const NAMES: &str = "DNS:localhost,DNS:registry.test,DNS:inner.test,DNS:registry.shoal.test,DNS:registry.example.com,\
+                     DNS:registry-1.docker.io";
 const NEW_KEY: &str = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
 
 /// A CA in `ca.pem`, and a server's `server.pem` and `server.key` for one address, `localhost` and a few names that do

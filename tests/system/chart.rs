@@ -10,7 +10,7 @@ use serde_json::Value;
 
 const EVERYTHING: &str = "registries[0].name=registry.example:5000,cache.directory=/mnt,cache.nydusdQuota=1GiB,\
     snapshotter.watchSecrets=true,snapshotter.events=true,mirror.zoneLabel=zone,mirror.config.swarm.window=7,\
-    handoff.secret=handoff,anyRegistry=true,startupTaint=a/b,metrics.podMonitor=true,metrics.prometheusRule=true,metrics.dashboard=true,\
+    handoff.secret=handoff,anyRegistry=true,podRegistries=true,startupTaint=a/b,metrics.podMonitor=true,metrics.prometheusRule=true,metrics.dashboard=true,\
     preheat.everyNode[0]=base:1,preheat.jobs[0].name=app:2,preheat.jobs[0].nodes=3,preheat.pullSecret=pull,\
     sources[0].name=hub,sources[0].kind=huggingface,sources[0].url=https://hub.example,sources[0].lend.secret=token";
 
@@ -41,6 +41,20 @@ fn file(rendered: &str, name: &str) -> Result<Value> {
         .into_iter()
         .next()
         .context("an empty file")??)
+}
+
+#[test]
+fn two_listeners_on_one_port_are_refused() -> Result<()> {
+    if !has_helm() {
+        return Ok(());
+    }
+    for values in ["mirror.firstPort=4010", "mirror.config.metrics_listen=0.0.0.0:4001"] {
+        let error = helm("template", values)
+            .err()
+            .with_context(|| format!("{values} is accepted"))?;
+        ensure!(format!("{error:#}").contains("both have the port"), "{error:#}");
+    }
+    helm("template", "mirror.config.metrics_listen=127.0.0.2:4001").map(drop)
 }
 
 #[test]

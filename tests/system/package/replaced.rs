@@ -88,8 +88,8 @@ async fn plain_pip_uv_and_hf_use_the_sources() -> Result<()> {
         node.until("curl -fsS 127.0.0.1:4003/healthy")?;
         node.sh(&format!("cat >>/etc/nydus/nydus-p2p.toml <<'EOF'\n{sources}EOF"))?;
         let refusal = node.sh("shoal-node sources 2>&1 || true")?;
-        ensure!(refusal.contains("systemctl restart nydus-p2p"), "{refusal}");
-        node.sh("systemctl restart nydus-p2p")?;
+        ensure!(refusal.contains("systemctl reload nydus-p2p"), "{refusal}");
+        node.sh("systemctl reload nydus-p2p")?;
         node.until("curl -fsS 127.0.0.1:4003/healthy")
     };
     add_sources()?;

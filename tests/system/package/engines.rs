@@ -1,0 +1,432 @@
+//! Docker with both of its stores, its BuildKit and podman, on pairs of hosts that follow the guides.
+//!
+//! `SHOAL_ENGINES` is the directory that `tests/setup.sh engines` prints. The first machine has only the registry.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use nydus_tests::image::{self, smoke};
+use nydus_tests::needs::{program, skip_optional};
+use nydus_tests::node::machine::Machine;
+use nydus_tests::process::run;
+use nydus_tests::registry::Registry;
+use serde_json::json;
+
+use super::artifacts::{Format, Release, deliver};
+use super::lifecycle::ensure_fails;
+use super::page::Page;
+use super::testbed::{APP, Testbed, await_cluster, convert};
+
+const CLASSIC: &str = r#"{"features": {"containerd-snapshotter": false}}"#;
+const CONTAINERD_STORE: &str = r#"{"features": {"containerd-snapshotter": true}"#;
+const NOISE: usize = 12 << 20;
+/// Runs in a container.
+const LIST: &str = "sh -c 'find /bin /data /noise -type f | sort | xargs sha256sum'";
+const FILES: &str = "find /etc/{containerd,containers,docker} -type f | sort | xargs sha256sum";
+const PIDS: &str = "systemctl show --value -p MainPID docker; docker inspect -f '{{.State.Pid}}' idle";
+
+/// Boots the registry and `count` hosts with the engines. Docker Hub has `app:1` to `app:4`, each with a large layer.
+async fn boot(count: usize) -> Result<Option<Testbed>> {
+    let Some(engines) = std::env::var_os("SHOAL_ENGINES").map(PathBuf::from) else {
+        skip_optional("SHOAL_ENGINES, which `tests/setup.sh engines` prints");
+        return Ok(None);
+    };
+    let Some(testbed) = Testbed::boot_with(count + 1, push_images).await? else {
+        return Ok(None);
+    };
+    for node in &testbed.nodes[1..] {
+        run(Command::new("cp")
+            .arg("-a")
+            .arg(&engines)
+            .arg(node.path("/srv/engines")))?;
+        node.sh(include_str!("engines.sh"))?;
+        node.sh("rm -r engines")?;
+    }
+    Ok(Some(testbed))
+}
+
+async fn push_images(registry: &Registry) -> Result<()> {
+    let client = image::client(&registry.host)?;
+    for tag in 1..=4_u8 {
+        let mut noise = vec![0; NOISE];
+        File::open("/dev/urandom")?.read_exact(&mut noise)?;
+        let layers = [vec![smoke::noise("large", &noise, NOISE)?], smoke::layers()?].concat();
+        let config = json!({"Env": ["PATH=/bin"], "Cmd": ["/bin/sh"]});
+        image::push(&client, "library/app", &tag.to_string(), &layers, config).await?;
+    }
+    Ok(())
+}
+
+fn start_docker(hosts: &[Machine], settings: &str) -> Result<()> {
+    on_all(
+        hosts,
+        &format!("mkdir -p /etc/docker; echo '{settings}' >/etc/docker/daemon.json; systemctl restart docker"),
+    )
+}
+
+fn on_all(hosts: &[Machine], script: &str) -> Result<()> {
+    hosts.iter().try_for_each(|host| host.sh(script).map(drop))
+}
+
+/// Installs the package, and follows the start page and the guide for clusters, which both list the registry.
+fn install(hosts: &[Machine]) -> Result<()> {
+    deliver(Format::Deb, Release::Current, hosts)?;
+    let start = Page::read("start/host.md")?;
+    let cluster = Page::read("guides/cluster.md")?;
+    on_all(hosts, start.block("Install the package", 0)?)?;
+    on_all(
+        hosts,
+        "sed -i 's/^keep_free.*/keep_free = \"0%\"/' /etc/nydus/nydus-p2p.toml",
+    )?;
+    on_all(hosts, start.block("Add your registry", 0)?)?;
+    on_all(hosts, cluster.block("Registries", 0)?)?;
+    if hosts.len() > 1 {
+        on_all(
+            hosts,
+            &format!("(umask 077; echo {} >/etc/nydus/cluster.key)", "7".repeat(64)),
+        )?;
+        on_all(hosts, cluster.block("Set up a cluster", 1)?)?;
+        await_cluster(hosts)?;
+    }
+    Ok(())
+}
+
+/// Runs `script` on each host, and returns the output, which must be the same, and the bytes that the registry has
+/// sent.
+fn cost(testbed: &Testbed, hosts: &[Machine], script: &str) -> Result<(String, u64)> {
+    let sent = || {
+        anyhow::Ok(
+            testbed.nodes[0]
+                .sh("cat /sys/class/net/lan/statistics/tx_bytes")?
+                .trim()
+                .parse::<u64>()?,
+        )
+    };
+    let before = sent()?;
+    let mut outputs = Vec::new();
+    for host in hosts {
+        // podman warns of the nested machine's cgroups.
+        let output = host.sh(script)?;
+        outputs.push(String::from_iter(
+            output
+                .split_inclusive('\n')
+                .filter(|line| !line.contains("level=warning")),
+        ));
+    }
+    ensure!(outputs.iter().all(|output| *output == outputs[0]), "{outputs:?}");
+    Ok((outputs[0].clone(), sent()? - before))
+}
+
+/// Pulls, runs, saves, loads, pushes and builds on an image, and prints the files after each way.
+fn tour(engine: &str, image: &str, copy: &str) -> String {
+    let run = format!("{engine} run --rm");
+    format!(
+        "{engine} pull -q {image} >/dev/null 2>&1; {run} {image} {LIST}
+         {engine} save -o saved.tar {image} 2>/dev/null; {engine} tag {image} {copy}; {engine} push -q {copy} >/dev/null
+         printf 'FROM {image}\\nCOPY Dockerfile /data/\\n' >Dockerfile; mkdir -p context; mv Dockerfile context
+         {engine} build -q -t built context >/dev/null 2>&1; {run} built {LIST}
+         {engine} rmi -f {image} {copy} built >/dev/null; {engine} load -q -i saved.tar >/dev/null; rm saved.tar
+         {run} --pull never {image} {LIST}; {engine} rmi {image} >/dev/null; {engine} system prune -af >/dev/null"
+    )
+}
+
+/// Takes the first host through `scripts` without Shoal, has `share` set it up, and then takes both through them.
+#[expect(clippy::print_stdout, reason = "the figures are shown with --nocapture")]
+fn pair_costs_one_host(testbed: &Testbed, scripts: &[String], share: impl Fn(&[Machine]) -> Result<()>) -> Result<()> {
+    let hosts = &testbed.nodes[1..];
+    let controls = scripts.iter().map(|script| cost(testbed, &hosts[..1], script));
+    let controls = controls.collect::<Result<Vec<_>>>()?;
+    install(hosts)?;
+    share(hosts)?;
+    for (script, (expected, direct)) in scripts.iter().zip(controls) {
+        let (found, shared) = cost(testbed, hosts, script)?;
+        println!("one host without Shoal {direct} bytes, two with it {shared}");
+        ensure!(
+            found == expected && found.contains("/noise/large-0"),
+            "{found}\nis not\n{expected}"
+        );
+        ensure!(
+            direct > NOISE as u64 && shared * 100 <= direct * 105,
+            "{shared} bytes, and {direct} for one host"
+        );
+    }
+    Ok(())
+}
+
+/// Follows the guide beside a running container, which must not notice.
+fn share_with_docker(hosts: &[Machine], expected: &str) -> Result<()> {
+    let guide = Page::read("guides/docker.md")?;
+    for host in hosts {
+        // For ten minutes, BuildKit would keep the hosts from which it has pulled for the control.
+        host.sh("systemctl restart docker")?;
+        host.sh("docker run -d --name idle registry.example.com/pause:1")?;
+        let before = host.sh(PIDS)?;
+        let advice = host.sh("shoal-node doctor || true")?;
+        ensure!(advice.contains("has not configured Docker"), "{advice}");
+        let said = host.sh(guide.block("Share pulls", 0)?)?;
+        ensure!(said.contains(expected), "{said}");
+        let report = host.sh("shoal-node doctor")?;
+        ensure!(report.contains(expected), "{report}");
+        ensure!(host.sh(PIDS)? == before, "Docker or its container was restarted");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "tool: needs Docker"]
+async fn classic_docker_shares_the_hub_until_the_package_is_removed() -> Result<()> {
+    let Some(testbed) = boot(2).await? else { return Ok(()) };
+    let hosts = &testbed.nodes[1..];
+    start_docker(hosts, CLASSIC)?;
+    let scripts = [
+        tour("docker", "app:1", "registry.example.com/copy:1"),
+        format!(
+            "echo FROM app:2 | docker build -q -t built - >/dev/null; docker run --rm built {LIST}; docker system prune -af >/dev/null"
+        ),
+    ];
+    pair_costs_one_host(&testbed, &scripts, |hosts| {
+        share_with_docker(
+            hosts,
+            "Docker shares the public images of docker.io; for other registries",
+        )
+    })?;
+
+    let host = &hosts[0];
+    host.sh("systemctl stop nydus-p2p; docker pull app:3; systemctl start nydus-p2p")?;
+    host.until("curl -fsS 127.0.0.1:4003/healthy")?;
+    host.sh("echo 'typo = 1' >>/etc/nydus/nydus-p2p.toml")?;
+    ensure_fails(host, "systemctl reload nydus-p2p", "failed")?;
+    ensure_fails(host, "shoal-node mirror --all", "typo")?;
+    host.sh("curl -fsS 127.0.0.1:4003/healthy")?;
+
+    let before = host.sh(PIDS)?;
+    host.sh("apt-get remove -y shoal; test ! -e /etc/docker/certs.d")?;
+    ensure!(host.sh("cat /etc/docker/daemon.json")?.trim() == CLASSIC);
+    ensure!(!host.sh("docker info")?.contains("4001") && host.sh(PIDS)? == before);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "tool: needs Docker"]
+async fn containerd_store_shares_each_registry_and_keeps_its_settings() -> Result<()> {
+    let Some(testbed) = boot(2).await? else { return Ok(()) };
+    let hosts = &testbed.nodes[1..];
+    let insecure = "registry.example.com:5000";
+    start_docker(
+        hosts,
+        &format!(r#"{CONTAINERD_STORE}, "insecure-registries": ["10.0.0.0/24"]}}"#),
+    )?;
+    let files = hosts[0].sh(FILES)?;
+    let scripts = [
+        tour("docker", "app:1", "registry.example.com/copy:1"),
+        tour(
+            "docker",
+            "registry.example.com/library/app:2",
+            "registry.example.com/copy:2",
+        ),
+        tour(
+            "docker",
+            &format!("{insecure}/library/app:3"),
+            &format!("{insecure}/copy:3"),
+        ),
+    ];
+    pair_costs_one_host(&testbed, &scripts, |hosts| {
+        let entry = format!("printf '[[registry]]\\nname = \"{insecure}\"\\n' >>/etc/nydus/nydus-p2p.toml");
+        on_all(hosts, &format!("{entry}; systemctl reload nydus-p2p"))?;
+        await_cluster(hosts)?;
+        share_with_docker(hosts, &format!("images of docker.io, registry.example.com, {insecure}"))?;
+        // The snapshotter looks at Docker's files every two seconds.
+        let knows = format!("grep -q 'http://{insecure}' /var/lib/nydus-p2p/hosts.json");
+        hosts.iter().try_for_each(|host| host.until(&knows).map(drop))
+    })?;
+
+    let host = &hosts[0];
+    host.sh(&format!(
+        "systemctl stop nydus-p2p; docker pull {insecure}/library/app:4"
+    ))?;
+    host.sh("shoal-node mirror --off")?;
+    ensure!(host.sh(FILES)? == files);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "tool: needs podman"]
+async fn podman_shares_on_a_host_without_containerd() -> Result<()> {
+    let Some(testbed) = boot(2).await? else { return Ok(()) };
+    let hosts = &testbed.nodes[1..];
+    on_all(
+        hosts,
+        "systemctl stop containerd; rm /usr/bin/containerd /usr/sbin/dockerd /usr/lib/systemd/system/{containerd,docker}.*
+         systemctl daemon-reload",
+    )?;
+    let files = hosts[0].sh("find /etc/containers -type f | sort | xargs sha256sum")?;
+    let guide = Page::read("guides/podman.md")?;
+    let scripts = [
+        tour("podman", "docker.io/library/app:1", "registry.example.com/copy:1"),
+        tour(
+            "podman",
+            "registry.example.com/library/app:2",
+            "registry.example.com/copy:2",
+        ),
+    ];
+    pair_costs_one_host(&testbed, &scripts, |hosts| {
+        on_all(hosts, guide.block("Share pulls", 0)?)
+    })?;
+
+    let host = &hosts[0];
+    let report = host.sh("shoal-node doctor")?;
+    ensure!(
+        report.contains("podman shares the public images of docker.io, registry.example.com"),
+        "{report}"
+    );
+    host.sh("printf '[[registry]]\\nlocation = \"docker.io\"\\nblocked = true\\n' >/etc/containers/registries.conf.d/own.conf")?;
+    ensure_fails(host, "shoal-node doctor", "run `shoal-node mirror --all` again")?;
+    host.sh("shoal-node mirror --all")?;
+    ensure_fails(host, "podman pull docker.io/library/app:3", "blocked")?;
+    host.sh("rm /etc/containers/registries.conf.d/own.conf; shoal-node mirror --off")?;
+    ensure!(host.sh("find /etc/containers -type f | sort | xargs sha256sum")? == files);
+    guide.ensure_used_except(&[])
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "tool: needs Docker"]
+async fn lazy_docker_exports_whole_images_and_holds_the_package() -> Result<()> {
+    let Some(testbed) = boot(1).await? else { return Ok(()) };
+    let hosts = &testbed.nodes[1..];
+    let host = &hosts[0];
+    let signed = "registry.example.com/library/app:1";
+    start_docker(hosts, &format!("{CONTAINERD_STORE}}}"))?;
+    let script = tour("docker", signed, "registry.example.com/copy:1");
+    let control = host.sh(&script)?;
+
+    install(hosts)?;
+    convert(host, 1)?;
+    let guide = Page::read("guides/docker.md")?;
+    let said = host.sh(guide.block("Start images lazily", 0)?)?;
+    ensure!(said.lines().any(|line| line == "hello"), "{said}");
+    host.sh(&format!(
+        "openssl genpkey -algorithm ed25519 -out index.key; openssl pkey -in index.key -pubout -out /etc/nydus/index.pub
+         nydusify index {signed} --key index.key
+         sed -i 's/^index_keys.*/index_keys = [\"index.pub\"]/' /etc/nydus/config.toml; systemctl restart nydus-snapshotter"
+    ))?;
+    ensure!(host.sh(&script)? == control);
+
+    // A release before this file has skipped the layers.
+    let lazy_pulls = || {
+        anyhow::Ok(
+            host.sh("journalctl -u nydus-snapshotter")?
+                .matches("are read lazily")
+                .count(),
+        )
+    };
+    ensure!(lazy_pulls()? == 0);
+    host.sh("rm /var/lib/containerd/*.nydus/docker-pulls; systemctl restart nydus-snapshotter")?;
+    host.sh(&format!("docker run --rm {signed} true"))?;
+    ensure!(lazy_pulls()? == 1);
+    let report = host.sh("shoal-node doctor")?;
+    ensure!(report.contains("warning: `docker save`"), "{report}");
+
+    ensure_fails(host, "apt-get remove -y shoal", "Docker uses the snapshotter")?;
+    ensure_fails(host, "shoal-node retire", "Docker uses the snapshotter")?;
+    host.sh("docker system prune -af")?;
+    start_docker(hosts, CLASSIC)?;
+    host.sh(&format!(
+        "nydusctl mount --work-dir /var/lib/docker/own {APP}:1-nydus /srv/mounted"
+    ))?;
+    ensure_fails(host, "apt-get remove -y shoal", "nydusctl umount /srv/mounted")?;
+    guide.ensure_used_except(&["Share pulls"])
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "tool: needs Docker"]
+async fn lazy_reads_go_where_docker_pulls() -> Result<()> {
+    let Some(testbed) = boot(1).await? else { return Ok(()) };
+    let hosts = &testbed.nodes[1..];
+    let host = &hosts[0];
+    install(hosts)?;
+    for tag in 1..=4 {
+        let source = format!("registry.example.com/library/app:{tag}");
+        host.sh(&format!("nydusify convert --source {source} --target-suffix=-nydus"))?;
+    }
+    // Only the proxy, and the name of the site's mirror, lead to the registry. Only Docker has its CA.
+    testbed.nodes[0].sh(&format!(
+        "cat >proxy.py <<'END'\n{PROXY}END\nsystemd-run --unit proxy python3 /srv/proxy.py"
+    ))?;
+    host.sh(
+        "shoal-node install; shoal-node mirror --all
+         printf '127.0.0.1 localhost\\n10.0.0.1 registry.example.com\\n' >/etc/hosts
+         head -n -$(wc -l </etc/registry/ca.pem) /etc/ssl/certs/ca-certificates.crt >bundle
+         cp bundle /etc/ssl/certs/ca-certificates.crt; systemctl restart nydus-snapshotter nydus-p2p
+         for name in docker.io registry.test; do install -D /etc/registry/ca.pem /etc/docker/certs.d/$name/ca.crt; done",
+    )?;
+    for (image, setting) in [
+        ("app:1", r#""registry-mirrors": ["https://registry.example.com"]"#),
+        (
+            "10.0.0.1:5000/library/app:2",
+            r#""insecure-registries": ["10.0.0.1:5000"]"#,
+        ),
+        (
+            "registry.example.com:5000/library/app:3",
+            r#""insecure-registries": ["10.0.0.0/8"]"#,
+        ),
+        (
+            "registry.test/library/app:4",
+            r#""proxies": {"https-proxy": "http://10.0.0.1:3128"}"#,
+        ),
+    ] {
+        start_docker(
+            hosts,
+            &format!(r#"{CONTAINERD_STORE}, "storage-driver": "nydus", {setting}}}"#),
+        )?;
+        let read = host.sh(&format!("docker run --rm {image}-nydus sh -c 'cat /noise/* | wc -c'"))?;
+        ensure!(read.ends_with(&format!("{NOISE}\n")), "{setting}: {read}");
+    }
+    Ok(())
+}
+
+/// Leads every tunnel to the registry.
+const PROXY: &str = r#"import select, socket, socketserver
+class Tunnel(socketserver.BaseRequestHandler):
+    def handle(self):
+        client, server = self.request, socket.create_connection(("10.0.0.1", 443))
+        client.recv(9999)
+        client.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+        while data := (ready := select.select([client, server], [], [])[0][0]).recv(1 << 16):
+            (server if ready is client else client).sendall(data)
+socketserver.ThreadingTCPServer(("10.0.0.1", 3128), Tunnel).serve_forever()
+"#;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "tool: needs nerdctl, with its scripts for rootless containerd"]
+async fn rootless_nerdctl_runs_a_lazy_image() -> Result<()> {
+    let names = ["nerdctl", "containerd-rootless.sh", "containerd-rootless-setuptool.sh"];
+    let Some(programs) = names.map(program).into_iter().collect::<Option<Vec<_>>>() else {
+        skip_optional("nerdctl, with its scripts for rootless containerd");
+        return Ok(());
+    };
+    let Some(testbed) = boot(1).await? else { return Ok(()) };
+    let hosts = &testbed.nodes[1..];
+    let host = &hosts[0];
+    run(Command::new("cp").args(programs).arg(host.path("/usr/local/bin")))?;
+    install(hosts)?;
+    convert(host, 1)?;
+    host.sh(include_str!("rootless.sh"))?;
+    let as_user = |script: &str| {
+        std::fs::write(host.path("/srv/script"), script)?;
+        host.sh("setpriv --reuid 2000 --regid 2000 --clear-groups --reset-env \
+                 env XDG_RUNTIME_DIR=/run/user/2000 bash -euo pipefail -c 'cd; . /srv/script'")
+    };
+    as_user("containerd-rootless-setuptool.sh install")?;
+    let guide = Page::read("guides/rootless.md")?;
+    as_user(guide.block("Start the snapshotter", 0)?)?;
+    for step in ["true", "systemctl --user restart containerd"] {
+        as_user(step)?;
+        nydus_test_support::wait::until_ok("containerd", || as_user("nerdctl --snapshotter nydus info"))?;
+        let said = as_user(guide.block("Run an image", 0)?)?;
+        ensure!(said.lines().any(|line| line == "hello"), "{said}");
+    }
+    guide.ensure_used_except(&[])
+}
