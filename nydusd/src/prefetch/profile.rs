@@ -23,6 +23,9 @@ use tempfile::NamedTempFile;
 /// Bytes of all profiles; the oldest are deleted first.
 const CAPACITY: u64 = 16 << 20;
 
+/// The least that a file takes on the disk. It bounds the number of small profiles.
+const BLOCK: u64 = 4096;
+
 /// The profiles in one cache directory.
 #[derive(Debug, Clone)]
 pub(crate) struct Profiles {
@@ -75,7 +78,7 @@ impl Profiles {
             let entry = entry?;
             // Another daemon may have deleted it.
             if let Ok(found) = entry.metadata() {
-                files.push((found.modified()?, found.len(), entry.path()));
+                files.push((found.modified()?, found.len().next_multiple_of(BLOCK), entry.path()));
             }
         }
         files.sort();
@@ -184,6 +187,18 @@ mod tests {
             [read_attached(&file), read_attached(&link)],
             [vec![run(0..2)], Vec::new()]
         );
+    }
+
+    #[test]
+    fn small_profiles_count_as_a_block_each() {
+        let dir = tempfile::tempdir().unwrap();
+        let profiles = Profiles::below(dir.path());
+        fs::create_dir_all(&profiles.dir).unwrap();
+        for name in 0..5000 {
+            fs::write(profiles.dir.join(name.to_string()), "x").unwrap();
+        }
+        profiles.add("r", run(0..2)).unwrap();
+        assert_eq!(fs::read_dir(&profiles.dir).unwrap().count(), 4096);
     }
 
     #[test]
