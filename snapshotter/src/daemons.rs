@@ -879,6 +879,7 @@ impl Inner {
             for directory in [
                 self.layout.daemon_config(&daemon.name),
                 self.layout.logs().join(&daemon.name),
+                self.layout.sockets_of(&daemon.name),
             ] {
                 log_removal_error(std::fs::remove_dir_all(&directory), &directory);
             }

@@ -23,6 +23,7 @@
 //!       socket/own.sock                        the API for nydusd (credentials, sources) and nydusctl (images)
 //!       socket/hosts.json                      containerd's hosts of each registry, with client certificates (0600)
 //!       docker-pulls                           whether an upgrade has kept Docker's pulls lazy
+//!       removed                                repositories of removed layers that are not yet tidied up after
 //!       logs/<daemon>/nydusd.log
 //!       index/                                 temporary files of indexes and bootstraps
 //!       cache/                                 blob caches, unless the template names another directory
@@ -88,6 +89,11 @@ impl Layout {
     /// Says whether Docker's pulls of unconverted images are lazy without a setting.
     pub(crate) fn docker_pulls(&self) -> PathBuf {
         self.root.join("docker-pulls")
+    }
+
+    /// Lists the repositories of removed layers, until their traces in the cache are gone.
+    pub(crate) fn removed_repositories(&self) -> PathBuf {
+        self.root.join("removed")
     }
 
     /// The directory of all snapshots.
@@ -196,9 +202,14 @@ impl Layout {
         self.daemon_config(daemon).join(id.to_string()).join("config.json")
     }
 
+    /// The directory of a daemon's sockets.
+    pub(crate) fn sockets_of(&self, daemon: &str) -> PathBuf {
+        self.root.join("socket").join(daemon)
+    }
+
     /// A daemon's API socket.
     pub fn api_socket(&self, daemon: &str) -> PathBuf {
-        self.root.join("socket").join(daemon).join("api.sock")
+        self.sockets_of(daemon).join("api.sock")
     }
 
     /// The socket on which the snapshotter serves its daemons.

@@ -216,7 +216,7 @@ impl Snapshots {
             cache: cache.clone(),
             bases: bases.clone(),
             removed: Notify::new(),
-            repositories: Default::default(),
+            pending: removals::Pending::load(layout.removed_repositories()),
         };
 
         let inner = Inner {
@@ -624,9 +624,16 @@ impl Snapshots {
                 .stat(&key)
                 .ok()
                 .map(|record| inner.meta.repository_names(&record));
-            Ok((inner.meta.remove(&key)?, repositories.transpose()?.unwrap_or_default()))
+            let record = inner.meta.remove(&key)?;
+            if record.kind == Kind::Committed {
+                inner
+                    .removals
+                    .pending
+                    .add(repositories.transpose()?.unwrap_or_default());
+            }
+            Ok(record)
         };
-        let (record, repositories) = self.with_inner(remove).await?;
+        let record = self.with_inner(remove).await?;
         self.inner.daemons.caches().containers_changed();
 
         // This ends any download that was filling the snapshot.
@@ -657,7 +664,7 @@ impl Snapshots {
             freed.await.map_err(|error| SnapshotError::Task(error.to_string()))?;
         }
         if record.kind == Kind::Committed {
-            self.inner.removals.note(repositories);
+            self.inner.removals.removed.notify_one();
         }
         Ok(())
     }
