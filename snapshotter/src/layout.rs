@@ -15,6 +15,7 @@
 //!       snapshots/<id>/replaced                the raw tars below this bootstrap were unpacked, and serve in its place
 //!       mnt/ or mnt/<id>                       RAFS mounts; in mnt/.userns/ the same images, ID-mapped; mnt/.empty/
 //!       mnt/.noxattr/                          the same tree, with only the images without extended attributes
+//!       mnt/.lower                             a link to that for a shim, and to mnt/ for others
 //!       snapshots/<id>/erofs                   marks a container that is on EROFS
 //!       erofs/<id>, erofs/<id>~<mapping>       EROFS mounts of complete images
 //!       ids/<id>/                              snapshots/, ID-mapped for the user namespace of snapshot <id>

@@ -99,7 +99,7 @@ fn lower_directories() -> Option<Vec<PathBuf>> {
         lowers
             .ok()?
             .into_iter()
-            .map(|lower| PathBuf::from_iter(lower.iter().filter(|name| *name != noxattr::DIRECTORY)))
+            .map(|lower| PathBuf::from_iter(lower.iter().filter(|name| *name != noxattr::LINK)))
             .map(|lower| unmapped(&lower).unwrap_or(lower))
             .collect(),
     )

@@ -33,7 +33,7 @@ mod list;
 mod read;
 mod stat;
 
-use stat::{pseudo_stat, stat_of};
+use stat::{link_stat, pseudo_stat, stat_of};
 
 /// Upstream's timeout for replies that never expire.
 const FOREVER: Duration = Duration::from_secs(1 << 32);
@@ -139,6 +139,17 @@ impl Filesystem {
     }
 }
 
+/// Returns an entry of [`noxattr::LINK`]. The kernel must ask again for each caller.
+fn link_entry(node: NodeId) -> Result<Entry, FsError> {
+    Ok(Entry {
+        inode: node.0,
+        attr: link_stat(node).ok_or(FsError::NoEntry)?,
+        attr_timeout: FOREVER,
+        entry_timeout: Duration::ZERO,
+        ..Entry::default()
+    })
+}
+
 fn load(instance: &Instance) -> Result<Arc<Loaded>, FsError> {
     instance.load().map_err(FsError::unloaded)
 }
@@ -188,7 +199,7 @@ impl FileSystem for Filesystem {
     }
 
     /// Resolves `name` in the directory `parent`.
-    fn lookup(&self, _ctx: &Context, parent: u64, name: &CStr) -> io::Result<Entry> {
+    fn lookup(&self, ctx: &Context, parent: u64, name: &CStr) -> io::Result<Entry> {
         let name = OsStr::from_bytes(name.to_bytes());
         // The kernel sends these only for file handles, and `..` only for a disconnected directory, which is never
         // created.
@@ -227,6 +238,9 @@ impl FileSystem for Filesystem {
                         entry_timeout: FOREVER,
                         ..self.pseudo_entry(table, NOXATTR)?
                     }),
+                    None if number == ROOT.0 && name == noxattr::LINK && table.node(NOXATTR).is_some() => {
+                        link_entry(noxattr::link_for(ctx.pid))
+                    }
                     None => Err(FsError::NoEntry),
                 },
                 _ => Err(FsError::NoEntry),
@@ -235,6 +249,9 @@ impl FileSystem for Filesystem {
     }
 
     fn getattr(&self, _ctx: &Context, node: u64, _handle: Option<u64>) -> io::Result<(stat64, Duration)> {
+        if let Some(link) = link_stat(NodeId(node)) {
+            return Ok((link, FOREVER));
+        }
         self.image(
             Op::Getattr,
             node,
@@ -258,6 +275,9 @@ impl FileSystem for Filesystem {
     }
 
     fn readlink(&self, _ctx: &Context, node: u64) -> io::Result<Vec<u8>> {
+        if let Some(target) = noxattr::target_of(NodeId(node)) {
+            return Ok(target.into());
+        }
         self.image(
             Op::Readlink,
             node,
@@ -317,10 +337,6 @@ impl FileSystem for Filesystem {
             node,
             |instance, _, ino| {
                 self.require_xattrs(&instance, FsError::NoAttribute)?;
-                // `ENOSYS` stops these requests for the whole mount, which saves overlayfs one per file.
-                if self.mode == Mode::Single && !instance.any_xattrs() {
-                    return Err(FsError::NotSupported);
-                }
                 let attributes = xattrs(&instance, ino)?;
                 let found = attributes
                     .into_iter()

@@ -17,6 +17,10 @@ pub(crate) const USERNS: NodeId = NodeId((1 << INO_BITS) - 1);
 /// [`super::noxattr::DIRECTORY`].
 pub(crate) const NOXATTR: NodeId = NodeId(USERNS.0 - 1);
 
+/// [`super::noxattr::LINK`], as a shim sees it and as others do. The kernel caches the target of a node.
+pub(crate) const TO_NOXATTR: NodeId = NodeId(USERNS.0 - 2);
+pub(crate) const TO_MAIN: NodeId = NodeId(USERNS.0 - 3);
+
 /// [`super::identity::EMPTY_DIRECTORY`]. A container's root directory can take this number, so no image has it, also as
 /// a double.
 pub(crate) const EMPTY: NodeId = NodeId(1 << 44);

@@ -39,12 +39,14 @@ impl Lowers<'_> {
             return Ok(lower);
         }
 
-        // nydusd has an image there only if it has no extended attributes, and is then never asked for any.
+        // nydusd's second connection has an image only if it has no extended attributes, and is never asked for any.
         let mut root = self.layout.mounts();
-        let noxattr = root.join(noxattr::DIRECTORY);
-        let directory = noxattr.join(lower.directory.strip_prefix(&root).expect("an image is in the mount"));
-        match stat(directory.clone()).await {
-            Ok(_) => (lower.directory, root) = (directory, noxattr),
+        let within = lower.directory.strip_prefix(&root).expect("an image is in the mount");
+        match stat(root.join(noxattr::DIRECTORY).join(within)).await {
+            Ok(_) => {
+                root = root.join(noxattr::LINK);
+                lower.directory = root.join(within);
+            }
             Err(error) => tracing::debug!(image, %error, "the image has extended attributes, or nydusd is outdated"),
         }
 

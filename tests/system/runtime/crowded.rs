@@ -62,11 +62,45 @@ async fn warm_files_cost_no_request_and_capabilities_stay() -> Result<()> {
     Ok(())
 }
 
-/// Returns the files in the cache, the logs, and the files beside the directories of the snapshots.
+/// A commit or a build compares the capabilities of each file, and takes only `ENODATA` for their absence.
+#[tokio::test(flavor = "multi_thread")]
+async fn containers_of_images_without_attributes_can_be_committed() -> Result<()> {
+    if !met(CONTAINERD) {
+        return Ok(());
+    }
+    let scratch = Scratch::new("diff")?;
+    let services = Services::start(scratch.path()).await?;
+    let image = services.push("app", &[tree(3)?], 1, Form::Converted).await?;
+    for dedicated in [false, true] {
+        let mut setup = services.setup();
+        setup.dedicated = dedicated;
+        let node = Node::start(&scratch.dir(&format!("{dedicated}"))?, &setup)?;
+        let cri = node.cri().await?;
+        cri.pull(&image).await?;
+        let container = cri.start("job", &image, &["sleep", "1000"]).await?;
+        std::fs::write(container.root(&node.containerd.dir).join("modules/new"), "new")?;
+
+        let mut diff = node.containerd.limited_ctr(60);
+        diff.args(["-n", "k8s.io", "snapshots", "--snapshotter", "nydus", "diff"]);
+        let layer = run(diff.args(["--media-type", "application/vnd.oci.image.layer.v1.tar", container.id()]))?;
+        ensure!(layer.contains("modules/new") && !layer.contains(".js"), "{layer:?}");
+    }
+    Ok(())
+}
+
+/// Returns the files in the cache, the logs, the sockets, and the files beside the directories of the snapshots.
 fn files(node: &Path) -> Result<BTreeSet<PathBuf>> {
     let mut find = Command::new("find");
-    find.args(["cache", "snap/snapshots", "snap/logs"].map(|name| node.join(name)));
-    let found = run(find.args(["-maxdepth", "2", "-not", "-path", "*/cache/*/*", "-type", "f"]))?;
+    find.args(["cache", "snap/snapshots", "snap/logs", "snap/socket"].map(|name| node.join(name)));
+    let found = run(find.args(["-maxdepth", "2", "-not", "-path", "*/cache/*/*"]).args([
+        "(",
+        "-type",
+        "f",
+        "-o",
+        "-path",
+        "*/socket/image-*",
+        ")",
+    ]))?;
     Ok(found.lines().map(PathBuf::from).collect())
 }
 
@@ -88,7 +122,7 @@ async fn leave_no_file(dedicated: bool) -> Result<()> {
     let services = Services::start(scratch.path()).await?;
     let mut setup = services.setup();
     setup.dedicated = dedicated;
-    let node = Node::start(&scratch.dir("node")?, &setup)?;
+    let mut node = Node::start(&scratch.dir("node")?, &setup)?;
     let cri = node.cri().await?;
     let base = [tree(100)?];
     let job = async |name: &str, form: Form| {
@@ -112,6 +146,9 @@ async fn leave_no_file(dedicated: bool) -> Result<()> {
         ensure!(!files(&node.dir)?.is_subset(&before), "{name} is not lazy");
         cri.remove_image(&image).await?;
     }
+    // It has not tidied up yet.
+    node.snapshotter.crash()?;
+    node.restart_snapshotter()?;
     wait::until_ok("the end of their files", || {
         let left = Vec::from_iter(files(&node.dir)?.difference(&before).cloned());
         ensure!(left.is_empty(), "{left:?}");

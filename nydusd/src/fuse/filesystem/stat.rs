@@ -6,6 +6,7 @@ use nydus_rafs::{Attr, Kind};
 use crate::backend_source::BACKEND_SOURCE;
 use crate::fuse::inodes::{NodeId, ROOT, USERNS};
 use crate::fuse::namespace::ImageRef;
+use crate::fuse::noxattr;
 
 pub(super) fn stat_of(instance: ImageRef<'_>, node: NodeId, attr: &Attr) -> stat64 {
     let uid = attr.uid.unwrap_or(instance.owner().0);
@@ -59,4 +60,18 @@ pub(super) fn pseudo_stat(number: u64) -> stat64 {
         ..abi::Attr::default()
     }
     .into()
+}
+
+/// Returns the attributes of `node` if it is one of [`noxattr::LINK`].
+pub(super) fn link_stat(node: NodeId) -> Option<stat64> {
+    let target = noxattr::target_of(node)?;
+    let attr = abi::Attr {
+        ino: node.0,
+        size: target.len() as u64,
+        mode: Kind::Symlink.mode() | 0o777,
+        nlink: 1,
+        blksize: 4096,
+        ..abi::Attr::default()
+    };
+    Some(attr.into())
 }
