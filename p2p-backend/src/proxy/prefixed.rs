@@ -9,7 +9,7 @@ use std::sync::Arc;
 use axum::extract::Request;
 use axum::response::Response;
 use http::header::{AUTHORIZATION, LINK, WWW_AUTHENTICATE};
-use http::{HeaderValue, Method, Uri};
+use http::{HeaderValue, Method, StatusCode, Uri};
 
 use super::Proxy;
 use super::logins::Logins;
@@ -78,7 +78,13 @@ impl Prefixed {
         let Some(prefix) = self.prefix else {
             return answer_for_hub(request, &proxy, logins).await;
         };
+        let is_anonymous = !request.headers().contains_key(AUTHORIZATION);
+        let is_manifest = request.uri().path().rsplit('/').nth(1) == Some("manifests");
         let mut answer = logins.answer(request, &proxy).await;
+        // podman waits out a 429 for half a minute. At any other error it goes to the registry, with its own login.
+        if is_anonymous && is_manifest && answer.status() == StatusCode::TOO_MANY_REQUESTS {
+            *answer.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        }
         // The next page of a list.
         let next = answer
             .headers()

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use nydus_test_support::mirror::{Config, Mirror};
 use nydus_test_support::process::free_port;
-use nydus_test_support::registry::{ANY, MockRegistry, blob_path};
+use nydus_test_support::registry::{ANY, MockRegistry, Mode, blob_path};
 
 use crate::node::program;
 use crate::server::random_bytes;
@@ -123,4 +123,16 @@ fn pods_get_docker_hub_only_on_request() {
             .unwrap();
         assert_eq!((answer.status == 200, answer.body == *content), (is_open, is_open));
     }
+}
+
+#[test]
+fn anonymous_rate_limit_does_not_hold_podman_at_the_mirror() {
+    let hub = MockRegistry::start();
+    hub.set(Mode::Status(429));
+    let dir = tempfile::tempdir().unwrap();
+    let mirror = Mirror::start(program(), dir.path(), &with_hub(&hub)).unwrap();
+    let path = "/v2/docker.io/library/app/manifests/1";
+    assert_eq!(mirror.get(path, &[]).unwrap().status, 503);
+    let with_token = mirror.get(path, &[&format!("Authorization: {TOKEN}")]).unwrap();
+    assert_eq!(with_token.status, 429);
 }
