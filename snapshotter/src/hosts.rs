@@ -4,6 +4,7 @@
 mod cri;
 mod docker;
 mod local_pulls;
+mod podman;
 mod runtime;
 mod section;
 mod survey;
@@ -40,7 +41,8 @@ use crate::docker::{Docker, addresses_of};
 use crate::layout;
 
 /// How often the files and the mirror are checked. Each pull checks the files too.
-const INTERVAL: Duration = Duration::from_secs(2);
+#[doc(hidden)]
+pub const INTERVAL: Duration = Duration::from_secs(2);
 /// After `containerd config dump` has failed. Pulls wait for each attempt.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Against a mirror that hangs while a pull waits.
@@ -237,6 +239,7 @@ impl Watcher {
             let mut survey = Survey::take(&self.options.directories, &state.cri, &state.survey.hosts);
             if self.options.containerd.is_some() {
                 survey.follow_docker(&mut state.docker);
+                survey.follow_podman();
                 lock(&self.docker).clone_from(&state.docker);
             }
             let is_new = |problem: &&String| !state.survey.hosts.problems.contains(problem);

@@ -50,7 +50,7 @@ pub(super) fn hosts_of(docker: &mut Docker, folders: &Hosts) -> BTreeMap<String,
     table
 }
 
-fn insecure(host: Host) -> Host {
+pub(super) fn insecure(host: Host) -> Host {
     Host {
         skip_verify: true,
         has_either_scheme: true,

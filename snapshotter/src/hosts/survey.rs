@@ -12,10 +12,10 @@ use axum::http::{HeaderName, HeaderValue};
 use nydus_host::{input, text};
 use nydus_rafs::Algorithm;
 use nydus_registry::hosts::{DEFAULT, Host, Hosts};
-use nydus_registry::http::{CertificateFile, Certificates, HttpError, is_loopback};
+use nydus_registry::http::{CertificateFile, Certificates, HttpError, ProxyVariables, is_loopback};
 
 use super::section::{self, Section};
-use super::{Cri, docker};
+use super::{Cri, docker, podman};
 use crate::docker::{CERTS, Docker, Launch, PID_FILE};
 
 /// nerdctl reads these, whatever CRI does.
@@ -36,7 +36,7 @@ enum Obeyed {
 #[derive(Debug, Default)]
 pub struct Survey {
     pub hosts: Hosts,
-    /// Those of the mirror, if it alone follows Docker.
+    /// Those of the mirror, if it alone follows Docker or podman.
     of_mirror: Option<Hosts>,
     /// The table before this one.
     earlier: Hosts,
@@ -92,20 +92,14 @@ impl Survey {
         self.watch(&launch.as_ref().unwrap_or(&docker.launch).config());
         let failure = docker.reread(launch).err();
 
-        let of_containerd = std::mem::take(&mut self.hosts.registries);
         let known_problems = self.hosts.problems.len();
-        self.read_directories(CERTS, |_| Obeyed::No);
-        let folders = Hosts {
-            registries: std::mem::replace(&mut self.hosts.registries, of_containerd),
-            ..Hosts::default()
-        };
+        let folders = self.read_apart(CERTS);
         let mut problems = self.hosts.problems.split_off(known_problems);
         let table = docker::hosts_of(docker, &folders);
         if !docker.uses_snapshotter && !docker::has_local_mirror(&table) {
             return;
         }
 
-        problems.retain(|problem| !self.hosts.problems.contains(problem));
         problems.extend(failure.map(|error| format!("{}; its earlier settings stay", text::report(&*error))));
         self.hosts.problems.extend(problems);
         let joined = docker::join(&self.hosts, table, &docker.proxy);
@@ -113,6 +107,42 @@ impl Survey {
             self.hosts = joined;
         } else {
             self.of_mirror = Some(joined);
+        }
+    }
+
+    /// Has the mirror reach registries as podman and CRI-O do, if they pull through it. Call it last. Blocks.
+    pub fn follow_podman(&mut self) {
+        let path = Path::new(podman::DROP_IN);
+        self.watch(path);
+        let drop_in = self.unless_absent(path, input::read_text(path, input::MAX_CONFIG));
+        if drop_in.is_empty() {
+            return;
+        }
+        let folders = self.read_apart(podman::CERTS);
+        match podman::hosts_of(&drop_in, &folders) {
+            Ok(table) => {
+                let mut joined = docker::join(self.of_mirror(), table, &ProxyVariables::default());
+                joined.bundles.clone_from(&self.hosts.bundles);
+                self.of_mirror = Some(joined);
+            }
+            Err(error) => self.report(format!("{} is invalid: {}", path.display(), text::report(&*error))),
+        }
+    }
+
+    /// Returns the hosts in another engine's `directories`, without adding them to containerd's.
+    fn read_apart(&mut self, directories: &str) -> Hosts {
+        let of_containerd = std::mem::take(&mut self.hosts.registries);
+        self.read_directories(directories, |_| Obeyed::No);
+        Hosts {
+            registries: std::mem::replace(&mut self.hosts.registries, of_containerd),
+            ..Hosts::default()
+        }
+    }
+
+    /// Records a problem once, however many hosts and engines read its file.
+    fn report(&mut self, problem: String) {
+        if !self.hosts.problems.contains(&problem) {
+            self.hosts.problems.push(problem);
         }
     }
 
@@ -217,7 +247,7 @@ impl Survey {
         let content = String::from_utf8_lossy(&content);
         let mut hosts = Vec::new();
         let mut sections = section::parse(&content, folder).unwrap_or_else(|error| {
-            self.hosts.problems.push(format!(
+            self.report(format!(
                 "{} is invalid, so containerd passes over it: {}",
                 path.display(),
                 text::report(&*error)
@@ -267,7 +297,7 @@ impl Survey {
                 match endpoint(address) {
                     Ok(host) => hosts.push(host),
                     Err(error) => {
-                        self.hosts.problems.push(format!(
+                        self.report(format!(
                             "an endpoint of registry.mirrors.{name:?} is passed over: {error}"
                         ));
                     }
@@ -302,14 +332,14 @@ impl Survey {
                 CertificateFile::Client(_) => host.certificates.add(&file),
             };
             if let Err(error) = added {
-                self.hosts.problems.push(format!("{error}; lazy reads go without them"));
+                self.report(format!("{error}; lazy reads go without them"));
             }
         }
         let is_invalid = |(name, value): &mut (String, String)| {
             HeaderName::try_from(&*name).is_err() || HeaderValue::try_from(&*value).is_err()
         };
         for (name, _) in host.headers.extract_if(.., is_invalid) {
-            self.hosts.problems.push(format!(
+            self.report(format!(
                 "the header {name:?} of a hosts.toml cannot be sent; correct it"
             ));
         }
@@ -334,7 +364,7 @@ impl Survey {
     fn unless_absent<T: Default>(&mut self, path: &Path, read: io::Result<T>) -> T {
         read.unwrap_or_else(|error| {
             if error.kind() != ErrorKind::NotFound {
-                self.hosts.problems.push(format!(
+                self.report(format!(
                     "cannot read {}, so lazy reads do not follow it: {error}",
                     path.display()
                 ));

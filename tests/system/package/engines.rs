@@ -156,6 +156,18 @@ fn pair_costs_one_host(testbed: &Testbed, scripts: &[String], share: impl Fn(&[M
     Ok(())
 }
 
+fn list_registry(hosts: &[Machine], name: &str) -> Result<()> {
+    let entry = format!("printf '[[registry]]\\nname = \"{name}\"\\n' >>/etc/nydus/nydus-p2p.toml");
+    on_all(hosts, &format!("{entry}; systemctl reload nydus-p2p"))?;
+    await_cluster(hosts)
+}
+
+/// Waits until each mirror has been told that a registry is insecure.
+fn await_hosts_of(hosts: &[Machine], registry: &str) -> Result<()> {
+    let knows = format!("grep -q '\"{registry}\"' /var/lib/nydus-p2p/hosts.json");
+    hosts.iter().try_for_each(|host| host.until(&knows).map(drop))
+}
+
 /// Follows the guide beside a running container, which must not notice.
 fn share_with_docker(hosts: &[Machine], expected: &str) -> Result<()> {
     let guide = Page::read("guides/docker.md")?;
@@ -234,16 +246,22 @@ async fn containerd_store_shares_each_registry_and_keeps_its_settings() -> Resul
         ),
     ];
     pair_costs_one_host(&testbed, &scripts, |hosts| {
-        let entry = format!("printf '[[registry]]\\nname = \"{insecure}\"\\n' >>/etc/nydus/nydus-p2p.toml");
-        on_all(hosts, &format!("{entry}; systemctl reload nydus-p2p"))?;
-        await_cluster(hosts)?;
+        list_registry(hosts, insecure)?;
         share_with_docker(hosts, &format!("images of docker.io, registry.example.com, {insecure}"))?;
-        // The snapshotter looks at Docker's files every two seconds.
-        let knows = format!("grep -q 'http://{insecure}' /var/lib/nydus-p2p/hosts.json");
-        hosts.iter().try_for_each(|host| host.until(&knows).map(drop))
+        await_hosts_of(hosts, insecure)
     })?;
 
     let host = &hosts[0];
+    // Our file hides the certificates beside it.
+    let authority = "/etc/docker/certs.d/registry.example.com/ca.crt";
+    for edit in [
+        format!("cp /etc/registry/ca.pem {authority}"),
+        format!("rm {authority}"),
+    ] {
+        host.sh(&edit)?;
+        ensure_fails(host, "shoal-node doctor", "run `shoal-node mirror --all` again")?;
+        host.sh("shoal-node mirror --all; shoal-node doctor")?;
+    }
     host.sh(&format!(
         "systemctl stop nydus-p2p; docker pull {insecure}/library/app:4"
     ))?;
@@ -262,6 +280,19 @@ async fn podman_shares_on_a_host_without_containerd() -> Result<()> {
         "systemctl stop containerd; rm /usr/bin/containerd /usr/sbin/dockerd /usr/lib/systemd/system/{containerd,docker}.*
          systemctl daemon-reload",
     )?;
+    // Only podman has the registry's CA, and knows that its other port has no TLS.
+    let insecure = "registry.example.com:5000";
+    on_all(
+        hosts,
+        &format!(
+            "head -n -$(wc -l </etc/registry/ca.pem) /etc/ssl/certs/ca-certificates.crt >bundle
+             cp bundle /etc/ssl/certs/ca-certificates.crt
+             for name in docker.io registry.example.com; do
+               install -D /etc/registry/ca.pem /etc/containers/certs.d/$name/ca.crt
+             done
+             printf '[[registry]]\\nlocation = \"{insecure}\"\\ninsecure = true\\n' >>/etc/containers/registries.conf"
+        ),
+    )?;
     let files = hosts[0].sh("find /etc/containers -type f | sort | xargs sha256sum")?;
     let guide = Page::read("guides/podman.md")?;
     let scripts = [
@@ -271,9 +302,16 @@ async fn podman_shares_on_a_host_without_containerd() -> Result<()> {
             "registry.example.com/library/app:2",
             "registry.example.com/copy:2",
         ),
+        tour(
+            "podman",
+            &format!("{insecure}/library/app:4"),
+            "registry.example.com/copy:4",
+        ),
     ];
     pair_costs_one_host(&testbed, &scripts, |hosts| {
-        on_all(hosts, guide.block("Share pulls", 0)?)
+        list_registry(hosts, insecure)?;
+        on_all(hosts, guide.block("Share pulls", 0)?)?;
+        await_hosts_of(hosts, insecure)
     })?;
 
     let host = &hosts[0];
@@ -334,9 +372,11 @@ async fn lazy_docker_exports_whole_images_and_holds_the_package() -> Result<()> 
     host.sh("docker system prune -af")?;
     start_docker(hosts, CLASSIC)?;
     host.sh(&format!(
-        "nydusctl mount --work-dir /var/lib/docker/own {APP}:1-nydus /srv/mounted"
+        "nydusctl mount --work-dir /var/lib/docker/own {APP}:1-nydus '/srv/my mount'"
     ))?;
-    ensure_fails(host, "apt-get remove -y shoal", "nydusctl umount /srv/mounted")?;
+    let advice = "nydusctl umount '/srv/my mount' --work-dir /var/lib/docker/own";
+    ensure_fails(host, "apt-get remove -y shoal", advice)?;
+    host.sh(&format!("{advice}; apt-get remove -y shoal"))?;
     guide.ensure_used_except(&["Share pulls"])
 }
 

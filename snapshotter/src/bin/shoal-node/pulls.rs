@@ -157,7 +157,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     taken.map_or(Ok(()), Err)?;
     if !options.off {
         // The mirror is told the engines' hosts and proxy, unless a snapshotter does that.
-        handover::send(node).await?;
+        handover::send(node, has_changes).await?;
     }
 
     for outcome in outcomes {

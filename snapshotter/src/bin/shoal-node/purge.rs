@@ -26,7 +26,7 @@ const UNITS: [&str; 4] = [
 const STATE: [&str; 5] = [
     "/var/lib/containerd/io.containerd.snapshotter.v1.nydus",
     "/var/lib/nydus-p2p",
-    "/var/lib/nydusctl",
+    MOUNTS,
     "/run/containerd-nydus",
     "/etc/nydus",
 ];
@@ -34,6 +34,8 @@ const PREFIX: &str = "/usr/local";
 /// The tarball's files, relative to [`PREFIX`].
 const MANIFEST: &str = "/usr/local/lib/shoal/manifest";
 const PROGRAM: &str = "bin/shoal-node";
+/// The default `--work-dir` of `nydusctl mount`.
+const MOUNTS: &str = "/var/lib/nydusctl";
 /// A file of the Debian package.
 const DEBIAN: &str = "/usr/lib/shoal/lifecycle";
 
@@ -47,33 +49,48 @@ pub(crate) fn user_of(root: &Path) -> Result<Option<PathBuf>> {
     Ok(mounts()?.into_iter().find(uses_root).map(|mount| mount.path))
 }
 
-/// Returns the mountpoint of a `nydusctl mount` that is still served. Its reads need the mirror. Each has a folder, in
-/// any `--work-dir`, with its nydusd's socket and a link to its mountpoint.
-pub(crate) fn host_mount() -> Result<Option<PathBuf>> {
+/// Returns the command that ends a `nydusctl mount` that is still served. Its reads need the mirror. Each has a folder,
+/// in any `--work-dir`, with its nydusd's socket and a link to its mountpoint.
+pub(crate) fn host_mount() -> Result<Option<String>> {
     for pid in daemons_in(Path::new("/"))? {
         // The process may have ended meanwhile.
         let args = service::arguments(pid).unwrap_or_default();
         let mut states = args.iter().filter_map(|arg| Path::new(arg).parent());
         // `nydusctl umount` deletes the link.
         let link = |state: &Path| {
-            fs::read_link(state.join("mountpoint"))
-                .ok()
-                .filter(|_| state.is_absolute())
+            let mountpoint = fs::read_link(state.join("mountpoint")).ok()?;
+            let work_dir = state.parent().filter(|_| state.is_absolute())?;
+            Some(umount_command(&mountpoint, work_dir))
         };
-        if let Some(mountpoint) = states.find_map(link) {
-            return Ok(Some(mountpoint));
+        if let Some(command) = states.find_map(link) {
+            return Ok(Some(command));
         }
     }
     Ok(None)
 }
 
+fn umount_command(mountpoint: &Path, work_dir: &Path) -> String {
+    let command = format!("nydusctl umount {}", shell_word(mountpoint));
+    if work_dir == Path::new(MOUNTS) {
+        command
+    } else {
+        format!("{command} --work-dir {}", shell_word(work_dir))
+    }
+}
+
+fn shell_word(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    if text.chars().all(|it| it.is_ascii_alphanumeric() || "/._-".contains(it)) {
+        text.into_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
+
 /// Fails while something needs Shoal that the mount table does not show.
 pub(crate) async fn check_removal() -> Result<()> {
-    if let Some(mountpoint) = host_mount()? {
-        bail!(
-            "a mount still uses Shoal: first run 'nydusctl umount {}'",
-            mountpoint.display()
-        );
+    if let Some(command) = host_mount()? {
+        bail!("a mount still uses Shoal: first run `{command}`");
     }
     docker::ensure_independent().await
 }

@@ -446,8 +446,7 @@ fn remaining_mount(snapshotter: &Config) -> Result<Option<String>> {
     if let Some(overlay) = purge::user_of(&snapshotter.root)? {
         return Ok(Some(format!("the mount {}", overlay.display())));
     }
-    let mountpoint = purge::host_mount()?;
-    Ok(mountpoint.map(|path| format!("`nydusctl umount {}`", path.display())))
+    Ok(purge::host_mount()?.map(|command| format!("`{command}`")))
 }
 
 /// Describes the containers on the snapshotter, except CRI's ended ones, whose IDs it adds to `ended`.

@@ -159,6 +159,9 @@ impl Plan {
             self.daemon_json = Change::new(path, current, wanted);
         }
         outcome.is_due |= self.daemon_json.is_some() || self.journal.pulls.docker_hosts != self.hosts_files;
+        for name in self.hosts_files.keys() {
+            outcome.is_due |= folders::has_outdated_certificates(&Path::new(CERTS).join(name))?;
+        }
         self.docker = self.engine.is_some().then_some(outcome);
         Ok(())
     }
@@ -193,6 +196,11 @@ impl Plan {
                 outcome
                     .limits
                     .push("the mirror's default_registry keeps it from naming another".to_owned());
+            }
+            if has_proxy() && !drop_in.shared.is_empty() {
+                outcome
+                    .limits
+                    .push("if it needs this shell's proxy, set that with `systemctl edit nydus-p2p` too".to_owned());
             }
             (wanted, outcome.shared) = (drop_in.text, drop_in.shared);
         }
@@ -266,6 +274,12 @@ impl Plan {
         journal::replace(path, current.as_deref(), 0o644)?;
         reloaded
     }
+}
+
+/// podman takes its proxy from the shell that starts it, of which the mirror knows nothing.
+fn has_proxy() -> bool {
+    let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    ["HTTPS_PROXY", "https_proxy"].iter().any(is_set)
 }
 
 pub(crate) fn is_any_installed() -> bool {

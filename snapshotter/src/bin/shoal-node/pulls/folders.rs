@@ -230,6 +230,27 @@ pub(super) fn has_own_hosts(directory: &Path, name: &str) -> Result<bool> {
     Ok(false)
 }
 
+/// Whether a `hosts.toml` of ours in `folder` lacks a certificate that it hides, or names one that is gone.
+pub(super) fn has_outdated_certificates(folder: &Path) -> Result<bool> {
+    let Some(text) = journal::read(&folder.join(FILE))?.filter(|text| text.starts_with(HEADER)) else {
+        return Ok(false);
+    };
+    let named = certificate_paths(&nydus_host::text::from_toml(&text)?);
+    let present = certificate_paths(&certificates(folder)?);
+    Ok(!present.is_subset(&named) || named.iter().any(|path| !folder.join(path).exists()))
+}
+
+/// Returns the files that the keys `ca` and `client` name.
+fn certificate_paths(keys: &Table) -> BTreeSet<String> {
+    let mut values = Vec::from_iter(["ca", "client"].into_iter().filter_map(|key| keys.get(key)));
+    let mut paths = BTreeSet::new();
+    while let Some(value) = values.pop() {
+        values.extend(value.as_array().into_iter().flatten());
+        paths.extend(value.as_str().map(str::to_owned));
+    }
+    paths
+}
+
 /// Returns the keys that stand for the certificates in a folder.
 fn certificates(folder: &Path) -> Result<Table> {
     let files = list(folder)?;

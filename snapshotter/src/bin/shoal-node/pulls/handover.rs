@@ -1,4 +1,4 @@
-//! Tells the mirror the hosts and proxy of containerd and Docker once, on a host where no snapshotter does that.
+//! Tells the mirror the hosts and proxy of the host's engines once, on a host where no snapshotter does that.
 
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -7,19 +7,23 @@ use anyhow::{Context as _, Result};
 use nydus_registry::hosts::Hosts;
 use nydus_snapshotter::config::ADDRESS;
 use nydus_snapshotter::docker::Docker;
-use nydus_snapshotter::hosts::{Cri, Handover, Survey};
+use nydus_snapshotter::hosts::{Cri, Handover, INTERVAL, Survey};
 
 use crate::Node;
 use crate::containerd::Containerd;
 use crate::doctor::MirrorConfig;
 
-/// Tells the mirror those hosts and that proxy, unless a snapshotter runs, which does that itself.
-pub(super) async fn send(node: &Node) -> Result<()> {
+/// Tells the mirror those hosts and that proxy, unless a snapshotter runs, which does that itself. If files
+/// `have_changed`, it then waits for the snapshotter's next look at them.
+pub(super) async fn send(node: &Node, have_changed: bool) -> Result<()> {
     let settings = node.config.exists().then(|| node.settings()).transpose()?;
     let snapshotter = settings
         .as_ref()
         .map_or(Path::new(ADDRESS), |settings| &settings.config.address);
     if UnixStream::connect(snapshotter).is_ok() {
+        if have_changed {
+            tokio::time::sleep(INTERVAL * 3 / 2).await;
+        }
         return Ok(());
     }
     let mirror = MirrorConfig::load(&node.config.with_file_name("nydus-p2p.toml"))?.unwrap_or_default();
@@ -30,6 +34,7 @@ pub(super) async fn send(node: &Node) -> Result<()> {
     };
     let mut survey = Survey::take("", &cri, &Hosts::default());
     survey.follow_docker(&mut Docker::default());
+    survey.follow_podman();
     let lends = settings.is_some_and(|settings| settings.lends_hosts());
     if !mirror.data_dir.join(nydus_control::socket::SOCKET).exists() {
         say!(
