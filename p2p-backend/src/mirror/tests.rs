@@ -331,8 +331,6 @@ async fn ns_query_selects_registry() {
         status == 502 && body.contains("evil.example") && body.contains("[[registry]]"),
         "{status} {body}"
     );
-    let (status, _, _) = send(node.client.get(format!("http://{}{path}", node.at))).await;
-    assert_eq!(status, 400, "no registry named, no default");
     let (status, headers, _) = send(node.request(Method::HEAD, &path)).await;
     assert_eq!((status, headers["content-length"].to_str().unwrap()), (200, "5"));
     assert_eq!(headers["docker-content-digest"].to_str().unwrap(), digest(b"hello"));

@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn errors_name_key_and_hide_secrets() {
-        let twice = "[[source]]\nname = \"a\"\nkind = \"files\"\nurl = \"http://h\"";
+        let twice = "[[source]]\nname = \"a\"\nkind = \"files\"\nurl = \"http://other\"";
         for (name, kind, url, more, expected) in [
             ("A b", "files", "http://h", "", "source.name"),
             ("..", "files", "http://h", "", "source.name"),
