@@ -209,12 +209,20 @@ async fn classic_docker_shares_the_hub_until_the_package_is_removed() -> Result<
     let host = &hosts[0];
     host.sh("systemctl stop nydus-p2p; docker pull app:3; systemctl start nydus-p2p")?;
     host.until("curl -fsS 127.0.0.1:4003/healthy")?;
+
+    // As in the unit of Docker 20.10.
+    host.sh("shoal-node mirror --off
+         printf '[Unit]\\nRequires=containerd.service\\n' >/etc/systemd/system/docker.service.d/requires.conf
+         systemctl daemon-reload")?;
+    let before = host.sh(PIDS)?;
+    ensure_fails(host, "shoal-node mirror --all", "systemd would restart Docker")?;
+    ensure!(host.sh(PIDS)? == before, "Docker or its container was restarted");
+
     host.sh("echo 'typo = 1' >>/etc/nydus/nydus-p2p.toml")?;
     ensure_fails(host, "systemctl reload nydus-p2p", "failed")?;
     ensure_fails(host, "shoal-node mirror --all", "typo")?;
     host.sh("curl -fsS 127.0.0.1:4003/healthy")?;
 
-    let before = host.sh(PIDS)?;
     host.sh("apt-get remove -y shoal; test ! -e /etc/docker/certs.d")?;
     ensure!(host.sh("cat /etc/docker/daemon.json")?.trim() == CLASSIC);
     ensure!(!host.sh("docker info")?.contains("4001") && host.sh(PIDS)? == before);

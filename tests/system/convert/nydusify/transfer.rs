@@ -87,6 +87,35 @@ async fn referenced_layers_survive_collection_and_skopeo() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn logins_of_podman_and_skopeo_are_read() -> Result<()> {
+    if !met(NEEDS) || !met(&[Need::Program("openssl")]) {
+        return Ok(());
+    }
+    let fixture = Fixture::new("podman").await?;
+    let authority = Authority::generate(&fixture.scratch.dir("authority")?)?;
+    let proxy = AuthProxy::start(&fixture.registry.host, &authority).await?;
+    let docker = fixture.scratch.dir("docker")?;
+    std::fs::write(docker.join("config.json"), "{}")?;
+    let file = fixture.scratch.dir("containers")?.join("auth.json");
+    std::fs::write(&file, proxy.docker_config())?;
+    let source = format!("{}/app:1", proxy.host);
+    let target = format!("{}/app:nydus", fixture.registry.host);
+    for (variable, value) in [
+        ("REGISTRY_AUTH_FILE", file.as_path()),
+        ("XDG_RUNTIME_DIR", fixture.scratch.path()),
+        ("XDG_CONFIG_HOME", fixture.scratch.path()),
+    ] {
+        let mut command = nydusify("convert", &source, &target, &fixture.scratch.path().join("work"))?;
+        command
+            .env("DOCKER_CONFIG", &docker)
+            .env("SSL_CERT_FILE", authority.ca());
+        ensure!(run(&mut command).is_err(), "the image needs no login");
+        run(command.env(variable, value)).context(variable)?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn failed_login_is_explained() -> Result<()> {
     if !met(NEEDS) || !met(&[Need::Program("openssl")]) {
         return Ok(());
