@@ -143,7 +143,7 @@ fn mirror_without_capabilities_reads_its_kubelets_process() -> Result<()> {
     let kubelet = node.dir.join("kubelet");
     let settings = node.dir.join("kubelet.yaml");
     std::os::unix::fs::symlink("/bin/sh", &kubelet)?;
-    std::fs::write(&settings, "evictionHard: {nodefs.available: 10%}")?;
+    std::fs::write(&settings, "evictionHard: {nodefs.available: 1Gi}")?;
     let script = r#""$0" -c 'sleep 999; :' - --root-dir="${0%/*}" --config="$0.yaml" &
         exec setpriv --bounding-set=-all --inh-caps=-all "$@""#;
     let mut command = Command::new("unshare");
@@ -155,7 +155,8 @@ fn mirror_without_capabilities_reads_its_kubelets_process() -> Result<()> {
         let listed = || node.run(&["cache", "ls"]).map(|listed| listed.contains(text));
         node.mirror.until(text, listed)
     };
-    lists(&node, "(10%) free")?;
+    lists(&node, "below 1.0 GiB")?;
+    // Only a higher threshold counts before kubelet has restarted.
     std::fs::write(&settings, "evictionHard: {nodefs.available: 3Gi}")?;
     lists(&node, "below 3.0 GiB")?;
     lists(&node, &format!("set by {}", settings.display()))

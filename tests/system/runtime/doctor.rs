@@ -113,7 +113,7 @@ async fn each_problem_has_its_fix() -> Result<()> {
     fs::write(scratch.dir("n/docker")?.join("config.json"), "{}")?;
     let report = doctor(&node, None)?;
     ensure!(
-        report.lines().filter(|line| line.starts_with("ok")).count() == 9,
+        report.lines().filter(|line| line.starts_with("ok")).count() == 10,
         "{report}"
     );
 
