@@ -196,7 +196,8 @@ async fn classic_docker_shares_the_hub_until_the_package_is_removed() -> Result<
     let scripts = [
         tour("docker", "app:1", "registry.example.com/copy:1"),
         format!(
-            "echo FROM app:2 | docker build -q -t built - >/dev/null; docker run --rm built {LIST}; docker system prune -af >/dev/null"
+            "echo FROM app:2 | docker build -q -t built - >/dev/null
+             docker run --rm built {LIST}; docker system prune -af >/dev/null"
         ),
     ];
     pair_costs_one_host(&testbed, &scripts, |hosts| {
@@ -285,8 +286,8 @@ async fn podman_shares_on_a_host_without_containerd() -> Result<()> {
     let hosts = &testbed.nodes[1..];
     on_all(
         hosts,
-        "systemctl stop containerd; rm /usr/bin/containerd /usr/sbin/dockerd /usr/lib/systemd/system/{containerd,docker}.*
-         systemctl daemon-reload",
+        "systemctl stop containerd; rm /usr/bin/containerd /usr/sbin/dockerd
+         rm /usr/lib/systemd/system/{containerd,docker}.*; systemctl daemon-reload",
     )?;
     // Only podman has the registry's CA, and knows that its other port has no TLS.
     let insecure = "registry.example.com:5000";
@@ -328,7 +329,9 @@ async fn podman_shares_on_a_host_without_containerd() -> Result<()> {
         report.contains("podman shares the public images of docker.io, registry.example.com"),
         "{report}"
     );
-    host.sh("printf '[[registry]]\\nlocation = \"docker.io\"\\nblocked = true\\n' >/etc/containers/registries.conf.d/own.conf")?;
+    let blocked = "[[registry]]\nlocation = 'docker.io'\nblocked = true\n";
+    std::fs::write(host.path("/srv/own.conf"), blocked)?;
+    host.sh("mv /srv/own.conf /etc/containers/registries.conf.d")?;
     ensure_fails(host, "shoal-node doctor", "run `shoal-node mirror --all` again")?;
     host.sh("shoal-node mirror --all")?;
     ensure_fails(host, "podman pull docker.io/library/app:3", "blocked")?;
@@ -356,7 +359,8 @@ async fn lazy_docker_exports_whole_images_and_holds_the_package() -> Result<()> 
     host.sh(&format!(
         "openssl genpkey -algorithm ed25519 -out index.key; openssl pkey -in index.key -pubout -out /etc/nydus/index.pub
          nydusify index {signed} --key index.key
-         sed -i 's/^index_keys.*/index_keys = [\"index.pub\"]/' /etc/nydus/config.toml; systemctl restart nydus-snapshotter"
+         sed -i 's/^index_keys.*/index_keys = [\"index.pub\"]/' /etc/nydus/config.toml
+         systemctl restart nydus-snapshotter"
     ))?;
     ensure!(host.sh(&script)? == control);
 
@@ -408,7 +412,9 @@ async fn lazy_reads_go_where_docker_pulls() -> Result<()> {
          printf '127.0.0.1 localhost\\n10.0.0.1 registry.example.com\\n' >/etc/hosts
          head -n -$(wc -l </etc/registry/ca.pem) /etc/ssl/certs/ca-certificates.crt >bundle
          cp bundle /etc/ssl/certs/ca-certificates.crt; systemctl restart nydus-snapshotter nydus-p2p
-         for name in docker.io registry.test; do install -D /etc/registry/ca.pem /etc/docker/certs.d/$name/ca.crt; done",
+         for name in docker.io registry.test; do
+           install -D /etc/registry/ca.pem /etc/docker/certs.d/$name/ca.crt
+         done",
     )?;
     for (image, setting) in [
         ("app:1", r#""registry-mirrors": ["https://registry.example.com"]"#),
