@@ -407,15 +407,13 @@ async fn lazy_reads_go_where_docker_pulls() -> Result<()> {
     testbed.nodes[0].sh(&format!(
         "cat >proxy.py <<'END'\n{PROXY}END\nsystemd-run --unit proxy python3 /srv/proxy.py"
     ))?;
-    host.sh(
-        "shoal-node install; shoal-node mirror --all
+    host.sh("shoal-node install; shoal-node mirror --all
          printf '127.0.0.1 localhost\\n10.0.0.1 registry.example.com\\n' >/etc/hosts
          head -n -$(wc -l </etc/registry/ca.pem) /etc/ssl/certs/ca-certificates.crt >bundle
          cp bundle /etc/ssl/certs/ca-certificates.crt; systemctl restart nydus-snapshotter nydus-p2p
          for name in docker.io registry.test; do
            install -D /etc/registry/ca.pem /etc/docker/certs.d/$name/ca.crt
-         done",
-    )?;
+         done")?;
     for (image, setting) in [
         ("app:1", r#""registry-mirrors": ["https://registry.example.com"]"#),
         (
