@@ -34,4 +34,4 @@ class StagesTest(unittest.TestCase):
             for command in stage.commands
             if "$(tests/" in command
         }
-        self.assertEqual(statuses, dict.fromkeys(["life", "containerds", "tools", "releases"], 1))
+        self.assertEqual(statuses, dict.fromkeys(["life", "containerds", "engines", "tools", "releases"], 1))
