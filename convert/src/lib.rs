@@ -21,7 +21,6 @@ pub mod overlay;
 pub mod pack;
 pub(crate) mod path;
 pub mod prefetch;
-mod priority;
 mod recipe;
 mod spool;
 pub mod tar;

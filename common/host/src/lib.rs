@@ -10,6 +10,7 @@ pub mod lru;
 pub mod mounts;
 pub mod notify;
 pub mod ports;
+pub mod priority;
 pub mod private;
 pub mod space;
 pub mod sync;

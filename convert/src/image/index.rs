@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use nydus_host::{private, text};
+use nydus_host::{priority, private, text};
 use nydus_rafs::{Bootstrap, Digest};
 use serde::Serialize;
 
@@ -61,7 +61,7 @@ pub fn limit_process(is_idle: bool) -> anyhow::Result<()> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_DATA)?;
     setrlimit(Resource::RLIMIT_DATA, soft.min(MAX_MEMORY), hard).context("limiting the memory")?;
     if is_idle {
-        crate::priority::make_thread_idle();
+        priority::make_thread_idle();
     }
     Ok(())
 }

@@ -31,7 +31,6 @@ use crate::nydusify::transfer::location::Location;
 use crate::nydusify::transfer::progress::LayerBar;
 use crate::oci::Descriptor;
 use crate::pack::{BodyDigest, Packer, Pool};
-use crate::priority;
 use crate::recipe::Recipe;
 use crate::spool::Spool;
 
@@ -217,7 +216,7 @@ async fn while_fetching<T: Send + 'static>(
     // Needs a dedicated thread, because a lowered priority cannot be raised again.
     let work = move || {
         if cpu_priority == CpuPriority::Low {
-            priority::lower_thread_priority();
+            nydus_host::priority::lower_thread_priority();
         }
         // If the receiver is gone, it reports its own error.
         drop(sender.send(work()));
