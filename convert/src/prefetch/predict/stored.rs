@@ -3,12 +3,20 @@
 use std::ops::Range;
 use std::path::PathBuf;
 
+use nydus_host::lru::Lru;
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::verified::Decoder;
-use nydus_rafs::{NodeId, NodeKind, Tree};
+use nydus_rafs::{Chunk, NodeId, NodeKind, Tree};
 
 use super::{Command, Contents, predict};
 use crate::bootstrap::Blob;
+
+/// The limits of the decoded chunks that are kept.
+const MAX_DECODED_BYTES: usize = 64 << 20;
+const MAX_DECODED_CHUNKS: usize = 32 << 10;
+
+/// The numbers of a blob and of a chunk in it.
+type ChunkKey = (u16, u32);
 
 /// Reads a range of the blob with this number, or returns `None` if that blob is not at hand.
 type ReadBlob<'r> = dyn FnMut(usize, Range<u64>) -> anyhow::Result<Option<Vec<u8>>> + 'r;
@@ -23,14 +31,13 @@ pub(crate) fn from_blobs<'m>(
     read: &'m mut ReadBlob<'m>,
 ) -> anyhow::Result<Vec<PathBuf>> {
     let chunk_size = u64::from(chunk_size);
-    let decoder = (0, Decoder::default());
     let mut contents = StoredContents {
         tree,
         blobs,
         read,
         chunk_size,
-        last: None,
-        decoder,
+        decoded: Lru::default(),
+        decoded_bytes: 0,
         error: None,
     };
     let predicted = predict(tree, command, &mut contents);
@@ -46,35 +53,59 @@ struct StoredContents<'m> {
     blobs: &'m [Blob<'m>],
     read: &'m mut ReadBlob<'m>,
     chunk_size: u64,
-    /// The last chunk that was read: headers are read in small parts.
-    last: Option<(ChunkRef, Vec<u8>)>,
-    /// A blob number and its decoder.
-    decoder: (u16, Decoder),
+    decoded: Lru<ChunkKey, Vec<u8>, MAX_DECODED_CHUNKS>,
+    decoded_bytes: usize,
     /// The read that has failed. No other follows it.
     error: Option<anyhow::Error>,
 }
 
 impl StoredContents<'_> {
     fn chunk(&mut self, reference: ChunkRef) -> Option<&[u8]> {
-        if self.last.as_ref().is_none_or(|(last, _)| *last != reference) {
-            let number = usize::from(reference.blob);
-            let chunk = self
-                .blobs
-                .get(number)?
-                .chunks
-                .get(usize::try_from(reference.chunk.0).ok()?)?;
-            if chunk.index != reference.chunk || self.error.is_some() {
-                return None;
-            }
-            let stored = (self.read)(number, chunk.stored.clone())
-                .map_err(|error| self.error = Some(error))
-                .ok()??;
-            if self.decoder.0 != reference.blob {
-                self.decoder = (reference.blob, Decoder::default());
-            }
-            self.last = Some((reference, self.decoder.1.decode(chunk, &stored).ok()?.into_bytes()));
+        let key = (reference.blob, reference.chunk.0);
+        if !self.decoded.contains_key(&key) {
+            self.decode_with_segment(reference)?;
         }
-        self.last.as_ref().map(|(_, plain)| plain.as_slice())
+        self.decoded.get(&key).map(Vec::as_slice)
+    }
+
+    /// Decodes a chunk, and those that share its stored bytes: the modules of a package lie in a few segments of a gzip
+    /// layer, and each would inflate its whole segment again.
+    fn decode_with_segment(&mut self, reference: ChunkRef) -> Option<()> {
+        let number = usize::from(reference.blob);
+        let position = usize::try_from(reference.chunk.0).ok()?;
+        let (before, after) = self.blobs.get(number)?.chunks.split_at_checked(position)?;
+        let (chunk, after) = after.split_first()?;
+        if chunk.index != reference.chunk || self.error.is_some() {
+            return None;
+        }
+        let stored = (self.read)(number, chunk.stored.clone())
+            .map_err(|error| self.error = Some(error))
+            .ok()??;
+
+        let is_member = |other: &&Chunk| other.stored == chunk.stored;
+        let others = before.iter().rev().take_while(is_member);
+        let others = others.chain(after.iter().take_while(is_member));
+        let mut decoder = Decoder::default();
+        let plain = decoder.decode(chunk, &stored).ok()?.into_bytes();
+        for other in others {
+            // A damaged one is left to its own read.
+            if let Ok(verified) = decoder.decode(other, &stored) {
+                self.keep((reference.blob, other.index.0), verified.into_bytes());
+            }
+        }
+        self.keep((reference.blob, reference.chunk.0), plain);
+        Some(())
+    }
+
+    fn keep(&mut self, key: ChunkKey, plain: Vec<u8>) {
+        while self.decoded_bytes + plain.len() > MAX_DECODED_BYTES || self.decoded.len() == MAX_DECODED_CHUNKS {
+            let Some((_, oldest)) = self.decoded.remove_lru() else {
+                break;
+            };
+            self.decoded_bytes -= oldest.len();
+        }
+        self.decoded_bytes += plain.len();
+        self.decoded_bytes -= self.decoded.insert(key, plain).map_or(0, |replaced| replaced.len());
     }
 }
 
