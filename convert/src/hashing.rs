@@ -1,8 +1,12 @@
 //! SHA-256 of the data that passes through a reader or writer.
 
+mod beside;
+
 use std::io::{self, Read, Write};
 
 use nydus_rafs::Sha256;
+
+pub(crate) use beside::HashingBeside;
 
 /// A reader or writer that computes the SHA-256 of its data.
 #[derive(Debug)]
@@ -20,11 +24,6 @@ impl<T> Hashing<T> {
             hash: Sha256::default(),
             len: 0,
         }
-    }
-
-    /// Returns the inner value. Bytes that bypass the wrapper are not hashed.
-    pub(crate) fn inner_mut(&mut self) -> &mut T {
-        &mut self.inner
     }
 
     /// Returns the number of bytes hashed.

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 pub use self::{IndexedLayer as Referred, RawLayer as Raw};
 use super::stream::{LayerCompression, StreamError};
 use super::{Layer, LayerBuilder, Rules};
-use crate::hashing::Hashing;
+use crate::hashing::HashingBeside;
 use crate::layer::BodyId;
 use crate::pack::{BodyDigest, PackError, fold};
 use crate::tar::{Archive, Entry, Global, TarError};
@@ -123,6 +123,8 @@ pub(crate) struct Reading<'s> {
     pub(crate) spacing: Spacing,
     /// Gets each distinct chunk.
     pub(crate) store: Option<ChunkStore<'s>>,
+    /// The digest of the layer, if its download checks that. Otherwise it is computed.
+    pub(crate) digest: Option<Digest>,
 }
 
 /// Like [`read`], but returns the entries instead of their tree.
@@ -143,14 +145,15 @@ fn scan<'s, R: Read, T>(
         compression,
         spacing,
         store,
+        digest,
     }: Reading<'s>,
-    entries: impl FnOnce(&mut Scanner<'s, BufReader<Hashing<R>>>) -> Result<T, ReferenceError>,
+    entries: impl FnOnce(&mut Scanner<'s, BufReader<HashingBeside<R>>>) -> Result<T, ReferenceError>,
 ) -> Result<(T, Reference, Digest), ReferenceError> {
     if chunk_size > MAX_CHUNK_V2 {
         return Err(ReferenceError::ChunkSize(chunk_size));
     }
 
-    let mut input = BufReader::with_capacity(256 << 10, Hashing::new(input));
+    let mut input = BufReader::with_capacity(256 << 10, hashing(input, digest)?);
     let start = input.fill_buf().map_err(|source| TarError::Read { at: 0, source })?;
     let (stream, compressor) = match compression.unwrap_or(LayerCompression::of(start)) {
         LayerCompression::Gzip => (
@@ -170,7 +173,7 @@ fn scan<'s, R: Read, T>(
 
     let mut scanner = Scanner {
         store,
-        ..Scanner::new(stream, chunk_size)
+        ..Scanner::new(stream, chunk_size)?
     };
     let entries = entries(&mut scanner)?;
 
@@ -195,8 +198,12 @@ fn scan<'s, R: Read, T>(
     Ok((entries, reference, tar))
 }
 
+fn hashing<R>(input: R, known: Option<Digest>) -> Result<HashingBeside<R>, TarError> {
+    HashingBeside::new(input, known).map_err(|source| TarError::Read { at: 0, source })
+}
+
 /// Drains the input and returns its digest and size.
-fn finish<R: Read>(mut input: BufReader<Hashing<R>>) -> Result<(Digest, u64), ReferenceError> {
+fn finish<R: Read>(mut input: BufReader<HashingBeside<R>>) -> Result<(Digest, u64), ReferenceError> {
     io::copy(&mut input, &mut io::sink()).map_err(|source| TarError::Read { at: 0, source })?;
     let hashing = input.into_inner();
     let size = hashing.len();
@@ -216,12 +223,12 @@ pub struct RawLayer {
 
 /// Indexes an uncompressed tar that is mounted as it is, reading it to its end.
 pub fn read_raw(input: impl Read, rules: Rules, chunk_size: u32) -> Result<RawLayer, ReferenceError> {
-    let mut input = BufReader::with_capacity(256 << 10, Hashing::new(input));
+    let mut input = BufReader::with_capacity(256 << 10, hashing(input, None)?);
     let start = input.fill_buf().map_err(|source| TarError::Read { at: 0, source })?;
     if LayerCompression::of(start) != LayerCompression::Plain {
         return Err(ReferenceError::Compressed);
     }
-    let mut scanner = Scanner::new(Stream::Plain(input), chunk_size);
+    let mut scanner = Scanner::new(Stream::Plain(input), chunk_size)?;
     let (layer, _) = scanner.layer(rules, false)?;
     let Scanner { archive, chunks, .. } = scanner;
     let (Stream::Plain(input), _) = archive.into_inner().finish() else {
@@ -240,7 +247,7 @@ pub fn read_raw(input: impl Read, rules: Rules, chunk_size: u32) -> Result<RawLa
 
 struct Scanner<'s, R> {
     store: Option<ChunkStore<'s>>,
-    archive: Archive<Hashing<Stream<R>>>,
+    archive: Archive<HashingBeside<Stream<R>>>,
     chunk_size: u32,
     chunks: Vec<Chunk>,
     plain_size: u64,
@@ -249,9 +256,9 @@ struct Scanner<'s, R> {
 }
 
 impl<R: Read> Scanner<'_, R> {
-    fn new(stream: Stream<R>, chunk_size: u32) -> Self {
-        let archive = Archive::new(Hashing::new(stream));
-        Self {
+    fn new(stream: Stream<R>, chunk_size: u32) -> Result<Self, ReferenceError> {
+        let archive = Archive::new(hashing(stream, None)?);
+        Ok(Self {
             store: None,
             archive,
             chunk_size,
@@ -259,7 +266,7 @@ impl<R: Read> Scanner<'_, R> {
             plain_size: 0,
             by_digest: HashMap::new(),
             bodies: Vec::new(),
-        }
+        })
     }
 
     /// Reads the tar into a tree, and cuts its files into chunks. With `hashed`, chunks are hashed and deduplicated.

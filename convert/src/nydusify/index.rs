@@ -522,13 +522,15 @@ impl Run<'_> {
         );
         let compression = fetch::declared_compression(&layer.media_type)?;
         let size = layer.size;
-        let index = self.path(sha256(&layer.digest)?);
+        let digest = sha256(&layer.digest)?;
+        let index = self.path(digest);
         let chunks = tempfile::tempfile_in(self.scratch).context("writing to the work directory")?;
 
         let (sender, input) = download::channel();
         let fetching = download::fetch(self.destination.location.clone(), layer.clone(), sender, bar.clone());
         let building = tokio::task::spawn_blocking(move || {
             Pass {
+                digest,
                 size,
                 compression,
                 recompresses: storage == ChunkStorage::Recompressed,
@@ -540,7 +542,7 @@ impl Run<'_> {
         });
         let (fetched, built) = tokio::join!(fetching, building);
 
-        // The download's error takes precedence, because a failed download also breaks the tar.
+        // Only the download checks the layer's digest. Its error takes precedence, because it also breaks the tar.
         fetched.and(built.context("the indexing task failed")?)
     }
 

@@ -5,7 +5,7 @@ use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Write as _};
 use std::path::Path;
 
 use anyhow::Context as _;
-use nydus_rafs::{Compressor, codec};
+use nydus_rafs::{Compressor, Digest, codec};
 use nydus_registry::signed_index::{Blob, Statement};
 
 use super::Filling;
@@ -17,6 +17,8 @@ use crate::zran::Spacing;
 
 /// One pass over a layer.
 pub(crate) struct Pass<'p> {
+    /// The caller must discard the result unless the layer's bytes have matched this digest.
+    pub(crate) digest: Digest,
     pub(crate) size: u64,
     /// What its media type demands.
     pub(crate) compression: Option<LayerCompression>,
@@ -38,8 +40,7 @@ pub(crate) fn needs_recompression(error: &anyhow::Error) -> Option<&'static str>
 }
 
 impl Pass<'_> {
-    /// Writes the layer's index, and its recompressed chunks if it needs them. Returns the statement to sign, whose
-    /// digests are all computed from `layer`.
+    /// Writes the layer's index, and its recompressed chunks if it needs them. Returns the statement to sign.
     pub(crate) fn run(&self, layer: impl Read) -> anyhow::Result<Statement> {
         // `Filling` repeats short reads. Here it ensures that the first buffer has the whole magic number.
         let mut layer = BufReader::new(Filling(layer));
@@ -58,6 +59,7 @@ impl Pass<'_> {
                 compression: Some(compression),
                 spacing: Spacing::ForSize(self.size),
                 store: None,
+                digest: Some(self.digest),
             };
             (Index::of_any_layer(layer, reading)?, None)
         };
@@ -89,6 +91,7 @@ impl Pass<'_> {
         let reading = Reading {
             compression: Some(compression),
             store: Some(&mut store),
+            digest: Some(self.digest),
             ..Reading::default()
         };
         let mut index = Index::of_any_layer(layer, reading)?;
