@@ -15,12 +15,13 @@ pub(crate) mod documents;
 mod eviction;
 mod files;
 pub(crate) mod hash;
+pub(crate) mod holds;
 mod index;
 pub(crate) mod inflight;
 mod map;
 pub(crate) mod pieces;
 pub(crate) mod quota;
-mod recent;
+pub(crate) mod recent;
 pub(crate) mod store;
 
 use nydus_scheduler::grid::MAX_PIECES;

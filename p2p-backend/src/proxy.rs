@@ -440,6 +440,7 @@ impl Proxy {
                 whole: matches!(parsed.target, Target::Blob { .. })
                     && !parsed.head
                     && range::is_all(headers.get(RANGE).and_then(|range| range.to_str().ok())),
+                is_containerd: parsed.containerd.is_some(),
                 is_bulk: headers.contains_key(BULK),
                 urgency: parsed.urgency,
             };

@@ -14,7 +14,7 @@
 mod daemon_link;
 mod offload;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::{Deref, Range};
 use std::os::unix::fs::FileExt as _;
@@ -24,13 +24,14 @@ use std::sync::{Arc, Mutex, OnceLock, RwLock};
 use bytes::Bytes;
 use nydus_control::offload::Name;
 use nydus_host::sync::{lock, read_lock, write_lock};
-use nydus_host::{input, private, uncached};
+use nydus_host::{input, priority, private, uncached};
 use nydus_rafs::Digest;
 use nydus_scheduler::Object;
 
 use super::buffers;
 use super::files::{BlobDir, BlobFiles, Disposal, IfMissing, Stamp, is_small, lacks_descriptors};
 use super::hash::WholeHash;
+use super::holds::Holds;
 use super::index::Summary;
 use super::inflight::{FetchGroup, InflightPiece};
 use super::map::Map;
@@ -69,8 +70,7 @@ pub(crate) struct Blob {
     offload: Mutex<Offload>,
     /// See [`Self::was_proved`].
     proved_sums: OnceLock<Vec<Sum>>,
-    /// The pieces that readers are about to read, by [`Hold`].
-    holds: Mutex<HashMap<u64, Range<u64>>>,
+    pub(crate) holds: Arc<Holds>,
     /// This lock is held while the whole blob is hashed, and until the result has been acted on.
     pub(crate) verifying: Mutex<()>,
     /// Active readers and fetches.
@@ -82,8 +82,12 @@ pub(crate) struct Blob {
     pub(crate) mismatches: AtomicU64,
     /// Whether a caller that verifies nothing has read from the blob.
     pub(crate) is_relied_on: AtomicBool,
-    /// The number of callers that hash the whole blob as they read it.
+    /// The number of callers for whose end the digest check waits: they hash the whole blob as they read it.
     pub(crate) hashers: AtomicUsize,
+    /// Whether containerd has been sent the blob ahead of its digest check, which then has a low priority.
+    pub(crate) is_check_deferred: AtomicBool,
+    /// The number of callers that wait for the digest check, which gives it the usual priority again.
+    pub(crate) check_waiters: AtomicUsize,
 }
 
 /// The use of one piece.
@@ -93,35 +97,6 @@ struct Usage {
     read_at: AtomicU64,
     /// How often it was read recently.
     recent_reads: AtomicU8,
-}
-
-/// Protects pieces from eviction until dropped.
-#[derive(Debug)]
-pub(crate) struct Hold {
-    blob: Arc<Blob>,
-    id: u64,
-}
-
-impl Hold {
-    pub(crate) fn new(blob: &Arc<Blob>, pieces: Range<u64>) -> Self {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        let hold = Self {
-            blob: blob.clone(),
-            id: NEXT.fetch_add(1, Ordering::Relaxed),
-        };
-        hold.move_to(pieces);
-        hold
-    }
-
-    pub(crate) fn move_to(&self, pieces: Range<u64>) {
-        lock(&self.blob.holds).insert(self.id, pieces);
-    }
-}
-
-impl Drop for Hold {
-    fn drop(&mut self) {
-        lock(&self.blob.holds).remove(&self.id);
-    }
 }
 
 /// The result of verifying the whole blob.
@@ -220,13 +195,15 @@ impl Blob {
                 .collect(),
             offload: Mutex::default(),
             proved_sums: OnceLock::new(),
-            holds: Mutex::default(),
+            holds: Arc::default(),
             verifying: Mutex::default(),
             pins: AtomicUsize::new(0),
             registry_only: AtomicBool::new(false),
             mismatches: AtomicU64::new(0),
             is_relied_on: AtomicBool::new(false),
             hashers: AtomicUsize::new(0),
+            is_check_deferred: AtomicBool::new(false),
+            check_waiters: AtomicUsize::new(0),
         }
     }
 
@@ -395,7 +372,7 @@ impl Blob {
 
     /// Returns the pieces on the disk that no reader holds, and when each was last read.
     pub(super) fn evictable(&self) -> Vec<(u64, Stamp)> {
-        let holds: Vec<Range<u64>> = lock(&self.holds).values().cloned().collect();
+        let holds = self.holds.ranges();
         let ready = self.ready_pieces().into_iter().map(|(piece, _)| piece);
         let free = ready.filter(|piece| !self.is_offloaded(*piece) && !holds.iter().any(|hold| hold.contains(piece)));
         free.map(|piece| (piece, self.usage[piece as usize].read_at.load(Ordering::Relaxed)))
@@ -457,7 +434,7 @@ impl Blob {
     }
 
     /// Verifies the digest if the blob is complete and unverified; blocks for about 1 s per GB, or until `stopped`.
-    pub(crate) fn prove_until(&self, stopped: impl Fn() -> bool) -> Verdict {
+    pub(crate) fn prove_until(&self, stopped: impl Fn() -> bool + Sync) -> Verdict {
         let Some(mut hash) = WholeHash::new(self.digest, self.size()) else {
             return Verdict::NotNow;
         };
@@ -474,17 +451,24 @@ impl Blob {
             Access::Buffered
         };
         // Nothing is read if a caller has already hashed these very bytes.
-        for piece in (0..self.pieces()).filter(|_| !proving.has_matched) {
-            // `read` compares each piece with its checksum, so that disk corruption is not blamed on the piece's
-            // source.
-            same = self
-                .read(piece, self.extent(piece), access)
-                .filter(|_| !stopped())
-                .map(|bytes| hash.update(&bytes));
-            if same.is_none() {
-                break;
+        let mut pieces = 0..if proving.has_matched { 0 } else { self.pieces() };
+        let mut hash_while = |goes_on: &dyn Fn() -> bool| {
+            while same.is_some()
+                && goes_on()
+                && let Some(piece) = pieces.next()
+            {
+                // `read` compares each piece with its checksum, so that disk corruption is not blamed on the piece's
+                // source.
+                same = self
+                    .read(piece, self.extent(piece), access)
+                    .filter(|_| !stopped())
+                    .map(|bytes| hash.update(&bytes));
             }
+        };
+        if self.can_check_wait() {
+            priority::at_low_priority(|| hash_while(&|| self.can_check_wait()));
         }
+        hash_while(&|| true);
 
         // The seal records a match in the piece map, so that the blob is not hashed again after a restart.
         let seal = |sums: &[Option<Sum>]| {
@@ -503,6 +487,7 @@ impl Blob {
 
         if same == Some(true) {
             self.registry_only.store(false, Ordering::Relaxed);
+            self.is_check_deferred.store(false, Ordering::SeqCst);
             return Verdict::Proved(sources);
         }
 
@@ -517,6 +502,10 @@ impl Blob {
         Verdict::Mismatch(sources)
     }
 
+    fn can_check_wait(&self) -> bool {
+        self.is_check_deferred.load(Ordering::SeqCst) && self.check_waiters.load(Ordering::SeqCst) == 0
+    }
+
     #[cfg(test)]
     pub(crate) fn prove(&self) -> Verdict {
         self.prove_until(|| false)
@@ -525,7 +514,7 @@ impl Blob {
     fn store(&self, piece: u64, received: &InflightPiece) -> io::Result<()> {
         let files = self.files.open(IfMissing::Create)?;
         if self.is_large() {
-            let whole = self.keep_in_memory(received);
+            let whole = self.keep_in_memory(piece, received);
             uncached::write(&files.data, &whole, piece * PIECE)?;
         } else {
             let whole = buffers::joined(&received.segments());
@@ -538,13 +527,15 @@ impl Blob {
     }
 
     /// Adds a complete piece of a large blob to the recent ones, and returns its bytes.
-    pub(crate) fn keep_in_memory(&self, received: &InflightPiece) -> Bytes {
+    pub(crate) fn keep_in_memory(&self, piece: u64, received: &InflightPiece) -> Bytes {
         let whole = buffers::joined(&received.segments());
-        self.files
-            .dir
-            .recent
-            .put(received.sum(), whole.clone(), self.files.dir.now());
+        self.keep_recent(piece, received.sum(), whole.clone());
         whole
+    }
+
+    fn keep_recent(&self, piece: u64, sum: Sum, bytes: Bytes) {
+        let dir = &self.files.dir;
+        dir.recent.put(sum, bytes, &self.holds, piece, dir.now());
     }
 
     /// Records a read of a piece from `offset` on, and decides whether it bypasses the page cache. `is_long` says that
@@ -674,7 +665,7 @@ impl Blob {
                 }
                 // The piece is not in the page cache, so it stays in memory for the reads of its other parts.
                 if is_offloaded || access == Access::Bulk {
-                    self.files.dir.recent.put(sum, bytes.clone(), self.files.dir.now());
+                    self.keep_recent(piece, sum, bytes.clone());
                 }
                 Some(part(&bytes, range.start, within))
             }));

@@ -1,75 +1,116 @@
 //! The pieces that have last bypassed the page cache. Their readers and the peers of a crowd are usually a few pieces
-//! behind.
+//! behind, and a piece that was fetched ahead of a reader stays until that has passed it.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
 use nydus_host::sync::lock;
 
 use super::files::Stamp;
+use super::holds::Holds;
 use super::pieces::Sum;
 
 /// More than a caller's first read-ahead.
-const MIN_CAPACITY: usize = 40;
-/// A caller that is further behind reads the disk.
-const MAX_CAPACITY: usize = 128;
+const USUAL: usize = 40;
+/// Pieces that stay for readers. A reader that is further behind reads the rest from the disk.
+pub(crate) const MAX_HELD: usize = 120;
+/// Pieces that stay beside those.
+const MIN_OTHERS: usize = 8;
 
-/// Pieces by their sum, so none can be out of date.
+/// Pieces by their sum, so none can be out of date. The newest is last.
 #[derive(Debug, Default)]
-pub(super) struct RecentPieces {
-    /// The newest is last.
-    pieces: Mutex<VecDeque<(Sum, Bytes, Stamp)>>,
-    /// The most pieces that a caller needs, and when it has last said so.
-    needed: Mutex<(usize, Stamp)>,
+pub(super) struct RecentPieces(Mutex<VecDeque<Entry>>);
+
+#[derive(Debug)]
+struct Entry {
+    sum: Sum,
+    bytes: Bytes,
+    added: Stamp,
+    /// Those of its blob, and its number there.
+    holds: Weak<Holds>,
+    piece: u64,
 }
 
 impl RecentPieces {
     pub(super) fn get(&self, sum: &Sum) -> Option<Bytes> {
-        lock(&self.pieces)
-            .iter()
-            .rfind(|(own, ..)| own == sum)
-            .map(|(_, bytes, _)| bytes.clone())
+        let entries = lock(&self.0);
+        let entry = entries.iter().rfind(|entry| entry.sum == *sum)?;
+        Some(entry.bytes.clone())
     }
 
-    pub(super) fn put(&self, sum: Sum, bytes: Bytes, now: Stamp) {
-        let capacity = lock(&self.needed).0.clamp(MIN_CAPACITY, MAX_CAPACITY);
-        let mut pieces = lock(&self.pieces);
-        while pieces.len() >= capacity {
-            pieces.pop_front();
+    /// Adds a piece of the blob with these `holds`, and drops the oldest ones that no reader is about to read.
+    pub(super) fn put(&self, sum: Sum, bytes: Bytes, holds: &Arc<Holds>, piece: u64, now: Stamp) {
+        let mut entries = lock(&self.0);
+        entries.push_back(Entry {
+            sum,
+            bytes,
+            added: now,
+            holds: Arc::downgrade(holds),
+            piece,
+        });
+
+        let mut held = 0;
+        let mut others = Vec::new();
+        for (at, entry) in entries.iter().enumerate() {
+            if held < MAX_HELD && entry.is_held() {
+                held += 1;
+            } else {
+                others.push(at);
+            }
         }
-        pieces.push_back((sum, bytes, now));
-    }
-
-    /// Keeps so many pieces, for as long as one that is put now.
-    pub(super) fn raise_capacity(&self, pieces: usize, now: Stamp) {
-        let mut needed = lock(&self.needed);
-        *needed = (*needed).max((pieces.min(MAX_CAPACITY), now));
+        let kept = USUAL.saturating_sub(held).max(MIN_OTHERS);
+        for at in others.into_iter().rev().skip(kept) {
+            entries.remove(at);
+        }
     }
 
     pub(super) fn drop_older(&self, time: Stamp) {
-        lock(&self.pieces).retain(|(.., added)| *added >= time);
-        let mut needed = lock(&self.needed);
-        if needed.1 < time {
-            needed.0 = 0;
-        }
+        lock(&self.0).retain(|entry| entry.added >= time);
+    }
+}
+
+impl Entry {
+    fn is_held(&self) -> bool {
+        self.holds.upgrade().is_some_and(|holds| holds.contain(self.piece))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cache::holds::Hold;
+
+    fn fill(recent: &RecentPieces, holds: &Arc<Holds>, pieces: std::ops::Range<u8>) {
+        for piece in pieces {
+            recent.put([piece; 32], Bytes::new(), holds, piece.into(), 1);
+        }
+    }
+
+    fn kept(recent: &RecentPieces) -> Vec<u8> {
+        (0..=u8::MAX)
+            .filter(|piece| recent.get(&[*piece; 32]).is_some())
+            .collect()
+    }
 
     #[test]
-    fn capacity_returns_while_pieces_keep_coming() {
-        let recent = RecentPieces::default();
-        let fill = |now| {
-            (0..=u8::MAX).for_each(|byte| recent.put([byte; 32], Bytes::new(), now));
-            lock(&recent.pieces).len()
-        };
-        recent.raise_capacity(1000, 1);
-        assert_eq!(fill(2), MAX_CAPACITY);
-        recent.drop_older(2);
-        assert_eq!(fill(3), MIN_CAPACITY);
+    fn pieces_ahead_of_a_reader_outlast_newer_ones() {
+        let (recent, slow, other) = Default::default();
+        let hold = Hold::new(&slow, 10..70);
+        fill(&recent, &slow, 0..70);
+        fill(&recent, &other, 100..250);
+        assert_eq!(kept(&recent), Vec::from_iter((10..70).chain(242..250)));
+
+        drop(hold);
+        fill(&recent, &other, 250..251);
+        assert_eq!(kept(&recent).len(), USUAL);
+    }
+
+    #[test]
+    fn reader_far_behind_keeps_its_nearest_pieces() {
+        let (recent, holds) = Default::default();
+        let _hold = Hold::new(&holds, 0..1000);
+        fill(&recent, &holds, 0..250);
+        assert_eq!(kept(&recent), Vec::from_iter((0..120).chain(242..250)));
     }
 }

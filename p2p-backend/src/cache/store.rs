@@ -413,11 +413,6 @@ impl Store {
         &self.space
     }
 
-    /// Keeps new pieces in memory for callers that are so many behind.
-    pub(crate) fn keep_recent(&self, pieces: u64) {
-        self.dir.recent.raise_capacity(pieces as usize, self.dir.now());
-    }
-
     /// Stores a fully received piece if there is room, and returns whether it did. `also` writes what belongs to it.
     /// Blocks.
     pub(crate) fn keep(

@@ -289,13 +289,21 @@ impl Blobs {
         }
 
         let prefetches = content.prefetches && range.end - range.start < size;
+        let limit = if content.context.whole {
+            self.upstreams.whole_blob()
+        } else {
+            self.headers_within
+        };
+        let time_left = || limit.saturating_sub(begun.elapsed());
 
         // Only a whole blob can be compared with its digest, and a caller that verifies the data needs no check.
         let is_verified = range == (0..size) && !context.verifies;
-        let verification = if is_verified {
-            Verification::of_whole(&pin)
-        } else {
+        let verification = if !is_verified {
             Verification::None
+        } else if context.is_containerd {
+            self.driver.checker().for_containerd(&pin, time_left()).await
+        } else {
+            Verification::of_whole(&pin)
         };
         let mut reader = RangeReader::new(self.driver.clone(), pin, context, range, subscriptions).with(verification);
         if prefetches {
@@ -303,20 +311,13 @@ impl Blobs {
         }
 
         // The headers wait for the first bytes, because until then an error can still become a status.
-        let limit = if content.context.whole {
-            self.upstreams.whole_blob()
-        } else {
-            self.headers_within
-        };
-        let first = body::first_bytes(&mut reader, limit.saturating_sub(begun.elapsed()))
-            .await
-            .map_err(|error| {
-                if error.is_invalid() {
-                    // The cached size may be wrong.
-                    self.revoke_grants(content);
-                }
-                Failure::Upstream(error)
-            })?;
+        let first = body::first_bytes(&mut reader, time_left()).await.map_err(|error| {
+            if error.is_invalid() {
+                // The cached size may be wrong.
+                self.revoke_grants(content);
+            }
+            Failure::Upstream(error)
+        })?;
         Ok(body::stream(
             first,
             reader,

@@ -31,6 +31,8 @@ pub(crate) struct FetchContext {
     pub(crate) verifies: bool,
     /// The caller wants the whole blob, and waits longer for its first byte.
     pub(crate) whole: bool,
+    /// The caller uses containerd's resolver, and so compares a whole blob with its digest itself.
+    pub(crate) is_containerd: bool,
     /// The caller has many such requests open, and adapts their number to the link.
     pub(crate) is_bulk: bool,
     pub(crate) urgency: Urgency,
@@ -52,6 +54,7 @@ impl FetchContext {
             no_peer,
             verifies,
             whole,
+            is_containerd: false,
             is_bulk: false,
             urgency,
         })

@@ -169,7 +169,7 @@ impl Offloader {
         let has_peers = driver.state().scheduler.has_peers();
         if has_peers {
             // The other nodes of a crowd are about to ask for it.
-            self.pin.keep_in_memory(piece.claim.inflight());
+            self.pin.keep_in_memory(piece.claim.piece(), piece.claim.inflight());
         }
         let number = piece.claim.piece() as u32;
         let attest = || driver.attestations.keep(&self.pin.digest(), number);

@@ -24,7 +24,7 @@ use super::readers::PieceSubscriptions;
 use super::sparse::urgent_part;
 use super::stopwatch::Stopwatch;
 use super::verification::{Hasher, Rejection, Verification};
-use crate::cache::blob::Hold;
+use crate::cache::holds::Hold;
 use crate::cache::inflight::{End, PieceSubscription, Step};
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
@@ -105,7 +105,7 @@ impl RangeReader {
         let whole = at == 0 && end == pin.size() && !registry_only;
 
         // The hold protects the next pieces from eviction until they are read.
-        let hold = Hold::new(pin.blob(), pieces.start..pieces.end.min(pieces.start + WINDOW));
+        let hold = Hold::new(&pin.holds, pieces.start..pieces.end.min(pieces.start + WINDOW));
         let read_ahead = ReadAhead::new(&driver, &pin, &context, at, end);
         Self {
             // This ends the response once the origin stops accepting the caller's credential.
@@ -134,8 +134,7 @@ impl RangeReader {
     }
 
     pub(crate) fn with(self, verification: Verification) -> Self {
-        let hashes =
-            matches!(verification, Verification::Stream(_) | Verification::Background(_)) && self.pin.is_large();
+        let hashes = !matches!(verification, Verification::None | Verification::Sums(_)) && self.pin.is_large();
         // The reader's hash counts for the cache only if both have the same bytes, which is not sure of a held piece
         // that was never stored.
         let is_current = |(piece, subscription): (&u64, &PieceSubscription)| {
@@ -292,6 +291,7 @@ impl RangeReader {
         }
         if self.at == self.pin.size()
             && let Some(hasher) = self.hasher.take()
+            && !matches!(self.verification, Verification::Deferred)
         {
             hasher.matched();
         }
@@ -311,7 +311,7 @@ impl RangeReader {
     fn verify(&mut self, piece: u64, bytes: &[u8]) -> Result<bool, Arc<UpstreamError>> {
         let rejection = match &mut self.verification {
             // A background hash gets its bytes elsewhere, and turns into `Stream` for the last ones.
-            Verification::None | Verification::Background(_) => None,
+            Verification::None | Verification::Deferred | Verification::Background(_) => None,
             Verification::Stream(verifier) => verifier.verify(bytes).err(),
             // The blob has matched its digest with these checksums, so a piece that is fetched again must have the
             // same.

@@ -1,17 +1,22 @@
 //! Fetches the pieces far ahead of a caller into the cache, as [`nydus_scheduler::read_ahead`] decides.
 //!
-//! These pieces go straight to the disk instead of into the caller's response, and so take no memory until the caller
+//! These pieces go to the disk, and the nearest ones also [stay in memory](crate::cache::recent) until the caller
 //! reaches them.
 
 use std::sync::Arc;
 
+use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::read_ahead::{self, Cache, Reading};
 
 use super::Driver;
 use super::context::FetchContext;
 use super::readers::LocalReader;
 use crate::cache::pieces::PieceLookup;
+use crate::cache::recent::MAX_HELD;
 use crate::cache::store::Pin;
+
+/// The read-ahead takes this fraction of the room that it is given.
+const ROOM_FRACTION: u64 = 4;
 
 /// The read-ahead for one caller of the mirror. Dropping it cancels the downloads of those pieces that no other caller
 /// wants.
@@ -58,7 +63,7 @@ impl ReadAhead {
                 size: pin.size(),
                 bytes: start..end,
                 reads_all: context.whole || end < pin.size(),
-                room: driver.store.space().room(),
+                room: room(driver, context),
             };
             let is_in_cluster = driver.peers.node().is_some();
             plan = read_ahead::ReadAhead::new(reading, is_in_cluster, &mut driver.state().windows);
@@ -91,9 +96,6 @@ impl ReadAhead {
             can_store: driver.metrics.uncached.get() == self.uncached,
         };
         let changes = plan.advance(&mut state.scheduler, &mut state.windows, &cache, driver.now(), piece);
-        if let Some(pieces) = changes.recent {
-            driver.store.keep_recent(pieces);
-        }
         for id in changes.passed {
             driver.remove_reader(state, id);
         }
@@ -111,6 +113,17 @@ impl ReadAhead {
         for id in plan.finish(&mut state.windows) {
             self.driver.remove_reader(state, id);
         }
+    }
+}
+
+/// containerd hashes and writes what it gets, and cannot use more than memory holds. A wider read-ahead would only be
+/// read back from the disk to which it writes.
+fn room(driver: &Driver, context: &FetchContext) -> u64 {
+    let free = driver.store.space().room();
+    if context.is_containerd {
+        free.min(ROOM_FRACTION * MAX_HELD as u64 * PIECE)
+    } else {
+        free
     }
 }
 

@@ -11,7 +11,7 @@ use nydus_scheduler::{Access, Event, Object};
 use tokio::sync::oneshot;
 
 use super::context::FetchContext;
-use crate::cache::blob::Hold;
+use crate::cache::holds::Hold;
 use crate::cache::inflight::{FetchGroup, PieceSubscription};
 use crate::cache::narrow;
 use crate::cache::store::Pin;

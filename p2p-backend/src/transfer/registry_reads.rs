@@ -29,7 +29,7 @@ use super::sparse::read_sparse;
 use super::storing::READERS_FIRST;
 use super::stragglers::{Step, StepTimer};
 use super::{Driver, DriverState, reach};
-use crate::cache::blob::Hold;
+use crate::cache::holds::Hold;
 use crate::cache::inflight::{FetchGroup, InflightPiece, PieceSubscription};
 use crate::cache::pieces::{PieceLookup, PieceSource};
 use crate::cache::store::Pin;
@@ -600,7 +600,7 @@ impl Transfer {
         if let Some((_, reader)) = early {
             reader
                 .hold
-                .get_or_insert_with(|| Hold::new(pin.blob(), reader.pieces.start.into()..reader.pieces.end.into()));
+                .get_or_insert_with(|| Hold::new(&pin.holds, reader.pieces.start.into()..reader.pieces.end.into()));
             reader.begun.push((number, subscription));
         }
         state.inflight.insert((object.0, piece), Entry::new(claim, owner));

@@ -11,7 +11,7 @@ use nydus_scheduler::{Event, Object, Peer};
 use tokio::sync::mpsc;
 
 use super::{Driver, DriverState};
-use crate::cache::blob::Hold;
+use crate::cache::holds::Hold;
 use crate::cache::inflight::{End, PieceSubscription, Step};
 use crate::cache::pieces::PieceLookup;
 use crate::cache::store::Pin;
@@ -170,7 +170,7 @@ impl Uploader {
         }
 
         // The hold protects the piece from eviction until it is sent.
-        let _hold = Hold::new(pin.blob(), piece.into()..u64::from(piece) + 1);
+        let _hold = Hold::new(&pin.holds, piece.into()..u64::from(piece) + 1);
         state.queue(
             id,
             ResponsePart::Piece {

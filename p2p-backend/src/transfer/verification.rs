@@ -1,4 +1,7 @@
 //! Withholds the end of a blob that does not match its hash, so that even a caller that checks nothing sees a failure.
+//!
+//! containerd compares each blob with its digest itself. Its first download of a large blob is therefore checked only
+//! afterwards, and a repeated one waits for that result.
 
 use std::collections::HashSet;
 use std::collections::hash_map::Entry;
@@ -38,6 +41,8 @@ pub(crate) enum Verification {
     Stream(Box<dyn Verifier>),
     /// Hashes beside the delivery, and becomes [`Self::Stream`] for the last bytes.
     Background(BackgroundHash),
+    /// Nothing: the caller checks the digest itself, and the cache does so after the delivery.
+    Deferred,
 }
 
 /// Why bytes are held back.
@@ -92,7 +97,7 @@ impl Verification {
 }
 
 /// A caller that hashes a whole blob. The cache puts its own check off until this is dropped, and then takes the
-/// caller's result.
+/// caller's result if it has reported one.
 #[derive(Debug)]
 pub(super) struct Hasher {
     driver: Arc<Driver>,
@@ -151,11 +156,7 @@ impl Checker {
         // A shutdown does not cancel this task, or the next start would serve the same bytes.
         self.driver.tasks.spawn_to_end(async move {
             // Pieces in flight may have the wrong bytes too, and can be dropped only once they are stored.
-            for piece in 0..pin.pieces() {
-                if let PieceLookup::Inflight(mut being_stored) = pin.look(piece) {
-                    own.driver.tasks.unless_stopped(being_stored.finished()).await;
-                }
-            }
+            own.await_pieces_in_flight(&pin).await;
 
             let checker = own.clone();
             let digest = pin.digest();
@@ -169,6 +170,42 @@ impl Checker {
             lock(&own.driver.mismatch_checks).remove(&digest);
             done.cancel();
         });
+    }
+
+    async fn await_pieces_in_flight(&self, pin: &Pin) {
+        for piece in 0..pin.pieces() {
+            if let PieceLookup::Inflight(mut being_stored) = pin.look(piece) {
+                self.driver.tasks.unless_stopped(being_stored.finished()).await;
+            }
+        }
+    }
+
+    /// Returns the check for containerd's download of a whole blob. It waits at most for `limit`.
+    pub(crate) async fn for_containerd(&self, pin: &Pin, limit: Duration) -> Verification {
+        // Only a blob that the cache can hold is checked later.
+        let can_defer = pin.is_large()
+            && pin.has_check()
+            && !self.driver.peers.wants_proof()
+            && self.driver.store.space().fits(pin.size());
+        if !can_defer || pin.proved() {
+            return Verification::of_whole(pin);
+        }
+
+        let is_complete = pin.next_absent(0).is_none();
+        let is_repeated = pin.is_check_deferred.swap(true, Ordering::SeqCst);
+        if !is_repeated && !pin.wants_proof() {
+            return Verification::Deferred;
+        }
+
+        // The last download may have failed on wrong bytes, which must be gone before this one begins.
+        let check = async {
+            self.await_pieces_in_flight(pin).await;
+            self.is_whole(pin).await;
+        };
+        if is_complete && tokio::time::timeout(limit, check).await.is_err() {
+            tracing::debug!(digest = %pin.digest(), "reading a blob whose check is still running");
+        }
+        Verification::of_whole(pin)
     }
 
     /// Drops a blob of which a reader got wrong bytes, unless the cached copy matches its hash. It blocks while it
@@ -222,13 +259,21 @@ impl Checker {
             let own = self.clone();
             let pin = pin.clone();
             self.driver.tasks.spawn_blocking(move || {
-                own.verify_now(&pin);
+                own.check(&pin);
             });
         }
     }
 
     /// Hashes a complete blob with blocking I/O, and returns false if it was wrong and has been dropped.
     pub(crate) fn verify_now(&self, pin: &Pin) -> bool {
+        pin.check_waiters.fetch_add(1, Ordering::SeqCst);
+        let is_kept = self.check(pin);
+        pin.check_waiters.fetch_sub(1, Ordering::SeqCst);
+        is_kept
+    }
+
+    /// Like [`Self::verify_now`], for a caller that does not wait for the result.
+    fn check(&self, pin: &Pin) -> bool {
         let _alone = lock(&pin.verifying);
         let object = Object(pin.digest());
         let digest = format!("sha256:{}", pin.stated_digest());

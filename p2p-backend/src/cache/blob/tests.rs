@@ -205,12 +205,12 @@ fn pieces_and_seal_survive_restart() {
 
     fixture.fill(0..1, PieceSource::Registry);
     fixture.fill(3..4, PieceSource::Mirror(0));
-    let read = std::cell::Cell::new(0);
+    let read = AtomicUsize::new(0);
     assert_eq!(
-        fixture.blob.prove_until(|| read.replace(read.get() + 1) == 1),
+        fixture.blob.prove_until(|| read.fetch_add(1, Ordering::Relaxed) == 1),
         Verdict::NotNow
     );
-    assert_eq!(read.get(), 2, "a stop ends the check at the next piece");
+    assert_eq!(read.into_inner(), 2, "a stop ends the check at the next piece");
     assert!(fixture.blob.wants_proof());
     let sources = vec![(PieceSource::Registry, 3 * PIECE), (PieceSource::Mirror(0), 100)];
     assert_eq!(fixture.blob.prove(), Verdict::Proved(sources));
@@ -301,7 +301,7 @@ fn eviction_frees_blocks_and_spares_holds() {
     let fixture = fixture();
     fixture.fill(0..4, PieceSource::Registry);
     assert!(matches!(fixture.blob.prove(), Verdict::Proved(_)));
-    let hold = Hold::new(&fixture.blob, 1..3);
+    let hold = Hold::new(&fixture.blob.holds, 1..3);
     assert_eq!(
         fixture
             .blob
