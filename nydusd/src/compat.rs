@@ -13,7 +13,7 @@ use crate::api::client::{Client, ClientError, with_id};
 use crate::api::types::FileMetrics;
 use crate::cache::{self, CacheError, ChunkState, Usage};
 use crate::daemon::Daemon;
-use crate::fetch::{FetchPriority, ReadError};
+use crate::fetch::{Cause, FetchPriority, ReadError};
 use crate::fuse::Session;
 use crate::fuse::namespace::Changed;
 use crate::instance::{AnySpec, Instance, Spec};
@@ -128,7 +128,12 @@ impl BlobReader {
             let chunks = self.cached(&plain).await?.layout.covering(&plain);
             return self
                 .fetcher
-                .prefetch(chunks, self.fetcher.context.max_request, FetchPriority::Bulk)
+                .prefetch(
+                    chunks,
+                    self.fetcher.context.max_request,
+                    FetchPriority::Bulk,
+                    Cause::Whole,
+                )
                 .await;
         }
         let fill = async {

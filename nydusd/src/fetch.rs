@@ -2,11 +2,14 @@
 //!
 //! No failure is cached: the next read of the same bytes asks the sources again.
 
+mod cause;
 mod counters;
+mod decoders;
 mod error;
 mod fetcher;
 mod intake;
 mod layer;
+mod ledger;
 mod link;
 mod queue;
 mod recovery;
@@ -17,6 +20,7 @@ mod stream;
 mod table;
 mod transfer;
 
+pub(crate) use cause::Cause;
 pub use counters::{Counter, Counters, Stamp};
 pub use error::ReadError;
 pub(crate) use fetcher::{Fetcher, MIN_WORTH};

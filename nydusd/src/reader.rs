@@ -62,12 +62,13 @@ impl BlobReader {
         let (Some(cached), Some(end)) = (self.fetcher.try_cached(), offset.checked_add(buf.len() as u64)) else {
             return false;
         };
-        let pin = cached.pin(&(offset..end));
+        let plain = offset..end;
+        let pin = cached.pin(&plain);
         let is_hit = pin.try_read(buf);
         if is_hit {
             self.counters().reads.add(1);
             self.counters().whole_hits.add(1);
-            self.prefetcher.on_read(cached, pin.chunks());
+            self.note_read(cached, pin.chunks(), &plain);
         }
         is_hit
     }
@@ -82,7 +83,7 @@ impl BlobReader {
         let plain = offset..offset.checked_add(buf.len() as u64).ok_or_else(outside)?;
         let read = async {
             let cached = self.cached(&plain).await?;
-            self.prefetcher.on_read(cached, cached.layout.covering(&plain));
+            self.note_read(cached, cached.layout.covering(&plain), &plain);
             let mut fetched = ChunkBytes::new();
             for _ in 0..MAX_ATTEMPTS {
                 let pin = cached.pin(&plain);
@@ -97,6 +98,14 @@ impl BlobReader {
             })
         };
         self.within_deadline(&plain, read).await
+    }
+
+    fn note_read(&self, cached: &CachedBlob, chunks: Range<usize>, plain: &Range<u64>) {
+        TRACE.record_read(self.id(), cached.chunks(chunks.clone()), plain);
+        for at in chunks.clone() {
+            self.fetcher.context.ledger.note_read(cached, at);
+        }
+        self.prefetcher.on_read(cached, chunks);
     }
 
     /// Fetches the chunk table if needed, and checks that it covers `plain`.

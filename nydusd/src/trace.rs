@@ -1,7 +1,9 @@
-//! Traces the waits of readers, on request.
+//! Traces the waits of readers, and the [use of fetched bytes](usage), on request.
 //!
 //! A recording holds each read that missed, and each step of each fetch. They are matched by chunk afterwards, because
 //! a reader may wait for a request that it did not start. Without a recording the cost is one atomic load.
+
+pub(crate) mod usage;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -10,9 +12,11 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use nydus_host::sync::lock;
-use nydus_rafs::BlobId;
+use nydus_rafs::{BlobId, Chunk};
 use nydus_registry::http::Step;
 use serde_json::{Value, json};
+
+use usage::{Request, Usage};
 
 /// Bounds the memory of a recording that is never stopped.
 const CAPACITY: usize = 50_000;
@@ -79,6 +83,7 @@ struct Log {
     waits: Vec<Span>,
     /// The flag is set for demand reads.
     work: Vec<(Activity, bool, Span)>,
+    usage: Usage,
     /// Entries dropped because the log was full.
     lost: u64,
 }
@@ -126,6 +131,27 @@ impl Trace {
         }
     }
 
+    fn note_usage(&self, into: impl FnOnce(&mut Usage)) {
+        if self.is_on()
+            && let Some(log) = &mut *self.log()
+        {
+            if log.usage.is_full() {
+                log.lost += 1;
+            } else {
+                into(&mut log.usage);
+            }
+        }
+    }
+
+    /// Records a read of the bytes `plain`, which lie in `chunks`, whether it waits or not.
+    pub(crate) fn record_read(&self, blob: &BlobId, chunks: &[Chunk], plain: &Range<u64>) {
+        self.note_usage(|usage| usage.add_read(blob, chunks, plain));
+    }
+
+    pub(crate) fn record_request(&self, request: &Request<'_>) {
+        self.note_usage(|usage| usage.add_request(request));
+    }
+
     /// Records a wait from `from` until now.
     pub(crate) fn record_wait(&self, blob: &BlobId, chunks: Range<usize>, from: Instant) {
         if self.is_on() {
@@ -159,7 +185,7 @@ impl Trace {
     }
 
     /// Stops the recording and returns it as Chrome trace events, for Perfetto. `otherData` has the sums in
-    /// milliseconds.
+    /// milliseconds and in bytes.
     pub(crate) fn report(&self) -> Value {
         // While recording, reads take the same lock.
         self.record(false);
@@ -210,9 +236,13 @@ impl Trace {
             }
         }
 
+        let (sources, read_chunks) = log.usage.report();
         json!({
             "traceEvents": events, "displayTimeUnit": "ms",
-            "otherData": {"reads": waits.len(), "waited": all.as_secs_f64() * 1e3, "for": sums, "lost": log.lost},
+            "otherData": {
+                "reads": waits.len(), "waited": all.as_secs_f64() * 1e3, "for": sums, "lost": log.lost,
+                "sources": sources, "read_chunks": read_chunks,
+            },
         })
     }
 }

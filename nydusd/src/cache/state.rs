@@ -14,8 +14,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 const STATE: u32 = 0x03;
 const MARK: u32 = 0x80;
+const TAG_SHIFT: u32 = 8;
+const TAG: u32 = 0x0f << TAG_SHIFT;
 /// The bits from here on count pins.
-const PIN: u32 = 0x100;
+const PIN: u32 = 0x1000;
 
 /// The resolution of read times, in milliseconds. 32 bits of it last for eight years.
 const TIME_UNIT: u64 = 64;
@@ -49,7 +51,7 @@ pub(crate) enum Event {
     Read = 0x40,
 }
 
-/// A chunk's state, events, read-ahead mark and pin count. Images that share the chunk share its slot.
+/// A chunk's state, events, read-ahead mark, tag and pin count. Images that share the chunk share its slot.
 #[derive(Debug)]
 pub(crate) struct Slot {
     word: AtomicU32,
@@ -122,6 +124,23 @@ impl Slot {
 
     pub(crate) fn has(&self, event: Event) -> bool {
         self.word.load(Ordering::Relaxed) & event as u32 != 0
+    }
+
+    /// Leaves a number from 1 to 15 for the next read.
+    pub(crate) fn set_tag(&self, tag: u8) {
+        let tag = (u32::from(tag) << TAG_SHIFT) & TAG;
+        let _ = self
+            .word
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |old| Some(old & !TAG | tag));
+    }
+
+    /// Clears the tag and returns it; 0 if there was none.
+    pub(crate) fn take_tag(&self) -> u8 {
+        // Spares hot chunks a write.
+        if self.word.load(Ordering::Relaxed) & TAG == 0 {
+            return 0;
+        }
+        ((self.word.fetch_and(!TAG, Ordering::AcqRel) & TAG) >> TAG_SHIFT) as u8
     }
 
     /// Sends the next read down the slow path, even if the chunk is ready.

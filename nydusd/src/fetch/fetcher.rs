@@ -12,6 +12,7 @@ use nydus_registry::http::Bulk;
 use nydus_registry::{Priority, SourceError, Urgency};
 use tokio::sync::{OnceCell, Semaphore};
 
+use super::cause::Cause;
 use super::error::ReadError;
 use super::intake::Intake;
 use super::queue::{FetchPriority, FetchQueue, Permit, SMALL_REQUEST};
@@ -24,6 +25,8 @@ use crate::cache::{
     CacheError, CachedBlob, ChunkBytes, ChunkState, Claim, ClaimResult, DemandSignal, Event, Fill, InflightChunk,
     Scope, is_verbatim, ranges,
 };
+use crate::trace::TRACE;
+use crate::trace::usage::Request;
 
 /// Concurrent requests of one call.
 const MAX_CONCURRENT: usize = 8;
@@ -122,6 +125,11 @@ impl Fetcher {
             .bandwidth_delay_product()
             .min(self.context.dir.max_ahead() / CACHE_SHARE)
             .max(MIN_WORTH)
+    }
+
+    /// Returns whether enough of the image's earlier guesses of `cause` were read to allow another.
+    pub(crate) fn may_guess(&self, cause: Cause) -> bool {
+        self.context.ledger.has_credit(cause, self.round_trip_bytes())
     }
 
     /// Returns `None` until a lazy chunk table has been fetched.
@@ -273,7 +281,7 @@ impl Fetcher {
         let (reused, missing) = self.take_from_donors(cached, missing, None);
         let missing = self.with_rest_of_segments(cached, missing, &DemandSignal::default());
         let groups = ranges::group(missing, |claim| claim.chunk().stored.clone(), self.context.max_request);
-        let transfers = stream::iter(groups).map(|group| self.transfer(cached, group, None, None));
+        let transfers = stream::iter(groups).map(|group| self.transfer(cached, group, Cause::Miss, None, None));
         let fetched: Vec<ChunkBytes> = transfers.buffer_unordered(MAX_CONCURRENT).try_collect().await?;
         Ok(fetched.into_iter().flatten().chain(valid).chain(reused).collect())
     }
@@ -306,6 +314,7 @@ impl Fetcher {
         chunks: Range<usize>,
         max: u64,
         priority: FetchPriority,
+        cause: Cause,
     ) -> Result<(), ReadError> {
         let cached = self.cached().await?;
         // Requests are kept small while readers compete for the link.
@@ -316,7 +325,7 @@ impl Fetcher {
         };
         let requests = stream::iter(cached.missing_groups(chunks.clone(), max)).map(|group| async move {
             let permit = self.queue.admit(priority, cached.span_len(group.iter().copied())).await;
-            self.prefetch_group(group, Some(permit)).await
+            self.prefetch_group(group, cause, Some(permit)).await
         });
         match requests.buffer_unordered(MAX_CONCURRENT).try_collect().await {
             // Recovery downloads a whole equivalent layer, which only the completion of an image is worth.
@@ -334,6 +343,7 @@ impl Fetcher {
         self: &Arc<Self>,
         chunks: Range<usize>,
         priority: FetchPriority,
+        cause: Cause,
         bulk: &Bulk,
     ) -> Result<(), ReadError> {
         let cached = self.cached().await?;
@@ -347,8 +357,14 @@ impl Fetcher {
             .queue
             .admit_bulk(priority, cached.span_len(chunks.clone()), decoded)
         {
-            Some(permit) => bulk.of(self.prefetch_group(chunks.collect(), Some(permit))).await,
-            None => bulk.of(self.prefetch(chunks, self.context.max_request, priority)).await,
+            Some(permit) => {
+                bulk.of(self.prefetch_group(chunks.collect(), cause, Some(permit)))
+                    .await
+            }
+            None => {
+                bulk.of(self.prefetch(chunks, self.context.max_request, priority, cause))
+                    .await
+            }
         }
     }
 
@@ -357,13 +373,14 @@ impl Fetcher {
     pub(crate) async fn prefetch_group(
         self: &Arc<Self>,
         group: Vec<usize>,
+        cause: Cause,
         permit: Option<Permit>,
     ) -> Result<(), ReadError> {
         let Some(class) = permit.as_ref().map(|permit| permit.class) else {
-            return self.request_group(group, None).await;
+            return self.request_group(group, cause, None).await;
         };
         tokio::select! {
-            done = self.request_group(group.clone(), permit) => return done,
+            done = self.request_group(group.clone(), cause, permit) => return done,
             () = self.queue.collapsed() => {}
         }
 
@@ -372,14 +389,19 @@ impl Fetcher {
         let stored = |at: &usize| cached.layout.chunk(*at).stored.clone();
         for part in ranges::group(group, stored, SMALL_REQUEST) {
             let permit = self.queue.admit(class, cached.span_len(part.iter().copied())).await;
-            Box::pin(self.request_group(part, Some(permit))).await?;
+            Box::pin(self.request_group(part, cause, Some(permit))).await?;
         }
         Ok(())
     }
 
     /// Prefetches the chunks at the positions `group`: copies those that other cached blobs have, and downloads the
     /// rest.
-    async fn request_group(self: &Arc<Self>, group: Vec<usize>, permit: Option<Permit>) -> Result<(), ReadError> {
+    async fn request_group(
+        self: &Arc<Self>,
+        group: Vec<usize>,
+        cause: Cause,
+        permit: Option<Permit>,
+    ) -> Result<(), ReadError> {
         let cached = self.cached().await?;
         let priority = mirror_priority(permit.as_ref());
         let class = permit.as_ref().map_or(FetchPriority::Bulk, |permit| permit.class);
@@ -393,7 +415,7 @@ impl Fetcher {
         let groups = ranges::group(claims, |claim| claim.chunk().stored.clone(), u64::MAX);
         let transfers = groups
             .into_iter()
-            .map(|group| self.transfer(cached, group, Some(&signal), permit.as_ref()));
+            .map(|group| self.transfer(cached, group, cause, Some(&signal), permit.as_ref()));
         let transfers = async {
             // With a large bandwidth-delay product, each request needs its own connection, as in a bulk transfer.
             match permit.as_ref().filter(|permit| permit.needs_own_connection) {
@@ -555,6 +577,7 @@ impl Fetcher {
         self: &Arc<Self>,
         cached: &CachedBlob,
         claims: Vec<Claim>,
+        cause: Cause,
         signal: Option<&DemandSignal>,
         permit: Option<&Permit>,
     ) -> Result<ChunkBytes, ReadError> {
@@ -567,7 +590,10 @@ impl Fetcher {
         let source = &*self.source;
         let priority = mirror_priority(permit);
         let plain = claims.iter().map(|claim| claim.chunk().plain_len()).sum();
-        let stored = cached.span_len(claims.iter().map(Claim::at));
+        let positions: Vec<usize> = claims.iter().map(Claim::at).collect();
+        let stored = cached.span_len(positions.iter().copied());
+
+        context.ledger.charge(cached, &positions, cause);
 
         // On a link that has become very slow, readers take turns. Side by side they would all miss their deadline.
         let mut turn = None;
@@ -597,6 +623,7 @@ impl Fetcher {
 
         // The callback runs if the source ignores ranges, where fetching the whole blob once is cheaper.
         let fetched = transfer.run(claims, || self.fetch_whole(cached)).await?;
+        self.trace_request(cached, &positions, cause);
 
         // The queue learns whether the link has recovered, and the readers that wait for their turn get more time.
         if turn.is_some() {
@@ -609,6 +636,19 @@ impl Fetcher {
             self.context.spawn(self.offer());
         }
         Ok(fetched)
+    }
+
+    fn trace_request(&self, cached: &CachedBlob, positions: &[usize], cause: Cause) {
+        if TRACE.is_on() {
+            let chunks: Vec<&Chunk> = positions.iter().map(|&at| cached.layout.chunk(at)).collect();
+            TRACE.record_request(&Request {
+                cause,
+                blob: self.id(),
+                chunks: &chunks,
+                stored: cached.span(positions.iter().copied()),
+                pieces_of: self.source.fetches_whole_pieces().then_some(self.info.stored_size),
+            });
+        }
     }
 
     /// Leaves the write of a reader's chunks to another thread, while there is memory for them.
@@ -664,7 +704,7 @@ impl Fetcher {
         let cached = cached.clone();
         self.context.spawn(async move {
             for group in cached.missing_groups(cached.all(), WHOLE_BLOB_REQUEST) {
-                if let Err(error) = fetcher.prefetch_group(group, None).await {
+                if let Err(error) = fetcher.prefetch_group(group, Cause::Whole, None).await {
                     tracing::debug!(blob = %fetcher.id(), %error, "cannot fetch the whole blob");
                     fetcher.fetches_whole.store(false, Ordering::Relaxed);
                     return;

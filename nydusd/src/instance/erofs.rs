@@ -13,7 +13,7 @@ use nydus_rafs::{FormatError, Kind};
 use super::{Instance, Loaded};
 use crate::api::erofs::ErofsState;
 use crate::cache::CachedBlob;
-use crate::fetch::{FetchPriority, blocking};
+use crate::fetch::{Cause, FetchPriority, blocking};
 use crate::sys::{erofs, mount};
 
 /// A container waits this long for the checks and the mount, which then go on without it.
@@ -32,7 +32,9 @@ impl Instance {
             let _alone = self.erofs_lock.lock().await;
             // Hashes the chunks that an unclean stop has left unverified.
             for (blob, cached) in loaded.fetchers().filter_map(|blob| Some((blob, blob.try_cached()?))) {
-                let verified = blob.prefetch(cached.all(), 1 << 20, FetchPriority::Completion).await;
+                let verified = blob
+                    .prefetch(cached.all(), 1 << 20, FetchPriority::Completion, Cause::Whole)
+                    .await;
                 verified.map_err(|error| io::Error::other(text::report(&error)))?;
             }
             let instance = self.clone();

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::image::BlobRange;
 use crate::cache::{BLOCK, ranges};
 use crate::config::Prefetch;
-use crate::fetch::{ChunkRequest, FetchContext, FetchPriority, Fetcher, ReadError};
+use crate::fetch::{Cause, ChunkRequest, FetchContext, FetchPriority, Fetcher, ReadError};
 
 /// Smaller settings of `merging_size` are raised to this, as upstream does.
 const MIN_MERGING: u64 = 128 << 10;
@@ -62,7 +62,10 @@ pub(crate) async fn run(ranges: Vec<BlobRange>, config: Prefetch, stop: Cancella
             let due = limiter.lock().await.reserve(Instant::now(), stored);
             tokio::time::sleep_until(due).await;
             failures
-                .record_outcome(&blob, blob.prefetch(chunks, max, FetchPriority::Bulk).await)
+                .record_outcome(
+                    &blob,
+                    blob.prefetch(chunks, max, FetchPriority::Bulk, Cause::Whole).await,
+                )
                 .await;
         },
     );

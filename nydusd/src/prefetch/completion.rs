@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::bulk::RateLimiter;
 use crate::cache::{BLOCK, CacheDir, CachedBlob};
-use crate::fetch::{FetchPriority, Fetcher, ReadError};
+use crate::fetch::{Cause, FetchPriority, Fetcher, ReadError};
 
 /// Stored bytes of a request.
 const REQUEST: u64 = 1 << 20;
@@ -169,7 +169,7 @@ async fn fetch(blob: &Arc<Fetcher>, chunks: Range<usize>, due: Instant, is_bulk:
     if is_bulk {
         let bulk = Bulk::default();
         match blob
-            .prefetch_bulk(chunks.clone(), FetchPriority::Completion, &bulk)
+            .prefetch_bulk(chunks.clone(), FetchPriority::Completion, Cause::Whole, &bulk)
             .await
         {
             Ok(()) => return Ok(bulk.was_throttled()),
@@ -178,7 +178,7 @@ async fn fetch(blob: &Arc<Fetcher>, chunks: Range<usize>, due: Instant, is_bulk:
             }
         }
     }
-    blob.prefetch(chunks, REQUEST, FetchPriority::Completion)
+    blob.prefetch(chunks, REQUEST, FetchPriority::Completion, Cause::Whole)
         .await
         .map(|()| is_bulk)
 }

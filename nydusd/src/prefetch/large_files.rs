@@ -13,7 +13,7 @@ use super::forecast::Forecast;
 use super::readahead::continues_file;
 use super::window::MAX_CHUNKS;
 use crate::cache::CachedBlob;
-use crate::fetch::{FetchPriority, Fetcher, MIN_WORTH};
+use crate::fetch::{Cause, FetchPriority, Fetcher, MIN_WORTH};
 
 /// Stored bytes that a file must have left. The ordinary read-ahead reaches as far.
 pub(super) const MIN_REST: u64 = 16 << 20;
@@ -228,7 +228,9 @@ impl Reader {
 
 async fn fetch(blob: Arc<Fetcher>, chunks: Range<usize>, has_failed: Arc<AtomicBool>) {
     let bulk = Bulk::default();
-    let outcome = blob.prefetch_bulk(chunks, FetchPriority::ReadAhead, &bulk).await;
+    let outcome = blob
+        .prefetch_bulk(chunks, FetchPriority::ReadAhead, Cause::ReadAhead, &bulk)
+        .await;
     if bulk.was_throttled() || outcome.is_err() {
         blob.queue.window(|window, now| window.narrow(now));
     }

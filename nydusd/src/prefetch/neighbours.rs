@@ -13,7 +13,7 @@ use nydus_host::sync::lock;
 use super::readahead::continues_file;
 use super::reuse;
 use crate::cache::CachedBlob;
-use crate::fetch::{ChunkRequest, FetchPriority, Fetcher, MAX_REQUESTS, MIN_WORTH, ReadError, coalesce};
+use crate::fetch::{Cause, ChunkRequest, FetchPriority, Fetcher, MAX_REQUESTS, MIN_WORTH, ReadError, coalesce};
 
 /// The largest radius, in round trips' worth. The first is half of one.
 const MAX_RADIUS: u64 = 4;
@@ -49,6 +49,9 @@ struct Area {
 impl Neighbours {
     /// Called when a reader has to request the chunk `at` itself. Returns whether its neighbours are taken care of.
     pub(super) fn on_miss(&self, blob: &Arc<Fetcher>, cached: &CachedBlob, at: usize) -> bool {
+        if !blob.may_guess(Cause::Neighbours) {
+            return false;
+        }
         let Some(chunks) = self.choose(cached, at, blob.round_trip_bytes()) else {
             return false;
         };
@@ -162,7 +165,11 @@ async fn fetch(blob: &Arc<Fetcher>, chunks: Vec<usize>, center: usize) -> Result
     requests.sort_by_key(|request| cached.span_len([center, request.chunks.start]));
     let requests = stream::iter(requests).map(|ChunkRequest { blob, chunks, stored }| async move {
         let permit = blob.queue.admit(FetchPriority::Unexpected, stored).await;
-        blob.prefetch_group(chunks.collect(), Some(permit)).await
+        if !blob.may_guess(Cause::Neighbours) {
+            return Ok(());
+        }
+        blob.prefetch_group(chunks.collect(), Cause::Neighbours, Some(permit))
+            .await
     });
     requests.buffer_unordered(2 * MAX_REQUESTS).try_collect().await
 }

@@ -12,7 +12,7 @@ use super::large_files::{self, LargeFileReaders, MIN_REST};
 use super::neighbours::Neighbours;
 use super::window::{MAX_CHUNKS, Windows};
 use crate::cache::{BLOCK, CachedBlob};
-use crate::fetch::{FetchPriority, Fetcher, Waiting};
+use crate::fetch::{Cause, FetchPriority, Fetcher, Waiting};
 
 /// After this many sequential stored bytes a reader waits for its own read-ahead, so its misses no longer throttle the
 /// queue.
@@ -161,7 +161,10 @@ impl ReadAhead {
         }
         let blob = self.blob.clone();
         self.blob.context.spawn(async move {
-            if let Err(error) = blob.prefetch(window.chunks, blob.context.max_request, priority).await {
+            if let Err(error) = blob
+                .prefetch(window.chunks, blob.context.max_request, priority, Cause::ReadAhead)
+                .await
+            {
                 // A demand read retries, and reports the error.
                 tracing::debug!(blob = %blob.id(), %error, "read-ahead failed");
             }

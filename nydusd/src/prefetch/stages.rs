@@ -18,7 +18,7 @@ use super::forecast::Forecast;
 use super::image::{BlobRange, Image};
 use super::profile::{self, Ranks};
 use super::{bulk, bulk_list, file_list, reuse, startup};
-use crate::fetch::{ChunkRef, FetchPriority, Fetcher};
+use crate::fetch::{Cause, ChunkRef, FetchPriority, Fetcher};
 
 /// Delays the prefetch table while the profile predicts every read: its bytes would only compete with the start.
 const TABLE_DELAY: Duration = Duration::from_secs(5);
@@ -100,9 +100,11 @@ async fn prefetch_startup(
             has_opened_connections: false,
         };
         // The rate of 0 exempts the profile's chunks from the bandwidth limit.
-        let has_profile = stages.stream(profile.clone(), 0).await;
+        let has_profile = stages.stream(profile.clone(), Cause::Profile, 0).await;
         let optimized = image.compute(file_list::optimized).await?;
-        stages.stream(optimized.into(), config.bandwidth_limit).await;
+        stages
+            .stream(optimized.into(), Cause::Table, config.bandwidth_limit)
+            .await;
 
         // The named files wait until a read misses the profile, or until the delay has passed.
         if has_profile && image.files.is_none() && !config.prefetch_all {
@@ -113,7 +115,7 @@ async fn prefetch_startup(
         }
         let named = named().await?;
         let ranks = image.compute(move |image| file_list::ranks(image, &named)).await?;
-        stages.stream(ranks.into(), config.bandwidth_limit).await;
+        stages.stream(ranks.into(), Cause::Table, config.bandwidth_limit).await;
         // If no stage had anything to fetch, the incomplete blobs still get their token and connection.
         stages.open_connections(&[]);
     }
@@ -133,7 +135,7 @@ struct Stages<'i> {
 
 impl Stages<'_> {
     /// Fetches the absent chunks that `ranks` lists, in its order; returns whether there were any.
-    async fn stream(&mut self, ranks: Arc<Ranks>, rate: u64) -> bool {
+    async fn stream(&mut self, ranks: Arc<Ranks>, cause: Cause, rate: u64) -> bool {
         if ranks.is_empty() {
             return false;
         }
@@ -155,7 +157,7 @@ impl Stages<'_> {
         blob.context.counters.prefetch_began.mark_once();
         // The forecast tells the stream which request a reader has missed, so that it can continue there.
         join(
-            startup::stream(&chunks, self.forecast, rate),
+            startup::stream(&chunks, self.forecast, cause, rate),
             reuse::copy(&offered, FetchPriority::Startup),
         )
         .await;
@@ -163,7 +165,7 @@ impl Stages<'_> {
         // A chunk whose copy has failed is downloaded after all.
         offered.retain(|(blob, at)| blob.try_cached().is_some_and(|cached| cached.is_missing(*at)));
         if !offered.is_empty() {
-            startup::stream(&offered, self.forecast, rate).await;
+            startup::stream(&offered, self.forecast, cause, rate).await;
         }
         blob.context.counters.prefetch_ended.mark();
         true

@@ -15,20 +15,20 @@ use super::large_files;
 use super::profile::{self, ChunkKey};
 use super::recorder::MAX_DURATION;
 use crate::cache::ranges;
-use crate::fetch::{ChunkRef, ChunkRequest, FetchPriority, Permit, merge};
+use crate::fetch::{Cause, ChunkRef, ChunkRequest, FetchPriority, Permit, merge};
 
 /// Candidates for the gap within a request, in KiB; the largest that adds at most [`OVERHEAD_PERCENT`] is used. A
 /// request costs a registry (distribution 2.8) as much time as 100 KB cost a link of 200 Mbit/s.
 const GAPS: [u64; 7] = [256, 192, 128, 96, 64, 48, 32];
 const OVERHEAD_PERCENT: u64 = 15;
 /// The size of a mirror's piece.
-pub(super) const PIECE: u64 = 1 << 20;
+pub(crate) const PIECE: u64 = 1 << 20;
 /// The least that the first request for a piece is charged if the mirror fetches whole pieces. A cluster needs several
 /// pieces in flight, because each crosses two links.
 const WHOLE_PIECE_COST: u64 = PIECE / 4;
 
 /// Fetches `wanted` in order, at up to `rate` bytes per second (0: no limit).
-pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) {
+pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, cause: Cause, rate: u64) {
     let room = wanted.first().map_or(0, |(blob, _)| blob.context.dir.max_ahead());
     let requests = plan(wanted, room);
 
@@ -62,7 +62,7 @@ pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, rate: u64) 
         let is_bulk = blob
             .try_cached()
             .is_some_and(|cached| large_files::is_expected(forecast, cached, chunks.start));
-        let fetch = blob.prefetch_group(chunks.collect(), Some(permit));
+        let fetch = blob.prefetch_group(chunks.collect(), cause, Some(permit));
         let outcome = if is_bulk {
             Bulk::fixed().of(fetch).await
         } else {

@@ -96,6 +96,7 @@ impl Store {
             own_scope: None,
             reuse: None,
             reused: Arc::default(),
+            ledger: Arc::default(),
         };
         Self {
             context,
@@ -119,6 +120,7 @@ impl Store {
             max_request: amplify,
             reuse: None,
             reused: Arc::default(),
+            ledger: Arc::default(),
             ..self.context.clone()
         };
         Self {

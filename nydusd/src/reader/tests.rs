@@ -25,7 +25,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 
 use super::{BlobReader, Options, Store};
 use crate::cache::{CacheError, CachedBlob, ChunkState};
-use crate::fetch::{FetchPriority, ReadError, Table};
+use crate::fetch::{Cause, FetchPriority, ReadError, Table};
 use fake::Fake;
 
 impl BlobReader {
@@ -55,7 +55,12 @@ impl BlobReader {
 
     async fn prefetch(&self, chunks: Range<usize>) -> Result<(), ReadError> {
         self.fetcher
-            .prefetch(chunks, self.fetcher.context.max_request, FetchPriority::Bulk)
+            .prefetch(
+                chunks,
+                self.fetcher.context.max_request,
+                FetchPriority::Bulk,
+                Cause::Whole,
+            )
             .await
     }
 }

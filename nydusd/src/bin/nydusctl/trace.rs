@@ -1,4 +1,4 @@
-//! `nydusctl trace`: what reads wait for while containers start.
+//! `nydusctl trace`: what reads wait for while containers start, and which fetched bytes they use.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -65,10 +65,34 @@ fn table(totals: &Value) -> anyhow::Result<String> {
             100.0 * time / all.max(f64::MIN_POSITIVE)
         )?;
     }
+    write_sources(&mut out, totals)?;
     if let Some(lost @ 1..) = totals["lost"].as_u64() {
         write!(out, "\n{lost} events were dropped: record for a shorter time")?;
     }
     Ok(out)
+}
+
+/// Appends the bytes that each source has fetched, the largest first. An older nydusd reports none.
+fn write_sources(out: &mut String, totals: &Value) -> std::fmt::Result {
+    let Some(sources) = totals["sources"].as_object().filter(|sources| !sources.is_empty()) else {
+        return Ok(());
+    };
+    let megabytes = |bytes: &Value| bytes.as_f64().unwrap_or(0.0) / 1e6;
+    let mut rows: Vec<(&str, f64, f64)> = sources
+        .iter()
+        .map(|(name, sum)| (name.as_str(), megabytes(&sum["fetched"]), megabytes(&sum["read"])))
+        .collect();
+    rows.sort_by(|a, b| b.1.total_cmp(&a.1));
+    let all: f64 = rows.iter().map(|(_, fetched, _)| fetched).sum();
+    let read_chunks = megabytes(&totals["read_chunks"]);
+    write!(
+        out,
+        "\n{all:.1} MB were fetched, and the chunks that were read have {read_chunks:.1} MB"
+    )?;
+    for (name, fetched, read) in rows {
+        write!(out, "\n  {name:<18} {fetched:>8.1} MB fetched {read:>8.1} MB read")?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -84,5 +108,18 @@ mod tests {
         let expected = "3 reads waited, 2.00 s in all\n  transfer       1.50 s   75 %\n  queue          0.50 s   25 %";
         assert_eq!(table(&totals).unwrap(), expected);
         assert!(table(&json!({})).is_err());
+    }
+
+    #[test]
+    fn table_lists_bytes_by_source() {
+        let sources = json!({"miss": {"fetched": 1e6, "read": 1e6}, "profile": {"fetched": 8e6, "read": 25e5}});
+        let totals = json!({"reads": 0, "for": {}, "sources": sources, "read_chunks": 4e6});
+        let expected = [
+            "0 reads waited, 0.00 s in all",
+            "9.0 MB were fetched, and the chunks that were read have 4.0 MB",
+            "  profile                 8.0 MB fetched      2.5 MB read",
+            "  miss                    1.0 MB fetched      1.0 MB read",
+        ];
+        assert_eq!(table(&totals).unwrap(), expected.join("\n"));
     }
 }

@@ -7,7 +7,7 @@ use futures::future::join;
 use futures::stream::{FuturesUnordered, TryStreamExt};
 
 use crate::cache::{ChunkBytes, ClaimResult, DemandSignal};
-use crate::fetch::{ChunkRequest, FetchPriority, ReadError, coalesce, merge};
+use crate::fetch::{Cause, ChunkRequest, FetchPriority, ReadError, coalesce, merge};
 use crate::prefetch::forecast::Forecast;
 use crate::prefetch::image::BlobRange;
 use crate::prefetch::reuse;
@@ -30,6 +30,17 @@ pub(crate) enum Relation {
     Siblings,
     /// Programs that another names.
     Helpers,
+}
+
+impl Relation {
+    fn cause(self) -> Cause {
+        match self {
+            Self::Headers | Self::Code => Cause::Code,
+            Self::Package => Cause::Package,
+            Self::Siblings => Cause::Siblings,
+            Self::Helpers => Cause::Helpers,
+        }
+    }
 }
 
 /// From its first fetch until it is dropped, read-ahead stops soon after the end of a file.
@@ -88,7 +99,7 @@ impl RelatedFetcher {
         let requests = coalesce(merge(&wanted, GAP))
             .into_iter()
             .take_while(fits)
-            .map(|request| self.send(request, priority));
+            .map(|request| self.send(request, priority, relation));
         join(
             requests.collect::<FuturesUnordered<_>>().try_collect(),
             reuse::copy(&offered, priority),
@@ -101,16 +112,22 @@ impl RelatedFetcher {
         &self,
         ChunkRequest { blob, chunks, stored }: ChunkRequest,
         priority: FetchPriority,
+        relation: Relation,
     ) -> Result<(), ReadError> {
         let permit = blob.queue.admit(priority, stored).await;
         let Some(cached) = blob.try_cached().filter(|_| !blob.fetches_whole()) else {
             return Ok(());
         };
+        // Headers are no guess: the dynamic linker reads them.
+        let cause = relation.cause();
+        if relation != Relation::Headers && !blob.may_guess(cause) {
+            return Ok(());
+        }
         let missing = cached.span_len(chunks.clone().filter(|&at| cached.is_missing(at)));
         if self.spent.fetch_add(missing, Relaxed) + missing > BUDGET * blob.round_trip_bytes() {
             return Ok(());
         }
-        blob.prefetch_group(chunks.collect(), Some(permit)).await
+        blob.prefetch_group(chunks.collect(), cause, Some(permit)).await
     }
 }
 

@@ -126,9 +126,12 @@ fn scattered_profile_does_not_cost_a_request_for_each_chunk() {
     let wanted = Vec::from_iter((0..100).map(|step| (blob.fetcher.clone(), 2 * (step * 37 % 100))));
     assert_eq!(startup::plan(&wanted, u64::MAX).len(), 100);
     blob.fetcher.queue.assume_product(4 * WORTH);
-    fixture
-        .runtime()
-        .block_on(startup::stream(&wanted, &fixture.store.prefetcher.forecast, 0));
+    fixture.runtime().block_on(startup::stream(
+        &wanted,
+        &fixture.store.prefetcher.forecast,
+        Cause::Profile,
+        0,
+    ));
     assert!(
         wanted
             .iter()

@@ -39,6 +39,7 @@ fn startup_is_ordered_and_counted() {
     fixture.runtime().block_on(startup::stream(
         &chunks(&blob, [20, 3, 25, 2, 4]),
         &fixture.store.prefetcher.forecast,
+        Cause::Profile,
         0,
     ));
     let span = |at: Range<usize>| sample.chunks[at.start].stored.start..sample.chunks[at.end - 1].stored.end;
@@ -114,7 +115,7 @@ fn startup_follows_overtaking_reader() {
     let blob = fixture.open(&sample);
     let forecast = &fixture.store.prefetcher.forecast;
     let wanted = chunks(&blob, 0..12);
-    let mut stream = Box::pin(startup::stream(&wanted, forecast, 0));
+    let mut stream = Box::pin(startup::stream(&wanted, forecast, Cause::Profile, 0));
     advance(&fixture, &mut stream);
     assert!(
         forecast.record_miss(&sample.chunks[10..11]) == MissKind::Expected && !forecast.has_many_unexpected_misses()
@@ -151,7 +152,12 @@ fn whole_pieces_limit_concurrency() {
         let wanted = chunks(&fixture.open(&sample), (0..30).step_by(5));
         advance(
             &fixture,
-            &mut Box::pin(startup::stream(&wanted, &fixture.store.prefetcher.forecast, 0)),
+            &mut Box::pin(startup::stream(
+                &wanted,
+                &fixture.store.prefetcher.forecast,
+                Cause::Profile,
+                0,
+            )),
         );
         assert_eq!(fixture.requests(), at_once);
     }
