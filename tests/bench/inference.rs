@@ -62,6 +62,10 @@ const ROWS: [Row; 10] = [
 #[derive(Default)]
 struct Figures {
     total: Series,
+    /// From the beginning of the pull until the origin has sent the pull's last byte.
+    download: Series,
+    /// The rest of the pull.
+    unpacking: Series,
     /// A second container.
     again: Series,
     megabytes: Series,
@@ -104,24 +108,21 @@ pub(crate) async fn run(rounds: usize, interrupted: &AtomicBool) -> Result<()> {
         }
     }
     println!("\n## From the pull to the answer: {first_byte:?} to the first byte, {rate} MB/s for each connection\n");
-    println!("| row | seconds | of the warm start | target | second container | origin, MB | memory, MiB |");
-    println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: |");
-    for (
-        (key, .., target),
-        Figures {
-            total,
-            again,
-            megabytes,
-            memory,
-        },
-    ) in rows.iter().zip(&all)
-    {
+    println!(
+        "| row | seconds | download | unpacking after it | of the warm start | target | second container | origin, MB | memory, MiB |"
+    );
+    println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |");
+    for ((key, .., target), figures) in rows.iter().zip(&all) {
+        let total = &figures.total;
+        let download = figures.download.median();
+        let unpacking = figures.unpacking.median();
         let ratio = total.ratio(&all[0].again);
         let target = target.map(|it| format!("{it:.1}")).unwrap_or_default();
-        let again = again.median();
-        let megabytes = megabytes.median();
-        let memory = memory.median();
-        println!("| {key} | {total} | {ratio:.2} | {target} | {again:.2} | {megabytes:.0} | {memory:.0} |");
+        let again = figures.again.median();
+        let megabytes = figures.megabytes.median();
+        let memory = figures.memory.median();
+        print!("| {key} | {total} | {download:.2} | {unpacking:.2} | {ratio:.2} | {target} ");
+        println!("| {again:.2} | {megabytes:.0} | {memory:.0} |");
     }
     println!("\nThe warm start is the second container of `{}`.", rows[0].0);
     Ok(())
@@ -224,6 +225,11 @@ impl Bench {
         pull.args(["images", "pull", "--snapshotter", snapshotter, "--hosts-dir"])
             .arg(containerd.dir.join("certs.d"));
         output(pull.arg(image))?;
+        let pulled = begin.elapsed();
+        let last_byte = self.origin.counts().ended;
+        let download = last_byte.map_or(Duration::ZERO, |at| at.duration_since(begin).min(pulled));
+        figures.download.push(download.as_secs_f64());
+        figures.unpacking.push(pulled.saturating_sub(download).as_secs_f64());
         container("first")?;
         figures.total.push(begin.elapsed().as_secs_f64());
         figures.megabytes.push(self.origin.counts().bytes as f64 / 1e6);

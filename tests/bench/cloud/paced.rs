@@ -37,6 +37,8 @@ pub(crate) struct Counts {
     /// Those that have carried a body.
     pub(super) connections: usize,
     pub(crate) bytes: u64,
+    /// When the last of them was sent.
+    pub(crate) ended: Option<Instant>,
 }
 
 /// What a server has.
@@ -252,7 +254,9 @@ impl Shared {
         state.counts.bytes += length;
         let until = state.busy_until.entry(connection).or_insert(earliest);
         *until = earliest.max(*until) + Duration::from_secs_f64(length as f64 / self.bytes_per_second);
-        *until
+        let due = *until;
+        state.counts.ended = state.counts.ended.max(Some(due));
+        due
     }
 }
 
