@@ -2,7 +2,6 @@
 //!
 //! No failure is cached: the next read of the same bytes asks the sources again.
 
-mod cause;
 mod counters;
 mod decoders;
 mod error;
@@ -20,7 +19,7 @@ mod stream;
 mod table;
 mod transfer;
 
-pub(crate) use cause::Cause;
+pub(crate) use crate::trace::cause::Cause;
 pub use counters::{Counter, Counters, Stamp};
 pub use error::ReadError;
 pub(crate) use fetcher::{Fetcher, MIN_WORTH};

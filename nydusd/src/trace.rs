@@ -3,6 +3,7 @@
 //! A recording holds each read that missed, and each step of each fetch. They are matched by chunk afterwards, because
 //! a reader may wait for a request that it did not start. Without a recording the cost is one atomic load.
 
+pub(crate) mod cause;
 pub(crate) mod usage;
 
 use std::collections::{BTreeMap, HashMap};

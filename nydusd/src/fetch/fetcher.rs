@@ -12,7 +12,7 @@ use nydus_registry::http::Bulk;
 use nydus_registry::{Priority, SourceError, Urgency};
 use tokio::sync::{OnceCell, Semaphore};
 
-use super::cause::Cause;
+use super::Cause;
 use super::error::ReadError;
 use super::intake::Intake;
 use super::queue::{FetchPriority, FetchQueue, Permit, SMALL_REQUEST};

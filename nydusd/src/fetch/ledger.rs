@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::cause::Cause;
+use super::Cause;
 use crate::cache::CachedBlob;
 
 /// In round trips' worth. A guess is always ahead of its reader.

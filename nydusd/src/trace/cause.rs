@@ -26,7 +26,7 @@ pub(crate) enum Cause {
 }
 
 impl Cause {
-    pub(super) const COUNT: usize = Self::Whole as usize;
+    pub(crate) const COUNT: usize = Self::Whole as usize;
 
     /// Returns its name in a trace.
     pub(crate) fn name(self) -> &'static str {
@@ -38,7 +38,7 @@ impl Cause {
             Self::Package => "related modules",
             Self::Siblings => "related packages",
             Self::Helpers => "related programs",
-            Self::Neighbours => "neighbours",
+            Self::Neighbours => "neighbors",
             Self::ReadAhead => "read-ahead",
             Self::Whole => "whole files",
         }

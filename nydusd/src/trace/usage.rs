@@ -5,11 +5,11 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
 
+use nydus_control::offload::PIECE;
 use nydus_rafs::{BlobId, Chunk};
 use serde_json::{Value, json};
 
-use crate::fetch::Cause;
-use crate::prefetch::startup::PIECE;
+use super::cause::Cause;
 
 /// Bounds the memory of a recording that is never stopped.
 const MAX_CHUNKS: usize = 500_000;
@@ -167,4 +167,74 @@ fn parts(chunk: &Chunk, plain: &Range<u64>) -> u64 {
     let first = offset(plain.start) * PARTS / chunk.plain_len();
     let end = (offset(plain.end) * PARTS).div_ceil(chunk.plain_len());
     (first..end).fold(0, |bits, part| bits | 1 << part)
+}
+
+#[cfg(test)]
+mod tests {
+    use nydus_rafs::{Algorithm, ChunkIndex, Compressor, codec};
+
+    use super::*;
+
+    /// A chunk of 64 KiB.
+    fn chunk(index: u32, stored: Range<u64>) -> Chunk {
+        let start = u64::from(index) << 16;
+        Chunk {
+            index: ChunkIndex(index),
+            plain: start..start + (1 << 16),
+            stored,
+            codec: codec::encode(Compressor::None, &[]).0,
+            encrypted: false,
+            algorithm: Algorithm::Blake3,
+            digest: None,
+            container: None,
+            crc32: None,
+        }
+    }
+
+    fn blob() -> BlobId {
+        "ab".repeat(32).parse().unwrap()
+    }
+
+    fn fetch(usage: &mut Usage, cause: Cause, chunks: &[&Chunk], pieces_of: Option<u64>) {
+        usage.add_request(&Request {
+            cause,
+            blob: &blob(),
+            chunks,
+            stored: chunks[0].stored.start..chunks[chunks.len() - 1].stored.end,
+            pieces_of,
+        });
+    }
+
+    #[test]
+    fn every_fetched_byte_has_one_source() {
+        let chunks = [chunk(0, 0..6400), chunk(1, 6400..7040), chunk(2, 8000..9280)];
+        let size = Some(3 * PIECE);
+        let mut usage = Usage::default();
+        // A reader waits for a quarter of the first chunk, and later reads another.
+        usage.add_read(&blob(), &chunks[..1], &(0..1 << 14));
+        fetch(&mut usage, Cause::Miss, &[&chunks[0]], size);
+        usage.add_read(&blob(), &chunks[..1], &(1 << 13..1 << 15));
+        // It reads half of the first guess, and nothing of the second.
+        fetch(&mut usage, Cause::Neighbours, &[&chunks[1], &chunks[2]], size);
+        usage.add_read(&blob(), &chunks[1..2], &(1 << 16..3 << 15));
+
+        let expected = json!({
+            "miss": {"fetched": 1600, "read": 1600},
+            "neighbors": {"fetched": 640 + 1280, "read": 320},
+            "rounding to chunks": {"fetched": 4800 + 960, "read": 1600},
+            "rounding to pieces": {"fetched": PIECE - 9280, "read": 0},
+        });
+        assert_eq!(usage.report(), (expected, 6400 + 640));
+    }
+
+    #[test]
+    fn chunks_of_a_gzip_segment_share_its_bytes() {
+        let chunks = [chunk(0, 0..1280), chunk(1, 0..1280), chunk(2, 1270..1920)];
+        let mut usage = Usage::default();
+        fetch(&mut usage, Cause::Table, &chunks.each_ref(), None);
+        usage.add_read(&blob(), &chunks[..1], &chunks[0].plain);
+
+        let expected = json!({"prefetch table": {"fetched": 1920, "read": 640}});
+        assert_eq!(usage.report(), (expected, 640));
+    }
 }

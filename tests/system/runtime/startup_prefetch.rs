@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nydus_rafs::Bootstrap;
+use nydus_test_support::jobs;
 use nydus_tests::cluster::noise;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::image::rawtar::{self, Entry, file, symlink};
@@ -17,6 +18,7 @@ use nydus_tests::process::{nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 use nydus_tests::scratch::Scratch;
+use nydusd::api::client::Client;
 use serde_json::{Value, json};
 
 const NEEDS: &[Need] = &[
@@ -174,6 +176,33 @@ async fn program_prefetches_libraries_transitively() -> Result<()> {
     for (key, _mounted, cache) in off {
         ensure!(!cache.has("opt/lib/liba.so.1.2"), "{key} did not turn it off");
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn trace_tells_read_guesses_from_unread_ones() -> Result<()> {
+    if !met(NEEDS) {
+        return Ok(());
+    }
+    let entries = vec![
+        file("etc/passwd", "root"),
+        file("lib/libc.so.6", noise(1, 1 << 20)),
+        file("data", noise(2, 1 << 16)),
+    ];
+    let fixture = Fixture::new(Scratch::new("usage")?, entries).await?;
+    let (mut mounted, cache) = fixture.mount("nydus", "on", json!({})).await?;
+    let client = Client::new(&mounted.socket);
+    client.record_trace(true).await?;
+    cache.expect_prefetch(&mut mounted, "etc/passwd", &["lib/libc.so.6"])?;
+    std::fs::read(mounted.path.join("data"))?;
+    jobs::settle(|| Ok(vec![jobs::of_socket(&mounted.socket)?]))?;
+
+    let trace = client.trace().await?;
+    let sources = trace["otherData"]["sources"].as_object().context("no sources")?;
+    let sum = |key: &str| sources.values().filter_map(|source| source[key].as_u64()).sum::<u64>();
+    let read = "root".len() as u64 + (1 << 16);
+    assert_eq!((sum("fetched"), sum("read")), (read + (1 << 20), read), "{sources:?}");
+    assert_eq!(sources["related code"], json!({"fetched": 1 << 20, "read": 0}));
     Ok(())
 }
 

@@ -76,7 +76,7 @@ enum Command {
     Image(image::Options),
     /// List the files of an image's startup profile, for `nydusify profile` and `nydusify optimize`
     Profile(profile::Options),
-    /// Trace what reads wait for while containers start
+    /// Trace what reads wait for, and why bytes are fetched, while containers start
     Trace(trace::Options),
     /// List, pin, verify or prune the caches of nydusd and nydus-p2p
     #[command(after_help = cache::AFTER_HELP)]

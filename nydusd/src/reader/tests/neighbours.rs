@@ -139,3 +139,38 @@ fn scattered_profile_does_not_cost_a_request_for_each_chunk() {
     );
     assert!(fixture.requests() < 20, "{}", fixture.requests());
 }
+
+#[test]
+fn neighbours_stop_unless_they_are_read() {
+    const CHUNK: usize = MIB / 16;
+    let worth = MIN_WORTH + CHUNK as u64;
+    let sample = Sample::packed_by(&[Compressor::None], 5, &[CHUNK; 1600]);
+    // Returns the misses and the cached chunks of a reader that goes backwards in these steps.
+    let walk = |step: usize| {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options {
+            amplify: CHUNK as u64,
+            ..exact()
+        };
+        let fixture = Fixture::new(dir.path(), options, Fake::default());
+        let blob = fixture.open(&sample);
+        blob.fetcher.queue.assume_product(worth);
+        fixture.store.prefetcher.forecast.allow_guesses();
+        let is_ready = |chunk: &&Chunk| blob.is_ready(chunk.plain.clone());
+        let mut misses = 0;
+        for chunk in sample.chunks.iter().rev().step_by(step) {
+            let is_miss = !is_ready(&chunk);
+            sample.check(&blob, chunk.plain.clone());
+            if is_miss {
+                misses += 1;
+                fixture.settle();
+            }
+        }
+        (misses, sample.chunks.iter().filter(is_ready).count())
+    };
+
+    let (_, cached) = walk(64);
+    assert!(cached < 800, "{cached} chunks were fetched for 25 reads");
+    let (misses, _) = walk(1);
+    assert!(misses < 20, "a reader of all chunks missed {misses}");
+}

@@ -87,3 +87,60 @@ async fn large_blob_with_a_wrong_byte_breaks_off() {
     assert_eq!(answer.status(), 200);
     assert!(answer.bytes().await.is_err());
 }
+
+async fn as_containerd(node: &Node, path: &str) -> reqwest::Result<bytes::Bytes> {
+    let url = format!("http://{}{path}?ns={}", node.at, node.registry);
+    let request = node.client.get(url).header("User-Agent", "containerd/2.1.0");
+    request.send().await?.error_for_status()?.bytes().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blob_is_checked_after_containerd_has_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
+    let node = Node::start(dir.path(), &origin, "").await;
+    let content = random_bytes(32 * MIB + 5, 99);
+    let path = origin.blob("a", &content);
+    assert!(as_containerd(&node, &path).await.unwrap() == content);
+    node.until("nydus_p2p_finished_blobs_total", 1).await;
+
+    origin.take_sent();
+    assert!(as_containerd(&node, &path).await.unwrap() == content);
+    assert_eq!(origin.sent(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn containerd_gets_wrong_bytes_only_once() {
+    for retries_at_once in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let origin = MockRegistry::start();
+        let liar = MockRegistry::start();
+        let content = random_bytes(32 * MIB + 5, 100);
+        let path = origin.blob("open", &content);
+        liar.blob("open", &content);
+        liar.set(Mode::Corrupt);
+        let settings = format!("[[mirror]]\nurl = \"http://{}\"", liar.host);
+        let node = Node::start(dir.path(), &origin, &settings).await;
+
+        let first = as_containerd(&node, &path).await.unwrap();
+        assert!(
+            first.len() == content.len() && first != content,
+            "the first download does not wait for the check"
+        );
+        if !retries_at_once {
+            node.until("nydus_p2p_refuted_blobs_total", 1).await;
+        }
+        assert!(as_containerd(&node, &path).await.unwrap() == content);
+        assert_eq!(node.total("nydus_p2p_refuted_blobs_total").await, 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blob_that_cannot_be_checked_later_is_checked_for_containerd() {
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
+    let node = Node::start(dir.path(), &origin, "quota = \"16MiB\"").await;
+    let path = origin.blob("a", &random_bytes(32 * MIB + 5, 101));
+    origin.set(Mode::Corrupt);
+    assert!(as_containerd(&node, &path).await.is_err());
+}
