@@ -28,6 +28,8 @@ fail() {
 
 has() { command -v "$1" >/dev/null; }
 
+is_installed() { [ -f "$prefix/$1" ] && [ "$(sha256sum <"$1")" = "$(sha256sum <"$prefix/$1")" ]; }
+
 delete_listed() { (cd $prefix && xargs -r rm -f); }
 
 # Nydus, which Kata also brings, has the same names and the same socket.
@@ -35,7 +37,7 @@ refuse_other_nydus() {
   advice="remove it first, as $PWD/share/doc/shoal/docs/guides/migrate.md says"
   ! grep -qs 'run/containerd-nydus/containerd-nydus-grpc.sock$' /proc/net/unix || fail "another nydus snapshotter is running: $advice"
   for file in bin/containerd-nydus-grpc bin/nydusd; do
-    [ ! -e $prefix/$file ] || [ "$(sha256sum <$file)" = "$(sha256sum <$prefix/$file)" ] || fail "$prefix/$file is of another installation: $advice"
+    [ ! -e $prefix/$file ] || is_installed $file || fail "$prefix/$file is of another installation: $advice"
   done
 }
 
@@ -51,6 +53,8 @@ install_files() {
     mode=644
     [ ! -x "$file" ] || mode=755
     [ "${file%%/*}" != bin ] || [ -z "$links" ] || [ ! "$file" -ef "$prefix/$file" ] || continue
+    # systemd would take a unit with a newer time for changed.
+    case $file in lib/systemd/*) ! is_installed "$file" || continue ;; esac
     # Renaming leaves running programs intact, and a restart never sees half a file.
     link_program "$file" || install -D -m $mode "$file" "$prefix/$file.new"
     # Nor does a boot after a power cut. XFS may keep a new name without its data.

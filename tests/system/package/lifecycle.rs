@@ -70,6 +70,8 @@ async fn lifecycle(format: Format) -> Result<()> {
     deliver(format, Release::Next, &testbed.nodes)?;
     let invocations = || node.sh(&format!("systemctl show --value -p InvocationID {UNITS}"));
     let old = invocations()?;
+    let last_reload = || node.sh("systemctl show --value -p UnitsLoadTimestampMonotonic");
+    let reloaded = last_reload()?;
     node.sh("echo 'misspelt = 1' >> /etc/nydus/nydus-p2p.toml")?;
     ensure_fails(node, install, "misspelt")?;
     ensure!(invocations()? == old);
@@ -84,6 +86,24 @@ async fn lifecycle(format: Format) -> Result<()> {
     let restarted: Vec<_> = invocations()?.split_whitespace().map(|id| !old.contains(id)).collect();
     ensure!(restarted == [true, false, true], "{UNITS}: {restarted:?}");
     node.sh("sha256sum -c edited")?;
+
+    // systemd is reloaded only for a changed unit or drop-in, because that can take the GPUs from containers.
+    ensure!(last_reload()? == reloaded, "an upgrade with equal units has reloaded");
+    for (file, unit) in [
+        ("nydus-p2p.service", "nydus-p2p"),
+        ("containerd.service.d/zz-shoal.conf", "containerd"),
+    ] {
+        node.sh(&format!(
+            "printf '[Unit]\\nDescription=earlier\\n' >>{prefix}/lib/systemd/system/{file}; systemctl daemon-reload"
+        ))?;
+        let description = || node.sh(&format!("systemctl show --value -p Description {unit}"));
+        ensure!(description()?.trim() == "earlier");
+        node.sh(match format {
+            Format::Deb => "dpkg -i shoal_*.deb",
+            Format::Tarball => install,
+        })?;
+        ensure!(description()?.trim() != "earlier", "systemd has not read {file}");
+    }
 
     ensure_fails(node, remove, "containers still use")?;
     ensure_installed(node, prefix)?;

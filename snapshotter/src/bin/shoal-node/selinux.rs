@@ -1,4 +1,4 @@
-//! What SELinux has denied, and the label that pods need on a directory of the node.
+//! What SELinux has denied, and the labels that pods and systemd need on the chart's files.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -33,13 +33,21 @@ pub(crate) fn label_for_pods(path: &Path) -> Result<()> {
         return Ok(());
     }
     // It follows no link, and comes to the top last.
-    service::output(
-        Command::new("chcon")
-            .env("PATH", service::PATH)
-            .args(["-R", POD_LABEL])
-            .arg(path),
-    )
-    .map(drop)
+    chcon(["-R", POD_LABEL], path)
+}
+
+/// Lets systemd run a file outside the directories of programs. Red Hat's policy lets it run no file of `var_lib_t`.
+pub(crate) fn label_as_program(path: &Path) -> Result<()> {
+    if !Path::new(ENFORCE).exists() {
+        return Ok(());
+    }
+    chcon(["--type", "bin_t"], path)
+}
+
+fn chcon(arguments: [&str; 2], path: &Path) -> Result<()> {
+    let mut command = Command::new("chcon");
+    command.env("PATH", service::PATH).args(arguments).arg(path);
+    service::output(&mut command).map(drop)
 }
 
 /// Describes the recent denials that concern Shoal's programs, or files on FUSE and EROFS.

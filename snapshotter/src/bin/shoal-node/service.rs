@@ -137,6 +137,13 @@ impl Service {
         read().with_context(|| format!("inspecting process {pid}"))
     }
 
+    /// Returns `None` if it has ended, or its parent has.
+    pub(crate) fn parent(&self) -> Option<Self> {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid?)).ok()?;
+        let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
+        Self::of_process(parent.trim().parse().ok()?).ok()
+    }
+
     /// Returns the last value of a flag with one of these names.
     pub(crate) fn flag(&self, names: &[&str]) -> Option<&str> {
         self.args.iter().enumerate().rev().find_map(|(index, arg)| {
@@ -229,6 +236,15 @@ pub(crate) fn property(unit: &str, name: &str) -> Result<String> {
 
 pub(crate) fn is_disabled(unit: &str) -> Result<bool> {
     Ok(has_systemd() && property(unit, "UnitFileState")? == "disabled")
+}
+
+/// Has systemd read its files again only if those of `unit` have changed: a reload can take the GPUs from running
+/// containers.
+pub(crate) fn reload_if_changed(unit: &str) -> Result<()> {
+    if property(unit, "NeedDaemonReload")? != "no" {
+        systemctl(&["daemon-reload"])?;
+    }
+    Ok(())
 }
 
 /// Restarts a unit, and waits until `ready` succeeds. Fails at once if its process ends.

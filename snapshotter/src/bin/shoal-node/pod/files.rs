@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use nydus_host::private;
 
+use crate::selinux;
+
 /// Gives a file this content, unless it has it.
 pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> Result<()> {
     if holds(path, content) {
@@ -30,13 +32,16 @@ pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> Result<()> {
     replace().with_context(|| format!("writing {}", path.display()))
 }
 
-/// Replaces a file, which may be a running program.
-pub(super) fn copy_file(source: &Path, path: &Path) -> Result<()> {
+/// Puts this program at `path`, for systemd to run. An earlier one there may be running.
+pub(super) fn copy_own_program(path: &Path) -> Result<()> {
     let draft = path.with_extension("new");
-    fs::copy(source, &draft)
-        .and_then(|_| File::open(&draft)?.sync_all())
-        .and_then(|()| fs::rename(&draft, path))
-        .with_context(|| format!("writing {}", path.display()))
+    let replace = || {
+        fs::copy("/proc/self/exe", &draft)?;
+        selinux::label_as_program(&draft)?;
+        File::open(&draft)?.sync_all()?;
+        anyhow::Ok(fs::rename(&draft, path)?)
+    };
+    replace().with_context(|| format!("writing {}", path.display()))
 }
 
 pub(super) fn holds(path: &Path, content: &[u8]) -> bool {

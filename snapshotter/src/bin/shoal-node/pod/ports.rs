@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::Result;
 
 use super::{files, host, requirements};
-use crate::service::systemctl;
+use crate::service::{self, systemctl};
 
 const PACKAGED_UNIT: &str = include_str!("../../../../../systemd/nydus-p2p-ports.service");
 const NAME: &str = "shoal-chart-ports.service";
@@ -32,7 +32,7 @@ pub(super) fn install(data_dir: &Path) -> Result<()> {
     let unit = lines.join("\n") + "\n\n[Install]\nWantedBy=multi-user.target\n";
 
     std::fs::create_dir_all(host::state("ports"))?;
-    files::copy_file(Path::new("/proc/self/exe"), &program)?;
+    files::copy_own_program(&program)?;
     // A restart opens the ports for a moment, and the mirror's pod may be restarting too.
     let verb = if files::holds(Path::new(UNIT), unit.as_bytes()) {
         "start"
@@ -40,7 +40,11 @@ pub(super) fn install(data_dir: &Path) -> Result<()> {
         "restart"
     };
     files::write(Path::new(UNIT), unit.as_bytes(), 0o644)?;
-    systemctl(&["enable", NAME])?;
+    // This also reloads systemd.
+    if service::is_disabled(NAME)? {
+        systemctl(&["enable", NAME])?;
+    }
+    service::reload_if_changed(NAME)?;
     systemctl(&[verb, NAME]).map(drop)
 }
 

@@ -59,7 +59,7 @@ pub(super) fn set_boot_hook(is_wanted: bool) -> Result<()> {
     let hook = directory.join("zz-shoal-pulls.conf");
     let program = host::state("shoal-node");
     if is_wanted && !journal.pulls.config.is_empty() && requirements::check().is_ok() {
-        files::copy_file(Path::new("/proc/self/exe"), &program)?;
+        files::copy_own_program(&program)?;
         let text = format!("[Service]\nExecStartPre=-{} reapply containerd\n", program.display());
         files::write(&hook, text.as_bytes(), 0o644)?;
     } else if hook.exists() {
@@ -69,7 +69,7 @@ pub(super) fn set_boot_hook(is_wanted: bool) -> Result<()> {
     } else {
         return Ok(());
     }
-    service::systemctl(&["daemon-reload"]).map(drop)
+    service::reload_if_changed(&unit)
 }
 
 fn apply(selection: &Selection, containerd: &Containerd) -> Result<Option<String>> {
