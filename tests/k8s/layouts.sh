@@ -85,6 +85,7 @@ scene_flags_only() {
 }
 
 scene_one_unit() {
+  await says containerd.service on n3 'cat /proc/$(pgrep -x kubelet)/cgroup'
   serves_private_pods
   says 'image-service-endpoint.* --max-pods=99 --node-labels' on n3 'pgrep -ax kubelet'
   # Each has containerd's program print its settings, which the others must not take for a second daemon.

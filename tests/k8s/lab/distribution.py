@@ -97,7 +97,9 @@ def k0s(socket: str) -> tuple[list[str], list[str]]:
     else:
         main["imports"] = [f"{drop_ins}/*.toml"]
     config = write(Path("/etc/k0s/containerd.toml"), "# k0s_managed=true\n" + toml(main))
-    own = write(Path("/run/k0s/kubelet/config.yaml"), (SOURCES / "kubelet.yaml").read_text())
+    # As in k0s's pkg/component/controller/workerconfig/reconciler.go. kubelet then leaves the cgroup of the unit.
+    moves = "kubeletCgroups: /system.slice/containerd.service\n"
+    own = write(Path("/run/k0s/kubelet/config.yaml"), (SOURCES / "kubelet.yaml").read_text() + moves)
     return ["--root=/var/lib/k0s/containerd", "--state=/run/k0s/containerd", f"--address={socket}", f"--config={config}"], [f"--config={own}"]
 
 

@@ -38,9 +38,11 @@ pub(crate) struct Kubelet {
 
 impl Kubelet {
     pub(crate) fn find() -> Result<Option<Self>> {
-        let found = Service::find("kubelet")?;
-        let is_running = found.as_ref().is_some_and(|service| service.pid.is_some());
-        Ok(if is_running { found } else { built_in()?.or(found) }.map(Self::of))
+        let service = match Service::find("kubelet")? {
+            Some(running) if running.pid.is_some() => Some(with_starting_unit(running)?),
+            stopped => built_in()?.or(stopped),
+        };
+        Ok(service.map(Self::of))
     }
 
     pub(crate) fn of(service: Service) -> Self {
@@ -186,6 +188,28 @@ impl Kubelet {
         let address = format!("{host}:{}", value("healthz-port", "healthzPort", "10248")?);
         Ok(http::get_tcp(&address, "/healthz").await.is_ok().then_some(address))
     }
+}
+
+/// Gives a running kubelet the unit that has started it. With `kubeletCgroups`, which k0s always sets, it has left that
+/// unit's cgroup.
+fn with_starting_unit(kubelet: Service) -> Result<Service> {
+    const UNIT: &str = "kubelet.service";
+    let has_moved = service::has_systemd() && kubelet.own_unit("kubelet").is_none();
+    if !has_moved || !kubelet.is_started_by_root().is_ok_and(|is| is) {
+        return Ok(kubelet);
+    }
+    let unit = if service::property(UNIT, "MainPID")?.parse().ok() == kubelet.pid {
+        Some(UNIT.to_owned())
+    } else if let Some(parent) = kubelet.parent().filter(|parent| parent.own_unit("kubelet").is_some()) {
+        parent.unit
+    } else {
+        // It has outlived the process that started it.
+        Service::of_distribution("containerd")?.and_then(|sibling| sibling.unit)
+    };
+    Ok(Service {
+        unit: unit.or(kubelet.unit),
+        ..kubelet
+    })
 }
 
 /// Returns the kubelet within k3s, which from 1.32 on reads a directory beside containerd's. The process is that of

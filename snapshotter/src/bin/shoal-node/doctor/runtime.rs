@@ -208,6 +208,12 @@ pub(super) async fn kubelet(found: &mut Findings, kubelet: Option<&Kubelet>, nod
         return;
     };
     let install = "run `shoal-node install --kubelet`";
+    let set_endpoint = if matches!(kubelet.additions(&config.address), Ok(None)) {
+        let endpoint = kubelet::endpoint(&config.address);
+        format!("Shoal cannot change this kubelet, so start it with --image-service-endpoint={endpoint}")
+    } else {
+        install.to_owned()
+    };
     match (uses, &config.image_service) {
         (true, None) => found.problem(
             "its image endpoint is the snapshotter, whose image service is off",
@@ -223,7 +229,7 @@ pub(super) async fn kubelet(found: &mut Findings, kubelet: Option<&Kubelet>, nod
                 kubelet::endpoint(&config.address)
             ),
             format!(
-                "{install}, or turn enable_cri_keychain off in {}",
+                "{set_endpoint}, or turn enable_cri_keychain off in {}",
                 node.config.display()
             ),
         ),
