@@ -5,7 +5,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -130,7 +130,8 @@ pub(super) async fn configure(options: &Options) -> Result<()> {
         Some(label) => api::label(&options.node, label).await?,
         None => None,
     };
-    complete(&mut config, options.address, zone)?;
+    let api_server = std::env::var("KUBERNETES_SERVICE_HOST").ok();
+    complete(&mut config, needs_ipv6(options.address, api_server.as_deref()), zone)?;
 
     // A chart that was rendered without access to the cluster has an empty Secret, so the pods make the key.
     let key_file = &mut config["swarm"]["cluster_key_file"];
@@ -147,7 +148,12 @@ pub(super) async fn configure(options: &Options) -> Result<()> {
     files::write(&options.output, text.as_bytes(), 0o600)
 }
 
-fn complete(config: &mut Value, address: IpAddr, zone: Option<String>) -> Result<()> {
+/// The seeds come from a Service, which has the family of the API server's. A node with both may list the other first.
+fn needs_ipv6(node: IpAddr, api_server: Option<&str>) -> bool {
+    node.is_ipv6() || api_server.is_some_and(|host| host.parse::<Ipv6Addr>().is_ok())
+}
+
+fn complete(config: &mut Value, needs_ipv6: bool, zone: Option<String>) -> Result<()> {
     let swarm = config
         .get_mut("swarm")
         .and_then(Value::as_object_mut)
@@ -155,7 +161,7 @@ fn complete(config: &mut Value, address: IpAddr, zone: Option<String>) -> Result
     if let Some(zone) = zone {
         swarm.insert("zone".into(), zone.into());
     }
-    if address.is_ipv6() {
+    if needs_ipv6 {
         swarm.entry("listen").or_insert("[::]:4011".into());
         for key in ["metrics_listen", "pod_listen"] {
             if let Some(port) = config[key]
@@ -192,17 +198,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ipv6_node_listens_on_both_families() {
-        let completed = |address: &str| {
+    fn ipv6_node_or_service_listens_on_both_families() {
+        let completed = |address: &str, api_server: &str| {
             let mut config = json!({"metrics_listen": "0.0.0.0:4002", "swarm": {}});
-            complete(&mut config, address.parse().unwrap(), Some("a".into())).unwrap();
+            let is_ipv6 = needs_ipv6(address.parse().unwrap(), Some(api_server));
+            complete(&mut config, is_ipv6, Some("a".into())).unwrap();
             config
         };
         assert_eq!(
-            completed("10.0.0.1"),
+            completed("10.0.0.1", "10.96.0.1"),
             json!({"metrics_listen": "0.0.0.0:4002", "swarm": {"zone": "a"}})
         );
         let both = json!({"metrics_listen": "[::]:4002", "swarm": {"listen": "[::]:4011", "zone": "a"}});
-        assert_eq!(completed("fd00::1"), both);
+        assert_eq!(completed("fd00::1", "api.example"), both);
+        assert_eq!(completed("10.0.0.1", "fd96::1"), both);
     }
 }
