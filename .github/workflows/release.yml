@@ -45,7 +45,9 @@ jobs:
         with:
           name: release
           path: target/dist
+      # GitHub attests for a private repository only with its Enterprise plan, which the variable ATTEST states.
       - uses: actions/attest-build-provenance@v2
+        if: github.event.repository.visibility == 'public' || vars.ATTEST == 'true'
         with:
           subject-path: target/dist/shoal-*/*
       - name: Push the image and the chart

@@ -54,6 +54,7 @@ for_packages() {
 
 for_containers() {
   for_build
+  "$(dirname "$0")/cgroups.sh"
   server containerd 'containerd ctr containerd-shim-runc-v2'
   server 'runc libseccomp2' runc
   server docker-registry docker-registry
