@@ -61,6 +61,11 @@ def settings(hosts: str, version: int) -> dict:
 
 
 def rancher(name: str, socket: str) -> tuple[list[str], list[str]]:
+    """Follows k3s-io/k3s, whose agent RKE2 uses too. pkg/agent/containerd/config.go picks the template and writes the hosts.toml
+    files, and pkg/daemons/agent/agent.go writes kubelet's defaults.
+
+    Not imitated: releases with containerd 1.x pass its root, state and socket as flags (pkg/agent/containerd/config_linux.go).
+    """
     agent = Path("/var/lib/rancher") / name / "agent"
     etc = agent / "etc/containerd"
     names = {2: "config.toml"} if IS_1_X else {3: "config-v3.toml", 2: "config.toml"}
@@ -82,6 +87,11 @@ def rancher(name: str, socket: str) -> tuple[list[str], list[str]]:
 
 
 def k0s(socket: str) -> tuple[list[str], list[str]]:
+    """Follows pkg/component/worker in k0sproject/k0s. containerd/component.go has containerd's flags and main file,
+    containerd/configurer.go merges the drop-ins for 1.x, and kubelet.go has kubelet's flags and file.
+
+    Not imitated: k0s restarts containerd when a drop-in changes, and a child that has ended (pkg/supervisor/supervisor.go).
+    """
     drop_ins = Path("/etc/k0s/containerd.d")
     drop_ins.mkdir(parents=True, exist_ok=True)
     files = {path: tomllib.loads(path.read_text()) for path in sorted(drop_ins.glob("*.toml"))}

@@ -61,11 +61,17 @@ case "$*" in *forbidden*) echo "the verifier forbids this name"; exit 1 ;; esac
 E
     ;;
   kind)
+    # kubernetes-sigs/kind, below images/base/files/etc: containerd/config.toml names overlayfs, and has a proxy plugin and no
+    # config_path. systemd/system/kubelet.service.d/10-kubeadm.conf passes kubelet's file in a variable.
     sed -i '/registry\]$/d; /config_path/d; /cri.v1.images/,+1d; /containerd\]$/a\  snapshotter = "overlayfs"' etc/containerd/config.toml
     # Nothing listens there.
     printf '%s\n' [proxy_plugins] '[proxy_plugins."fuse-overlayfs"]' 'type = "snapshot"' 'address = "/run/fuse-overlayfs.sock"' >>etc/containerd/config.toml
     starts_kubelet --config=/etc/kubernetes/kubelet.yaml ;;
   eks)
+    # awslabs/amazon-eks-ami: nodeadm/internal/containerd/config.template.toml has two directories of hosts, and
+    # nodeadm/internal/kubelet/config.go writes kubelet's files. Below templates/al2023/runtime/rootfs/etc/systemd/system,
+    # nodeadm-config.service writes at each boot, and nodeadm-run.service then starts the services.
+    # Not imitated: kubelet.service there requires containerd.service, and so restarts with it.
     sed -i 's|certs.d"|certs.d:/etc/docker/certs.d"|' etc/containerd/config.toml
     mkdir etc/kubernetes/kubelet.d
     head -2 etc/kubernetes/kubelet.yaml >etc/kubernetes/kubelet.d/40-generated.conf
@@ -73,6 +79,9 @@ E
     rm $units/lab.target.wants/containerd.service
     regenerates '' ;;
   gke)
+    # GKE's public relative is cluster/gce/gci in kubernetes/kubernetes. The units of node.yaml run configure.sh, which downloads
+    # kubelet's file, and configure-helper.sh, which writes containerd's, with registry.mirrors, and restarts it.
+    # Not imitated: that script also writes kubelet.service anew.
     sed -i '/registry\]$/d; /config_path/d' etc/containerd/config.toml
     printf '%s\n' '[plugins."io.containerd.grpc.v1.cri".registry.mirrors."docker.io"]' '  endpoint = ["https://mirror.example"]' >>etc/containerd/config.toml
     # What the installer asks of an operator who wants mirror.plainImages there.
@@ -81,16 +90,21 @@ E
     starts_kubelet '--config /etc/kubernetes/kubelet.yaml'
     regenerates containerd.service ;;
   aks)
+    # Azure/AgentBaker: parts/linux/cloud-init/artifacts/kubelet.service takes its flags from /etc/default/kubelet, and a file
+    # for kubelet is optional. aks-node-controller/parser/templates/containerd.toml.gtpl sets config_path.
     rm etc/kubernetes/kubelet.yaml
     starts_kubelet "--cluster-dns=10.96.0.10 --cluster-domain=cluster.local --fail-swap-on=false --oom-score-adj=0 \
       --feature-gates=KubeletInUserNamespace=true --make-iptables-util-chains=false" ;;
   k3s)
+    # k3s-io/k3s: k3s.service is the unit, and pkg/daemons/agent/agent.go starts kubelet.
     # No process is named kubelet there.
     mv usr.local/bin/{kubelet,k3s-agent}
     one_unit k3s-agent notify k3s
     # A release that imports no drop-ins.
     touch etc/generator/early ;;
+  # rancher/rke2: bundle/lib/systemd/system/rke2-agent.service is the unit, and pkg/podexecutor/staticpod.go runs kubelet as a child.
   rke2) one_unit rke2-agent notify rke2 ;;
+  # k0sproject/k0s: the unit of pkg/install/linux_systemd.go has no Type, and escapes each argument.
   k0s) one_unit k0sworker simple 'k0s --kubelet-extra-args=--max-pods=99\x20--node-labels=lab=yes' ;;
   *) echo "no layout $1" >&2; exit 1 ;;
 esac
