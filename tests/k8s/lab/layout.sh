@@ -18,10 +18,18 @@ ExecStart=/usr/local/bin/kubelet \
 E
 }
 
-# regenerates AFTER: at each boot a unit writes both files, and then starts both services.
+# as_json: converts kubelet's YAML, which has one key in each line and no quotes. Sorted, its kind is not at the top.
+as_json() {
+  python3 -c 'import json, re, sys
+quoted = lambda word: word[0] if re.fullmatch(r"true|false|\d+", word[0]) else json.dumps(word[0])
+entries = re.sub(r"[\w./-]+", quoted, ",".join(sys.stdin))
+print(json.dumps(json.loads("{" + entries + "}"), indent=4, sort_keys=True), end="")'
+}
+
+# regenerates AFTER KUBELET-FILE: at each boot a unit writes both files, and then starts both services.
 regenerates() {
   mkdir -p etc/generator
-  cp etc/containerd/config.toml etc/kubernetes/kubelet.yaml etc/generator/
+  cp etc/containerd/config.toml "$2" etc/generator/
   rm $units/lab.target.wants/kubelet.service
   cat >$units/generator.service <<E
 [Unit]
@@ -29,7 +37,7 @@ After=$1
 [Service]
 Type=oneshot
 ExecStart=cp /etc/generator/config.toml /etc/containerd/
-ExecStart=cp /etc/generator/kubelet.yaml /etc/kubernetes/
+ExecStart=cp /etc/generator/${2##*/} /$2
 ExecStart=systemctl restart containerd
 ExecStart=systemctl restart kubelet
 E
@@ -73,11 +81,14 @@ E
     # nodeadm-config.service writes at each boot, and nodeadm-run.service then starts the services.
     # Not imitated: kubelet.service there requires containerd.service, and so restarts with it.
     sed -i 's|certs.d"|certs.d:/etc/docker/certs.d"|' etc/containerd/config.toml
-    mkdir etc/kubernetes/kubelet.d
-    head -2 etc/kubernetes/kubelet.yaml >etc/kubernetes/kubelet.d/40-generated.conf
-    starts_kubelet '--config /etc/kubernetes/kubelet.yaml --config-dir /etc/kubernetes/kubelet.d'
+    config=etc/kubernetes/kubelet/config.json
+    mkdir -p $config.d
+    as_json <etc/kubernetes/kubelet.yaml >$config
+    head -2 etc/kubernetes/kubelet.yaml | as_json >$config.d/40-nodeadm.conf
+    rm etc/kubernetes/kubelet.yaml
+    starts_kubelet "--config /$config --config-dir /$config.d"
     rm $units/lab.target.wants/containerd.service
-    regenerates '' ;;
+    regenerates '' $config ;;
   gke)
     # GKE's public relative is cluster/gce/gci in kubernetes/kubernetes. The units of node.yaml run configure.sh, which downloads
     # kubelet's file, and configure-helper.sh, which writes containerd's, with registry.mirrors, and restarts it.
@@ -88,7 +99,7 @@ E
     mkdir -p etc/containerd/certs.d/docker.io
     echo '[host."https://mirror.example"]' >etc/containerd/certs.d/docker.io/hosts.toml
     starts_kubelet '--config /etc/kubernetes/kubelet.yaml'
-    regenerates containerd.service ;;
+    regenerates containerd.service etc/kubernetes/kubelet.yaml ;;
   aks)
     # Azure/AgentBaker: parts/linux/cloud-init/artifacts/kubelet.service takes its flags from /etc/default/kubelet, and a file
     # for kubelet is optional. aks-node-controller/parser/templates/containerd.toml.gtpl sets config_path.
