@@ -93,7 +93,7 @@ E
     # GKE's public relative is cluster/gce/gci in kubernetes/kubernetes. The units of node.yaml run configure.sh, which downloads
     # kubelet's file, and configure-helper.sh, which writes containerd's, with registry.mirrors, and restarts it.
     # Not imitated: that script also writes kubelet.service anew.
-    sed -i '/registry\]$/d; /config_path/d' etc/containerd/config.toml
+    sed -i '/registry\]$/d; /config_path/d; /^version/a required_plugins = ["io.containerd.grpc.v1.cri"]' etc/containerd/config.toml
     printf '%s\n' '[plugins."io.containerd.grpc.v1.cri".registry.mirrors."docker.io"]' '  endpoint = ["https://mirror.example"]' >>etc/containerd/config.toml
     # What the installer asks of an operator who wants mirror.plainImages there.
     mkdir -p etc/containerd/certs.d/docker.io
