@@ -31,7 +31,8 @@ impl ConfigLayout {
     pub(crate) fn find(containerd: &Service) -> Result<(Self, PathBuf)> {
         let config = config_file(containerd);
         let is_of_k0s = match journal::read(&config)? {
-            Some(text) => text.starts_with(K0S_HEADER),
+            // k0s takes its mark on any line, and before 1.30 wrote an empty line first.
+            Some(text) => text.lines().any(|line| line.starts_with(K0S_HEADER)),
             None => containerd.distribution() == Some(Distribution::K0s),
         };
         let layout = if is_of_k0s {

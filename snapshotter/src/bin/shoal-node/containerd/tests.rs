@@ -411,7 +411,7 @@ fn generated_file_stays_and_keeps_its_effect() {
 #[test]
 fn copy_in_a_drop_in_that_k0s_merges_is_cleaned() {
     for mut node in all() {
-        node.write("config.toml", "# k0s_managed=true\nversion = 2\n");
+        node.write("config.toml", "\n# k0s_managed=true\nversion = 2\n");
         node.restart_with("config.toml");
         node.write("containerd.d/other.toml", &DISCARDING.replace("overlayfs", NYDUS));
         let changes = node
