@@ -12,6 +12,7 @@ use super::Access::Buffered;
 use nydus_control::offload::{Listing, Request};
 
 use super::*;
+use crate::cache::holds::Hold;
 use crate::cache::index::Index;
 use crate::cache::inflight::{End, FetchGroup, Step};
 use crate::cache::pieces::PieceLookup;
