@@ -143,10 +143,11 @@ fn scattered_profile_does_not_cost_a_request_for_each_chunk() {
 #[test]
 fn neighbours_stop_unless_they_are_read() {
     const CHUNK: usize = MIB / 16;
+    const CHUNKS: usize = 1600;
     let worth = MIN_WORTH + CHUNK as u64;
-    let sample = Sample::packed_by(&[Compressor::None], 5, &[CHUNK; 1600]);
-    // Returns the misses and the cached chunks of a reader that goes backwards in these steps.
-    let walk = |step: usize| {
+    let sample = Sample::packed_by(&[Compressor::None], 5, &[CHUNK; CHUNKS]);
+    // Returns the misses and the cached chunks of a reader that reads at these distances from the end.
+    let walk = |distances: Vec<usize>| {
         let dir = tempfile::tempdir().unwrap();
         let options = Options {
             amplify: CHUNK as u64,
@@ -158,7 +159,8 @@ fn neighbours_stop_unless_they_are_read() {
         fixture.store.prefetcher.forecast.allow_guesses();
         let is_ready = |chunk: &&Chunk| blob.is_ready(chunk.plain.clone());
         let mut misses = 0;
-        for chunk in sample.chunks.iter().rev().step_by(step) {
+        for distance in distances {
+            let chunk = &sample.chunks[CHUNKS - 1 - distance];
             let is_miss = !is_ready(&chunk);
             sample.check(&blob, chunk.plain.clone());
             if is_miss {
@@ -169,8 +171,9 @@ fn neighbours_stop_unless_they_are_read() {
         (misses, sample.chunks.iter().filter(is_ready).count())
     };
 
-    let (_, cached) = walk(64);
-    assert!(cached < 800, "{cached} chunks were fetched for 25 reads");
-    let (misses, _) = walk(1);
+    // Each read is just beyond the last area, so the areas grow until they have the whole file.
+    let (_, cached) = walk(vec![0, 48, 128, 272, 544, 816, 1088, 1360]);
+    assert!(cached < 1100, "{cached} chunks were fetched for eight reads");
+    let (misses, _) = walk(Vec::from_iter(0..CHUNKS));
     assert!(misses < 20, "a reader of all chunks missed {misses}");
 }
