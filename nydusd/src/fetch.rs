@@ -3,7 +3,6 @@
 //! No failure is cached: the next read of the same bytes asks the sources again.
 
 mod counters;
-mod decoders;
 mod error;
 mod fetcher;
 mod intake;

@@ -46,10 +46,6 @@ impl DemandSignal {
         self.awaited.cancelled().await;
     }
 
-    pub(crate) fn is_raised(&self) -> bool {
-        self.awaited.is_cancelled()
-    }
-
     fn raise(&self) {
         self.awaited.cancel();
         self.priority.raise();

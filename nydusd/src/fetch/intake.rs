@@ -34,15 +34,8 @@ pub(super) struct Intake {
 
 impl Intake {
     /// Decodes and verifies the claimed chunks in `stored`, which begins at offset `start` of the blob. Returns the
-    /// bytes for a reader, and the claims that failed. Once `goes_on` is false, the rest stays in `claims`. The last
-    /// chunks may be left to [`Self::write`]. Blocks.
-    pub(super) fn take_while(
-        &mut self,
-        claims: &mut Vec<Claim>,
-        start: u64,
-        stored: &Bytes,
-        goes_on: impl Fn() -> bool,
-    ) -> Decoded {
+    /// bytes for a reader, and the claims that failed. The last chunks may be left to [`Self::write`]. Blocks.
+    pub(super) fn take(&mut self, claims: Vec<Claim>, start: u64, stored: &Bytes) -> Decoded {
         let mut valid = ChunkBytes::new();
         let mut invalid = Vec::new();
         // Small files of an OCI layer share a segment of its gzip stream, which one decoder inflates once.
@@ -50,15 +43,12 @@ impl Intake {
 
         // Chunks that need no decoding can stay in the response's buffer, which saves a copy.
         let may_share = self.verifies && (claims.len() == 1 || self.fill != Fill::Buffered);
-        let shares = may_share && can_share(claims, stored.len() as u64);
+        let shares = may_share && can_share(&claims, stored.len() as u64);
         let layout = self.cached.layout.clone();
 
         // Chunks that a reader waits for go first.
-        let (awaited, others): (Vec<_>, Vec<_>) = claims.drain(..).partition(Claim::is_awaited);
-        let mut rest = awaited.into_iter().chain(others);
-        while goes_on()
-            && let Some(claim) = rest.next()
-        {
+        let (awaited, others): (Vec<_>, Vec<_>) = claims.into_iter().partition(Claim::is_awaited);
+        for claim in awaited.into_iter().chain(others) {
             let began = Instant::now();
             let at = claim.at();
             let chunk = layout.chunk(at);
@@ -85,7 +75,6 @@ impl Intake {
                 self.write();
             }
         }
-        claims.extend(rest);
         (valid, invalid)
     }
 

@@ -5,7 +5,7 @@
 //! all fail, the error names the blob and the chunk.
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -15,10 +15,10 @@ use nydus_rafs::verified::Decoder;
 use nydus_registry::http::Steps;
 use nydus_registry::{Avoid, Priority, Served, SourceError, Urgency};
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
 use super::counters::{Counter, Counters};
-use super::decoders::Response;
 use super::error::ReadError;
 use super::intake::{Decoded, Intake, MAX_SHARED};
 use super::ledger::Ledger;
@@ -28,6 +28,11 @@ use super::source::ChunkSource;
 use super::stream::{Arrived, ChunkStream};
 use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, DemandSignal, Fill, Scope, WriteBatch};
 use crate::trace::TRACE;
+
+/// Prefetches that decode at once while no reader waits for them. With more, the program that starts would get only a
+/// small share of a core.
+static DECODERS: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)));
 
 /// Shared by the fetches of one image.
 #[derive(Debug, Clone)]
@@ -235,7 +240,7 @@ impl Transfer<'_> {
 
     /// Verifies the claimed chunks and writes them to the cache. `stored` begins at offset `start` of the blob. A
     /// reader decodes on its own thread, a prefetch on a blocking thread.
-    async fn decode_and_store(&self, mut claims: Vec<Claim>, start: u64, stored: Bytes) -> Decoded {
+    async fn decode_and_store(&self, claims: Vec<Claim>, start: u64, stored: Bytes) -> Decoded {
         let mut intake = Intake {
             batch: WriteBatch::new(self.cached),
             cached: self.cached.clone(),
@@ -251,33 +256,30 @@ impl Transfer<'_> {
 
         // Only a prefetch has a signal. A reader leaves the write to another thread.
         let Some(signal) = self.signal else {
-            let decoded = intake.take_while(&mut claims, start, &stored, || true);
+            let decoded = intake.take(claims, start, &stored);
             (self.write_behind)(intake);
             return decoded;
         };
-        let response = Response {
-            intake,
-            claims,
-            start,
-            stored,
+        let work = move || {
+            let decoded = intake.take(claims, start, &stored);
+            intake.write();
+            decoded
         };
-        // The reader of a bulk transfer is about to want all of it, and its window paces it.
-        if self.permit.is_some_and(Permit::is_bulk) {
-            response.decode_now().await
-        } else {
-            response.decode_behind_readers(signal).await
-        }
+
+        // Few prefetches decode at once, to leave CPU time to the container. One that a reader waits for goes ahead.
+        let _turn = tokio::select! {
+            turn = DECODERS.acquire() => turn.ok(),
+            () = signal.raised() => None,
+            // Its window paces a bulk transfer.
+            () = async {}, if self.permit.is_some_and(Permit::is_bulk) => None,
+        };
+        blocking(work).await.unwrap_or_default()
     }
 }
 
 /// Runs `work` on a blocking thread; `None` if the runtime shuts down.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    joined(tokio::task::spawn_blocking(jobs::inherit(work))).await
-}
-
-/// Waits for a task, and passes its panic on; `None` if its runtime shuts down.
-pub(super) async fn joined<T>(task: JoinHandle<T>) -> Option<T> {
-    match task.await {
+    match tokio::task::spawn_blocking(jobs::inherit(work)).await {
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         done => done.ok(),
     }
