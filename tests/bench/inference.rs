@@ -198,6 +198,9 @@ impl Bench {
             nodes[1]
                 .snapshotter
                 .wait_until(|| nydus_tests::node::cache::has_profile(&profiles))?;
+            // The first profile may be that of a pause in the start, and is shared only after it was saved. Without
+            // the whole one, the second node makes guesses of its own, which the first has not fetched.
+            nodes[1].settle()?;
         }
         self.start(&nodes[0].containerd, "nydus", &image, figures)?;
         let daemons = nodes
