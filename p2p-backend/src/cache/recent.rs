@@ -95,7 +95,9 @@ mod tests {
 
     #[test]
     fn pieces_ahead_of_a_reader_outlast_newer_ones() {
-        let (recent, slow, other) = Default::default();
+        let recent = RecentPieces::default();
+        let slow = Arc::default();
+        let other = Arc::default();
         let hold = Hold::new(&slow, 10..70);
         fill(&recent, &slow, 0..70);
         fill(&recent, &other, 100..250);
@@ -108,7 +110,8 @@ mod tests {
 
     #[test]
     fn reader_far_behind_keeps_its_nearest_pieces() {
-        let (recent, holds) = Default::default();
+        let recent = RecentPieces::default();
+        let holds = Arc::default();
         let _hold = Hold::new(&holds, 0..1000);
         fill(&recent, &holds, 0..250);
         assert_eq!(kept(&recent), Vec::from_iter((0..120).chain(242..250)));
