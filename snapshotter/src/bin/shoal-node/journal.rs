@@ -330,7 +330,7 @@ pub(crate) fn read(path: &Path) -> Result<Option<String>> {
     }
 }
 
-/// Replaces or deletes a file, durably and in one step. Keeps its owner, its mode and a link to it; a new one gets
+/// Replaces or deletes a file, durably and in one step. Keeps its owner, mode, label and a link to it; a new one gets
 /// `mode`.
 pub(crate) fn replace(path: &Path, text: Option<&str>, mode: u32) -> Result<()> {
     let write = || {
@@ -359,6 +359,7 @@ pub(crate) fn replace(path: &Path, text: Option<&str>, mode: u32) -> Result<()> 
                 old.as_ref().map(|old| old.gid()),
             )?;
             file.set_permissions(fs::Permissions::from_mode(old.map_or(mode, |old| old.mode())))?;
+            crate::selinux::keep_label(&path, &file)?;
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
             fs::rename(&temporary, &path)

@@ -2,16 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{BufRead as _, BufReader, ErrorKind};
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Write as _};
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
+use xattr::FileExt as _;
 
 use crate::service;
 
 const ENFORCE: &str = "/sys/fs/selinux/enforce";
+/// Refuses a label that the policy lacks.
+const CONTEXT: &str = "/sys/fs/selinux/context";
 const AUDIT_LOG: &str = "/var/log/audit/audit.log";
 /// As `ausearch -ts recent`, so that a mended policy soon shows.
 const RECENT: Duration = Duration::from_secs(600);
@@ -23,9 +26,30 @@ pub(crate) fn is_enforcing() -> bool {
     fs::read_to_string(ENFORCE).is_ok_and(|text| text.trim() == "1")
 }
 
-/// Opens a tree to the chart's pods, if the node has SELinux. The runtime does not label a `hostPath`.
+/// Whether the node has SELinux, with a policy that knows a label.
+fn knows(label: &str) -> bool {
+    let check = File::options().write(true).open(CONTEXT);
+    match check.and_then(|mut check| check.write(label.as_bytes())) {
+        Ok(_) => true,
+        Err(error) => ![ErrorKind::NotFound, ErrorKind::InvalidInput].contains(&error.kind()),
+    }
+}
+
+/// Gives a `new` file the label of the one at `path`, which it is to replace.
+pub(crate) fn keep_label(path: &Path, new: &File) -> io::Result<()> {
+    if !Path::new(ENFORCE).exists() || !path.exists() {
+        return Ok(());
+    }
+    match xattr::get(path, ATTRIBUTE)? {
+        // A file system with one label for all files refuses even that one.
+        Some(label) if new.get_xattr(ATTRIBUTE)?.as_ref() != Some(&label) => new.set_xattr(ATTRIBUTE, &label),
+        _ => Ok(()),
+    }
+}
+
+/// Opens a tree to the chart's pods, if the node's policy confines containers. The runtime does not label a `hostPath`.
 pub(crate) fn label_for_pods(path: &Path) -> Result<()> {
-    if !Path::new(ENFORCE).exists() {
+    if !knows(POD_LABEL) {
         return Ok(());
     }
     let label = xattr::get(path, ATTRIBUTE).with_context(|| format!("reading the label of {}", path.display()))?;
@@ -38,10 +62,19 @@ pub(crate) fn label_for_pods(path: &Path) -> Result<()> {
 
 /// Lets systemd run a file outside the directories of programs. Red Hat's policy lets it run no file of `var_lib_t`.
 pub(crate) fn label_as_program(path: &Path) -> Result<()> {
+    set_type("bin_t", path)
+}
+
+/// Lets systemd open a file in `/run` as a unit's output. Red Hat's policy lets it write only some types there.
+pub(crate) fn label_as_output(path: &Path) -> Result<()> {
+    set_type("var_run_t", path)
+}
+
+fn set_type(name: &str, path: &Path) -> Result<()> {
     if !Path::new(ENFORCE).exists() {
         return Ok(());
     }
-    chcon(["--type", "bin_t"], path)
+    chcon(["--type", name], path)
 }
 
 fn chcon(arguments: [&str; 2], path: &Path) -> Result<()> {

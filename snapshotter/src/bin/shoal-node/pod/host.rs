@@ -119,6 +119,7 @@ pub(super) fn step(program: &Path, arguments: &[OsString]) -> Result<()> {
     // In memory, so that a full disk cannot hide its own error.
     let log = Path::new("/run/shoal-chart.log");
     private::write(log, "").with_context(|| format!("writing {}", log.display()))?;
+    crate::selinux::label_as_output(log)?;
     let started = command("systemd-run")
         .args([
             "--quiet",
