@@ -45,6 +45,15 @@ pub fn parse(text: &str) -> Result<Map<String, Value>, String> {
     }
 }
 
+/// Splits a file of arguments or a unit into words, without comments, quotes and escapes.
+pub fn words(text: &str) -> Vec<String> {
+    let lines = text.lines().filter(|line| !line.trim_start().starts_with(['#', ';']));
+    let words = lines
+        .flat_map(str::split_whitespace)
+        .map(|word| word.replace(['"', '\'', '\\'], ""));
+    words.filter(|word| !word.is_empty()).collect()
+}
+
 pub(super) fn read(path: &Path) -> Result<Map<String, Value>, String> {
     parse(&read_text(path)?).map_err(|why| format!("{}: {why}", path.display()))
 }

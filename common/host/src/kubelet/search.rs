@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use super::config::{self, CommandLine};
+use super::config::{self, CommandLine, words};
 use super::{FileSystem, Kubelet, read_text};
 
 const K3S_CONFIG: &str = "/etc/rancher/k3s/config.yaml";
@@ -199,15 +199,6 @@ fn k3s_kubelet_args(k3s: &CommandLine) -> Vec<String> {
     args.retain(|own| given.iter().all(|arg| name(arg) != name(own)));
     args.extend(given);
     args
-}
-
-/// Splits a file of arguments or a unit into words, without comments, quotes and escapes.
-fn words(text: &str) -> Vec<String> {
-    let lines = text.lines().filter(|line| !line.trim_start().starts_with(['#', ';']));
-    let words = lines
-        .flat_map(str::split_whitespace)
-        .map(|word| word.replace(['"', '\'', '\\'], ""));
-    words.filter(|word| !word.is_empty()).collect()
 }
 
 /// Remembers the processes that it has found, so that it need not list all each time.

@@ -401,9 +401,9 @@ impl<'a> Plan<'a> {
     fn verify_and_keep_kubelet_endpoint(&self, journal: &mut Journal) -> Result<()> {
         let socket = &self.snapshotter.address;
         if self.endpoint.is_none() {
-            say!("{}", flag_advice(self.kubelet.is_some(), socket));
+            say!("{}", flag_advice(self.kubelet.as_ref(), socket));
         } else if let Some(restarted) = Kubelet::find()? {
-            ensure!(restarted.uses(socket)?, flag_advice(true, socket));
+            ensure!(restarted.uses(socket)?, flag_advice(Some(&restarted), socket));
             journal.kept.kubelet = Some(restarted.service);
         }
         journal.kept.is_falling_back = false;
@@ -440,14 +440,15 @@ async fn start_snapshotter(snapshotter: &Config) -> Result<()> {
 }
 
 /// Only for a node whose image service answers, because kubelet exits without it.
-fn flag_advice(has_kubelet: bool, socket: &Path) -> String {
-    let obstacle = if has_kubelet {
-        "this kubelet's image endpoint cannot be set from here"
-    } else {
-        "found no kubelet"
+fn flag_advice(kubelet: Option<&Kubelet>, socket: &Path) -> String {
+    let advice = match kubelet {
+        Some(kubelet) => format!(
+            "this kubelet's image endpoint cannot be set from here: {}",
+            kubelet.manual_step(socket)
+        ),
+        None => format!("found no kubelet: start it with {}", kubelet::flag(socket)),
     };
-    let endpoint = kubelet::endpoint(socket);
-    format!("{obstacle}: start it with --image-service-endpoint={endpoint}, or lazy images get no pull secrets")
+    format!("{advice}, or lazy images get no pull secrets")
 }
 
 /// Makes the snapshotter serve kubelet's image service from `containerd`, or stop that.

@@ -22,6 +22,8 @@ use crate::{http, starts};
 
 const KEY: &str = "imageServiceEndpoint";
 const FLAG: &str = "image-service-endpoint";
+/// kubelite's flag for the file of kubelet's flags.
+const ARGUMENTS_FILE: &str = "kubelet-args-file";
 const DROP_IN: &str = "zz-shoal.conf";
 const EMPTY: &str = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n";
 /// kubeadm's unit passes this path in a variable, which only a running kubelet shows.
@@ -40,7 +42,7 @@ impl Kubelet {
     pub(crate) fn find() -> Result<Option<Self>> {
         let service = match Service::find("kubelet")? {
             Some(running) if running.pid.is_some() => Some(with_starting_unit(running)?),
-            stopped => built_in()?.or(stopped),
+            stopped => built_in()?.or(within_kubelite()?).or(stopped),
         };
         Ok(service.map(Self::of))
     }
@@ -138,6 +140,15 @@ impl Kubelet {
         }
     }
 
+    /// Tells the operator how to do what [`Self::additions`] cannot.
+    pub(crate) fn manual_step(&self, socket: &Path) -> String {
+        let flag = flag(socket);
+        match (self.service.path_flag(&[ARGUMENTS_FILE]), &self.service.unit) {
+            (Some(file), Some(unit)) => format!("add the line {flag} to {}, and restart {unit}", file.display()),
+            _ => format!("start it with {flag}"),
+        }
+    }
+
     /// The key came with Kubernetes 1.27.
     fn knows_key(&self) -> Result<bool> {
         let printed = service::output(Command::new(&self.service.program).arg("--version"))?;
@@ -228,6 +239,19 @@ fn built_in() -> Result<Option<Service>> {
         args: Vec::from_iter(flag),
         ..sibling
     }))
+}
+
+/// Returns the kubelet of MicroK8s, whose flags are in a file. Its unit also runs the control plane, and is left to the
+/// operator.
+fn within_kubelite() -> Result<Option<Service>> {
+    let Some(mut kubelite) = Service::of_root("kubelite")? else {
+        return Ok(None);
+    };
+    if let Some(file) = kubelite.path_flag(&[ARGUMENTS_FILE]) {
+        let flags = journal::read(&file)?.unwrap_or_default();
+        kubelite.args.extend(nydus_host::kubelet::config::words(&flags));
+    }
+    Ok(Some(kubelite))
 }
 
 /// Has systemd read a drop-in that has come or gone.
@@ -332,6 +356,10 @@ pub(crate) async fn apply(
 
 pub(crate) fn endpoint(socket: &Path) -> String {
     format!("unix://{}", socket.display())
+}
+
+pub(crate) fn flag(socket: &Path) -> String {
+    format!("--{FLAG}={}", endpoint(socket))
 }
 
 fn parse(text: &str) -> Result<serde_json::Map<String, Value>> {

@@ -202,15 +202,23 @@ pub(super) async fn kubelet(found: &mut Findings, kubelet: Option<&Kubelet>, nod
         );
     }
     let Some(kubelet) = kubelet else {
-        return found.note("none on this node");
+        return found.note(match config.image_service {
+            Some(_) => format!(
+                "none on this node; one within another program needs {}",
+                kubelet::flag(&config.address)
+            ),
+            None => "none on this node".to_owned(),
+        });
     };
     let Some(uses) = found.check(kubelet.uses(&config.address), "correct that file") else {
         return;
     };
     let install = "run `shoal-node install --kubelet`";
     let set_endpoint = if matches!(kubelet.additions(&config.address), Ok(None)) {
-        let endpoint = kubelet::endpoint(&config.address);
-        format!("Shoal cannot change this kubelet, so start it with --image-service-endpoint={endpoint}")
+        format!(
+            "Shoal cannot change this kubelet, so {}",
+            kubelet.manual_step(&config.address)
+        )
     } else {
         install.to_owned()
     };
