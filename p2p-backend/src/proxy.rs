@@ -14,7 +14,7 @@ mod outage;
 pub(crate) mod own_realm;
 pub(crate) mod pods;
 pub(crate) mod prefixed;
-mod profile;
+pub(crate) mod profile;
 mod public;
 pub(crate) mod pulls;
 mod reachability;

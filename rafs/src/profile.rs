@@ -53,6 +53,23 @@ pub fn ranks(runs: impl IntoIterator<Item = Run>) -> Ranks {
     ranks
 }
 
+/// Returns the latest runs with a new one; none for a subset of one of them, so that running `true` does not displace a
+/// real start.
+pub fn with_run(mut runs: Vec<Run>, run: Run) -> Option<Vec<Run>> {
+    let contains_run = |known: &Run| {
+        let known: HashSet<&ChunkKey> = known.iter().collect();
+        run.iter().all(|name| known.contains(name))
+    };
+    if runs.iter().any(contains_run) {
+        return None;
+    }
+    // A start is saved at each of its pauses.
+    runs.retain(|earlier| !run.starts_with(earlier));
+    runs.insert(0, run);
+    runs.truncate(MAX_RUNS);
+    Some(runs)
+}
+
 /// Leaves out the chunks of a run beyond [`MAX_CHUNKS`].
 pub fn encode(runs: &[Run]) -> Vec<u8> {
     let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX).to_le_bytes();

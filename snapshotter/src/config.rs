@@ -7,11 +7,15 @@ use std::path::{Path, PathBuf};
 
 use nydus_host::input;
 use nydus_host::text::from_toml;
+use nydus_registry::registry::Reference;
 use nydus_registry::signed_index::PublicKey;
 use toml::Table;
 
 use crate::api::server::SocketOwner;
+use crate::auth::keychain::Keychain;
+use crate::auth::providers::Providers;
 use crate::cli::Cli;
+use crate::daemons::index_repository::IndexRepository;
 use crate::daemons::{Mode, Recovery};
 use crate::layout::{Layout, fits_socket};
 pub use crate::processes::find_program;
@@ -192,10 +196,14 @@ impl Settings {
     #[doc(hidden)]
     pub fn forecaster(&self) -> plain::Forecaster {
         let layout = Layout::new(&self.config.root);
+        let providers = self.providers.as_ref();
         plain::Forecaster {
             options: self.plain.clone(),
             layout,
             mirror: self.mirror.clone(),
+            template: self.config.template.clone(),
+            skip_verify: self.config.skip_verify,
+            keychain: Keychain::with_providers(providers.map(|[config, programs]| Providers::new(config, programs))),
         }
     }
 
@@ -490,6 +498,7 @@ fn kubernetes_settings(keys: &Keys) -> Result<kubernetes::Settings, ConfigError>
 fn plain_options(cli: &Cli, keys: &Keys) -> Result<plain::Options, ConfigError> {
     Ok(plain::Options {
         index_keys: index_keys(keys, cli.config.as_deref())?,
+        index_repository: index_repository(keys, cli.config.as_deref())?,
         cluster_index: keys.flag("experimental.enable_cluster_index").unwrap_or(false),
         index_detect: keys.flag("experimental.enable_index_detect").unwrap_or(false),
         referrer_detect: keys.flag("experimental.enable_referrer_detect").unwrap_or(false),
@@ -566,6 +575,18 @@ fn index_keys(keys: &Keys, config: Option<&Path>) -> Result<Vec<PublicKey>, Conf
         .map(|file| PublicKey::read_all(&folder.join(file)))
         .collect();
     Ok(files.map_err(|error| value(KEY, error.to_string()))?.concat())
+}
+
+/// Its paths begin at the folder of `config` too.
+fn index_repository(keys: &Keys, config: Option<&Path>) -> Result<Option<IndexRepository>, ConfigError> {
+    const KEY: &str = "image.index_repository";
+    let Some(name) = keys.text(KEY) else { return Ok(None) };
+    let folder = config.and_then(Path::parent).unwrap_or(Path::new(""));
+    Ok(Some(IndexRepository {
+        reference: Reference::of_repository(name).map_err(|error| value(KEY, error.to_string()))?,
+        auth: keys.text("image.index_repository_auth").map(|file| folder.join(file)),
+        key: keys.text("image.index_repository_key").map(|file| folder.join(file)),
+    }))
 }
 
 /// Checks the mount helper's path, which containerd joins to the source with `#`, and `mount.fuse` hands to a shell.

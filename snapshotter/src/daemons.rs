@@ -48,6 +48,7 @@ mod equivalents;
 mod erofs;
 mod error;
 pub(crate) mod failures;
+pub(crate) mod index_repository;
 mod local_blobs;
 mod locations;
 mod lower;

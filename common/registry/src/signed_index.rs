@@ -27,6 +27,7 @@ const PROFILE_TYPE: &str = "application/vnd.shoal.startup-profile.v1";
 pub const REVISION: &str = "vnd.shoal.revision";
 /// The annotation of the artifact with [`PublicKey::id`].
 pub const KEY: &str = "vnd.shoal.index.key";
+const IMAGE: &str = "vnd.shoal.index.image";
 const LAYER: &str = "vnd.shoal.index.layer";
 const DIFF_ID: &str = "vnd.shoal.index.diff-id";
 const CHUNKS: &str = "vnd.shoal.index.chunks";
@@ -108,9 +109,16 @@ impl Statement {
             .chain(self.chunks.map(|chunks| chunks.descriptor(CHUNKS_TYPE)))
     }
 
+    /// Returns all that an artifact says about layers, as far as one of `keys` has signed it.
+    pub fn all_verified(artifact: &Manifest, keys: &[PublicKey]) -> Vec<Self> {
+        let layers = artifact.layers.iter().filter_map(|index| digest_in(index, LAYER));
+        layers
+            .filter_map(|layer| Self::verified(artifact, layer, keys))
+            .collect()
+    }
+
     /// Returns what an artifact says about a layer, if one of `keys` has signed that.
     pub fn verified(artifact: &Manifest, layer: Digest, keys: &[PublicKey]) -> Option<Self> {
-        let digest_in = |index: &Descriptor, name| index.annotation(name)?.strip_prefix("sha256:")?.parse().ok();
         let index = artifact
             .layers
             .iter()
@@ -130,6 +138,10 @@ impl Statement {
             .any(|key| key.has_signed(&statement.message(), signature))
             .then_some(statement)
     }
+}
+
+fn digest_in(index: &Descriptor, annotation: &str) -> Option<Digest> {
+    index.annotation(annotation)?.strip_prefix("sha256:")?.parse().ok()
 }
 
 /// The files that an image reads at its start.
@@ -231,9 +243,24 @@ pub fn manifest_with_profile(
     manifest.to_string().into()
 }
 
+/// Rewrites a [`manifest`] for another repository than its image's, since registries collect an artifact whose subject
+/// they lack. An annotation names the image, or two images with the same layers would lose their artifacts together.
+pub fn without_subject(manifest: &[u8]) -> serde_json::Result<Vec<u8>> {
+    let mut manifest: Value = serde_json::from_slice(manifest)?;
+    let subject = manifest.as_object_mut().and_then(|fields| fields.remove("subject"));
+    manifest["annotations"][IMAGE] = subject.unwrap_or_default()["digest"].take();
+    serde_json::to_vec(&manifest)
+}
+
 /// Returns the tag that keeps the artifact from the garbage collection of a registry without the referrers API.
 pub fn tag(subject: &str, key_id: &str) -> String {
     format!("{}.{key_id}.index", subject.replace(':', "-"))
+}
+
+/// Returns the subject and the key's ID of a [`tag`].
+pub fn parse_tag(tag: &str) -> Option<(String, &str)> {
+    let (hex, key_id) = tag.strip_prefix("sha256-")?.strip_suffix(".index")?.split_once('.')?;
+    Some((format!("sha256:{hex}"), key_id))
 }
 
 /// The artifacts among the referrers of an image.

@@ -6,7 +6,6 @@
 mod files;
 pub(super) mod shared;
 
-use std::collections::HashSet;
 use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -17,7 +16,7 @@ use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_rafs::Algorithm;
 pub(crate) use nydus_rafs::profile::{ChunkKey, Ranks, Run, key};
-use nydus_rafs::profile::{MAX_RUNS, MAX_SIZE, decode, encode, ranks};
+use nydus_rafs::profile::{MAX_SIZE, decode, encode, ranks, with_run};
 use tempfile::NamedTempFile;
 
 /// Bytes of all profiles; the oldest are deleted first.
@@ -113,23 +112,6 @@ pub(super) fn read_attached(path: &Path) -> Vec<Run> {
         );
     }
     runs
-}
-
-/// Returns the latest runs with a new one; none for a subset of one of them, so that running `true` does not displace a
-/// real start.
-fn with_run(mut runs: Vec<Run>, run: Run) -> Option<Vec<Run>> {
-    let contains_run = |known: &Run| {
-        let known: HashSet<&ChunkKey> = known.iter().collect();
-        run.iter().all(|name| known.contains(name))
-    };
-    if runs.iter().any(contains_run) {
-        return None;
-    }
-    // A start is saved at each of its pauses.
-    runs.retain(|earlier| !run.starts_with(earlier));
-    runs.insert(0, run);
-    runs.truncate(MAX_RUNS);
-    Some(runs)
 }
 
 #[cfg(test)]

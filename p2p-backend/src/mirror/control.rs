@@ -8,6 +8,7 @@
 //! | `PUT /hosts`, `GET /hosts` | replaces the [hosts of registries](nydus_registry::hosts); returns the sha256 of those in force |
 //! | `/status`, `/status/failures` | see [`nydus_control::socket::status`] |
 //! | `/status/registries`, `/status/unshared` | see [`nydus_control::socket::unshared`] |
+//! | `GET /profiles/REGISTRY/REPOSITORY` | returns the cluster's [startup profile](nydus_rafs::profile), or nothing |
 //! | `/witness` | see [`nydus_control::socket::tag_check`] |
 //! | `/providers` | see [`nydus_control::socket::providers`] |
 //! | `/indexes`, `/store` | see [`nydus_control::socket::plain`] |
@@ -41,6 +42,7 @@ use super::features::Features;
 use super::hosts::HostsFile;
 use crate::cache::store::Inspector;
 use crate::pins::Pins;
+use crate::proxy::profile;
 use crate::services::Services;
 
 /// Interval between checks that the socket exists.
@@ -140,6 +142,7 @@ impl Control {
             .route("/status/failures", post(failures))
             .route("/cache/prune", post(prune))
             .route("/store/epoch", post(async move || Json(asked.load(Ordering::Relaxed))))
+            .route("/profiles/{*origin}", get(startup_profile))
             .route("/cache/verify", post(verify));
         if self.in_cluster {
             router = router.route("/swarm/forget/{digest}", post(forget));
@@ -158,6 +161,10 @@ async fn deleted(path: &Path) {
     while tokio::fs::try_exists(path).await.unwrap_or(false) {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
+}
+
+async fn startup_profile(State(services): State<Services>, Part(origin): Part<String>) -> Bytes {
+    profile::newest(&services.documents, &origin).await
 }
 
 async fn hosts_sha256(State(hosts): State<Arc<HostsFile>>) -> String {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use axum::response::Response;
+use bytes::Bytes;
 use nydus_rafs::Digest;
 use nydus_registry::registry::head::MAX_PROFILE;
 
@@ -38,17 +39,9 @@ impl Profiles {
 
     /// Answers with the newest profile that the cluster has, or with an empty body.
     pub(super) async fn profile(&self, blob: &ContentRequest) -> Result<Response, Failure> {
-        let key = key_of(blob);
-        let lookup = async { Ok(tokio::join!(self.documents.get(key), self.documents.of_peers(key))) };
-        let (_, (own, theirs)) = tokio::try_join!(self.admission.admit(blob, None), lookup)?;
-        let newest = theirs
-            .into_iter()
-            .chain(own)
-            .max_by_key(|document| document.head.fetched);
-        let body = newest
-            .map(|document| document.body)
-            .filter(|body| body.len() <= MAX_PROFILE);
-        Ok(Response::new(body.unwrap_or_default().into()))
+        let lookup = async { Ok(newest(&self.documents, blob.context.origin()).await) };
+        let (_, profile) = tokio::try_join!(self.admission.admit(blob, None), lookup)?;
+        Ok(Response::new(profile.into()))
     }
 
     pub(super) async fn put_profile(&self, blob: &ContentRequest, body: Body) -> Result<Response, Failure> {
@@ -64,7 +57,7 @@ impl Profiles {
         };
         self.documents
             .keep(
-                key_of(blob),
+                key_of(blob.context.origin()),
                 &Document {
                     head,
                     body,
@@ -77,9 +70,21 @@ impl Profiles {
     }
 }
 
-fn key_of(blob: &ContentRequest) -> Digest {
+/// Returns the newest profile that the cluster has of `REGISTRY/REPOSITORY`, which is empty if there is none.
+pub(crate) async fn newest(documents: &Arc<Documents>, origin: &str) -> Bytes {
+    let key = key_of(origin);
+    let (own, theirs) = tokio::join!(documents.get(key), documents.of_peers(key));
+    let newest = theirs
+        .into_iter()
+        .chain(own)
+        .max_by_key(|document| document.head.fetched);
+    let body = newest.map(|document| document.body);
+    body.filter(|body| body.len() <= MAX_PROFILE).unwrap_or_default()
+}
+
+fn key_of(origin: &str) -> Digest {
     Digest(blake3::derive_key(
         "shoal documents: a startup profile",
-        blob.context.origin().as_bytes(),
+        origin.as_bytes(),
     ))
 }

@@ -160,7 +160,7 @@ pub(super) fn ask_docker(registry: &str) -> Answer {
     }
 }
 
-fn resolve(credential: Credential) -> Option<ResolvedCredential> {
+pub(crate) fn resolve(credential: Credential) -> Option<ResolvedCredential> {
     match credential {
         Credential::Basic { user, password } => Some(ResolvedCredential::Basic { user, password }),
         Credential::Bearer(token) => Some(ResolvedCredential::Token(token)),

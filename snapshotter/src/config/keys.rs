@@ -118,6 +118,9 @@ const KEYS: &[(&str, Type, Support)] = &[
     ("cache_manager.gc_period", Text, Ignored("upstream ignores it too")),
     ("cache_manager.cache_dir", Text, Supported),
     ("image.index_keys", Texts, Supported),
+    ("image.index_repository", Text, Supported),
+    ("image.index_repository_auth", Text, Supported),
+    ("image.index_repository_key", Text, Supported),
     ("image.lazy_docker_pulls", Bool, Supported),
     ("image.public_key_file", Text, Ignored(UNSUPPORTED)),
     (

@@ -19,11 +19,13 @@ pub(super) type Equivalents = BTreeMap<Option<String>, Vec<Equivalent>>;
 
 /// An entry of [`crate::layout::Layout::skipped_layers`].
 #[derive(Deserialize)]
-struct SkippedLayer {
+pub(super) struct SkippedLayer {
     digest: String,
     size: u64,
     claim: Option<IgnoredAny>,
-    chunks: Option<String>,
+    pub(super) chunks: Option<String>,
+    #[serde(default)]
+    pub(super) is_apart: bool,
 }
 
 /// Returns the blobs that can replace those of the snapshot `record` and its ancestors. Blocks. Images can share a lazy
@@ -58,6 +60,7 @@ pub(super) fn of(meta: &Meta, layout: &Layout, record: &Record) -> Result<Equiva
                 size,
                 chunks,
                 claim,
+                ..
             } = layer;
             let blob_in = |repository| LayerBlob {
                 position,
@@ -123,7 +126,7 @@ fn by_repository(
     found
 }
 
-fn skipped_layers(layout: &Layout, id: u64) -> Result<Vec<SkippedLayer>, SnapshotError> {
+pub(super) fn skipped_layers(layout: &Layout, id: u64) -> Result<Vec<SkippedLayer>, SnapshotError> {
     let path = layout.skipped_layers(id);
     let layers = input::read(&path, input::MAX_STATE).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
     layers.map_err(SnapshotError::io("reading", &path))

@@ -6,8 +6,8 @@
 //! repository gets the backend section that it would have as the primary source. Its credential is requested
 //! separately, and only if the repository is used.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use nydus_host::sync::lock;
 use nydus_registry::BackendKind;
@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 use super::bootstrap::{self, Outline};
 use super::daemon::image_at;
+use super::index_repository::IndexRepository;
 use super::local_blobs::LocalBlobs;
 use super::{equivalents, template};
 use crate::blocking;
@@ -38,6 +39,7 @@ pub(crate) struct Locations {
     repositories: Arc<Repositories>,
     /// The outline of each image that was used. A bootstrap does not change, and is too large to read at every start.
     outlines: Mutex<HashMap<u64, Arc<Outline>>>,
+    index_repository: OnceLock<IndexRepository>,
 }
 
 /// A repository of an image.
@@ -73,7 +75,13 @@ impl Locations {
             meta,
             repositories,
             outlines: Mutex::default(),
+            index_repository: OnceLock::new(),
         }
+    }
+
+    /// Only the first call has an effect.
+    pub(crate) fn set_index_repository(&self, repository: IndexRepository) {
+        self.index_repository.get_or_init(|| repository);
     }
 
     /// Returns the outline of the bootstrap in a snapshot. Blocks.
@@ -234,6 +242,7 @@ impl Locations {
         if indexed {
             layers.extend(self.meta.ancestors(&record.parent)?.into_iter().map(|(_, layer)| layer));
         }
+        let of_indexes = self.index_remote(&layers)?;
         let mut remotes: Vec<RemoteSource> = Vec::new();
         for layer in layers {
             let mut repositories = self.meta.repositories(layer.id)?;
@@ -260,7 +269,38 @@ impl Locations {
                 }
             }
         }
+        remotes.extend(of_indexes);
         Ok(remotes)
+    }
+
+    /// Returns the index repository if it has recompressed chunks of these snapshots, of which the topmost is first.
+    /// It is a source of those blobs only.
+    fn index_remote(&self, snapshots: &[Record]) -> Result<Option<RemoteSource>> {
+        let Some(repository) = self.index_repository.get() else {
+            return Ok(None);
+        };
+        let mut blobs = BTreeSet::new();
+        for (position, snapshot) in snapshots.iter().rev().enumerate() {
+            if labels::is_skipped(&snapshot.labels) {
+                let layers = equivalents::skipped_layers(&self.layout, snapshot.id)?;
+                let own = layers.into_iter().take(position + 1);
+                blobs.extend(own.filter(|layer| layer.is_apart).filter_map(|layer| layer.chunks));
+            }
+        }
+        if blobs.is_empty() {
+            return Ok(None);
+        }
+
+        // The other sources must stay, because the original layers can replace the chunks.
+        let secret = repository.secret().unwrap_or_else(|error| {
+            tracing::warn!(%error, "image.index_repository_auth is ignored");
+            None
+        });
+        Ok(Some(RemoteSource {
+            reference: repository.reference.clone(),
+            secret,
+            blobs: Some(Vec::from_iter(blobs)),
+        }))
     }
 
     pub(crate) fn template_for(&self, repository: &Reference) -> Template {

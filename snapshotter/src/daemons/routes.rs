@@ -15,6 +15,7 @@ use nydusd::config::Template;
 use serde_json::{Value, json};
 
 use super::credentials::Credentials;
+use super::index_repository::IndexRepository;
 use super::locations::{Locations, RemoteSource};
 use super::{Settings, template};
 use crate::auth::keychain::Keychain;
@@ -87,6 +88,22 @@ impl Routes {
         let template = template::with_registry_backend(&self.template)?;
         let routes = self.clone();
         blocking::spawn(move || routes.open(template, &labels, None, RouteOptions::default())).await?
+    }
+
+    /// Opens the route to the index repository, which tries no other credential.
+    pub(crate) async fn route_to_indexes(
+        self: &Arc<Self>,
+        repository: IndexRepository,
+        options: RouteOptions,
+    ) -> Result<Route> {
+        let routes = self.clone();
+        let open = move || {
+            let Settings {
+                skip_verify, keychain, ..
+            } = &routes.settings;
+            repository.route(&routes.template, *skip_verify, keychain, options)
+        };
+        blocking::spawn(open).await?
     }
 
     /// Whether kubelet has sent a password for `image` that may be a service account's. Blocks.

@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | `manifest` | reads the image that is being pulled from containerd's content store |
 //! | `signed` | stages it from the indexes that its publisher has signed |
+//! | `apart` | reads such indexes from the index repository |
 //! | `signers` | remembers the keys that have signed a skipped layer |
 //! | `cluster` | stages it from the indexes that other nodes have built |
 //! | `detect` | stages it from a Nydus image in its index or among its referrers |
@@ -21,6 +22,7 @@
 //! | `registries` | tells the mirror which registries those images are from |
 //! | `mirror` | the calls of the mirror's control socket |
 
+mod apart;
 mod builder;
 mod check;
 mod cluster;
@@ -54,16 +56,19 @@ use nydus_registry::{Route, RouteOptions, SourceError};
 use super::estargz::Indexer;
 use crate::blocking;
 use crate::daemons::Daemons;
+use crate::daemons::index_repository::IndexRepository;
 use crate::jobs;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
 use crate::status::SnapshotError;
 use crate::turns::Turns;
+use apart::Apart;
 pub(super) use check::Verdict;
 use manifest::Pulled;
 use mirror::Mirror;
 pub use reason::{Forecaster, NotLazy};
+use signed::Lookup;
 pub(super) use stack::{Detected, Staged, detected};
 
 /// With fewer bytes left to download, unpacking is as fast.
@@ -78,9 +83,22 @@ const ABANDONED: Duration = Duration::from_secs(600);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Options {
     pub(crate) index_keys: Vec<PublicKey>,
+    pub(crate) index_repository: Option<IndexRepository>,
     pub(crate) cluster_index: bool,
     pub(crate) index_detect: bool,
     pub(crate) referrer_detect: bool,
+}
+
+impl Options {
+    fn uses_signatures(&self) -> bool {
+        !self.index_keys.is_empty() || self.index_repository.is_some()
+    }
+
+    /// Returns the keys that the node trusts now. Blocks.
+    fn keys(&self) -> Vec<PublicKey> {
+        let of_repository = self.index_repository.iter().flat_map(IndexRepository::keys);
+        self.index_keys.iter().copied().chain(of_repository).collect()
+    }
 }
 
 #[derive(Debug)]
@@ -126,6 +144,9 @@ impl PlainImages {
         meta: Arc<Meta>,
         daemons: Daemons,
     ) -> Arc<Self> {
+        if let Some(repository) = options.index_repository.clone() {
+            daemons.locations().set_index_repository(repository);
+        }
         let (queue, layers) = indexing::Queue::new();
         let own = Arc::new(Self {
             options,
@@ -244,7 +265,7 @@ impl PlainImages {
 
     /// Returns the IDs of the keys on which a skipped layer rests, and which the node no longer has. Blocks.
     pub(super) fn removed_keys(&self, id: u64) -> Result<Vec<String>, SnapshotError> {
-        signers::removed(&self.layout, id, &self.options.index_keys)
+        signers::removed(&self.layout, id, &self.options.keys())
     }
 
     /// Whether the node's keys have signed the indexes of such a layer too, as after the change of a key. It rests on
@@ -252,7 +273,7 @@ impl PlainImages {
     pub(super) async fn is_signed_again(&self, record: &Record) -> bool {
         let renew = async {
             let route = self.daemons.routes().route(record, within(READ_TIMEOUT)).await?;
-            signers::renew(&self.layout, record, &self.options.index_keys, &route).await
+            signers::renew(&self.layout, record, &self.lookup(route).await?).await
         };
         let image = record.labels.get(labels::IMAGE_REF);
         let log = |error: &anyhow::Error| {
@@ -291,8 +312,9 @@ impl PlainImages {
         let pulled = self.pulled(labels).await?;
         let route = self.route(labels, READ_TIMEOUT).await?;
         let mut reason = NotLazy::Off;
-        if !self.options.index_keys.is_empty() {
-            let Err(error) = Box::pin(signed::find(&self.options.index_keys, &route, &pulled)).await else {
+        if self.options.uses_signatures() {
+            let lookup = self.lookup(route.clone()).await?;
+            let Err(error) = Box::pin(lookup.find(&pulled)).await else {
                 return Ok(());
             };
             reason = error.into();
@@ -383,6 +405,23 @@ impl PlainImages {
             .collect();
         drop(ended);
         lock(&self.unreachable).retain(|_, (since, _)| since.elapsed() < UNREACHABLE);
+    }
+
+    /// Prepares the search for the artifact of the image that `route` leads to.
+    async fn lookup(&self, route: Route) -> Result<Lookup> {
+        let options = self.options.clone();
+        let keys = blocking::run(move || Ok(options.keys())).await?;
+        let mut apart = None;
+        if let Some(repository) = &self.options.index_repository {
+            let routes = self.daemons.routes();
+            let opening = routes.route_to_indexes(repository.clone(), within(signed::TRANSFER_TIMEOUT));
+            // The image may have an artifact of its own.
+            let warn = |error: &anyhow::Error| {
+                tracing::warn!(error = text::report(&**error), "cannot open the index repository");
+            };
+            apart = Apart::open(repository, opening).await.inspect_err(warn).ok();
+        }
+        Ok(Lookup { keys, route, apart })
     }
 
     /// Opens the route that nydusd will have for an image with these labels.

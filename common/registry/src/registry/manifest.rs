@@ -10,7 +10,7 @@ use oci_spec::image::ImageIndex;
 use ring::digest::{SHA256, SHA384, SHA512, digest};
 use serde::Deserialize;
 
-use super::{Call, Client, RegistryError, name};
+use super::{Access, Call, Client, RegistryError, name};
 use crate::http::loggable;
 
 /// Maximum manifest size in bytes: twice the 4 MiB that the protocol requires registries to accept.
@@ -51,6 +51,9 @@ impl Manifest {
 }
 
 const MAX_REFERRERS: usize = 10_000;
+/// The most that ECR allows.
+const TAGS_PER_PAGE: usize = 1000;
+const MAX_TAG_PAGES: usize = 200;
 
 /// Referrers, and the query of their next page.
 type Page = (ImageIndex, Option<String>);
@@ -98,28 +101,68 @@ impl Client {
         Ok(Some(digest.map(str::to_owned)))
     }
 
+    /// Deletes the manifest with this digest, and with it its tags. One that is gone is no error.
+    pub async fn delete_manifest(&self, repository: &str, digest: &str) -> Result<(), RegistryError> {
+        let call = Call {
+            // This takes the scope from the challenge, because registries differ in what they call the action.
+            access: Access::Pull,
+            ..self.manifest_call(Method::DELETE, repository, digest).await?
+        };
+        let response = self.call(&call).await?;
+        let response = self.follow(&call, response).await?;
+        let done = [
+            StatusCode::ACCEPTED,
+            StatusCode::OK,
+            StatusCode::NO_CONTENT,
+            StatusCode::NOT_FOUND,
+        ];
+        self.expect(&call.method, response, &done).await.map(drop)
+    }
+
     /// Returns whether a repository has any tag; an unknown repository has none.
     pub async fn has_tags(&self, repository: &str) -> Result<bool, RegistryError> {
+        Ok(!self.tags_page(repository, "n=1").await?.0.is_empty())
+    }
+
+    /// Lists the tags of a repository; an unknown repository has none.
+    pub async fn tags(&self, repository: &str) -> Result<Vec<String>, RegistryError> {
+        let mut all = Vec::new();
+        let mut query = format!("n={TAGS_PER_PAGE}");
+        for _ in 0..MAX_TAG_PAGES {
+            let (tags, next) = self.tags_page(repository, &query).await?;
+            all.extend(tags);
+            let Some(next) = next else { return Ok(all) };
+            query = next;
+        }
+        Err(RegistryError::Form {
+            url: format!("{}/{repository}", self.host()),
+            reason: format!("with more than {MAX_TAG_PAGES} pages of tags"),
+        })
+    }
+
+    /// Returns tags, and the query of their next page.
+    async fn tags_page(&self, repository: &str, query: &str) -> Result<(Vec<String>, Option<String>), RegistryError> {
         #[derive(Deserialize)]
         struct List {
-            tags: Option<Vec<serde::de::IgnoredAny>>,
+            tags: Option<Vec<String>>,
         }
         let mut url = self.url(&format!("v2/{}/tags/list", name(repository)?)).await?;
-        url.query_pairs_mut().append_pair("n", "1");
+        url.set_query(Some(query));
         let call = Call::new(Method::GET, url, repository, self.access());
         let response = self.call(&call).await?;
         let response = self.follow(&call, response).await?;
         if response.status() == StatusCode::NOT_FOUND {
-            return Ok(false);
+            return Ok((Vec::new(), None));
         }
         let response = self.expect(&call.method, response, &[StatusCode::OK]).await?;
         let url = loggable(response.url());
+        let next = super::head::next_query(response.headers());
         let bytes = self.document(&url, response).await?;
         let list: List = serde_json::from_slice(&bytes).map_err(|error| RegistryError::Form {
             url,
             reason: format!("with an invalid tag list: {error}"),
         })?;
-        Ok(list.tags.is_some_and(|tags| !tags.is_empty()))
+        Ok((list.tags.unwrap_or_default(), next))
     }
 
     /// Lists the manifests that refer to `digest`, optionally of one artifact type.

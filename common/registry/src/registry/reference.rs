@@ -29,6 +29,18 @@ pub struct InvalidReference {
 }
 
 impl Reference {
+    /// Parses the name of a repository, which has neither a tag nor a digest.
+    pub fn of_repository(text: &str) -> Result<Self, InvalidReference> {
+        let reference: Self = text.parse()?;
+        if text.rsplit('/').next().is_some_and(|last| last.contains(':')) {
+            return Err(InvalidReference {
+                text: text.to_owned(),
+                reason: "give only the repository here, without a tag or digest",
+            });
+        }
+        Ok(reference)
+    }
+
     /// Returns the registry as it is written in names, for example `docker.io`; credentials are filed under it.
     pub fn registry(&self) -> &str {
         &self.registry

@@ -13,6 +13,8 @@ use rustls::pki_types::{PrivatePkcs8KeyDer, SubjectPublicKeyInfoDer};
 
 /// What precedes the 32 bytes of a public key in DER (RFC 8410).
 const PUBLIC_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
+/// The same for a private one.
+const PRIVATE_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 const MAKE: &str = "`openssl genpkey -algorithm ed25519 -out index.key`";
 const DERIVE: &str = "`openssl pkey -in index.key -pubout`";
 
@@ -38,6 +40,12 @@ fn read_pem(path: &Path) -> Result<String, KeyError> {
     Ok(text.split(['\n', '\r']).flat_map(|line| [line.trim(), "\n"]).collect())
 }
 
+/// A key of 32 bytes fits on one line.
+fn pem(kind: &str, prefix: &[u8], key: &[u8; 32]) -> String {
+    let der = STANDARD.encode([prefix, key].concat());
+    format!("-----BEGIN {kind} KEY-----\n{der}\n-----END {kind} KEY-----\n")
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PublicKey([u8; 32]);
 
@@ -61,6 +69,10 @@ impl PublicKey {
         hex::encode(&Algorithm::Sha256.digest(&[PUBLIC_PREFIX, &self.0].concat()).0[..8])
     }
 
+    pub fn to_pem(&self) -> String {
+        pem("PUBLIC", PUBLIC_PREFIX, &self.0)
+    }
+
     pub(super) fn has_signed(&self, message: &str, signature: &str) -> bool {
         let key = UnparsedPublicKey::new(&ED25519, self.0);
         STANDARD
@@ -76,10 +88,20 @@ pub struct SigningKey(Ed25519KeyPair);
 impl SigningKey {
     /// Blocks.
     pub fn read(path: &Path) -> Result<Self, KeyError> {
-        let der = PrivatePkcs8KeyDer::from_pem_slice(read_pem(path)?.as_bytes()).ok();
+        Self::from_pem(read_pem(path)?.as_bytes()).ok_or_else(|| KeyError::NotPrivate(path.into()))
+    }
+
+    pub fn from_pem(text: &[u8]) -> Option<Self> {
+        let der = PrivatePkcs8KeyDer::from_pem_slice(text).ok()?;
         // openssl leaves out the public half, which is all that could be checked.
-        let pair = der.and_then(|der| Ed25519KeyPair::from_pkcs8_maybe_unchecked(der.secret_pkcs8_der()).ok());
-        pair.map(Self).ok_or_else(|| KeyError::NotPrivate(path.into()))
+        Ed25519KeyPair::from_pkcs8_maybe_unchecked(der.secret_pkcs8_der())
+            .ok()
+            .map(Self)
+    }
+
+    /// Returns the PEM of a new key, whose `seed` must be random.
+    pub fn pem_of_seed(seed: &[u8; 32]) -> String {
+        pem("PRIVATE", PRIVATE_PREFIX, seed)
     }
 
     pub fn public(&self) -> PublicKey {
@@ -103,6 +125,14 @@ pub(super) mod tests {
 
     pub(crate) fn key(seed: u8) -> SigningKey {
         SigningKey(Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap())
+    }
+
+    #[test]
+    fn written_keys_are_read_again() {
+        let private = SigningKey::from_pem(SigningKey::pem_of_seed(&[7; 32]).as_bytes()).unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, private.public().to_pem()).unwrap();
+        assert_eq!(PublicKey::read_all(file.path()).unwrap(), [key(7).public()]);
     }
 
     #[test]

@@ -6,6 +6,7 @@ mod files;
 mod hooks;
 mod host;
 mod hosts;
+mod indexer;
 mod installer;
 mod intent;
 mod key;

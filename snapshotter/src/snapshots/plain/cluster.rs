@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use nydus_control::socket::plain::Claim;
-use nydus_registry::Route;
 use nydus_registry::registry::Reference;
 
 use super::manifest::Pulled;
@@ -109,19 +108,18 @@ impl PlainImages {
                 .map(drop)
         };
 
-        // The route serves to check meanwhile that nydusd can read the layers.
-        self.merge_fetched(&staged, &layers, fetch, self.route(labels, READ_TIMEOUT))
-            .await?;
+        let check = async { check_readable(&self.route(labels, READ_TIMEOUT).await?, blobs_of(&layers)).await };
+        self.merge_fetched(&staged, &layers, fetch, check).await?;
         staged.sync().await
     }
 
-    /// Merges the indexes that `fetch` brings into `staged`, and meanwhile makes sure that nydusd can read their data.
+    /// Merges the indexes that `fetch` brings into `staged`, while `check` makes sure that nydusd can read their data.
     pub(super) async fn merge_fetched(
         &self,
         staged: &Staged,
         layers: &[Layer],
         fetch: impl Future<Output = Result<()>>,
-        route: impl Future<Output = Result<Route>>,
+        check: impl Future<Output = Result<()>>,
     ) -> Result<()> {
         let merge = async {
             fetch.await?;
@@ -130,7 +128,6 @@ impl PlainImages {
             let merged = tokio::time::timeout(limit, self.merge(layers, staged.path(), &staged.image())).await;
             merged.context("merging its layer indexes takes too long")?
         };
-        let check = async { check_readable(&route.await?, blobs_of(layers)).await };
         tokio::try_join!(merge, check).map(drop)
     }
 }

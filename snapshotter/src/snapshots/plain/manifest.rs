@@ -101,6 +101,7 @@ impl Pulled {
                 diff_id: String::new(),
                 claim: None,
                 chunks: None,
+                is_apart: false,
             })
         };
         let layers = manifest.layers.iter().map(layer).collect::<Result<_>>()?;

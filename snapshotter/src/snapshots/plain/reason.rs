@@ -8,12 +8,16 @@ use nydus_host::{input, private, text};
 use nydus_registry::Route;
 use nydus_registry::image::Manifest;
 use nydus_registry::registry::Reference;
+use nydusd::config::Template;
 use serde::{Deserialize, Serialize};
 
+use super::apart::Apart;
 use super::manifest::{Pulled, hex};
 use super::mirror::Mirror;
+use super::signed::Lookup;
 use super::stack::blobs_of;
-use super::{MIN_REMAINING, Options, check_readable, cluster, detect, signed};
+use super::{MIN_REMAINING, Options, check_readable, cluster, detect, signed, within};
+use crate::auth::keychain::Keychain;
 use crate::hosts::saved_runtime;
 use crate::layout::Layout;
 
@@ -55,6 +59,8 @@ pub enum NotLazy {
     Stored,
     #[error("its base is unpacked on this node without its compressed layers, which a lazy mount would download again")]
     DiscardedBase,
+    #[error("no signed index is attached to it, and {0} has none")]
+    NotIndexed(String),
 }
 
 impl From<anyhow::Error> for NotLazy {
@@ -70,7 +76,7 @@ impl NotLazy {
     pub(super) fn or(self, other: Self) -> Self {
         match (&self, &other) {
             (_, Self::Off | Self::NotGzip(_)) if self != Self::Off => self,
-            (Self::Off | Self::Unsigned | Self::Small, _) => other,
+            (Self::Off | Self::Unsigned | Self::NotIndexed(_) | Self::Small, _) => other,
             _ => self,
         }
     }
@@ -112,6 +118,10 @@ pub struct Forecaster {
     pub(crate) layout: Layout,
     /// The `data_dir` of the node's mirror.
     pub(crate) mirror: PathBuf,
+    /// nydusd's. These three open the index repository.
+    pub(crate) template: PathBuf,
+    pub(crate) skip_verify: bool,
+    pub(crate) keychain: Keychain,
 }
 
 impl Forecaster {
@@ -129,9 +139,9 @@ impl Forecaster {
         }
         let pulled = Pulled::of_manifest(digest, manifest)?;
         let by_signature = async {
-            ensure!(!self.options.index_keys.is_empty(), NotLazy::Off);
+            ensure!(self.options.uses_signatures(), NotLazy::Off);
             let route = route.context(NotLazy::Unasked)?;
-            signed::forecast(&self.options.index_keys, route, &pulled).await
+            signed::forecast(&self.lookup(route.clone()).await?, &pulled).await
         };
         let Err(unsigned) = by_signature.await else {
             return Ok("by its signed layer indexes");
@@ -139,6 +149,18 @@ impl Forecaster {
         self.forecast_unsigned(route, image, &pulled)
             .await
             .map_err(|other| NotLazy::from(unsigned).or(other))
+    }
+
+    async fn lookup(&self, route: Route) -> Result<Lookup> {
+        let mut apart = None;
+        if let Some(repository) = &self.options.index_repository {
+            let template = Template::load(&self.template)?;
+            let options = within(signed::TRANSFER_TIMEOUT);
+            let opening = async { repository.route(&template, self.skip_verify, &self.keychain, options) };
+            apart = Some(Apart::open(repository, opening).await?);
+        }
+        let keys = self.options.keys();
+        Ok(Lookup { keys, route, apart })
     }
 
     async fn forecast_unsigned(

@@ -1,5 +1,5 @@
-//! Stages an image from the layer indexes that its publisher has attached to it, if a key of `image.index_keys` has
-//! signed them.
+//! Stages an image from the layer indexes that its publisher has attached to it, or that the index repository has,
+//! if one of the node's keys has signed them.
 //!
 //! They count as this node's own while it has that key, and so need no proof. No index is parsed before it has matched
 //! the digest that the signature covers.
@@ -18,6 +18,7 @@ use nydus_registry::image::Manifest;
 use nydus_registry::signed_index::{Blob, Candidates, PublicKey, StartupFiles, StartupProfile, Statement, tag};
 use nydus_registry::{Route, SourceError, Urgency};
 
+use super::apart::Apart;
 use super::cluster::claims_of;
 use super::manifest::Pulled;
 use super::signers::Signers;
@@ -29,12 +30,12 @@ use crate::meta::Record;
 use crate::snapshots::whole_blob::fetch_sized;
 
 /// For each read once the image is known to have indexes. On a slow link its layers would take far longer.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);
 /// All indexes may take that long, and a second for each so many bytes.
 const MIN_RATE: u64 = 256 << 10;
 const CONCURRENCY: usize = 16;
 /// Keys whose artifacts are looked for by their tags.
-const MAX_TAGS: usize = 4;
+pub(super) const MAX_TAGS: usize = 4;
 /// A base that has to be downloaded again may be this fraction of the new layers. A large update on a small base is
 /// still worth its lazy start.
 const DISCARDED_FRACTION: u64 = 10;
@@ -48,6 +49,44 @@ pub(super) struct Signed {
     profile: Option<Blob>,
 }
 
+/// Where the artifact of an image is looked for, and whose signatures count.
+pub(super) struct Lookup {
+    pub(super) keys: Vec<PublicKey>,
+    /// To the image's repository.
+    pub(super) route: Route,
+    pub(super) apart: Option<Apart>,
+}
+
+impl Lookup {
+    /// Returns all layers of an image with their signed indexes, and the index repository if they are from there. The
+    /// image's own artifact is preferred.
+    pub(super) async fn find(&self, pulled: &Pulled) -> Result<(Signed, Option<&Apart>)> {
+        let attached = pin!(async { Ok((find_attached(&self.keys, &self.route, pulled).await?, None)) });
+        let Some(apart) = &self.apart else {
+            return attached.await;
+        };
+        let kept = pin!(async { Ok((apart.find(&self.keys, pulled).await?, Some(apart))) });
+        match select(attached, kept).await {
+            Either::Left((Ok(found), _)) => Ok(found),
+            Either::Left((Err(of_image), kept)) => kept.await.map_err(|other| reason(of_image, other)),
+            Either::Right((kept, attached)) => {
+                let attached = attached.await;
+                attached.or_else(|of_image| kept.map_err(|other| reason(of_image, other)))
+            }
+        }
+    }
+
+    /// Fails unless nydusd can read the data of these layers, and may do so.
+    async fn check(&self, layers: &[Layer], apart: Option<&Apart>) -> Result<()> {
+        match apart {
+            Some(apart) => apart.check(&self.route, layers).await,
+            None => check_readable(&self.route, blobs_of(layers))
+                .await
+                .map_err(explain_missing),
+        }
+    }
+}
+
 /// Fetches the signed indexes of an image's layers, and merges them into a bootstrap. Fails with a [`NotLazy`] if the
 /// image has none, or lazy loading would save too little.
 pub(super) async fn stage(
@@ -56,18 +95,19 @@ pub(super) async fn stage(
     labels: &Labels,
     parent: Option<&Record>,
 ) -> Result<Staged> {
-    let keys = &images.options.index_keys;
-    ensure!(!keys.is_empty(), NotLazy::Off);
+    ensure!(images.options.uses_signatures(), NotLazy::Off);
     let remaining = pulled.remaining(pulled.layers.len());
     ensure!(parent.is_none() || remaining >= MIN_REMAINING, NotLazy::Small);
 
-    let route = images.route(labels, TRANSFER_TIMEOUT).await?;
+    let lookup = images.lookup(images.route(labels, TRANSFER_TIMEOUT).await?).await?;
+    let (found, apart) = lookup.find(pulled).await?;
+    let route = apart.map_or(&lookup.route, |apart| &apart.route);
     let Signed {
         layers,
         signers,
         startup_files,
         profile,
-    } = find(keys, &route, pulled).await?;
+    } = found;
 
     // nydusd cannot read unpacked layers below. Those whose blobs containerd has discarded must be fetched again, which
     // pays only if they are small.
@@ -98,35 +138,39 @@ pub(super) async fn stage(
     // nydusd starts while the indexes arrive.
     images.daemons.start_ahead();
     let fetch = async {
-        let fetches = Vec::from_iter(missing.values().map(|claim| fetch_index(&route, claim, &staged)));
+        let fetches = Vec::from_iter(missing.values().map(|claim| fetch_index(route, claim, &staged)));
         let all = futures::stream::iter(fetches)
             .buffer_unordered(CONCURRENCY)
             .try_collect::<()>();
+        if let Some(apart) = apart {
+            let files = Vec::from_iter(missing.keys().map(|layer| staged.index(layer)));
+            return apart.transfer(all, &files).await;
+        }
         let limit = TRANSFER_TIMEOUT + Duration::from_secs(size / MIN_RATE);
         tokio::time::timeout(limit, all)
             .await
             .with_context(|| format!("its signed indexes have not arrived within {limit:?}"))?
     };
     let list = fetch_hint(
-        &route,
+        route,
         startup_files,
         startup_files_in(staged.path()),
         "list of startup files",
     );
     let profile = fetch_hint(
-        &route,
+        route,
         profile,
         staged.image().join(profile::FILE_NAME),
         "startup profile",
     );
-    let fetch = async { tokio::try_join!(fetch, list, profile).map(drop) };
-
-    // The route serves to check during the merge that nydusd can read the layers.
-    let ready_route = std::future::ready(Ok(route.clone()));
-    match images.merge_fetched(&staged, &layers, fetch, ready_route).await {
-        Ok(()) => staged.sync().await,
-        Err(error) => Err(explain_missing(error)),
-    }
+    let fetch = async {
+        tokio::try_join!(fetch, list, profile)
+            .map(drop)
+            .map_err(explain_missing)
+    };
+    let check = lookup.check(&layers, apart);
+    images.merge_fetched(&staged, &layers, fetch, check).await?;
+    staged.sync().await
 }
 
 /// Returns the size of the layers below this one that containerd's content store lacks. nydusd cannot read their
@@ -170,15 +214,15 @@ async fn fetch_hint(route: &Route, hint: Option<Blob>, path: PathBuf, name: &str
 }
 
 /// Fails as [`stage`] would on a node without the image's layers, but stores nothing.
-pub(super) async fn forecast(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> Result<()> {
-    let layers = find(keys, route, pulled).await?.layers;
+pub(super) async fn forecast(lookup: &Lookup, pulled: &Pulled) -> Result<()> {
+    let (Signed { layers, .. }, apart) = lookup.find(pulled).await?;
+    let route = apart.map_or(&lookup.route, |apart| &apart.route);
     let checks = Vec::from_iter(claims_of(&layers).into_values().map(|claim| check_index(route, claim)));
     let indexes = futures::stream::iter(checks)
         .buffer_unordered(CONCURRENCY)
         .try_collect::<()>();
     let indexes = async { indexes.await.context(CHECKING_BLOBS) };
-    let layers = async { check_readable(route, blobs_of(&layers)).await.map_err(explain_missing) };
-    tokio::try_join!(indexes, layers).map(drop)
+    tokio::try_join!(indexes, lookup.check(&layers, apart)).map(drop)
 }
 
 fn explain_missing(error: anyhow::Error) -> anyhow::Error {
@@ -226,11 +270,11 @@ async fn held_indexes(images: &PlainImages, parent: Option<&Record>) -> Result<V
     .await
 }
 
-/// Returns all layers of an image with their signed indexes. An image without any costs two requests, or three without
-/// the referrers API.
+/// Reads the artifact that is attached to an image. An image without one costs two requests, or three without the
+/// referrers API.
 ///
 /// The tag of the first key is the quicker way, and works also where a registry refuses or loses the list of referrers.
-pub(super) async fn find(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> Result<Signed> {
+async fn find_attached(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> Result<Signed> {
     let tags = Vec::from_iter(keys.iter().take(MAX_TAGS).map(|key| tag(&pulled.digest, &key.id())));
     let (first, others) = tags.split_at(tags.len().min(1));
     let tagged = pin!(first_signed(first, NotLazy::Unsigned, keys, route, pulled));
@@ -251,6 +295,7 @@ pub(super) async fn find(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> 
         )
         .await
     });
+    // The list knows all keys, and so has the better reason.
     match select(tagged, listed).await {
         Either::Left((Ok(found), _)) | Either::Right((Ok(found), _)) => Ok(found),
         Either::Left((Err(of_tag), listed)) => listed.await.map_err(|of_list| reason(of_list, of_tag)),
@@ -258,12 +303,12 @@ pub(super) async fn find(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> 
     }
 }
 
-/// The list knows all keys, and so has the better reason unless it is empty.
-fn reason(of_list: anyhow::Error, of_tag: anyhow::Error) -> anyhow::Error {
-    if of_list.downcast_ref() == Some(&NotLazy::Unsigned) {
-        of_tag
+/// Returns the `better` reason, unless that only says that nothing was found.
+fn reason(better: anyhow::Error, other: anyhow::Error) -> anyhow::Error {
+    if better.downcast_ref() == Some(&NotLazy::Unsigned) {
+        other
     } else {
-        of_list
+        better
     }
 }
 
@@ -274,7 +319,7 @@ async fn promptly<T>(request: impl Future<Output = T>) -> Result<T> {
 
 /// Reads the artifacts with these tags or digests until one has all signatures. Fails with the fault of the first one,
 /// or with `absent` if none exists.
-async fn first_signed(
+pub(super) async fn first_signed(
     targets: &[String],
     absent: NotLazy,
     keys: &[PublicKey],

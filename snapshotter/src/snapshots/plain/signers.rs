@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use nydus_host::{input, private};
-use nydus_registry::Route;
 use nydus_registry::signed_index::PublicKey;
 
+use super::Options;
 use super::manifest::Pulled;
+use super::signed::Lookup;
 use super::stack::{Layer, layers_of};
-use super::{Options, signed};
 use crate::blocking;
 use crate::labels;
 use crate::layout::Layout;
@@ -86,10 +86,10 @@ pub(super) fn adopt(meta: &Meta, layout: &Layout, options: &Options) -> Result<(
     outcome
 }
 
-/// Records the current `keys` as the signers of a lazy snapshot, as after a key rotation. Fails unless they have signed
+/// Records the current keys as the signers of a lazy snapshot, as after a key rotation. Fails unless they have signed
 /// the same layer indexes that it uses.
-pub(super) async fn renew(layout: &Layout, record: &Record, keys: &[PublicKey], route: &Route) -> Result<()> {
-    ensure!(!keys.is_empty(), "the node has no key");
+pub(super) async fn renew(layout: &Layout, record: &Record, lookup: &Lookup) -> Result<()> {
+    ensure!(!lookup.keys.is_empty(), "the node has no key");
     let digest = record
         .labels
         .get(labels::MANIFEST_DIGEST)
@@ -106,7 +106,7 @@ pub(super) async fn renew(layout: &Layout, record: &Record, keys: &[PublicKey], 
         position: 0,
         is_shoal: false,
     };
-    let signed = signed::find(keys, route, &pulled).await?;
+    let (signed, _) = lookup.find(&pulled).await?;
     let index = |layer: &Layer| {
         (
             layer.claim.as_ref().map(|claim| claim.sha256.clone()),

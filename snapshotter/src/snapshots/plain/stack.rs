@@ -53,6 +53,9 @@ pub(super) struct Layer {
     /// The blob of its recompressed chunks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) chunks: Option<String>,
+    /// Whether its artifact is in the index repository, and not beside its image.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_apart: bool,
 }
 
 /// Returns the blobs that nydusd reads for these layers, each once.

@@ -185,7 +185,7 @@ async fn format(
     // The image may have been signed since this node pulled it.
     let lacked_index = matches!(
         reason,
-        NotLazy::Unsigned | NotLazy::OtherKey(_) | NotLazy::BadSignature(_)
+        NotLazy::Unsigned | NotLazy::NotIndexed(_) | NotLazy::OtherKey(_) | NotLazy::BadSignature(_)
     );
     if was_pulled
         && lacked_index
@@ -313,6 +313,15 @@ fn report_not_lazy(
             if matches!(reason, NotLazy::NoIndex(_)) {
                 found.note("the first node that pulls a layer indexes it, or logs `a layer gets no index`");
             }
+            return;
+        }
+        NotLazy::NotIndexed(repository) => {
+            found.notes.insert(0, format!("{image} {verdict}: {text}"));
+            found.note(if has_chart() {
+                "`nydusify indexer status` in the indexer's pod says why".to_owned()
+            } else {
+                format!("to make it lazy, run `nydusify index {image} --key FILE --to {repository}`")
+            });
             return;
         }
         NotLazy::Off if *hides_nydus => (

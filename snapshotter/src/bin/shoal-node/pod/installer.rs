@@ -9,7 +9,7 @@ use nydus_host::text;
 
 use super::hosts::Courier;
 use super::settings::{Containerd, Settings, State};
-use super::{api, files, host, mirror, package, ports, pulls, requirements};
+use super::{api, files, host, indexer, mirror, package, ports, pulls, requirements};
 use crate::install::REFUSED;
 use crate::journal::{self, Journal};
 use crate::pull_mode::{self, Idle};
@@ -70,6 +70,9 @@ async fn keep_up(settings: Settings, node: &str, mut courier: Courier) -> Result
         Stage::Absent
     };
     loop {
+        // This comes before the readiness, so that the first pods of a new node start lazily.
+        let delivered = indexer::deliver(&settings).await;
+
         // Where the operator configures containerd, each stage that it reaches needs the node's layers adopted.
         if let Some(snapshotter) = settings.snapshotter.clone().filter(|_| stage < Stage::Selected) {
             let containerd = settings.containerd.clone();
@@ -113,6 +116,7 @@ async fn keep_up(settings: Settings, node: &str, mut courier: Courier) -> Result
         let problem = outcome
             .and(provide(&settings).await)
             .and(courier.deliver(&settings).await)
+            .and(delivered)
             .and(label(&settings).await)
             .and(fail_with(unshared.as_deref()).context(UNSHARED))
             .err()
@@ -206,7 +210,6 @@ async fn provide(settings: &Settings) -> Result<()> {
     .await
 }
 
-/// A failure only gets reported: where the policy has no such label, pods are not confined either.
 async fn label(settings: &Settings) -> Result<()> {
     let directory = settings.mirror_directory.clone();
     host::enter(move || selinux::label_for_pods(&directory)).await

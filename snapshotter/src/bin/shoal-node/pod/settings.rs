@@ -66,6 +66,8 @@ pub(super) struct Snapshotter {
     /// The values say nothing about eStargz, so a node that reads it lazily goes on doing so.
     #[serde(default)]
     pub(super) keeps_estargz: bool,
+    /// That of the chart's indexer.
+    pub(super) index_repository: Option<String>,
     /// nydusd's cache, if it is outside the snapshotter's root.
     pub(super) cache_directory: Option<PathBuf>,
     /// The content of `/etc/nydus` by name. TOML comes as JSON, because Helm writes every number into TOML as a float.

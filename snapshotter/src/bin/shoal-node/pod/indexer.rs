@@ -1,0 +1,53 @@
+//! Hands the snapshotter what it needs of the cluster's indexer: its public key, and an account for its repository.
+//!
+//! Both come as volumes of the installer's pod, which may be empty at first. The snapshotter reads them at each pull.
+
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use nydus_registry::Credential;
+use nydus_registry::registry::Reference;
+use serde_json::json;
+
+use super::settings::Settings;
+use super::{files, host};
+use crate::journal;
+
+const MOUNTED_KEY: &str = "/etc/shoal-indexer/index.pub";
+const MOUNTED_ACCOUNT: &str = "/etc/shoal-indexer-account/config.json";
+
+/// Renews both files on the node, or removes them if the chart has no indexer.
+pub(super) async fn deliver(settings: &Settings) -> Result<()> {
+    let repository = settings
+        .snapshotter
+        .as_ref()
+        .and_then(|found| found.index_repository.as_deref());
+    let key = journal::read(Path::new(MOUNTED_KEY))?;
+    let account = repository
+        .map(account)
+        .transpose()
+        .context("the Secret of the indexer")?;
+    host::enter(move || {
+        for (name, text) in [("index.pub", key), ("index-auth.json", account)] {
+            match text {
+                Some(text) => files::write(&host::state(name), text.as_bytes(), 0o600)?,
+                None => files::remove(&host::state(name))?,
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// Returns a configuration with only the entry for this repository. The Secret may have accounts for other registries.
+fn account(repository: &str) -> Result<String> {
+    let repository = Reference::of_repository(repository)?;
+    let registry = repository.registry();
+    let entry = match Credential::from_docker_config_at(MOUNTED_ACCOUNT.into(), registry)? {
+        Credential::Anonymous => json!({}),
+        Credential::Basic { user, password } => json!({"username": user, "password": password}),
+        Credential::Identity(token) => json!({"identitytoken": token}),
+        Credential::Bearer(token) => json!({"registrytoken": token}),
+    };
+    Ok(json!({"auths": {registry: entry}}).to_string())
+}

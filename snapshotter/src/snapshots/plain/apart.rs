@@ -1,0 +1,91 @@
+//! Reads the artifact of an image from the index repository.
+//!
+//! Any manifest can name any layer, and the index repository asks nobody's right to it. So an index from there counts
+//! only once the image's own registry has granted the pull each layer.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use nydus_host::text;
+use nydus_registry::Route;
+use nydus_registry::signed_index::{PublicKey, tag};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::manifest::Pulled;
+use super::signed::{MAX_TAGS, Signed, first_signed};
+use super::stack::Layer;
+use super::{NotLazy, READ_TIMEOUT, check_readable};
+use crate::daemons::index_repository::IndexRepository;
+use crate::names::name_of;
+
+/// Each so many bytes of indexes that have arrived earn another second. Indexes have a few percent of their layers'
+/// size, so at a lower rate the layers would arrive first.
+const MIN_RATE: u64 = 1 << 20;
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+
+/// One pull's use of the index repository.
+pub(super) struct Apart {
+    name: String,
+    pub(super) route: Route,
+    /// When the pull stops waiting for the repository, unless indexes keep arriving.
+    deadline: Instant,
+}
+
+impl Apart {
+    pub(super) async fn open(repository: &IndexRepository, route: impl Future<Output = Result<Route>>) -> Result<Self> {
+        Ok(Self {
+            deadline: Instant::now() + READ_TIMEOUT,
+            name: name_of(&repository.reference),
+            route: route.await?,
+        })
+    }
+
+    pub(super) async fn find(&self, keys: &[PublicKey], pulled: &Pulled) -> Result<Signed> {
+        let tags = Vec::from_iter(keys.iter().take(MAX_TAGS).map(|key| tag(&pulled.digest, &key.id())));
+        let absent = NotLazy::NotIndexed(self.name.clone());
+        let found = timeout_at(self.deadline, first_signed(&tags, absent, keys, &self.route, pulled)).await;
+        let mut signed = found.map_err(|_| self.too_slow())?.map_err(|error| self.blame(error))?;
+        for layer in &mut signed.layers {
+            layer.is_apart = true;
+        }
+        Ok(signed)
+    }
+
+    /// Waits for a transfer from the repository while its `files` grow fast enough.
+    pub(super) async fn transfer(&self, work: impl Future<Output = Result<()>>, files: &[PathBuf]) -> Result<()> {
+        let mut work = pin!(work);
+        loop {
+            if let Ok(outcome) = timeout(PROGRESS_INTERVAL, &mut work).await {
+                return outcome.map_err(|error| self.blame(error));
+            }
+            let sizes = files.iter().filter_map(|file| file.metadata().ok());
+            let received: u64 = sizes.map(|file| file.len()).sum();
+            if Instant::now() >= self.deadline + Duration::from_secs(received / MIN_RATE) {
+                return Err(self.too_slow());
+            }
+        }
+    }
+
+    /// Fails unless the registry of `image` grants each layer, and this repository has their recompressed chunks.
+    pub(super) async fn check(&self, image: &Route, layers: &[Layer]) -> Result<()> {
+        let originals = BTreeSet::from_iter(layers.iter().map(|layer| layer.digest.clone()));
+        let chunks = BTreeSet::from_iter(layers.iter().filter_map(|layer| layer.chunks.clone()));
+        let has_chunks = self.transfer(check_readable(&self.route, Vec::from_iter(chunks)), &[]);
+        tokio::try_join!(check_readable(image, Vec::from_iter(originals)), has_chunks).map(drop)
+    }
+
+    fn too_slow(&self) -> anyhow::Error {
+        self.blame(anyhow!("it has kept the pull waiting for {READ_TIMEOUT:?}"))
+    }
+
+    /// Makes it text, so that a timeout does not count against the image's registry.
+    fn blame(&self, error: anyhow::Error) -> anyhow::Error {
+        if error.is::<NotLazy>() {
+            return error;
+        }
+        NotLazy::Failed(format!("the index repository {}: {}", self.name, text::report(&*error))).into()
+    }
+}
