@@ -7,6 +7,7 @@ pub mod commit;
 pub mod convert;
 pub mod copy;
 pub mod index;
+pub mod indexer;
 pub mod mount;
 pub mod optimize;
 pub mod profile;

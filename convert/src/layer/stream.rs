@@ -115,7 +115,7 @@ impl<'p, W: Write> LayerPacker<'p, W> {
 }
 
 /// The compression of a layer, detected from its first bytes because manifests are sometimes wrong.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum LayerCompression {
     /// gzip, of one member or several.
     Gzip,

@@ -1,44 +1,37 @@
-//! `nydusify index`: attaches signed layer indexes to an image, which stays as it is.
+//! `nydusify index`: publishes signed layer indexes of an image, which stays as it is.
 //!
 //! The artifact becomes visible only after its indexes have been read back and merged, as a node does.
 
 mod artifact;
+pub mod parser;
+mod run;
+pub(super) mod sandbox;
 mod startup;
 
-use std::collections::HashSet;
-use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, ensure};
-use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _};
-use nydus_rafs::{Algorithm, Digest, profile};
+use nydus_rafs::{Digest, profile};
 use nydus_registry::image::Manifest;
 use nydus_registry::registry::Reference;
-use nydus_registry::signed_index::{self, ARTIFACT_TYPE, Blob, SigningKey, StartupFiles, StartupProfile, Statement};
-use serde_json::Value;
+use nydus_registry::signed_index::{self, Blob, SigningKey, StartupFiles, StartupProfile, Statement};
+use serde_json::{Value, json};
 
 pub use self::artifact::Tagging;
 use self::artifact::{Artifact, Earlier};
-use super::transfer::download;
+use self::run::Run;
+use self::sandbox::Sandbox;
 use super::transfer::fetch::{self, FetchedManifest, NydusImages, PlatformFilter};
 use super::transfer::location::Location;
-use super::transfer::progress::{LayerBar, Progress};
+use super::transfer::progress::Progress;
 use super::transfer::push::Destination;
 use super::transfer::referrers::Repository;
-use super::transfer::store::Blobs;
-use crate::image::index::published::{Pass, needs_recompression};
-use crate::image::index::{Merged, Source};
 use crate::oci::{Descriptor, Index, Platform, names};
 use crate::prefetch::predict::Command;
 
-/// Layers that are read at once. Each takes a core.
-const CONCURRENCY: usize = 4;
-/// A registry keeps its copy of a blob when that is pushed again, even after a request to delete the blob.
-const READING_BACK: &str = "reading the artifact back; to replace a damaged blob, delete the artifacts that have it, \
-    run the registry's garbage collection, and repeat this command";
+/// A start is recorded at each of its pauses. After so many revisions, the artifact stays as it is.
+const MAX_REVISION: u64 = 12;
 
 /// The image of one platform, with its artifact.
 #[derive(Debug)]
@@ -91,40 +84,8 @@ pub async fn index_with(
     work_dir: &Path,
     progress: &Progress,
 ) -> anyhow::Result<Vec<Indexed>> {
-    let publisher = Publisher {
-        tagging,
-        ..Publisher::new(image, location, key, progress)?
-    };
-
-    let (found, _) = fetch::manifests(location, image.target(), wanted, NydusImages::Exclude).await?;
-
-    let mut indexed = Vec::new();
-    for found in &found {
-        ensure!(
-            !fetch::is_nydus(found),
-            "it is a Nydus image, which is lazy without a layer index"
-        );
-        let config = fetch::config(location, &found.manifest.config).await?;
-        ensure!(
-            config["rootfs"].is_object() || found.manifest.layers.is_empty(),
-            "it is an artifact, and no container image"
-        );
-        let platform = platform(&config);
-        if config["os"].as_str().is_some_and(|os| !["", "linux"].contains(&os)) || found.manifest.layers.is_empty() {
-            tracing::warn!(
-                platform,
-                "passing over an image that has no layers, or is not for Linux"
-            );
-            continue;
-        }
-
-        let scratch = tempfile::tempdir_in(work_dir)
-            .with_context(|| format!("writing to the work directory {}", work_dir.display()))?;
-        let one = publisher.index(found, &config, scratch.path(), async || Ok(None)).await;
-        indexed.push(one.with_context(|| format!("for {platform}"))?);
-    }
-    ensure!(!indexed.is_empty(), "it has no image for Linux with layers");
-    Ok(indexed)
+    let publisher = Publisher::new(image, location, key, progress)?.with_tagging(tagging);
+    publisher.index_all(image.target(), wanted, work_dir).await
 }
 
 /// Returns whether each of the `wanted` platforms has an artifact of this key. It reads one manifest, and verifies
@@ -141,33 +102,7 @@ pub async fn is_indexed(
     progress: &Progress,
 ) -> anyhow::Result<bool> {
     let publisher = Publisher::new(image, location, key, progress)?;
-    let document = fetch::document(location, image.target()).await?;
-    if !document.is_index() {
-        return publisher.artifact(&document.digest).exists().await;
-    }
-    let index = fetch::parse_index(&document.bytes)?;
-
-    // A nested index or an entry without a platform cannot be judged without reading it, so it counts as unindexed.
-    if index
-        .manifests
-        .iter()
-        .any(|entry| entry.is_index() || (entry.platform.is_none() && entry.artifact_type.is_none()))
-    {
-        return Ok(false);
-    }
-
-    let images = Vec::from_iter(
-        wanted
-            .choose(&index, NydusImages::Exclude)?
-            .into_iter()
-            .filter(is_linux_image),
-    );
-    for entry in &images {
-        if !publisher.artifact(&entry.digest).exists().await? {
-            return Ok(false);
-        }
-    }
-    Ok(!images.is_empty())
+    publisher.has_all(image.target(), wanted).await
 }
 
 fn is_linux_image(entry: &Descriptor) -> bool {
@@ -201,48 +136,193 @@ fn sha256(digest: &str) -> anyhow::Result<Digest> {
     parsed.with_context(|| format!("unsupported digest {digest:?}: push the image with sha256 digests"))
 }
 
-/// Reads and writes the artifacts of one key in one repository.
-pub(super) struct Publisher<'p> {
+/// Reads and writes the artifacts that one key signs for the images of one repository.
+#[derive(Debug)]
+pub struct Publisher<'p> {
+    /// Has the images.
+    source: &'p Location,
+    /// These two have the artifacts.
     repository: Repository<'p>,
     destination: Destination,
+    /// Whether that is another repository than `source`.
+    is_apart: bool,
     key: &'p SigningKey,
     tagging: Tagging,
     progress: &'p Progress,
+    /// Parses the layers in place of this process.
+    sandbox: Option<Arc<Sandbox>>,
+    /// The artifact of another image, whose indexes serve for the layers that are the same.
+    related: Manifest,
 }
 
 impl<'p> Publisher<'p> {
-    pub(super) fn new(
+    /// Returns one that attaches each artifact to its image.
+    ///
+    /// # Errors
+    ///
+    /// If `location` is no registry.
+    pub fn new(
         image: &Reference,
         location: &'p Location,
         key: &'p SigningKey,
         progress: &'p Progress,
     ) -> anyhow::Result<Self> {
-        let destination = Destination::new(location.clone(), image.clone(), location);
         Ok(Self {
+            source: location,
             repository: Repository::of(location)?,
-            destination,
+            destination: Destination::new(location.clone(), image.clone(), location),
+            is_apart: false,
             key,
             tagging: Tagging::IfNeeded,
             progress,
+            sandbox: None,
+            related: Manifest::default(),
         })
     }
 
-    fn run<'r>(&'r self, scratch: &'r Path, command: Option<Command>) -> Run<'r> {
-        let Self {
-            destination,
-            key,
-            progress,
-            ..
-        } = self;
-        Run {
-            publisher: self,
-            destination,
-            key,
-            scratch,
-            progress,
-            command,
-            has_built: false.into(),
+    /// Leaves the artifacts in the repository of [`Self::new`], and only reads the images from `source`.
+    #[must_use]
+    pub fn for_images_of(self, source: &'p Location) -> Self {
+        Self {
+            source,
+            is_apart: true,
+            ..self
         }
+    }
+
+    /// Sets when an attached artifact also gets a tag.
+    #[must_use]
+    pub fn with_tagging(self, tagging: Tagging) -> Self {
+        Self { tagging, ..self }
+    }
+
+    pub(super) fn with_sandbox(self, sandbox: Arc<Sandbox>) -> Self {
+        Self {
+            sandbox: Some(sandbox),
+            ..self
+        }
+    }
+
+    /// Takes the indexes of shared layers from the artifact of the image with this manifest, if there is one.
+    pub(super) async fn reuse(&mut self, image: &str) -> anyhow::Result<()> {
+        let artifact = manifest_of(self.artifact(image).earlier().await?.as_ref());
+        self.related.layers.extend(artifact.layers);
+        Ok(())
+    }
+
+    /// Indexes each wanted Linux platform of the image with this tag or digest. `work_dir` must exist.
+    ///
+    /// # Errors
+    ///
+    /// As [`index`].
+    pub async fn index_all(
+        &self,
+        target: &str,
+        wanted: &PlatformFilter,
+        work_dir: &Path,
+    ) -> anyhow::Result<Vec<Indexed>> {
+        let (found, _) = fetch::manifests(self.source, target, wanted, NydusImages::Exclude).await?;
+
+        let mut indexed = Vec::new();
+        for found in &found {
+            ensure!(
+                !fetch::is_nydus(found),
+                "it is a Nydus image, which is lazy without a layer index"
+            );
+            let config = fetch::config(self.source, &found.manifest.config).await?;
+            ensure!(
+                config["rootfs"].is_object() || found.manifest.layers.is_empty(),
+                "it is an artifact, and no container image"
+            );
+            let platform = platform(&config);
+            if config["os"].as_str().is_some_and(|os| !["", "linux"].contains(&os)) || found.manifest.layers.is_empty()
+            {
+                tracing::warn!(
+                    platform,
+                    "passing over an image that has no layers, or is not for Linux"
+                );
+                continue;
+            }
+
+            let scratch = tempfile::tempdir_in(work_dir)
+                .with_context(|| format!("writing to the work directory {}", work_dir.display()))?;
+            let one = self.index(found, &config, scratch.path(), async || Ok(None)).await;
+            indexed.push(one.with_context(|| format!("for {platform}"))?);
+        }
+        ensure!(!indexed.is_empty(), "it has no image for Linux with layers");
+        Ok(indexed)
+    }
+
+    /// Does what [`is_indexed`] does, for the image with this tag or digest.
+    ///
+    /// # Errors
+    ///
+    /// As that.
+    pub async fn has_all(&self, target: &str, wanted: &PlatformFilter) -> anyhow::Result<bool> {
+        let document = fetch::document(self.source, target).await?;
+        if !document.is_index() {
+            return self.has(&document.digest).await;
+        }
+        let index = fetch::parse_index(&document.bytes)?;
+
+        // A nested index or an entry without a platform cannot be judged without reading it, so it counts as unindexed.
+        if index
+            .manifests
+            .iter()
+            .any(|entry| entry.is_index() || (entry.platform.is_none() && entry.artifact_type.is_none()))
+        {
+            return Ok(false);
+        }
+
+        let images = Vec::from_iter(
+            wanted
+                .choose(&index, NydusImages::Exclude)?
+                .into_iter()
+                .filter(is_linux_image),
+        );
+        for entry in &images {
+            if !self.has(&entry.digest).await? {
+                return Ok(false);
+            }
+        }
+        Ok(!images.is_empty())
+    }
+
+    /// Returns whether the image with this manifest has an artifact.
+    pub(super) async fn has(&self, image: &str) -> anyhow::Result<bool> {
+        self.artifact(image).exists().await
+    }
+
+    /// Adds a recorded start to the profile of an indexed image, and returns whether that has changed it. No start
+    /// displaces another, because a recording may be of another tag.
+    pub(super) async fn add_start(&self, image: &str, start: profile::Run, scratch: &Path) -> anyhow::Result<bool> {
+        let artifact = self.artifact(image);
+        let before = artifact.earlier().await?.context("its index is gone")?;
+        let earlier = manifest_of(Some(&before));
+        let keys = [self.key.public()];
+        let mut runs = Vec::new();
+        if let Some(known) = StartupProfile::verified(&earlier, image, &keys) {
+            if known.revision >= MAX_REVISION {
+                return Ok(false);
+            }
+            let bytes = fetch::blob(&self.destination.location, &descriptor(known.blob), known.blob.size).await?;
+            runs = profile::decode(&bytes).unwrap_or_default();
+        }
+        let has_room = runs.len() < profile::MAX_RUNS || runs.iter().any(|run| start.starts_with(run));
+        let Some(runs) = profile::with_run(runs, start).filter(|_| has_room) else {
+            return Ok(false);
+        };
+
+        let run = Run::new(self, scratch, None);
+        let profile = run.profile(image, Some(profile::encode(&runs)), &earlier).await?;
+        let statements = Statement::all_verified(&earlier, &keys);
+        let startup = StartupFiles::verified(&earlier, image, &keys);
+        let subject = json!({"digest": image});
+        let bytes = signed_index::manifest_with_profile(&subject, &statements, startup, profile, self.key);
+        artifact
+            .publish(&artifact.finish(bytes)?, Some(&before), self.tagging)
+            .await?;
+        Ok(true)
     }
 
     fn artifact<'a>(&'a self, subject: &'a str) -> Artifact<'a> {
@@ -251,6 +331,7 @@ impl<'p> Publisher<'p> {
             destination: &self.destination,
             subject,
             key: self.key.public(),
+            is_apart: self.is_apart,
         }
     }
 
@@ -264,7 +345,7 @@ impl<'p> Publisher<'p> {
         profile: impl AsyncFnOnce() -> anyhow::Result<Option<Vec<u8>>>,
     ) -> anyhow::Result<Indexed> {
         let diff_ids = fetch::diff_ids(config, found.manifest.layers.len())?;
-        self.run(scratch, Command::of(config))
+        Run::new(self, scratch, Command::of(config))
             .image(found, &diff_ids, platform(config), profile)
             .await
     }
@@ -316,7 +397,7 @@ impl<'p> Publisher<'p> {
         let artifact: Manifest = serde_json::from_slice(&artifact.bytes).context(unsigned)?;
 
         // Each layer's index is downloaded once its signature is verified. Merging them yields the bootstrap.
-        let run = self.run(scratch, None);
+        let run = Run::new(self, scratch, None);
         let mut statements = Vec::new();
         for layer in &found.manifest.layers {
             let statement = Statement::verified(&artifact, sha256(&layer.digest)?, &keys).context(unsigned)?;
@@ -328,7 +409,8 @@ impl<'p> Publisher<'p> {
                 .iter()
                 .map(|statement| format!("sha256:{}", statement.diff_id)),
         );
-        run.merge(&found.manifest.layers, &diff_ids, &statements).await?;
+        let sources = run.sources(&found.manifest.layers, &diff_ids, &statements)?;
+        run.merge(sources, &statements, None).await?;
 
         // Another key's profile will do, because a profile only orders the downloads of the image's own chunks.
         let profile = match StartupProfile::verified(&artifact, &image, &keys) {
@@ -345,346 +427,5 @@ impl<'p> Publisher<'p> {
                 .context("writing to the work directory")?;
         }
         Ok(())
-    }
-}
-
-/// The work on one platform.
-struct Run<'r> {
-    publisher: &'r Publisher<'r>,
-    destination: &'r Destination,
-    key: &'r SigningKey,
-    scratch: &'r Path,
-    progress: &'r Progress,
-    /// What the image runs.
-    command: Option<Command>,
-    /// Whether a blob had to be made.
-    has_built: AtomicBool,
-}
-
-/// Where the readers of an indexed layer find its chunks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ChunkStorage {
-    OriginalLayer,
-    /// In a separate blob, for a layer that cannot be indexed as it is.
-    Recompressed,
-}
-
-impl Run<'_> {
-    fn path(&self, layer: Digest) -> PathBuf {
-        self.scratch.join(layer.to_string())
-    }
-
-    /// Indexes each distinct layer of one platform's image, and publishes the signed artifact that lists the indexes,
-    /// the startup files and the profile.
-    async fn image(
-        &self,
-        found: &FetchedManifest,
-        diff_ids: &[String],
-        platform: String,
-        profile: impl AsyncFnOnce() -> anyhow::Result<Option<Vec<u8>>>,
-    ) -> anyhow::Result<Indexed> {
-        let subject = Descriptor::of(&found.manifest.media_type, &found.bytes);
-        let artifact = self.publisher.artifact(&subject.digest);
-
-        // What an earlier run has signed with this key is reused.
-        let mut before = artifact.earlier().await?;
-        let earlier = &manifest_of(before.as_ref());
-        let mut seen = HashSet::new();
-        let distinct = Vec::from_iter(found.manifest.layers.iter().filter(|layer| seen.insert(&layer.digest)));
-        let layer = async |layer: &&Descriptor| self.layer(layer, earlier).await.with_context(|| layer.to_string());
-        let mut statements: Vec<Statement> = futures::stream::iter(&distinct)
-            .map(layer)
-            .buffer_unordered(CONCURRENCY)
-            .try_collect()
-            .await?;
-        // Layers finish in any order, and sorting makes the result repeatable.
-        statements.sort_by_key(|statement| statement.layer);
-
-        let merged = self.merge(&found.manifest.layers, diff_ids, &statements).await?;
-        let startup = self.startup_files(&subject.digest, merged, earlier).await?;
-
-        let mut profile = profile().await?;
-        // A build takes minutes, in which another run may have attached a profile.
-        if self.has_built.load(Ordering::Relaxed) {
-            before = artifact.earlier().await?;
-        }
-
-        // The first artifact of a key takes over the profile that another key has attached.
-        if profile.is_none() && before.is_none() {
-            profile = self
-                .publisher
-                .profile_of_any_key(&subject.digest)
-                .await
-                .unwrap_or_else(|error| {
-                    tracing::warn!(
-                        "no startup profile of another key is taken over; `nydusify profile` attaches one: {error:#}"
-                    );
-                    None
-                });
-        }
-        let profile = self
-            .profile(&subject.digest, profile, &manifest_of(before.as_ref()))
-            .await?;
-
-        let described = serde_json::to_value(&subject)?;
-        let bytes = Bytes::from(signed_index::manifest_with_profile(
-            &described,
-            &statements,
-            startup,
-            profile,
-            self.key,
-        ));
-        let was_there = before.as_ref().is_some_and(|before| before.bytes == bytes);
-        let config = Descriptor::of(ARTIFACT_TYPE, signed_index::CONFIG);
-        self.destination
-            .push_bytes(&config.digest, signed_index::CONFIG.into())
-            .await?;
-        let tag = artifact
-            .publish(&bytes, before.as_ref(), self.publisher.tagging)
-            .await?;
-
-        Ok(Indexed {
-            platform,
-            tag: tag.unwrap_or_default(),
-            digest: Descriptor::of("", &bytes).digest,
-            layers: distinct.iter().map(|layer| layer.size).fold(0, u64::saturating_add),
-            indexes: statements.iter().map(|statement| statement.index.size).sum(),
-            chunks: statements
-                .iter()
-                .filter_map(|statement| statement.chunks)
-                .map(|chunks| chunks.size)
-                .sum(),
-            was_there: was_there && !self.has_built.load(Ordering::Relaxed),
-        })
-    }
-
-    /// Builds and pushes a layer's index, unless `earlier` has a usable one signed with this key. Either way, the
-    /// registry's copy is left in the scratch directory.
-    async fn layer(&self, layer: &Descriptor, earlier: &Manifest) -> anyhow::Result<Statement> {
-        let mut bar = self.progress.layer(&layer.digest, layer.size);
-        if let Some(statement) = Statement::verified(earlier, sha256(&layer.digest)?, &[self.key.public()]) {
-            match self.read_back(&statement).await {
-                Ok(()) => {
-                    bar.end("has a signed index");
-                    return Ok(statement);
-                }
-                Err(error) => tracing::warn!(layer = layer.digest, "its earlier index is built again: {error:#}"),
-            }
-        }
-
-        // A layer that cannot be indexed as it is gets a second pass, which recompresses its chunks.
-        bar.set_status("indexing");
-        self.has_built.store(true, Ordering::Relaxed);
-        let mut built = self.build(layer, ChunkStorage::OriginalLayer, &bar).await;
-        if let Some(why) = built.as_ref().err().and_then(needs_recompression) {
-            bar.end(why);
-            bar = self.progress.layer(&layer.digest, layer.size);
-            built = self.build(layer, ChunkStorage::Recompressed, &bar).await;
-        }
-        let (statement, chunks) = built?;
-
-        bar.set_status("pushing");
-        let index = File::open(self.path(statement.layer)).context("reading the work directory")?;
-        for (blob, file) in [(statement.index, index)]
-            .into_iter()
-            .chain(statement.chunks.zip(Some(chunks)))
-        {
-            self.destination
-                .push(&descriptor(blob).digest, blob.size, &Arc::new(file))
-                .await?;
-        }
-
-        // What the registry has stored is checked before the statement is returned for signing.
-        self.read_back(&statement).await.context(READING_BACK)?;
-        if let Some(chunks) = statement.chunks {
-            bar.set_status("reading back");
-            self.verify(chunks).await.context(READING_BACK)?;
-        }
-        bar.end(if statement.chunks.is_some() {
-            "indexed and recompressed"
-        } else {
-            "indexed"
-        });
-        Ok(statement)
-    }
-
-    /// Downloads a layer and writes its index into the scratch directory. Returns the statement to sign, and the file
-    /// of the recompressed chunks, which is empty if there are none.
-    async fn build(
-        &self,
-        layer: &Descriptor,
-        storage: ChunkStorage,
-        bar: &LayerBar,
-    ) -> anyhow::Result<(Statement, File)> {
-        ensure!(
-            !layer.media_type.ends_with("+encrypted"),
-            "it is encrypted, and an index would show its files"
-        );
-        let compression = fetch::declared_compression(&layer.media_type)?;
-        let size = layer.size;
-        let digest = sha256(&layer.digest)?;
-        let index = self.path(digest);
-        let chunks = tempfile::tempfile_in(self.scratch).context("writing to the work directory")?;
-
-        let (sender, input) = download::channel();
-        let fetching = download::fetch(self.destination.location.clone(), layer.clone(), sender, bar.clone());
-        let building = tokio::task::spawn_blocking(move || {
-            Pass {
-                digest,
-                size,
-                compression,
-                recompresses: storage == ChunkStorage::Recompressed,
-                index: &index,
-                chunks: &chunks,
-            }
-            .run(input)
-            .map(|it| (it, chunks))
-        });
-        let (fetched, built) = tokio::join!(fetching, building);
-
-        // Only the download checks the layer's digest. Its error takes precedence, because it also breaks the tar.
-        fetched.and(built.context("the indexing task failed")?)
-    }
-
-    async fn read_back(&self, statement: &Statement) -> anyhow::Result<()> {
-        let blobs = Blobs::Beside(self.destination.location.clone());
-        let damaged = |digest: &str| format!("the registry's blob {digest} is damaged");
-        let index = descriptor(statement.index);
-        let bytes = blobs.read(&index.digest, 0..index.size).await?;
-        ensure!(
-            Algorithm::Sha256.digest(&bytes) == statement.index.digest,
-            damaged(&index.digest)
-        );
-        tokio::fs::write(self.path(statement.layer), bytes)
-            .await
-            .context("writing to the work directory")?;
-        if let Some(Descriptor { digest, size, .. }) = statement.chunks.map(descriptor) {
-            // Only a read reaches the registry's storage.
-            let end = blobs
-                .read(&digest, size.saturating_sub(size_of::<Digest>() as u64)..size)
-                .await?;
-            ensure!(end[..] == statement.layer.0, damaged(&digest));
-        }
-        Ok(())
-    }
-
-    /// Fails unless the registry's copy of a blob has its digest.
-    async fn verify(&self, blob: Blob) -> anyhow::Result<()> {
-        // Without a reader, the bytes are only hashed.
-        let (sender, _) = download::channel();
-        let fetched = download::fetch(
-            self.destination.location.clone(),
-            descriptor(blob),
-            sender,
-            LayerBar::hidden(),
-        )
-        .await;
-        fetched.with_context(|| format!("blob sha256:{}", blob.digest))
-    }
-
-    /// Predicts the files that the image's command reads at startup and pushes their list, unless the `earlier`
-    /// artifact has an intact one signed with this key. Returns `None` if no file can be predicted.
-    async fn startup_files<'i>(
-        &self,
-        image: &'i str,
-        merged: Merged,
-        earlier: &Manifest,
-    ) -> anyhow::Result<Option<StartupFiles<'i>>> {
-        if let Some(files) = StartupFiles::verified(earlier, image, &[self.key.public()]) {
-            match self.verify(files.list).await {
-                Ok(()) => return Ok(Some(files)),
-                Err(error) => tracing::warn!("the startup files are predicted again: {error:#}"),
-            }
-        }
-
-        let Some(command) = self.command.clone() else {
-            return Ok(None);
-        };
-        let blobs = Blobs::Beside(self.destination.location.clone());
-        let bytes = startup::list(merged, command, &blobs, self.scratch.to_owned()).await?;
-        if bytes.is_empty() {
-            return Ok(None);
-        }
-
-        self.has_built.store(true, Ordering::Relaxed);
-        let list = Blob {
-            digest: Algorithm::Sha256.digest(&bytes),
-            size: bytes.len() as u64,
-        };
-        self.destination
-            .push_bytes(&descriptor(list).digest, bytes.into())
-            .await?;
-        self.verify(list).await.context(READING_BACK)?;
-        Ok(Some(StartupFiles { image, list }))
-    }
-
-    /// Pushes a `new` startup profile. Without one, returns that of the `earlier` artifact after checking its blob.
-    async fn profile<'i>(
-        &self,
-        image: &'i str,
-        new: Option<Vec<u8>>,
-        earlier: &Manifest,
-    ) -> anyhow::Result<Option<StartupProfile<'i>>> {
-        let earlier = StartupProfile::verified(earlier, image, &[self.key.public()]);
-        let Some(bytes) = new else {
-            let Some(kept) = earlier else { return Ok(None) };
-            let verified = self.verify(kept.blob).await;
-            return verified
-                .map(|()| earlier)
-                .context("reading its startup profile; `nydusify profile` replaces it");
-        };
-
-        let blob = Blob {
-            digest: Algorithm::Sha256.digest(&bytes),
-            size: bytes.len() as u64,
-        };
-        self.destination
-            .push_bytes(&descriptor(blob).digest, bytes.into())
-            .await?;
-        self.verify(blob).await.context(READING_BACK)?;
-
-        // Readers prefer the highest revision, so it rises whenever the profile changes.
-        let revision = earlier.map_or(1, |earlier| {
-            earlier.revision.saturating_add((earlier.blob != blob).into())
-        });
-        Ok(Some(StartupProfile { image, blob, revision }))
-    }
-
-    /// Merges the layers' indexes into a bootstrap in the scratch directory. Fails if the image's configuration claims
-    /// other diff IDs than the layers have.
-    async fn merge(
-        &self,
-        layers: &[Descriptor],
-        diff_ids: &[String],
-        statements: &[Statement],
-    ) -> anyhow::Result<Merged> {
-        let mut sources = Vec::new();
-        for (listed, stated) in layers.iter().zip(diff_ids) {
-            let layer = sha256(&listed.digest)?;
-            let diff_id = statements
-                .iter()
-                .find(|it| it.layer == layer)
-                .context("a layer has no index")?
-                .diff_id;
-            ensure!(
-                sha256(stated)? == diff_id,
-                "{listed} has the diff ID sha256:{diff_id}, and the image claims {stated}; nothing was signed, so \
-                 build the image again"
-            );
-            sources.push(Source {
-                layer,
-                diff_id,
-                path: self.path(layer),
-            });
-        }
-
-        let output = self.scratch.to_owned();
-        let merge = move || {
-            let merged = Merged::of(&sources, &output)?;
-            merged.write(&[], &output).map(|()| merged)
-        };
-        tokio::task::spawn_blocking(merge)
-            .await
-            .context("the merging task failed")?
     }
 }

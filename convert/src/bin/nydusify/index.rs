@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use nydus_convert::nydusify::fetch::PlatformFilter;
-use nydus_convert::nydusify::index::{self, Indexed, Tagging};
+use nydus_convert::nydusify::index::{Indexed, Publisher, Tagging};
 use nydus_convert::nydusify::progress::Progress;
 use nydus_convert::oci::Platform;
 use nydus_host::space::Size;
@@ -21,6 +21,9 @@ pub(crate) struct Index {
     /// Private Ed25519 key, as from `openssl genpkey -algorithm ed25519`
     #[arg(long, value_name = "FILE")]
     key: PathBuf,
+    /// Push the indexes to this repository, for nodes that have it as `image.index_repository`; IMAGE is only read
+    #[arg(long, value_name = "REPOSITORY", value_parser = Reference::of_repository, conflicts_with = "always_tag")]
+    to: Option<Reference>,
     /// Select these platforms of an image index, for example linux/amd64,linux/arm64 [default: all]
     #[arg(long, value_delimiter = ',')]
     platform: Vec<Platform>,
@@ -45,11 +48,17 @@ pub(crate) struct Index {
 pub(crate) async fn run(flags: &Index, progress: &Progress) -> anyhow::Result<()> {
     let image = &flags.image;
     let key = SigningKey::read(&flags.key).context("--key")?;
-    let endpoint = Endpoint {
+    let endpoint_of = |name: &Reference| Endpoint {
         plain_http: flags.plain_http,
-        ..Endpoint::registry(image, flags.insecure)
+        ..Endpoint::registry(name, flags.insecure)
     };
+    let endpoint = endpoint_of(flags.to.as_ref().unwrap_or(image));
     let location = endpoint.target().await?;
+    let of_image = endpoint_of(image);
+    let source = match flags.to {
+        Some(_) => Some(of_image.target().await?),
+        None => None,
+    };
     let wanted = PlatformFilter::of(flags.platform.is_empty(), &flags.platform);
     let interrupted = crate::shutdown()?;
     let work_dir = WorkDir::create(&flags.work_dir).context("--work-dir")?;
@@ -59,19 +68,24 @@ pub(crate) async fn run(flags: &Index, progress: &Progress) -> anyhow::Result<()
         Tagging::IfNeeded
     };
 
+    let mut publisher = Publisher::new(&endpoint.name, &location, &key, progress)?.with_tagging(tagging);
+    if let Some(source) = &source {
+        publisher = publisher.for_images_of(source);
+    }
+
     let indexing = async {
-        if flags.if_missing && index::is_indexed(image, &location, &wanted, &key, progress).await? {
+        if flags.if_missing && publisher.has_all(image.target(), &wanted).await? {
             tracing::info!(key = key.public().id(), "{image} was indexed already");
             return Ok(Vec::new());
         }
-        index::index_with(image, &location, &wanted, &key, tagging, &work_dir.path, progress).await
+        publisher.index_all(image.target(), &wanted, &work_dir.path).await
     };
     let indexed = tokio::select! {
         indexed = indexing => indexed,
         () = interrupted => Err(anyhow!("interrupted; run the command again")),
     };
     let indexed = indexed
-        .map_err(|error| with_auth_hint(error, &[&endpoint]))
+        .map_err(|error| with_auth_hint(error, &[&of_image, &endpoint]))
         .with_context(|| format!("indexing {image}"))?;
     report(image, &key, indexed);
     Ok(())

@@ -10,6 +10,7 @@ mod copy;
 mod endpoint;
 mod flags;
 mod index;
+mod indexer;
 mod mount;
 mod optimize;
 mod profile;
@@ -67,6 +68,9 @@ enum Command {
     Convert(Box<convert::Convert>),
     /// Attach signed layer indexes to an image, so that it starts lazily without a change
     Index(Box<index::Index>),
+    /// Inspect and clean up after the Helm chart's indexer, in its pod
+    #[command(subcommand)]
+    Indexer(indexer::Indexer),
     /// Attach a startup profile to an image, so that every node knows what a start reads
     Profile(Box<profile::Profile>),
     /// Check an image, and compare it with another
@@ -175,6 +179,7 @@ fn run(cli: Cli, progress: &Progress) -> anyhow::Result<()> {
     match cli.command {
         Command::Convert(flags) => runtime.block_on(convert::run(&flags, progress)),
         Command::Index(flags) => runtime.block_on(index::run(&flags, progress)),
+        Command::Indexer(command) => indexer::run(command, runtime, progress),
         Command::Profile(flags) => runtime.block_on(profile::run(&flags, progress)),
         Command::Check(flags) => runtime.block_on(check::run(&flags, progress)),
         Command::Mount(flags) => runtime.block_on(mount::run(&flags)),

@@ -29,10 +29,16 @@ pub(crate) struct Pass<'p> {
     pub(crate) chunks: &'p File,
 }
 
+/// What another process reports if [`needs_recompression`].
+#[derive(Debug, thiserror::Error)]
+#[error("it cannot be read in parts")]
+pub(crate) struct Unseekable;
+
 /// Returns why a pass has failed, if one that recompresses would not.
 pub(crate) fn needs_recompression(error: &anyhow::Error) -> Option<&'static str> {
     match error.downcast_ref() {
         Some(ReferenceError::Sparse(_)) => Some("has a sparse file; recompressing"),
+        _ if error.is::<Unseekable>() => Some("cannot be read in parts; recompressing"),
         _ => error
             .is::<LongBlocks>()
             .then_some("has long gzip blocks; recompressing"),

@@ -30,6 +30,8 @@ pub(super) struct Artifact<'a> {
     /// The digest of the image's manifest.
     pub(super) subject: &'a str,
     pub(super) key: PublicKey,
+    /// The image is in another repository, so the artifact has only its tag.
+    pub(super) is_apart: bool,
 }
 
 /// The manifest that an earlier run has pushed.
@@ -54,7 +56,7 @@ impl Artifact<'_> {
         if self.repository.has_manifest(&self.tag()).await? {
             return Ok(true);
         }
-        if !self.repository.has_referrers_api(self.subject).await? {
+        if self.is_apart || !self.repository.has_referrers_api(self.subject).await? {
             return Ok(false);
         }
         let listed = self.repository.referrers(self.subject, Some(ARTIFACT_TYPE)).await?;
@@ -73,6 +75,9 @@ impl Artifact<'_> {
                 bytes: tagged,
                 is_tagged: true,
             }));
+        }
+        if self.is_apart {
+            return Ok(None);
         }
 
         let listed = self.listed().await.unwrap_or_else(|error| {
@@ -102,6 +107,14 @@ impl Artifact<'_> {
         }
     }
 
+    /// Gives a manifest the form that it has in this place.
+    pub(super) fn finish(&self, manifest: Vec<u8>) -> anyhow::Result<Bytes> {
+        if self.is_apart {
+            return Ok(signed_index::without_subject(&manifest)?.into());
+        }
+        Ok(manifest.into())
+    }
+
     /// Makes `bytes` the artifact that nodes find. Returns its tag if it has one.
     pub(super) async fn publish(
         &self,
@@ -109,6 +122,9 @@ impl Artifact<'_> {
         earlier: Option<&Earlier>,
         tagging: Tagging,
     ) -> anyhow::Result<Option<String>> {
+        if self.is_apart {
+            return self.replace(bytes, earlier).await.map(Some);
+        }
         let tagged = earlier.filter(|earlier| earlier.is_tagged);
         // A node may take the tagged artifact in place of a newer one, so an earlier tag has to move.
         if tagging == Tagging::Always || tagged.is_some() {
@@ -131,6 +147,24 @@ impl Artifact<'_> {
             Some(Referral::Done) if self.repository.has_referrers_api(self.subject).await? => Ok(None),
             Some(Referral::Done) | None => self.ensure_tag(bytes, None).await.map(Some),
         }
+    }
+
+    /// Moves the tag, and deletes the earlier manifest, which nothing would find again. Returns the tag.
+    async fn replace(&self, bytes: &Bytes, earlier: Option<&Earlier>) -> anyhow::Result<String> {
+        let tag = self.tag();
+        if earlier.is_some_and(|earlier| earlier.bytes == bytes) {
+            return Ok(tag);
+        }
+        self.put_tag(&tag, bytes).await?;
+        if let Some(digest) = earlier.map(|earlier| Descriptor::of("", &earlier.bytes).digest)
+            && let Err(error) = self.repository.delete(&digest).await
+        {
+            tracing::info!(
+                digest,
+                "an earlier revision stays until the registry removes untagged manifests: {error:#}"
+            );
+        }
+        Ok(tag)
     }
 
     /// Returns `None` if the artifact has not become a referrer.

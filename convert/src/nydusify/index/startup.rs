@@ -6,46 +6,65 @@ use std::fs::File;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
+use std::path::Path;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use nydus_rafs::{BlobId, BlobInfo};
+use nydus_rafs::{BlobInfo, Digest};
 use tokio::sync::mpsc;
 
-use crate::image::index::Merged;
+use crate::image::index::{Merged, Source};
 use crate::nydusify::transfer::store::Blobs;
 use crate::prefetch::predict::Command;
 
 /// Bytes of a request. A start reads hundreds of small files that lie close together.
-const BLOCK: u64 = 2 << 20;
+pub(super) const BLOCK: u64 = 2 << 20;
 
-/// Predicts the files that `command` reads at startup, and returns their paths, one a line. `scratch` has the chunk
-/// tables of `merged`.
-pub(super) async fn list(merged: Merged, command: Command, blobs: &Blobs, scratch: PathBuf) -> anyhow::Result<Vec<u8>> {
-    let file = tempfile::tempfile_in(&scratch).context("writing to the work directory")?;
-    // The prediction runs on a blocking thread, and asks for ranges of blobs over these channels.
+/// Returns a range of a blob, of at most [`BLOCK`] bytes. Blocks.
+pub(super) type ReadBlob<'r> = &'r mut dyn FnMut(Digest, Range<u64>) -> anyhow::Result<Bytes>;
+
+/// Runs `work` on a blocking thread, and serves its reads of `blobs`.
+pub(super) async fn with_blobs<T: Send + 'static>(
+    blobs: &HashMap<Digest, Blobs>,
+    work: impl FnOnce(ReadBlob<'_>) -> anyhow::Result<T> + Send + 'static,
+) -> anyhow::Result<T> {
     let (requests, mut requested) = mpsc::channel(1);
-    let (sender, blocks) = mpsc::channel(1);
-    let mut cache = BlockCache {
-        requests,
-        blocks,
-        file,
-        offsets: HashMap::new(),
-    };
-    let predicting = tokio::task::spawn_blocking(move || {
-        merged.into_startup_files(&command, &scratch, |blob, range| cache.read(blob, range))
+    let (sender, mut blocks) = mpsc::channel(1);
+    let working = tokio::task::spawn_blocking(move || {
+        work(&mut |blob, range| {
+            requests.blocking_send((blob, range)).context("stopped")?;
+            blocks.blocking_recv().context("stopped")
+        })
     });
     // The reads happen here, so that they end when the command is interrupted.
     while let Some((blob, range)) = requested.recv().await {
-        let block = blobs
+        let holder = blobs.get(&blob).context("an index names a blob of another image")?;
+        let block = holder
             .read(&format!("sha256:{blob}"), range)
             .await
             .context("predicting the startup files")?;
-        sender.send(block).await.context("the predicting task failed")?;
+        sender.send(block).await.context("the merging task failed")?;
     }
+    working.await.context("the merging task failed")?
+}
 
-    let files = predicting.await.context("the predicting task failed")??;
+/// Writes the bootstrap of layers into `scratch`, and returns the paths that `command` reads at startup, one a line.
+pub(super) fn merge_and_predict(
+    sources: &[Source],
+    command: Option<&Command>,
+    scratch: &Path,
+    read: ReadBlob<'_>,
+) -> anyhow::Result<Vec<u8>> {
+    let merged = Merged::of(sources, scratch)?;
+    merged.write(&[], scratch)?;
+    let Some(command) = command else { return Ok(Vec::new()) };
+
+    let mut cache = BlockCache {
+        read,
+        file: tempfile::tempfile_in(scratch).context("writing to the work directory")?,
+        offsets: HashMap::new(),
+    };
+    let files = merged.into_startup_files(command, scratch, |blob, range| cache.read(blob, range))?;
     let paths = files
         .iter()
         .map(|path| path.as_os_str().as_bytes())
@@ -54,15 +73,14 @@ pub(super) async fn list(merged: Merged, command: Command, blobs: &Blobs, scratc
 }
 
 /// Downloads each block of a blob at most once.
-struct BlockCache {
-    requests: mpsc::Sender<(BlobId, Range<u64>)>,
-    blocks: mpsc::Receiver<Bytes>,
+struct BlockCache<'r> {
+    read: ReadBlob<'r>,
     file: File,
     /// Where `file` has a block, by its blob and start.
-    offsets: HashMap<(BlobId, u64), u64>,
+    offsets: HashMap<(Digest, u64), u64>,
 }
 
-impl BlockCache {
+impl BlockCache<'_> {
     fn read(&mut self, blob: &BlobInfo, range: Range<u64>) -> anyhow::Result<Vec<u8>> {
         let mut bytes = vec![0; usize::try_from(range.end - range.start)?];
         let mut at = range.start;
@@ -80,20 +98,16 @@ impl BlockCache {
     }
 
     fn offset(&mut self, blob: &BlobInfo, start: u64) -> anyhow::Result<u64> {
-        let key = (blob.id.clone(), start);
-        if let Some(offset) = self.offsets.get(&key) {
+        let digest = blob.id.digest().context("a blob's name is no digest")?;
+        if let Some(offset) = self.offsets.get(&(digest, start)) {
             return Ok(*offset);
         }
-        let range = start..blob.stored_size.min(start + BLOCK);
-        self.requests
-            .blocking_send((blob.id.clone(), range))
-            .context("stopped")?;
-        let block = self.blocks.blocking_recv().context("stopped")?;
+        let block = (self.read)(digest, start..blob.stored_size.min(start + BLOCK))?;
         let offset = self.offsets.len() as u64 * BLOCK;
         self.file
             .write_all_at(&block, offset)
             .context("writing to the work directory")?;
-        self.offsets.insert(key, offset);
+        self.offsets.insert((digest, start), offset);
         Ok(offset)
     }
 }

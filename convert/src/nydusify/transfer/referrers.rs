@@ -7,7 +7,7 @@ use nydus_registry::image::Manifest;
 use nydus_registry::registry::{Client, Manifest as Document};
 use nydus_registry::signed_index::{self, ARTIFACT_TYPE, ImageIndex};
 
-use super::location::Location;
+use super::location::{Location, LocationError};
 use super::retry::with_retry;
 use crate::oci::Descriptor;
 
@@ -15,7 +15,7 @@ use crate::oci::Descriptor;
 const MAX_SEARCHED: usize = 8;
 
 /// A location that can have referrers.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct Repository<'r> {
     client: &'r Client,
     name: &'r str,
@@ -85,6 +85,21 @@ impl<'r> Repository<'r> {
     pub(crate) async fn has_manifest(self, target: &str) -> anyhow::Result<bool> {
         let ask = async || Ok(self.client.has_manifest(self.name, target).await?.is_some());
         with_retry("looking for a manifest", ask).await
+    }
+
+    /// Asks once with HEAD. Returns `None` without such a manifest, and else its digest if the registry states that.
+    pub(crate) async fn digest_of(self, target: &str) -> anyhow::Result<Option<Option<String>>> {
+        let stated = self.client.has_manifest(self.name, target).await;
+        Ok(stated.map_err(LocationError::from)?)
+    }
+
+    pub(crate) async fn tags(self) -> anyhow::Result<Vec<String>> {
+        with_retry("listing tags", async || Ok(self.client.tags(self.name).await?)).await
+    }
+
+    pub(crate) async fn delete(self, digest: &str) -> anyhow::Result<()> {
+        let delete = async || Ok(self.client.delete_manifest(self.name, digest).await?);
+        with_retry("deleting a manifest", delete).await
     }
 
     /// None if there is no such tag or digest.

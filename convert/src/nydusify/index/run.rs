@@ -1,0 +1,397 @@
+//! Makes and publishes the artifact of one platform's image.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{Context as _, ensure};
+use futures::{StreamExt as _, TryStreamExt as _};
+use nydus_rafs::{Algorithm, Digest};
+use nydus_registry::image::Manifest;
+use nydus_registry::signed_index::{self, ARTIFACT_TYPE, Blob, SigningKey, StartupFiles, StartupProfile, Statement};
+
+use super::{Indexed, Publisher, descriptor, manifest_of, sha256, startup};
+use crate::image::index::Source;
+use crate::image::index::published::{Pass, needs_recompression};
+use crate::nydusify::transfer::download;
+use crate::nydusify::transfer::fetch::{self, FetchedManifest};
+use crate::nydusify::transfer::progress::{LayerBar, Progress};
+use crate::nydusify::transfer::push::Destination;
+use crate::nydusify::transfer::store::Blobs;
+use crate::oci::Descriptor;
+use crate::prefetch::predict::Command;
+
+/// Layers that are read at once. Each takes a core.
+const CONCURRENCY: usize = 4;
+/// A registry keeps its copy of a blob when that is pushed again, even after a request to delete the blob.
+const READING_BACK: &str = "reading the artifact back; to replace a damaged blob, delete the artifacts that have it, \
+    run the registry's garbage collection, and repeat this command";
+
+/// The work on one platform.
+pub(super) struct Run<'r> {
+    publisher: &'r Publisher<'r>,
+    destination: &'r Destination,
+    key: &'r SigningKey,
+    scratch: &'r Path,
+    progress: &'r Progress,
+    /// What the image runs.
+    command: Option<Command>,
+    /// Whether a blob had to be made.
+    has_built: AtomicBool,
+}
+
+/// Where the readers of an indexed layer find its chunks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ChunkStorage {
+    OriginalLayer,
+    /// In a separate blob, for a layer that cannot be indexed as it is.
+    Recompressed,
+}
+
+impl<'r> Run<'r> {
+    pub(super) fn new(publisher: &'r Publisher<'r>, scratch: &'r Path, command: Option<Command>) -> Self {
+        Self {
+            publisher,
+            destination: &publisher.destination,
+            key: publisher.key,
+            scratch,
+            progress: publisher.progress,
+            command,
+            has_built: false.into(),
+        }
+    }
+
+    fn path(&self, layer: Digest) -> PathBuf {
+        self.scratch.join(layer.to_string())
+    }
+
+    /// Indexes each distinct layer of one platform's image, and publishes the signed artifact that lists the indexes,
+    /// the startup files and the profile.
+    pub(super) async fn image(
+        &self,
+        found: &FetchedManifest,
+        diff_ids: &[String],
+        platform: String,
+        profile: impl AsyncFnOnce() -> anyhow::Result<Option<Vec<u8>>>,
+    ) -> anyhow::Result<Indexed> {
+        let subject = Descriptor::of(&found.manifest.media_type, &found.bytes);
+        let artifact = self.publisher.artifact(&subject.digest);
+
+        // What an earlier run has signed with this key is reused.
+        let mut before = artifact.earlier().await?;
+        let earlier = &manifest_of(before.as_ref());
+        let mut seen = HashSet::new();
+        let distinct = Vec::from_iter(found.manifest.layers.iter().filter(|layer| seen.insert(&layer.digest)));
+        let layer = async |layer: &&Descriptor| self.layer(layer, earlier).await.with_context(|| layer.to_string());
+        let concurrency = self.publisher.sandbox.as_ref().map_or(CONCURRENCY, |_| 1);
+        let mut statements: Vec<Statement> = futures::stream::iter(&distinct)
+            .map(layer)
+            .buffer_unordered(concurrency)
+            .try_collect()
+            .await?;
+        // Layers finish in any order, and sorting makes the result repeatable.
+        statements.sort_by_key(|statement| statement.layer);
+
+        let sources = self.sources(&found.manifest.layers, diff_ids, &statements)?;
+        let startup = self
+            .startup_files(&subject.digest, sources, &statements, earlier)
+            .await?;
+
+        let mut profile = profile().await?;
+        // A build takes minutes, in which another run may have attached a profile.
+        if self.has_built.load(Ordering::Relaxed) {
+            before = artifact.earlier().await?;
+        }
+
+        // The first artifact of a key takes over the profile that another key has attached.
+        if profile.is_none() && before.is_none() && !self.publisher.is_apart {
+            profile = self
+                .publisher
+                .profile_of_any_key(&subject.digest)
+                .await
+                .unwrap_or_else(|error| {
+                    tracing::warn!(
+                        "no startup profile of another key is taken over; `nydusify profile` attaches one: {error:#}"
+                    );
+                    None
+                });
+        }
+        let profile = self
+            .profile(&subject.digest, profile, &manifest_of(before.as_ref()))
+            .await?;
+
+        let described = serde_json::to_value(&subject)?;
+        let bytes = signed_index::manifest_with_profile(&described, &statements, startup, profile, self.key);
+        let bytes = artifact.finish(bytes)?;
+        let was_there = before.as_ref().is_some_and(|before| before.bytes == bytes);
+        let config = Descriptor::of(ARTIFACT_TYPE, signed_index::CONFIG);
+        self.destination
+            .push_bytes(&config.digest, signed_index::CONFIG.into())
+            .await?;
+        let tag = artifact
+            .publish(&bytes, before.as_ref(), self.publisher.tagging)
+            .await?;
+
+        Ok(Indexed {
+            platform,
+            tag: tag.unwrap_or_default(),
+            digest: Descriptor::of("", &bytes).digest,
+            layers: distinct.iter().map(|layer| layer.size).fold(0, u64::saturating_add),
+            indexes: statements.iter().map(|statement| statement.index.size).sum(),
+            chunks: statements
+                .iter()
+                .filter_map(|statement| statement.chunks)
+                .map(|chunks| chunks.size)
+                .sum(),
+            was_there: was_there && !self.has_built.load(Ordering::Relaxed),
+        })
+    }
+
+    /// Builds and pushes a layer's index, unless this key has signed a usable one before. Either way, the
+    /// registry's copy is left in the scratch directory.
+    async fn layer(&self, layer: &Descriptor, earlier: &Manifest) -> anyhow::Result<Statement> {
+        let mut bar = self.progress.layer(&layer.digest, layer.size);
+        let digest = sha256(&layer.digest)?;
+        let signed_in = |artifact: &Manifest| Statement::verified(artifact, digest, &[self.key.public()]);
+        if let Some(statement) = signed_in(earlier).or_else(|| signed_in(&self.publisher.related)) {
+            match self.read_back(&statement).await {
+                Ok(()) => {
+                    bar.end("has a signed index");
+                    return Ok(statement);
+                }
+                Err(error) => tracing::warn!(layer = layer.digest, "its earlier index is built again: {error:#}"),
+            }
+        }
+
+        // A layer that cannot be indexed as it is gets a second pass, which recompresses its chunks.
+        bar.set_status("indexing");
+        self.has_built.store(true, Ordering::Relaxed);
+        let mut built = self.build(layer, ChunkStorage::OriginalLayer, &bar).await;
+        if let Some(why) = built.as_ref().err().and_then(needs_recompression) {
+            bar.end(why);
+            bar = self.progress.layer(&layer.digest, layer.size);
+            built = self.build(layer, ChunkStorage::Recompressed, &bar).await;
+        }
+        let (statement, chunks) = built?;
+
+        bar.set_status("pushing");
+        let index = File::open(self.path(statement.layer)).context("reading the work directory")?;
+        for (blob, file) in [(statement.index, index)]
+            .into_iter()
+            .chain(statement.chunks.zip(Some(chunks)))
+        {
+            self.destination
+                .push(&descriptor(blob).digest, blob.size, &Arc::new(file))
+                .await?;
+        }
+
+        // What the registry has stored is checked before the statement is returned for signing.
+        self.read_back(&statement).await.context(READING_BACK)?;
+        if let Some(chunks) = statement.chunks {
+            bar.set_status("reading back");
+            self.verify(chunks).await.context(READING_BACK)?;
+        }
+        bar.end(if statement.chunks.is_some() {
+            "indexed and recompressed"
+        } else {
+            "indexed"
+        });
+        Ok(statement)
+    }
+
+    /// Downloads a layer and writes its index into the scratch directory. Returns the statement to sign, and the file
+    /// of the recompressed chunks, which is empty if there are none.
+    async fn build(
+        &self,
+        layer: &Descriptor,
+        storage: ChunkStorage,
+        bar: &LayerBar,
+    ) -> anyhow::Result<(Statement, File)> {
+        ensure!(
+            !layer.media_type.ends_with("+encrypted"),
+            "it is encrypted, and an index would show its files"
+        );
+        let compression = fetch::declared_compression(&layer.media_type)?;
+        let size = layer.size;
+        let digest = sha256(&layer.digest)?;
+        let index = self.path(digest);
+        let chunks = tempfile::tempfile_in(self.scratch).context("writing to the work directory")?;
+
+        let (sender, input) = download::channel();
+        let fetching = download::fetch(self.publisher.source.clone(), layer.clone(), sender, bar.clone());
+        let sandbox = self.publisher.sandbox.clone();
+        let building = tokio::task::spawn_blocking(move || {
+            let pass = Pass {
+                digest,
+                size,
+                compression,
+                recompresses: storage == ChunkStorage::Recompressed,
+                index: &index,
+                chunks: &chunks,
+            };
+            let statement = match sandbox {
+                Some(sandbox) => sandbox.index(&pass, input)?,
+                None => pass.run(input)?,
+            };
+            anyhow::Ok((statement, chunks))
+        });
+        let (fetched, built) = tokio::join!(fetching, building);
+
+        // Only the download checks the layer's digest. Its error takes precedence, because it also breaks the tar.
+        fetched.and(built.context("the indexing task failed")?)
+    }
+
+    pub(super) async fn read_back(&self, statement: &Statement) -> anyhow::Result<()> {
+        let blobs = Blobs::Beside(self.destination.location.clone());
+        let damaged = |digest: &str| format!("the registry's blob {digest} is damaged");
+        let index = descriptor(statement.index);
+        let bytes = blobs.read(&index.digest, 0..index.size).await?;
+        ensure!(
+            Algorithm::Sha256.digest(&bytes) == statement.index.digest,
+            damaged(&index.digest)
+        );
+        tokio::fs::write(self.path(statement.layer), bytes)
+            .await
+            .context("writing to the work directory")?;
+        if let Some(Descriptor { digest, size, .. }) = statement.chunks.map(descriptor) {
+            // Only a read reaches the registry's storage.
+            let end = blobs
+                .read(&digest, size.saturating_sub(size_of::<Digest>() as u64)..size)
+                .await?;
+            ensure!(end[..] == statement.layer.0, damaged(&digest));
+        }
+        Ok(())
+    }
+
+    /// Fails unless the registry's copy of a blob has its digest.
+    async fn verify(&self, blob: Blob) -> anyhow::Result<()> {
+        // Without a reader, the bytes are only hashed.
+        let (sender, _) = download::channel();
+        let fetched = download::fetch(
+            self.destination.location.clone(),
+            descriptor(blob),
+            sender,
+            LayerBar::hidden(),
+        )
+        .await;
+        fetched.with_context(|| format!("blob sha256:{}", blob.digest))
+    }
+
+    /// Merges the indexes, and pushes the list of the files that the image's command is predicted to read at startup,
+    /// unless the `earlier` artifact has an intact one signed with this key. Returns `None` if no file can be predicted.
+    async fn startup_files<'i>(
+        &self,
+        image: &'i str,
+        sources: Vec<Source>,
+        statements: &[Statement],
+        earlier: &Manifest,
+    ) -> anyhow::Result<Option<StartupFiles<'i>>> {
+        if let Some(files) = StartupFiles::verified(earlier, image, &[self.key.public()]) {
+            match self.verify(files.list).await {
+                Ok(()) => return self.merge(sources, statements, None).await.map(|_| Some(files)),
+                Err(error) => tracing::warn!("the startup files are predicted again: {error:#}"),
+            }
+        }
+
+        let bytes = self.merge(sources, statements, self.command.clone()).await?;
+        if bytes.is_empty() {
+            return Ok(None);
+        }
+
+        self.has_built.store(true, Ordering::Relaxed);
+        let list = Blob {
+            digest: Algorithm::Sha256.digest(&bytes),
+            size: bytes.len() as u64,
+        };
+        self.destination
+            .push_bytes(&descriptor(list).digest, bytes.into())
+            .await?;
+        self.verify(list).await.context(READING_BACK)?;
+        Ok(Some(StartupFiles { image, list }))
+    }
+
+    /// Pushes a `new` startup profile. Without one, returns that of the `earlier` artifact after checking its blob.
+    pub(super) async fn profile<'i>(
+        &self,
+        image: &'i str,
+        new: Option<Vec<u8>>,
+        earlier: &Manifest,
+    ) -> anyhow::Result<Option<StartupProfile<'i>>> {
+        let earlier = StartupProfile::verified(earlier, image, &[self.key.public()]);
+        let Some(bytes) = new else {
+            let Some(kept) = earlier else { return Ok(None) };
+            let verified = self.verify(kept.blob).await;
+            return verified
+                .map(|()| earlier)
+                .context("reading its startup profile; `nydusify profile` replaces it");
+        };
+
+        let blob = Blob {
+            digest: Algorithm::Sha256.digest(&bytes),
+            size: bytes.len() as u64,
+        };
+        self.destination
+            .push_bytes(&descriptor(blob).digest, bytes.into())
+            .await?;
+        self.verify(blob).await.context(READING_BACK)?;
+
+        // Readers prefer the highest revision, so it rises whenever the profile changes.
+        let revision = earlier.map_or(1, |earlier| {
+            earlier.revision.saturating_add((earlier.blob != blob).into())
+        });
+        Ok(Some(StartupProfile { image, blob, revision }))
+    }
+
+    /// Returns the index of each layer. Fails if the image's configuration claims other diff IDs than the layers have.
+    pub(super) fn sources(
+        &self,
+        layers: &[Descriptor],
+        diff_ids: &[String],
+        statements: &[Statement],
+    ) -> anyhow::Result<Vec<Source>> {
+        let mut sources = Vec::new();
+        for (listed, stated) in layers.iter().zip(diff_ids) {
+            let layer = sha256(&listed.digest)?;
+            let diff_id = statements
+                .iter()
+                .find(|it| it.layer == layer)
+                .context("a layer has no index")?
+                .diff_id;
+            ensure!(
+                sha256(stated)? == diff_id,
+                "{listed} has the diff ID sha256:{diff_id}, and the image claims {stated}; nothing was signed, so \
+                 build the image again"
+            );
+            sources.push(Source {
+                layer,
+                diff_id,
+                path: self.path(layer),
+            });
+        }
+        Ok(sources)
+    }
+
+    /// Merges indexes as a node does, and returns the files that `command` reads at startup. Without a sandbox, the
+    /// bootstrap stays in the scratch directory.
+    pub(super) async fn merge(
+        &self,
+        sources: Vec<Source>,
+        statements: &[Statement],
+        command: Option<Command>,
+    ) -> anyhow::Result<Vec<u8>> {
+        let holder = |statement: &Statement| match statement.chunks {
+            Some(chunks) => (chunks.digest, Blobs::Beside(self.destination.location.clone())),
+            None => (statement.layer, Blobs::Beside(self.publisher.source.clone())),
+        };
+        let blobs = statements.iter().map(holder).collect();
+        let scratch = self.scratch.to_owned();
+        let sandbox = self.publisher.sandbox.clone();
+        let merge = move |read: startup::ReadBlob<'_>| match sandbox {
+            Some(sandbox) => sandbox.merge(&sources, command, read),
+            None => startup::merge_and_predict(&sources, command.as_ref(), &scratch, read),
+        };
+        startup::with_blobs(&blobs, merge).await
+    }
+}

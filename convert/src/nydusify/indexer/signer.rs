@@ -1,0 +1,552 @@
+//! The loops of the container that has the key. Each does one request, or one image, at a time.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use nydus_control::client::Client;
+use nydus_host::sync::lock;
+use nydus_host::{private, text};
+use nydus_rafs::profile;
+use nydus_registry::registry::{Reference, RegistryError};
+use nydus_registry::signed_index::SigningKey;
+use tokio::time::{sleep, timeout};
+
+use super::catalog::Outcome;
+use super::cluster::Cluster;
+use super::records::{Record, Records, repository_id};
+use super::registries::Registries;
+use super::report::{self, Knowledge};
+use super::tags::Tags;
+use super::{HOUR, MINUTE, Settings, Time, now, repository_of};
+use crate::nydusify::index::Publisher;
+use crate::nydusify::index::sandbox::Sandbox;
+use crate::nydusify::transfer::fetch::{self, FetchedManifest, NydusImages, PlatformFilter};
+use crate::nydusify::transfer::location::{Location, LocationError};
+use crate::nydusify::transfer::progress::Progress;
+use crate::nydusify::transfer::referrers::Repository;
+
+/// The pause between two surveys is [`SURVEY_REST`] times as long as a survey takes, from this up to the timeout.
+const SURVEY_PAUSE: Duration = Duration::from_secs(10);
+const SURVEY_REST: u32 = 30;
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(600);
+const FOLLOW_PAUSE: Duration = Duration::from_secs(60);
+/// Between two steps of a loop, and when it has nothing to do.
+const STEP_PAUSE: Duration = Duration::from_millis(200);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Records are saved this often. Those of a restart may be as old.
+const SAVE_INTERVAL: u64 = 5 * MINUTE;
+/// Docker Hub allows an address 100 anonymous pulls in six hours. Each of two loops reads so many images in that time.
+const HUB_READS: usize = 10;
+const HUB_WINDOW: u64 = 6 * HOUR;
+/// Earlier images of a repository whose indexes a new one can reuse.
+const RELATED: usize = 3;
+/// The environment of Shoal's own image.
+const OWN_PATH: &str = "PATH=/opt/shoal/bin";
+
+/// Says that a step has failed for a reason that is not the image's, and when to try again.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Postponed(String, Time);
+
+/// The times of a loop's last reads from Docker Hub.
+#[derive(Default)]
+struct HubReads(VecDeque<Time>);
+
+impl HubReads {
+    fn take(&mut self, now: Time) -> Result<(), Postponed> {
+        self.0.retain(|time| time + HUB_WINDOW > now);
+        if let Some(oldest) = self.0.front().filter(|_| self.0.len() >= HUB_READS) {
+            let reason =
+                "Docker Hub's anonymous pulls are left to the nodes: add an account for docker.io to the Secret";
+            return Err(Postponed(reason.to_owned(), oldest + HUB_WINDOW));
+        }
+        self.0.push_back(now);
+        Ok(())
+    }
+}
+
+struct Signer<'s> {
+    settings: &'s Settings,
+    progress: &'s Progress,
+    cluster: Cluster,
+    key: SigningKey,
+    registries: Registries<'s>,
+    sandbox: Arc<Sandbox>,
+    knowledge: Arc<Mutex<Knowledge>>,
+    /// By repository.
+    followed: Mutex<BTreeMap<String, Tags>>,
+}
+
+/// Runs the indexer. Returns only with an error.
+///
+/// # Errors
+///
+/// If it cannot get its key, or cannot listen.
+pub async fn run(settings: &Settings, progress: &Progress) -> Result<()> {
+    let follow = settings.follow.iter().map(|name| Reference::of_repository(name));
+    let follow: Vec<Reference> = follow.collect::<Result<_, _>>().context("indexer.follow")?;
+    // A restarted container finds the files of the last one.
+    let work_dir = &settings.work_dir;
+    let cleared = work_dir.exists().then(|| std::fs::remove_dir_all(work_dir)).transpose();
+    let created = cleared.and_then(|_| private::create_dir(work_dir));
+    created.with_context(|| format!("preparing {}", work_dir.display()))?;
+
+    let cluster = Cluster::connect(&settings.name).await?;
+    let key = cluster.key().await?;
+    let knowledge = Knowledge {
+        catalog: Default::default(),
+        records: cluster.load(now()).await?,
+        platforms: Vec::new(),
+    };
+    let signer = Signer {
+        settings,
+        progress,
+        cluster,
+        key,
+        registries: Registries::new(settings),
+        // A quarter is left for the indexes and the bootstrap.
+        sandbox: Arc::new(Sandbox::new(settings.sockets.clone(), settings.disk.0 / 4 * 3)),
+        knowledge: Arc::new(Mutex::new(knowledge)),
+        followed: Mutex::default(),
+    };
+
+    let key_id = signer.key.public().id();
+    tracing::info!(
+        key = key_id,
+        repository = repository_of(&settings.repository),
+        "the indexer runs"
+    );
+    let loops = async {
+        tokio::join!(
+            signer.keep_surveying(),
+            signer.keep_following(&follow),
+            signer.keep_checking(),
+            Box::pin(signer.keep_building()),
+            signer.keep_profiling(),
+        );
+        Ok(())
+    };
+    tokio::try_join!(loops, report::serve(settings, signer.knowledge.clone(), key_id)).map(drop)
+}
+
+/// Logs the outcome of a repeated step if it is another failure than the last.
+fn report_change(last: &mut String, what: &str, outcome: Result<()>) {
+    let failure = outcome.err().map(|error| text::report(&*error)).unwrap_or_default();
+    if !failure.is_empty() && failure != *last {
+        tracing::warn!(reason = failure, "cannot {what}");
+    }
+    *last = failure;
+}
+
+impl Signer<'_> {
+    fn knowledge(&self) -> MutexGuard<'_, Knowledge> {
+        lock(&self.knowledge)
+    }
+
+    async fn keep_surveying(&self) {
+        let [mut of_survey, mut of_save] = [String::new(), String::new()];
+        let mut saved = 0;
+        loop {
+            let began = Instant::now();
+            let surveyed = timeout(SURVEY_TIMEOUT, self.survey()).await;
+            report_change(
+                &mut of_survey,
+                "survey the cluster",
+                surveyed.context("no answer").flatten(),
+            );
+            let pause = (began.elapsed() * SURVEY_REST).clamp(SURVEY_PAUSE, SURVEY_TIMEOUT);
+
+            if now() >= saved + SAVE_INTERVAL {
+                saved = now();
+                let records: Records = self.knowledge().records.clone();
+                report_change(&mut of_save, "save the records", self.cluster.save(&records).await);
+            }
+            sleep(pause).await;
+        }
+    }
+
+    async fn survey(&self) -> Result<()> {
+        self.cluster.publish(self.key.public()).await?;
+        let mut survey = self.cluster.survey().await?;
+        for (repository, tags) in lock(&self.followed).iter() {
+            for tag in tags.wanted() {
+                survey.images.entry(format!("{repository}:{tag}")).or_default();
+            }
+        }
+        survey.platforms.extend(self.settings.platforms.iter().cloned());
+
+        let now = now();
+        let mut knowledge = self.knowledge();
+        let Knowledge {
+            catalog,
+            records,
+            platforms,
+        } = &mut *knowledge;
+        // A platform stays when its last node goes, as in a pool that scales to zero.
+        survey.platforms.extend(platforms.iter().cloned());
+        let has_new_platform = survey.platforms.len() > platforms.len();
+        *platforms = Vec::from_iter(survey.platforms);
+        if self.registries.renew() || has_new_platform {
+            catalog.check_all_again();
+        }
+
+        let left_out = catalog.update(survey.images, now);
+        let named = catalog
+            .entries
+            .values()
+            .flat_map(|entry| entry.digest.iter().chain(&entry.demand.running));
+        for digest in named.chain(&survey.held) {
+            records.mark_used(digest, now);
+        }
+        ensure!(
+            left_out == 0,
+            "it names too many images, and those with the fewest pods are left out"
+        );
+        Ok(())
+    }
+
+    async fn keep_following(&self, repositories: &[Reference]) {
+        let mut failures = vec![String::new(); repositories.len()];
+        loop {
+            for (repository, failure) in repositories.iter().zip(&mut failures) {
+                let name = repository_of(repository);
+                let list = async {
+                    let location = self.registries.of_image(repository)?;
+                    let tags = Repository::of(&location)?.tags().await?;
+                    ensure!(!tags.is_empty(), "it has no tags, or does not exist");
+                    lock(&self.followed).entry(name.clone()).or_default().update(tags);
+                    Ok(())
+                };
+                report_change(failure, &format!("follow {name}"), list.await);
+            }
+            sleep(FOLLOW_PAUSE).await;
+        }
+    }
+
+    async fn keep_checking(&self) {
+        let mut reads = HubReads::default();
+        loop {
+            sleep(STEP_PAUSE).await;
+            let next = self.knowledge().catalog.next_to_check(now());
+            let Some(name) = next else { continue };
+            let outcome = timeout(CHECK_TIMEOUT, self.check(&name, &mut reads)).await;
+            let late = || Err(self.pause(&name, format!("no answer within {CHECK_TIMEOUT:?}"), MINUTE));
+            self.settle(&name, outcome.unwrap_or_else(|_| late()));
+        }
+    }
+
+    /// Resolves a name, and finds out whether its image needs an index.
+    async fn check(&self, name: &str, reads: &mut HubReads) -> Result<Outcome> {
+        let image: Reference = name.parse()?;
+        let source = self.registries.of_image(&image)?;
+        let digest = self.resolve(&image, &source, reads).await?;
+        self.knowledge().catalog.set_digest(name, &digest);
+
+        let platforms = self.knowledge().platforms.clone();
+        let known = self.knowledge().records.get(&digest).cloned();
+        let record = match known.filter(|record| platforms.iter().all(|one| record.platforms.contains(one))) {
+            Some(record) => record,
+            None => {
+                let found = self.read(&image, &source, &digest, reads).await?;
+                describe(&image, &source, &found, platforms).await?
+            }
+        };
+        let last_used = now();
+        self.knowledge().records.insert(
+            digest,
+            Record {
+                last_used,
+                ..record.clone()
+            },
+        );
+
+        if let Some(reason) = record.unfit {
+            return Ok(Outcome::Unfit(reason));
+        }
+        let min_size = self.settings.min_size;
+        if record.size < min_size.0 {
+            return Ok(Outcome::Unfit(format!(
+                "it is smaller than {min_size}, and needs no index"
+            )));
+        }
+        let indexes = self.registries.of_indexes().map_err(without_repository)?;
+        let publisher = self.publisher(&indexes, &source)?;
+        for manifest in &record.manifests {
+            if !publisher.has(manifest).await.map_err(without_repository)? {
+                return Ok(Outcome::Missing);
+            }
+        }
+        Ok(Outcome::Found)
+    }
+
+    /// Returns the digest that the image's repository has for its name. Registries do not count a HEAD as a pull.
+    async fn resolve(&self, image: &Reference, source: &Location, reads: &mut HubReads) -> Result<String> {
+        let stated = Repository::of(source)?.digest_of(image.target()).await;
+        let stated = stated.map_err(|error| self.explain(image, error))?;
+        match image
+            .digest()
+            .map(str::to_owned)
+            .or(stated.context("its registry does not have it")?)
+        {
+            Some(digest) => Ok(digest),
+            None => {
+                self.count_read(image, reads)?;
+                Ok(fetch::document(source, image.target()).await?.digest)
+            }
+        }
+    }
+
+    /// Reads the manifests of the cluster's platforms.
+    async fn read(
+        &self,
+        image: &Reference,
+        source: &Location,
+        digest: &str,
+        reads: &mut HubReads,
+    ) -> Result<Vec<FetchedManifest>> {
+        self.count_read(image, reads)?;
+        let platforms = self.knowledge().platforms.clone();
+        let read = async {
+            let document = fetch::document(source, digest).await?;
+            let mut wanted = Vec::new();
+            for platform in &platforms {
+                wanted.push(platform.parse().context("indexer.platforms")?);
+            }
+            if document.is_index() {
+                let index = fetch::parse_index(&document.bytes)?;
+                let offered = wanted.iter().filter(|one| {
+                    let only = PlatformFilter::Platforms(vec![Clone::clone(*one)]);
+                    only.choose(&index, NydusImages::Exclude).is_ok()
+                });
+                // If it seems to have none, the selection looks closer, or says what it has.
+                let offered = Vec::from_iter(offered.cloned());
+                wanted = if offered.is_empty() { wanted } else { offered };
+            }
+            let wanted = PlatformFilter::Platforms(wanted);
+            anyhow::Ok(fetch::select(source, document, &wanted, NydusImages::Exclude).await?.0)
+        };
+        read.await.map_err(|error| self.explain(image, error))
+    }
+
+    fn count_read(&self, image: &Reference, reads: &mut HubReads) -> Result<(), Postponed> {
+        if self.registries.shares_quota(image) {
+            reads.take(now())?;
+        }
+        Ok(())
+    }
+
+    async fn keep_building(&self) {
+        let mut reads = HubReads::default();
+        loop {
+            sleep(STEP_PAUSE).await;
+            let next = self.knowledge().catalog.next_to_build(now());
+            let Some((name, digest)) = next else { continue };
+            let outcome = self.build(&name, &digest, &mut reads).await;
+            // The tag may have moved meanwhile.
+            let current = self
+                .knowledge()
+                .catalog
+                .entries
+                .get(&name)
+                .and_then(|entry| entry.digest.clone());
+            if current == Some(digest) {
+                self.settle(&name, outcome);
+            }
+        }
+    }
+
+    async fn build(&self, name: &str, digest: &str, reads: &mut HubReads) -> Result<Outcome> {
+        let sandbox = self.sandbox.clone();
+        let connected = tokio::task::spawn_blocking(move || sandbox.connect()).await?;
+        connected.map_err(|error| Postponed(text::report(&*error), now()))?;
+
+        let image: Reference = name.parse()?;
+        let source = self.registries.of_image(&image)?;
+        let indexes = self.registries.of_indexes().map_err(without_repository)?;
+        let mut publisher = self.publisher(&indexes, &source)?.with_sandbox(self.sandbox.clone());
+        // Only within a repository, whose readers may read all its layers.
+        let repository = repository_id(&repository_of(&image));
+        let related = Vec::from_iter(
+            self.knowledge()
+                .records
+                .related(digest, &repository)
+                .into_iter()
+                .take(RELATED)
+                .cloned(),
+        );
+        for manifest in related.iter().flat_map(|record| &record.manifests) {
+            publisher.reuse(manifest).await.map_err(without_repository)?;
+        }
+
+        let began = Instant::now();
+        for found in self.read(&image, &source, digest, reads).await? {
+            if publisher
+                .has(&found.descriptor.digest)
+                .await
+                .map_err(without_repository)?
+            {
+                continue;
+            }
+            let config = fetch::config(&source, &found.manifest.config).await?;
+            let scratch = tempfile::tempdir_in(&self.settings.work_dir).context("writing to the work directory")?;
+            let indexed = publisher
+                .index(&found, &config, scratch.path(), async || Ok(None))
+                .await;
+            indexed.map_err(|error| self.advise(error))?;
+        }
+        tracing::info!(image = name, took = ?began.elapsed(), "indexed");
+        Ok(Outcome::Built)
+    }
+
+    async fn keep_profiling(&self) {
+        let mut failure = String::new();
+        loop {
+            sleep(STEP_PAUSE).await;
+            let next = self.knowledge().catalog.take_next_to_profile(now());
+            let Some((name, digest)) = next else { continue };
+            report_change(
+                &mut failure,
+                "attach a startup profile",
+                self.profile(&name, &digest).await,
+            );
+        }
+    }
+
+    /// Attaches the latest start that the nodes have recorded for the image's repository.
+    async fn profile(&self, name: &str, digest: &str) -> Result<()> {
+        let image: Reference = name.parse()?;
+        let repository = repository_of(&image);
+        // Whoever copies an image into a repository of their own must not choose its profile.
+        let record = self.knowledge().records.get(digest).cloned();
+        let Some(record) = record.filter(|record| record.repository == repository_id(&repository)) else {
+            return Ok(());
+        };
+        let mirror = Client::mirror(&self.settings.mirror_dir);
+        let path = format!("/profiles/{repository}");
+        let shared = mirror.call(axum::http::Method::GET, &path, Default::default()).await;
+        let (_, shared) = shared.context("asking this node's mirror")?;
+        let Some(start) = profile::decode(&shared).and_then(|runs| runs.into_iter().next()) else {
+            return Ok(());
+        };
+
+        let indexes = self.registries.of_indexes()?;
+        let source = self.registries.of_image(&image)?;
+        let publisher = self.publisher(&indexes, &source)?;
+        for manifest in &record.manifests {
+            if publisher
+                .add_start(manifest, start.clone(), &self.settings.work_dir)
+                .await?
+            {
+                tracing::info!(image = name, chunks = start.len(), "attached a startup profile");
+            }
+        }
+        Ok(())
+    }
+
+    fn publisher<'p>(&'p self, indexes: &'p Location, source: &'p Location) -> Result<Publisher<'p>> {
+        let publisher = Publisher::new(&self.settings.repository, indexes, &self.key, self.progress)?;
+        Ok(publisher.for_images_of(source))
+    }
+
+    fn settle(&self, name: &str, outcome: Result<Outcome>) {
+        let outcome = outcome.unwrap_or_else(|error| match error.downcast() {
+            Ok(Postponed(reason, until)) => Outcome::Postponed(reason, until),
+            Err(error) => Outcome::Failed(text::report(&*error)),
+        });
+        if let Some(reason) = self.knowledge().catalog.settle(name, outcome, now()) {
+            tracing::warn!(image = name, reason, "an image is not indexed");
+        }
+    }
+
+    /// Tells the failures of an image's registry from those of the image.
+    fn explain(&self, image: &Reference, error: anyhow::Error) -> anyhow::Error {
+        let wait = match registry_error(&error) {
+            Some(cause) if cause.status().is_some_and(|status| status == 429) => HOUR,
+            Some(cause) if cause.is_transient() => MINUTE,
+            _ => return self.advise(error),
+        };
+        self.pause(&image.to_string(), text::report(&*error), wait)
+    }
+
+    fn advise(&self, error: anyhow::Error) -> anyhow::Error {
+        match registry_error(&error)
+            .and_then(RegistryError::status)
+            .map(|status| status.as_u16())
+        {
+            Some(401 | 403) => {
+                error.context("the account of indexer.secret is refused, or the repository does not exist")
+            }
+            _ => error,
+        }
+    }
+
+    /// Leaves the registry of an image alone for a while.
+    fn pause(&self, image: &str, reason: String, seconds: u64) -> anyhow::Error {
+        let until = now() + seconds;
+        let registry = image.split('/').next().unwrap_or_default();
+        self.knowledge().catalog.pause(registry, until);
+        Postponed(reason, until).into()
+    }
+}
+
+fn registry_error(error: &anyhow::Error) -> Option<&RegistryError> {
+    error.downcast_ref().and_then(LocationError::registry)
+}
+
+fn without_repository(error: anyhow::Error) -> Postponed {
+    let reason = format!("the index repository cannot be read: {}", text::report(&*error));
+    Postponed(reason, now() + MINUTE)
+}
+
+/// Returns the record of an image with these manifests.
+async fn describe(
+    image: &Reference,
+    source: &Location,
+    found: &[FetchedManifest],
+    platforms: Vec<String>,
+) -> Result<Record> {
+    let first = found.first().context("it has no image")?;
+    let config = fetch::config(source, &first.manifest.config).await?;
+    let unfit = if found.iter().any(fetch::is_nydus) {
+        Some("it is a Nydus image, and needs no index")
+    } else if config["config"]["Env"]
+        .as_array()
+        .is_some_and(|all| all.contains(&OWN_PATH.into()))
+    {
+        Some("it is Shoal's own image, which is never lazy")
+    } else if !config["rootfs"].is_object() || config["os"].as_str().is_some_and(|os| !["", "linux"].contains(&os)) {
+        Some("it is no container image for Linux")
+    } else {
+        None
+    };
+    let size_of = |one: &FetchedManifest| {
+        one.manifest
+            .layers
+            .iter()
+            .map(|layer| layer.size)
+            .fold(0, u64::saturating_add)
+    };
+    Ok(Record {
+        repository: repository_id(&repository_of(image)),
+        platforms,
+        manifests: found.iter().map(|one| one.descriptor.digest.clone()).collect(),
+        size: found.iter().map(size_of).max().unwrap_or(0),
+        unfit: unfit.map(str::to_owned),
+        first_used: now(),
+        last_used: now(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_of_docker_hub_are_spread() {
+        let mut reads = HubReads::default();
+        let granted = (0..HUB_WINDOW * 3).filter(|now| reads.take(*now).is_ok()).count();
+        assert_eq!(granted, 3 * HUB_READS);
+    }
+}
