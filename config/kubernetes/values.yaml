@@ -51,6 +51,29 @@ handoff:
   # A Secret in this namespace with the key `token`. Empty: off.
   secret: ""
   lifetime: 24h
+# Indexes the images that the cluster's workloads name, so that they start lazily. See docs/guides/indexer.md.
+indexer:
+  # Where it keeps the indexes, such as registry.example.com/shoal-indexes. Empty: no indexer. Its readers see parts of all images.
+  repository: ""
+  # A pull Secret in this namespace that may push to that repository, and may pull your private images.
+  secret: ""
+  # One that may only read that repository, for the nodes. Empty: they get the account that `secret` has for its registry.
+  nodeSecret: ""
+  # Repositories whose new tags are indexed before a workload names them.
+  follow: []
+  # Besides those of the present nodes, such as linux/arm64 for a pool that is empty now.
+  platforms: []
+  # Smaller images, by their compressed size, are pulled as usual.
+  minSize: 64Mi
+  # The most that each of its two containers writes to its node's disk.
+  disk: 20Gi
+  # Root on its node can read the key.
+  nodeSelector: {}
+  tolerations: []
+  # For each container.
+  resources:
+    requests: {cpu: 10m, memory: 64Mi}
+    limits: {cpu: 1, memory: 2Gi}
 # Public keys in PEM. An unconverted image starts lazily on every node if `nydusify index` has signed it with one of them.
 indexKeys: []
 # true: an unconverted image starts lazily from the second node on, on the word of the node that has indexed it, and is checked afterwards.

@@ -16,7 +16,7 @@ use nydus_tests::process::memory::{Memory, memory_usage};
 use nydus_tests::process::run as output;
 use nydus_tests::scratch::Scratch;
 
-use self::images::{BARE, CONVERTED, Images, PLAIN, PROFILED};
+use self::images::{BARE, CONVERTED, FOREIGN, INDEXES, Images, PLAIN, PROFILED};
 use crate::cloud::paced::{PacedServer, Storage};
 use crate::series::Series;
 use crate::variables::{env_amount, env_dir};
@@ -33,20 +33,22 @@ enum Place {
     Direct,
     /// The first node of two.
     First,
+    /// The same, with an index repository.
+    Indexed,
     /// The other one, afterwards.
     Second,
 }
 
 impl Place {
     fn is_lazy(self) -> bool {
-        matches!(self, Self::Direct | Self::First | Self::Second)
+        matches!(self, Self::Direct | Self::First | Self::Indexed | Self::Second)
     }
 }
 
 /// The key, the node, the repository, the tag, and the target as a multiple of the warm start.
 type Row = (&'static str, Place, &'static str, &'static str, Option<f64>);
 
-const ROWS: [Row; 10] = [
+const ROWS: [Row; 11] = [
     ("tuned", Place::Tuned, BARE, PLAIN, None),
     ("overlayfs", Place::Overlayfs, BARE, PLAIN, None),
     ("default", Place::Unpacking, BARE, PLAIN, None),
@@ -56,6 +58,7 @@ const ROWS: [Row; 10] = [
     ("direct+profile", Place::Direct, PROFILED, CONVERTED, Some(2.0)),
     ("converted+profile", Place::First, PROFILED, CONVERTED, Some(2.0)),
     ("signed+profile", Place::First, PROFILED, PLAIN, Some(2.5)),
+    ("indexer", Place::Indexed, FOREIGN, PLAIN, Some(2.5)),
     ("second", Place::Second, BARE, CONVERTED, Some(1.7)),
 ];
 
@@ -124,6 +127,13 @@ pub(crate) async fn run(rounds: usize, interrupted: &AtomicBool) -> Result<()> {
         print!("| {key} | {total} | {download:.2} | {unpacking:.2} | {ratio:.2} | {target} ");
         println!("| {again:.2} | {megabytes:.0} | {memory:.0} |");
     }
+    if let Some(at) = rows.iter().position(|row| row.1 == Place::Indexed) {
+        let ratio = all[at].total.ratio(&all[0].total);
+        println!(
+            "\n`indexer` takes {ratio:.2} of the time of `{}`. Its target is 0.3 of `tuned`.",
+            rows[0].0
+        );
+    }
     println!("\nThe warm start is the second container of `{}`.", rows[0].0);
     Ok(())
 }
@@ -167,6 +177,11 @@ impl Bench {
                 Vec::new()
             } else {
                 vec![self.images.key.public.clone()]
+            },
+            image_section: if place == Place::Indexed {
+                format!("index_repository = '{host}/{INDEXES}'")
+            } else {
+                String::new()
             },
             shares_content: is_unpacking,
             log_level: "info",

@@ -77,6 +77,8 @@ pub struct Setup {
     pub estargz: bool,
     /// The snapshotter's `image.index_keys`.
     pub index_keys: Vec<PathBuf>,
+    /// More lines of its section `[image]`.
+    pub image_section: String,
     /// The snapshotter's `metrics.address`.
     pub metrics: Option<String>,
     /// Log level of the snapshotter and nydusd.
@@ -124,6 +126,7 @@ impl Setup {
             experimental: Vec::new(),
             estargz: true,
             index_keys: Vec::new(),
+            image_section: String::new(),
             metrics: None,
             log_level: "debug",
             idle_indexing: true,
@@ -282,12 +285,12 @@ impl Node {
                 .as_ref()
                 .map(|address| format!("[metrics]\naddress = {address:?}\n")),
         );
-        sections.extend(
-            setup
-                .index_keys
-                .first()
-                .map(|_| format!("[image]\nindex_keys = {:?}\n", setup.index_keys)),
-        );
+        if !setup.index_keys.is_empty() || !setup.image_section.is_empty() {
+            sections += &format!(
+                "[image]\nindex_keys = {:?}\n{}\n",
+                setup.index_keys, setup.image_section
+            );
+        }
         sections.extend((!setup.estargz || !setup.experimental.is_empty()).then_some("[experimental]\n"));
         sections.extend((!setup.estargz).then_some("enable_stargz = false\n"));
         sections.extend(setup.experimental.iter().map(|key| format!("{key} = true\n")));

@@ -5,7 +5,9 @@
 {{- $all := dict "docker.io" (dict "url" "https://registry-1.docker.io") }}
 {{- $hub := list "docker.io" "index.docker.io" "registry-1.docker.io" "registry.hub.docker.com" }}
 {{- $implied := .Values.publicRegistries | default list }}
-{{- with regexFind "^[^/]*[.:][^/]*/" (include "shoal.imageName" .) }}{{ $implied = append $implied (trimSuffix "/" . | lower) }}{{ end }}
+{{- range list (include "shoal.imageName" .) (include "shoal.indexRepository" .) }}
+  {{- with regexFind "^[^/]*[.:][^/]*/" . }}{{ $implied = append $implied (trimSuffix "/" . | lower) }}{{ end }}
+{{- end }}
 {{- range $implied }}
   {{- if not (has . $hub) }}{{ $_ := set $all . (dict "url" (printf "https://%s" .)) }}{{ end }}
 {{- end }}
@@ -147,8 +149,16 @@ mirror:
   {{- if .Values.mirror.lendHosts }}
   lend_hosts: true
   {{- end }}
-{{- if .Values.indexKeys }}
-image: {index_keys: [index-keys.pem]}
+{{- if or .Values.indexKeys (include "shoal.indexRepository" .) }}
+image:
+  {{- if .Values.indexKeys }}
+  index_keys: [index-keys.pem]
+  {{- end }}
+  {{- with include "shoal.indexRepository" . }}
+  index_repository: {{ quote . }}
+  index_repository_auth: /var/lib/shoal-chart/index-auth.json
+  index_repository_key: /var/lib/shoal-chart/index.pub
+  {{- end }}
 {{- end }}
 experimental:
   enable_stargz: {{ .Values.lazyEstargz | default false }}
@@ -231,6 +241,9 @@ snapshotter:
   kubelet: {{ .Values.snapshotter.kubeletEndpoint }}
   keepsEstargz: {{ and (kindIs "invalid" .Values.lazyEstargz) (eq "unset" (dig "experimental" "enable_stargz" "unset" .Values.snapshotter.config | toString)) }}
   apiAccess: {{ or (include "shoal.watchSecrets" .) (include "shoal.events" .) | empty | not }}
+  {{- with include "shoal.indexRepository" . }}
+  indexRepository: {{ quote . }}
+  {{- end }}
   {{- with .Values.cache.directory }}
   cacheDirectory: {{ printf "%s/shoal-nydusd" . | clean }}
   {{- end }}

@@ -110,6 +110,7 @@ securityContext:
 {{- define "shoal.sharesPulls" }}
 {{- if and .Values.containerd.configure (or .Values.mirror.plainImages .Values.lazyPlainImages (not .Values.snapshotter.enabled)) }}true{{ end }}
 {{- end }}
+{{- define "shoal.indexRepository" }}{{ (.Values.indexer).repository | default "" }}{{ end }}
 {{- define "shoal.events" }}{{ if and .Values.snapshotter.enabled .Values.snapshotter.events }}true{{ end }}{{ end }}
 
 {{- define "shoal.mirrorDirectory" }}{{ printf "%s/shoal-mirror" (.Values.cache.directory | default "/var/lib") | clean }}{{ end }}

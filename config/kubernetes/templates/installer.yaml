@@ -1,5 +1,7 @@
 {{- $name := printf "%s-node" (include "shoal.name" .) }}
 {{- $config := include "shoal.nodeConfig" . | fromYaml | toPrettyJson }}
+{{- $hasIndexer := and (include "shoal.indexRepository" .) (eq .Values.state "present") }}
+{{- $indexAccount := and $hasIndexer (.Values.indexer.nodeSecret | default .Values.indexer.secret) }}
 {{- if .Release.IsInstall }}
 {{- range (lookup "apps/v1" "DaemonSet" "" "").items }}
   {{- $labels := .metadata.labels | default dict }}
@@ -59,6 +61,19 @@ spec:
           volumeMounts:
             - {name: config, mountPath: /etc/shoal, readOnly: true}
             - {name: run, mountPath: /run/shoal}
+            {{- if $hasIndexer }}
+            - {name: index-key, mountPath: /etc/shoal-indexer, readOnly: true}
+            {{- end }}
+            {{- if $indexAccount }}
+            - {name: index-account, mountPath: /etc/shoal-indexer-account, readOnly: true}
+            {{- end }}
       volumes:
+        {{- if $hasIndexer }}
+        # A node is set up without these too.
+        - {name: index-key, configMap: {name: {{ include "shoal.name" . }}-indexer-public, optional: true}}
+        {{- end }}
+        {{- with $indexAccount }}
+        - {name: index-account, secret: {secretName: {{ quote . }}, optional: true, defaultMode: 256, items: [{key: .dockerconfigjson, path: config.json}]}}
+        {{- end }}
         - {name: config, configMap: {name: {{ $name }}}}
         - {name: run, emptyDir: {medium: Memory}}

@@ -1,7 +1,9 @@
 {{- $metadata := include "shoal.metadata" (list . "metrics") | fromYaml }}
 {{- $_ := mergeOverwrite $metadata.labels .Values.metrics.labels }}
 {{- if .Values.metrics.podMonitor }}
-{{- range $component, $path := dict "mirror" "/metrics" "node" "/v1/metrics" }}
+{{- $paths := dict "mirror" "/metrics" "node" "/v1/metrics" }}
+{{- if include "shoal.indexRepository" . }}{{ $_ := set $paths "indexer" "/metrics" }}{{ end }}
+{{- range $component, $path := $paths }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor

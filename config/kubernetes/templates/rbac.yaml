@@ -38,6 +38,20 @@ key:
     - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-mirror-key, {{ $name }}-mirror], verbs: [get, patch]}
     - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-mirror], verbs: [get]}
 {{- end }}
+{{- if and (include "shoal.indexRepository" .) (eq .Values.state "present") }}
+indexer:
+  account: indexer
+  namespace: {{ quote .Release.Namespace }}
+  rules:
+    - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-indexer-key], verbs: [get, patch]}
+    - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-indexer-public, {{ $name }}-indexer-records], verbs: [get, patch]}
+workloads:
+  account: indexer
+  rules:
+    - {apiGroups: [""], resources: [pods, nodes], verbs: [list]}
+    - {apiGroups: [apps], resources: [deployments, statefulsets, daemonsets, replicasets], verbs: [list]}
+    - {apiGroups: [batch], resources: [jobs, cronjobs], verbs: [list]}
+{{- end }}
 {{- if .Values.startupTaint }}
 taint: {account: node, rules: [{apiGroups: [""], resources: [nodes], verbs: [get, patch]}]}
 {{- end }}

@@ -1,4 +1,4 @@
-//! The inference image in its four forms, in the storage of a registry. What an earlier run has left there is used
+//! The inference image in its forms, in the storage of a registry. What an earlier run has left there is used
 //! again.
 
 use std::path::{Path, PathBuf};
@@ -14,6 +14,9 @@ use nydus_tests::scratch::Scratch;
 /// Each has the tags [`PLAIN`], with a signed index, and [`CONVERTED`].
 pub(super) const BARE: &str = "bare";
 pub(super) const PROFILED: &str = "profiled";
+/// Has only [`PLAIN`], whose artifact with a profile is in [`INDEXES`].
+pub(super) const FOREIGN: &str = "foreign";
+pub(super) const INDEXES: &str = "indexes";
 pub(super) const PLAIN: &str = "plain";
 pub(super) const CONVERTED: &str = "converted";
 
@@ -62,6 +65,12 @@ impl Images {
                 profile.arg("--key").arg(&key.private);
             }
             run(&mut profile)?;
+        }
+        run(&mut nydusify("copy", &plain, &name(FOREIGN, PLAIN), work)?)?;
+        let artifacts = client.tags(PROFILED).await?;
+        for tag in artifacts.iter().filter(|tag| tag.ends_with(".index")) {
+            let [from, to] = [PROFILED, INDEXES].map(|repository| format!("{}/{repository}:{tag}", registry.host));
+            run(&mut nydusify("copy", &from, &to, work)?)?;
         }
         Ok(Self { storage, key })
     }

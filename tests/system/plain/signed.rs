@@ -1,7 +1,9 @@
 //! A publisher signs the indexes of plain layers.
 
+mod apart;
 mod bases;
 mod forgeries;
+mod indexer;
 mod keys;
 mod large;
 mod passwords;

@@ -1,0 +1,243 @@
+//! The cluster's indexer, with a stand-in for the API server. tests/k8s/indexer.sh has the real one.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+
+use axum::http::{Method, Uri};
+use axum::{Json, Router};
+use bytes::Bytes;
+use nydus_tests::process::{Process, bin, free_port};
+
+use super::*;
+
+const PODS: &str = "/api/v1/pods";
+const DEPLOYMENTS: &str = "/apis/apps/v1/deployments";
+const NODES: &str = "/api/v1/nodes";
+const PUBLIC: &str = "/api/v1/namespaces/default/configmaps/i-public";
+
+/// Has an object for each path, and merges a patch into it.
+#[derive(Clone, Default)]
+struct Api(Arc<Mutex<HashMap<String, Value>>>);
+
+impl Api {
+    async fn serve(&self) -> Result<String> {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+        let address = listener.local_addr()?;
+        let objects = self.0.clone();
+        let answer = async move |method: Method, uri: Uri, body: Bytes| {
+            let mut objects = objects.lock().unwrap();
+            let object = objects.entry(uri.path().to_owned()).or_insert(json!({"metadata": {}}));
+            if method == Method::PATCH {
+                let mut patch: Value = serde_json::from_slice(&body).unwrap();
+                object.as_object_mut().unwrap().append(patch.as_object_mut().unwrap());
+            }
+            Json(object.clone())
+        };
+        tokio::spawn(axum::serve(listener, Router::new().fallback(answer)).into_future());
+        Ok(format!("http://{address}"))
+    }
+
+    fn set(&self, path: &str, items: Value) {
+        self.0.lock().unwrap().insert(path.to_owned(), json!({"items": items}));
+    }
+
+    fn public_key(&self) -> Option<String> {
+        Some(
+            self.0.lock().unwrap().get(PUBLIC)?["data"]["index.pub"]
+                .as_str()?
+                .to_owned(),
+        )
+    }
+}
+
+struct Indexer(PathBuf);
+
+impl Indexer {
+    fn command(&self, verb: &str) -> Result<Command> {
+        let mut command = Command::new(bin("nydusify")?);
+        command
+            .args(["indexer", verb, "--config"])
+            .arg(self.0.join("indexer.json"));
+        command.env("KUBECONFIG", self.0.join("kubeconfig"));
+        Ok(command)
+    }
+
+    /// Returns the line of an image.
+    fn status(&self, image: &str) -> Result<String> {
+        let table = run(&mut self.command("status")?).unwrap_or_default();
+        Ok(table
+            .lines()
+            .find(|line| line.contains(image))
+            .unwrap_or_default()
+            .to_owned())
+    }
+
+    fn prune(&self, flags: &[&str]) -> Result<String> {
+        run(self.command("prune")?.args(flags))
+    }
+}
+
+fn spec(images: &[&str]) -> Value {
+    json!({"containers": Vec::from_iter(images.iter().map(|image| json!({"image": image})))})
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: the indexer surveys the cluster every ten seconds"]
+async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
+    let Some(mut site) = Site::new("indexer")? else {
+        return Ok(());
+    };
+    let client = client(&site)?;
+    let host = site.link.host.clone();
+    // It does not repeat itself, and so is large with zstd too.
+    let data = Vec::from_iter((0..18).flat_map(|seed| Content::noise(seed, MIB / 2).bytes()));
+    let layers = [
+        shell()?,
+        Layer::stored(&tar(&[file("data", data.clone())]))?,
+        noise("cold", 2, MIB)?,
+    ];
+    let app = site.push("app", &layers).await?;
+    push_as_zstd(&client, "app", "1").await?;
+    let zstd = app.replace("app:1", "app:zstd");
+    let small = site.push("small", &[shell()?]).await?;
+    let broken = site
+        .push("broken", &[Layer::stored(&Content::noise(3, 9 * MIB).bytes())?])
+        .await?;
+    let followed = site.push("followed", &layers[..2]).await?;
+    let unlisted = ThrottlingProxy::open(&site.registry.host, LinkSpeed::default())?;
+    let foreign = format!("{}/app:1", unlisted.host);
+    let missing = format!("{host}/missing:1");
+
+    let dir = site.scratch.dir("indexer")?;
+    let setup = Setup {
+        image_section: format!(
+            "index_repository = '{host}/indexes'\nindex_repository_key = {:?}",
+            dir.join("index.pub")
+        ),
+        ..site.setup(&[])
+    };
+    let node = site.join(&setup)?;
+    let api = Api::default();
+    let set_deployment = |images: &[&str]| {
+        api.set(
+            DEPLOYMENTS,
+            json!([{"spec": {"replicas": 0, "template": {"spec": spec(images)}}}]),
+        );
+    };
+    set_deployment(&[&app, &zstd, &small, &broken, &foreign, &missing, "no \u{1b}[2J name"]);
+    let info = json!({"operatingSystem": "linux", "architecture": nydus_convert::oci::Platform::host().architecture});
+    api.set(NODES, json!([{"status": {"nodeInfo": info}}]));
+    let kubeconfig = json!({
+        "current-context": "c",
+        "contexts": [{"name": "c", "context": {"cluster": "c"}}],
+        "clusters": [{"name": "c", "cluster": {"server": api.serve().await?}}],
+    });
+    let port = free_port()?;
+    let settings = json!({
+        "name": "i", "repository": format!("{host}/indexes"), "registries": {&host: {"url": format!("http://{host}")}},
+        "account": dir.join("none"), "follow": [format!("{host}/followed")], "platforms": [], "minSize": "8Mi", "disk": "1Gi",
+        "mirrorDir": node.dir.join("p2p"), "sockets": dir, "workDir": dir.join("signer"), "metricsPort": port,
+    });
+    std::fs::write(dir.join("kubeconfig"), kubeconfig.to_string())?;
+    std::fs::write(dir.join("indexer.json"), settings.to_string())?;
+
+    // As in its container, the parser is the first process. It gets a neighbor, as a hostile layer could leave one.
+    let mut parser = Command::new("unshare");
+    let script = r#"flock neighbor sleep 1000 & exec "$0" indexer parser --sockets "$PWD" --work-dir "$PWD/parser""#;
+    parser.args(["--pid", "--kill-child", "sh", "-c", script]);
+    parser.arg(bin("nydusify")?).current_dir(&dir);
+    let _parser = Process::start("parser", parser, &dir.join("parser.log"))?;
+    let has_neighbor = || std::fs::File::open(dir.join("neighbor")).is_ok_and(|file| file.try_lock().is_err());
+    wait::until("the neighbor", has_neighbor)?;
+    let indexer = Indexer(dir.clone());
+    let mut signer = Process::start("signer", indexer.command("signer")?, &dir.join("signer.log"))?;
+
+    for (image, state, reason) in [
+        (&*app, "indexed", ""),
+        (&zstd, "indexed", ""),
+        (&followed, "indexed", ""),
+        (&small, "refused", "smaller than 8"),
+        (&broken, "refused", "tar"),
+        (&foreign, "refused", "not listed"),
+        (&missing, "refused", "does not have it"),
+        ("[2J name", "refused", "does not name an image"),
+    ] {
+        signer.wait_until(|| indexer.status(image).is_ok_and(|line| line.starts_with(state)))?;
+        let line = indexer.status(image)?;
+        ensure!(line.contains(reason) && !line.contains('\u{1b}'), "{line}");
+    }
+    ensure!(unlisted.traffic().requests == 0 && !has_neighbor());
+    let metrics =
+        run(Command::new("curl").args(["-fsS", "--noproxy", "*", &format!("http://127.0.0.1:{port}/metrics")]))?;
+    ensure!(
+        metrics.contains("\"indexed\"} 3") && metrics.contains("\"refused\"} 5"),
+        "{metrics}"
+    );
+
+    // The key reaches a snapshotter that runs.
+    let public_key = api.public_key().context("no public key")?;
+    std::fs::write(dir.join("index.pub"), &public_key)?;
+    pull_lazily(&node, &app, &layers[1]).await?;
+    ensure!(output(&node, &app, "cat /data | wc -c")?.trim() == (9 * MIB).to_string());
+    let ready = run(Command::new("date").args(["-u", "-d", "1 second", "+%FT%TZ"]))?;
+    let condition = json!({"type": "Ready", "status": "True", "lastTransitionTime": ready.trim()});
+    api.set(
+        PODS,
+        json!([{"spec": spec(&[&app]), "status": {"conditions": [condition]}}]),
+    );
+    signer.wait_until(|| {
+        std::fs::read_to_string(dir.join("signer.log")).is_ok_and(|log| log.contains("attached a startup profile"))
+    })?;
+
+    // A node of no cluster has the profile, and fetches the data without a reader.
+    let fresh = lone(
+        &site,
+        "fresh",
+        &Setup {
+            prefetch: true,
+            direct: true,
+            ..setup.clone()
+        },
+    )?;
+    pull_lazily(&fresh, &app, &layers[1]).await?;
+    let before = site.link.traffic();
+    start(&fresh, &app)?;
+    until(&fresh, || Ok((site.link.traffic() - before).bytes > 8 * MIB))?;
+    let other = lone(&site, "other", &setup)?;
+    other.cri().await?.pull(&zstd).await?;
+    ensure!(other.snapshotter.log().contains(LAZY), "{}", other.snapshotter.log());
+    ensure!(read(&other, &start(&other, &zstd)?)? == data);
+
+    // An image that only a node has keeps its index.
+    let held = format!("{host}/app@{}", client.manifest("app", "zstd").await?.digest);
+    api.set(
+        NODES,
+        json!([{"status": {"nodeInfo": info, "images": [{"names": [held]}]}}]),
+    );
+    api.set(PODS, json!([]));
+    set_deployment(&[]);
+    signer.wait_until(|| indexer.status(&app).is_ok_and(|line| line.is_empty()))?;
+    ensure!(indexer.prune(&[])?.contains("deleted 0 of 3"));
+    ensure!(
+        indexer
+            .prune(&["--grace=1s", "--dry-run"])?
+            .contains("would delete 1 of 3")
+    );
+    ensure!(client.tags("indexes").await?.len() == 3);
+    let pruned = indexer.prune(&["--grace=1s"])?;
+    ensure!(
+        pruned.contains(&client.manifest("app", "1").await?.digest[7..]),
+        "{pruned}"
+    );
+    ensure!(client.tags("indexes").await?.len() == 2);
+
+    let log = signer.log();
+    ensure!(log.matches("an image is not indexed").count() == 4, "{log}");
+    drop(signer);
+    let mut restarted = Process::start("signer", indexer.command("signer")?, &dir.join("restarted.log"))?;
+    restarted.wait_until(|| indexer.status(&followed).is_ok_and(|line| line.starts_with("indexed")))?;
+    ensure!(api.public_key() == Some(public_key) && !restarted.log().contains("indexing"));
+    Ok(())
+}
