@@ -97,7 +97,7 @@ scene_helm_3() {
   export HELM=$K8S_TOOLS/helm3/bin/helm
   says '^v3\.' helm version --short
   chart "${flags[@]}"; key=$(key_in shoal-mirror)
-  page start/kubernetes Install 3
+  page start/kubernetes Install 4
   helm test shoal -n shoal --logs
   lazy third 1; once n1 "$registry/third:1-nydus"
   chart "${flags[@]}"

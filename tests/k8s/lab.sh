@@ -6,11 +6,12 @@
 #   exec nI|cp CMD…           run on a node, or beside the control plane and the registries (for nydusify and curl)
 #   push NAME:TAG DIR… [-- ENTRYPOINT…]   make an image with one layer for each DIR, in the open registry
 #   reboot nI | crash nI      shut a node down in order | kill all its processes; then boot it again
+#   replace nI                end a node, and let a new one with an empty disk take its place
 # Registries (TLS): 10.88.0.1:5000 is open, 10.88.0.1:5001 wants user:secret. Nodes are 10.88.0.11….
 # The lab has no route out and no interface on this machine. Each node runs kube-proxy.
 # CTD=2.4|2.1|1.7 picks containerd, DISK the size of a node's disk (4G), DISCARD=true sets containerd's discard_unpacked_layers.
 # LAYOUTS names one for each node: kubeadm (default), stock (keeps layers, has a verifier), native (that snapshotter),
-# or an imitation of kind, eks, gke, aks, k3s, rke2 or k0s.
+# or an imitation of kind, eks, gke, aks, k3s, rke2, k0s or microk8s.
 # K8S_TOOLS is the directory of the programs (k8s-tools in the target directory), K8S_STATE that of disks and logs (/tmp/shoal-k8s).
 set -euo pipefail
 HERE=$(dirname "$(readlink -f "$0")")
@@ -81,7 +82,8 @@ credentials() ( # One authority, and one certificate for all servers of the cont
   openssl genrsa -out accounts.key 2048 2>/dev/null
   perl -e 'print "user:", crypt("secret", q($2b$04$) . "." x 22), "\n"' >htpasswd
   kubeconfig admin admin system:masters
-  for i in $(seq "$1"); do kubeconfig "n$i" "system:node:n$i" system:nodes; done
+  # The last one is for a machine that joins later.
+  for i in $(seq $(($1 + 1))); do kubeconfig "n$i" "system:node:n$i" system:nodes; done
 )
 push() { within cp python3 "$HERE/lab/push.py" "$CP:5000" "$@"; }
 base_images() { # pause:1 and busybox:1
@@ -102,15 +104,20 @@ up) n=${1:-2}; [ ! -e "$STATE" ] || { echo "$LAB is up, or was not taken down" >
   await 20 within cp curl -fs --noproxy '*' --cacert "$STATE/ca.crt" "https://$CP:5000/v2/"; base_images
   for i in $(seq "$n"); do "$HERE/lab/disk.sh" "$i"; boot "n$i"; done
   for i in $(seq "$n"); do await 60 kubectl get node "n$i"; done
-  kubectl wait --for=condition=Ready --timeout=120s node --all; await 60 kubectl get serviceaccount default ;;
+  [ "$n" = 0 ] || kubectl wait --for=condition=Ready --timeout=120s node --all
+  await 60 kubectl get serviceaccount default ;;
 down) for file in "$STATE"/n*.pid "$STATE/cp.pid"; do [ ! -f "$file" ] || power_off "$(basename "$file" .pid)"; done
   for name in $(ip netns ls | grep -oE "^$LAB-(cp|n[0-9]+)\b"); do ip netns del "$name"; done
   rm -rf --one-file-system "$STATE" ;;
 reboot) within "$1" systemctl reboot 2>/dev/null || true; await 200 is_off "$1"; power_off "$1"; boot "$1" ;;
+replace) power_off "$1"; kubectl delete node "$1"; rm -r "$STATE/$1".{disk,root}
+  # The network outlasts the node, with the bridge and rules of its pods.
+  ip -n "$LAB-$1" link delete cni0 2>/dev/null || true
+  "$HERE/lab/disk.sh" "${1#n}"; boot "$1"; await 60 kubectl get node "$1" ;;
 crash) power_off "$1"; boot "$1" ;;
 kubectl) kubectl "$@" ;;
 helm) HELM_CACHE_HOME=$STATE/cache HELM_CONFIG_HOME=$STATE/cache within cp "${HELM:-$KUBE/bin/helm}" "$@" ;;
 exec) within "$@" ;;
 push) push "$@" ;;
-*) sed -n '2,14s/^# //p' "$0"; exit 2 ;;
+*) sed -n '2,15s/^# //p' "$0"; exit 2 ;;
 esac

@@ -201,3 +201,21 @@ scene_read_only() {
   uninstalled
   on n3 'umount --lazy /usr/local /etc'
 }
+
+# follow_diff TEXT: makes the changes of the diff in this text in the template of MicroK8s, and restarts containerd.
+follow_diff() {
+  on n1 'cd /var/snap/microk8s/1/args; cat containerd.toml' >generated.toml
+  sed -n '/^--- /,/^MicroK8s/p' <<<"$1" | sed '/^MicroK8s/,$d' | patch --quiet generated.toml
+  on n1 'cat >/var/snap/microk8s/1/args/containerd-template.toml; systemctl restart "snap.microk8s.*"' <generated.toml
+}
+helm_test() { helm test shoal -n shoal --logs; }
+
+# On MicroK8s the operator edits the files. `helm test` fails until that is done, and says how.
+scene_by_hand() {
+  local args=/var/snap/microk8s/1/args
+  app old:1 1; once n1 "$registry/old:1"
+  helm install shoal config/kubernetes -n shoal --create-namespace --set "image=$registry/shoal:1,hookTimeout=20" >/dev/null
+  await says containerd-template.toml installer_log n1
+  fails 'not ready on: n1; .kubectl -n shoal logs' helm_test
+  installer_log n1
+}

@@ -22,6 +22,7 @@ source tests/k8s/layouts.sh
 source tests/k8s/harmless.sh
 source tests/k8s/serving.sh
 source tests/k8s/aging.sh
+source tests/k8s/indexer.sh
 
 mapfile -t labs < <(grep '^[^#]' tests/k8s/labs.txt)
 has_word() { [[ " ${*:2} " = *" $1 "* ]]; }

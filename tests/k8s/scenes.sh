@@ -12,7 +12,8 @@ scene_install() {
   before=$(containers_of old)
 
   page start/kubernetes Install 2
-  page start/kubernetes Install 3
+  registry=$private PASSWORD=secret page start/kubernetes Install 3
+  page start/kubernetes Install 4
   same "$before" "$(containers_of old)"
   lacks '^(active|activating)' on_all 'systemctl show --value -p ActiveState nydus-p2p'
   once n2 "$registry/old:1"
@@ -22,21 +23,24 @@ scene_install() {
   has_one_copy
 
   # The reader's own Deployment, whose pull secret the start page does not touch.
-  app app:0 1; app app:1 16; app app:2 32
+  app app:0 1; app app:1 16; app app:2 64
   for tag in 0 1 2; do nydusify copy --source "$registry/app:$tag" --target "$private/app:$tag"; done
   PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
   page guides/private-registries 'On Kubernetes' 2 >/dev/null; rolled_out; await is_one_cluster
   deploy app "$private/app:0" "$idle" 'imagePullSecrets: [{name: pull}]'
   await says 'peers [0-9.]+ [KM]iB' is_shared_by_the_start_page
+  registry=$private page start/kubernetes 'See it start lazily' 1 >/dev/null
+  await says "indexed .*$private/app:2" page start/kubernetes 'See it start lazily' 2
+  await has_index_key
   before=$(egress app 5001)
-  registry=$private page start/kubernetes 'Add one line to your pipeline' 1
-  registry=$private page start/kubernetes 'See it start lazily' 1
+  registry=$private page start/kubernetes 'See it start lazily' 3
   kubectl rollout status --timeout=300s deployment/app
   [ $(($(egress app 5001) - before)) -lt $((16 << 20)) ] || fail "the image was not loaded lazily: $(egress app 5001) bytes"
   page start/kubernetes 'See your image shared' 1
   says 'loads lazily' on n1 "shoal-node doctor $private/app:2"
   NODE=n2 page operate/troubleshooting 'On Kubernetes' 1 >/dev/null
   intact deployment/app; kubectl delete deployment app
+  kubectl -n shoal delete secret indexer
   chart
 }
 is_shared_by_the_start_page() {
@@ -195,14 +199,19 @@ scene_pods() {
 
 runs_commit() { local node; for node in "${nodes[@]}"; do says "$1" on "$node" '/proc/$(pgrep -nx nydusd)/exe --version'; done; }
 
+own_commit() { ../programs/nydusd --version | grep -oE '[0-9a-f]{40}' | cut -c-16; }
+# Pushes shoal:2, which has a nydusd of another commit.
+push_next_release() {
+  rm -rf next; cp -al ../programs next
+  LC_ALL=C sed -i "s/$(own_commit)/feedfacefeedface/g" next/nydusd
+  GZIP_LEVEL=1 lab exec cp "$repository/systemd/package/image.sh" next dist "$registry/shoal:2"
+}
+
 scene_upgrade() {
   local before commit
   readers
-  # The next release has a nydusd of another commit.
-  commit=$(../programs/nydusd --version | grep -oE '[0-9a-f]{40}' | cut -c-16)
-  rm -rf next; cp -al ../programs next
-  LC_ALL=C sed -i "s/$commit/feedfacefeedface/g" next/nydusd
-  GZIP_LEVEL=1 lab exec cp "$repository/systemd/package/image.sh" next dist "$registry/shoal:2"
+  commit=$(own_commit)
+  push_next_release
   state() { containers_of reader; pids containerd kubelet; mirror_state; kubectl -n shoal get secret shoal-mirror -o jsonpath='{.data}'; }
   before=$(state)
   page guides/upgrade 'On Kubernetes' 1; rolled_out
@@ -692,16 +701,15 @@ scene_signed() {
   local name=signed$RANDOM node
   chart; app $name:1 32
   nydusify copy --source "$registry/$name:1" --target "$private/$name:1"
-  cp "$K8S_STATE/ca.crt" ca.crt
   page guides/unconverted 'Make a key, and give it to your nodes' 1; rolled_out
-  APP=$private/$name page guides/unconverted 'Index images on a schedule' 1
+  nydusify index "$private/$name:1" --key index.key
   kubectl create secret docker-registry $name --from-file=.dockerconfigjson=config.json
   for node in n1 n2; do
     once $node "$private/$name:1" "imagePullSecrets: [{name: $name}]"
     says "read lazily.*$name.*its signed index" on $node 'journalctl -u nydus-snapshotter'
   done
   says 'loads lazily' on n1 "shoal-node doctor $private/$name:1"
-  kubectl delete job/index-now cronjob/index secret/index secret/$name
+  kubectl delete secret/$name
   chart
 }
 

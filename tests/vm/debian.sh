@@ -55,13 +55,37 @@ step_prepare() {
   echo '/dev/vdd /var/lib xfs defaults' >>/etc/fstab
 }
 
+# Makes it a Kubernetes node, which kubernetes.sh drives from then on.
+step_join() {
+  cp -r /lab/node/. /
+  systemctl disable lab docker-registry
+  systemctl enable network shell kubelet kube-proxy
+  step_prepare
+}
+
+add_registry() { printf '[[registry]]\nname = "%s"\nurl = "http://%s"\n' $registry $registry >>/etc/nydus/nydus-p2p.toml; }
+
+# Runs Shoal's own image lazily. This root has no database of packages.
+step_arm64() {
+  local image=$registry/shoal:nydus programs=/opt/shoal/bin
+  dpkg -i --force-depends /lab/shoal_*_arm64.deb 2>/dev/null
+  add_registry
+  systemctl restart nydus-p2p
+  shoal-node install
+  ctr images pull --plain-http --snapshotter nydus "$image" >/dev/null
+  same "$(nydusctl --version)" "$(ctr run --rm --snapshotter nydus "$image" app $programs/nydusctl --version </dev/null)"
+  note "a container ran on $(uname -m) from $(cached) MiB of caches"
+  [ "$(du -sm $root/cache | cut -f1)" -lt "$(du -cm /usr/bin/{*nydus*,shoal-node} | awk 'END { print int($1 / 2) }')" ]
+  shoal-node doctor "$image"
+}
+
 step_install() {
   local reader size
   note "Linux $(uname -r), $(findmnt -no FSTYPE -T /var/lib), $(</sys/kernel/security/lsm), SELinux $(getenforce)"
   same cgroup2fs "$(stat -fc %T /sys/fs/cgroup)"
   md5sum /etc/containerd/config.toml >/root/before
-  dpkg -i /lab/shoal_*-1_*.deb
-  printf '[[registry]]\nname = "%s"\nurl = "http://%s"\n' $registry $registry >>/etc/nydus/nydus-p2p.toml
+  dpkg -i /lab/shoal_*-1_amd64.deb
+  add_registry
   # Each step needs cold data, however slow the machine is.
   sed -i 's/"complete_after": 300/"complete_after": 86400/' /etc/nydus/config.json
   systemctl restart nydus-p2p nydus-snapshotter

@@ -3,7 +3,8 @@
 #
 #   5.10, 6.1, 6.12   that kernel with systemd, cgroup v2 and AppArmor: the steps of debian.sh
 #   selinux           the same on 6.12 with XFS, and SELinux enforcing
-#   arm64             the container image on 6.12 with pages of 16 KiB: arm64.sh
+#   kubernetes        that machine as a node of tests/k8s/lab.sh, with the chart: kubernetes.sh
+#   arm64             a published release on 6.12 with pages of 16 KiB: its container image in arm64.sh, and then its package
 #
 # SHOAL_PROGRAMS and SHOAL_ARM64_PROGRAMS name binaries other than those of `make portable`. Kernels, disks and the logs of the consoles
 # stay in VM_TOOLS, which is vm-tools in the target directory by default.
@@ -11,19 +12,21 @@ set -euo pipefail
 here=$(dirname "$(realpath "$0")") repository=$(realpath "$(dirname "$0")/../..")
 cd "$repository"
 built=$(realpath -m "${CARGO_TARGET_DIR:-target}")
-PATH=$PATH:/usr/sbin:$built/servers/usr/bin
+PATH=$PATH:/usr/sbin:$built/servers/usr/bin:${XDG_CACHE_HOME:-$HOME/.cache}/shoal-clients/helm/bin
 tools=${VM_TOOLS:-$built/vm-tools}
 logs=$tools/logs
 source "$here/machine.sh"
 source "$here/guest.sh"
 
-all=(5.10 6.1 6.12 selinux arm64)
+all=(5.10 6.1 6.12 selinux kubernetes arm64)
 declare -A suites=([5.10]=bullseye [6.1]=bookworm [6.12]=trixie)
 [ $# -gt 0 ] || set -- "${all[@]}"
 for machine; do [[ " ${all[*]} " = *" $machine "* ]] || { echo "no machine $machine; there are: ${all[*]}" >&2; exit 2; }; done
 tests/setup.sh vm
+tests/setup.sh helm
 [ -n "${SHOAL_PROGRAMS:-}" ] || make portable
 programs=$(realpath "${SHOAL_PROGRAMS:-$built/x86_64-unknown-linux-gnu/release}")
+fast_package=(--quiet --fast --compress-type=gz)
 umask 022
 mkdir -p "$logs"
 work=$(mktemp -d "$tools/work.XXXXXX")
@@ -38,42 +41,57 @@ layer() (
   tar -c . | gzip -1 >"../$1.tar.gz"
 )
 
-# Runs in namespaces of its own.
+# with_registry FUNCTION: runs it in $work, in namespaces of its own, beside the registry whose files the guests get.
+with_registry() (
+  cd "$work"
+  export -f "$1" await; export registry programs repository
+  unshare --net --pid --fork --mount-proc bash -ec '
+    ip link set lo up
+    REGISTRY_STORAGE_FILESYSTEM_ROOTDIRECTORY=$PWD/lab/registry docker-registry serve lab/registry.yml 2>registry.log &
+    await curl -f --noproxy "*" "$registry/v2/"
+    "$0"' "$1"
+)
+
 push_images() {
-  ip link set lo up
-  REGISTRY_STORAGE_FILESYSTEM_ROOTDIRECTORY=$PWD/lab/registry docker-registry serve lab/registry.yml 2>registry.log &
-  await curl -f --noproxy '*' "$registry/v2/"
   for name in app small; do skopeo --insecure-policy copy --quiet --dest-tls-verify=false "tarball:$name.tar.gz" "docker://$registry/$name:1"; done
   "$programs/nydusify" convert --source "$registry/app:1" --target "$registry/app:1-nydus"
 }
 
-# The disk that guests have at /lab: their scripts, the registry's files, the package, and its next release.
-lab_disk() (
+# Publishes the folder `release`, and converts both architectures of its image.
+publish_release() {
+  "$repository/systemd/package/publish.sh" release "$registry"
+  version=$("$programs/nydus-p2p" --version | sed 's/.* //')
+  helm template --plain-http "oci://$registry/charts/shoal" --version "$version" | grep -F "$registry/shoal:$version@sha256:" >/dev/null
+  "$programs/nydusify" convert --all-platforms --source "$registry/shoal:$version" --target "$registry/shoal:nydus"
+}
+
+# The guests have the directory `lab` at /lab.
+lab_disk() { label usr_t "$work/lab"; disk "$work/lab" "$work/lab.img" 1G; }
+
+# The guests' scripts, the registry's files, the package, and its next release.
+lab_files() {
+  local name commit revision
   mkdir "$work"/{lab,programs}
   for name in containerd-nydus-grpc nydus-image nydus-overlayfs nydus-p2p nydusctl nydusd nydusify shoal-node; do
     strip "$programs/$name" -o "$work/programs/$name"
   done
   commit=$("$programs/nydusd" --version | grep -oE '[0-9a-f]{40}' | cut -c-16)
   for revision in 1 2; do
-    systemd/package/deb.sh "$work/programs" "$work/lab" --quiet --fast --compress-type=gz --deb-revision=$revision
+    systemd/package/deb.sh "$work/programs" "$work/lab" "${fast_package[@]}" --deb-revision=$revision
     LC_ALL=C sed -i "s/$commit/feedfacefeedface/g" "$work/programs/nydusd"
   done
-  cd "$work"
-  cp "$here"/{guest,debian}.sh lab/
+  cp "$here"/{guest,debian}.sh "$work/lab/"
   echo "{version: 0.1, log: {level: error, accesslog: {disabled: true}}, http: {addr: '$registry'},
-    storage: {filesystem: {rootdirectory: /lab/registry}}}" >lab/registry.yml
+    storage: {filesystem: {rootdirectory: /lab/registry}}}" >"$work/lab/registry.yml"
   layer app a=32M b=32M c=96M; layer small a=20000001
-  export -f push_images await; export registry programs
-  unshare --net --pid --fork --mount-proc bash -ec push_images
-  label usr_t lab
-  disk lab lab.img 1G
-)
+  with_registry push_images
+}
 
 play_debian() {
   local version=${1/selinux/6.12} parameters=() step
   debian_root
   kernel "$version" "${suites[$version]}" amd64 linux-image-amd64
-  cp --sparse=always "$tools/root.img" "$work/root.img"
+  cp --sparse=always "$tools/debian-amd64.img" "$work/root.img"
   if [ "$1" = selinux ]; then
     boot "$version" prepare security=selinux enforcing=0
     parameters=(security=selinux enforcing=1)
@@ -81,20 +99,41 @@ play_debian() {
   for step in install cut retire; do boot "$version" "$step" "${parameters[@]}"; done
 }
 
+play_kubernetes() {
+  debian_root
+  kernel 6.12 trixie amd64 linux-image-amd64
+  cp --sparse=always "$tools/debian-amd64.img" "$work/root.img"
+  source "$here/kubernetes.sh"
+  trap 'leave $?' EXIT
+  join_lab
+  life_of_a_node
+}
+
 play_arm64() {
-  local root=$work/arm64 archive
+  local root=$work/arm64 folder
   [ -n "${SHOAL_ARM64_PROGRAMS:-}" ] || make portable ARCHITECTURES=arm64
   kernel arm64 trixie arm64 linux-image-arm64-16k
-  archive=$(GZIP_LEVEL=1 NATIVE=$programs systemd/package/image.sh "$programs:${SHOAL_ARM64_PROGRAMS:-$built/aarch64-unknown-linux-gnu/release}" "$work")
-  skopeo --insecure-policy --override-arch arm64 copy --quiet "oci-archive:$archive" "dir:$work/image"
+  folder=$(GZIP_LEVEL=1 NATIVE=$programs systemd/package/release.sh \
+    "$programs:${SHOAL_ARM64_PROGRAMS:-$built/aarch64-unknown-linux-gnu/release}" "$work" "${fast_package[@]}")
+  mv "$folder" "$work/release"
+  with_registry publish_release
+  cp "$work"/release/*_arm64.deb "$work/lab/"
+  lab_disk
+
+  skopeo --insecure-policy --override-arch arm64 copy --quiet "oci-archive:$(echo "$work"/release/*-image-*.tar)" "dir:$work/image"
   mkdir -p "$root"/{dev,proc,sys,run,lab,usr/lib/modules}
   tar -C "$root" -xf "$work/image/$(jq -r '.layers[0].digest[7:]' "$work/image/manifest.json")"
   unpack bookworm arm64 "$root" busybox-static docker-registry
   install -D "$here/arm64.sh" "$root/sbin/init"
   disk "$root" "$work/root.img" 4G
   boot arm64 read
+
+  arm64_root
+  cp --sparse=always "$tools/debian-arm64.img" "$work/root.img"
+  boot arm64 arm64
 }
 
+lab_files
 lab_disk
 failed=0
 for machine; do
@@ -102,7 +141,7 @@ for machine; do
   rm -f "$work/spare.img"; truncate -s 4G "$work/spare.img"
   # Not as a condition, in which bash would ignore failed commands.
   set +e
-  (set -e; if [ "$machine" = arm64 ]; then play_arm64; else play_debian "$machine"; fi)
+  (set -e; case $machine in arm64 | kubernetes) "play_$machine" ;; *) play_debian "$machine" ;; esac)
   status=$?
   set -e
   [ $status = 0 ] || failed=1

@@ -55,6 +55,12 @@ one_unit() {
   ln -s "../$1.service" $units/lab.target.wants/
 }
 
+# snap_daemon NAME AFTER SERVICE-LINE...
+snap_daemon() {
+  printf '%s\n' [Unit] "After=$2" StartLimitIntervalSec=0 [Service] Restart=always RestartSec=1 "${@:3}" >"$units/snap.microk8s.daemon-$1.service"
+  ln -s "../snap.microk8s.daemon-$1.service" $units/lab.target.wants/
+}
+
 case $1 in
   kubeadm) ;;
   stock | native)
@@ -117,5 +123,27 @@ E
   rke2) one_unit rke2-agent notify rke2 ;;
   # k0sproject/k0s: the unit of pkg/install/linux_systemd.go has no Type, and escapes each argument.
   k0s) one_unit k0sworker simple 'k0s --kubelet-extra-args=--max-pods=99\x20--node-labels=lab=yes' ;;
+  microk8s)
+    # canonical/microk8s: snap/snapcraft.yaml names the units. Below microk8s-resources, default-args has the files of flags, and
+    # wrappers/run-containerd-with-args fills the template in at each start. No process is named kubelet.
+    data=/var/snap/microk8s/1/args common=/var/snap/microk8s/common
+    mkdir -p .$data .$common/run
+    sed '/cri.v1.images/,+1d; /containerd\]$/a\  snapshotter = "${SNAPSHOTTER}"' etc/containerd/config.toml | sed "s|/etc/containerd|$data|" >.$data/containerd-template.toml
+    rm etc/containerd/config.toml $units/{,lab.target.wants/}{containerd,kubelet}.service
+    printf '%s\n' --config=/etc/kubernetes/kubelet.yaml --kubeconfig=/etc/kubernetes/kubeconfig \
+      --container-runtime-endpoint=$common/run/containerd.sock >.$data/kubelet
+    mv usr.local/bin/{kubelet,within}
+    install /dev/stdin usr.local/bin/kubelite <<'E'
+#!/bin/bash
+within $(<"${1#--kubelet-args-file=}") &
+wait $!
+E
+    install /dev/stdin usr.local/bin/run-containerd-with-args <<E
+#!/bin/bash
+sed 's@\${SNAPSHOTTER}@overlayfs@' $data/containerd-template.toml >$data/containerd.toml
+exec containerd --config $data/containerd.toml --root $common/var/lib/containerd --state /run/containerd --address $common/run/containerd.sock
+E
+    snap_daemon containerd '' Type=notify KillMode=process Delegate=yes ExecStart=/usr/local/bin/run-containerd-with-args
+    snap_daemon kubelite snap.microk8s.daemon-containerd.service "ExecStart=/usr/local/bin/kubelite --kubelet-args-file=$data/kubelet" ;;
   *) echo "no layout $1" >&2; exit 1 ;;
 esac
