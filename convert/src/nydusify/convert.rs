@@ -7,8 +7,8 @@ pub(super) mod assembly;
 mod cache;
 pub(super) mod conversion;
 pub mod dictionary;
-mod lost_profile;
 mod marker;
+mod profiles;
 mod request;
 pub mod reverse;
 
@@ -149,7 +149,6 @@ pub async fn convert_with(
     let (media_type, bytes) =
         manifest_or_index(request, &destination, &manifests, originals, attestations, index).await?;
 
-    lost_profile::warn_of_replaced(request, &kept).await;
     destination.tag(&media_type, &bytes).await?;
     marker.remove();
     if request.referrer {

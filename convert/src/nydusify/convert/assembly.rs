@@ -52,9 +52,17 @@ pub(crate) enum Prefetch<'p> {
     Startup(&'p predict::Command),
 }
 
+/// What an image is made of.
+pub(crate) struct Parts {
+    pub(super) base: Option<Base>,
+    pub(super) built: Vec<ConvertedLayer>,
+    /// The name and bytes of a startup profile, for an image without a base.
+    pub(super) profile: Option<(String, Vec<u8>)>,
+}
+
 /// Merges the layers and writes the bootstrap layer to `out`. The blobs of `base` are those of `dictionary`.
 pub(crate) fn merge(
-    (base, built): (Option<Base>, Vec<ConvertedLayer>),
+    Parts { base, built, profile }: Parts,
     dictionary: &Dictionary,
     recipe: Recipe,
     prefetch: Prefetch<'_>,
@@ -67,8 +75,9 @@ pub(crate) fn merge(
         bodies,
         mut blobs,
         blob_of,
-        inherited,
+        mut inherited,
     } = stack_layers(base, built, dictionary)?;
+    inherited.extend(profile);
 
     // The image lists only the blobs that the merged tree still refers to.
     let mut merged = overlay::merge(layers)?;

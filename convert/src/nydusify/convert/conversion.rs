@@ -16,9 +16,9 @@ use bytes::Bytes;
 use nydus_rafs::{BlobInfo, ChunkTable};
 use tokio::sync::{Semaphore, oneshot};
 
-use super::assembly::{self, Prefetch};
+use super::assembly::{self, Parts, Prefetch};
 use super::cache::Cache;
-use super::lost_profile;
+use super::profiles;
 use super::request::{Metrics, Request, VERIFY_FAILED, nanos, total_size};
 use crate::layer::Rules;
 use crate::nydusify::copy;
@@ -79,8 +79,14 @@ impl Conversion<'_> {
         }
 
         // A startup profile in the source's signed index does not carry over to the converted image.
+        // That of an earlier conversion does.
+        let mut profile = None;
         if nydus.is_empty() {
-            lost_profile::warn_of_signed(self.request, &source.descriptor.digest).await;
+            let digest = &source.descriptor.digest;
+            profile = profiles::of_replaced(self.request, digest, self.build.recipe).await;
+            if profile.is_none() {
+                profiles::warn_of_signed(self.request, digest).await;
+            }
         }
 
         let start = Instant::now();
@@ -103,7 +109,7 @@ impl Conversion<'_> {
         let lowest = if base.is_some() { Rules::Upper } else { Rules::Lowest };
         let ((built, blobs_pushed), assembled) = tokio::try_join!(
             async { Ok((self.layers(&inputs, lowest, senders).await?, start.elapsed())) },
-            self.assemble((base, below), receivers, &mut config, docker)
+            self.assemble((base, below), profile, receivers, &mut config, docker)
         )?;
         checked.extend(built);
         let mut draft = assembled.draft;
@@ -402,6 +408,7 @@ impl Conversion<'_> {
     async fn assemble(
         &self,
         (base, below): (Option<Base>, Vec<Descriptor>),
+        profile: Option<(String, Vec<u8>)>,
         receivers: Vec<oneshot::Receiver<ConvertedLayer>>,
         config: &mut serde_json::Value,
         docker: bool,
@@ -438,7 +445,12 @@ impl Conversion<'_> {
             let verify = self.request.verify;
             move || {
                 let prefetch = command.as_ref().map_or(Prefetch::Paths(&prefetch), Prefetch::Startup);
-                assembly::merge((base, converted), &dictionary, recipe, prefetch, &work_dir, out, verify)
+                let parts = Parts {
+                    base,
+                    built: converted,
+                    profile,
+                };
+                assembly::merge(parts, &dictionary, recipe, prefetch, &work_dir, out, verify)
             }
         });
         let sending = async { self.destination.begin(tail?).await };

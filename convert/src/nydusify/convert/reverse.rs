@@ -13,7 +13,7 @@ use bytes::Bytes;
 use nydus_rafs::{Digest, NodeKind, Tree};
 use nydus_registry::store::Bucket;
 
-use super::lost_profile;
+use super::profiles;
 use super::request::{Metrics, Request, VERIFY_FAILED, nanos, total_size};
 use crate::gzip::Gzip;
 use crate::hashing::Hashing;
@@ -113,7 +113,7 @@ async fn image(
     let bootstrap = nydus.last().context("the source has no bootstrap")?;
 
     // A startup profile in the bootstrap layer does not carry over to the plain image.
-    lost_profile::warn_of_reversed(request, bootstrap).await;
+    profiles::warn_of_reversed(request, bootstrap).await;
 
     let start = Instant::now();
     let downloaded = Downloaded::new((origin, blobs), bootstrap, work_dir, progress).await?;

@@ -409,7 +409,7 @@ async fn new_key_takes_the_profile_over() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn conversion_that_loses_a_profile_names_the_command_that_restores_it() -> Result<()> {
+async fn conversion_keeps_a_profile_or_names_the_command_that_restores_it() -> Result<()> {
     let Some(site) = Site::new("profile-lost")? else {
         return Ok(());
     };
@@ -433,7 +433,13 @@ async fn conversion_that_loses_a_profile_names_the_command_that_restores_it() ->
     attach_signed(&site, &image, &key, &[])?;
     follow_advice(log_of(&site, "convert", &image, &converted, &[])?)?;
     let log = log_of(&site, "convert", &image, &converted, &[])?;
-    ensure!(log.contains("replaces an earlier conversion"), log);
+    ensure!(!log.contains("startup profile"), log);
+    assert_eq!(
+        prefetched(&site, "again", &converted, &trusting(&site, &[])).await?,
+        ["/hot"]
+    );
+    let log = log_of(&site, "convert", &image, &converted, &["--chunk-size", "0x80000"])?;
+    ensure!(log.contains("it had other chunks"), log);
     follow_advice(log)?;
     follow_advice(log_of(&site, "convert", &converted, &plain, &["--reverse"])?)?;
     assert_eq!(

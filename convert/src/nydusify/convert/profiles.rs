@@ -1,14 +1,18 @@
-//! Warns of startup profiles that a new image does not take over. A lookup that fails is logged, and does not fail the
+//! Finds the startup profile that a new image takes over, and warns of those that it cannot. A lookup that fails is logged, and does not fail the
 //! command.
 
+use anyhow::{Context as _, ensure};
+use nydus_rafs::Bootstrap;
 use nydus_rafs::profile::FILE_NAME;
 
 use super::request::Request;
+use crate::bundle::BOOTSTRAP;
 use crate::nydusify::transfer::fetch::{self, FetchedManifest, NydusImages, PlatformFilter};
 use crate::nydusify::transfer::location::Location;
 use crate::nydusify::transfer::readback;
 use crate::nydusify::transfer::referrers::Repository;
 use crate::oci::{Descriptor, names};
+use crate::recipe::Recipe;
 
 /// Warns if the signed index of the unconverted manifest `digest` has a profile, whose chunks are not those of a Nydus
 /// image.
@@ -49,23 +53,17 @@ pub(super) async fn warn_of_reversed(request: &Request, bootstrap: &Descriptor) 
     }
 }
 
-/// Warns if the target's tag names an earlier conversion of one of `sources` with a profile.
-pub(super) async fn warn_of_replaced(request: &Request, sources: &[Descriptor]) {
-    let target = &request.target;
-    match replaced(request, sources).await {
-        Ok(Some(digest)) => tracing::warn!(
-            "this replaces an earlier conversion and its startup profile; \
-             `nydusify profile {target} --from-image {}/{}@{digest}` carries that over",
-            target.registry(),
-            target.repository()
-        ),
-        Ok(None) => {}
-        Err(error) => tracing::info!("cannot tell whether {target} had a startup profile: {error:#}"),
-    }
+/// Returns the profile of the image that the target's tag names, as a file of a bootstrap layer, if that is an earlier
+/// conversion of the manifest `source`.
+pub(super) async fn of_replaced(request: &Request, source: &str, recipe: Recipe) -> Option<(String, Vec<u8>)> {
+    let warn = |error: anyhow::Error| {
+        tracing::warn!("{} keeps no earlier startup profile: {error:#}", request.target);
+        None
+    };
+    find_replaced(request, source, recipe).await.unwrap_or_else(warn)
 }
 
-/// Returns the digest that the tag has in that case.
-async fn replaced(request: &Request, sources: &[Descriptor]) -> anyhow::Result<Option<String>> {
+async fn find_replaced(request: &Request, source: &str, recipe: Recipe) -> anyhow::Result<Option<(String, Vec<u8>)>> {
     let location = &request.destination;
     let Ok(repository) = Repository::of(location) else {
         return Ok(None);
@@ -76,19 +74,38 @@ async fn replaced(request: &Request, sources: &[Descriptor]) -> anyhow::Result<O
     let (images, _) = fetch::select(location, document.clone(), &PlatformFilter::All, NydusImages::Include).await?;
     let has_same_source = |image: &&FetchedManifest| {
         let stated = image.manifest.annotations.get(names::ANNOTATION_SOURCE_DIGEST);
-        sources.iter().any(|source| Some(&source.digest) == stated)
+        stated.is_some_and(|stated| stated == source)
     };
-    for bootstrap in images.iter().filter(has_same_source).filter_map(fetch::bootstrap_layer) {
-        if has_profile(location, bootstrap).await? {
-            return Ok(Some(document.digest));
-        }
-    }
-    Ok(None)
+    let Some(layer) = images.iter().filter(has_same_source).find_map(fetch::bootstrap_layer) else {
+        return Ok(None);
+    };
+    let members = readback::members(location, layer).await?;
+    let Some(profile) = members.iter().find(|(name, _)| is_profile(name)) else {
+        return Ok(None);
+    };
+
+    // A profile names chunks by their digests.
+    let (_, bootstrap) = members
+        .iter()
+        .find(|(name, _)| name == BOOTSTRAP)
+        .context("it has no bootstrap")?;
+    let earlier = Bootstrap::open(&bootstrap[..])?;
+    let target = &request.target;
+    ensure!(
+        (earlier.chunk_size(), earlier.flags().algorithm()) == (recipe.chunk_size, recipe.algorithm),
+        "it had other chunks; `nydusify profile {target} --from-image {}/{}@{}` carries the profile over",
+        target.registry(),
+        target.repository(),
+        document.digest
+    );
+    Ok(Some(profile.clone()))
+}
+
+fn is_profile(name: &str) -> bool {
+    name.strip_prefix("image/") == Some(FILE_NAME)
 }
 
 async fn has_profile(location: &Location, bootstrap: &Descriptor) -> anyhow::Result<bool> {
     let members = readback::members(location, bootstrap).await?;
-    Ok(members
-        .iter()
-        .any(|(name, _)| name.strip_prefix("image/") == Some(FILE_NAME)))
+    Ok(members.iter().any(|(name, _)| is_profile(name)))
 }
