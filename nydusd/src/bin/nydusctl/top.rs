@@ -249,9 +249,7 @@ fn node_name(cluster: &Cluster, node: usize) -> String {
 
 /// Says whether the cluster is healthy, how much it has served, and from where.
 fn draw_headline(cluster: &Cluster, reads_fail: bool) -> String {
-    let Cluster {
-        nodes, problems, saved, ..
-    } = cluster;
+    let Cluster { nodes, problems, .. } = cluster;
     let up = nodes
         .iter()
         .filter(|node| matches!(node.state, NodeState::Ready | NodeState::Older))
@@ -267,20 +265,24 @@ fn draw_headline(cluster: &Cluster, reads_fail: bool) -> String {
         String::new()
     };
 
-    let Traffic {
-        served,
-        cache,
-        peers,
-        origin,
-        ..
-    } = &cluster.traffic;
-    let share = percent(*saved, *served);
-    let [served, cache, peers, origin, saved] = [served, cache, peers, origin, saved].map(|bytes| Size(*bytes));
+    let nodes = count(nodes.len() as u64, "node");
     format!(
-        "{verdict}: {up} of {} up{unasked}\nServed {served}, saved {saved} ({share} %)\nFrom cache {cache}, \
-         peers {peers}, origin {origin}",
-        count(nodes.len() as u64, "node")
+        "{verdict}: {up} of {nodes} up{unasked}\n{}",
+        draw_traffic(&cluster.traffic)
     )
+}
+
+/// Returns two sums: what the mirrors have received, and what they have given to their nodes.
+fn draw_traffic(traffic: &Traffic) -> String {
+    let Traffic {
+        served, peers, origin, ..
+    } = *traffic;
+    let difference = match served.checked_sub(origin) {
+        Some(saved) => format!("+ saved {} ({} %)", Size(saved), percent(saved, served)),
+        None => format!("- fetched ahead {}", Size(origin - served)),
+    };
+    let [received, served, peers, origin] = [origin.saturating_add(peers), served, peers, origin].map(Size);
+    format!("Received {received} = origin {origin} + peers {peers}\nServed {served} = origin {origin} {difference}")
 }
 
 fn draw_transfers(cluster: &Cluster, most: usize) -> String {
@@ -375,4 +377,30 @@ fn draw_nodes(cluster: &Cluster, earlier: Option<&Cluster>, most: usize) -> Stri
         2..7,
         most,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn traffic_adds_up() {
+        let drawn = |served: u64| {
+            draw_traffic(&Traffic {
+                served: served << 20,
+                peers: 64 << 20,
+                origin: 32 << 20,
+                ..Traffic::default()
+            })
+        };
+        let received = "Received 96.0 MiB = origin 32.0 MiB + peers 64.0 MiB";
+        assert_eq!(
+            drawn(128),
+            format!("{received}\nServed 128.0 MiB = origin 32.0 MiB + saved 96.0 MiB (75 %)")
+        );
+        assert_eq!(
+            drawn(2),
+            format!("{received}\nServed 2.0 MiB = origin 32.0 MiB - fetched ahead 30.0 MiB")
+        );
+    }
 }
