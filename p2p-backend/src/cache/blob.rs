@@ -106,7 +106,7 @@ pub(crate) enum Verdict {
     NotNow,
     /// The digest matches. The list says how many bytes came from each source.
     Proved(Vec<(PieceSource, u64)>),
-    /// The digest does not match, and all pieces were dropped. The list says how many bytes came from each source.
+    /// The digest does not match: the caller drops all pieces. The list says how many bytes came from each source.
     Mismatch(Vec<(PieceSource, u64)>),
 }
 
@@ -493,9 +493,6 @@ impl Blob {
 
         // The digest does not tell which piece is wrong. If peers or mirrors may have sent it, the next try avoids
         // them.
-        for piece in 0..self.pieces() {
-            self.drop_piece(piece);
-        }
         if sources.iter().any(|(source, _)| *source != PieceSource::Registry) {
             self.registry_only.store(true, Ordering::Relaxed);
         }

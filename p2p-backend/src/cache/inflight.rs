@@ -25,7 +25,7 @@ pub(crate) struct FetchGroup {
     pub(crate) key: [u8; 32],
     /// All their bytes come fresh from the registry.
     pub(crate) registry_only: bool,
-    /// Notified when one of them loses its last reader.
+    /// Notified when one of them ends or loses its last reader.
     pub(crate) left: Notify,
 }
 
@@ -253,6 +253,7 @@ impl InflightPiece {
         flow.end = Some(end);
         drop(flow);
         self.changed.send_replace(());
+        self.group.left.notify_one();
     }
 }
 

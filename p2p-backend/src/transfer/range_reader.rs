@@ -70,6 +70,8 @@ pub(crate) struct RangeReader {
     hasher: Option<Hasher>,
     /// The blob's count of mismatches when this reader began.
     mismatches: u64,
+    /// The same count when it last looked ahead.
+    seen_mismatches: u64,
     /// Its range is long enough to bypass the page cache.
     is_long: bool,
     /// Times the wait for the current piece, unless that was cached. It pauses while the caller takes bytes.
@@ -107,10 +109,12 @@ impl RangeReader {
         // The hold protects the next pieces from eviction until they are read.
         let hold = Hold::new(&pin.holds, pieces.start..pieces.end.min(pieces.start + WINDOW));
         let read_ahead = ReadAhead::new(&driver, &pin, &context, at, end);
+        let mismatches = pin.mismatches.load(Ordering::SeqCst);
         Self {
             // This ends the response once the origin stops accepting the caller's credential.
             expiry: Expiry::watch(&driver, &context),
-            mismatches: pin.mismatches.load(Ordering::SeqCst),
+            mismatches,
+            seen_mismatches: mismatches,
             driver,
             pin,
             context,
@@ -491,6 +495,13 @@ impl RangeReader {
         });
         // A piece that failed before the caller reached it is fetched again.
         self.subscriptions.retain(|_, subscription| !subscription.failed());
+
+        // The pieces that it holds of a dropped blob are fetched anew. If it passed them by, that download would end,
+        // and its bytes would come again.
+        let mismatches = self.pin.mismatches.load(Ordering::SeqCst);
+        if std::mem::replace(&mut self.seen_mismatches, mismatches) != mismatches {
+            self.subscriptions.retain(|_, held| !held.piece.is_stored());
+        }
 
         // While a starting container needs the congested link, this reader fetches one piece at a time.
         if self.gives_way && !self.driver.congestion.is_on() {

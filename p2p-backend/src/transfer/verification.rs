@@ -218,17 +218,19 @@ impl Checker {
         let is_replaced = pin.mismatches.load(Ordering::SeqCst) != mismatches;
         if !is_dropped && !is_replaced && !pin.proved() {
             pin.registry_only.store(true, Ordering::Relaxed);
-            let pieces = (0..pin.pieces()).filter_map(narrow).collect();
-            self.driver.discard(&mut self.driver.state(), &pin.digest(), &pieces);
-            self.driver.feed(Event::Corrupt {
-                object: Object(pin.digest()),
-                pieces,
-            });
-            self.count_mismatch(pin);
+            self.drop_wrong(pin);
         }
     }
 
-    fn count_mismatch(&self, pin: &Pin) {
+    /// Drops all pieces in one step: a running reader asks for a piece as soon as it is gone, and the replacement must
+    /// not be dropped too.
+    fn drop_wrong(&self, pin: &Pin) {
+        let state = &mut *self.driver.state();
+        let object = Object(pin.digest());
+        let pieces = (0..pin.pieces()).filter_map(narrow).collect();
+        self.driver.discard(state, &object.0, &pieces);
+        self.driver.feed_all(state, [Event::Corrupt { object, pieces }]);
+        // This count tells running readers that their wrong bytes are already dropped.
         pin.mismatches.fetch_add(1, Ordering::SeqCst);
         self.driver.metrics.digest_mismatches.inc();
     }
@@ -289,10 +291,7 @@ impl Checker {
                 self.driver.metrics.finished.inc();
             }
             Verdict::Mismatch(sources) => {
-                self.driver.feed(Event::Corrupt {
-                    object,
-                    pieces: (0..pin.pieces()).filter_map(narrow).collect(),
-                });
+                self.drop_wrong(pin);
                 // Readers that wait for this check must fetch their pieces again.
                 self.driver.proofs_changed.notify_waiters();
                 let from = self.describe_sources(&sources);
@@ -302,8 +301,6 @@ impl Checker {
                     %from,
                     "digest mismatch: blob dropped, to be read from its origin; check its sources"
                 );
-                // Besides the metric, this count tells running readers that their wrong bytes are already dropped.
-                self.count_mismatch(pin);
                 return false;
             }
         }

@@ -121,14 +121,13 @@ async fn wrong_blob_is_dropped_once_for_all_its_readers() {
     assert_eq!(node.total("nydus_p2p_refuted_blobs_total").await, 1);
 
     assert!(slow.bytes().await.is_err(), "its first bytes were wrong");
-    let kept = node.total("nydus_p2p_disk_usage_bytes").await as usize;
-    assert!(kept >= MIB, "the pieces that replaced the wrong ones are kept");
-
-    // So far the origin may have sent more than is kept: a download ends when the slow reader moves past it.
-    origin.take_sent();
     assert!(node.whole(&path).await == content);
     assert_eq!(node.total("nydus_p2p_refuted_blobs_total").await, 1);
-    assert_eq!(origin.sent(), content.len() - kept);
+    assert_eq!(
+        origin.sent(),
+        content.len(),
+        "the pieces that replaced the wrong ones are kept"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
