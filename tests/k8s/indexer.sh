@@ -5,7 +5,7 @@ indexer_log() { kubectl -n shoal logs deployment/shoal-indexer; }
 index_key() { kubectl -n shoal get secret shoal-indexer-key -o jsonpath='{.data.index\.key}' | grep .; }
 has_index_key() { on_all 'test -s /var/lib/shoal-chart/index.pub'; }
 # files_of POD: the names, attributes and contents of what its image has brought.
-files_of() { kubectl exec "$1" -- sh -c 'find /bin /data /sum /etc/passwd -exec stat -c "%n %a %u %s %Y" {} + | sort; md5sum /bin/busybox /data'; }
+files_of() { kubectl exec "$1" -- sh -c 'find /bin /data /sum /etc/passwd -exec stat -c "%N %a %u %Y" {} + | sort; md5sum /bin/busybox /data'; }
 pushes_to() { grep -cE '"(PUT|POST|PATCH|DELETE) ' "$K8S_STATE/registry-$1.log"; }
 
 # start_both NODE: a pod of each image, whose start reads 8 MiB.

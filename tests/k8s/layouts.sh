@@ -212,10 +212,26 @@ helm_test() { helm test shoal -n shoal --logs; }
 
 # On MicroK8s the operator edits the files. `helm test` fails until that is done, and says how.
 scene_by_hand() {
-  local args=/var/snap/microk8s/1/args
+  local args=/var/snap/microk8s/1/args advice
+  # The node does not return to its first state.
+  rm "$K8S_STATE/prepared"
   app old:1 1; once n1 "$registry/old:1"
   helm install shoal config/kubernetes -n shoal --create-namespace --set "image=$registry/shoal:1,hookTimeout=20" >/dev/null
   await says containerd-template.toml installer_log n1
   fails 'not ready on: n1; .kubectl -n shoal logs' helm_test
-  installer_log n1
+  advice=$(installer_log n1)
+  follow_diff "$advice"
+  kubectl -n shoal delete "$(installer_on n1)"
+  rolled_out
+  await fails "add the line --image-service-endpoint=.* to $args/kubelet" helm_test
+  advice=$(helm_test 2>&1 || true)
+  on n1 "echo $(grep -m1 -oP -- '--image-service-endpoint=\S+' <<<"$advice") >>$args/kubelet; systemctl restart '*kubelite*'"
+  await helm_test
+
+  PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
+  lazy first 4 "$private"; once n1 "$private/first:1-nydus" 'imagePullSecrets: [{name: pull}]'
+  once n1 "$registry/old:1"
+  # kubelet would not start without the snapshotter.
+  helm upgrade shoal config/kubernetes -n shoal --reset-then-reuse-values --set state=absent >/dev/null
+  await says 'remove its flag --image-service-endpoint' installer_log n1
 }
