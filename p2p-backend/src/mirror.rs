@@ -36,7 +36,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::ports::{PortList, listen};
+use self::ports::{PortList, listen, listen_for_pods};
 use crate::cache::auth_file::AuthCacheFile;
 use crate::cache::data_dir::DELIVERIES;
 use crate::cache::store::Store;
@@ -224,11 +224,8 @@ impl Mirror {
             .driver
             .auth_cache(|cache, now| cache.restore(services.keys, &grants, now));
 
-        let pod_listener = match settings.pod_listen {
-            Some(address) => Some(listen("pod_listen", address)?),
-            None => None,
-        };
         let listeners = bind_listeners(&settings)?;
+        let pod_listener = settings.pod_listen.map(listen_for_pods).transpose()?;
         // Only now, so that a port of another program is never held against it.
         let port_list = PortList::new(&settings);
         port_list.save();

@@ -37,13 +37,30 @@ scene_handoff() {
   chart
 }
 
+# downloads_outlast_the_mirror SUM: hf and pip are in the middle of a file when the mirror's pod is replaced.
+downloads_outlast_the_mirror() {
+  local environment='cd $(mktemp -d); export HOME=$PWD HF_HUB_DISABLE_TELEMETRY=1 HF_HUB_DISABLE_UPDATE_CHECK=1 PATH=/clients/bin:$PATH' hf pip
+  on n1 'tc qdisc add dev cni0 root tbf rate 4mbit burst 64kb latency 100ms'
+  kubectl exec downloader -- sh -ec "$environment; hf download example/model --local-dir .; sha256sum <weights.bin" >hf.log 2>&1 & hf=$!
+  kubectl exec downloader -- sh -ec "$environment; pip install --target site large" >pip.log 2>&1 & pip=$!
+  await says '^2$' on n1 'ss -Htn state established sport = :4004 | awk "\$2 > 10000" | wc -l'
+  kubectl -n shoal delete "$(mirror_on n1)"
+  on n1 'tc qdisc delete dev cni0 root'
+  wait $hf || fail "$(<hf.log)"
+  wait $pip || fail "$(<pip.log)"
+  says "^$1" cat hf.log
+  says '[Rr]esum' cat hf.log
+  says '[Rr]esum' cat pip.log
+  rolled_out
+}
+
 # The manual's plain downloads, on a node and in a pod. The lab has no route out, so they work only through the sources.
 scene_clients() {
   local clients=${XDG_CACHE_HOME:-$HOME/.cache}/shoal-clients/current site before
   "$repository/tests/setup.sh" clients
   rm -rf model index tools; mkdir model index
-  head -c 3000000 /dev/urandom >model/weights.bin
-  "$repository/tests/k8s/lab/wheels.py" index numpy scipy
+  head -c 16000000 /dev/urandom >model/weights.bin
+  "$repository/tests/k8s/lab/wheels.py" index numpy scipy large
   lab exec cp sh -c 'echo $$ >hub.pid; exec "$@"' - "$repository/tests/k8s/lab/hub.py" model 5002 >hub.log 2>hub.errors &
   lab exec cp sh -c 'echo $$ >index.pid; exec /usr/bin/python3 -m http.server -d index 5003' >index.log 2>&1 &
   trap 'kill "$(<hub.pid)" "$(<index.pid)"' EXIT
@@ -87,6 +104,8 @@ spec:
       $(grep ^envFrom: "$repository/docs/guides/models.md")
 EOF
   started downloader
+  await says 'shoal-sources.*DNAT' on n1 'iptables-save -t nat'
+  downloads_outlast_the_mirror "$sum"
   await says 'shoal-sources.*DNAT' on n1 'iptables-save -t nat'
   says "^$sum" kubectl exec downloader -- sh -ec "$run"
   kubectl delete pod downloader

@@ -11,6 +11,8 @@ use std::net::{IpAddr, SocketAddr};
 /// The list in the mirror's `data_dir`, one address a line. Mirrors up to 0.1.3 cannot share a port. They delete this
 /// file as a stray one when they start, which releases the ports for them.
 pub const LIST: &str = "blobs/ports";
+/// The line of that list, from 0, which has `pod_listen` if the mirror has that.
+pub const POD_LISTEN: usize = 3;
 
 const TABLES: [&str; 2] = ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"];
 const LISTENING: &str = "0A";

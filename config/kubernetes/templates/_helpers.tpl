@@ -6,7 +6,8 @@
 
 {{/* The next five take a list: the root, and the component. */}}
 {{- define "shoal.selector" -}}
-app.kubernetes.io/name: shoal
+{{- /* The Service of the sources must not select the one pod that has an address of its own. */ -}}
+app.kubernetes.io/name: {{ eq (last .) "indexer" | ternary "shoal-indexer" "shoal" }}
 app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}

@@ -5,9 +5,11 @@ kind: Service
 metadata: {{- include "shoal.metadata" (list . "sources") | nindent 2 }}
 spec:
   internalTrafficPolicy: Local
-  selector: {{- include "shoal.selector" (list . "mirror") | nindent 4 }}
+  # While the mirror's pod is replaced, the node answers on its port. Any pod of the chart has the node's address.
+  selector: {{- omit (include "shoal.selector" (list . "mirror") | fromYaml) "app.kubernetes.io/component" | toYaml | nindent 4 }}
+  publishNotReadyAddresses: true
   ports:
-    - {name: http, port: 80, targetPort: sources}
+    - {name: http, port: 80, targetPort: {{ include "shoal.port" (list . 3) }}}
 {{- $host := printf "%s-sources.%s.svc" (include "shoal.name" .) .Release.Namespace }}
 {{- with include "shoal.clientAddresses" (list . $host) | fromJson }}
 {{- $addresses := . }}

@@ -16,17 +16,24 @@ const BACKLOG: u32 = 65535;
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) fn listen(key: &'static str, address: SocketAddr) -> Result<TcpListener, MirrorError> {
-    bind(address).map_err(|source| MirrorError::Listen { key, address, source })
+    // Beside another listener, which would get half of the connections, the port is not shared, so that this fails.
+    let is_free = ports::owners(address).is_ok_and(|owners| owners.is_empty());
+    bind(address, is_free).map_err(|source| MirrorError::Listen { key, address, source })
 }
 
-fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+/// The service that holds the ports answers on this one until the mirror is back, and then closes its socket.
+pub(super) fn listen_for_pods(address: SocketAddr) -> Result<TcpListener, MirrorError> {
+    let key = "pod_listen";
+    bind(address, true).map_err(|source| MirrorError::Listen { key, address, source })
+}
+
+fn bind(address: SocketAddr, is_shared: bool) -> io::Result<TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
     socket.set_reuseaddr(true)?;
-    // Beside another listener, which would get half of the connections, the port is not shared, so that this fails.
-    socket.set_reuseport(address.port() != 0 && ports::owners(address).is_ok_and(|owners| owners.is_empty()))?;
+    socket.set_reuseport(address.port() != 0 && is_shared)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
 }

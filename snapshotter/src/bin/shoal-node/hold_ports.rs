@@ -2,7 +2,9 @@
 //!
 //! containerd and nydusd trust whatever listens there with their tags and credentials.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod stand_in;
+
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::os::unix::fs::{MetadataExt as _, fchown};
@@ -14,9 +16,12 @@ use nydus_control::socket::unshared::has_chart;
 use nydus_host::{input, notify, ports, text};
 use tokio::net::TcpSocket;
 
+use self::stand_in::StandIn;
 use crate::doctor::MirrorConfig;
 
 const INTERVAL: Duration = Duration::from_millis(500);
+/// With `pod_listen`, whose callers are refused for so long after the mirror has closed it.
+const STAND_IN_INTERVAL: Duration = Duration::from_millis(100);
 const MIRROR_CONFIG: &str = "/etc/nydus/nydus-p2p.toml";
 const DISABLED: &str = "/etc/nydus/nydus-p2p.disabled";
 const MASK: &str = "/etc/systemd/system/nydus-p2p.service";
@@ -38,11 +43,17 @@ type Reservation = (SocketAddr, u32);
 
 pub(crate) async fn run(options: &Options) -> Result<()> {
     let mut held = BTreeMap::new();
+    let mut stand_in = StandIn::default();
+    let mut pod_listen = None;
     let mut reported = None;
     let mut supervisor = std::env::var_os("NOTIFY_SOCKET");
     while options.while_exists.exists() {
         // After an error, such as a configuration that is being edited, the ports stay as they are.
-        let outcome = wanted(options).and_then(|wanted| hold(&mut held, &wanted));
+        let outcome = wanted(options).and_then(|wanted| {
+            pod_listen = wanted.get(ports::POD_LISTEN).copied();
+            hold(&mut held, &wanted)
+        });
+        let outcome = outcome.and(stand_in.follow(pod_listen).context("answering for the mirror"));
         let problem = outcome.err().map(|error| text::report(&*error));
         if problem != reported {
             say!("{}", problem.as_deref().unwrap_or("the problem is gone"));
@@ -51,7 +62,7 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
         if let Some(address) = supervisor.take() {
             notify::send(&address, "READY=1").context("notifying systemd")?;
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(pod_listen.map_or(INTERVAL, |_| STAND_IN_INTERVAL)).await;
     }
     Ok(())
 }
@@ -69,26 +80,26 @@ fn is_mirror_off() -> bool {
     !has_chart() && (is_masked || Path::new(DISABLED).exists())
 }
 
-fn wanted(options: &Options) -> Result<BTreeSet<Reservation>> {
+fn wanted(options: &Options) -> Result<Vec<Reservation>> {
     let data_dir = match &options.data_dir {
         Some(data_dir) => data_dir.clone(),
-        None if is_mirror_off() => return Ok(BTreeSet::new()),
+        None if is_mirror_off() => return Ok(Vec::new()),
         None => configured_data_dir()?,
     };
     let path = data_dir.join(ports::LIST);
     let read = || io::Result::Ok((input::read(&path, input::MAX_CONFIG)?, data_dir.metadata()?.uid()));
     let (list, owner) = match read() {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         other => other.with_context(|| format!("reading {}", path.display()))?,
     };
     let list = String::from_utf8_lossy(&list);
     let reservations = list.lines().take(MAX_PORTS).map(|line| Ok((line.parse()?, owner)));
-    let reservations: Result<BTreeSet<Reservation>> = reservations.collect();
+    let reservations: Result<Vec<Reservation>> = reservations.collect();
     reservations.with_context(|| format!("{} is invalid: restart the mirror", path.display()))
 }
 
 /// Holds exactly the `wanted` ports, as far as they can be had.
-fn hold(held: &mut BTreeMap<Reservation, TcpSocket>, wanted: &BTreeSet<Reservation>) -> Result<()> {
+fn hold(held: &mut BTreeMap<Reservation, TcpSocket>, wanted: &[Reservation]) -> Result<()> {
     for (address, _) in held.keys().filter(|reservation| !wanted.contains(reservation)) {
         say!("releasing {address}");
     }
