@@ -37,9 +37,23 @@ impl SharedProfile {
         })
     }
 
-    /// Returns `None` unless there is a mirror that shares profiles.
-    async fn runs(&self) -> Option<Vec<Run>> {
-        match tokio::time::timeout(TIMEOUT, self.route.shared_profile(&self.blob)).await {
+    /// Returns the runs, and the blob that has authorized the request. Returns `None` unless there is a mirror that
+    /// shares profiles.
+    async fn runs(&self) -> Option<(Vec<Run>, BlobId)> {
+        // Recompressed chunks may be in an index repository. The image's own has the layer that they were made from.
+        let equivalents = self.route.equivalents(&self.blob);
+        let own = equivalents.iter().filter(|source| !source.is_elsewhere);
+        let layers = Vec::from_iter(own.filter_map(|source| source.layer.blob.parse().ok()));
+        for blob in [self.blob.clone()].into_iter().chain(layers) {
+            if let Some(runs) = self.runs_by(&blob).await {
+                return Some((runs, blob));
+            }
+        }
+        None
+    }
+
+    async fn runs_by(&self, blob: &BlobId) -> Option<Vec<Run>> {
+        match tokio::time::timeout(TIMEOUT, self.route.shared_profile(blob)).await {
             Ok(Ok(bytes)) => Some(decode(&bytes?).unwrap_or_default()),
             failure => {
                 tracing::debug!(?failure, "the mirror has not sent a startup profile");
@@ -50,10 +64,9 @@ impl SharedProfile {
 
     /// Adds a run, unless the cluster knows its chunks. Between nodes, the last writer wins.
     pub(crate) async fn add(&self, run: Run) {
-        let Some(runs) = self.runs().await.and_then(|runs| with_run(runs, run)) else {
-            return;
-        };
-        let outcome = tokio::time::timeout(TIMEOUT, self.route.share_profile(&self.blob, encode(&runs).into())).await;
+        let Some((runs, blob)) = self.runs().await else { return };
+        let Some(runs) = with_run(runs, run) else { return };
+        let outcome = tokio::time::timeout(TIMEOUT, self.route.share_profile(&blob, encode(&runs).into())).await;
         tracing::debug!(?outcome, "startup profile sent to the mirror");
     }
 }
@@ -63,7 +76,7 @@ pub(crate) async fn learn(image: &Arc<Image>) -> bool {
     let Some((profiles, shared)) = image.profiles().zip(SharedProfile::of(image)) else {
         return false;
     };
-    let Some(runs) = shared.runs().await.filter(|runs| !runs.is_empty()) else {
+    let Some((runs, _)) = shared.runs().await.filter(|(runs, _)| !runs.is_empty()) else {
         return false;
     };
     let repository = image.route.place();
