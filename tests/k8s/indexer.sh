@@ -80,6 +80,12 @@ scene_indexer() {
 
   kubectl -n shoal scale deployment shoal-indexer --replicas 0
   app late:1 65; once n2 "$registry/late:1"
+  helm_test
+  helm upgrade shoal config/kubernetes -n shoal --reset-then-reuse-values --set indexer.nodeSecret=typo >/dev/null; rolled_out
+  await says 'indexer.nodeSecret.* is missing' installer_log n1
+  fails 'the index repository .*401' helm_test
+  chart
+  same "$key" "$(index_key)"
   chart --set indexer.repository=10.88.0.99:5000/down
   once n2 "$registry/app:1"
   says 'not read lazily.*/app:1.*the index repository' on n2 'journalctl -u nydus-snapshotter'

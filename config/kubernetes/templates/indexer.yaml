@@ -1,9 +1,9 @@
+{{- $name := printf "%s-indexer" (include "shoal.name" .) }}
 {{- if and (include "shoal.indexRepository" .) (eq .Values.state "present") }}
 {{- if not .Values.snapshotter.enabled }}{{ fail "the indexer needs the snapshotter: unset indexer.repository, or set snapshotter.enabled" }}{{ end }}
 {{- if .Values.snapshotter.watchSecrets }}
 {{- fail "with snapshotter.watchSecrets, every node could read the indexer's key: turn that off, or unset indexer.repository" }}
 {{- end }}
-{{- $name := printf "%s-indexer" (include "shoal.name" .) }}
 {{- $values := .Values.indexer }}
 {{- $directory := include "shoal.mirrorDirectory" . }}
 {{- /* `helm upgrade --reuse-values` has only the defaults of the earlier chart. */}}
@@ -65,7 +65,12 @@ spec:
     spec:
       {{- /* It needs the mirror of its node. */}}
       {{- $placement := pick (include "shoal.placement" . | fromYaml) "enableServiceLinks" "imagePullSecrets" "nodeSelector" "affinity" }}
-      {{- $_ := merge $placement.nodeSelector ($values.nodeSelector | default dict) }}
+      {{- range $label, $value := $values.nodeSelector }}
+        {{- if ne (toString (dig $label $value $placement.nodeSelector)) (toString $value) }}
+          {{- fail (printf "indexer.nodeSelector and nodeSelector differ in %s: the indexer needs a node with a mirror" $label) }}
+        {{- end }}
+        {{- $_ := set $placement.nodeSelector $label $value }}
+      {{- end }}
       {{- set $placement "tolerations" ($values.tolerations | default list) | toYaml | nindent 6 }}
       # As containerd finds the registries.
       dnsPolicy: Default
@@ -82,6 +87,7 @@ spec:
             # The node's CAs, and the image's.
             - {name: SSL_CERT_FILE, value: {{ $directory }}/node-ca.crt}
             - {name: SSL_CERT_DIR, value: /etc/ssl/certs}
+            - {name: SHOAL_KUBELET_FILE, value: {{ $directory }}/node-kubelet.json}
             {{- range .Values.mirror.env }}
             - {{ toJson . }}
             {{- end }}
@@ -124,4 +130,9 @@ spec:
               - serviceAccountToken: {path: token}
               - configMap: {name: kube-root-ca.crt}
               - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
+{{- else if and (eq .Values.state "present") (not .Values.snapshotter.watchSecrets) (lookup "v1" "Secret" .Release.Namespace (print $name "-key")) }}
+# With its key, an indexer that is turned on again finds its indexes.
+apiVersion: v1
+kind: Secret
+metadata: {{- include "shoal.metadata" (list . "indexer-key") | nindent 2 }}
 {{- end }}

@@ -7,6 +7,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::{self, Child, Command};
 use std::time::{Duration, Instant};
@@ -20,7 +21,7 @@ use nix::unistd::Pid;
 use nydus_host::text;
 use nydus_rafs::Digest;
 
-use super::sandbox::{self, CONTROL_SOCKET, JOB_SOCKET, Job, POLL, Reply};
+use super::sandbox::{self, CONTROL_SOCKET, JOB_SOCKET, Job, OUT_OF_ROOM, POLL, Reply};
 use super::startup;
 use crate::image::index::published::{Pass, needs_recompression};
 use crate::image::index::{Source, limit_process};
@@ -76,7 +77,10 @@ fn wait(mut child: Child, limit: Duration, control: &UnixStream) -> Result<Optio
     let began = Instant::now();
     loop {
         if let Some(status) = child.try_wait()? {
-            return Ok((!status.success()).then(|| format!("has ended with {status}; it may lack memory or disk")));
+            if status.signal() == Some(Signal::SIGXFSZ as i32) {
+                return Ok(Some(OUT_OF_ROOM.to_owned()));
+            }
+            return Ok((!status.success()).then(|| format!("has ended with {status}; it may lack memory")));
         }
         if began.elapsed() > limit || sandbox::is_closed(control)? {
             child.kill()?;
@@ -130,6 +134,8 @@ fn answer(job: Job, stream: &mut UnixStream) -> Result<()> {
             recompresses,
             room,
         } => {
+            // The signal of that limit would otherwise leave a core dump on the node.
+            nix::sys::prctl::set_dumpable(false)?;
             setrlimit(Resource::RLIMIT_FSIZE, room, room)?;
             let pass = Pass {
                 digest: Digest(digest),

@@ -13,7 +13,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use nydus_host::space::Size;
+use nydus_host::space::{Data, Meter, Role, Size};
 use nydus_host::sync::lock;
 use nydus_host::{input, private, text};
 use nydus_rafs::Digest;
@@ -38,8 +38,19 @@ const MIN_RATE: u64 = 1 << 20;
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Of all indexes of an image together. They take about 1 % of its size.
 const MAX_INDEXES: u64 = 1 << 30;
+/// A node that reads all of a layer must not fetch much more than without an index. So its recompressed chunks may
+/// take this many times its size, and [`SPARE_GROWTH`].
+const MAX_GROWTH: u64 = 2;
+const SPARE_GROWTH: u64 = 16 << 20;
+/// How a job ends whose file has outgrown its room.
+pub(super) const OUT_OF_ROOM: &str = "has run out of room";
 /// Characters of the parser's complaint.
 const MAX_REASON: usize = 1000;
+
+/// How a job's process has ended without an answer.
+#[derive(Debug, thiserror::Error)]
+#[error("the parser {0}")]
+struct Ended(String);
 
 /// The first message of a job. Its files follow.
 #[derive(Serialize, Deserialize)]
@@ -143,15 +154,15 @@ pub(super) fn is_closed(mut stream: &UnixStream) -> io::Result<bool> {
 pub(crate) struct Sandbox {
     directory: PathBuf,
     /// The bytes of recompressed chunks that a layer may have.
-    room: u64,
+    quota: u64,
     control: Mutex<Option<UnixStream>>,
 }
 
 impl Sandbox {
-    pub(crate) fn new(directory: PathBuf, room: u64) -> Self {
+    pub(crate) fn new(directory: PathBuf, quota: u64) -> Self {
         Self {
             directory,
-            room,
+            quota,
             control: Mutex::new(None),
         }
     }
@@ -166,16 +177,32 @@ impl Sandbox {
         Ok(())
     }
 
+    /// Returns how large a file of this job may be, and why no larger.
+    fn room(&self, pass: &Pass<'_>) -> Result<(u64, &'static str)> {
+        let space = Meter::new(pass.index, Role::Member).measure();
+        let space = space.context("measuring the disk")?;
+        let free = space.disk.available.saturating_sub(space.left_free(Data::Shared));
+        let grown = pass.size.saturating_mul(MAX_GROWTH).saturating_add(SPARE_GROWTH);
+        let limits = [
+            (grown, "reading it lazily would cost more than pulling it"),
+            (self.quota, "raise indexer.disk"),
+            // Both containers have a copy.
+            (free / 2, "the indexer's node has no more above kubelet's threshold"),
+        ];
+        Ok(limits.into_iter().fold(limits[0], Ord::min))
+    }
+
     /// Does what [`Pass::run`] does. The digests of the statement's blobs are computed here.
     pub(super) fn index(&self, pass: &Pass<'_>, mut layer: impl Read) -> Result<Statement> {
+        let (room, reason) = self.room(pass)?;
         let job = Job::Index {
             digest: pass.digest.0,
             size: pass.size,
             compression: pass.compression,
             recompresses: pass.recompresses,
-            room: self.room,
+            room,
         };
-        self.run(MIN_TIME + Duration::from_secs(pass.size / MIN_RATE), |stream| {
+        let indexed = self.run(MIN_TIME + Duration::from_secs(pass.size / MIN_RATE), |stream| {
             send(stream, &job)?;
             io::copy(&mut layer, stream)?;
             stream.shutdown(Shutdown::Write)?;
@@ -183,15 +210,19 @@ impl Sandbox {
                 Reply::Indexed { diff_id } => Digest(diff_id),
                 other => return Err(other.into_error()),
             };
-            let room = MAX_INDEXES.saturating_sub(bytes_beside(pass.index)?);
-            let index = receive_blob(stream, room, &File::create(pass.index)?)?;
-            let chunks = receive_blob(stream, self.room, pass.chunks)?;
+            let for_index = MAX_INDEXES.saturating_sub(bytes_beside(pass.index)?);
+            let index = receive_blob(stream, for_index.min(room), &File::create(pass.index)?)?;
+            let chunks = receive_blob(stream, room, pass.chunks)?;
             Ok(Statement {
                 layer: pass.digest,
                 diff_id,
                 index,
                 chunks: Some(chunks).filter(|chunks| chunks.size > 0),
             })
+        });
+        indexed.map_err(|error| match error.downcast_ref() {
+            Some(Ended(ending)) if ending == OUT_OF_ROOM => anyhow!("it needs more than {}: {reason}", Size(room)),
+            _ => error,
         })
     }
 
@@ -233,7 +264,7 @@ impl Sandbox {
         let ending: Option<String> = receive(&mut control).context("the parser has ended; it may lack memory")?;
         *connected = Some(control);
         match (outcome, ending) {
-            (Err(error), Some(ending)) if error.is::<io::Error>() => bail!("the parser {ending}"),
+            (Err(error), Some(ending)) if error.is::<io::Error>() => bail!(Ended(ending)),
             (outcome, _) => outcome,
         }
     }

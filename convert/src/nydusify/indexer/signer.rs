@@ -401,16 +401,18 @@ impl Signer<'_> {
     }
 
     async fn keep_profiling(&self) {
-        let mut failure = String::new();
+        let mut reported: Time = 0;
         loop {
             sleep(STEP_PAUSE).await;
             let next = self.knowledge().catalog.take_next_to_profile(now());
             let Some((name, digest)) = next else { continue };
-            report_change(
-                &mut failure,
-                "attach a startup profile",
-                self.profile(&name, &digest).await,
-            );
+            // A failure is rarely that of one image, and each image has many turns.
+            if let Err(error) = self.profile(&name, &digest).await
+                && now() >= reported + HOUR
+            {
+                reported = now();
+                tracing::warn!(reason = text::report(&*error), "cannot attach a startup profile");
+            }
         }
     }
 
@@ -456,7 +458,7 @@ impl Signer<'_> {
             Err(error) => Outcome::Failed(text::report(&*error)),
         });
         if let Some(reason) = self.knowledge().catalog.settle(name, outcome, now()) {
-            tracing::warn!(image = name, reason, "an image is not indexed");
+            tracing::warn!(image = name, reason, "cannot check or index an image");
         }
     }
 

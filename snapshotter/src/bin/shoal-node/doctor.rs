@@ -114,6 +114,15 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     // From here on, this process uses the registry hosts that the snapshotter has saved for nydusd.
     nydus_registry::hosts::follow(Layout::new(&config.root).hosts());
     services::snapshotter(found, config).await;
+    let account = if has_chart() {
+        "indexer.nodeSecret, or else of indexer.secret"
+    } else {
+        "image.index_repository_auth"
+    };
+    found.check(
+        settings.forecaster().check_index_repository().await,
+        format!("see that the repository exists, and that the account of {account} may read it"),
+    );
     count += found.print("snapshotter");
 
     let has_containerd = !matches!(Containerd::find_if_any(node).await, Ok(None));

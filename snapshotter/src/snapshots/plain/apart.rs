@@ -54,6 +54,12 @@ impl Apart {
         Ok(signed)
     }
 
+    /// Fails unless the repository says in time whether it has a tag.
+    pub(super) async fn probe(&self) -> Result<()> {
+        let ask = async { Ok(self.route.signed_index("probe.index").await.map(drop)?) };
+        self.transfer(ask, &[]).await
+    }
+
     /// Waits for a transfer from the repository while its `files` grow fast enough.
     pub(super) async fn transfer(&self, work: impl Future<Output = Result<()>>, files: &[PathBuf]) -> Result<()> {
         let mut work = pin!(work);

@@ -151,14 +151,26 @@ impl Forecaster {
             .map_err(|other| NotLazy::from(unsigned).or(other))
     }
 
-    async fn lookup(&self, route: Route) -> Result<Lookup> {
-        let mut apart = None;
-        if let Some(repository) = &self.options.index_repository {
-            let template = Template::load(&self.template)?;
-            let options = within(signed::TRANSFER_TIMEOUT);
-            let opening = async { repository.route(&template, self.skip_verify, &self.keychain, options) };
-            apart = Some(Apart::open(repository, opening).await?);
+    /// Fails if the node has an index repository, and cannot read it.
+    pub async fn check_index_repository(&self) -> Result<()> {
+        match self.apart().await? {
+            Some(apart) => apart.probe().await,
+            None => Ok(()),
         }
+    }
+
+    async fn apart(&self) -> Result<Option<Apart>> {
+        let Some(repository) = &self.options.index_repository else {
+            return Ok(None);
+        };
+        let template = Template::load(&self.template)?;
+        let options = within(signed::TRANSFER_TIMEOUT);
+        let opening = async { repository.route(&template, self.skip_verify, &self.keychain, options) };
+        Apart::open(repository, opening).await.map(Some)
+    }
+
+    async fn lookup(&self, route: Route) -> Result<Lookup> {
+        let apart = self.apart().await?;
         let keys = self.options.keys();
         Ok(Lookup { keys, route, apart })
     }

@@ -83,6 +83,12 @@ fn spec(images: &[&str]) -> Value {
     json!({"containers": Vec::from_iter(images.iter().map(|image| json!({"image": image})))})
 }
 
+async fn push_zstd(site: &Site, name: &str, layers: &[Layer]) -> Result<String> {
+    site.push(name, layers).await?;
+    push_as_zstd(&client(site)?, name, "1").await?;
+    Ok(format!("{}/{name}:zstd", site.link.host))
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: the indexer surveys the cluster every ten seconds"]
 async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
@@ -105,6 +111,13 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
     let broken = site
         .push("broken", &[Layer::stored(&Content::noise(3, 9 * MIB).bytes())?])
         .await?;
+    // It shrinks only if it is compressed as a whole.
+    let block = &data[..=MIB as usize];
+    let repeats = Layer::stored(&tar(&[file("repeats", block.repeat(30))]))?;
+    let repeats = push_zstd(&site, "repeats", &[layers[1].clone(), repeats]).await?;
+    // A node reads none of its blobs from the image's repository.
+    let with_shell = [Layer::stored(&tar(&[file("packed", data.clone())]))?, shell()?];
+    let packed = push_zstd(&site, "packed", &with_shell).await?;
     let followed = site.push("followed", &layers[..2]).await?;
     let unlisted = ThrottlingProxy::open(&site.registry.host, LinkSpeed::default())?;
     let foreign = format!("{}/app:1", unlisted.host);
@@ -126,7 +139,17 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
             json!([{"spec": {"replicas": 0, "template": {"spec": spec(images)}}}]),
         );
     };
-    set_deployment(&[&app, &zstd, &small, &broken, &foreign, &missing, "no \u{1b}[2J name"]);
+    set_deployment(&[
+        &app,
+        &zstd,
+        &packed,
+        &small,
+        &broken,
+        &repeats,
+        &foreign,
+        &missing,
+        "no \u{1b}[2J name",
+    ]);
     let info = json!({"operatingSystem": "linux", "architecture": nydus_convert::oci::Platform::host().architecture});
     api.set(NODES, json!([{"status": {"nodeInfo": info}}]));
     let kubeconfig = json!({
@@ -157,9 +180,11 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
     for (image, state, reason) in [
         (&*app, "indexed", ""),
         (&zstd, "indexed", ""),
+        (&packed, "indexed", ""),
         (&followed, "indexed", ""),
         (&small, "refused", "smaller than 8"),
         (&broken, "refused", "tar"),
+        (&repeats, "refused", "would cost more than pulling"),
         (&foreign, "refused", "not listed"),
         (&missing, "refused", "does not have it"),
         ("[2J name", "refused", "does not name an image"),
@@ -172,7 +197,7 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
     let metrics =
         run(Command::new("curl").args(["-fsS", "--noproxy", "*", &format!("http://127.0.0.1:{port}/metrics")]))?;
     ensure!(
-        metrics.contains("\"indexed\"} 3") && metrics.contains("\"refused\"} 5"),
+        metrics.contains("\"indexed\"} 4") && metrics.contains("\"refused\"} 6"),
         "{metrics}"
     );
 
@@ -181,14 +206,21 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
     std::fs::write(dir.join("index.pub"), &public_key)?;
     pull_lazily(&node, &app, &layers[1]).await?;
     ensure!(output(&node, &app, "cat /data | wc -c")?.trim() == (9 * MIB).to_string());
+    node.cri().await?.pull(&packed).await?;
+    ensure!(output(&node, &packed, "cat /packed | wc -c")?.trim() == (9 * MIB).to_string());
     let ready = run(Command::new("date").args(["-u", "-d", "1 second", "+%FT%TZ"]))?;
     let condition = json!({"type": "Ready", "status": "True", "lastTransitionTime": ready.trim()});
     api.set(
         PODS,
-        json!([{"spec": spec(&[&app]), "status": {"conditions": [condition]}}]),
+        json!([{"spec": spec(&[&app, &packed]), "status": {"conditions": [condition]}}]),
     );
     signer.wait_until(|| {
-        std::fs::read_to_string(dir.join("signer.log")).is_ok_and(|log| log.contains("attached a startup profile"))
+        std::fs::read_to_string(dir.join("signer.log")).is_ok_and(|log| {
+            let attached = || log.lines().filter(|line| line.contains("attached a startup profile"));
+            [&app, &packed]
+                .iter()
+                .all(|image| attached().any(|line| line.contains(*image)))
+        })
     })?;
 
     // A node of no cluster has the profile, and fetches the data without a reader.
@@ -219,13 +251,13 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
     api.set(PODS, json!([]));
     set_deployment(&[]);
     signer.wait_until(|| indexer.status(&app).is_ok_and(|line| line.is_empty()))?;
-    ensure!(indexer.prune(&[])?.contains("deleted 0 of 3"));
+    ensure!(indexer.prune(&[])?.contains("deleted 0 of 4"));
     ensure!(
         indexer
             .prune(&["--grace=1s", "--dry-run"])?
-            .contains("would delete 1 of 3")
+            .contains("would delete 2 of 4")
     );
-    ensure!(client.tags("indexes").await?.len() == 3);
+    ensure!(client.tags("indexes").await?.len() == 4);
     let pruned = indexer.prune(&["--grace=1s"])?;
     ensure!(
         pruned.contains(&client.manifest("app", "1").await?.digest[7..]),
@@ -234,7 +266,7 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
     ensure!(client.tags("indexes").await?.len() == 2);
 
     let log = signer.log();
-    ensure!(log.matches("an image is not indexed").count() == 4, "{log}");
+    ensure!(log.matches("cannot check or index an image").count() == 5, "{log}");
     drop(signer);
     let mut restarted = Process::start("signer", indexer.command("signer")?, &dir.join("restarted.log"))?;
     restarted.wait_until(|| indexer.status(&followed).is_ok_and(|line| line.starts_with("indexed")))?;

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use nydus_registry::Credential;
 use nydus_registry::registry::Reference;
 use serde_json::json;
@@ -36,7 +36,15 @@ pub(super) async fn deliver(settings: &Settings) -> Result<()> {
         }
         Ok(())
     })
-    .await
+    .await?;
+
+    // The volume is there if the chart names a Secret, and is empty if that does not exist.
+    let mounted = Path::new(MOUNTED_ACCOUNT);
+    ensure!(
+        mounted.exists() || !mounted.parent().is_some_and(Path::exists),
+        "the Secret of indexer.nodeSecret, or else of indexer.secret, is missing or has no .dockerconfigjson"
+    );
+    Ok(())
 }
 
 /// Returns a configuration with only the entry for this repository. The Secret may have accounts for other registries.
