@@ -33,9 +33,20 @@ serves_private_pods() {
 
 works_without_shoal() { local node; cleaned; for node in "${nodes[@]}"; do once "$node" "$registry/plain:1"; done; }
 
+# The node goes on starting pods, also beside a process that only has kubelet's name.
+refuses_a_wrong_socket() {
+  on n1 'cp /usr/bin/sleep /var/tmp/kubelet; systemd-run -u stray /var/tmp/kubelet 9999'
+  helm upgrade shoal config/kubernetes -n shoal --reset-then-reuse-values --set containerd.socket=/run/other.sock >/dev/null
+  await says 'left as it is.*containerd.socket' installer_log n1
+  once n1 "$registry/plain:1"
+  chart
+  await is_healthy n1
+}
+
 # A boot writes the files of containerd and kubelet anew, also in the middle of a retirement.
 scene_regenerated() {
   serves_private_pods
+  refuses_a_wrong_socket
   helm uninstall shoal -n shoal --timeout 10m
   lab reboot n1
   works_without_shoal
@@ -222,10 +233,11 @@ scene_by_hand() {
   advice=$(installer_log n1)
   follow_diff "$advice"
   kubectl -n shoal delete "$(installer_on n1)"
-  rolled_out
-  await fails "add the line --image-service-endpoint=.* to $args/kubelet" helm_test
-  advice=$(helm_test 2>&1 || true)
+  await says "add the line --image-service-endpoint=.* to $args/kubelet" installer_log n1
+  fails 'not ready on: n1; .*--tail=-1' helm_test
+  advice=$(installer_log n1)
   on n1 "echo $(grep -m1 -oP -- '--image-service-endpoint=\S+' <<<"$advice") >>$args/kubelet; systemctl restart '*kubelite*'"
+  rolled_out
   await helm_test
 
   PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
@@ -233,5 +245,5 @@ scene_by_hand() {
   once n1 "$registry/old:1"
   # kubelet would not start without the snapshotter.
   helm upgrade shoal config/kubernetes -n shoal --reset-then-reuse-values --set state=absent >/dev/null
-  await says 'remove its flag --image-service-endpoint' installer_log n1
+  await says "remove its flag --image-service-endpoint from $args/kubelet" installer_log n1
 }

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use nydus_control::socket::unshared::has_chart;
 use nydus_snapshotter::config::Config;
 
 use self::refusals::Request;
@@ -370,7 +371,12 @@ impl<'a> Plan<'a> {
         } else {
             ""
         };
-        say!("then run this command again, so that the images on the node keep working{rest}");
+        let again = if has_chart() {
+            "delete the installer's pod"
+        } else {
+            "run this command again"
+        };
+        say!("then {again}, so that the images on the node keep working{rest}");
         ensure!(self.options.no_containerd, "containerd is not configured yet");
         Ok(())
     }

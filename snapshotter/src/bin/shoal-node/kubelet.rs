@@ -281,9 +281,14 @@ pub(crate) fn removals(kubelet: Option<&Kubelet>, journal: &Journal, socket: &Pa
         .as_deref()
         .is_some_and(|path| path.exists() || is_being_removed(path));
     paths.extend(drop_in);
+    let file = kubelet.and_then(|kubelet| kubelet.service.path_flag(&[ARGUMENTS_FILE]));
+    let place = file.map(|file| format!(" from {}", file.display())).unwrap_or_default();
+    let unit = kubelet
+        .and_then(|kubelet| kubelet.service.unit.as_deref())
+        .unwrap_or("it");
     ensure!(
         is_own_flag || !flag.is_some_and(|endpoint| names(endpoint, socket)),
-        "kubelet would not start without the snapshotter: remove its flag --{FLAG}, and restart it"
+        "kubelet would not start without the snapshotter: remove its flag --{FLAG}{place}, and restart {unit}"
     );
     let mut changes = Vec::new();
     for path in journal.with_edited(Reader::Kubelet, paths) {

@@ -14,6 +14,8 @@ pub(crate) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin
 /// containerd recovers every container before it answers, which takes minutes on a full node.
 const TIMEOUT: Duration = Duration::from_secs(300);
 const POLL: Duration = Duration::from_millis(200);
+/// A kubelet of a cluster has one of these.
+const KUBELET_FLAGS: &[&str] = &["kubeconfig", "config", "config-dir", "container-runtime-endpoint"];
 
 /// A Kubernetes distribution whose one unit writes the files of containerd and kubelet, and then runs both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,10 +56,15 @@ impl Service {
         if let Some(index) = found.iter().position(|service| service.unit.as_ref() == Some(&unit)) {
             return Ok(Some(found.swap_remove(index)));
         }
+        found.retain(|service| name != "kubelet" || service.flag(KUBELET_FLAGS).is_some());
+        let other_way = if name == "containerd" {
+            ", or name the socket with --containerd (in the chart, containerd.socket)"
+        } else {
+            ""
+        };
         ensure!(
             found.len() < 2,
-            "{} processes are named {name}, and none is {unit}: stop the others, or name containerd's socket with \
-             --containerd",
+            "{} processes are named {name}, and none is {unit}: stop the others{other_way}",
             found.len()
         );
         if found.is_empty() {

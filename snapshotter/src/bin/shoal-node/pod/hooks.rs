@@ -183,8 +183,12 @@ async fn rolled_out(client: &Client, name: &str) -> Result<i32> {
         .take(20)
         .collect();
     anyhow::bail!(
-        "{name} has {updated} of {wanted} pods up to date; not ready on: {}; `kubectl -n {} logs -l {selector} --prefix` says why",
-        Vec::from_iter(late).join(", "),
+        "{name} has {updated} of {wanted} pods up to date; {}`kubectl -n {} logs -l {selector} --prefix --tail=-1` says why",
+        if late.is_empty() {
+            String::new()
+        } else {
+            format!("not ready on: {}; ", Vec::from_iter(late).join(", "))
+        },
         client.default_namespace()
     )
 }

@@ -19,7 +19,7 @@ use super::settings::{Containerd, Snapshotter};
 use crate::containerd::SOCKET;
 use crate::document::Document;
 use crate::install::refusals::Request;
-use crate::install::{IMAGE_SERVICE, NO_CHANGE};
+use crate::install::{IMAGE_SERVICE, NO_CHANGE, REFUSED};
 use crate::journal::{self, Journal};
 use crate::kubelet::Kubelet;
 use crate::providers::ProviderPaths;
@@ -36,16 +36,17 @@ const ROOT: &str = "/io.containerd.snapshotter.v1.nydus";
 const ESTARGZ: &[&str] = &["experimental", "enable_stargz"];
 const CACHES: Directories = Directories("nydusd-directories");
 
+fn socket_of(snapshotter: &Snapshotter) -> &Path {
+    let config = snapshotter.files.get("config.toml");
+    Path::new(config.and_then(|file| file["address"].as_str()).unwrap_or(ADDRESS))
+}
+
 /// Refuses a node as `install` would, but before the package is on it.
 pub(super) fn check_node(snapshotter: &Snapshotter, containerd: &Containerd) -> Result<()> {
     if is_ours() {
         return Ok(());
     }
-    let address = snapshotter
-        .files
-        .get("config.toml")
-        .and_then(|file| file["address"].as_str());
-    let socket = Path::new(address.unwrap_or(ADDRESS));
+    let socket = socket_of(snapshotter);
     // A snapshotter that has only lost its configuration is still the chart's.
     let has_other = !host::state("package").exists() && UnixStream::connect(socket).is_ok();
     ensure!(
@@ -71,6 +72,9 @@ pub(super) fn check_node(snapshotter: &Snapshotter, containerd: &Containerd) -> 
 /// Renders and checks the node's configuration, deploys it with the programs, and runs `shoal-node install`.
 pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: &str) -> Result<()> {
     host::await_earlier_step()?;
+    // With a wrong socket in the snapshotter's configuration, kubelet would start no pod, not even a new installer.
+    let socket = containerd.serving_socket();
+    let socket = socket.context("see the value containerd.socket").context(REFUSED)?;
     let root = own_root(containerd)?;
     let mut configuration = render(&snapshotter.files, node, root.as_deref())?;
     // `install` would add these too, but an upgraded snapshotter must not run without them until then.
@@ -79,11 +83,7 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
         if let Some(providers) = ProviderPaths::find() {
             providers.add_to(&mut file, None)?;
         }
-        let socket = containerd
-            .inspect()
-            .map(|(found, _)| found.socket)
-            .filter(|socket| socket != Path::new(SOCKET));
-        if let Some(socket) = socket.filter(|_| file.get(IMAGE_SERVICE).is_none()) {
+        if socket != Path::new(SOCKET) && file.get(IMAGE_SERVICE).is_none() {
             file.set(IMAGE_SERVICE, (&*socket.to_string_lossy()).into())?;
         }
 
@@ -165,7 +165,7 @@ pub(super) fn follow_operator(snapshotter: &Snapshotter, containerd: &Containerd
     Ok(stage)
 }
 
-/// Fails if something else has rewritten the files of containerd or kubelet.
+/// Fails if something else has rewritten the files of containerd or kubelet, or the operator has yet to change kubelet.
 pub(super) fn check_files(snapshotter: &Snapshotter, containerd: &Containerd) -> Result<()> {
     let plan = service::output(
         host::command(PROGRAM)
@@ -178,6 +178,16 @@ pub(super) fn check_files(snapshotter: &Snapshotter, containerd: &Containerd) ->
         "the node's files have lost Shoal's settings; delete this pod to put them back into {}",
         files.join(", ")
     );
+    let socket = socket_of(snapshotter);
+    if snapshotter.kubelet
+        && let Some(kubelet) = Kubelet::find()?
+    {
+        ensure!(
+            kubelet.additions(socket)?.is_some(),
+            "lazy images get no pull secrets from this kubelet: {}, or set snapshotter.kubeletEndpoint=false",
+            kubelet.manual_step(socket)
+        );
+    }
     Ok(())
 }
 

@@ -99,18 +99,35 @@ fn first_port() -> u16 {
 }
 
 impl Containerd {
-    /// Returns the flags of `shoal-node` that name the socket. Runs on the node, which may have Docker's containerd
-    /// beside that of pods.
-    pub(super) fn address(&self) -> Vec<OsString> {
+    /// Returns the socket that `shoal-node` must be told. Runs on the node, which may have Docker's containerd beside
+    /// that of pods.
+    fn named_socket(&self) -> Option<PathBuf> {
         let of_distribution = || {
             let service = Service::of_distribution("containerd").ok()??;
             Some(crate::containerd::Containerd::of(service, None).ok()?.socket)
         };
-        let socket = self.socket.clone().or_else(of_distribution);
-        socket
+        self.socket.clone().or_else(of_distribution)
+    }
+
+    /// Returns the flags of `shoal-node` that name the socket.
+    pub(super) fn address(&self) -> Vec<OsString> {
+        self.named_socket()
             .into_iter()
             .flat_map(|socket| ["--containerd".into(), socket.into()])
             .collect()
+    }
+
+    /// Returns the socket of the containerd that `install` will find, and fails unless that runs pods.
+    pub(super) fn serving_socket(&self) -> Result<PathBuf> {
+        let node = crate::Node {
+            containerd: self.named_socket(),
+            config: PathBuf::new(),
+        };
+        super::host::block_on(async || {
+            let found = crate::containerd::Containerd::find(&node).await?;
+            anyhow::ensure!(found.has_cri().await?, "{} serves no CRI", found.socket.display());
+            Ok(found.socket)
+        })
     }
 
     /// Returns the node's containerd with its configuration; none if that cannot be found out. Runs on the node.
