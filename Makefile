@@ -10,7 +10,7 @@ PORTABLE := $(PACKAGED:%=$(TARGET)/%-unknown-linux-gnu/release)
 deb dist image release publish: export NATIVE := $(abspath $(TARGET))/$(MACHINE)-unknown-linux-gnu/release
 VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 # The last release. Its nodes can be upgraded, and programs written against these crates of it must keep compiling.
-RELEASED := 63265d1
+RELEASED := 4d27ff80
 LIBRARIES := nydus-rafs nydus-registry nydus-scheduler nydus-backend nydusd nydus-snapshotter nydus-convert
 DEMONSTRATED := containerd-nydus-grpc nydusd nydusctl nydus-image nydusify nydus-p2p shoal-demo
 

@@ -40,7 +40,7 @@ step fault_matrix 1800 cargo test --release --locked -p nydus-tests --test syste
 step large 10800 env SHOAL_SOAK=1 cargo test --release --locked -p nydus-tests --test system -- --include-ignored edge_images::large signed::large
 step large_model 3600 env ONLY=large_model sh -c 'tests/setup.sh clients && exec "$0"' "$bin/shoal-bench"
 for nodes in 10 100; do
-  step "simulator_$nodes" 7200 "$bin/shoal-swarm" --nodes $nodes --seeds 20 --outliers 1 --scenario ''
+  step "simulator_$nodes" 7200 tests/swarm/compare.py --nodes $nodes --seeds 20 --scenario ''
 done
 step fuzz $(($(ls tests/corpora | wc -l) * (fuzz + 60) + 3600)) env FUZZ_SECONDS="$fuzz" FUZZ_LOGS="$logs/fuzz" tests/fuzz.sh
 step campaign $((campaign + 1800)) "$bin/shoal-campaign" --seconds "$campaign" --seed "$seed" --logs "$logs/campaign"

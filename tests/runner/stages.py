@@ -26,6 +26,7 @@ SIMULATIONS = (
     "SHOAL_ALL=1 cargo test --release --locked --target-dir ${CARGO_TARGET_DIR:-target}/broken -p nydus-swarm --test crowds"
     " --config=profile.release.package.nydus-{scheduler,swarm}.overflow-checks=true"
 )
+COMPARISON = "tests/swarm/compare.py --nodes 10 --seeds 20 --scenario ''"
 # Pods in user namespaces need the lab's newer runc.
 CONTAINERDS = exported("PATH", "$K8S_TOOLS/kube/bin:$PATH") + exported("SHOAL_CONTAINERD", "$(tests/setup.sh containerds)")
 WITH_ENGINES = exported("SHOAL_ENGINES", "$(tests/setup.sh engines)")
@@ -128,7 +129,7 @@ def all_stages() -> list[Stage]:
             [*BUILD, "tests/setup.sh viewers", "tests/setup.sh s3"],
         ),
         Stage("releases", system | own, [f"{RELEASES} {RUN} --marks tool {only(OF_RELEASES)}"], [*BUILD, RELEASES]),
-        Stage("simulator", simulator, [f"{SIMULATIONS} -- --include-ignored"], [f"{SIMULATIONS} --no-run"]),
+        Stage("simulator", simulator, [f"{SIMULATIONS} -- --include-ignored", COMPARISON], [f"{SIMULATIONS} --no-run"]),
         # One short rule has the simulator compiled.
         Stage("mutation", simulator, ["tests/swarm/broken.sh"], ["tests/swarm/broken.sh hash"]),
         Stage("check", system | own | simulator, ["make check-code"], [*BUILD, "tests/setup.sh checkers"]),

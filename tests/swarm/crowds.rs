@@ -109,7 +109,7 @@ fn join_storm_to_1000_meets_limits() {
 
 fn all_scenarios(nodes: usize, seeds: u64) {
     for scenario in Scenario::all(nodes) {
-        assert_limits(&scenario, seeds, Limits::of(&scenario));
+        assert_limits(&scenario, seeds, Limits::of(&scenario).on_bytes());
     }
 }
 
@@ -532,15 +532,7 @@ fn faults_cost_a_wide_window_no_more_egress() {
             pieces: 256,
             ..named(10, name)
         };
-        assert_limits(
-            &scenario,
-            1,
-            Limits {
-                seconds: f64::MAX,
-                messages: f64::MAX,
-                ..Limits::of(&scenario)
-            },
-        );
+        assert_limits(&scenario, 1, Limits::of(&scenario).on_bytes());
     }
 }
 

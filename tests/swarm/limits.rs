@@ -1,7 +1,8 @@
-//! Cost limits per scenario: those of the fault-free crowd, raised where a fault costs more.
+//! Limits per scenario.
 //!
-//! Most lie just above the worst of twenty runs, so up to one new run in twenty exceeds them by chance. They hold for
-//! every seed that `crowds.rs` runs. The soak allows each scenario one [outlier](Limits::for_outlier).
+//! Those on bytes follow from the protocol, and hold for every seed. Times and messages vary from seed to seed, so
+//! `compare.py` judges their medians against the last release. A scenario limits them only if a promise, a regression
+//! test or `broken.sh` needs that.
 
 use crate::attack::Attack;
 use crate::{Outcome, Scenario};
@@ -36,8 +37,13 @@ pub const CROWD: Limits = Limits {
 /// Seconds without a byte on the slowest links, where later pieces overtake the next one.
 const MAX_PAUSE: f64 = 15.0;
 
-/// An outlier may cost this multiple of the usual limits.
-const OUTLIER_FACTOR: f64 = 4.0 / 3.0;
+/// Has only the limit on bytes of a fault-free crowd.
+const BYTES: Limits = Limits {
+    seconds: f64::MAX,
+    messages: f64::MAX,
+    stall: f64::MAX,
+    ..CROWD
+};
 
 impl Limits {
     /// Returns the limits of a scenario.
@@ -63,34 +69,9 @@ impl Limits {
                 seconds: 2.0 + f64::from(scenario.pieces) / 2000.0,
                 ..CROWD
             },
-            "same instant" => Self {
-                seconds: by_size(2.2, 3.0),
-                messages: 4.0,
-                stall: by_size(1.5, 1.7),
-                ..CROWD
-            },
-            // A chain of waiting peers can have several dead ones, which time out one after the other.
-            "kill homes" | "kill homes early" if scenario.nodes >= 1000 => Self {
-                egress: 1.10,
-                seconds: 9.0,
-                messages: 8.0,
-                stall: 3.5,
-                ..CROWD
-            },
-            // A silent node costs each reader half a second, and the next home node half of that.
-            "kill" => Self {
-                egress: 1.10,
-                seconds: 3.5,
-                stall: 1.5,
-                ..CROWD
-            },
-            "kill homes" | "kill homes early" => Self {
-                egress: 1.10,
-                seconds: by_size(3.5, 4.9),
-                messages: by_size(3.0, 4.5),
-                stall: by_size(1.7, 2.4),
-                ..CROWD
-            },
+            "same instant" | "slow registry" | "prefetch" => BYTES,
+            "kill" | "kill homes" | "kill homes early" | "tokens, kill" | "partition" | "full disks"
+            | "late eviction" => Self { egress: 1.10, ..BYTES },
             // A stall lasts a second; some nodes stall twice.
             "naps" => Self {
                 egress: 1.10,
@@ -99,45 +80,19 @@ impl Limits {
                 stall: 2.0,
                 ..CROWD
             },
-            // Each node has to discover which of its sources are on the other side.
-            "partition" => Self {
-                egress: 1.10,
-                seconds: by_size(3.5, 6.3),
-                messages: by_size(4.0, 5.4),
-                stall: by_size(3.0, 5.0),
-                ..CROWD
-            },
             // For the first five seconds only the settled nodes are homes.
             "join storm" => Self {
                 egress: 1.01,
                 seconds: by_size(2.6, 3.0),
                 ..CROWD
             },
-            // The slow node itself needs 17 s for 100 MiB, and is the home of some of it. Those groups may be read
-            // twice.
+            // The groups whose home is the slow node may be read twice.
             "slow nodes" => Self {
                 egress: by_size(1.05, 1.10),
-                seconds: by_size(23.5, 21.5),
-                messages: by_size(10.0, 6.0),
-                stall: by_size(7.5, 6.0),
-                ..CROWD
+                ..BYTES
             },
-            // A third of a second for each round trip.
-            "long distances" => Self {
-                egress: 1.05,
-                seconds: by_size(25.0, 35.0),
-                messages: 12.0,
-                stall: MAX_PAUSE,
-                ..CROWD
-            },
-            // Keepalives flow all the time.
-            "late registry" | "late registry, tokens" => Self {
-                egress: 1.25,
-                seconds: 65.0,
-                messages: 200.0,
-                stall: 35.0,
-                ..CROWD
-            },
+            "long distances" => Self { egress: 1.05, ..BYTES },
+            "late registry" | "late registry, tokens" => Self { egress: 1.25, ..BYTES },
             // The rest takes 13.4 s to leave the registry, and the quarter that may be read twice another 5 s.
             "registry slows down" => Self {
                 egress: 1.25,
@@ -146,42 +101,10 @@ impl Limits {
                 stall: 5.0,
                 ..CROWD
             },
-            "slow registry" => Self {
-                seconds: 5.0,
-                messages: by_size(4.0, 4.5),
-                stall: 1.5,
-                ..CROWD
-            },
-            "429" => Self {
-                egress: 1.02,
-                seconds: 5.5,
-                messages: by_size(5.0, 4.8),
-                stall: 3.5,
-                ..CROWD
-            },
-            // The outage lasts two seconds, and bytes in flight are lost.
-            "registry down" => Self {
-                egress: 1.15,
-                seconds: 6.0,
-                messages: by_size(5.0, 5.8),
-                stall: 4.0,
-                ..CROWD
-            },
-            // Most pieces are leased, and their readers are referred to the lease holders.
-            "tokens" | "strangers" => Self {
-                egress: 1.05,
-                seconds: 3.0,
-                messages: 3.5,
-                ..CROWD
-            },
-            // A fifth of the nodes dies; half in a cluster of ten.
-            "tokens, kill" => Self {
-                egress: 1.10,
-                seconds: by_size(5.0, 5.3),
-                messages: by_size(6.0, 7.0),
-                stall: by_size(2.0, 2.6),
-                ..CROWD
-            },
+            "429" => Self { egress: 1.02, ..BYTES },
+            // The bytes in flight are lost.
+            "registry down" => Self { egress: 1.15, ..BYTES },
+            "tokens" | "strangers" => Self { egress: 1.05, ..BYTES },
             "a thousand objects" => Self {
                 seconds: 12.0,
                 messages: 6.0,
@@ -196,24 +119,9 @@ impl Limits {
                 stall: 5.0,
                 ..CROWD
             },
-            "split views" => Self { egress: 1.25, ..CROWD },
-            "full disks" => Self { egress: 1.10, ..CROWD },
-            "eviction" => Self { egress: 1.15, ..CROWD },
-            "late eviction" => Self { egress: 1.10, ..CROWD },
-            "busy homes" => Self {
-                egress: 1.02,
-                seconds: 4.0,
-                messages: 12.0,
-                stall: 2.0,
-                ..CROWD
-            },
-            // Homes take turns, and no reader waits.
-            "prefetch" => Self {
-                seconds: 4.0,
-                messages: 4.5,
-                stall: 1.5,
-                ..CROWD
-            },
+            "split views" => Self { egress: 1.25, ..BYTES },
+            "eviction" => Self { egress: 1.15, ..BYTES },
+            "busy homes" => Self { egress: 1.02, ..BYTES },
             // All of it needs 3.2 s, the demand reads a third of that.
             "demand beside prefetch" => Self {
                 egress: 1.10,
@@ -223,37 +131,20 @@ impl Limits {
                 urgent: by_size(2.2, 4.0),
                 ..CROWD
             },
-            // A third of the nodes dies, nearly all in a cluster of ten, and each needs 2 s for its reads.
+            // A third of the nodes dies, and nearly all in a cluster of ten.
             "weak links" => Self {
                 egress: by_size(1.20, 1.10),
-                seconds: by_size(7.0, 13.0),
-                messages: 22.0,
-                stall: by_size(6.0, 9.0),
-                ..CROWD
+                ..BYTES
             },
             _ => match scenario.attack {
                 Some(Attack::WrongBytes) => Self {
                     egress: by_size(1.3, 1.4),
-                    seconds: by_size(2.2, 5.4),
-                    messages: by_size(4.0, 9.5),
-                    stall: by_size(1.0, 3.3),
-                    ..CROWD
+                    ..BYTES
                 },
                 // Every reader has to detect the false signer, which costs each a few pieces.
                 Some(Attack::FalseAttestation) => Self {
                     egress: (2.0 + by_size(0.02, 0.032) * scenario.nodes as f64).min(6.5),
-                    seconds: by_size(3.8, 3.0),
-                    messages: by_size(4.1, 3.0),
-                    stall: by_size(2.3, 1.1),
-                    ..CROWD
-                },
-                // Each invented peer costs one unanswered request, until the attacker's referrals are ignored.
-                Some(Attack::MadeUp) => Self {
-                    egress: 1.15,
-                    seconds: by_size(3.5, 6.4),
-                    messages: by_size(3.0, 3.8),
-                    stall: by_size(2.0, 3.5),
-                    ..CROWD
+                    ..BYTES
                 },
                 Some(Attack::Stalls) => Self {
                     egress: 1.15,
@@ -277,27 +168,8 @@ impl Limits {
                     stall: by_size(6.0, 10.0),
                     ..CROWD
                 },
-                Some(Attack::Busy) => Self {
-                    egress: 1.3,
-                    seconds: 9.0,
-                    messages: 8.0,
-                    stall: 6.0,
-                    ..CROWD
-                },
-                // A flooding home node fills its own link, and then sends only keepalives for the pieces it lacks.
-                Some(Attack::Floods) => Self {
-                    egress: 1.15,
-                    seconds: by_size(5.0, 8.0),
-                    messages: 5.0,
-                    stall: by_size(1.5, 4.0),
-                    ..CROWD
-                },
-                Some(_) => Self {
-                    egress: 1.3,
-                    seconds: by_size(2.2, 2.3),
-                    messages: 4.0,
-                    ..CROWD
-                },
+                Some(Attack::MadeUp | Attack::Floods) => Self { egress: 1.15, ..BYTES },
+                Some(_) => Self { egress: 1.3, ..BYTES },
                 None => CROWD,
             },
         }
@@ -325,15 +197,13 @@ impl Limits {
         }
     }
 
-    /// Returns the limits of the rare run that may exceed these. Of the egress, only the repeated reads may grow.
+    /// Returns only those on bytes.
     #[must_use]
-    pub fn for_outlier(&self) -> Self {
+    pub fn on_bytes(self) -> Self {
         Self {
-            egress: 1.0 + (self.egress - 1.0) * OUTLIER_FACTOR,
-            seconds: self.seconds * OUTLIER_FACTOR,
-            messages: self.messages * OUTLIER_FACTOR,
-            stall: self.stall * OUTLIER_FACTOR,
-            ..*self
+            egress: self.egress,
+            crossings: self.crossings,
+            ..BYTES
         }
     }
 

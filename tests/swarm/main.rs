@@ -33,9 +33,6 @@ struct Options {
     /// Seeds.
     #[arg(long, default_value_t = 3)]
     seeds: u64,
-    /// So many seeds of each scenario may exceed its limits on cost, by up to a third.
-    #[arg(long, default_value_t = 0, conflicts_with = "sick")]
-    outliers: u64,
     /// Runs every scenario whose name contains this.
     #[arg(long)]
     scenario: Option<String>,
@@ -99,21 +96,18 @@ fn selected_scenarios(options: &Options) -> Vec<Scenario> {
 /// Runs and prints each seed, and returns the number of broken invariants and limits.
 fn run_seeds(scenario: &Scenario, options: &Options) -> usize {
     let limits = Limits::of(scenario);
-    let mut outliers = 0;
     let mut failures = 0;
     for seed in options.first..options.first + options.seeds {
         let begin = Instant::now();
         let outcome = scenario.run(seed);
         print_run(scenario, seed, &outcome, begin.elapsed(), options);
 
-        let mut exceeded = limits.exceeded(&outcome);
-        if !exceeded.is_empty() && outliers < options.outliers {
-            outliers += 1;
-            println!("  outlier: {}", exceeded.join("; "));
-            exceeded = limits.for_outlier().exceeded(&outcome);
+        for violation in &outcome.violations {
+            println!("  WRONG: broken invariant: {violation}");
+            failures += 1;
         }
-        for violation in outcome.violations.iter().chain(&exceeded) {
-            println!("  WRONG: {violation}");
+        for exceeded in limits.exceeded(&outcome) {
+            println!("  WRONG: {exceeded}");
             failures += 1;
         }
     }
