@@ -34,7 +34,7 @@ const CRATE: &[&[&str]] = &[
 const NYDUSIFY: &[&[&str]] = &[
     &["transfer"],
     &["chunkdict", "copy", "index", "mount", "source"],
-    &["build", "check", "convert", "profile"],
+    &["build", "check", "convert", "indexer", "profile"],
     &["commit", "optimize"],
 ];
 
@@ -53,7 +53,7 @@ const SOURCE: &[&[&str]] = &[&["artifact"], &["layer"], &["files"], &["base"]];
 const CONVERT: &[&[&str]] = &[
     &["assembly", "cache", "dictionary", "marker"],
     &["request"],
-    &["lost_profile"],
+    &["profiles"],
     &["conversion", "reverse"],
 ];
 
