@@ -24,7 +24,6 @@ pub(crate) mod request;
 mod stale;
 mod tags;
 mod tunnel;
-mod unread;
 
 use std::sync::{Arc, Mutex};
 use std::time::Instant;

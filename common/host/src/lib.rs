@@ -12,6 +12,7 @@ pub mod notify;
 pub mod ports;
 pub mod priority;
 pub mod private;
+pub mod sockets;
 pub mod space;
 pub mod sync;
 pub mod text;

@@ -8,11 +8,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use nydus_host::sockets::unread;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
-
-use super::unread::unread;
 
 /// Progress checks of a blocked connection per stall timeout.
 const CHECKS: u32 = 10;

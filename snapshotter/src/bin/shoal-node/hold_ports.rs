@@ -21,7 +21,7 @@ use crate::doctor::MirrorConfig;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// With `pod_listen`, whose callers are refused for so long after the mirror has closed it.
-const STAND_IN_INTERVAL: Duration = Duration::from_millis(400);
+const STAND_IN_INTERVAL: Duration = Duration::from_millis(200);
 const MIRROR_CONFIG: &str = "/etc/nydus/nydus-p2p.toml";
 const DISABLED: &str = "/etc/nydus/nydus-p2p.disabled";
 const MASK: &str = "/etc/systemd/system/nydus-p2p.service";

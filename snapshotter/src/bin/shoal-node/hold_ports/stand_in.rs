@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nydus_host::ports;
+use nydus_host::{ports, sockets};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -43,7 +43,7 @@ impl StandIn {
         let Some((address, owner)) = pod_listen else {
             return Ok(());
         };
-        let has_mirror = ports::owners(address)?.len() > usize::from(self.serving.is_some());
+        let has_mirror = self.sees_mirror(address)?;
         if has_mirror {
             self.seen = Some(Instant::now());
         }
@@ -59,6 +59,15 @@ impl StandIn {
             self.serving = Some((address, ended.drop_guard()));
         }
         Ok(())
+    }
+
+    fn sees_mirror(&self, address: SocketAddr) -> io::Result<bool> {
+        let own_listeners = usize::from(self.serving.is_some());
+        // The tables in /proc take milliseconds, so they decide only if this quick way finds no mirror or is closed.
+        if own_listeners == 0 && matches!(sockets::is_listening(address), Ok(true)) {
+            return Ok(true);
+        }
+        Ok(ports::owners(address)?.len() > own_listeners)
     }
 }
 

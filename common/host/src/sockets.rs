@@ -1,10 +1,7 @@
-//! Counts the bytes of a TCP connection that the other end has not read, with the kernel's `sock_diag(7)`.
-//!
-//! Writability is too coarse: it takes a third of a send buffer of some MiB, and a receiver opens its window in steps
-//! of up to a sixteenth of its own buffer.
+//! Asks the kernel about one TCP socket, with `sock_diag(7)`. Nothing here blocks.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::AsRawFd as _;
 
 use nix::libc;
@@ -23,14 +20,33 @@ const SEND_QUEUE: usize = 60;
 
 /// Returns the bytes in the send queue at `local`, and in the receive queue at `remote` if that is in this network
 /// namespace.
-pub(super) fn unread(local: SocketAddr, remote: SocketAddr) -> io::Result<u64> {
+///
+/// Writability is too coarse: it takes a third of a send buffer of some MiB, and a receiver opens its window in steps
+/// of up to a sixteenth of its own buffer.
+pub fn unread(local: SocketAddr, remote: SocketAddr) -> io::Result<u64> {
     let unsent = queue(local, remote, SEND_QUEUE)?.ok_or(io::ErrorKind::NotFound)?;
     Ok(u64::from(unsent) + u64::from(queue(remote, local, RECEIVE_QUEUE)?.unwrap_or(0)))
 }
 
-/// Returns the length of one queue of the socket at `own` that is connected to `other`, if there is such a socket. Does
-/// not block.
+/// Whether a socket listens for connections to `address`. A kernel without the module `tcp_diag` finds none.
+pub fn is_listening(address: SocketAddr) -> io::Result<bool> {
+    let nobody = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+    Ok(find(address, nobody)?.is_some_and(|found| is_listener(&found)))
+}
+
+/// Returns the length of one queue of the socket at `own` that is connected to `other`, if there is such a socket.
 fn queue(own: SocketAddr, other: SocketAddr, offset: usize) -> io::Result<Option<u32>> {
+    let connected = find(own, other)?.filter(|found| !is_listener(found));
+    let length = connected.and_then(|found| found.get(offset..)?.first_chunk().copied());
+    Ok(length.map(u32::from_ne_bytes))
+}
+
+fn is_listener(found: &[u8]) -> bool {
+    found.get(STATE) == Some(&TCP_LISTEN)
+}
+
+/// Returns the `inet_diag_msg` of the socket at `own` that is connected to `other`, or else of a listener there.
+fn find(own: SocketAddr, other: SocketAddr) -> io::Result<Option<Vec<u8>>> {
     let netlink = socket(
         AddressFamily::Netlink,
         SockType::Datagram,
@@ -44,13 +60,9 @@ fn queue(own: SocketAddr, other: SocketAddr, offset: usize) -> io::Result<Option
     let (header, body) = answer[..length]
         .split_at_checked(HEADER)
         .ok_or(io::ErrorKind::InvalidData)?;
-    // The other answer is an error. Without a connection the kernel may find a listener on the port.
-    let is_found = header[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes() && body.get(STATE) != Some(&TCP_LISTEN);
-    Ok(body
-        .get(offset..)
-        .and_then(<[u8]>::first_chunk)
-        .filter(|_| is_found)
-        .map(|bytes| u32::from_ne_bytes(*bytes)))
+    // The other answer is an error.
+    let is_found = header[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes();
+    Ok(is_found.then(|| body.to_vec()))
 }
 
 /// Encodes the `sock_diag(7)` query for the TCP socket from `own` to `other`: an `nlmsghdr` and an `inet_diag_req_v2`.
@@ -94,6 +106,8 @@ mod tests {
     use std::io::{Read as _, Write as _};
     use std::net::{TcpListener, TcpStream};
 
+    use nix::sys::socket::{Shutdown, shutdown};
+
     use super::*;
 
     #[test]
@@ -111,9 +125,26 @@ mod tests {
             let (mut stream, remote) = listener.accept().unwrap();
             stream.write_all(&[0; 1000]).unwrap();
             caller.read_exact(&mut [0]).unwrap();
-            // Until they are acknowledged, bytes are in both queues.
-            let is_exact = || unread(stream.local_addr().unwrap(), remote).unwrap() == 999;
-            nydus_test_support::wait::until("999 unread bytes", is_exact).expect(listen);
+            // Until they are acknowledged, bytes are in both queues. The answer carries the acknowledgement.
+            caller.write_all(&[0]).unwrap();
+            stream.read_exact(&mut [0]).unwrap();
+            assert_eq!(unread(stream.local_addr().unwrap(), remote).unwrap(), 999, "{listen}");
+        }
+    }
+
+    #[test]
+    fn socket_counts_only_while_it_listens() {
+        for ip in ["127.0.0.1", "0.0.0.0", "::1", "::"] {
+            // A machine may have no IPv6.
+            let Ok(listener) = TcpListener::bind((ip, 0)) else {
+                continue;
+            };
+            let address = listener.local_addr().unwrap();
+            // It keeps the port from other tests, and must not count itself.
+            let _connection = (TcpStream::connect(address).unwrap(), listener.accept().unwrap());
+            assert!(is_listening(address).unwrap(), "{ip}");
+            shutdown(listener.as_raw_fd(), Shutdown::Both).unwrap();
+            assert!(!is_listening(address).unwrap(), "{ip}");
         }
     }
 }
