@@ -1,4 +1,6 @@
 //! What a registry's refusal takes from the caller that it was given to. It takes nothing from any other.
+//!
+//! A refused list of tags or referrers takes nothing, because some registries have separate permissions for these.
 
 use http::{HeaderValue, StatusCode};
 use nydus_registry::registry::RegistryError;
