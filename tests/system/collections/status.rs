@@ -344,6 +344,18 @@ fn browser_shows_names_as_text_and_a_lost_node() -> Result<()> {
         "{page}"
     );
 
+    let tile = |label: &str| {
+        page.split(&format!("<dt>{label}</dt><dd>"))
+            .nth(1)?
+            .split_once('<')
+            .map(|it| it.0)
+    };
+    ensure!(tile("Received").is_some_and(|size| size.ends_with("iB")), "{page}");
+    ensure!(
+        tile("Received") != tile("From origin") && tile("From cache").is_none(),
+        "{page}"
+    );
+
     // A node that leaves is no problem, and one that is killed is.
     second.mirror.stop()?;
     first.await_status(|status| status["nodes"][1].is_object() && status["nodes"][2].is_null())?;

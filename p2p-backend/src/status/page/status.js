@@ -95,9 +95,14 @@ function drawHealth({ nodes, problems, unasked }) {
 function drawTotals(cluster) {
   /** @type {(label: string, value: string, detail: string) => HTMLElement} */
   const tile = (label, value, detail) => make("div", "", make("dt", "", label), make("dd", "", value), make("dd", "faint", detail));
-  /** @type {[string, keyof Traffic][]} */
-  const counters = [["Served", "served"], ["From cache", "cache"], ["From peers", "peers"], ["From origin", "origin"]];
-  const tiles = counters.map(([label, key]) => tile(label, size(cluster.traffic[key]), rate(cluster, cluster.nodes, (it) => it[key])));
+  /** @type {[string, (traffic: Traffic) => number][]} */
+  const counters = [
+    ["Received", (it) => it.peers + it.origin],
+    ["From peers", (it) => it.peers],
+    ["From origin", (it) => it.origin],
+    ["Served", (it) => it.served],
+  ];
+  const tiles = counters.map(([label, of]) => tile(label, size(of(cluster.traffic)), rate(cluster, cluster.nodes, of)));
   show("totals", ...tiles, tile("Saved", size(cluster.saved), `${percent(cluster.saved, cluster.traffic.served)} % of served`));
 }
 
