@@ -82,10 +82,9 @@ impl Conversion<'_> {
         // That of an earlier conversion does.
         let mut profile = None;
         if nydus.is_empty() {
-            let digest = &source.descriptor.digest;
-            profile = profiles::of_replaced(self.request, digest, self.build.recipe).await;
+            profile = profiles::of_replaced(self.request, &source.descriptor, self.build.recipe).await;
             if profile.is_none() {
-                profiles::warn_of_signed(self.request, digest).await;
+                profiles::warn_of_signed(self.request, &source.descriptor.digest).await;
             }
         }
 

@@ -54,8 +54,8 @@ pub(super) async fn warn_of_reversed(request: &Request, bootstrap: &Descriptor) 
 }
 
 /// Returns the profile of the image that the target's tag names, as a file of a bootstrap layer, if that is an earlier
-/// conversion of the manifest `source`.
-pub(super) async fn of_replaced(request: &Request, source: &str, recipe: Recipe) -> Option<(String, Vec<u8>)> {
+/// conversion of the manifest `source`. Warns if it is another image with a profile.
+pub(super) async fn of_replaced(request: &Request, source: &Descriptor, recipe: Recipe) -> Option<(String, Vec<u8>)> {
     let warn = |error: anyhow::Error| {
         tracing::warn!("{} keeps no earlier startup profile: {error:#}", request.target);
         None
@@ -63,7 +63,11 @@ pub(super) async fn of_replaced(request: &Request, source: &str, recipe: Recipe)
     find_replaced(request, source, recipe).await.unwrap_or_else(warn)
 }
 
-async fn find_replaced(request: &Request, source: &str, recipe: Recipe) -> anyhow::Result<Option<(String, Vec<u8>)>> {
+async fn find_replaced(
+    request: &Request,
+    source: &Descriptor,
+    recipe: Recipe,
+) -> anyhow::Result<Option<(String, Vec<u8>)>> {
     let location = &request.destination;
     let Ok(repository) = Repository::of(location) else {
         return Ok(None);
@@ -74,9 +78,15 @@ async fn find_replaced(request: &Request, source: &str, recipe: Recipe) -> anyho
     let (images, _) = fetch::select(location, document.clone(), &PlatformFilter::All, NydusImages::Include).await?;
     let has_same_source = |image: &&FetchedManifest| {
         let stated = image.manifest.annotations.get(names::ANNOTATION_SOURCE_DIGEST);
-        stated.is_some_and(|stated| stated == source)
+        stated == Some(&source.digest)
     };
-    let Some(layer) = images.iter().filter(has_same_source).find_map(fetch::bootstrap_layer) else {
+    let has_same_platform = |image: &&FetchedManifest| match (&image.descriptor.platform, &source.platform) {
+        (Some(earlier), Some(own)) => earlier == own,
+        _ => true,
+    };
+    let repeated = images.iter().filter(has_same_source).find_map(fetch::bootstrap_layer);
+    let replaced = images.iter().filter(has_same_platform).find_map(fetch::bootstrap_layer);
+    let Some(layer) = repeated.or(replaced) else {
         return Ok(None);
     };
     let members = readback::members(location, layer).await?;
@@ -84,19 +94,26 @@ async fn find_replaced(request: &Request, source: &str, recipe: Recipe) -> anyho
         return Ok(None);
     };
 
+    let target = &request.target;
+    let platform = source.platform.as_ref().map(|it| format!(" --platform {it}"));
+    let advice = format!(
+        "`nydusify profile {target} --from-image {}/{}@{}{}` carries the profile over",
+        target.registry(),
+        target.repository(),
+        document.digest,
+        platform.unwrap_or_default()
+    );
+    ensure!(repeated.is_some(), "it was converted from another image; {advice}");
+
     // A profile names chunks by their digests.
     let (_, bootstrap) = members
         .iter()
         .find(|(name, _)| name == BOOTSTRAP)
         .context("it has no bootstrap")?;
     let earlier = Bootstrap::open(&bootstrap[..])?;
-    let target = &request.target;
     ensure!(
         (earlier.chunk_size(), earlier.flags().algorithm()) == (recipe.chunk_size, recipe.algorithm),
-        "it had other chunks; `nydusify profile {target} --from-image {}/{}@{}` carries the profile over",
-        target.registry(),
-        target.repository(),
-        document.digest
+        "it had other chunks; {advice}"
     );
     Ok(Some(profile.clone()))
 }

@@ -10,6 +10,8 @@ use nydus_host::private;
 use nydus_rafs::profile::FILE_NAME;
 use nydus_registry::registry::Manifest as Document;
 use nydus_registry::signed_index::{REVISION, revision};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::Request;
@@ -19,7 +21,7 @@ use crate::nydusify::transfer::location::Location;
 use crate::nydusify::transfer::push::Destination;
 use crate::nydusify::transfer::readback;
 use crate::nydusify::transfer::retry::MAX_ATTEMPTS;
-use crate::oci::Descriptor;
+use crate::oci::{Descriptor, Index, Manifest};
 
 /// Registries have no compare-and-swap. Another run that has read the image index before this one wrote it has
 /// overwritten it by then.
@@ -149,7 +151,7 @@ async fn push_parts(
         let earlier = revision(found.manifest.annotations.get(REVISION).map(String::as_str));
         manifest["annotations"][REVISION] = earlier.saturating_add(1).to_string().into();
     }
-    Ok(manifest.to_string().into())
+    written_as::<Manifest>(&manifest)
 }
 
 /// Returns an index that lists `new` in place of `old`; `None` if it lists neither.
@@ -165,7 +167,17 @@ fn with_entry(bytes: &Bytes, old: &Descriptor, new: &Descriptor) -> anyhow::Resu
     for entry in entries.iter_mut().filter(|entry| entry["digest"] == old.digest) {
         point_at(entry, new);
     }
-    Ok(Some(index.to_string().into()))
+    written_as::<Index>(&index).map(Some)
+}
+
+/// Writes the keys in the order of a conversion, so that repeating that yields the same digest. A document with fields
+/// that `T` lacks is not from a conversion, and keeps them.
+fn written_as<T: Serialize + DeserializeOwned>(document: &Value) -> anyhow::Result<Bytes> {
+    let bytes = match T::deserialize(document) {
+        Ok(typed) if serde_json::to_value(&typed)? == *document => serde_json::to_vec(&typed)?,
+        _ => serde_json::to_vec(document)?,
+    };
+    Ok(bytes.into())
 }
 
 fn point_at(descriptor: &mut Value, content: &Descriptor) {

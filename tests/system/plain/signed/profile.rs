@@ -432,8 +432,10 @@ async fn conversion_keeps_a_profile_or_names_the_command_that_restores_it() -> R
 
     attach_signed(&site, &image, &key, &[])?;
     follow_advice(log_of(&site, "convert", &image, &converted, &[])?)?;
+    let profiled = client(&site)?.manifest("app", "1-nydus").await?;
     let log = log_of(&site, "convert", &image, &converted, &[])?;
     ensure!(!log.contains("startup profile"), log);
+    assert_eq!(client(&site)?.manifest("app", "1-nydus").await?.bytes, profiled.bytes);
     assert_eq!(
         prefetched(&site, "again", &converted, &trusting(&site, &[])).await?,
         ["/hot"]
@@ -446,6 +448,56 @@ async fn conversion_keeps_a_profile_or_names_the_command_that_restores_it() -> R
         prefetched(&site, "a", &plain, &trusting(&site, &[&key])).await?,
         ["/hot"]
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn conversion_of_several_platforms_keeps_its_digest_or_names_the_profile_of_each() -> Result<()> {
+    let Some(site) = Site::new("profile-repeated")? else {
+        return Ok(());
+    };
+    let client = client(&site)?;
+    let publish = async |versions: [u64; 2]| {
+        let mut entries = Vec::new();
+        for (version, architecture) in versions.into_iter().zip(["amd64", "arm64"]) {
+            push(&site, version, reading()).await?;
+            let one = client.manifest("app", &version.to_string()).await?;
+            let platform = json!({"os": "linux", "architecture": architecture});
+            entries.push(json!({"mediaType": one.media_type, "digest": one.digest, "size": one.bytes.len(), "platform": platform}));
+        }
+        let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries});
+        client
+            .put_manifest("app", "both", INDEX, index.to_string().into())
+            .await?;
+        anyhow::Ok(())
+    };
+    let image = format!("{}/app:both", site.link.host);
+    let converted = format!("{image}-nydus");
+    let repeat = || log_of(&site, "convert", &image, &converted, &["--all-platforms"]);
+    let list = site.scratch.path().join("list");
+    std::fs::write(&list, "/hot")?;
+
+    publish([1, 2]).await?;
+    repeat()?;
+    attach(
+        &site,
+        &converted,
+        &["--platform", "arm64", "--from-file", list.to_str().unwrap()],
+    )?;
+    let profiled = client.manifest("app", "both-nydus").await?;
+    repeat()?;
+    assert_eq!(client.manifest("app", "both-nydus").await?.bytes, profiled.bytes);
+
+    publish([3, 4]).await?;
+    let log = repeat()?;
+    let earlier = format!("{}/app@{}", site.link.host, profiled.digest);
+    let advice = format!("`nydusify profile {converted} --from-image {earlier} --platform linux/arm64`");
+    ensure!(log.contains(&advice) && log.matches("--from-image").count() == 1, log);
+    attach(
+        &site,
+        &converted,
+        &["--from-image", &earlier, "--platform", "linux/arm64"],
+    )?;
     Ok(())
 }
 
