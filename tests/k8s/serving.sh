@@ -54,6 +54,26 @@ downloads_outlast_the_mirror() {
   rolled_out
 }
 
+# downloads_wait_for_the_mirror SUM: hf, pip and uv begin while the node has no mirror.
+downloads_wait_for_the_mirror() {
+  local environment='cd $(mktemp -d); export HOME=$PWD HF_HUB_DISABLE_TELEMETRY=1 HF_HUB_DISABLE_UPDATE_CHECK=1 PATH=/clients/bin:$PATH' hf pip uv
+  select_nodes() { kubectl -n shoal patch daemonset shoal-mirror -p '{"spec": {"template": {"spec": {"nodeSelector": {"absent": '"$1"'}}}}}'; }
+  select_nodes '"yes"'
+  await says shoal-node on n1 'ss -Hltnp sport = :4004'
+  kubectl exec downloader -- sh -ec "$environment; hf download example/model --local-dir .; sha256sum <weights.bin" >hf.log 2>&1 & hf=$!
+  kubectl exec downloader -- sh -ec "$environment; pip install --retries 0 --target site numpy" >pip.log 2>&1 & pip=$!
+  kubectl exec downloader -- sh -ec "$environment; uv pip install --python /usr/bin/python3 --target site scipy" >uv.log 2>&1 & uv=$!
+  await says '^3$' on n1 'ss -Htn state established sport = :4004 | wc -l'
+  # Longer than one request is held.
+  sleep 12
+  select_nodes null
+  wait $hf || fail "$(<hf.log)"
+  wait $pip || fail "$(<pip.log)"
+  wait $uv || fail "$(<uv.log)"
+  says "^$1" cat hf.log
+  rolled_out
+}
+
 # The manual's plain downloads, on a node and in a pod. The lab has no route out, so they work only through the sources.
 scene_clients() {
   local clients=${XDG_CACHE_HOME:-$HOME/.cache}/shoal-clients/current site before
@@ -106,6 +126,7 @@ EOF
   started downloader
   await says 'shoal-sources.*DNAT' on n1 'iptables-save -t nat'
   downloads_outlast_the_mirror "$sum"
+  downloads_wait_for_the_mirror "$sum"
   await says 'shoal-sources.*DNAT' on n1 'iptables-save -t nat'
   says "^$sum" kubectl exec downloader -- sh -ec "$run"
   kubectl delete pod downloader

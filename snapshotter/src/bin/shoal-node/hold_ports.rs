@@ -21,7 +21,7 @@ use crate::doctor::MirrorConfig;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// With `pod_listen`, whose callers are refused for so long after the mirror has closed it.
-const STAND_IN_INTERVAL: Duration = Duration::from_millis(200);
+const STAND_IN_INTERVAL: Duration = Duration::from_millis(100);
 const MIRROR_CONFIG: &str = "/etc/nydus/nydus-p2p.toml";
 const DISABLED: &str = "/etc/nydus/nydus-p2p.disabled";
 const MASK: &str = "/etc/systemd/system/nydus-p2p.service";
@@ -62,7 +62,12 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
         if let Some(address) = supervisor.take() {
             notify::send(&address, "READY=1").context("notifying systemd")?;
         }
-        tokio::time::sleep(pod_listen.map_or(INTERVAL, |_| STAND_IN_INTERVAL)).await;
+        let interval = if stand_in.is_cheap() {
+            STAND_IN_INTERVAL
+        } else {
+            INTERVAL
+        };
+        tokio::time::sleep(interval).await;
     }
     Ok(())
 }
