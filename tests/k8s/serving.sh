@@ -81,10 +81,11 @@ scene_clients() {
   rm -rf model index tools; mkdir model index
   head -c 16000000 /dev/urandom >model/weights.bin
   "$repository/tests/k8s/lab/wheels.py" index numpy scipy large
-  lab exec cp sh -c 'echo $$ >hub.pid; exec "$@"' - "$repository/tests/k8s/lab/hub.py" model 5002 >hub.log 2>hub.errors &
+  # On a port of its own, because the mirrors remember other files of the same commit from the hub of an earlier scene.
+  lab exec cp sh -c 'echo $$ >hub.pid; exec "$@"' - "$repository/tests/k8s/lab/hub.py" model 5007 >hub.log 2>hub.errors &
   lab exec cp sh -c 'echo $$ >index.pid; exec /usr/bin/python3 -m http.server -d index 5003' >index.log 2>&1 &
   trap 'kill "$(<hub.pid)" "$(<index.pid)"' EXIT
-  local sources=(--set 'sources[0].name=hub,sources[0].kind=huggingface,sources[0].url=http://10.88.0.1:5002'
+  local sources=(--set 'sources[0].name=hub,sources[0].kind=huggingface,sources[0].url=http://10.88.0.1:5007'
     --set 'sources[1].name=pypi,sources[1].kind=pypi,sources[1].url=http://10.88.0.1:5003/simple/')
   local downloads sum
   downloads=$(blocks | sed -n 's|^guides/models.md On a node 2\t||p' | grep .)
