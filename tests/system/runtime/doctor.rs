@@ -510,7 +510,8 @@ fn kubelet(node: &Node) -> Result<()> {
     for (edits, problem, fix) in [
         (&[endpoint][..], "service is off", "install --kubelet"),
         (&[], "lacks its credential providers", "shoal-node install"),
-        (&[KEYCHAIN], "no pull secrets", "install --kubelet"),
+        // It has no unit, so `install` could not restart it.
+        (&[KEYCHAIN], "no pull secrets", "start it with --image-service-endpoint"),
         (&[endpoint, KEYCHAIN], "does not work", "install --kubelet"),
         (&[("kubelet.yaml", "", "[")], "not valid YAML", "correct that file"),
     ] {
