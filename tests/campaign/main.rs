@@ -89,7 +89,7 @@ fn main() -> ExitCode {
     let logs = cli
         .logs
         .clone()
-        .unwrap_or_else(|| std::env::temp_dir().join(format!("shoal-campaign-logs-{seed}")));
+        .unwrap_or_else(|| std::env::temp_dir().join(format!("shoal-campaign-logs-{seed}-{}", std::process::id())));
     println!("campaign: seed {seed}, {} s, logs in {}", cli.seconds, logs.display());
     let result = tokio::runtime::Runtime::new()
         .context("starting a runtime")
