@@ -280,25 +280,23 @@ fn number(name: &str, default: u64) -> Result<u64> {
     })
 }
 
-async fn live_histories(kinds: &[Kind], steps: u64) -> Result<()> {
+async fn live_history(kind: Kind, steps: u64) -> Result<()> {
     let seed = number("SHOAL_SEED", 1)?;
     let mut differences = String::new();
     let binaries = custom_binaries().into_iter().map(Some).collect::<Vec<_>>();
     for containerd in if binaries.is_empty() { vec![None] } else { binaries } {
-        for (index, kind) in (0..).zip(kinds) {
-            let Some(mut pair) = Pair::start(*kind, containerd.clone()).await? else {
-                return Ok(());
-            };
-            let mut rng = fastrand::Rng::with_seed(seed * 100 + index);
-            // Each repository begins with a record.
-            let first = REPOSITORIES.map(|repository| Step::new(repository, Tag::Moves, Fault::None));
-            let others: Vec<_> = (0..number("SHOAL_CASES", steps)?)
-                .map(|_| Step::random(&mut rng, *kind))
-                .collect();
-            for (number, step) in first.into_iter().chain(others).enumerate() {
-                if let Err(error) = pair.play(step).await {
-                    differences += &format!("step {number} of seed {seed} with {containerd:?}: {error:#}\n");
-                }
+        let Some(mut pair) = Pair::start(kind, containerd.clone()).await? else {
+            return Ok(());
+        };
+        let mut rng = fastrand::Rng::with_seed(seed * 100 + kind as u64);
+        // Each repository begins with a record.
+        let first = REPOSITORIES.map(|repository| Step::new(repository, Tag::Moves, Fault::None));
+        let others: Vec<_> = (0..number("SHOAL_CASES", steps)?)
+            .map(|_| Step::random(&mut rng, kind))
+            .collect();
+        for (number, step) in first.into_iter().chain(others).enumerate() {
+            if let Err(error) = pair.play(step).await {
+                differences += &format!("step {number} of seed {seed} with {containerd:?}: {error:#}\n");
             }
         }
     }
@@ -308,25 +306,28 @@ async fn live_histories(kinds: &[Kind], steps: u64) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn short_history_ends_as_without_the_mirror() -> Result<()> {
-    live_histories(&[Kind::Plain], 12).await
+    live_history(Kind::Plain, 12).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: two hundred pulls on two containerds"]
-async fn long_histories_end_as_without_the_mirror() -> Result<()> {
-    live_histories(
-        &[
-            Kind::Plain,
-            Kind::OwnCa,
-            Kind::Proxy,
-            Kind::Account,
-            Kind::LentAccount,
-            Kind::WrongLentAccount,
-            Kind::NameServers,
-        ],
-        36,
-    )
-    .await
+/// They mostly wait, so each kind of node has a test of its own.
+macro_rules! long_histories {
+    ($($name:ident: $kind:ident,)*) => {$(
+        #[tokio::test(flavor = "multi_thread")]
+        #[ignore = "slow: forty pulls on two containerds"]
+        async fn $name() -> Result<()> {
+            live_history(Kind::$kind, 36).await
+        }
+    )*};
+}
+
+long_histories! {
+    long_history_ends_as_without_the_mirror: Plain,
+    long_history_with_an_own_ca: OwnCa,
+    long_history_with_a_proxy: Proxy,
+    long_history_with_an_account: Account,
+    long_history_with_a_lent_account: LentAccount,
+    long_history_with_a_wrong_lent_account: WrongLentAccount,
+    long_history_with_name_servers: NameServers,
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -82,7 +82,7 @@ pub(super) enum Fault {
 }
 
 /// The requests that a registry holds against its user.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Cost {
     /// Downloads of manifests, which Docker Hub counts.
     pub(super) manifests: u32,
@@ -90,6 +90,8 @@ pub(super) struct Cost {
     pub(super) wrong_logins: u32,
     /// Answers with a 4xx other than 429.
     pub(super) refusals: u32,
+    /// Those requests, for the message of a failed test.
+    refused: Vec<String>,
 }
 
 #[derive(Default)]
@@ -252,7 +254,13 @@ async fn serve(stream: TcpStream, acceptor: TlsAcceptor, state: Arc<Mutex<State>
     }
     let answer = lock(&state).answer(&request);
     if let Some((status, lines, body)) = answer {
-        lock(&state).cost.refusals += u32::from((400..429).contains(&status));
+        if (400..429).contains(&status) {
+            let cost = &mut lock(&state).cost;
+            let caller = request.header("user-agent");
+            cost.refusals += 1;
+            cost.refused
+                .push(format!("{caller} {} {:.36} {status}", request.method, request.path));
+        }
         let head = format!(
             "HTTP/1.1 {status} Status\r\nConnection: close\r\nContent-Length: {}\r\n{lines}\r\n",
             body.len()
