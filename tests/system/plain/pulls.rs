@@ -237,6 +237,10 @@ impl Pair {
                     Fault::DropsMirror => self.kind == Kind::OwnCa && cause(expected) == "401",
                     // The mirror cannot know that a refusal is for it alone.
                     Fault::FailsMirror(status @ ..429) => cause(found) == status.to_string(),
+                    // containerd ranks a refused token as low as a failure of the mirror, and reports the first.
+                    Fault::FailsMirror(status) if expected.contains("failed to authorize") => {
+                        cause(found) == status.to_string()
+                    }
                     _ => false,
                 };
                 ensure!(
