@@ -263,6 +263,9 @@ fn compare_costs(kind: Kind, step: Step, expected: &Pulled, found: &Pulled) -> R
 
     // After a refusal, containerd begins anew at each further entry of `hosts.toml`.
     let entries = if kind == Kind::OwnCa { 3 } else { 2 };
+    // The mirror logs in once for each request. containerd 2.4 repeats a forbidden HEAD with GET, which the
+    // mirror tries with both methods.
+    let logins = if step.fault == Fault::Lasting(Some(403)) { 3 } else { 2 };
     // For the tag and for the manifest, the mirror's login costs a challenge, and a POST and a GET for a token.
     let of_mirror = match kind {
         Kind::LentAccount | Kind::WrongLentAccount => 6,
@@ -270,7 +273,7 @@ fn compare_costs(kind: Kind, step: Step, expected: &Pulled, found: &Pulled) -> R
         Kind::Account => 8,
         _ => 0,
     };
-    let wrong_of_mirror = if kind == Kind::WrongLentAccount { 4 } else { 0 };
+    let wrong_of_mirror = if kind == Kind::WrongLentAccount { 2 * logins } else { 0 };
     let wrong_logins = entries * expected.cost.wrong_logins + wrong_of_mirror;
     ensure!(found.cost.wrong_logins <= wrong_logins, "it tries more wrong logins");
     let refusals = entries * expected.cost.refusals + of_mirror + BACKGROUND_REFUSALS;
