@@ -276,8 +276,8 @@ fn compare_costs(kind: Kind, step: Step, expected: &Pulled, found: &Pulled) -> R
     let wrong_of_mirror = if kind == Kind::WrongLentAccount { 2 * logins } else { 0 };
     let wrong_logins = entries * expected.cost.wrong_logins + wrong_of_mirror;
     ensure!(found.cost.wrong_logins <= wrong_logins, "it tries more wrong logins");
-    let refusals = entries * expected.cost.refusals + of_mirror + BACKGROUND_REFUSALS;
-    ensure!(found.cost.refusals <= refusals, "it is refused more often");
+    let refusals = entries * expected.cost.refusals.len() as u32 + of_mirror + BACKGROUND_REFUSALS;
+    ensure!(found.cost.refusals.len() as u32 <= refusals, "it is refused more often");
     Ok(())
 }
 

@@ -88,10 +88,8 @@ pub(super) struct Cost {
     pub(super) manifests: u32,
     /// They may lock an account.
     pub(super) wrong_logins: u32,
-    /// Answers with a 4xx other than 429.
-    pub(super) refusals: u32,
-    /// Those requests, for the message of a failed test.
-    refused: Vec<String>,
+    /// The requests that got a 4xx other than 429, each with its path at the end.
+    pub(super) refusals: Vec<String>,
 }
 
 #[derive(Default)]
@@ -201,8 +199,19 @@ impl Registry {
         lock(&self.state).tags.get(repository.name).cloned()
     }
 
-    pub(super) fn take_cost(&self) -> Cost {
-        std::mem::take(&mut lock(&self.state).cost)
+    /// Returns the cost of a pull from `repository`. Seconds after a pull, the mirror asks whether the node's images are
+    /// public, so refusals for other images do not count.
+    pub(super) fn take_cost(&self, repository: Repository) -> Cost {
+        let own = format!("/v2/{}/", repository.name);
+        let current = self.digest(repository);
+        let is_of_other_image = |refusal: &str| {
+            let is_other_repository = refusal.contains("/v2/") && !refusal.contains(&own);
+            let is_current = current.as_ref().is_some_and(|digest| refusal.ends_with(digest));
+            is_other_repository || (refusal.contains("/manifests/sha256:") && !is_current)
+        };
+        let mut cost = std::mem::take(&mut lock(&self.state).cost);
+        cost.refusals.retain(|refusal| !is_of_other_image(refusal));
+        cost
     }
 
     pub(super) fn blobs_of_containerd(&self) -> u32 {
@@ -255,11 +264,13 @@ async fn serve(stream: TcpStream, acceptor: TlsAcceptor, state: Arc<Mutex<State>
     let answer = lock(&state).answer(&request);
     if let Some((status, lines, body)) = answer {
         if (400..429).contains(&status) {
-            let cost = &mut lock(&state).cost;
-            let caller = request.header("user-agent");
-            cost.refusals += 1;
-            cost.refused
-                .push(format!("{caller} {} {:.36} {status}", request.method, request.path));
+            let refusal = format!(
+                "{status} {} {} {}",
+                request.header("user-agent"),
+                request.method,
+                request.path
+            );
+            lock(&state).cost.refusals.push(refusal);
         }
         let head = format!(
             "HTTP/1.1 {status} Status\r\nConnection: close\r\nContent-Length: {}\r\n{lines}\r\n",

@@ -280,7 +280,7 @@ impl Side {
         };
         Ok(Pulled {
             outcome,
-            cost: self.registry.take_cost(),
+            cost: self.registry.take_cost(step.repository),
         })
     }
 
