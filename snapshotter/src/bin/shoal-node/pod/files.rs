@@ -50,11 +50,15 @@ pub(super) fn holds(path: &Path, content: &[u8]) -> bool {
 
 /// Removes a file or a tree, if it exists.
 pub(super) fn remove(path: &Path) -> Result<()> {
-    match if path.is_dir() {
-        fs::remove_dir_all(path)
-    } else {
-        fs::remove_file(path)
-    } {
+    // A read-only file system refuses even to remove what it does not have.
+    let removed = path.symlink_metadata().and_then(|found| {
+        if found.is_dir() {
+            fs::remove_dir_all(path)
+        } else {
+            fs::remove_file(path)
+        }
+    });
+    match removed {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(error).with_context(|| format!("removing {}", path.display()))
         }
