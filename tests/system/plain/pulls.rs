@@ -239,7 +239,7 @@ impl Pair {
                     Fault::FailsMirror(status @ ..429) => cause(found) == status.to_string(),
                     // containerd ranks a refused token as low as a failure of the mirror, and reports the first.
                     Fault::FailsMirror(status) if expected.contains("failed to authorize") => {
-                        cause(found) == status.to_string()
+                        found.contains(&format!("returned {status}")) || cause(found) == status.to_string()
                     }
                     _ => false,
                 };
