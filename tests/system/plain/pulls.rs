@@ -316,7 +316,13 @@ async fn short_history_ends_as_without_the_mirror() -> Result<()> {
     live_history(Kind::Plain, 12).await
 }
 
-/// They mostly wait, so each kind of node has a test of its own.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: forty pulls on two containerds"]
+async fn long_history_ends_as_without_the_mirror() -> Result<()> {
+    live_history(Kind::Plain, 36).await
+}
+
+/// They mostly wait, so each other kind of node has a test of its own.
 macro_rules! long_histories {
     ($($name:ident: $kind:ident,)*) => {$(
         #[tokio::test(flavor = "multi_thread")]
@@ -328,7 +334,6 @@ macro_rules! long_histories {
 }
 
 long_histories! {
-    long_history_ends_as_without_the_mirror: Plain,
     long_history_with_an_own_ca: OwnCa,
     long_history_with_a_proxy: Proxy,
     long_history_with_an_account: Account,
