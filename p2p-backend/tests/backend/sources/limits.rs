@@ -125,8 +125,7 @@ fn ten_gigabytes_pass_in_flat_memory() {
     wait::until("the memory to return to its level after the first gigabyte", is_flat).unwrap();
     read(9..10);
     assert!(curl.wait().unwrap().success());
-    // Without the program's code, which is large in a debug build.
-    let peak = memory(&node, "VmHWM") - memory(&node, "RssFile");
+    let peak = memory(&node, "VmHWM");
     assert!(peak < 256 * MIB, "{} MiB", peak / MIB);
     assert!(origins.hub.sent() <= content.size * 105 / 100);
 }
