@@ -30,8 +30,8 @@ pub fn unread(local: SocketAddr, remote: SocketAddr) -> io::Result<u64> {
 
 /// Whether a socket listens for connections to `address`. A kernel without the module `tcp_diag` finds none.
 pub fn is_listening(address: SocketAddr) -> io::Result<bool> {
-    let nobody = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-    Ok(find(address, nobody)?.is_some_and(|found| is_listener(&found)))
+    let no_peer = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+    Ok(find(address, no_peer)?.is_some_and(|found| is_listener(&found)))
 }
 
 /// Returns the length of one queue of the socket at `own` that is connected to `other`, if there is such a socket.
