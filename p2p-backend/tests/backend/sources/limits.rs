@@ -92,6 +92,9 @@ fn endless_tree_is_paged_through_the_mirror() {
 #[ignore = "slow: hashes and writes 10 GB"]
 fn ten_gigabytes_pass_in_flat_memory() {
     const GB: u64 = 1_000_000_000;
+    // How many of the possible reads begin depends on the read-ahead, which widens with the speed of the moment.
+    const READS: u64 = 64 * 4 * MIB;
+    const RECENT_PIECES: u64 = 128 * MIB;
     // The mirror keeps its last pieces for up to 4 s, and trims its heap within another 5 s.
     const COMES_TO_REST: std::time::Duration = std::time::Duration::from_secs(12);
     let origins = Origins::start();
@@ -126,7 +129,7 @@ fn ten_gigabytes_pass_in_flat_memory() {
     read(9..10);
     assert!(curl.wait().unwrap().success());
     let peak = memory(&node, "VmHWM");
-    assert!(peak < 256 * MIB, "{} MiB", peak / MIB);
+    assert!(peak < READS + RECENT_PIECES, "{} MiB", peak / MIB);
     assert!(origins.hub.sent() <= content.size * 105 / 100);
 }
 
