@@ -158,7 +158,7 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
         "clusters": [{"name": "c", "cluster": {"server": api.serve().await?}}],
     });
     let port = free_port()?;
-    let settings = json!({
+    let mut settings = json!({
         "name": "i", "repository": format!("{host}/indexes"), "registries": {&host: {"url": format!("http://{host}")}},
         "account": dir.join("none"), "follow": [format!("{host}/followed")], "platforms": [], "minSize": "8Mi", "disk": "1Gi",
         "mirrorDir": node.dir.join("p2p"), "sockets": dir, "workDir": dir.join("signer"), "metricsPort": port,
@@ -268,8 +268,17 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
     let log = signer.log();
     ensure!(log.matches("cannot check or index an image").count() == 5, "{log}");
     drop(signer);
+    settings["disk"] = json!("8Mi");
+    std::fs::write(dir.join("indexer.json"), settings.to_string())?;
     let mut restarted = Process::start("signer", indexer.command("signer")?, &dir.join("restarted.log"))?;
     restarted.wait_until(|| indexer.status(&followed).is_ok_and(|line| line.starts_with("indexed")))?;
     ensure!(api.public_key() == Some(public_key) && !restarted.log().contains("indexing"));
+
+    // The recompressed chunks of this pruned image no longer fit.
+    set_deployment(&[&packed]);
+    restarted.wait_until(|| indexer.status(&packed).is_ok_and(|line| line.starts_with("refused")))?;
+    let line = indexer.status(&packed)?;
+    ensure!(line.contains("raise indexer.disk"), "{line}");
+    ensure!(client.tags("indexes").await?.len() == 2);
     Ok(())
 }
