@@ -174,6 +174,9 @@ async fn blob_returns_with_nydusd_although_a_read_has_failed_in_the_outage() {
     assert!(send(node.get(&path)).await.2 == content, "after the restart");
     node.settle().await;
     is_up.store(false, Ordering::Relaxed);
+    // A piece that was just read stays in memory for a few seconds.
+    let has_expired = async || node.part(&path, "bytes=0-9").await.0 == 502;
+    wait::until_async("the recent piece to go", has_expired).await.unwrap();
     assert_eq!(send(node.get(&path)).await.0, 502);
     // The mirror has this piece itself.
     let last = (PIECES - 1) * MIB;
