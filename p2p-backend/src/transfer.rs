@@ -21,6 +21,7 @@ pub(crate) mod rate_limit;
 mod reach;
 mod read_ahead;
 pub(crate) mod readers;
+pub(crate) mod refutation;
 mod registry_reads;
 mod sparse;
 mod start_gate;

@@ -86,6 +86,8 @@ pub(crate) struct Blob {
     pub(crate) hashers: AtomicUsize,
     /// Whether containerd has been sent the blob ahead of its digest check, which then has a low priority.
     pub(crate) is_check_deferred: AtomicBool,
+    /// A peer has reported that its copy does not match the digest.
+    pub(crate) is_refuted_by_peer: AtomicBool,
     /// The number of callers that wait for the digest check, which gives it the usual priority again.
     pub(crate) check_waiters: AtomicUsize,
 }
@@ -203,6 +205,7 @@ impl Blob {
             is_relied_on: AtomicBool::new(false),
             hashers: AtomicUsize::new(0),
             is_check_deferred: AtomicBool::new(false),
+            is_refuted_by_peer: AtomicBool::new(false),
             check_waiters: AtomicUsize::new(0),
         }
     }
@@ -444,14 +447,14 @@ impl Blob {
 
         // `same` says whether the digest matches, and is `None` if the check is cut short. An empty blob is decided
         // here.
-        let mut same = Some(self.pieces() > 0 || hash.update(&[]));
+        let mut same = proving.matches.or_else(|| Some(self.pieces() > 0 || hash.update(&[])));
         let access = if self.is_large() {
             Access::Bulk
         } else {
             Access::Buffered
         };
         // Nothing is read if a caller has already hashed these very bytes.
-        let mut pieces = 0..if proving.has_matched { 0 } else { self.pieces() };
+        let mut pieces = 0..if proving.matches.is_some() { 0 } else { self.pieces() };
         let mut hash_while = |goes_on: &dyn Fn() -> bool| {
             while same.is_some()
                 && goes_on()

@@ -59,8 +59,8 @@ struct State {
     drops: u64,
     /// Incremented whenever readers may have seen other bytes of a piece than it will have.
     revision: u64,
-    /// The revision in which a reader has found that all bytes match the digest.
-    matched: Option<u64>,
+    /// The revision in which a reader has hashed all bytes, and whether they match the digest.
+    hashed: Option<(u64, bool)>,
 }
 
 impl State {
@@ -85,8 +85,8 @@ pub(crate) enum PieceLookup {
 #[must_use = "no other digest check can start until this one is ended"]
 pub(crate) struct Proving {
     drops: u64,
-    /// A reader has hashed these very bytes.
-    pub(crate) has_matched: bool,
+    /// The result of a reader that has hashed these very bytes.
+    pub(crate) matches: Option<bool>,
 }
 
 #[derive(Debug)]
@@ -118,7 +118,7 @@ impl Table {
                 proof,
                 drops: 0,
                 revision: 0,
-                matched: None,
+                hashed: None,
             }),
         }
     }
@@ -269,10 +269,10 @@ impl Table {
         self.state().revision
     }
 
-    /// Records that a reader that began in `revision` has found the digest to match, which spares the check its reads.
-    pub(crate) fn note_match(&self, revision: u64) {
+    /// Records that a reader that began in `revision` has hashed all bytes, which spares the check its reads.
+    pub(crate) fn note_hashed(&self, revision: u64, matches: bool) {
         let mut state = self.state();
-        state.matched = state.matched.max(Some(revision));
+        state.hashed = state.hashed.max(Some((revision, matches)));
     }
 
     /// Starts a digest check, unless none is needed or one is running.
@@ -284,7 +284,10 @@ impl Table {
         state.proof = Proof::Running;
         Some(Proving {
             drops: state.drops,
-            has_matched: state.matched == Some(state.revision),
+            matches: state
+                .hashed
+                .filter(|(revision, _)| *revision == state.revision)
+                .map(|(_, matches)| matches),
         })
     }
 

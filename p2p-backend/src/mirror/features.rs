@@ -28,6 +28,7 @@ use crate::sources::catalog::Catalog;
 use crate::status::Status;
 use crate::status::registries::Registries;
 use crate::tasks::Tasks;
+use crate::transfer::refutation;
 use crate::upstream::hub::shortcut;
 use crate::{documents, status};
 
@@ -124,6 +125,7 @@ impl Features {
                 &Arc::from(&services.sources[..]),
                 shortcut::answer_peer,
             )
+            .with(refutation::REFUTED, &services.driver, refutation::answer_peer)
             .with(KEEP, &self.replicas, Replicas::answer_peer)
             .with(ORDER, &self.worker, Worker::answer_order)
             .with(DEMAND, &self.worker, Worker::answer_demand)

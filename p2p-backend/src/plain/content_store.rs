@@ -154,7 +154,7 @@ impl ContentStore {
         pin.adopt(blob.daemon, sums)?;
         // Other pieces were cached or in flight, and the ordinary check decides about them.
         if pin.ready_pieces().iter().map(|(_, sum)| sum).eq(sums) {
-            pin.note_match(revision);
+            pin.note_hashed(revision, true);
         }
         Ok(())
     }

@@ -68,6 +68,8 @@ pub(crate) struct RangeReader {
     registry_only: bool,
     verification: Verification,
     hasher: Option<Hasher>,
+    /// Set once its bytes have failed their check.
+    mismatch: Option<Arc<UpstreamError>>,
     /// The blob's count of mismatches when this reader began.
     mismatches: u64,
     /// The same count when it last looked ahead.
@@ -132,6 +134,7 @@ impl RangeReader {
             registry_only,
             verification: Verification::None,
             hasher: None,
+            mismatch: None,
             wait: None,
             is_long: end - at >= uncached::MIN_SIZE as u64,
         }
@@ -200,6 +203,12 @@ impl RangeReader {
     /// Returns the next bytes of the range, from a piece in flight or else from the cache.
     async fn next_bytes(&mut self) -> Result<Option<Bytes>, Arc<UpstreamError>> {
         while self.at < self.end {
+            // The failure comes last, because the caller's next try may go to another node.
+            if let Some(mismatch) = self.mismatch.clone() {
+                self.driver.checker().await_refutation(&self.pin.digest()).await;
+                return Err(mismatch);
+            }
+
             let piece = self.at / PIECE;
             // This does not wait: it starts the stopwatch for the metric of waits for uncached pieces.
             self.time_wait(piece);
@@ -272,9 +281,16 @@ impl RangeReader {
             // The check comes before the delivery, so that a caller never gets the end of a wrong blob.
             let are_last = bytes.len() as u64 == self.left();
             self.verification.feed(&bytes, are_last).await;
-            if !self.verify(piece, &bytes)? {
-                self.retry()?;
-                continue;
+            match self.verify(piece, &bytes) {
+                Ok(true) => {}
+                Ok(false) => {
+                    self.retry()?;
+                    continue;
+                }
+                Err(mismatch) => {
+                    self.mismatch = Some(mismatch);
+                    continue;
+                }
             }
             self.advance(bytes.len() as u64, extent.end);
             return Ok(Some(bytes));
@@ -297,7 +313,7 @@ impl RangeReader {
             && let Some(hasher) = self.hasher.take()
             && !matches!(self.verification, Verification::Deferred)
         {
-            hasher.matched();
+            hasher.report(true);
         }
     }
 
@@ -348,6 +364,9 @@ impl RangeReader {
                     path = self.context.path,
                     "wrong bytes from the upstream or a peer"
                 );
+                if let Some(hasher) = self.hasher.take() {
+                    hasher.report(false);
+                }
                 // The cached copy is checked or dropped, so that the caller's next try does not get the same bytes.
                 self.driver.checker().recheck_after_mismatch(&self.pin, self.mismatches);
                 UpstreamError::Mismatch { by: by.into() }

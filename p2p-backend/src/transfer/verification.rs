@@ -1,7 +1,8 @@
 //! Withholds the end of a blob that does not match its hash, so that even a caller that checks nothing sees a failure.
 //!
-//! containerd compares each blob with its digest itself. Its first download of a large blob is therefore checked only
-//! afterwards, and a repeated one waits for that result.
+//! containerd compares each blob with its digest itself. On a node without peers, its first download of a large blob is
+//! therefore checked only afterwards, and a repeated one waits for that result. In a cluster the check comes first, so
+//! that the wrong pieces have left all nodes when that download fails.
 
 use std::collections::HashSet;
 use std::collections::hash_map::Entry;
@@ -19,8 +20,8 @@ use nydus_scheduler::protocol::Sum;
 use nydus_scheduler::{Event, Object};
 use tokio_util::sync::CancellationToken;
 
-use super::Driver;
 use super::background_hash::BackgroundHash;
+use super::{Driver, refutation};
 use crate::cache::blob::Verdict;
 use crate::cache::hash::WholeHash;
 use crate::cache::narrow;
@@ -116,8 +117,8 @@ impl Hasher {
         }
     }
 
-    pub(super) fn matched(self) {
-        self.pin.note_match(self.revision);
+    pub(super) fn report(self, matches: bool) {
+        self.pin.note_hashed(self.revision, matches);
     }
 }
 
@@ -159,15 +160,18 @@ impl Checker {
             own.await_pieces_in_flight(&pin).await;
 
             let checker = own.clone();
-            let digest = pin.digest();
+            let checked = pin.clone();
             // It fails only when the runtime shuts down.
             drop(
                 own.driver
                     .tasks
-                    .spawn_blocking(move || checker.drop_unless_proved(&pin, mismatches))
+                    .spawn_blocking(move || checker.drop_unless_proved(&checked, mismatches))
                     .await,
             );
-            lock(&own.driver.mismatch_checks).remove(&digest);
+            if !pin.proved() {
+                refutation::tell_members(&own.driver, &pin).await;
+            }
+            lock(&own.driver.mismatch_checks).remove(&pin.digest());
             done.cancel();
         });
     }
@@ -186,6 +190,7 @@ impl Checker {
         let can_defer = pin.is_large()
             && pin.has_check()
             && !self.driver.peers.wants_proof()
+            && !self.driver.state().scheduler.has_peers()
             && self.driver.store.space().fits(pin.size());
         if !can_defer || pin.proved() {
             return Verification::of_whole(pin);
@@ -222,9 +227,14 @@ impl Checker {
         }
     }
 
+    fn drop_wrong(&self, pin: &Pin) {
+        self.drop_pieces(pin);
+        self.driver.metrics.digest_mismatches.inc();
+    }
+
     /// Drops all pieces in one step: a running reader asks for a piece as soon as it is gone, and the replacement must
     /// not be dropped too.
-    fn drop_wrong(&self, pin: &Pin) {
+    pub(super) fn drop_pieces(&self, pin: &Pin) {
         let state = &mut *self.driver.state();
         let object = Object(pin.digest());
         let pieces = (0..pin.pieces()).filter_map(narrow).collect();
@@ -232,7 +242,6 @@ impl Checker {
         self.driver.feed_all(state, [Event::Corrupt { object, pieces }]);
         // This count tells running readers that their wrong bytes are already dropped.
         pin.mismatches.fetch_add(1, Ordering::SeqCst);
-        self.driver.metrics.digest_mismatches.inc();
     }
 
     /// Waits for the end of [`Checker::recheck_after_mismatch`]: a caller that tries again at once would get the
@@ -294,6 +303,11 @@ impl Checker {
                 self.drop_wrong(pin);
                 // Readers that wait for this check must fetch their pieces again.
                 self.driver.proofs_changed.notify_waiters();
+                let driver = self.driver.clone();
+                let refuted = pin.clone();
+                self.driver
+                    .tasks
+                    .spawn(async move { refutation::tell_members(&driver, &refuted).await });
                 let from = self.describe_sources(&sources);
                 tracing::error!(
                     %digest,

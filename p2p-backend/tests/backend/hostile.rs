@@ -105,39 +105,42 @@ impl MaliciousPeer {
 async fn verifying_reader_exposes_false_attestation() {
     // With this many groups the liar is the home node of some.
     let content = random_bytes(41_000_000);
-    let path = blob_path("some/repo", &content);
-    let registry = MockRegistry::with_blob(&content);
+    let first = Vec::from_iter(content.iter().rev().copied());
+    let registry = MockRegistry::start();
     let node = Node::start(&registry.host, 7, &[]);
     node.wait_for_members(1);
     let (attacker, _member, _dir) = MaliciousPeer::join(&node).await;
     node.wait_for_members(2);
-    let part = |at: usize, headers: &str| {
-        let end = (at + PIECE as usize).min(content.len());
-        let headers = format!("Range: bytes={at}-{}\r\nX-Shoal-Verifies: 1\r\n{headers}", end - 1);
-        let (status, bytes) = ask(&node.listen, "GET", &path, &headers).unwrap();
-        assert_eq!(status, 206);
-        (bytes == content[at..end], bytes.len() == end - at)
-    };
-    let mut lies = 0;
-    for at in (0..content.len()).step_by(PIECE as usize) {
-        if part(at, "") != (true, true) {
+    let count_lies = |content: &[u8]| {
+        let path = registry.blob("some/repo", content);
+        let is_right = |at: usize, headers: &str| {
+            let end = (at + PIECE as usize).min(content.len());
+            let headers = format!("Range: bytes={at}-{}\r\nX-Shoal-Verifies: 1\r\n{headers}", end - 1);
+            let (status, bytes) = ask(&node.listen, "GET", &path, &headers).unwrap();
+            assert_eq!(status, 206);
+            bytes == content[at..end]
+        };
+        let mut lies = 0;
+        for at in (0..content.len())
+            .step_by(PIECE as usize)
+            .filter(|at| !is_right(*at, ""))
+        {
             lies += 1;
             // As nydusd does when a chunk does not match its digest.
-            assert_eq!(
-                part(at, "X-Shoal-No-Peer: 1\r\n"),
-                (true, true),
+            assert!(
+                is_right(at, "X-Shoal-No-Peer: 1\r\n"),
                 "the registry's own bytes at {at}"
             );
             // The reader has these bytes before they are hashed.
-            node.wait_for_log(&["peer quarantined"]);
+            node.settle();
         }
-    }
-    assert_eq!(
-        lies,
-        1,
-        "one false attestation suffices; it sent {}",
-        attacker.reported.load(Ordering::SeqCst)
-    );
+        lies
+    };
+    // The registry may have misled the peer once, so the first blob costs it only the trust for that blob.
+    assert_eq!(count_lies(&first), 1);
+    assert_eq!(node.metric("nydus_p2p_swarm_quarantines_total"), 0);
+    assert_eq!(count_lies(&content), 1);
+    let path = blob_path("some/repo", &content);
     let peer = attacker.identity.peer().to_string();
     node.wait_for_log(&["WARN", "peer quarantined", "FalseAttestation", &peer]);
     // The liar gets no more requests, and reads succeed.
@@ -181,10 +184,13 @@ async fn wrong_peer_size_is_detected() {
     };
     next(3_000_000);
     assert_eq!(registry.take_requests(), []);
-    let name = next(2_000_000);
-    assert_eq!(registry.take_requests(), []);
-    assert_eq!(read(name, 1_000_000).0, 206);
-    assert_eq!(read(name, 2_500_000), (206, content[2_500_000..2_500_100].to_vec()));
+    for _ in 0..2 {
+        assert_eq!(node.metric("nydus_p2p_swarm_quarantines_total"), 0);
+        let name = next(2_000_000);
+        assert_eq!(registry.take_requests(), []);
+        assert_eq!(read(name, 1_000_000).0, 206);
+        assert_eq!(read(name, 2_500_000), (206, content[2_500_000..2_500_100].to_vec()));
+    }
     node.wait_for_log(&[
         "WARN",
         "peer quarantined",

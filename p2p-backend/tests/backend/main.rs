@@ -41,3 +41,4 @@ mod swarm;
 mod tls;
 mod uploads;
 mod upstreams;
+mod wrong_answer;

@@ -84,7 +84,7 @@ impl Scheduler {
         if let Some(claim) = before.claim().filter(|claim| claim.bytes != size) {
             // The origin of a scoped object may have told the peer that size.
             if let Some(peer) = claim.by.filter(|_| !object.is_scoped()) {
-                self.quarantine(peer, Misbehavior::Size, object.at(0));
+                self.blame_signer(peer, Misbehavior::Size, object.at(0));
             }
             self.auth.revoke_claimed(object);
             let pieces = self.catalog.get(object).have().clone();
@@ -155,11 +155,11 @@ impl Scheduler {
         }
     }
 
-    /// A hub's CDN may have sent the signer wrong bytes, so one such file costs only the trust in its attestations of
-    /// that file.
+    /// The origin may have given the signer a wrong answer, so one such blob costs only the trust in its attestations of
+    /// that blob. An upload has no origin.
     fn blame_signer(&mut self, peer: Peer, misbehavior: Misbehavior, at: Place) {
         let now = self.cx.now;
-        let has_excuse = self.catalog.is_file(at.object) && at.object.check() != Check::Put;
+        let has_excuse = at.object.check() != Check::Put;
         if !(has_excuse
             && self
                 .peers

@@ -178,6 +178,12 @@ fn begin_elsewhere(
     begin_asking(scheduler, numbers, caller, RequestMode::Home)
 }
 
+/// Uses up a peer's excuse that the origin has misled it, so that its next wrong blob quarantines it.
+fn catch_once(scheduler: &mut Scheduler, peer: Peer) {
+    let earlier = Object(Digest([0xee; 32]));
+    assert!(scheduler.peers.health.doubt(peer, earlier, at(100_000), at(1_000_000)));
+}
+
 fn grants(commands: &[Command]) -> Vec<u64> {
     let grant = |command: &Command| {
         if let Command::Grant { want } = command {

@@ -240,6 +240,7 @@ fn registry_correction_drops_wrong_size() {
     for (said, lies) in [(70_000, false), (70_001, true)] {
         let mut scheduler = new_scheduler(Config::default());
         scheduler.step(at(100_000), view(&[other(1)]));
+        catch_once(&mut scheduler, other(1));
         let (number, commands) = begin_elsewhere(&mut scheduler, &mut (1..200), None);
         let object = Object(Digest([number; 32]));
         let outgoing = asks(&commands)[0].0;
@@ -276,14 +277,18 @@ fn registry_correction_drops_wrong_size() {
 }
 
 #[test]
-fn conflict_blames_a_peer_only_if_the_object_has_a_check() {
-    for (object, is_blamed) in [
-        (OBJECT, true),
-        (Object::git([7; 20]), true),
-        (Object::unchecked(b"url"), false),
+fn conflict_quarantines_a_peer_only_at_its_second_object_with_a_check() {
+    for (object, is_second, is_blamed) in [
+        (OBJECT, false, false),
+        (OBJECT, true, true),
+        (Object::git([7; 20]), true, true),
+        (Object::unchecked(b"url"), true, false),
     ] {
         let mut scheduler = new_scheduler(Config::default());
         scheduler.step(at(100_000), view(&[other(1)]));
+        if is_second {
+            catch_once(&mut scheduler, other(1));
+        }
         let pieces = [0, 1]
             .map(|piece| {
                 (
@@ -425,6 +430,7 @@ fn peer_is_blamed_for_a_mismatch_only_once_the_registry_is_right() {
     ] {
         let mut scheduler = new_scheduler(Config::default());
         scheduler.step(at(100_000), view(&[other(1)]));
+        catch_once(&mut scheduler, other(1));
         let pieces = vec![(
             0,
             protocol::PieceAttestation {
@@ -471,6 +477,7 @@ fn accusation_outlasts_a_second_mismatch_if_its_read_was_right() {
         let mut scheduler = new_scheduler(Config::default());
         let now = at(100_000);
         scheduler.step(now, view(&[other(1)]));
+        catch_once(&mut scheduler, other(1));
         let pieces = vec![(
             0,
             protocol::PieceAttestation {

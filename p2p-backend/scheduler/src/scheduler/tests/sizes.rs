@@ -78,6 +78,7 @@ fn peer_size_grants_no_access() {
 #[test]
 fn late_peer_size_is_accepted_or_checked() {
     let (mut scheduler, object, outgoing, liar) = beginning(Trust::Members);
+    catch_once(&mut scheduler, liar);
     assert!(stated_sizes(&scheduler.step(at(100_001), Event::SizeUnknown { object })).is_empty());
     let commands = scheduler.step(
         at(100_002),

@@ -1,0 +1,60 @@
+//! Tells the other members that a blob has failed its digest. They may hold the same wrong answer of its origin, and a
+//! node that has only some of the pieces would never find out.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use nydus_rafs::Digest;
+use nydus_scheduler::grid::Check;
+use nydus_scheduler::{Object, Peer};
+
+use super::Driver;
+use crate::cache::store::Pin;
+use crate::cluster::PeerRoute;
+
+/// The name of the blob in the cache. The empty answer comes once the receiver has dropped its unproved pieces.
+pub(crate) const REFUTED: PeerRoute = PeerRoute("/swarm/1/refuted");
+
+/// Members that are told at once.
+const CONCURRENCY: usize = 256;
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An upload has no origin from which the pieces could be read again.
+fn has_origin(digest: Digest) -> bool {
+    Object(digest).check() != Check::Put
+}
+
+/// Returns when all members have answered or timed out. If one of them has told this node, they know already.
+pub(super) async fn tell_members(driver: &Driver, pin: &Pin) {
+    if !has_origin(pin.digest()) || pin.is_refuted_by_peer.load(Ordering::SeqCst) {
+        return;
+    }
+    let body = Bytes::copy_from_slice(&pin.digest().0);
+    let tell = async |(peer, _)| drop(driver.peers.ask(peer, REFUTED, body.clone(), TIMEOUT).await);
+    futures::stream::iter(driver.peers.other_members())
+        .for_each_concurrent(CONCURRENCY, tell)
+        .await;
+}
+
+/// Answers [`REFUTED`]. Pieces are dropped only once, because later ones are their replacements.
+pub(crate) async fn answer_peer(driver: Arc<Driver>, from: Peer, body: Bytes) -> Option<Bytes> {
+    let digest = Digest(*body.first_chunk()?);
+    if let Some(pin) = driver.store.pin_if_awake(&digest)
+        && has_origin(digest)
+        && !pin.proved()
+        && pin.mismatches.load(Ordering::SeqCst) == 0
+        && !pin.is_refuted_by_peer.swap(true, Ordering::SeqCst)
+    {
+        tracing::warn!(
+            digest = %pin.stated_digest(),
+            peer = %from,
+            "a peer has found that this blob does not match its digest; dropping its unverified pieces"
+        );
+        let checker = driver.checker();
+        driver.tasks.blocking(move || checker.drop_pieces(&pin)).await;
+    }
+    Some(Bytes::new())
+}
