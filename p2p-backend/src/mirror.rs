@@ -309,12 +309,8 @@ impl Mirror {
             .pod_listener
             .map(|listener| (listener, front.routes(Listener::Pods)));
         let health = health_routes(self.health.clone());
-        let metrics = metrics_routes(services, proxy).merge(status_routes(
-            services,
-            &self.features,
-            self.shows_private_names,
-            in_cluster,
-        ));
+        let metrics =
+            metrics_routes(services, proxy).merge(status_routes(&self.features, self.shows_private_names, in_cluster));
 
         let mut serving = JoinSet::new();
         let listeners = [(mirror, answers), (healthy, health), (numbers, metrics)]
@@ -439,10 +435,10 @@ async fn drain_requests(serving: &mut JoinSet<()>, end: tokio::time::Instant, li
 }
 
 /// Serves the status page, and in a cluster the overview.
-fn status_routes(services: &Services, features: &Features, shows_private_names: bool, in_cluster: bool) -> Router {
+fn status_routes(features: &Features, shows_private_names: bool, in_cluster: bool) -> Router {
     let page = status::page::routes(features.status.clone(), shows_private_names);
     if in_cluster {
-        page.merge(overview(&Overview::new(services)))
+        page.merge(overview(&features.status.overview))
     } else {
         page
     }
@@ -606,7 +602,7 @@ fn overview(overview: &Arc<Overview>) -> Router {
         )
         .route(
             "/swarm/blobs",
-            handler(|overview| Json(overview.blobs()).into_response()),
+            handler(|overview| Json(overview.public_blobs()).into_response()),
         )
 }
 

@@ -84,6 +84,8 @@ pub(crate) struct Names(Mutex<Table>);
 struct Table {
     names: HashMap<Key, Name>,
     blobs: usize,
+    /// The blobs that need no credential. A public name may have others too, as a gated model has.
+    public_blobs: HashSet<Key>,
     /// The tags that have led to indexes and manifests.
     tags: Lru<Key, String, { 4 * MAX_NAMES }>,
     is_changed: bool,
@@ -134,9 +136,21 @@ impl Table {
             let Some(least) = self.names.values().filter(|name| name.key != key).min_by_key(worth) else {
                 break;
             };
-            self.blobs -= self.names.remove(&least.key.clone()).map_or(0, |name| name.blobs.len());
+            let least = self.names.remove(&least.key.clone()).unwrap_or_default();
+            self.blobs -= least.blobs.len();
+            self.set_public(least.blobs.into_keys(), false);
         }
         self.names.get_mut(&key).expect("it was kept")
+    }
+
+    fn set_public(&mut self, blobs: impl IntoIterator<Item = Key>, is_public: bool) {
+        for blob in blobs {
+            self.is_changed |= if is_public {
+                self.public_blobs.insert(blob)
+            } else {
+                self.public_blobs.remove(&blob)
+            };
+        }
     }
 
     fn note_tag(&mut self, origin: &str, digest: &Digest, tag: &str) {
@@ -163,7 +177,9 @@ impl Names {
         let name = table.note(key(&[text.as_bytes(), version]), Rank::Full, &text, [(object.0, size)]);
         let is_news = is_public && !name.is_public;
         name.is_public |= is_public;
+        let blob = Some(key(&[&object.0.0])).filter(|blob| name.blobs.contains_key(blob));
         table.is_changed |= is_news;
+        table.set_public(blob, is_public);
     }
 
     pub(crate) fn note_tag(&self, origin: &str, digest: &Digest, tag: &str) {
@@ -205,23 +221,51 @@ impl Names {
             .is_some_and(|name| !name.is_public && !std::mem::replace(&mut name.was_asked, true))
     }
 
+    /// Marks an image or a repository as public, with the blobs that it has now.
     pub(crate) fn publish(&self, key: Key) {
         let mut table = lock(&self.0);
-        let was_public = table
-            .names
-            .get_mut(&key)
-            .map(|name| std::mem::replace(&mut name.is_public, true));
-        table.is_changed |= was_public == Some(false);
+        let Some(name) = table.names.get_mut(&key) else { return };
+        let was_public = std::mem::replace(&mut name.is_public, true);
+        let blobs = Vec::from_iter(name.blobs.keys().copied());
+        table.is_changed |= !was_public;
+        table.set_public(blobs, true);
     }
 
-    /// Returns the recently used names that are not known to be public, each with the access that would show it.
+    /// Hides a repository, its images and their blobs: it has refused an anonymous caller.
+    pub(crate) fn withdraw(&self, origin: &str) {
+        let is_its = |text: &str| {
+            text.strip_prefix(origin)
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with([':', '@']))
+        };
+        let mut table = lock(&self.0);
+        let mut blobs = Vec::new();
+        for name in table
+            .names
+            .values_mut()
+            .filter(|name| name.is_public && is_its(&name.text))
+        {
+            name.is_public = false;
+            blobs.extend(name.blobs.keys());
+        }
+        table.is_changed |= !blobs.is_empty();
+        table.set_public(blobs, false);
+    }
+
+    pub(crate) fn is_public_blob(&self, blob: &Digest) -> bool {
+        lock(&self.0).public_blobs.contains(&key(&[&blob.0]))
+    }
+
+    /// Returns the recently used names of which something is not known to be public, each with the access that would
+    /// show it.
     pub(crate) fn unsettled(&self) -> Vec<(Key, Access)> {
         let table = lock(&self.0);
         let since = seconds_since_1970().saturating_sub(SETTLING);
+        let is_settled =
+            |name: &Name| name.is_public && name.blobs.keys().all(|blob| table.public_blobs.contains(blob));
         let recent = table
             .names
             .values()
-            .filter(|name| !name.is_public && name.used >= since);
+            .filter(|name| name.used >= since && !is_settled(name));
         recent
             .filter_map(|name| Some((name.key, name.anonymous_access.clone()?)))
             .collect()
@@ -248,24 +292,20 @@ impl Names {
         let mut table = lock(&self.0);
         table.names = names.into_iter().map(|name| (name.key, name)).collect();
         table.blobs = table.names.values().map(|name| name.blobs.len()).sum();
+        table.public_blobs = serde_json::from_slice(&saved.table).unwrap_or_default();
     }
 
     /// Keeps them as a private document, if they have changed.
     pub(crate) async fn save(&self, documents: &Arc<Documents>) {
         if std::mem::take(&mut lock(&self.0).is_changed) {
-            let body = serde_json::to_vec(&self.all())
-                .expect("strings and numbers can be encoded")
-                .into();
-            documents
-                .keep(
-                    document_key(),
-                    &Document {
-                        body,
-                        ..Document::default()
-                    },
-                    None,
-                )
-                .await;
+            let body = serde_json::to_vec(&self.all()).expect("strings and numbers can be encoded");
+            let public_blobs = serde_json::to_vec(&lock(&self.0).public_blobs).expect("numbers can be encoded");
+            let document = Document {
+                body: body.into(),
+                table: public_blobs.into(),
+                ..Document::default()
+            };
+            documents.keep(document_key(), &document, None).await;
         }
     }
 }

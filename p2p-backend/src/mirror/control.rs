@@ -2,6 +2,7 @@
 //!
 //! | request | what it does |
 //! | --- | --- |
+//! | `GET /swarm/blobs` | lists all cached blobs, of which the metrics listener shows only the public ones |
 //! | `POST /swarm/forget/sha256:…` | deletes a blob on all members, with a tombstone for 24 h; returns how many it reaches |
 //! | `/cache`, `/cache/prune`, `/cache/verify` | see [`nydus_control::socket`] |
 //! | `/files`, `/images`, `/puts`, `/cache/pin`, `/cache/unpin`, `/cache/rm` | see [`nydus_control::socket::collections`] |
@@ -145,7 +146,11 @@ impl Control {
             .route("/profiles/{*origin}", get(startup_profile))
             .route("/cache/verify", post(verify));
         if self.in_cluster {
-            router = router.route("/swarm/forget/{digest}", post(forget));
+            let overview = features.status.overview.clone();
+            let blobs = move || json_from_blocking(move || overview.blobs());
+            router = router
+                .route("/swarm/blobs", get(blobs))
+                .route("/swarm/forget/{digest}", post(forget));
         }
         router
             .with_state(services.clone())

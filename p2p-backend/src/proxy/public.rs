@@ -249,6 +249,7 @@ impl PublicRecords {
 
     /// Stops this node from using the records that a repository has so far: it has refused an anonymous caller.
     pub(super) async fn close(&self, origin: &str) {
+        self.names.withdraw(origin);
         let head = Head {
             fetched: seconds_since_1970(),
             is_refusal: true,

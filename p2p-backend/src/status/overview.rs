@@ -3,12 +3,15 @@
 use std::sync::Arc;
 
 use nydus_control::socket::CachedBlob;
+use nydus_rafs::Digest;
 use nydus_registry::overview::{Blob, Diagnosis, Peer, Status};
 
 use crate::cache::store::{Inspector, Store};
 use crate::cluster::member::{Member, Standing};
 use crate::counters::{Metrics, SourceLabel};
+use crate::names::Names;
 use crate::peers::{Peers, find};
+use crate::proxy::naming::Naming;
 use crate::services::Services;
 
 fn standing(member: &Member) -> String {
@@ -26,14 +29,18 @@ pub(crate) struct Overview {
     store: Arc<Store>,
     peers: Arc<Peers>,
     metrics: Arc<Metrics>,
+    names: Arc<Names>,
+    naming: Arc<Naming>,
 }
 
 impl Overview {
-    pub(crate) fn new(services: &Services) -> Arc<Self> {
+    pub(crate) fn new(services: &Services, naming: &Arc<Naming>) -> Arc<Self> {
         Arc::new(Self {
             store: services.store.clone(),
             peers: services.peers.clone(),
             metrics: services.metrics.clone(),
+            names: services.names.clone(),
+            naming: naming.clone(),
         })
     }
 
@@ -84,8 +91,18 @@ impl Overview {
         node.table().iter().map(describe).collect()
     }
 
-    /// Lists the cached blobs.
+    /// Lists the cached blobs that callers have read without a credential. A digest can be enough to read the others.
+    pub(crate) fn public_blobs(&self) -> Vec<Blob> {
+        self.naming.settle_names();
+        self.list(|name| self.names.is_public_blob(name))
+    }
+
+    /// Lists all cached blobs, for the control socket.
     pub(crate) fn blobs(&self) -> Vec<Blob> {
+        self.list(|_| true)
+    }
+
+    fn list(&self, shows: impl Fn(&Digest) -> bool) -> Vec<Blob> {
         let stated = self.store.stated_digests();
         let describe = |(name, blob, proved): (_, CachedBlob, _)| Blob {
             digest: format!("sha256:{}", stated.get(&name).unwrap_or(&name)),
@@ -93,7 +110,8 @@ impl Overview {
             stored_bytes: blob.cached,
             proved,
         };
-        let mut blobs: Vec<Blob> = Inspector::of(&self.store).list().into_iter().map(describe).collect();
+        let cached = Inspector::of(&self.store).list().into_iter();
+        let mut blobs: Vec<Blob> = cached.filter(|(name, ..)| shows(name)).map(describe).collect();
         blobs.sort_by(|one, other| one.digest.cmp(&other.digest));
         blobs
     }

@@ -3,10 +3,12 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::ops::Deref;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 
 use nix::sys::signal::Signal;
+use nydus_backend::overview::Blob;
 use nydus_test_support::jobs;
 use nydus_test_support::mirror::{Config, Mirror};
 use nydus_test_support::registry::MockRegistry;
@@ -79,6 +81,19 @@ impl Node {
 
     pub(crate) fn get_as(&self, path: &str, token: &str) -> (u16, Vec<u8>) {
         ask(&self.listen, "GET", path, &format!("Authorization: {token}\r\n")).unwrap()
+    }
+
+    /// Returns the blobs that the status port shows.
+    pub(crate) fn public_blobs(&self) -> Vec<Blob> {
+        serde_json::from_slice(&ask(&self.metrics_listen, "GET", "/swarm/blobs", "").unwrap().1).unwrap()
+    }
+
+    /// Returns the blobs that the control socket shows.
+    pub(crate) fn blobs(&self) -> Vec<Blob> {
+        let mut stream = UnixStream::connect(self.dir.path().join("data/control.sock")).unwrap();
+        stream.write_all(b"GET /swarm/blobs HTTP/1.0\r\n\r\n").unwrap();
+        let answer = std::io::read_to_string(stream).unwrap();
+        serde_json::from_str(answer.lines().last().unwrap()).unwrap()
     }
 
     pub(crate) fn peer_bytes(&self) -> u64 {

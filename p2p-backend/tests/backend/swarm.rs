@@ -5,7 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use nydus_backend::overview::{Blob, Peer, Status};
+use nydus_backend::overview::{Peer, Status};
 use nydus_test_support::registry::{ANY, MockRegistry, Mode, blob_path};
 use nydus_test_support::wait;
 
@@ -77,8 +77,7 @@ fn simultaneous_nodes_fetch_blob_once() {
                 .collect::<Vec<_>>(),
             [&status.peer]
         );
-        let (_, blobs) = ask(&node.metrics_listen, "GET", "/swarm/blobs", "").unwrap();
-        let blobs: Vec<Blob> = serde_json::from_slice(&blobs).unwrap();
+        let blobs = node.public_blobs();
         assert!(blobs[0].proved && blobs[0].stored_bytes == content.len() as u64);
     }
 }
@@ -520,7 +519,7 @@ fn forget(node: &Node, path: &str) {
 }
 
 fn holds_nothing(node: &Node) -> bool {
-    ask(&node.metrics_listen, "GET", "/swarm/blobs", "").unwrap().1 == b"[]"
+    node.blobs().is_empty()
 }
 
 #[test]

@@ -12,11 +12,14 @@ use nydus_control::client::Client;
 use nydus_registry::overview::{Blob, Delivery, Diagnosis, Peer};
 use serde::de::DeserializeOwned;
 
+const DEFAULT_ADDRESS: &str = "127.0.0.1:4002";
+const BLOBS: &str = "/swarm/blobs";
+
 #[derive(Debug, Args)]
 pub(super) struct Options {
-    /// Metrics address of nydus-p2p (`metrics_listen`)
-    #[arg(long, global = true, value_name = "ADDRESS", default_value = "127.0.0.1:4002")]
-    address: String,
+    /// Metrics address of nydus-p2p (`metrics_listen`) [default: 127.0.0.1:4002]
+    #[arg(long, global = true, value_name = "ADDRESS")]
+    address: Option<String>,
     #[command(subcommand)]
     command: Command,
 }
@@ -27,8 +30,12 @@ enum Command {
     Status,
     /// List the nodes of the cluster
     Peers,
-    /// List the cached blobs
-    Blobs,
+    /// List the cached blobs: all of them for root, and the public ones for other users or with --address
+    Blobs {
+        /// Control socket of nydus-p2p [default: control.sock in the `data_dir` of its configuration]
+        #[arg(long, value_name = "PATH")]
+        socket: Option<PathBuf>,
+    },
     /// Delete a blob on all nodes, and do not cache it for 24 h
     Forget {
         /// The blob: sha256: and 64 hex digits
@@ -41,30 +48,49 @@ enum Command {
 
 /// Runs a subcommand and returns its output.
 pub(super) async fn run(Options { address, command }: &Options, raw: bool) -> anyhow::Result<String> {
-    let path = match command {
-        Command::Status => "/swarm/status",
-        Command::Peers => "/swarm/peers",
-        Command::Blobs => "/swarm/blobs",
-        Command::Forget {
-            digest,
-            socket: Some(socket),
-        } => return forget(digest, socket).await,
-        Command::Forget { digest, socket: None } => {
-            return forget(digest, &crate::cache::places::mirror_dir(None)?.join("control.sock")).await;
-        }
+    let text = match (command, address) {
+        (Command::Forget { digest, socket }, _) => return forget(digest, &control_socket(socket.as_deref())?).await,
+        (Command::Status, _) => query(address.as_deref(), "/swarm/status").await?,
+        (Command::Peers, _) => query(address.as_deref(), "/swarm/peers").await?,
+        (Command::Blobs { socket: Some(socket) }, _) => all_blobs(socket).await?,
+        (Command::Blobs { socket: None }, address) => match own_socket().filter(|_| address.is_none()) {
+            Some(socket) => all_blobs(&socket).await?,
+            None => query(address.as_deref(), BLOBS).await?,
+        },
     };
-    let text = ask(&Client::tcp(address), Request::get(path).header("host", address)).await;
-    let text = text.with_context(|| {
-        format!("cannot query nydus-p2p at {address}; check that it runs and that this is its metrics_listen")
-    })?;
     if raw {
         return Ok(String::from_utf8_lossy(&text).into_owned());
     }
     Ok(match command {
         Command::Peers => peers(&parse::<Vec<Peer>>(&text)?),
-        Command::Blobs => blobs(&parse::<Vec<Blob>>(&text)?),
+        Command::Blobs { .. } => blobs(&parse::<Vec<Blob>>(&text)?),
         _ => status(parse::<Option<Diagnosis>>(&text)?.as_ref()),
     })
+}
+
+async fn query(address: Option<&str>, path: &str) -> anyhow::Result<Bytes> {
+    let address = address.unwrap_or(DEFAULT_ADDRESS);
+    let text = ask(&Client::tcp(address), Request::get(path).header("host", address)).await;
+    text.with_context(|| {
+        format!("cannot query nydus-p2p at {address}; check that it runs and that this is its metrics_listen")
+    })
+}
+
+fn control_socket(named: Option<&Path>) -> anyhow::Result<PathBuf> {
+    match named {
+        Some(socket) => Ok(socket.to_owned()),
+        None => Ok(crate::cache::places::mirror_dir(None)?.join("control.sock")),
+    }
+}
+
+/// Returns the control socket of this node's mirror, if this user may enter its `data_dir`.
+fn own_socket() -> Option<PathBuf> {
+    control_socket(None).ok().filter(|socket| socket.exists())
+}
+
+async fn all_blobs(socket: &Path) -> anyhow::Result<Bytes> {
+    let text = ask(&Client::unix(socket), Request::get(BLOBS)).await;
+    text.with_context(|| format!("cannot query nydus-p2p at {}; check that it runs", socket.display()))
 }
 
 async fn forget(digest: &str, socket: &Path) -> anyhow::Result<String> {
