@@ -25,8 +25,7 @@ use crate::tasks::Tasks;
 const LINGER: u64 = 3600;
 /// The same for one with claims.
 const LINGER_WITH_CLAIMS: u64 = 30 * 86_400;
-/// Seconds after which the documents of a pinned model are renewed: they serve an outage only for the source's
-/// `offline`.
+/// Seconds after which the documents of a pinned model are renewed: they serve an outage only for a month.
 const RENEWAL: u64 = 86_400;
 
 /// Keeps collections in the cache, and releases them.

@@ -47,7 +47,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::counters::{Metrics, ResponseLabels};
 use crate::origin::{Credential, Listener, Origin};
 use crate::scope::Scopes;
-use crate::serve::conditional::Precondition;
+use crate::serve::conditional::{self, Precondition};
 use crate::serve::{prefetch, range};
 use crate::services::Services;
 use crate::settings::{Settings, canonical};
@@ -439,6 +439,11 @@ impl Proxy {
                 whole: matches!(parsed.target, Target::Blob { .. })
                     && !parsed.head
                     && range::is_all(headers.get(RANGE).and_then(|range| range.to_str().ok())),
+                revalidates: match parsed.target {
+                    Target::Blob { .. } => conditional::revalidates(parsed.head, headers),
+                    Target::Manifest { .. } => true,
+                    _ => false,
+                },
                 is_containerd: parsed.containerd.is_some(),
                 is_bulk: headers.contains_key(BULK),
                 urgency: parsed.urgency,

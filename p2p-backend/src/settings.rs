@@ -121,7 +121,7 @@ impl Default for Settings {
             min_free: None,
             trust_peer_sums: false,
             relay_challenges: false,
-            stale_tags: true,
+            stale_tags: false,
             pod_listen: None,
             pod_registries: false,
             show_private_names: false,

@@ -64,6 +64,11 @@ pub(crate) const REGISTRY: &str = "x-dragonfly-registry";
 /// The mirrors that a request has passed, for loop detection.
 pub(crate) const HOPS: &str = "x-shoal-hops";
 
+/// An origin counts as down for this long after a request has timed out, unless it answers another one.
+pub(crate) const DOWN_FOR: Duration = Duration::from_secs(60);
+/// Such an origin is still asked, and has this long to show that it is back.
+pub(crate) const WAIT_WHILE_DOWN: Duration = Duration::from_secs(1);
+
 fn label(via: Upstream) -> SourceLabel {
     SourceLabel {
         source: if via == Upstream::Registry {
@@ -105,6 +110,8 @@ pub(crate) struct Call<'a> {
     pub(crate) size: Option<u64>,
     /// Its answer authorizes the caller.
     pub(crate) authorizes: bool,
+    /// No earlier grant will do for that, here or at an upstream mirror.
+    pub(crate) revalidates: bool,
     /// A mirror must ask its own upstream, whatever it has cached.
     pub(crate) confirms: bool,
     /// Without `authorization`, the mirror answers the registry's challenge itself.
@@ -188,6 +195,11 @@ impl Upstreams {
         self.links.whole_blob
     }
 
+    /// Returns how long a registry may be silent about a caller's right before it counts as down.
+    pub(crate) fn revalidation(&self) -> Duration {
+        self.links.revalidation
+    }
+
     /// Closes the spools and responses that nothing has used for a while; with `now`, all spools that nothing reads.
     pub(crate) fn close_idle(&self, now: bool) {
         self.spools.end_abandoned(self.abandon_after);
@@ -222,7 +234,8 @@ impl Upstreams {
 
         // An earlier response that has ignored its range may bring these bytes too: from its temporary file (spool), or
         // else from its body if that is still open.
-        if let Some((name, range)) = &part
+        let reusable = part.as_ref().filter(|_| !(call.authorizes && call.revalidates));
+        if let Some((name, range)) = reusable
             && let Some(whole) = self
                 .spools
                 .find(name)
@@ -230,10 +243,7 @@ impl Upstreams {
         {
             return self.part_of(whole, range.clone(), call).await;
         }
-        if let Some(part) = part
-            .as_ref()
-            .and_then(|(name, range)| self.streams.resume(name, call, range))
-        {
+        if let Some(part) = reusable.and_then(|(name, range)| self.streams.resume(name, call, range)) {
             return partial(part.size, part.left.clone(), Payload::Streamed(part.into()), call);
         }
 

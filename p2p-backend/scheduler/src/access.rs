@@ -1,9 +1,9 @@
 //! The authorization cache: the registries' answers about which caller may read which blob.
 //!
 //! A cached piece was fetched with one caller's token. Another caller gets it only if the registry lets its own token
-//! read the same digest in the same repository. A grant is fresh for [`Config::grant`], or for [`Config::public`] and
-//! all callers if it needed no token. For [`Config::grace`] after that it is stale: good only while the registry cannot
-//! be asked. Keys are keyed hashes, of no use elsewhere.
+//! read the same digest in the same repository. A grant is fresh for [`Config::grant`], and holds for all callers if it
+//! needed no token. For [`Config::grace`] after that it is stale: good only while the registry cannot be asked. The
+//! grace of a public grant begins after [`Config::public`]. Keys are keyed hashes, of no use elsewhere.
 //!
 //! The grants of one caller in one repository are neighbors, so a refusal ends them together, also after a restart.
 
@@ -225,13 +225,13 @@ impl AuthCache {
     /// The same, fresh for `limit` at most.
     pub(crate) fn grant_for(&mut self, access: &Access, size: Option<u64>, limit: Duration, now: Time) {
         let public = access.caller.is_none().then_some(access.object);
-        let fresh_until = now + limit.min(if public.is_some() { self.public } else { self.private });
+        let lasts = limit.min(if public.is_some() { self.public } else { self.private });
         self.insert(
             access,
             Grant {
                 size,
-                fresh_until,
-                expiry: fresh_until + self.grace,
+                fresh_until: now + lasts.min(self.private),
+                expiry: now + lasts + self.grace,
                 public,
             },
         );
@@ -400,10 +400,9 @@ mod tests {
 
     #[test]
     fn grants_go_stale_then_expire() {
-        for (caller, fresh) in [(ANN, 300), (None, 3600)] {
+        for (caller, lasts) in [(ANN, 300), (None, 3600)] {
             let (cache, access) = granted(caller);
-            let found =
-                [fresh - 1, fresh, fresh + 3599, fresh + 3600].map(|time| cache.lookup(&access.by(ANN), at(time)));
+            let found = [299, 300, lasts + 3599, lasts + 3600].map(|time| cache.lookup(&access.by(ANN), at(time)));
             assert_eq!(found, [Fresh(SIZE), Stale(SIZE), Stale(SIZE), Unknown]);
         }
     }

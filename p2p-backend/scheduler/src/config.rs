@@ -70,7 +70,7 @@ pub struct Config {
     pub quarantine: Duration,
     /// How long a caller's grant is fresh.
     pub grant: Duration,
-    /// How long a public grant is fresh.
+    /// How long a public grant lasts before its grace. It is fresh for `grant` at most.
     pub public: Duration,
     /// How long either is stale afterwards.
     pub grace: Duration,

@@ -47,6 +47,8 @@ pub struct Reader {
     pub caller: Caller,
     /// It was granted before, and may read to its end.
     pub authorized: bool,
+    /// Only the registry's next answer authorizes it: no cached grant, and no peer's word.
+    pub revalidates: bool,
     /// It verifies the bytes against its own digests.
     pub verifies: bool,
     /// It got wrong bytes, and accepts only the registry's.

@@ -26,6 +26,11 @@ const EVICTION_POLL: Duration = Duration::from_millis(200);
 /// The blobs that are pinned or put, and so neither evicted nor offloaded, with their sizes.
 pub(crate) type Retained = HashMap<Digest, u64>;
 
+/// Returns the key that is retained for a URL by which something is pinned.
+pub(crate) fn alias_key(url: &str) -> Digest {
+    Digest(blake3::derive_key("shoal pins: an alias", url.as_bytes()))
+}
+
 fn cost(blobs: &Retained) -> u64 {
     blobs.values().fold(0, |sum, size| {
         sum.saturating_add(size.div_ceil(BLOCK).saturating_mul(BLOCK))

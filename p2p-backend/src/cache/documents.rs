@@ -119,6 +119,11 @@ impl DocumentStore {
         lock(&self.index).entries.contains_key(key)
     }
 
+    /// Whether a pin keeps the document or the blob with this key.
+    pub(crate) fn is_pinned(&self, key: &Digest) -> bool {
+        self.store.retained().contains_key(key)
+    }
+
     /// Returns the documents that describe a file. Blocks.
     pub(crate) fn files(&self) -> impl Iterator<Item = Document> {
         let small = |(key, entry): (&Digest, &Entry)| (entry.allocated <= LARGE).then_some(*key);

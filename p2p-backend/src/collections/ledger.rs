@@ -24,7 +24,7 @@ use super::address::Address;
 use super::listing::Listing;
 use super::put::PutId;
 use super::removals::Removals;
-use crate::cache::accounting::Retained;
+use crate::cache::accounting::{Retained, alias_key};
 use crate::cache::document::seconds_since_1970;
 use crate::cache::store::{Inspector, Store};
 use crate::tasks::Tasks;
@@ -186,6 +186,7 @@ impl Ledger {
                     .iter()
                     .filter_map(|key| Some((key.parse::<Digest>().ok()?, 0))),
             );
+            all.extend(record.aliases.iter().map(|url| (alias_key(url), 0)));
         }
         reservations.retain(|reservation| reservation.upgrade().map(|blobs| all.extend(&*blobs)).is_some());
         all

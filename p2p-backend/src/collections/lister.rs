@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
@@ -20,6 +21,7 @@ use crate::sources::catalog::{Catalog, is_usable};
 use crate::sources::{Failure, Snapshot};
 use crate::upstream::hub::{ERROR_CODE, NO_REVISION, consent};
 use crate::upstream::source::path;
+use crate::upstream::source::question::Validation;
 
 /// Listings that stay in memory.
 const MAX_LISTINGS: usize = 256;
@@ -338,7 +340,9 @@ impl Lister {
             .distinct()
             .max_by_key(|file| (consent::protects(&file.path), file.size))
         {
-            self.reader.admit(largest, caller).await?;
+            self.reader
+                .admit_by(largest, caller, Validation::Right(Instant::now()))
+                .await?;
         }
         Ok(listing)
     }
@@ -414,7 +418,10 @@ impl Lister {
 
     async fn list_file(&self, address: &Address, name: &str, locator: &str, caller: &Caller) -> Result<Listing, Error> {
         let credential = self.catalog.credential(name, &caller.credential, caller.listener)?;
-        let (context, size) = self.catalog.admit(name, locator, &credential, true).await?;
+        let (context, size) = self
+            .catalog
+            .admit(name, locator, &credential, Validation::Name(Instant::now()))
+            .await?;
         let file = File::of_access(path::decode(locator), size, &context.access);
         // That of the access may be shortened.
         let origin = file.origin.replacen(

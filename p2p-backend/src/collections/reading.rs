@@ -32,6 +32,7 @@ use crate::transfer::range_reader::RangeReader;
 use crate::transfer::readers::PieceSubscriptions;
 use crate::transfer::verification::Verification;
 use crate::upstream::Upstreams;
+use crate::upstream::source::question::Validation;
 
 /// Files that are read at once.
 const CONCURRENCY: usize = 8;
@@ -75,8 +76,18 @@ impl Reader {
         })
     }
 
-    /// Authorizes the caller for a file at its origin, and returns the context with which to read it.
+    /// Calls [`Self::admit_by`] where a recent grant will do.
     pub(crate) async fn admit(&self, file: &File, caller: &Caller) -> Result<FetchContext, Error> {
+        self.admit_by(file, caller, Validation::Recent).await
+    }
+
+    /// Authorizes the caller for a file at its origin, and returns the context with which to read it.
+    pub(crate) async fn admit_by(
+        &self,
+        file: &File,
+        caller: &Caller,
+        validation: Validation,
+    ) -> Result<FetchContext, Error> {
         let access = |caller| Access {
             caller,
             object: file.object,
@@ -114,8 +125,7 @@ impl Reader {
             }
             Origin::Source { name, locator } => {
                 let credential = self.catalog.credential(name, &caller.credential, caller.listener)?;
-                // `false` accepts fresh cached metadata without asking the source again.
-                self.catalog.admit(name, locator, &credential, false).await?
+                self.catalog.admit(name, locator, &credential, validation).await?
             }
             Origin::Registry { registry, repo } => {
                 let theirs = caller.credential.authorization.as_ref();
@@ -129,6 +139,7 @@ impl Reader {
                         authorization,
                         ..Credential::default()
                     },
+                    revalidates: validation != Validation::Recent,
                     ..context
                 };
                 let size = self.blobs.admit_blob(&context).await.map_err(Error::from);

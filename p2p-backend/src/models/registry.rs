@@ -1,7 +1,7 @@
 //! Serves collections as images by the registry protocol, under this mirror's own address.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::body::Body;
@@ -33,12 +33,13 @@ use crate::origin::{Listener, Origin, PUT_SOURCE, is_repo};
 use crate::proxy::request::{NO_PEER, Refused, is_tag, urgency};
 use crate::proxy::{CONTENT_DIGEST, Proxy, ping};
 use crate::serve::prefetch::VERIFIES;
-use crate::serve::range;
 use crate::serve::range::Wanted;
+use crate::serve::{conditional, range};
 use crate::services::Services;
 use crate::sources::catalog::Catalog;
 use crate::transfer::context::FetchContext;
 use crate::upstream::REGISTRY;
+use crate::upstream::source::question::Validation;
 
 /// How long a pull waits for a proof. containerd gives up on headers after 30 s, and asks again after 429.
 const PATIENCE: Duration = Duration::from_secs(25);
@@ -280,7 +281,12 @@ impl ModelRegistry {
                 .require_alive(id)
                 .map_err(|error| error.about(&listing.address))?;
         }
-        let context = self.reader.admit(file, caller).await?;
+        let validation = if conditional::revalidates(request.method == Method::HEAD, headers) {
+            Validation::Right(Instant::now())
+        } else {
+            Validation::Recent
+        };
+        let context = self.reader.admit_by(file, caller, validation).await?;
 
         // A pending verification of private files needs this reader's credential.
         self.models.note_reader(listing, caller);

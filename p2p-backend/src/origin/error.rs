@@ -175,6 +175,10 @@ impl UpstreamError {
         )
     }
 
+    pub(crate) fn is_rate_limit(&self) -> bool {
+        matches!(self, Self::Busy { .. } | Self::Limited { .. })
+    }
+
     /// Whether another credential may fare better.
     pub(crate) fn concerns_credential(&self) -> bool {
         matches!(self, Self::Refused { .. } | Self::Limited { .. })

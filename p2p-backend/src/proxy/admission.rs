@@ -1,4 +1,5 @@
-//! Admits a request: by a fresh grant, else by the registry's answer, else during an outage by a stale grant.
+//! Admits a request: by a fresh grant, else by the registry's answer, else during an outage by a stale grant. For a
+//! manifest or a whole blob no grant is fresh, and a slow registry is no outage.
 
 mod decision;
 
@@ -26,8 +27,8 @@ use crate::tasks::Tasks;
 use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::readers::PieceSubscriptions;
-use crate::upstream::Upstreams;
 use crate::upstream::refusal::Revocation;
+use crate::upstream::{DOWN_FOR, Upstreams, WAIT_WHILE_DOWN};
 use decision::{Decision, Facts, RegistryAnswer};
 
 /// Interval between checks at a registry that timed out.
@@ -38,7 +39,9 @@ const MAX_SILENT: usize = 1024;
 type Check = BoxFuture<'static, Result<(u64, PieceSubscriptions), Arc<UpstreamError>>>;
 /// Running checks by access, hops, `no_peer` and urgency: two mirrors that ask each other must not share one, and a
 /// demand does not wait for the check of a prefetch to start its pieces.
-type Checks = BTreeMap<([u8; 32], Vec<String>, bool, Urgency), WeakShared<Check>>;
+///
+/// A check that revalidates also has the time at which it began, so that no later caller shares it.
+type Checks = BTreeMap<([u8; 32], Vec<String>, bool, Urgency, Option<Instant>), WeakShared<Check>>;
 
 /// A request for a blob, or for a manifest by its digest.
 pub(super) struct ContentRequest {
@@ -71,6 +74,8 @@ pub(super) struct Admission {
     checks: Mutex<Checks>,
     /// Registries whose last request timed out, and when.
     timed_out_registries: Mutex<Lru<String, Instant, MAX_SILENT>>,
+    /// Those of them that have left a revalidation unanswered, and when.
+    down_registries: Mutex<Lru<String, Instant, MAX_SILENT>>,
 }
 
 impl Admission {
@@ -93,6 +98,7 @@ impl Admission {
             headers_within: settings.timeouts.headers,
             checks: Mutex::default(),
             timed_out_registries: Mutex::default(),
+            down_registries: Mutex::default(),
         })
     }
 
@@ -114,7 +120,9 @@ impl Admission {
 
         // A fresh grant saves asking the registry.
         let mut known = facts(RegistryAnswer::Unasked, None);
-        if let Decision::FreshGrant(size) = known.decide() {
+        if let Decision::FreshGrant(size) = known.decide()
+            && !context.revalidates
+        {
             self.count_check("remembered");
             // A background probe learns whether the content is public, which matters in a later outage.
             self.outages.probe_content(context, size);
@@ -132,15 +140,15 @@ impl Admission {
             ..known
         };
         if let Decision::StaleGrant(size) = in_outage.decide()
+            && !context.revalidates
             && self.is_silent(content)
         {
             self.count_check("unknown_but_known_before");
             return Ok((size, PieceSubscriptions::new()));
         }
 
-        // A caller of the whole blob waits longer for the registry, unless it has a stale grant to fall back on.
-        let waits_for_whole = context.whole && known.size_granted_in_outage().is_none();
-        let checked = self.check_in_time(content, first, waits_for_whole).await;
+        let limit = self.patience(context, known.size_granted_in_outage().is_some());
+        let checked = self.check_in_time(content, first, limit).await;
         let answer = match &checked {
             Ok((size, _)) => RegistryAnswer::Granted(*size),
             Err(error) if error.is_refusal() => RegistryAnswer::Refused,
@@ -155,6 +163,21 @@ impl Admission {
         }
 
         self.conclude(context, checked, known.decide())
+    }
+
+    /// Returns how long a caller waits for the registry; none for as long as a whole blob may take to begin.
+    fn patience(&self, context: &FetchContext, has_grant: bool) -> Option<Duration> {
+        let is_down = || {
+            lock(&self.down_registries)
+                .get(context.registry())
+                .is_some_and(|at| at.elapsed() < DOWN_FOR)
+        };
+        match (context.revalidates, has_grant) {
+            (_, false) if context.whole => None,
+            (true, true) if is_down() => Some(WAIT_WHILE_DOWN),
+            (true, _) => Some(self.upstreams.revalidation()),
+            (false, _) => Some(self.headers_within),
+        }
     }
 
     /// Adds the grants that apply to the caller at this moment to what else is known.
@@ -201,9 +224,9 @@ impl Admission {
                 Err(Failure::Upstream(error))
             }
             (Err(error), Decision::StaleGrant(size)) => {
+                // Further requests then use their stale grants without waiting.
                 if error.is_timeout() {
-                    // Further requests then use their stale grants without waiting.
-                    self.note_timeout(context.registry());
+                    lock(&self.timed_out_registries).insert(context.registry().to_owned(), Instant::now());
                 }
                 self.count_check("unknown_but_known_before");
                 tracing::debug!(%error, path = context.path, "registry unavailable; using a stale grant");
@@ -231,12 +254,12 @@ impl Admission {
             .auth_cache(|cache, now| revocation.apply(cache, &context.access, mark, now));
     }
 
-    /// Checks the caller's access at the registry. The headers timeout applies unless `waits_for_whole`.
+    /// Checks the caller's access at the registry. Without a `limit`, that of a whole blob applies.
     async fn check_in_time(
         self: &Arc<Self>,
         content: &ContentRequest,
         first: Option<Range<u64>>,
-        waits_for_whole: bool,
+        limit: Option<Duration>,
     ) -> <Check as Future>::Output {
         // A caller that can ask the registry itself fails at once if the mirror's last connection has timed out.
         if content.can_bypass_mirror {
@@ -244,14 +267,21 @@ impl Admission {
         }
 
         let begun = Instant::now();
-        let limit = self.headers_within;
         let check = self.check(content, first.clone());
-        if !waits_for_whole {
+        if let Some(limit) = limit {
+            let context = &content.context;
             let silent = |_| UpstreamError::Silent {
-                by: content.context.registry().to_owned(),
+                by: context.registry().to_owned(),
                 limit,
             };
-            return tokio::time::timeout(limit, check).await.map_err(silent)?;
+            let checked = tokio::time::timeout(limit, check)
+                .await
+                .unwrap_or_else(|late| Err(silent(late).into()));
+            let has_waited = context.revalidates && limit == self.upstreams.revalidation();
+            if has_waited && checked.as_ref().is_err_and(|error| error.is_timeout()) {
+                self.note_down(context.registry());
+            }
+            return checked;
         }
 
         let is_early = || begun.elapsed() < self.upstreams.whole_blob() / 2;
@@ -264,9 +294,11 @@ impl Admission {
         }
     }
 
-    /// Records that a request to `registry` has timed out.
-    pub(super) fn note_timeout(&self, registry: &str) {
-        lock(&self.timed_out_registries).insert(registry.to_owned(), Instant::now());
+    /// Records that `registry` has been silent for longer than a slow one would be.
+    pub(super) fn note_down(&self, registry: &str) {
+        for registries in [&self.timed_out_registries, &self.down_registries] {
+            lock(registries).insert(registry.to_owned(), Instant::now());
+        }
     }
 
     /// Whether the registry's last check timed out. Stale grants are then used at once, and it is asked again in the
@@ -294,10 +326,22 @@ impl Admission {
         let mut checks = lock(&self.checks);
 
         // Two mirrors that ask each other must not share a check, and a demand must not wait for that of a prefetch.
-        let key = (context.key, context.hops.clone(), context.no_peer, context.urgency);
+        let began = context.revalidates.then(Instant::now);
+        let key = (
+            context.key,
+            context.hops.clone(),
+            context.no_peer,
+            context.urgency,
+            began,
+        );
         if let Some(check) = checks.get(&key).and_then(WeakShared::upgrade) {
             return check;
         }
+
+        // The scheduler would answer a reader with the verdict of a check that began before this caller arrived.
+        checks.retain(|_, other| other.upgrade().is_some());
+        let is_second = context.revalidates && checks.keys().any(|other| other.0 == context.key);
+        let first = first.filter(|_| !is_second);
 
         let own_key = key.clone();
         let check = async move {
@@ -308,6 +352,7 @@ impl Admission {
             }
             if answer.as_ref().err().is_none_or(|error| error.is_refusal()) {
                 lock(&this.timed_out_registries).remove(context.registry());
+                lock(&this.down_registries).remove(context.registry());
             }
             match (&answer, mark) {
                 // The mark identifies the credential, so its grant still serves when an outage prevents new tokens.
@@ -324,7 +369,6 @@ impl Admission {
 
         // The table holds weak references, so that a check ends when its last caller leaves.
         let check = check.boxed().shared();
-        checks.retain(|_, other| other.upgrade().is_some());
         checks.extend(check.downgrade().map(|weak| (key, weak)));
         check
     }

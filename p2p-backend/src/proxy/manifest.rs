@@ -1,4 +1,5 @@
-//! Serves manifests: by digest from memory, by tag as the registry currently resolves it.
+//! Serves manifests: by digest from memory once the registry has accepted the caller again, and by tag as the registry
+//! currently resolves it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -30,6 +31,8 @@ use super::request::{ParsedRequest, Target};
 use super::stale::{self, StaleTags, Verdict};
 use super::tags::{Descriptor, Resolution, TagKey, Tags, accepts};
 use super::{CONTENT_DIGEST, copy_headers, etag, relayed, text};
+use crate::cache::accounting::alias_key;
+use crate::cache::store::Store;
 use crate::counters::Metrics;
 use crate::origin::error::UpstreamError;
 use crate::scope::Scopes;
@@ -88,6 +91,7 @@ impl<'r> TagRequest<'r> {
 #[derive(Debug)]
 pub(super) struct Manifests {
     driver: Arc<Driver>,
+    store: Arc<Store>,
     upstreams: Arc<Upstreams>,
     scopes: Arc<Scopes>,
     admission: Arc<Admission>,
@@ -115,6 +119,7 @@ impl Manifests {
     ) -> Arc<Self> {
         Arc::new(Self {
             driver: services.driver.clone(),
+            store: services.store.clone(),
             upstreams: services.upstreams.clone(),
             scopes: services.scopes.clone(),
             admission: admission.clone(),
@@ -174,21 +179,9 @@ impl Manifests {
         };
 
         // With `no_peer` the caller demands bytes that come directly from the registry.
-        let mut kept = lock(&self.cache)
+        let kept = lock(&self.cache)
             .get(&content.context.digest())
             .filter(|_| !content.context.no_peer);
-        // A pull by digest begins with HEAD, and must fail if the image is deleted or forbidden by now.
-        if kept.is_some() && content.head && content.can_bypass_mirror && reachable.is_ok() {
-            match tokio::time::timeout(RECORD_TIMEOUT, self.request_headers(&call)).await {
-                Ok(Err(refusal)) if refusal.is_refusal() => {
-                    note(&refusal);
-                    return Err(refusal.into());
-                }
-                // HEAD has not settled it, so the manifest is fetched with GET.
-                Ok(Ok(None)) => kept = None,
-                _ => {}
-            }
-        }
         if let Some(manifest) = kept
             && self.admission.admit(content, None).await?.0 == manifest.body.len() as u64
         {
@@ -234,6 +227,8 @@ impl Manifests {
             path: &path,
             accept: accept.as_ref(),
             has_own_login: parsed.containerd.is_some(),
+            // containerd goes on to the registry, whereas another client would wait for it: 30 s by default.
+            patience: parsed.containerd.is_none().then_some(3 * self.first_byte),
             ..relayed(parsed)
         };
         let request = TagRequest::new(call, parsed.head, caller);
@@ -283,7 +278,7 @@ impl Manifests {
         headers: &HeaderMap,
     ) -> bool {
         let Call { registry, accept, .. } = request.call;
-        let Some(error) = error.filter(|error| self.serves_stale_tags && stale::is_outage(error)) else {
+        let Some(error) = error.filter(|error| stale::is_outage(error) && self.keeps_tag(request, error)) else {
             // A challenge is only the beginning of a pull.
             if !matches!(error, Some(UpstreamError::Refused { status, .. }) if *status == StatusCode::UNAUTHORIZED) {
                 self.stale.note_answer(&request.key, registry, request.call.repo);
@@ -320,6 +315,22 @@ impl Manifests {
         self.stale
             .note_failure(request.key, error.clone(), question, is_answered);
         true
+    }
+
+    /// Whether the operator wants a tag to keep its digest after `error`. A pin does not say so for a rate limit.
+    fn keeps_tag(&self, request: &TagRequest<'_>, error: &UpstreamError) -> bool {
+        let Question {
+            registry,
+            repository,
+            tag,
+            ..
+        } = self.question(request);
+        let is_pinned = || {
+            self.store
+                .retained()
+                .contains_key(&alias_key(&format!("oci://{registry}/{repository}:{tag}")))
+        };
+        self.serves_stale_tags || (!error.is_rate_limit() && is_pinned())
     }
 
     /// Describes a request to the node's tag check, which has nothing to do for it yet.
@@ -442,7 +453,7 @@ impl Manifests {
 
         if error.is_timeout() {
             // The blobs of this pull then need not wait for the registry too.
-            self.admission.note_timeout(request.call.registry);
+            self.admission.note_down(request.call.registry);
         }
         self.metrics.stale_tags.inc();
         tracing::warn!(
@@ -605,7 +616,7 @@ impl Manifests {
             && error.is_timeout()
         {
             // The blobs of this pull then need not wait for the registry too.
-            self.admission.note_timeout(parsed.registry.as_deref()?);
+            self.admission.note_down(parsed.registry.as_deref()?);
         }
         tracing::warn!(
             %failure,

@@ -1,7 +1,18 @@
-//! `If-Match` and `If-None-Match` (RFC 9110, section 13).
+//! `If-Match` and `If-None-Match` (RFC 9110, section 13), and which requests are revalidated at the origin.
 
-use http::header::{IF_MATCH, IF_NONE_MATCH};
+use http::header::{CACHE_CONTROL, IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
 use http::{HeaderMap, HeaderName, HeaderValue};
+
+use super::range::is_all;
+
+/// Whether the origin is asked for the caller's right again, whatever it has granted before. That is so if the answer
+/// may be the whole content, as after a failed `If-Range`, or if the caller wants it.
+pub(crate) fn revalidates(is_head: bool, request: &HeaderMap) -> bool {
+    let text = |name| request.get(name).and_then(|value| value.to_str().ok());
+    let may_be_whole = !is_head && (is_all(text(RANGE)) || request.contains_key(IF_RANGE));
+    let mut directives = text(CACHE_CONTROL).unwrap_or_default().split(',').map(str::trim);
+    may_be_whole || directives.any(|word| word.eq_ignore_ascii_case("no-cache") || word == "max-age=0")
+}
 
 /// The result of evaluating a request's preconditions against an existing representation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -35,8 +35,8 @@ pub(crate) struct SourceConfig {
     pub(crate) skip_verify: bool,
     #[serde(default)]
     pub(crate) ca_files: Vec<PathBuf>,
-    /// How long public documents serve during an outage.
-    #[serde(default = "a_month", deserialize_with = "duration")]
+    /// How long a name keeps its last meaning during an outage.
+    #[serde(default, deserialize_with = "duration")]
     pub(crate) offline: Duration,
     pub(crate) lend: Option<Lend>,
     /// The first of these patterns that matches a weight file of a model selects its weight files.
@@ -57,10 +57,6 @@ pub(crate) struct Lend {
     /// Also on `pod_listen`.
     #[serde(default)]
     pub(crate) pods: bool,
-}
-
-fn a_month() -> Duration {
-    Duration::from_secs(30 * 24 * 3600)
 }
 
 impl SourceConfig {

@@ -1,6 +1,7 @@
 //! What collections ask of the sources: where a URL belongs, which files are there, and whether a caller may read one.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -20,7 +21,7 @@ use crate::transfer::context::FetchContext;
 use crate::upstream::files::bucket;
 use crate::upstream::files::bucket::locator_of_key;
 use crate::upstream::source::path;
-use crate::upstream::source::question::successful;
+use crate::upstream::source::question::{Validation, successful};
 
 /// Files of a bucket that are asked about at once.
 const CONCURRENCY: usize = 64;
@@ -192,8 +193,8 @@ impl Catalog {
         let odd = keys.extract_if(.., |key| !is_usable(&key[prefix.len()..])).collect();
         let describe = |key: String| async move {
             let locator = locator_of_key(&source.client, bucket, &key).ok_or(Failure::Path)?;
-            // `true` revalidates cached metadata, because a listing names each file as it is now.
-            let (context, size) = self.admit(name, &locator, credential, true).await?;
+            let validation = Validation::Name(Instant::now());
+            let (context, size) = self.admit(name, &locator, credential, validation).await?;
             Ok::<_, Failure>(Listed {
                 path: key[prefix.len()..].to_owned(),
                 size,
@@ -211,16 +212,15 @@ impl Catalog {
         ))
     }
 
-    /// Returns the context and the size of a file that the caller may read. A listing `revalidates`: it names the file
-    /// as it is now.
+    /// Returns the context and the size of a file that the caller may read.
     pub(crate) async fn admit(
         &self,
         name: &str,
         locator: &str,
         credential: &Credential,
-        revalidates: bool,
+        validation: Validation,
     ) -> Result<(FetchContext, u64), Failure> {
-        Box::pin(self.endpoint(name)?.admit(locator, credential, revalidates)).await
+        Box::pin(self.endpoint(name)?.admit(locator, credential, validation)).await
     }
 
     /// Succeeds if the source itself has just accepted the caller for a file.

@@ -45,7 +45,7 @@ use crate::transfer::readers::PieceSubscriptions;
 use crate::transfer::verification::Verification;
 use crate::upstream::hub::deliveries;
 use crate::upstream::source::client::{KEPT_HEADERS, Outgoing};
-use crate::upstream::source::question::successful;
+use crate::upstream::source::question::{Validation, successful};
 use crate::upstream::source::{Source, file_name, path};
 use crate::upstream::{files, index};
 
@@ -203,7 +203,14 @@ impl Endpoint {
             return Ok(None);
         }
         let known = Some(file.document.clone());
-        let (document, credential) = hub::describe(&self.source, &file.locator, &request.credential, known).await?;
+        let (document, credential) = hub::describe(
+            &self.source,
+            &file.locator,
+            &request.credential,
+            Validation::Recent,
+            known,
+        )
+        .await?;
         let document = successful(document)?;
         if (document.object(), document.head.size) == (file.document.object(), Some(size)) {
             return Ok(None);
@@ -520,19 +527,19 @@ impl Endpoint {
         &self,
         locator: &str,
         credential: &Credential,
-        revalidates: bool,
+        validation: Validation,
     ) -> Result<(FetchContext, u64), Failure> {
         if path::canonical(locator).as_deref() != Some(locator) {
             return Err(Failure::Path);
         }
         let (document, credential) = match self.source.kind {
-            Kind::HuggingFace => hub::describe(&self.source, locator, credential, None).await?,
+            Kind::HuggingFace => hub::describe(&self.source, locator, credential, validation, None).await?,
             Kind::PyPi => (
-                index::describe_file(&self.source, locator, credential, revalidates).await?,
+                index::describe_file(&self.source, locator, credential, validation).await?,
                 credential.clone(),
             ),
             Kind::Files => (
-                files::describe(&self.source, locator, credential, revalidates).await?,
+                files::describe(&self.source, locator, credential, validation).await?,
                 credential.clone(),
             ),
         };

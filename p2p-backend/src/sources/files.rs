@@ -5,7 +5,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::endpoint::{Endpoint, File, forwarded};
 use super::failure::Failure;
-use super::request::Request;
+use super::request::{Named, Request};
 use super::uncached::Reason;
 use crate::origin::Credential;
 use crate::upstream::files::{describe, url};
@@ -50,7 +50,7 @@ pub(super) async fn answer(
     let source = &endpoint.source;
     let locator = request.path.clone();
     let credential = credential(request);
-    let document = describe(source, &locator, &credential, request.revalidates).await?;
+    let document = describe(source, &locator, &credential, request.validation(Named::ByName)).await?;
     let is_relayed = match request.method {
         // The URL may be signed for HEAD alone, so the refusal of the mirror's own request proves nothing.
         http::Method::HEAD => document.head.is_refusal && credential.query.is_some(),

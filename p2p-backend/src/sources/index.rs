@@ -18,12 +18,12 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::endpoint::{Endpoint, File, no_body, respond};
 use super::failure::Failure;
-use super::request::Request;
+use super::request::{Named, Request};
 use crate::serve::conditional::Precondition;
 use crate::upstream::index::page::Format;
-use crate::upstream::index::{about_page, describe_file, is_reusable, name};
-use crate::upstream::source::Source;
+use crate::upstream::index::{about_page, describe_file, is_lasting, name};
 use crate::upstream::source::question::successful;
+use crate::upstream::source::{Source, file_name};
 
 pub(super) async fn answer(
     endpoint: &Endpoint,
@@ -58,14 +58,13 @@ async fn download_file(
     let source = &endpoint.source;
     let locator = request.path["files/".len()..].to_owned();
     let credential = request.credential.clone();
-    let document = successful(describe_file(source, &locator, &credential, request.revalidates).await?)?;
+    let named = match source.stored(&file_name(&locator), &credential).await {
+        Some(before) if is_lasting(&before) => Named::ByContent,
+        _ => Named::ByName,
+    };
+    let document = successful(describe_file(source, &locator, &credential, request.validation(named)).await?)?;
 
-    // Some indexes let a file be uploaded again, so it is immutable only if the index says so too.
-    let lasts = document.head.is_immutable
-        && document
-            .header(CACHE_CONTROL.as_str())
-            .is_some_and(|it| it.contains("immutable"));
-    let caching = if lasts {
+    let caching = if is_lasting(&document) {
         "private, max-age=31536000, immutable"
     } else {
         "no-cache"
@@ -92,8 +91,8 @@ async fn page(source: &Arc<Source>, request: &Request, project: &str) -> Result<
         &request.credential,
     )
     .await;
-    let revalidates = request.revalidates || !is_reusable(source, &question, &request.credential).await;
-    let mut answer = respond(&successful(source.document(question.revalidated(revalidates)).await?)?);
+    let question = question.validated(request.validation(Named::ByName));
+    let mut answer = respond(&successful(source.document(question).await?)?);
     answer.headers_mut().extend([
         (VARY, HeaderValue::from_static("Accept")),
         (CACHE_CONTROL, HeaderValue::from_static("no-cache")),

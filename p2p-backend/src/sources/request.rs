@@ -1,12 +1,24 @@
 //! A caller's request to a source.
 
-use http::header::{AUTHORIZATION, CACHE_CONTROL, HOST};
+use std::time::Instant;
+
+use http::header::{AUTHORIZATION, HOST};
 use http::request::Parts;
 use http::{HeaderMap, Method};
 
 use super::failure::Failure;
 use crate::origin::Credential;
+use crate::serve::conditional;
 use crate::upstream::source::path;
+use crate::upstream::source::question::Validation;
+
+/// How a request names what it wants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Named {
+    /// By a commit, or by a path whose server has declared it immutable.
+    ByContent,
+    ByName,
+}
 
 #[derive(Debug)]
 pub(super) struct Request {
@@ -19,7 +31,8 @@ pub(super) struct Request {
     pub(super) headers: HeaderMap,
     /// The caller's own, else the lent account if its listener has one.
     pub(super) credential: Credential,
-    /// The caller accepts no document that may have changed.
+    pub(super) arrived: Instant,
+    /// No earlier grant will do.
     pub(super) revalidates: bool,
     /// The source's route as the caller has reached it, with a slash at its end; none without a `Host`.
     pub(super) base: Option<String>,
@@ -39,10 +52,6 @@ impl Request {
             authorization,
             ..Credential::default()
         };
-        let mut directives = text(CACHE_CONTROL.as_str())
-            .unwrap_or_default()
-            .split(',')
-            .map(str::trim);
 
         // Links in answers must lead back to the mirror by the address that the caller has used.
         let host = parts
@@ -69,7 +78,8 @@ impl Request {
             query: parts.uri.query().filter(|query| !query.is_empty()).map(str::to_owned),
             headers: parts.headers.clone(),
             credential,
-            revalidates: directives.any(|word| word.eq_ignore_ascii_case("no-cache") || word == "max-age=0"),
+            arrived: Instant::now(),
+            revalidates: conditional::revalidates(parts.method == Method::HEAD, &parts.headers),
             base: host.map(|host| format!("{scheme}://{host}{route}/")),
         })
     }
@@ -84,8 +94,17 @@ impl Request {
             query,
             headers,
             credential: credential.clone(),
+            arrived: Instant::now(),
             revalidates,
             base,
+        }
+    }
+
+    pub(super) fn validation(&self, named: Named) -> Validation {
+        match named {
+            Named::ByName => Validation::Name(self.arrived),
+            Named::ByContent if self.revalidates => Validation::Right(self.arrived),
+            Named::ByContent => Validation::Recent,
         }
     }
 

@@ -31,6 +31,8 @@ pub(crate) struct FetchContext {
     pub(crate) verifies: bool,
     /// The caller wants the whole blob, and waits longer for its first byte.
     pub(crate) whole: bool,
+    /// No earlier grant admits the caller while the registry answers, and no peer's word does.
+    pub(crate) revalidates: bool,
     /// The caller uses containerd's resolver, and so compares a whole blob with its digest itself.
     pub(crate) is_containerd: bool,
     /// The caller has many such requests open, and adapts their number to the link.
@@ -54,6 +56,7 @@ impl FetchContext {
             no_peer,
             verifies,
             whole,
+            revalidates: false,
             is_containerd: false,
             is_bulk: false,
             urgency,
@@ -100,6 +103,7 @@ impl FetchContext {
             authorization: self.credential.authorization.as_ref(),
             credential: Some(&self.credential),
             whole: self.whole,
+            revalidates: self.revalidates,
             hops: &self.hops,
             ..Call::default()
         }

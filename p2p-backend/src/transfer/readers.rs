@@ -68,6 +68,7 @@ impl LocalReader {
         let reader = Reader {
             caller,
             authorized: self.verdict.is_none(),
+            revalidates: self.context.revalidates,
             verifies: self.context.verifies,
             no_peer: self.context.no_peer,
             no_mirror: pin.is_some_and(|pin| pin.registry_only.load(Ordering::Relaxed)),

@@ -175,6 +175,7 @@ fn inherit_from_readers(
         if theirs.access == access {
             context.key = theirs.key;
             context.credential = theirs.credential.clone();
+            context.revalidates |= theirs.revalidates;
         }
         // The hops are the mirrors that a request has passed. They are sent on, so that a loop is detected.
         if theirs.hops.len() > context.hops.len() {

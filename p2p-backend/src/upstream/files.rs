@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use url::Url;
 
-use super::source::question::{Outcome, SourceError};
+use super::source::question::{Outcome, SourceError, Validation};
 use super::source::{Resolved, Source, file_name};
 use crate::origin::Credential;
 
@@ -28,31 +28,24 @@ pub(crate) fn url(source: &Source, locator: &str, credential: &Credential) -> Ur
     source.url(spelling.unwrap_or(locator), credential.query.as_deref())
 }
 
-/// Returns the metadata of a file on an HTTP or S3 server. `revalidates` asks the server even if a copy is fresh.
+/// Returns the metadata of a file on an HTTP or S3 server.
 pub(crate) async fn describe(
     source: &Arc<Source>,
     locator: &str,
     credential: &Credential,
-    revalidates: bool,
+    validation: Validation,
 ) -> Outcome {
     // Each percent-encoding (spelling) of a path is cached by itself. In an outage the canonical one stands in.
     let canonical = async {
         credential.spelling.as_deref().filter(|spelling| *spelling != locator)?;
-        source
-            .copy(
-                &file_name(locator),
-                &Credential {
-                    spelling: None,
-                    ..credential.clone()
-                },
-            )
-            .await
+        let unspelled = Credential {
+            spelling: None,
+            ..credential.clone()
+        };
+        source.copy(&file_name(locator), &unspelled, validation).await
     };
     source
-        .document_or(
-            source.about_file(locator, credential).revalidated(revalidates),
-            canonical,
-        )
+        .document_or(source.about_file(locator, credential).validated(validation), canonical)
         .await
 }
 

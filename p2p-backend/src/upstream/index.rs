@@ -6,9 +6,11 @@ pub(crate) mod page;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::UNIX_EPOCH;
+use std::time::{Instant, UNIX_EPOCH};
 
-use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_NONE_MATCH, WARNING};
+use http::header::{
+    ACCEPT, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_NONE_MATCH, LAST_MODIFIED, WARNING,
+};
 use http::{Method, StatusCode};
 use nydus_rafs::{Algorithm, Digest};
 use nydus_scheduler::Object;
@@ -17,14 +19,14 @@ use url::Url;
 
 use super::consent::{MAX_MESSAGE, is_message_type};
 use super::source::client::{Outgoing, describe};
-use super::source::question::{Outcome, Question, SourceError, successful};
-use super::source::{Resolved, Source, path};
+use super::source::question::{Outcome, Question, SourceError, Validation, successful};
+use super::source::{Resolved, Source, file_name, path};
 use crate::cache::document::{Document, Head};
 use crate::origin::Credential;
 use crate::origin::error::UpstreamError;
 use page::Format;
 
-/// The header of a page's document with the index's own ETag.
+/// The header of a document with the ETag of the index, or of a file's host.
 const ORIGIN_ETAG: &str = "origin-etag";
 /// The header of a page's document with the time of its request, in nanoseconds since 1970.
 const ASKED: &str = "asked";
@@ -80,19 +82,6 @@ pub(crate) async fn about_page(
     request_page(source, project, format, credential).accepting(is_current)
 }
 
-/// Whether the index lets this node's copy of a page be reused. A client of a private index expects what it has just
-/// uploaded.
-pub(crate) async fn is_reusable(source: &Source, question: &Question, credential: &Credential) -> bool {
-    let max_age = |page: &Document| {
-        let mut directives = page.header(CACHE_CONTROL.as_str())?.split(',');
-        directives.find_map(|directive| directive.trim().strip_prefix("max-age=")?.parse::<u64>().ok())
-    };
-    source
-        .stored(&question.name, credential)
-        .await
-        .is_some_and(|page| max_age(&page) > page.age().map(|age| age.as_secs()))
-}
-
 /// Returns the request for a project's page at a Python package index, or for the list of all projects if `project` is
 /// empty. It revalidates the cached copy, and rewrites the links of a new page to lead through this mirror.
 fn request_page(source: &Arc<Source>, project: &str, format: Format, credential: &Credential) -> Question {
@@ -111,11 +100,6 @@ fn request_page(source: &Arc<Source>, project: &str, format: Format, credential:
         let received = own.client.receive(request, &theirs).await?;
         let mut document = received.document;
         document.set_header(ASKED, now.clone());
-        let caching = received
-            .headers
-            .get(CACHE_CONTROL)
-            .and_then(|value| value.to_str().ok());
-        document.set_header(CACHE_CONTROL.as_str(), caching.map(str::to_ascii_lowercase));
 
         match (document.status(), before) {
             (StatusCode::NOT_MODIFIED, Some(mut before)) => {
@@ -168,15 +152,23 @@ fn link_in(page: &Document, locator: &str) -> Option<(Url, String)> {
     Some((url, (*row.get(column)?).to_owned()))
 }
 
+/// Whether a package file never changes. Some indexes let one be uploaded again, so its host must say so.
+pub(crate) fn is_lasting(file: &Document) -> bool {
+    file.head.is_immutable
+        && file
+            .header(CACHE_CONTROL.as_str())
+            .is_some_and(|it| it.contains("immutable"))
+}
+
 /// Returns the metadata of a package file. A cached copy is used only while it agrees with the last page of its project
 /// that this node has got for the caller.
 pub(crate) async fn describe_file(
     source: &Arc<Source>,
     locator: &str,
     credential: &Credential,
-    revalidates: bool,
+    validation: Validation,
 ) -> Outcome {
-    let question = source.about_file(locator, credential);
+    let question = source.about_file(locator, credential).validated(validation);
     let mut unlisted_since = None;
     // A file's name may fit several projects.
     for project in projects_of(locator) {
@@ -189,51 +181,51 @@ pub(crate) async fn describe_file(
         };
 
         let stated = hash.parse().ok().map(Object);
-        let before = source.stored(&question.name, credential).await;
-        // A cached refusal, or a file without a hash, cannot be compared with the page, and is asked for again if
-        // older.
-        let is_older = before.is_some_and(|before| before.head.fetched <= page.head.fetched);
         let agrees = move |copy: &Document| !copy.head.is_immutable || copy.object() == stated;
-        return source
-            .document(question.revalidated(revalidates || is_older).accepting(agrees))
-            .await;
+        return source.document(question.accepting(agrees)).await;
     }
 
     // No cached page lists the file, so it may have been removed. Only a copy that is newer than those pages counts.
     let is_newer = move |copy: &Document| copy.head.is_refusal || Some(copy.head.fetched) > unlisted_since;
-    source
-        .document(question.revalidated(revalidates).accepting(is_newer))
-        .await
+    source.document(question.accepting(is_newer)).await
 }
 
-/// Returns the address and the hash that a project's page gives for a file, or else the refusal.
+/// Returns the address and the hash that a project's page gives for a file, or else the refusal. With `takes_recent`,
+/// a recent page that lists the file is not asked for again.
 async fn find(
     source: &Arc<Source>,
     locator: &str,
     credential: &Credential,
+    takes_recent: bool,
 ) -> Result<Result<(Url, String), Document>, SourceError> {
     for project in projects_of(locator) {
-        // The second round bypasses the cache, because the link may be from a newer page that another node has.
-        for revalidates in [false, true] {
-            // With a peer's page this node could be made to attest another file.
-            let question = about_page(source, &project, Format::Json, credential)
-                .await
-                .revalidated(revalidates)
-                .without_peers();
-            let page = source.document(question).await?;
-            match link_in(&page, locator) {
-                Some(found) => return Ok(Ok(found)),
-                None if page.status() == StatusCode::NOT_FOUND => break,
-                None if page.head.is_refusal => return Ok(Err(page)),
-                // The warning marks a stale copy in an outage, which cannot show that the file does not exist.
-                None if page.header(WARNING.as_str()).is_some() => {
-                    return Err(source
-                        .client
-                        .invalid("is unavailable, and its last page does not list the file")
-                        .into());
-                }
-                None => {}
+        // With a peer's page this node could be made to attest another file.
+        let question = about_page(source, &project, Format::Json, credential)
+            .await
+            .without_peers();
+        let stored = source.stored(&question.name, credential).await.filter(|_| takes_recent);
+        if let Some(found) = source
+            .reuse(&question, stored.as_ref())
+            .and_then(|page| link_in(&page, locator))
+        {
+            return Ok(Ok(found));
+        }
+
+        let page = source
+            .document(question.validated(Validation::Name(Instant::now())))
+            .await?;
+        match link_in(&page, locator) {
+            Some(found) => return Ok(Ok(found)),
+            None if page.status() == StatusCode::NOT_FOUND => {}
+            None if page.head.is_refusal => return Ok(Err(page)),
+            // The warning marks a stale copy in an outage, which cannot show that the file does not exist.
+            None if page.header(WARNING.as_str()).is_some() => {
+                return Err(source
+                    .client
+                    .invalid("is unavailable, and its last page does not list the file")
+                    .into());
             }
+            None => {}
         }
     }
 
@@ -249,6 +241,31 @@ async fn find(
     }))
 }
 
+/// Returns the address of a file if its host still gives the caller the one that `before` describes. The page, which may
+/// be large, is then not asked for its hash again.
+async fn find_unchanged(
+    source: &Source,
+    locator: &str,
+    credential: &Credential,
+    before: &Document,
+) -> Result<Option<Url>, UpstreamError> {
+    let validators = (before.header(ORIGIN_ETAG), before.header(LAST_MODIFIED.as_str()));
+    if validators == (None, None) {
+        return Ok(None);
+    }
+    for project in projects_of(locator) {
+        let page = newest_page(source, &project, credential).await;
+        let link = page.and_then(|page| link_in(&page, locator));
+        if let Some((url, _)) = link.filter(|(_, hash)| hash.parse().ok().map(Object) == before.object()) {
+            let now = source.client.probe(&url, credential).await?;
+            let is_same = now.head.size == before.head.size
+                && (now.header(ETAG.as_str()), now.header(LAST_MODIFIED.as_str())) == validators;
+            return Ok(is_same.then_some(url));
+        }
+    }
+    Ok(None)
+}
+
 /// Finds a package file in its project's page, and asks its host for the size. The file is cached under the page's
 /// sha256, or else under its ETag. One that gets no `object` here is passed through uncached.
 pub(crate) async fn resolve(
@@ -256,7 +273,19 @@ pub(crate) async fn resolve(
     locator: &str,
     credential: &Credential,
 ) -> Result<Resolved, SourceError> {
-    let (url, hash) = match find(source, locator, credential).await? {
+    let before = source.stored(&file_name(locator), credential).await;
+    let is_first = before.is_none();
+    if let Some(document) = before.filter(|before| before.head.is_immutable)
+        && let Some(url) = find_unchanged(source, locator, credential, &document).await?
+    {
+        return Ok(Resolved {
+            document,
+            url,
+            permanent: None,
+        });
+    }
+
+    let (url, hash) = match find(source, locator, credential, is_first).await? {
         Ok(found) => found,
         Err(document) => {
             return Ok(Resolved {
@@ -290,6 +319,7 @@ pub(crate) async fn resolve(
         Some(Object(digest)) if document.head.size.is_some() => {
             document.head.object = Some(digest.0);
             document.head.is_immutable = true;
+            document.set_header(ORIGIN_ETAG, document.header(ETAG.as_str()).map(str::to_owned));
             document.set_header(ETAG.as_str(), Some(format!("\"{digest}\"")));
         }
         _ => source.name_by_etag(&mut document, locator),

@@ -48,6 +48,8 @@ pub(crate) struct Links {
     places: BTreeMap<(String, u16), String>,
     /// How long the first byte of a whole blob may take.
     pub(super) whole_blob: Duration,
+    /// 20 s by default, which leaves time to answer before containerd gives up after 30 s.
+    pub(super) revalidation: Duration,
 }
 
 /// A listed registry, before the node's hosts are applied to it.
@@ -89,6 +91,7 @@ impl Links {
             traffic,
             places: BTreeMap::new(),
             whole_blob: settings.timeouts.whole_blob,
+            revalidation: 2 * settings.timeouts.first_byte_registry,
         };
         for registry in &settings.registries {
             links.add_registry(settings, registry)?;

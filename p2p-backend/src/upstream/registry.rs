@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use http::header::{ACCEPT, ACCEPT_ENCODING, RANGE, USER_AGENT};
+use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, RANGE, USER_AGENT};
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use nydus_registry::registry::head::CONFIRM;
 use nydus_registry::registry::{Access, AuthIdentity, RegistryError};
@@ -110,6 +110,7 @@ impl Registry<'_> {
 
         // Only the registry gets a longer first-byte timeout, because a silent mirror must leave time for the fallback.
         let patience = call.whole.then_some(self.links.whole_blob).or(call.patience);
+        let patience = patience.or(call.revalidates.then_some(self.links.revalidation));
         request.patience = patience.filter(|_| self.via == Upstream::Registry);
         // An authorization check must reach the registry, and not the cached target of an earlier redirect.
         request.revalidate = call.authorizes;
@@ -144,6 +145,11 @@ impl Registry<'_> {
             {
                 request.own_headers.insert(name, value);
             }
+        }
+        if call.authorizes && call.revalidates {
+            request
+                .own_headers
+                .insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
         }
         if call.confirms {
             request.own_headers.insert(CONFIRM, HeaderValue::from_static("?"));

@@ -1,26 +1,25 @@
 //! One source: a hub, an index or a file server. It finds documents; [`reading`] reads its files.
 //!
-//! A document is a fresh copy, else the source's answer, else during an outage an older copy or a peer's. Each node
-//! asks the source itself, so that no peer chooses what a name means. A private document belongs to one caller on one
-//! node.
+//! A document is the source's answer, or a recent copy if the [question](Validation) allows that. During an outage an
+//! older copy or a peer's serves for what a commit or a hash names, and for other names only if the operator wants
+//! that. A private document belongs to one caller on one node.
 
 pub(crate) mod client;
+mod flights;
 pub(crate) mod path;
 pub(crate) mod question;
 pub(super) mod reading;
 mod s3;
 
-use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, Shared, WeakShared};
+use futures::future::Shared;
 use http::HeaderValue;
 use http::header::{CONTENT_TYPE, ETAG, WARNING};
 use nydus_control::listener::Share;
-use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 use nydus_registry::registry::head::is_page_type;
 use nydus_scheduler::port::{Caller, Upstream};
@@ -42,14 +41,15 @@ use crate::settings::source::{Kind, SourceConfig};
 use crate::settings::{AuthTtl, PrepareError, Settings, TimeLimits};
 use crate::tasks::{Tasks, abandoned};
 use client::SourceClient;
-use question::{Accepts, Outcome, Question, SourceError};
+use flights::{Flight, Flights};
+use question::{Accepts, Outcome, Question, SourceError, Validation};
 use reading::{Target, Targets};
 
-/// How long a document that may change is fresh.
+/// How long a refusal, or a document that may change, counts as [recent](Validation::Recent).
 pub(super) const FRESH: Duration = Duration::from_secs(30);
-/// For this long after a source was too slow, copies are used at once while it is asked in the background.
-const SILENCE: Duration = Duration::from_secs(15);
-/// Requests to such a source that may hang at once, for documents of which there is a copy.
+/// How long public content serves an outage if a commit or a hash names it, or `offline` if that is longer.
+const PUBLIC_GRACE: Duration = Duration::from_secs(30 * 86_400);
+/// Requests that may hang at a source at once, for documents of which there is a copy.
 const MAX_PROBES: usize = 32;
 /// Beyond so many running requests, a new one ends with its last caller. No listener counts the descriptors of callers
 /// that have left.
@@ -67,21 +67,6 @@ pub(crate) struct Source {
     flights: Flights,
     targets: Targets,
     pub(super) hub: hub::Memory,
-}
-
-type Flight = Shared<BoxFuture<'static, Outcome>>;
-
-/// The running requests of a source.
-#[derive(Default)]
-struct Flights {
-    by_key: Mutex<HashMap<Digest, WeakShared<BoxFuture<'static, Outcome>>>>,
-    silent_until: Mutex<Option<Instant>>,
-}
-
-impl Flights {
-    fn is_silent(&self) -> bool {
-        lock(&self.silent_until).is_some_and(|until| Instant::now() < until)
-    }
 }
 
 /// What all sources of a node use.
@@ -267,7 +252,7 @@ impl Source {
     /// How long the source's word about a caller's rights holds.
     fn grant(&self, document: &Document) -> Duration {
         if document.head.is_public {
-            self.rights.public
+            self.rights.public.min(self.rights.grant)
         } else {
             self.rights.grant
         }
@@ -293,13 +278,25 @@ impl Source {
         self.kind != Kind::HuggingFace || document.head.object.is_none() || document.header(hub::COMMIT).is_some()
     }
 
+    /// Whether the right that a document shows lasts into an outage that is going on now.
     pub(super) fn serves_outage(&self, document: &Document) -> bool {
         let lasts = if document.head.is_public {
-            self.offline
+            self.offline.max(PUBLIC_GRACE)
         } else {
             self.rights.grant + self.rights.grace
         };
         self.is_consent(document) && !document.head.is_refusal && document.age().unwrap_or_default() < lasts
+    }
+
+    /// Whether the operator wants a name to keep its meaning in an outage, by `offline` or by a pin. `record` is what
+    /// is stored under `key`.
+    pub(super) fn keeps_name(&self, key: Digest, record: &Document) -> bool {
+        let file = self.shared.scopes.object_of(record).map(|object| object.0);
+        let is_pinned = file
+            .into_iter()
+            .chain([key])
+            .any(|it| self.shared.documents.disk().is_pinned(&it));
+        is_pinned || record.age().unwrap_or_default() < self.offline
     }
 
     /// Returns a document or the source's refusal. The source's failure is an error.
@@ -307,38 +304,36 @@ impl Source {
         self.document_or(question, async { None }).await
     }
 
-    /// Returns a fresh copy or a prompt answer, and never an earlier one.
+    /// Returns a recent copy or the source's answer, and never an earlier one.
     pub(crate) async fn current(self: &Arc<Self>, question: Question) -> Option<Document> {
         let key = self.key(&question.name, &question.credential);
         let own = self.shared.documents.get(key).await;
+        let patience = self.flights.patience(question.validation, self.timeouts.headers);
         match self.reuse(&question, own.as_ref()) {
-            None if !self.flights.is_silent() => self.answer_in_time(self.flight(key, question, own)).await,
-            fresh => fresh,
+            None if patience != Some(Duration::ZERO) => {
+                self.wait(self.flight(key, question, own), patience).await?.ok()
+            }
+            recent => recent,
         }
     }
 
     /// Returns this node's copy if the source need not be asked.
     pub(crate) fn reuse(&self, question: &Question, own: Option<&Document>) -> Option<Document> {
-        let own = own.filter(|own| self.is_fresh(own) && question.accepts(own))?;
-        let is_lasting = own.head.is_immutable && !own.head.is_refusal;
-        if question.revalidates && !is_lasting {
-            return None;
-        }
-        self.count("cache");
-        Some(own.clone())
+        let own = own.filter(|own| question.validation == Validation::Recent && self.is_fresh(own))?;
+        question.accepts(own).then(|| self.count("cache")).map(|()| own.clone())
     }
 
-    /// None if the source fails, or takes longer than a caller waits.
-    async fn answer_in_time(&self, flight: Flight) -> Option<Document> {
-        let outcome = tokio::time::timeout(self.timeouts.headers, flight).await;
-        outcome
-            .inspect_err(|_| *lock(&self.flights.silent_until) = Some(Instant::now() + SILENCE))
-            .ok()?
-            .ok()
+    /// None if the source takes longer than `patience`.
+    async fn wait(&self, flight: Flight, patience: Option<Duration>) -> Option<Outcome> {
+        let Some(limit) = patience else {
+            return Some(flight.await);
+        };
+        let outcome = tokio::time::timeout(limit, flight).await;
+        outcome.inspect_err(|_| self.flights.note_slow()).ok()
     }
 
-    /// Returns a fresh copy of a document, or else the source's answer. If the source fails or is slow, it returns a
-    /// stale copy, a peer's, or as a last resort what `derived` yields.
+    /// Returns a recent copy of a document, or else the source's answer. In an outage it returns an earlier copy, a
+    /// peer's, or as a last resort what `derived` yields.
     pub(crate) async fn document_or(
         self: &Arc<Self>,
         question: Question,
@@ -346,30 +341,38 @@ impl Source {
     ) -> Outcome {
         let key = self.key(&question.name, &question.credential);
         let own = self.shared.documents.get(key).await;
-        if let Some(fresh) = self.reuse(&question, own.as_ref()) {
-            return Ok(fresh);
+        if let Some(recent) = self.reuse(&question, own.as_ref()) {
+            return Ok(recent);
         }
 
         // Peers share only public documents.
         let takes_peers = question.takes_peers && self.caller(&question.credential).is_none();
         let accepts = question.accepts.clone();
-        // A source that has just timed out is asked without waiting for it, and only while few requests hang there.
-        let is_silent = self.flights.is_silent();
-        let asks_at_once = !is_silent || lock(&self.flights.by_key).len() < MAX_PROBES;
+        let validation = question.validation;
+        // A source that has just timed out is asked only while few requests hang there.
+        let patience = self.flights.patience(validation, self.timeouts.headers);
+        let is_silent = patience.is_some_and(|limit| limit < self.timeouts.headers);
+        let asks_at_once = !is_silent || self.flights.count() < MAX_PROBES;
         let before = own.clone();
         let mut question = Some(question);
         let flight = question
             .take_if(|_| asks_at_once)
             .map(|question| self.flight(key, question, before.clone()));
-        if let Some(flight) = flight.clone().filter(|_| !is_silent)
-            && let Some(document) = self.answer_in_time(flight).await
-        {
-            return Ok(document);
+        if let Some(flight) = flight.clone().filter(|_| patience != Some(Duration::ZERO)) {
+            // A pin keeps a name while its source is down, which a rate limit shows that it is not.
+            let passes_on = |error: &SourceError| {
+                matches!(validation, Validation::Name(_)) && self.offline.is_zero() && error.is_rate_limit()
+            };
+            match self.wait(flight, patience).await {
+                Some(Ok(document)) => return Ok(document),
+                Some(Err(error)) if passes_on(&error) => return Err(error),
+                Some(Err(_)) | None => {}
+            }
         }
 
         // No substitute may override the source's earlier refusal of this caller.
         let is_refused = own.as_ref().is_some_and(|own| own.head.is_refusal);
-        let copy = match self.copy_among(key, own, takes_peers, Some(&accepts)).await {
+        let copy = match self.copy_among(key, own, takes_peers, Some(&accepts), validation).await {
             None if !is_refused => derived.await,
             copy => copy,
         };
@@ -392,15 +395,11 @@ impl Source {
     }
 
     /// Returns the copy that serves during an outage, without asking the source.
-    pub(crate) async fn copy(self: &Arc<Self>, name: &str, credential: &Credential) -> Option<Document> {
+    pub(crate) async fn copy(&self, name: &str, credential: &Credential, validation: Validation) -> Option<Document> {
         let key = self.key(name, credential);
-        self.copy_among(
-            key,
-            self.shared.documents.get(key).await,
-            self.caller(credential).is_none(),
-            None,
-        )
-        .await
+        let own = self.shared.documents.get(key).await;
+        self.copy_among(key, own, self.caller(credential).is_none(), None, validation)
+            .await
     }
 
     async fn copy_among(
@@ -409,57 +408,62 @@ impl Source {
         own: Option<Document>,
         takes_peers: bool,
         accepts: Option<&Accepts>,
+        validation: Validation,
     ) -> Option<Document> {
         let is_accepted = |copy: &Document| copy.head.is_refusal || accepts.is_none_or(|accepts| accepts(copy));
+        let is_name = matches!(validation, Validation::Name(_));
+        let serves = |copy: &Document| self.serves_outage(copy) && (!is_name || self.keeps_name(key, copy));
+        let takes_peers = takes_peers && !(is_name && self.offline.is_zero());
         let (copy, from) = match own.filter(is_accepted) {
-            Some(own) if own.head.is_refusal || self.serves_outage(&own) || !takes_peers => (own, "stale"),
+            Some(own) if own.head.is_refusal || serves(&own) || !takes_peers => (own, "stale"),
             _ if takes_peers => (self.shared.documents.of_peers(key).await.filter(is_accepted)?, "peer"),
             _ => return None,
         };
-        self.serves_outage(&copy).then(|| self.count(from)).map(|()| copy)
+        serves(&copy).then(|| self.count(from)).map(|()| copy)
     }
 
-    /// Asks the source, or joins the running request. That goes on for a while when its callers leave, so that their
-    /// next try finds the answer.
+    /// Asks the source, or joins a running request that is new enough. That goes on for a while when its callers leave,
+    /// which shows whether the source is down.
     pub(crate) fn flight(self: &Arc<Self>, key: Digest, question: Question, before: Option<Document>) -> Flight {
-        let mut flights = lock(&self.flights.by_key);
-        if let Some(flight) = flights.get(&key).and_then(WeakShared::upgrade) {
-            return flight;
-        }
-        flights.retain(|_, flight| flight.upgrade().is_some());
-
-        let asked = question.name.clone();
-        let own = self.clone();
-        let Question {
-            name, credential, ask, ..
-        } = question;
-        let flight = async move {
-            let outcome = match ask(before.clone()).await {
-                Ok(document) if document.is_failure() => Err(SourceError::Answer(document.into())),
-                // The 403 of a firewall or a CDN is relayed, but must not replace the hub's cached answer.
-                Ok(document)
-                    if own.kind == Kind::HuggingFace && CallerStatus::of(&document) == CallerStatus::Blocked =>
-                {
-                    Ok(document)
-                }
-                Ok(document) => Ok(own.keep(key, &credential, document, before.as_ref()).await),
-                Err(failure) => Err(failure),
-            };
-            // This counts the outcome. After a timeout, callers get stale copies without waiting, for a while.
-            own.note(&name, outcome.as_ref().err());
-            lock(&own.flights.by_key).remove(&key);
-            outcome
-        };
-
-        let flight = flight.boxed().shared();
-        flights.extend(flight.downgrade().map(|weak| (key, weak)));
+        let name = question.name.clone();
+        let since = question.validation.since();
+        let begin = |began| self.clone().ask(key, question, before, began).boxed();
+        let (flight, running) = self.flights.join_or_begin(key, since, begin);
         // Only so many requests may outlive their callers, because no listener counts their file descriptors.
-        if flights.len() <= OUTLIVING.count() as usize {
+        if running.is_some_and(|running| running <= OUTLIVING.count() as usize) {
             self.shared
                 .tasks
-                .spawn(self.clone().outlive_callers(asked, flight.clone()));
+                .spawn(self.clone().outlive_callers(name, flight.clone()));
         }
         flight
+    }
+
+    /// Runs the request that `began` then, and stores its answer in place of `before`.
+    async fn ask(
+        self: Arc<Self>,
+        key: Digest,
+        question: Question,
+        before: Option<Document>,
+        began: Instant,
+    ) -> Outcome {
+        let outcome = match (question.ask)(before.clone()).await {
+            Ok(document) if document.is_failure() => Err(SourceError::Answer(document.into())),
+            // The 403 of a firewall or a CDN is relayed, but must not replace the hub's cached answer.
+            Ok(document) if self.kind == Kind::HuggingFace && CallerStatus::of(&document) == CallerStatus::Blocked => {
+                Ok(document)
+            }
+            Ok(document) => {
+                let document = self.stamped(&question.credential, document);
+                if self.flights.is_newest(key, began) {
+                    self.shared.documents.keep(key, &document, before.as_ref()).await;
+                }
+                Ok(document)
+            }
+            Err(failure) => Err(failure),
+        };
+        self.note(&question.name, outcome.as_ref().err());
+        self.flights.end(key, began);
+        outcome
     }
 
     async fn outlive_callers(self: Arc<Self>, name: String, flight: Flight) {
@@ -478,37 +482,29 @@ impl Source {
     /// Stores what an answer says about a commit.
     pub(crate) async fn keep_lasting(&self, name: &str, credential: &Credential, mut document: Document) {
         document.head.is_immutable = true;
-        self.keep(
-            self.key(name, credential),
-            credential,
-            document,
-            self.stored(name, credential).await.as_ref(),
-        )
-        .await;
+        let document = self.stamped(credential, document);
+        let before = self.stored(name, credential).await;
+        self.shared
+            .documents
+            .keep(self.key(name, credential), &document, before.as_ref())
+            .await;
     }
 
-    /// Stores the source's answer.
-    async fn keep(
-        &self,
-        key: Digest,
-        credential: &Credential,
-        mut document: Document,
-        before: Option<&Document>,
-    ) -> Document {
+    /// Adds to the source's answer when and to which kind of caller it was given.
+    fn stamped(&self, credential: &Credential, mut document: Document) -> Document {
         let head = &mut document.head;
         head.fetched = seconds_since_1970();
         head.source = self.client.name.clone();
         head.is_public = self.caller(credential).is_none();
         // They describe one moment.
         head.headers.retain(|(name, _)| !name.starts_with("ratelimit"));
-        self.shared.documents.keep(key, &document, before).await;
         document
     }
 
     fn note(&self, name: &str, failure: Option<&SourceError>) {
         self.count(if failure.is_some() { "failed" } else { "source" });
-        let is_silent = matches!(failure, Some(SourceError::Upstream(error)) if error.is_timeout());
-        *lock(&self.flights.silent_until) = is_silent.then(|| Instant::now() + SILENCE);
+        let is_timeout = matches!(failure, Some(SourceError::Upstream(error)) if error.is_timeout());
+        self.flights.note_outcome(is_timeout);
         let log = |error| self.link.note(error, name);
         match failure {
             Some(SourceError::Upstream(error)) => log(error),

@@ -41,4 +41,5 @@ mod swarm;
 mod tls;
 mod uploads;
 mod upstreams;
+mod withdrawal;
 mod wrong_answer;

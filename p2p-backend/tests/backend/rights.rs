@@ -99,8 +99,11 @@ fn exchange(node: &Node, request: &str) -> String {
     String::from_utf8_lossy(&answer).into_owned()
 }
 
+/// Returns a node that serves as much in an outage as an operator can allow.
 fn node(origins: &Origins, seeds: &[&Node]) -> Node {
-    Node::prepare("inner.test", 7, seeds, &origins.config)
+    let node = Node::prepare("inner.test", 7, seeds, &origins.config);
+    node.edit("data_dir", "stale_tags = true\ndata_dir");
+    node
 }
 
 /// Returns two nodes, which find each other again after a restart.

@@ -6,6 +6,7 @@ mod branches;
 mod buckets;
 mod cluster;
 mod consent;
+mod current;
 mod files;
 mod hub;
 mod index;
@@ -76,8 +77,17 @@ impl Origins {
             + &source("data", "files", &format!("{}/public/", self.files.server.url()))
     }
 
+    /// The same with names that keep their meaning in an outage.
+    fn offline_sources(&self) -> String {
+        self.sources().replace("\nkind = ", "\noffline = \"30d\"\nkind = ")
+    }
+
     fn node(&self) -> Node {
         cluster(&[self.sources()]).remove(0)
+    }
+
+    fn offline_node(&self) -> Node {
+        cluster(&[self.offline_sources()]).remove(0)
     }
 
     /// Returns the path of a wheel at a mirror, as the source `pypi` links it.

@@ -40,12 +40,19 @@ impl PendingChecks {
             .retain(|_, waiting| !(waiting.remove(&reader) && waiting.is_empty()));
     }
 
-    /// Takes the readers that a verdict answers; a grant to an anonymous caller answers all callers.
-    pub(crate) fn answered(&mut self, access: &Access, verdict: Verdict) -> BTreeSet<ReaderId> {
+    /// Takes the readers that a verdict answers; a grant to an anonymous caller answers all callers. Those that `takes`
+    /// rejects keep waiting.
+    pub(crate) fn answered(
+        &mut self,
+        access: &Access,
+        verdict: Verdict,
+        takes: impl Fn(ReaderId) -> bool,
+    ) -> BTreeSet<ReaderId> {
         let mut readers = BTreeSet::new();
         self.waiting.retain(|other, waiting| {
             if other == access || (verdict == Verdict::Granted && other.by(None) == *access) {
-                readers.append(waiting);
+                readers.extend(waiting.iter().filter(|reader| takes(**reader)));
+                waiting.retain(|reader| !readers.contains(reader));
             }
             !waiting.is_empty()
         });

@@ -3,6 +3,7 @@
 //! A node that read a blob without a credential tells waiting peers that it is public, with its size, which saves each
 //! a request to the registry. That counts as much as an attestation: nothing with [`Trust::Proof`].
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::access::{Access, Authorization, LaterChecks};
@@ -132,8 +133,9 @@ impl Scheduler {
         if let Some(size) = self.catalog.get(object).size.confirmed() {
             self.auth.confirm_size(access, size);
         }
+        let is_granted = !reader.terms.revalidates && self.auth.is_fresh(access, now);
         // Only the simulator's mutation test can switch the rule off.
-        if reader.terms.authorized || self.auth.is_fresh(access, now) || !Rule::Grant.holds() {
+        if reader.terms.authorized || is_granted || !Rule::Grant.holds() {
             return self.cx.emit(Command::Grant { want });
         }
 
@@ -146,6 +148,7 @@ impl Scheduler {
         // probably say so. With an untrusted mirror (`false` in `mirrors`), the pieces may not come from a peer.
         let asks_peers = self.has_peers()
             && !reader.terms.no_peer
+            && !reader.terms.revalidates
             && !config.mirrors.contains(&false)
             && reader.pieces.clone().any(|piece| !self.catalog.has(object.at(piece)));
         if asks_peers && config.trust == Trust::Members && self.checks.seems_public(&access.origin, now) {
@@ -172,12 +175,13 @@ impl Scheduler {
             }
             Verdict::Unknown => {}
         }
-        self.answer_readers(access, verdict);
+        let answered = self.checks.answered(access, verdict, |_| true);
+        self.answer_readers(answered, verdict);
         self.downloads.wake(access.object);
     }
 
-    fn answer_readers(&mut self, access: &Access, verdict: Verdict) {
-        for want in self.checks.answered(access, verdict) {
+    fn answer_readers(&mut self, readers: BTreeSet<ReaderId>, verdict: Verdict) {
+        for want in readers {
             match verdict {
                 Verdict::Granted => self.cx.emit(Command::Grant { want }),
                 Verdict::Denied => self.fail_reader(want, Failure::Denied),
@@ -204,7 +208,7 @@ impl Scheduler {
         if !self.cx.config.lends(origin) {
             record.public = Some(PublicGrant {
                 origin: origin.clone(),
-                until,
+                until: until.min(now + self.cx.config.grant),
                 size,
             });
             self.checks.note_public(origin, until, now);
@@ -295,7 +299,9 @@ impl Scheduler {
             .note_public(&access.origin, now + lasts.min(self.cx.config.public), now);
         self.auth
             .grant_for(&access, self.catalog.get(object).size.confirmed(), lasts, now);
-        self.answer_readers(&access, Verdict::Granted);
+        let takes_word = |want| self.readers.get(want).is_none_or(|reader| !reader.terms.revalidates);
+        let answered = self.checks.answered(&access, Verdict::Granted, takes_word);
+        self.answer_readers(answered, Verdict::Granted);
     }
 
     pub(super) fn size_unknown(&mut self, object: Object) {

@@ -121,16 +121,16 @@ async fn redirect_is_followed_to_authorize() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn public_blob_needs_no_second_check() {
+async fn range_of_a_public_blob_needs_no_second_check() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
     let path = origin.blob("open", b"for all");
     let node = Node::start(dir.path(), &origin, "").await;
     assert_eq!(node.whole(&path).await, b"for all");
-    let before = origin.requests().len();
-    let (status, _, body) = send(node.get(&path).header("Authorization", "Bearer anything")).await;
-    assert_eq!((status, &body[..]), (200, &b"for all"[..]));
-    assert_eq!(origin.requests().len(), before);
+    let range = node.get(&path).header("Range", "bytes=4-6");
+    let (status, _, body) = send(range.header("Authorization", "Bearer anything")).await;
+    assert_eq!((status, &body[..]), (206, &b"all"[..]));
+    assert_eq!(origin.requests().len(), 1, "the cold read was its own check");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -309,7 +309,7 @@ async fn stale_grant_skips_silent_registry() {
         send(
             node.get(&path)
                 .header("Authorization", "Bearer good")
-                .header("Range", "bytes=0-"),
+                .header("Range", "bytes=1-"),
         )
         .await
         .0
@@ -321,7 +321,7 @@ async fn stale_grant_skips_silent_registry() {
         send(
             node.get(&path)
                 .header("Authorization", "Bearer good")
-                .header("Range", "bytes=0-"),
+                .header("Range", "bytes=1-"),
         )
         .await
         .0
@@ -336,6 +336,24 @@ async fn stale_grant_skips_silent_registry() {
     origin.set(Mode::Plain);
     origin.only("private", "Bearer new");
     wait::until_async("the next check", async || get().await == 401)
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn whole_download_outlasts_a_silent_registry() {
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
+    let path = origin.blob("open", b"for all");
+    let node = Node::start(dir.path(), &origin, "[timeouts]\nfirst_byte_registry = \"500ms\"").await;
+    assert_eq!(node.whole(&path).await, b"for all");
+    origin.set(Mode::Silent);
+    for _ in 0..2 {
+        assert_eq!(node.whole(&path).await, b"for all");
+    }
+    origin.set(Mode::Plain);
+    origin.only("open", "Bearer new");
+    wait::until_async("the refusal", async || send(node.get(&path)).await.0 == 401)
         .await
         .unwrap();
 }
@@ -367,7 +385,7 @@ async fn configured_account_serves_anonymous_callers() {
     let node = node_with_account(dir.path(), &origin).await;
     assert_eq!(node.whole(&path).await, b"secret thing");
     let (status, ..) = send(node.get(&path).header("Authorization", "Basic bad")).await;
-    assert_eq!(status, 200, "a wrong credential gets what an anonymous caller gets");
+    assert_eq!(status, 401, "a caller's own credential is checked, and not the account");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,7 +21,7 @@ async fn lengthless_unranged_registry_sends_blob_once() {
         (200, content.len().to_string().as_str())
     );
     assert_eq!(node.part(&path, "bytes=9437180-").await.2, content[9 * MIB - 4..]);
-    assert!(node.whole(&path).await == content);
+    assert!(node.part(&path, "bytes=0-9437188").await.2 == content);
     assert_eq!(node.total("nydus_p2p_finished_blobs_total").await, 1);
     let sent = origin.sent();
     assert_eq!(sent, content.len());

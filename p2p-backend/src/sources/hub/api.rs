@@ -27,7 +27,7 @@ use crate::upstream::hub::tree::{self, Tree};
 use crate::upstream::hub::{COMMIT, ERROR_CODE, WHOLE, classify, commit_of, learn, name, refusals};
 use crate::upstream::source::Source;
 use crate::upstream::source::client::Outgoing;
-use crate::upstream::source::question::{Question, SourceError};
+use crate::upstream::source::question::{Question, SourceError, Validation};
 
 /// Entries in one page of the hub.
 const PAGE: usize = 1000;
@@ -130,6 +130,8 @@ pub(super) struct Settled {
     pub(super) revision: String,
     /// If that is from an earlier answer.
     warning: Option<String>,
+    /// For the answer about `revision`.
+    validation: Validation,
 }
 
 impl Settled {
@@ -138,6 +140,7 @@ impl Settled {
             return Ok(Self {
                 revision: place.revision.to_owned(),
                 warning: None,
+                validation: lookup.validation(place),
             });
         }
         let answer = lookup
@@ -146,9 +149,14 @@ impl Settled {
         if answer.head.is_refusal && answer.header(ERROR_CODE).is_some() {
             return Err(Failure::Answer(answer.into()));
         }
-        let revision = commit_of(&answer).unwrap_or(place.revision).to_owned();
+        let (revision, validation) = match commit_of(&answer) {
+            // That answer has shown the caller's right too.
+            Some(commit) => (commit, Validation::Recent),
+            None => (place.revision, lookup.validation(place)),
+        };
         Ok(Self {
-            revision,
+            revision: revision.to_owned(),
+            validation,
             warning: answer.header(WARNING.as_str()).map(str::to_owned),
         })
     }
@@ -200,6 +208,7 @@ pub(super) async fn tree(lookup: Lookup<'_>, place: Place<'_>) -> Result<Respons
     let document = lookup
         .ask(
             place,
+            settled.validation,
             |credential| tree::about(lookup.source, place, query, credential),
             of_whole.boxed(),
         )
@@ -276,5 +285,9 @@ pub(super) async fn paths_info(lookup: Lookup<'_>, place: Place<'_>, form: Bytes
         let whole = lookup.copies().tree(place).await?;
         Some(derived(&whole, tree::select(&whole, &paths)))
     };
-    Ok(settled.respond(&lookup.ask(place, question, of_whole.boxed()).await?))
+    Ok(settled.respond(
+        &lookup
+            .ask(place, settled.validation, question, of_whole.boxed())
+            .await?,
+    ))
 }

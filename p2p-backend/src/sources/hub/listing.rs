@@ -22,7 +22,7 @@ use crate::upstream::hub::{
     ERROR_CODE, GATED, NO_REPOSITORY, NO_REVISION, WHOLE, commit_of, consent, deliveries, gate, name, object_of,
     refusals, tree,
 };
-use crate::upstream::source::question::successful;
+use crate::upstream::source::question::{Validation, successful};
 use crate::upstream::source::{Source, file_name, path};
 
 /// Files that are asked about one by one for an outage, if none of them shows the right to all.
@@ -102,7 +102,11 @@ async fn contents(source: &Arc<Source>, place: Place<'_>, credential: &Credentia
     let mut documents = vec![name(&root.api("revision"), None)];
     while let Some(query) = next.take().filter(|_| rows.len() <= MAX_FILES) {
         let question = |credential: &Credential| tree::about(source, root, &query, credential);
-        let page = successful(lookup.ask(root, question, async { None }.boxed()).await?)?;
+        let page = successful(
+            lookup
+                .ask(root, Validation::Recent, question, async { None }.boxed())
+                .await?,
+        )?;
         let before = rows.len();
         rows.extend(tree::rows(&page).map(|row| row.map(str::to_owned)));
         documents.push(question(credential).name);
@@ -143,7 +147,7 @@ pub(in crate::sources) async fn list(
             Some(both) => both,
             // A gated repository hides its hashes, and refuses here.
             None => endpoint
-                .admit(&locator, credential, false)
+                .admit(&locator, credential, Validation::Recent)
                 .await
                 .map(|(context, size)| (context.access.object, size))?,
         };
@@ -195,7 +199,12 @@ impl Snapshot {
             documents.push(file_name(&locator));
             // The empty document is the fallback that turns an outage into an answer with a warning, not an error.
             let answer = Lookup { source, request }
-                .ask(root, question, async { Some(Document::default()) }.boxed())
+                .ask(
+                    root,
+                    Validation::Recent,
+                    question,
+                    async { Some(Document::default()) }.boxed(),
+                )
                 .await?;
             // The hub fails now, or the caller wants only what is open.
             if answer.header(WARNING.as_str()).is_some() || answer.header(ERROR_CODE) == Some(GATED) {
@@ -252,6 +261,7 @@ impl Snapshot {
                 }
                 .locator(),
                 anonymous,
+                Validation::Recent,
                 None,
             )
             .await?;
@@ -266,6 +276,7 @@ pub(in crate::sources) async fn describe(
     source: &Arc<Source>,
     locator: &str,
     credential: &Credential,
+    validation: Validation,
     known: Option<Document>,
 ) -> Result<(Document, Credential), Failure> {
     let Route::File(place) = Route::of(locator) else {
@@ -273,7 +284,10 @@ pub(in crate::sources) async fn describe(
     };
     let lookup = Lookup {
         source,
-        request: &Request::own(locator.to_owned(), credential),
+        request: &Request {
+            revalidates: validation != Validation::Recent,
+            ..Request::own(locator.to_owned(), credential)
+        },
     };
     let document = match known {
         Some(document) => document,

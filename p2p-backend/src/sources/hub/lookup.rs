@@ -10,14 +10,14 @@ use super::api::about_revision;
 use super::outage::Copies;
 use crate::cache::document::Document;
 use crate::origin::Credential;
-use crate::sources::request::Request;
+use crate::sources::request::{Named, Request};
 use crate::upstream::hub::branches::{Branch, State};
 use crate::upstream::hub::consent::{self, About, Servable};
 use crate::upstream::hub::refusals::Refusals;
 use crate::upstream::hub::route::{Place, is_commit};
 use crate::upstream::hub::{ERROR_CODE, NO_ENTRY, commit_of, deliveries, gate, listed, name, tree};
 use crate::upstream::source::Source;
-use crate::upstream::source::question::{Outcome, Question};
+use crate::upstream::source::question::{Outcome, Question, Validation};
 
 /// A document that states its commit.
 #[derive(Clone, Copy)]
@@ -40,6 +40,15 @@ impl<'l> Lookup<'l> {
         }
     }
 
+    pub(super) fn validation(self, place: Place<'_>) -> Validation {
+        let named = if is_commit(place.revision) {
+            Named::ByContent
+        } else {
+            Named::ByName
+        };
+        self.request.validation(named)
+    }
+
     fn has_account(self) -> bool {
         self.source.caller(&self.request.credential).is_some()
     }
@@ -57,6 +66,7 @@ impl<'l> Lookup<'l> {
     pub(super) async fn ask(
         self,
         place: Place<'_>,
+        validation: Validation,
         question: impl Fn(&Credential) -> Question,
         derived: BoxFuture<'_, Option<Document>>,
     ) -> Outcome {
@@ -66,7 +76,7 @@ impl<'l> Lookup<'l> {
         let refusals = Refusals::of(source, place, &request.credential).await;
         let question =
             |credential| question(credential).accepting(move |copy| refusals.leave_valid(About::Listing, copy));
-        let own = question(&request.credential).revalidated(request.revalidates);
+        let own = question(&request.credential).validated(validation);
         if !self.has_account() {
             return source.document_or(own, derived).await;
         }
@@ -74,7 +84,7 @@ impl<'l> Lookup<'l> {
         // Clients send their token for public repositories too, but only an anonymous answer can be shared. It will not
         // do if it is a refusal, or a tree whose hashes the hub has masked.
         let anonymous = &Credential::default();
-        let public = || question(anonymous).revalidated(request.revalidates);
+        let public = || question(anonymous).validated(validation);
         let suffices = |document: &Document| !document.head.is_refusal && !tree::is_masked(document);
         let before = source.stored(&own.name, anonymous).await;
         let private = source
@@ -99,7 +109,7 @@ impl<'l> Lookup<'l> {
                 .await
                 .is_some_and(|it| it.head.is_refusal);
             match source
-                .copy(&public.name, anonymous)
+                .copy(&public.name, anonymous, validation)
                 .await
                 .filter(|copy| suffices(copy) && public.accepts(copy))
             {
@@ -124,12 +134,13 @@ impl<'l> Lookup<'l> {
             question(credential)
                 .accepting(move |copy| refusals.leave_valid(About::File(&path), copy) && !listed::is_guessed(copy))
         };
+        let validation = self.validation(place);
         if refusals.need_account(place.path) {
             source
-                .document_or(question(&request.credential).revalidated(request.revalidates), derived)
+                .document_or(question(&request.credential).validated(validation), derived)
                 .await
         } else {
-            self.ask(place, question, derived).await
+            self.ask(place, validation, question, derived).await
         }
     }
 
@@ -147,37 +158,13 @@ impl<'l> Lookup<'l> {
             .accepting(|copy| copy.head.is_refusal || commit_of(copy).is_none())
     }
 
-    /// Returns the commit of a revision if the hub need not be asked.
-    pub(super) async fn fresh_commit(self, place: Place<'_>) -> Option<String> {
-        Branch::of(self.source, place)
-            .fresh()
-            .await
-            .filter(|_| is_commit(place.revision) || !self.request.revalidates)
-    }
-
-    /// Returns the metadata of a file or a revision from fresh cache entries; none if the hub must be asked.
+    /// Returns the metadata of a file or a revision of a commit from recent cache entries; none if the hub must be asked.
     async fn fresh_metadata(self, subject: Subject<'_>, place: Place<'_>, credential: &Credential) -> Option<Document> {
         let source = self.source;
-        let commit = self.fresh_commit(place).await?;
-
-        // A stored refusal, under the branch or under its commit, overrides whatever else is cached.
-        let is_refusal = |stored: &Option<Document>| stored.as_ref().is_some_and(|it| it.head.is_refusal);
-        if commit != place.revision
-            && is_refusal(
-                &source
-                    .stored(&self.question(subject, place, credential).name, credential)
-                    .await,
-            )
-        {
-            return None;
-        }
-        let place = Place {
-            revision: &commit,
-            ..place
-        };
         let question = self.question(subject, place, credential);
         let stored = source.stored(&question.name, credential).await;
-        if is_refusal(&stored) {
+        // A stored refusal overrides whatever else is cached.
+        if stored.as_ref().is_some_and(|it| it.head.is_refusal) {
             return None;
         }
 
@@ -220,14 +207,9 @@ impl<'l> Lookup<'l> {
         let anonymous = &Credential::default();
 
         // A file that a gated repository shows to anyone, such as its README, proves nothing.
-        let commit = self
-            .fresh_commit(place)
-            .await
-            .filter(|_| consent::protects(place.path))?;
-        let place = Place {
-            revision: &commit,
-            ..place
-        };
+        if !consent::protects(place.path) {
+            return None;
+        }
 
         // The proof helps only if a cached tree lists the file, and the hub's verdict is not known yet.
         listed::find(source, place, credential).await?;
@@ -240,7 +222,13 @@ impl<'l> Lookup<'l> {
             if gate::revision(source, place, credential).await.is_none() {
                 // This fetches the description into the cache, where the calls below find it.
                 source
-                    .current(about_revision(source, request, place.root_at(&commit), None, asker))
+                    .current(about_revision(
+                        source,
+                        request,
+                        place.root_at(place.revision),
+                        None,
+                        asker,
+                    ))
                     .await;
             }
         }
@@ -298,19 +286,27 @@ impl<'l> Lookup<'l> {
         Ok(answer)
     }
 
-    /// Returns the metadata of a file or a revision, from the cache if that is fresh, or the hub's refusal.
+    /// Returns the metadata of a file or a revision of a commit, if a recent grant covers it.
+    async fn recent(self, subject: Subject<'_>, place: Place<'_>) -> Option<Document> {
+        match (self.held_for_caller(subject, place).await, subject) {
+            // Once one file has proved the caller's right to the commit, the cached tree answers for all files.
+            (None, Subject::File) => {
+                self.prepare_proof(place).boxed().await?;
+                self.held_for_caller(subject, place).await
+            }
+            (held, _) => held,
+        }
+    }
+
+    /// Returns the metadata of a file or a revision, or the hub's refusal.
     pub(super) fn about(self, subject: Subject<'l>, place: Place<'l>) -> BoxFuture<'l, Outcome> {
         async move {
             let credential = &self.request.credential;
-            if let Some(held) = self.held_for_caller(subject, place).await {
-                return Ok(held);
-            }
-            // Once one file has proved the caller's right to the commit, the cached tree answers for all files.
-            if let Subject::File = subject
-                && self.prepare_proof(place).boxed().await.is_some()
-                && let Some(held) = self.held_for_caller(subject, place).await
+            let validation = self.validation(place);
+            if validation == Validation::Recent
+                && let Some(recent) = self.recent(subject, place).await
             {
-                return Ok(held);
+                return Ok(recent);
             }
 
             let branch = Branch::of(self.source, place);
@@ -336,7 +332,7 @@ impl<'l> Lookup<'l> {
             let question = |credential: &Credential| self.question(subject, place, credential);
             let document = match subject {
                 Subject::File => self.ask_for_file(place, question, derived.boxed()).await?,
-                Subject::Revision { .. } => self.ask(place, question, derived.boxed()).await?,
+                Subject::Revision { .. } => self.ask(place, validation, question, derived.boxed()).await?,
             };
 
             match (branch.known().await, commit_of(&document)) {

@@ -10,6 +10,7 @@ use crate::upstream::hub::listed::Entry;
 use crate::upstream::hub::refusals::Refusals;
 use crate::upstream::hub::route::Place;
 use crate::upstream::hub::{COMMIT, ERROR_CODE, NO_ENTRY, WHOLE, commit_of, gate, name, tree};
+use crate::upstream::source::question::Validation;
 use crate::upstream::source::{Source, file_name};
 
 /// The copies that a caller may get: its own, and public ones of this node or a peer.
@@ -24,11 +25,18 @@ impl Copies<'_> {
         let refusals = Refusals::of(self.source, place, self.credential).await;
         let holds = |copy: &Document| refusals.leave_valid(about, copy);
         if self.source.caller(self.credential).is_some()
-            && let Some(own) = self.source.copy(name, self.credential).await.filter(holds)
+            && let Some(own) = self
+                .source
+                .copy(name, self.credential, Validation::Recent)
+                .await
+                .filter(holds)
         {
             return Some(own);
         }
-        self.source.copy(name, &Credential::default()).await.filter(holds)
+        self.source
+            .copy(name, &Credential::default(), Validation::Recent)
+            .await
+            .filter(holds)
     }
 
     /// The answer without a query has the fields that clients load a model by. An earlier release stores it only under

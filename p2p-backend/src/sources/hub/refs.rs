@@ -138,7 +138,12 @@ pub(super) async fn answer(lookup: Lookup<'_>, main: Place<'_>) -> Result<Respon
         ))
     };
     let mut document = lookup
-        .ask(main, |credential| about(lookup, credential), only_main.boxed())
+        .ask(
+            main,
+            lookup.validation(main),
+            |credential| about(lookup, credential),
+            only_main.boxed(),
+        )
         .await?;
 
     // A branch may have moved since the list was cached. The hub's ETag does not fit the updated body.

@@ -14,7 +14,7 @@ use crate::cache::document::Document;
 use crate::documents::among_members;
 use crate::newest::{Answer, Newest};
 use crate::origin::Credential;
-use crate::upstream::source::{FRESH, Source};
+use crate::upstream::source::Source;
 
 /// Locked while a document is written, so that the disk has the same order.
 pub(super) type Statements = Mutex<Newest<Statement>>;
@@ -131,20 +131,6 @@ impl<'b> Branch<'b> {
             .await;
     }
 
-    /// Returns the commit if the hub need not be asked again.
-    pub(crate) async fn fresh(&self) -> Option<String> {
-        if let Some(commit) = self.fixed {
-            return Some(commit.to_owned());
-        }
-        let statements = self.source.hub.branches.lock().await;
-        statements
-            .get(&self.key.0)
-            .filter(|it| it.asked.elapsed() < FRESH)?
-            .state
-            .clone()
-            .commit()
-    }
-
     /// Returns what the hub has last told this node, however long ago.
     pub(crate) async fn known(&self) -> Option<State> {
         if let Some(commit) = self.fixed {
@@ -164,11 +150,23 @@ impl<'b> Branch<'b> {
         }
     }
 
-    /// Returns the commit of this branch while the hub is unavailable: this node's record of it, or else a peer's.
+    /// Returns the commit of this branch while the hub is unavailable, if the operator wants an earlier answer.
+    pub(crate) async fn in_outage(&self, names: &[String], credential: &Credential) -> Option<String> {
+        let commit = self.last_known(names, credential).await?;
+        let documents = &self.source.shared.documents;
+        let record = match documents.get(self.key).await {
+            None => documents.held_copy(self.key).await,
+            own => own,
+        };
+        let is_kept = record.is_some_and(|record| self.source.keeps_name(self.key, &record));
+        (self.fixed.is_some() || is_kept).then_some(commit)
+    }
+
+    /// Returns the commit in this node's record of the branch, or else in a peer's.
     ///
     /// Earlier releases kept no such record. The newest of the cached answers with these `names` then supplies the
     /// commit.
-    pub(crate) async fn in_outage(&self, names: &[String], credential: &Credential) -> Option<String> {
+    async fn last_known(&self, names: &[String], credential: &Credential) -> Option<String> {
         if let Some(state) = self.known().await {
             return state.commit();
         }

@@ -1,9 +1,11 @@
 //! What is asked of a source, and how that fails.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use http::StatusCode;
 
 use crate::cache::document::Document;
 use crate::origin::Credential;
@@ -30,6 +32,36 @@ impl From<UpstreamError> for SourceError {
     }
 }
 
+impl SourceError {
+    pub(super) fn is_rate_limit(&self) -> bool {
+        match self {
+            Self::Upstream(error) => error.is_rate_limit(),
+            Self::Answer(document) => document.status() == StatusCode::TOO_MANY_REQUESTS,
+            Self::Route | Self::Path => false,
+        }
+    }
+}
+
+/// How new an answer must be. Each time is when the caller arrived: only a request that began later will do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Validation {
+    /// The caller has named the content itself, by a commit or a hash, and a recent grant will do.
+    Recent,
+    /// The same, but the source is asked for the caller's right again.
+    Right(Instant),
+    /// The source is asked what a name means. An earlier answer serves an outage only if the operator wants that.
+    Name(Instant),
+}
+
+impl Validation {
+    pub(super) fn since(self) -> Option<Instant> {
+        match self {
+            Self::Recent => None,
+            Self::Right(arrived) | Self::Name(arrived) => Some(arrived),
+        }
+    }
+}
+
 /// A document that is looked for.
 pub(crate) struct Question {
     /// Tells it from the source's other documents.
@@ -37,8 +69,7 @@ pub(crate) struct Question {
     pub(super) credential: Credential,
     /// Asks the source, given the last answer.
     pub(super) ask: Box<dyn FnOnce(Option<Document>) -> BoxFuture<'static, Outcome> + Send + Sync>,
-    /// A copy that may have changed is not fresh.
-    pub(super) revalidates: bool,
+    pub(super) validation: Validation,
     /// During an outage a peer's copy will do.
     pub(super) takes_peers: bool,
     /// False for a copy that a later answer has outdated.
@@ -56,14 +87,14 @@ impl Question {
             name,
             credential: credential.clone(),
             ask,
-            revalidates: false,
+            validation: Validation::Recent,
             takes_peers: true,
             accepts: Arc::new(|_| true),
         }
     }
 
-    pub(crate) fn revalidated(self, revalidates: bool) -> Self {
-        Self { revalidates, ..self }
+    pub(crate) fn validated(self, validation: Validation) -> Self {
+        Self { validation, ..self }
     }
 
     /// Adds a condition for copies.

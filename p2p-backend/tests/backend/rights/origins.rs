@@ -109,8 +109,8 @@ impl Origins {
         authority.wrap_at("0.0.0.0:443", server.address).await.unwrap();
         let config = format!(
             "[[registry]]\nname = '*'\nca_files = [{:?}]\n\
-             [[source]]\nname = 'py'\nkind = 'pypi'\nurl = 'http://inner.test/simple/'\n\
-             [[source]]\nname = 'hub'\nkind = 'huggingface'\nurl = 'http://inner.test/'\n",
+             [[source]]\nname = 'py'\nkind = 'pypi'\nurl = 'http://inner.test/simple/'\noffline = '1h'\n\
+             [[source]]\nname = 'hub'\nkind = 'huggingface'\nurl = 'http://inner.test/'\noffline = '1h'\n",
             authority.ca()
         );
         Self {

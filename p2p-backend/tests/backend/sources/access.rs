@@ -110,7 +110,8 @@ fn lent_account_opens_nothing_for_others() {
     let commit = hub.push("org/private", &files);
     let (for_node, _file) = lend(TOKEN, "");
     let (for_pods, _other) = lend(TOKEN, "pods = true");
-    let [plain, generous] = ["hub", "generous"].map(|name| source(name, "huggingface", &hub.server.url()));
+    let [plain, generous] =
+        ["hub", "generous"].map(|name| source(name, "huggingface", &hub.server.url()) + "offline = \"1h\"\n");
     let nodes = cluster(&[format!("{plain}{for_node}{generous}{for_pods}"), plain + &generous]);
     let lender = &nodes[0];
     let peer = &nodes[1];

@@ -57,7 +57,7 @@ fn no_order_of_moves_and_faults_gives_a_replaced_commit_or_a_gated_file() {
     let mut random = fastrand::Rng::with_seed(seed);
     let origins = Origins::start();
     let hub = &origins.hub;
-    let mut nodes = cluster(&vec![origins.sources(); 3]);
+    let mut nodes = cluster(&vec![origins.offline_sources(); 3]);
     let mut commits = REPOSITORIES.map(|repository| vec![push(hub, repository, 0)]);
     let mut told: [[Option<String>; 2]; 3] = Default::default();
     let mut is_down = false;
@@ -138,7 +138,7 @@ fn no_order_of_moves_and_faults_gives_a_replaced_commit_or_a_gated_file() {
 fn any_answer_moves_every_route_across_a_restart() {
     let origins = Origins::start();
     let hub = &origins.hub;
-    let mut node = origins.node();
+    let mut node = origins.offline_node();
     let all = routes("org/open", "main");
     let commits = [0, 1].map(|version| {
         let commit = push(hub, "org/open", version);
@@ -171,7 +171,7 @@ fn any_answer_moves_every_route_across_a_restart() {
 fn deleted_branch_does_not_return_in_an_outage() {
     let origins = Origins::start();
     let hub = &origins.hub;
-    let node = origins.node();
+    let node = origins.offline_node();
     hub.set_branch("org/open", "dev", Some(&push(hub, "org/open", 0)));
     let all = routes("org/open", "dev");
     all.iter()

@@ -117,7 +117,7 @@ fn peers_serve_a_day_into_an_outage() {
     let origins = Origins::start();
     let hub = &origins.hub;
     let payload = index::publish(&origins.index);
-    let mut nodes = cluster(&vec![origins.sources(); 4]);
+    let mut nodes = cluster(&vec![origins.offline_sources(); 4]);
     // Each is fetched by one client, and later read by the other.
     let models = [("current", "old", model(1, 5 * MIB)), ("old", "current", model(2, MIB))];
     for (client, _, files) in &models {
@@ -140,7 +140,7 @@ fn peers_serve_a_day_into_an_outage() {
     nodes[0].run_as(a_day_later());
     let seed = nodes[0].swarm.clone();
     nodes[1..].iter().for_each(|node| node.edit(&old_seed, &seed));
-    nodes.push(prepare(&origins.sources(), nodes.first()));
+    nodes.push(prepare(&origins.offline_sources(), nodes.first()));
     nodes[1..].iter_mut().for_each(|node| node.run_as(a_day_later()));
     nodes.iter().for_each(|node| node.wait_for_members(5));
     assert_ne!(nodes[0].log()[..10], nodes[4].log()[..10], "the date has not changed");
@@ -163,7 +163,10 @@ fn peers_serve_a_day_into_an_outage() {
         );
         assert_status(&get(node, &gated, &[&token]), &[429, 502, 503, 504]);
     }
-    let mut strict = prepare(&format!("trust = \"proof\"\n{}", origins.sources()), nodes.first());
+    let mut strict = prepare(
+        &format!("trust = \"proof\"\n{}", origins.offline_sources()),
+        nodes.first(),
+    );
     strict.run_as(a_day_later());
     strict.wait_for_members(6);
     assert_status(

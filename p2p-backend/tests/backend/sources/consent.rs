@@ -34,7 +34,7 @@ fn pointer_without_its_object_opens_nothing() {
     for size in [200_000, 2 * MIB] {
         let origins = Origins::start();
         let hub = &origins.hub;
-        let nodes = cluster(&vec![origins.sources(); 2]);
+        let nodes = cluster(&vec![origins.offline_sources(); 2]);
         let secret = Content::noise(1, size);
         let files = with_secret(&secret);
         hub.push("org/private", &files);
@@ -77,7 +77,7 @@ fn pointer_without_its_object_opens_nothing() {
 }
 
 #[test]
-fn peer_asks_about_one_file_of_a_delivered_commit() {
+fn peer_asks_about_one_file_for_the_ranges_of_a_delivered_commit() {
     let origins = Origins::start();
     let hub = &origins.hub;
     let nodes = cluster(&vec![origins.sources(); 2]);
@@ -88,7 +88,12 @@ fn peer_asks_about_one_file_of_a_delivered_commit() {
             hub.server.take_requests();
             assert_status(&get(node, &tree(repository, &commit), &[&bearer()]), &[200]);
             for (path, content) in &files {
-                assert_whole(&get(node, &file(repository, &commit, path), &[&bearer()]), content);
+                let all = get(
+                    node,
+                    &file(repository, &commit, path),
+                    &[&bearer(), "Range: bytes=0-199999"],
+                );
+                assert!(all.body == content.bytes(), "{all:?}");
             }
         }
         let requests = hub.server.take_requests();
@@ -265,14 +270,18 @@ fn refusal_on_any_route_ends_all_of_one_caller() {
 fn firewall_and_missing_file_end_nothing() {
     let origins = Origins::start();
     let hub = &origins.hub;
-    let node = origins.node();
+    let node = origins.offline_node();
     let files = model(1, MIB);
     let mut paths = Vec::new();
     for repository in ["org/open", "org/gated"] {
-        hub.push(repository, &files);
+        let commit = hub.push(repository, &files);
         let own = [tree(repository, "main"), file(repository, "main", "config.json")];
         own.iter()
             .for_each(|path| assert_status(&get(&node, path, &[&bearer()]), &[200]));
+        assert_status(
+            &head(&node, &file(repository, &commit, files[0].0), &[&bearer()]),
+            &[200],
+        );
         for status in [403, 404] {
             origins.set(Some(Fault::Status(status)));
             assert_status(&get(&node, &file(repository, "main", "other"), &[&bearer()]), &[status]);

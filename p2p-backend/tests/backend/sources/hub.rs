@@ -240,8 +240,8 @@ fn branch_moves_between_head_and_get() {
         assert_whole(&get(&node, &path, &[]), &new[file].1);
     }
     hub.server.take_requests();
-    assert_whole(&get(&node, &at(&first, old[0].0), &[NO_CACHE]), &old[0].1);
-    assert!(hub.server.take_requests().is_empty(), "a commit is not revalidated");
+    assert_status(&head(&node, &at(&first, old[0].0), &[]), &[200]);
+    assert!(hub.server.take_requests().is_empty(), "HEAD of a commit has a grant");
 }
 
 #[test]
@@ -319,7 +319,7 @@ fn spoilt_resume_starts_over_after_a_restart() {
 fn refusal_ends_service_in_an_outage() {
     let origins = Origins::start();
     origins.hub.push("org/model", &model(1, MIB));
-    let mut node = origins.node();
+    let mut node = origins.offline_node();
     let failed = &[401, 429, 502, 503, 504][..];
     for (fault, statuses) in [
         (None, &[200][..]),

@@ -360,7 +360,7 @@ fn home_announces_public_blob_to_waiters() {
                 Command::Answer {
                     frame: Frame::Public {
                         size: 70_000,
-                        lasts: 3600
+                        lasts: 300
                     },
                     ..
                 }
