@@ -8,6 +8,7 @@ import time
 
 from runner.catalog import build_tests
 from runner.change import change_since
+from runner.etc import Etc
 from runner.execution import Executor, Outcome
 from runner.marks import skipped_checks
 from runner.process import TARGET, run_main
@@ -72,11 +73,15 @@ def main() -> int:
         return 0
 
     times = Times(TARGET / "test-times.tsv")
+    etc = Etc()
     start = time.monotonic()
     outcomes = Executor(options.jobs, 60 * options.minutes, options.nocapture).run(times.longest_first(tests))
     print_summary(outcomes, time.monotonic() - start, times)
     times.record(outcomes)
-    return int(any(outcome.is_failure() for outcome in outcomes))
+    changes = etc.failures()
+    for change in changes:
+        print(f"failed: {change}")
+    return int(bool(changes) or any(outcome.is_failure() for outcome in outcomes))
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from .etc import Etc
 from .marks import skipped_checks
 from .process import output_of, run_limited
 from .tree import Part, Tree
@@ -103,8 +104,10 @@ class Results:
         log = place / f"{number:04}.log"
         print(f"stage {stage.name} is running, with its output in {log}", flush=True)
         failures = execute(stage.preparation, PREPARATION_SECONDS, log, stage_environment(), self._root)
+        etc = Etc()
         start = time.monotonic()
         failures = failures or execute(stage.commands, STAGE_SECONDS, log, stage_environment(), self._root)
+        failures += etc.failures()
         output = log.read_text(errors="replace")
         causes = CAUSE.findall(output)[:10] if failures else []
         result = Result(causes + failures, skipped_checks(output), time.monotonic() - start, str(log))

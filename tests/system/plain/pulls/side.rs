@@ -21,6 +21,18 @@ use super::{Mirror, Step, Tag};
 
 pub(super) const PROXY_PASSWORD: &str = "proxy-example";
 
+/// Runs its arguments apart from the machine's engines, which `shoal-node mirror` would configure too. The command
+/// writes to a copy of `/etc`, and finds no journal, no systemd and no running Docker.
+const WITHOUT_ENGINES: &str = r#"
+    mount -t tmpfs empty /var/lib
+    mount -t tmpfs empty /run
+    mkdir /run/changes /run/work
+    mount -t overlay copy -o lowerdir=/etc,upperdir=/run/changes,workdir=/run/work /etc
+    for name in $(grep -lsx dockerd /proc/[0-9]*/comm); do
+        mount -t tmpfs empty "${name%/comm}" || test ! -e "$name"
+    done
+    exec "$@""#;
+
 /// How containerd reaches its registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -173,16 +185,9 @@ impl Side {
         let mut snapshotter = Process::start("containerd-nydus-grpc", command, &self.dir.join("snapshotter.log"))?;
         snapshotter.wait_until(|| std::os::unix::net::UnixStream::connect(self.dir.join("snap.sock")).is_ok())?;
 
-        // Its journal is in /var/lib.
         let mut node = Command::new("unshare");
-        node.args([
-            "--mount",
-            "sh",
-            "-ec",
-            "mount -t tmpfs journal /var/lib; exec \"$@\"",
-            "sh",
-        ])
-        .arg(bin("shoal-node")?);
+        node.args(["--mount", "sh", "-ec", WITHOUT_ENGINES, "sh"]);
+        node.arg(bin("shoal-node")?);
         node.args(["mirror", &self.name, "--no-containerd", "--address", &mirror.listen]);
         run(node
             .arg("--containerd")
