@@ -4,6 +4,7 @@
 
 mod artifact;
 pub mod parser;
+pub(super) mod privacy;
 mod run;
 pub(super) mod sandbox;
 mod startup;
@@ -146,6 +147,8 @@ pub struct Publisher<'p> {
     destination: Destination,
     /// Whether that is another repository than `source`.
     is_apart: bool,
+    /// Whether that repository may show private images to anonymous readers.
+    allows_public: bool,
     key: &'p SigningKey,
     tagging: Tagging,
     progress: &'p Progress,
@@ -172,6 +175,7 @@ impl<'p> Publisher<'p> {
             repository: Repository::of(location)?,
             destination: Destination::new(location.clone(), image.clone(), location),
             is_apart: false,
+            allows_public: false,
             key,
             tagging: Tagging::IfNeeded,
             progress,
@@ -180,7 +184,8 @@ impl<'p> Publisher<'p> {
         })
     }
 
-    /// Leaves the artifacts in the repository of [`Self::new`], and only reads the images from `source`.
+    /// Leaves the artifacts in the repository of [`Self::new`], and only reads the images from `source`. Unless that
+    /// repository refuses anonymous readers, it takes only images that are public in its own registry.
     #[must_use]
     pub fn for_images_of(self, source: &'p Location) -> Self {
         Self {
@@ -188,6 +193,12 @@ impl<'p> Publisher<'p> {
             is_apart: true,
             ..self
         }
+    }
+
+    /// With `true`, the repository of [`Self::new`] takes every image, whoever can read it.
+    #[must_use]
+    pub fn allowing_public(self, allows_public: bool) -> Self {
+        Self { allows_public, ..self }
     }
 
     /// Sets when an attached artifact also gets a tag.
@@ -293,6 +304,15 @@ impl<'p> Publisher<'p> {
         self.artifact(image).exists().await
     }
 
+    /// Fails unless what is made from these blobs of the image with this manifest may be pushed now.
+    pub(super) async fn admit(&self, image: &str, blobs: &[String]) -> anyhow::Result<()> {
+        // An attached artifact has the readers of its image.
+        if !self.is_apart || self.allows_public {
+            return Ok(());
+        }
+        privacy::admit(&self.destination, self.source, image, blobs).await
+    }
+
     /// Adds a recorded start to the profile of an indexed image, and returns whether that has changed it. No start
     /// displaces another, because a recording may be of another tag.
     pub(super) async fn add_start(&self, image: &str, start: profile::Run, scratch: &Path) -> anyhow::Result<bool> {
@@ -313,9 +333,12 @@ impl<'p> Publisher<'p> {
             return Ok(false);
         };
 
+        let statements = Statement::all_verified(&earlier, &keys);
+        let layers = statements.iter().map(|statement| format!("sha256:{}", statement.layer));
+        self.admit(image, &Vec::from_iter(layers)).await?;
+
         let run = Run::new(self, scratch, None);
         let profile = run.profile(image, Some(profile::encode(&runs)), &earlier).await?;
-        let statements = Statement::all_verified(&earlier, &keys);
         let startup = StartupFiles::verified(&earlier, image, &keys);
         let subject = json!({"digest": image});
         let bytes = signed_index::manifest_with_profile(&subject, &statements, startup, profile, self.key);
@@ -345,6 +368,9 @@ impl<'p> Publisher<'p> {
         profile: impl AsyncFnOnce() -> anyhow::Result<Option<Vec<u8>>>,
     ) -> anyhow::Result<Indexed> {
         let diff_ids = fetch::diff_ids(config, found.manifest.layers.len())?;
+        let blobs = found.manifest.layers.iter().chain([&found.manifest.config]);
+        let blobs = Vec::from_iter(blobs.map(|blob| blob.digest.clone()));
+        self.admit(&Descriptor::of("", &found.bytes).digest, &blobs).await?;
         Run::new(self, scratch, Command::of(config))
             .image(found, &diff_ids, platform(config), profile)
             .await

@@ -56,6 +56,9 @@ pub struct Settings {
     name: String,
     #[serde(deserialize_with = "repository")]
     repository: Reference,
+    /// That repository takes private images even if anyone can read it.
+    #[serde(default)]
+    allow_public: bool,
     /// By their names in images.
     registries: BTreeMap<String, registries::Entry>,
     /// Has the format of Docker's `config.json`.

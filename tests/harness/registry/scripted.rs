@@ -8,7 +8,7 @@ use anyhow::Result;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
-use axum::http::header::{LOCATION, TRANSFER_ENCODING};
+use axum::http::header::{AUTHORIZATION, LOCATION, TRANSFER_ENCODING};
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
 use tokio::net::TcpListener;
@@ -39,6 +39,8 @@ pub struct RequestInfo<'r> {
     pub uri: &'r Uri,
     /// The body length; `u64::MAX` for a chunked body.
     pub length: u64,
+    /// Whether it has an `Authorization` header.
+    pub has_login: bool,
 }
 
 type Decide = dyn Fn(&RequestInfo<'_>) -> Action + Send + Sync;
@@ -94,6 +96,7 @@ async fn serve(State(inner): State<Arc<Inner>>, request: Request) -> Response {
         method: request.method(),
         uri: request.uri(),
         length: length.unwrap_or(unknown),
+        has_login: request.headers().contains_key(AUTHORIZATION),
     };
     let action = (inner.decide)(&info);
     match &action {

@@ -7,6 +7,7 @@ mod indexer;
 mod keys;
 mod large;
 mod passwords;
+mod privacy;
 mod profile;
 mod publishing;
 mod registries;

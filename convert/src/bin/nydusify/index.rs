@@ -24,6 +24,9 @@ pub(crate) struct Index {
     /// Push the indexes to this repository, for nodes that have it as `image.index_repository`; IMAGE is only read
     #[arg(long, value_name = "REPOSITORY", value_parser = Reference::of_repository, conflicts_with = "always_tag")]
     to: Option<Reference>,
+    /// Push private images' indexes to that repository even if anyone can read it, and with it parts of their files
+    #[arg(long, requires = "to")]
+    allow_public: bool,
     /// Select these platforms of an image index, for example linux/amd64,linux/arm64 [default: all]
     #[arg(long, value_delimiter = ',')]
     platform: Vec<Platform>,
@@ -70,7 +73,7 @@ pub(crate) async fn run(flags: &Index, progress: &Progress) -> anyhow::Result<()
 
     let mut publisher = Publisher::new(&endpoint.name, &location, &key, progress)?.with_tagging(tagging);
     if let Some(source) = &source {
-        publisher = publisher.for_images_of(source);
+        publisher = publisher.for_images_of(source).allowing_public(flags.allow_public);
     }
 
     let indexing = async {

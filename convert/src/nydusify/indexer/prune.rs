@@ -42,10 +42,12 @@ impl Prune {
 
         let verb = if self.dry_run { "would delete" } else { "deleted" };
         let mut count = 0;
+        let mut total = 0;
         for tag in &tags {
             let Some((image, key_id)) = signed_index::parse_tag(tag) else {
                 continue;
             };
+            total += 1;
             // Time counts only up to the last survey, so an indexer that cannot see the cluster deletes nothing more.
             let unused = Duration::from_secs(report.surveyed.saturating_sub(report.records.last_use_of(&image)));
             if unused <= self.grace || !(self.all_keys || key_id == report.key_id) {
@@ -61,7 +63,7 @@ impl Prune {
             writeln!(out, "{verb} {tag}, unused for {}", humantime::format_duration(unused))?;
             count += 1;
         }
-        writeln!(out, "{verb} {count} of {} indexes", tags.len())?;
+        writeln!(out, "{verb} {count} of {total} indexes")?;
         Ok(())
     }
 }

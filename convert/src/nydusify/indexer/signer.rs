@@ -21,10 +21,12 @@ use super::report::{self, Knowledge};
 use super::tags::Tags;
 use super::{HOUR, MINUTE, Settings, Time, now, repository_of};
 use crate::nydusify::index::Publisher;
+use crate::nydusify::index::privacy::{self, Withheld};
 use crate::nydusify::index::sandbox::Sandbox;
 use crate::nydusify::transfer::fetch::{self, FetchedManifest, NydusImages, PlatformFilter};
 use crate::nydusify::transfer::location::{Location, LocationError};
 use crate::nydusify::transfer::progress::Progress;
+use crate::nydusify::transfer::push::Destination;
 use crate::nydusify::transfer::referrers::Repository;
 
 /// The pause between two surveys is [`SURVEY_REST`] times as long as a survey takes, from this up to the timeout.
@@ -35,6 +37,8 @@ const FOLLOW_PAUSE: Duration = Duration::from_secs(60);
 /// Between two steps of a loop, and when it has nothing to do.
 const STEP_PAUSE: Duration = Duration::from_millis(200);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+/// After this long, an image that is withheld from a public repository is tried again. It may be public itself by then.
+const WITHHELD_PAUSE: u64 = 10 * MINUTE;
 /// Records are saved this often. Those of a restart may be as old.
 const SAVE_INTERVAL: u64 = 5 * MINUTE;
 /// Docker Hub allows an address 100 anonymous pulls in six hours. Each of two loops reads so many images in that time.
@@ -122,6 +126,7 @@ pub async fn run(settings: &Settings, progress: &Progress) -> Result<()> {
         tokio::join!(
             signer.keep_surveying(),
             signer.keep_following(&follow),
+            signer.keep_examining(),
             signer.keep_checking(),
             Box::pin(signer.keep_building()),
             signer.keep_profiling(),
@@ -223,6 +228,31 @@ impl Signer<'_> {
             }
             sleep(FOLLOW_PAUSE).await;
         }
+    }
+
+    /// Warns of an index repository that is not private, also while nothing is pushed, since its indexes stay there.
+    async fn keep_examining(&self) {
+        if self.settings.allow_public {
+            return;
+        }
+        let mut failure = String::new();
+        loop {
+            let examined = self.examine().await;
+            if examined.is_ok() && !failure.is_empty() {
+                tracing::info!("the index repository refuses readers without a login");
+                self.knowledge().catalog.check_all_again();
+            }
+            let pause = if examined.is_ok() { HOUR } else { MINUTE };
+            report_change(&mut failure, "index private images", examined);
+            sleep(Duration::from_secs(pause)).await;
+        }
+    }
+
+    async fn examine(&self) -> Result<()> {
+        let location = self.registries.of_indexes()?;
+        let indexes = Destination::new(location.clone(), self.settings.repository.clone(), &location);
+        let withheld = privacy::examine(&indexes).await?;
+        withheld.map_or(Ok(()), |withheld| Err(withheld.into()))
     }
 
     async fn keep_checking(&self) {
@@ -366,6 +396,8 @@ impl Signer<'_> {
         let source = self.registries.of_image(&image)?;
         let indexes = self.registries.of_indexes().map_err(without_repository)?;
         let mut publisher = self.publisher(&indexes, &source)?.with_sandbox(self.sandbox.clone());
+        // Each push asks again. This spares a withheld image the reads that its registry counts as pulls.
+        publisher.admit(digest, &[]).await.map_err(not_admitted)?;
         // Only within a repository, whose readers may read all its layers.
         let repository = repository_id(&repository_of(&image));
         let related = Vec::from_iter(
@@ -394,7 +426,10 @@ impl Signer<'_> {
             let indexed = publisher
                 .index(&found, &config, scratch.path(), async || Ok(None))
                 .await;
-            indexed.map_err(|error| self.advise(error))?;
+            match indexed {
+                Err(error) if error.is::<Withheld>() => return Err(not_admitted(error).into()),
+                indexed => indexed.map_err(|error| self.advise(error))?,
+            };
         }
         tracing::info!(image = name, took = ?began.elapsed(), "indexed");
         Ok(Outcome::Built)
@@ -449,7 +484,9 @@ impl Signer<'_> {
 
     fn publisher<'p>(&'p self, indexes: &'p Location, source: &'p Location) -> Result<Publisher<'p>> {
         let publisher = Publisher::new(&self.settings.repository, indexes, &self.key, self.progress)?;
-        Ok(publisher.for_images_of(source))
+        Ok(publisher
+            .for_images_of(source)
+            .allowing_public(self.settings.allow_public))
     }
 
     fn settle(&self, name: &str, outcome: Result<Outcome>) {
@@ -500,6 +537,12 @@ fn registry_error(error: &anyhow::Error) -> Option<&RegistryError> {
 fn without_repository(error: anyhow::Error) -> Postponed {
     let reason = format!("the index repository cannot be read: {}", text::report(&*error));
     Postponed(reason, now() + MINUTE)
+}
+
+fn not_admitted(error: anyhow::Error) -> Postponed {
+    let is_public = matches!(error.downcast_ref(), Some(Withheld::Public(_)));
+    let pause = if is_public { WITHHELD_PAUSE } else { MINUTE };
+    Postponed(text::report(&*error), now() + pause)
 }
 
 /// Returns the record of an image with these manifests.

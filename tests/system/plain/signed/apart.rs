@@ -28,7 +28,12 @@ async fn index_repository_serves_only_the_layers_that_a_pull_is_granted() -> Res
 
     for tag in ["1", "zstd"] {
         let image = format!("{}/app:{tag}", site.link.host);
-        let flags = ["--if-missing", "--to", &format!("{}/indexes", own.host)];
+        let flags = [
+            "--if-missing",
+            "--allow-public",
+            "--to",
+            &format!("{}/indexes", own.host),
+        ];
         ensure!(key.index_with(&image, &flags)?.contains("is indexed and verified"));
         ensure!(key.index_with(&image, &flags)?.contains("was indexed already"));
         ensure!(client.tags("app").await?.len() == 2);
@@ -107,7 +112,8 @@ async fn pull_is_an_ordinary_one_if_the_index_repository_is_slow() -> Result<()>
         let names = Content::noise(number, 100_000).bytes();
         let files = Vec::from_iter(names.chunks(40).map(|name| file(hex::encode(name), "")));
         let image = site.push(&name, &[layer.clone(), Layer::stored(&tar(&files))?]).await?;
-        key.index_with(&image, &["--to", &format!("{}/indexes", site.registry.host)])?;
+        let indexes = format!("{}/indexes", site.registry.host);
+        key.index_with(&image, &["--allow-public", "--to", &indexes])?;
         link.unblock();
         link.set_rate(bits_per_second);
         if number == 3 {

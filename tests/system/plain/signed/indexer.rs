@@ -1,7 +1,7 @@
 //! The cluster's indexer, with a stand-in for the API server. tests/k8s/indexer.sh has the real one.
 
 use std::collections::HashMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
@@ -10,6 +10,7 @@ use axum::{Json, Router};
 use bytes::Bytes;
 use nydus_tests::process::{Process, bin, free_port};
 
+use super::privacy::{Guarded, blobs_in};
 use super::*;
 
 const PODS: &str = "/api/v1/pods";
@@ -22,7 +23,9 @@ const PUBLIC: &str = "/api/v1/namespaces/default/configmaps/i-public";
 struct Api(Arc<Mutex<HashMap<String, Value>>>);
 
 impl Api {
-    async fn serve(&self) -> Result<String> {
+    /// Starts with one node, and writes the file `kubeconfig` into `dir`.
+    async fn serve(&self, dir: &Path) -> Result<()> {
+        self.set(NODES, json!([{"status": {"nodeInfo": node_info()}}]));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
         let objects = self.0.clone();
@@ -36,7 +39,12 @@ impl Api {
             Json(object.clone())
         };
         tokio::spawn(axum::serve(listener, Router::new().fallback(answer)).into_future());
-        Ok(format!("http://{address}"))
+        let kubeconfig = json!({
+            "current-context": "c",
+            "contexts": [{"name": "c", "context": {"cluster": "c"}}],
+            "clusters": [{"name": "c", "cluster": {"server": format!("http://{address}")}}],
+        });
+        Ok(std::fs::write(dir.join("kubeconfig"), kubeconfig.to_string())?)
     }
 
     fn set(&self, path: &str, items: Value) {
@@ -77,6 +85,10 @@ impl Indexer {
     fn prune(&self, flags: &[&str]) -> Result<String> {
         run(self.command("prune")?.args(flags))
     }
+}
+
+fn node_info() -> Value {
+    json!({"operatingSystem": "linux", "architecture": nydus_convert::oci::Platform::host().architecture})
 }
 
 fn spec(images: &[&str]) -> Value {
@@ -150,20 +162,13 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
         &missing,
         "no \u{1b}[2J name",
     ]);
-    let info = json!({"operatingSystem": "linux", "architecture": nydus_convert::oci::Platform::host().architecture});
-    api.set(NODES, json!([{"status": {"nodeInfo": info}}]));
-    let kubeconfig = json!({
-        "current-context": "c",
-        "contexts": [{"name": "c", "context": {"cluster": "c"}}],
-        "clusters": [{"name": "c", "cluster": {"server": api.serve().await?}}],
-    });
     let port = free_port()?;
     let mut settings = json!({
         "name": "i", "repository": format!("{host}/indexes"), "registries": {&host: {"url": format!("http://{host}")}},
         "account": dir.join("none"), "follow": [format!("{host}/followed")], "platforms": [], "minSize": "8Mi", "disk": "1Gi",
         "mirrorDir": node.dir.join("p2p"), "sockets": dir, "workDir": dir.join("signer"), "metricsPort": port,
     });
-    std::fs::write(dir.join("kubeconfig"), kubeconfig.to_string())?;
+    api.serve(&dir).await?;
     std::fs::write(dir.join("indexer.json"), settings.to_string())?;
 
     // As in its container, the parser is the first process. It gets a neighbor, as a hostile layer could leave one.
@@ -246,7 +251,7 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
     let held = format!("{host}/app@{}", client.manifest("app", "zstd").await?.digest);
     api.set(
         NODES,
-        json!([{"status": {"nodeInfo": info, "images": [{"names": [held]}]}}]),
+        json!([{"status": {"nodeInfo": node_info(), "images": [{"names": [held]}]}}]),
     );
     api.set(PODS, json!([]));
     set_deployment(&[]);
@@ -257,13 +262,14 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
             .prune(&["--grace=1s", "--dry-run"])?
             .contains("would delete 2 of 4")
     );
-    ensure!(client.tags("indexes").await?.len() == 4);
+    // One is the marker's.
+    ensure!(client.tags("indexes").await?.len() == 5);
     let pruned = indexer.prune(&["--grace=1s"])?;
     ensure!(
         pruned.contains(&client.manifest("app", "1").await?.digest[7..]),
         "{pruned}"
     );
-    ensure!(client.tags("indexes").await?.len() == 2);
+    ensure!(client.tags("indexes").await?.len() == 3);
 
     let log = signer.log();
     ensure!(log.matches("cannot check or index an image").count() == 5, "{log}");
@@ -279,6 +285,80 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
     restarted.wait_until(|| indexer.status(&packed).is_ok_and(|line| line.starts_with("refused")))?;
     let line = indexer.status(&packed)?;
     ensure!(line.contains("raise indexer.disk"), "{line}");
-    ensure!(client.tags("indexes").await?.len() == 2);
+    ensure!(client.tags("indexes").await?.len() == 3);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: the indexer examines a public repository once a minute"]
+async fn private_images_and_profiles_wait_for_a_private_repository() -> Result<()> {
+    let Some(mut site) = Site::new("indexer-privacy")? else {
+        return Ok(());
+    };
+    site.push("open", &[noise("data", 1, MIB)?]).await?;
+    let layers = [shell()?, noise("data", 2, 9 * MIB)?];
+    site.push("secret", &layers).await?;
+    let registry = Guarded::start(&site).await?;
+    registry.set(&[("indexes/", 200), ("open/", 200)]);
+    let host = &registry.host;
+    let open = format!("{host}/open:1");
+    let secret = format!("{host}/secret:1");
+
+    let dir = site.scratch.dir("indexer")?;
+    let setup = Setup {
+        registry: host.clone(),
+        image_section: format!(
+            "index_repository = '{host}/indexes'\nindex_repository_key = {:?}",
+            dir.join("index.pub")
+        ),
+        ..site.setup(&[])
+    };
+    let node = site.join(&setup)?;
+    let api = Api::default();
+    api.serve(&dir).await?;
+    api.set(PODS, json!([{"spec": spec(&[&open, &secret])}]));
+    let mut settings = json!({
+        "name": "i", "repository": format!("{host}/indexes"), "registries": {host: {"url": format!("http://{host}")}},
+        "account": registry.account.join("config.json"), "follow": [], "platforms": [], "minSize": "1", "disk": "1Gi",
+        "mirrorDir": node.dir.join("p2p"), "sockets": dir, "workDir": dir.join("signer"), "metricsPort": free_port()?,
+    });
+    std::fs::write(dir.join("indexer.json"), settings.to_string())?;
+    let mut parser = Command::new(bin("nydusify")?);
+    parser.args(["indexer", "parser", "--sockets"]).arg(&dir);
+    parser.arg("--work-dir").arg(dir.join("parser"));
+    let _parser = Process::start("parser", parser, &dir.join("parser.log"))?;
+    let indexer = Indexer(dir.clone());
+    let mut signer = Process::start("signer", indexer.command("signer")?, &dir.join("signer.log"))?;
+    let says = |image: &str, text: &str| indexer.status(image).is_ok_and(|line| line.contains(text));
+
+    signer.wait_until(|| says(&open, "indexed") && says(&secret, "anyone can read the index repository"))?;
+    ensure!(signer.log().contains("cannot index private images"), "{}", signer.log());
+    ensure!(blobs_in(&site, "indexes") == 3, "only the marker and one index");
+    ensure!(indexer.prune(&["--all-keys"])?.contains("deleted 0 of 1"));
+
+    registry.set(&[]);
+    wait::until("the index", || says(&secret, "indexed"))?;
+
+    // A node records a start. When its pod is ready, the image is private again, and the repository is not.
+    registry.set(&[("", 200)]);
+    std::fs::write(dir.join("index.pub"), api.public_key().context("no public key")?)?;
+    pull_lazily(&node, &secret, &layers[1]).await?;
+    output(&node, &secret, "cat /data | wc -c")?;
+    registry.set(&[("indexes/", 200)]);
+    let before = blobs_in(&site, "indexes");
+    let ready = run(Command::new("date").args(["-u", "-d", "1 second", "+%FT%TZ"]))?;
+    let condition = json!({"type": "Ready", "status": "True", "lastTransitionTime": ready.trim()});
+    api.set(
+        PODS,
+        json!([{"spec": spec(&[&secret]), "status": {"conditions": [condition]}}]),
+    );
+    let is_refused = |line: &str| line.contains("cannot attach a startup profile") && line.contains("anyone can read");
+    wait::until("the refusal of the profile", || signer.log().lines().any(is_refused))?;
+    ensure!(blobs_in(&site, "indexes") == before);
+
+    drop(signer);
+    settings["allowPublic"] = json!(true);
+    std::fs::write(dir.join("indexer.json"), settings.to_string())?;
+    let allowed = Process::start("signer", indexer.command("signer")?, &dir.join("allowed.log"))?;
+    wait::until("the profile", || allowed.log().contains("attached a startup profile"))
 }

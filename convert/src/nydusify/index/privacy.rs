@@ -1,0 +1,160 @@
+//! Keeps the indexes of private images out of a repository that has anonymous readers.
+//!
+//! An index has names and parts of files, and a registry may make a repository public when the first push creates it.
+//! Whether it has can be seen only from something that is there, so a marker goes first.
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use nydus_registry::Credential;
+use nydus_registry::registry::{BlobRequest, Client, RegistryError};
+use nydus_registry::signed_index::{self, ARTIFACT_TYPE};
+use serde_json::json;
+
+use crate::nydusify::transfer::location::Location;
+use crate::nydusify::transfer::push::Destination;
+use crate::nydusify::transfer::referrers::Repository;
+use crate::nydusify::transfer::retry::with_retry;
+use crate::oci::{Descriptor, names};
+
+const MARKER_TAG: &str = "shoal-marker";
+const MARKER_TYPE: &str = "text/plain";
+const MARKER: &[u8] = b"Shoal tries to read this without a login, to find out whether the repository is private.\n";
+
+/// Says why the index of an image must not be pushed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Withheld {
+    #[error(
+        "anyone can read the index repository {0} without a login, so it takes only images that are public in the same \
+         registry; make it private, or pass --allow-public (in the chart, indexer.allowPublic=true)"
+    )]
+    Public(String),
+    #[error("it is not proved that the index repository {0} refuses readers without a login")]
+    Unproved(String, #[source] anyhow::Error),
+}
+
+/// Pushes the marker, and returns why private images are withheld, unless the repository refuses anonymous readers.
+///
+/// # Errors
+///
+/// If the marker cannot be pushed.
+pub(crate) async fn examine(indexes: &Destination) -> anyhow::Result<Option<Withheld>> {
+    let name = indexes.location.to_string();
+    let marker = Descriptor::of(MARKER_TYPE, MARKER);
+    let pushed = push_marker(indexes, &marker).await;
+    pushed.with_context(|| format!("pushing the tag {MARKER_TAG} to the index repository {name}"))?;
+
+    let stranger = Stranger::at(&indexes.location)?;
+    let read = async { Ok(stranger.reads_blob(&marker.digest).await? || stranger.reads_manifest(MARKER_TAG).await?) };
+    Ok(match read.await {
+        Ok(false) => None,
+        Ok(true) => Some(Withheld::Public(name)),
+        Err(error) => Some(Withheld::Unproved(name, error)),
+    })
+}
+
+/// Fails with [`Withheld`] if an index would show anonymous readers more than its registry gives them already. `image`
+/// is the digest of a manifest in `source`, and `blobs` are those from which the index is made.
+pub(super) async fn admit(
+    indexes: &Destination,
+    source: &Location,
+    image: &str,
+    blobs: &[String],
+) -> anyhow::Result<()> {
+    let Some(withheld) = examine(indexes).await? else {
+        return Ok(());
+    };
+    let stranger = Stranger::at(source)?;
+    // Another registry may be open only to this network.
+    let is_same_registry = stranger.client.host() == Stranger::at(&indexes.location)?.client.host();
+    let is_public = async { anyhow::Ok(is_same_registry && stranger.reads_image(image, blobs).await?) };
+    match is_public.await {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(withheld.into()),
+        Err(error) => Err(error.context(withheld)),
+    }
+}
+
+async fn push_marker(indexes: &Destination, marker: &Descriptor) -> anyhow::Result<()> {
+    let repository = Repository::of(&indexes.location)?;
+    // A registry with immutable tags refuses even the same manifest.
+    if repository.has_manifest(MARKER_TAG).await? {
+        return Ok(());
+    }
+
+    // With the type of the indexes, since some registries accept only those that they are told.
+    let config = Descriptor::of(ARTIFACT_TYPE, signed_index::CONFIG);
+    indexes.push_bytes(&config.digest, signed_index::CONFIG.into()).await?;
+    indexes.push_bytes(&marker.digest, MARKER.into()).await?;
+    let manifest = json!({"schemaVersion": 2, "mediaType": names::OCI_MANIFEST, "config": config, "layers": [marker]});
+    let manifest = Bytes::from(manifest.to_string());
+    indexes.put(MARKER_TAG, names::OCI_MANIFEST, &manifest).await?;
+
+    // Otherwise a 404 would pass for a refusal.
+    let is_there = repository.has_manifest(MARKER_TAG).await?;
+    anyhow::ensure!(is_there, "the registry has not kept it; check its rules for tags");
+    Ok(())
+}
+
+/// A reader of one repository who has no login. Each method fails for an answer that is neither a grant nor a refusal.
+struct Stranger<'l> {
+    client: Client,
+    repository: &'l str,
+}
+
+impl<'l> Stranger<'l> {
+    fn at(location: &'l Location) -> anyhow::Result<Self> {
+        let Location::Repository { client, name } = location else {
+            anyhow::bail!("{location} is a file, and indexes are read and written only in registries");
+        };
+        Ok(Self {
+            client: client.as_user(Credential::Anonymous)?,
+            repository: name,
+        })
+    }
+
+    async fn reads_blob(&self, digest: &str) -> anyhow::Result<bool> {
+        let first_byte = BlobRequest::range(0..1);
+        is_granted(async || {
+            self.client
+                .blob(self.repository, digest, &first_byte)
+                .await
+                .map(|_| true)
+        })
+        .await
+    }
+
+    async fn reads_manifest(&self, target: &str) -> anyhow::Result<bool> {
+        is_granted(async || self.client.manifest(self.repository, target).await.map(|_| true)).await
+    }
+
+    /// Asks for the manifest with HEAD, which registries do not count as a pull. Some show it and guard the blobs.
+    async fn reads_image(&self, image: &str, blobs: &[String]) -> anyhow::Result<bool> {
+        let head = async || Ok(self.client.has_manifest(self.repository, image).await?.is_some());
+        if !is_granted(head).await? {
+            return Ok(false);
+        }
+        for blob in blobs {
+            if !self.reads_blob(blob).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+async fn is_granted(request: impl AsyncFn() -> Result<bool, RegistryError>) -> anyhow::Result<bool> {
+    let ask = async || match request().await {
+        Err(error) if is_refusal(&error) => Ok(false),
+        answer => Ok(answer?),
+    };
+    with_retry("reading without a login", ask).await
+}
+
+/// Some registries answer 404 for what the caller must not see. From a token service, that is a fault.
+fn is_refusal(error: &RegistryError) -> bool {
+    match error.status().map(|status| status.as_u16()) {
+        Some(401 | 403) => true,
+        Some(404) => matches!(error, RegistryError::Refused(_)),
+        _ => false,
+    }
+}
