@@ -6,6 +6,9 @@ image: ""
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 
+# Do not set this. `helm upgrade --reuse-values` brings the defaults of an earlier chart, which is seen from its absence.
+defaultsVersion: 2
+
 # "absent" makes every node retire, for tools that do not run Helm's pre-delete hook.
 state: present
 
@@ -29,7 +32,7 @@ sources: []
 #    url: https://huggingface.co
 #    ca: |                                 # PEM, if the nodes' systems do not trust it
 #    skipVerify: false
-#    offline: 30d
+#    offline: 30d                          # how old an answer may be while the source is down; default: none is given
 #    weights: ["*.safetensors"]            # the weight files of a model's image: those of the first pattern that matches
 #    lend:                                 # an account for all who reach a node's port 4004
 #      secret: hub-token                   # a Secret in this namespace with the key `password`
@@ -40,9 +43,9 @@ sources: []
 clients:
   # On each node. Settings of your own there stay in force.
   nodes: false
-  # These namespaces get the ConfigMap shoal-sources, which a pod names in `envFrom`. The chart's own always has it.
+  # These namespaces get the ConfigMaps shoal-sources for hf and shoal-pip, which a pod names. The chart's own always has them.
   namespaces: []
-  # true: both configure uv too. It then ignores a private index that a requirements file or a project names.
+  # true: `nodes` configures uv too. It then ignores a private index that a requirements file or a project names.
   uv: false
 # true: a node mounts a model that is named by a tag at once, on the word of the node that has read it, and checks it afterwards.
 trustPeerSums: false
@@ -55,6 +58,8 @@ handoff:
 indexer:
   # Where it keeps the indexes, such as registry.example.com/shoal-indexes. Empty: no indexer. Its readers see parts of all images.
   repository: ""
+  # true: index private images even if that repository can be read without a login.
+  allowPublic: false
   # A pull Secret in this namespace that may push to that repository, and may pull your private images.
   secret: ""
   # One that may only read that repository, for the nodes. Empty: they get the account that `secret` has for its registry.
@@ -78,8 +83,8 @@ indexer:
 indexKeys: []
 # true: an unconverted image starts lazily from the second node on, on the word of the node that has indexed it, and is checked afterwards.
 lazyPlainImages: false
-# true: eStargz images start lazily, and one that claims another image's layer keeps that image from starting. null: off on new nodes, and unchanged on others.
-lazyEstargz: null
+# true: eStargz images start lazily, and one that claims another image's layer keeps that image from starting.
+lazyEstargz: false
 
 # Images, models and files to fetch before pods need them. See docs/guides/preheat.md.
 preheat:
@@ -146,8 +151,8 @@ mirror:
   plainImages: true
   # Give the mirror containerd's own logins, and the client certificates and headers of hosts.toml. Every program of a node then reads with them.
   lendHosts: false
-  # While a registry is down, answer a tag with its last known digest. false: such a pull fails, as it does without Shoal.
-  staleTags: true
+  # true: while a registry is down or limits its rate, a tag gets its last known image, which may be an old one.
+  staleTags: false
   # The mirror takes this port and the next three on each node.
   firstPort: 4001
   # A Secret whose cluster.key has 64 hex digits. Empty: the chart makes one.
@@ -165,6 +170,8 @@ mirror:
   # An upgrade keeps the earlier default of 50m, because a full node would have to evict a pod for more. false: raise it.
   keepCpuRequest: true
 
+# true: Shoal may reload systemd although running containers would lose their GPUs.
+allowSystemdReload: false
 # The key of a taint that the installer lifts when its node is ready, such as startup-taint.cluster-autoscaler.kubernetes.io/shoal.
 startupTaint: ""
 nodeSelector: {}

@@ -211,6 +211,7 @@ scene_last_release() {
 
   helm upgrade shoal config/kubernetes -n shoal --reuse-values >/dev/null
   rolled_out; await is_one_cluster; await runs_commit "$commit"
+  says '"stale_tags": false' kubectl -n shoal get configmap shoal-mirror -o 'jsonpath={.data.mirror\.json}'
   once n2 "$registry/$name:1-nydus"
   [ "$(egress $name)" -le $((36 << 20)) ]
   intact deployment/reader

@@ -115,13 +115,19 @@ metadata: {name: downloader}
 spec:
   nodeName: n1
   terminationGracePeriodSeconds: 0
-  volumes: [{name: usr, hostPath: {path: /usr}}, {name: clients, hostPath: {path: /clients}}]
+  volumes: [{name: usr, hostPath: {path: /usr}}, {name: clients, hostPath: {path: /clients}}, {name: shoal-pip, configMap: {name: shoal-pip, optional: true}}]
   containers:
     - name: main
       image: $(client_image)
       command: [sh, -c, '$idle']
-      env: [{name: PATH, value: '/bin:/usr/bin'}]
-      volumeMounts: [{name: usr, mountPath: /usr, readOnly: true}, {name: clients, mountPath: /clients, readOnly: true}]
+      env:
+        - {name: PATH, value: '/bin:/usr/bin'}
+        - {name: XDG_CONFIG_DIRS, value: '/etc/shoal:/etc/xdg'}
+        - {name: UV_DEFAULT_INDEX, value: 'http://shoal-sources.shoal.svc/pypi/pypi/simple/'}
+      volumeMounts:
+        - {name: usr, mountPath: /usr, readOnly: true}
+        - {name: clients, mountPath: /clients, readOnly: true}
+        - {name: shoal-pip, mountPath: /etc/shoal/pip}
       $(grep ^envFrom: "$repository/docs/guides/models.md")
 EOF
   started downloader

@@ -1,5 +1,7 @@
 //! Lints and renders the Helm chart. `tests/k8s` runs it.
 
+mod pods;
+
 use std::path::Path;
 use std::process::Command;
 
@@ -27,9 +29,15 @@ fn helm(command: &str, values: &str) -> Result<String> {
     let values = format!("--set=image=images.example/shoal:1,{values}");
     run(Command::new("helm")
         .env("KUBECONFIG", "/dev/null")
-        .arg(command)
+        .args(command.split(' '))
         .arg(chart)
         .arg(values))
+}
+
+/// Returns what Helm prints after an installation.
+fn notes(values: &str) -> Result<String> {
+    let printed = helm("install shoal --dry-run=client", values)?;
+    Ok(printed.split_once("\nNOTES:").context("no notes")?.1.to_owned())
 }
 
 /// Returns a JSON file of a ConfigMap.
@@ -131,20 +139,19 @@ fn clients_get_the_first_source_of_their_kind_only_on_request() -> Result<()> {
     let sources = source(0) + &source(1);
     let default = helm("template", &sources)?;
     ensure!(file(&default, "node.json")?["clients"].is_null());
-    ensure!(default.matches("PIP_INDEX_URL:").count() == 1, "{default}");
+    ensure!(default.matches("pip.conf:").count() == 1, "{default}");
 
     let values = format!("{sources}mirror.firstPort=5001,clients.nodes=true,clients.namespaces={{a,default}}");
     let rendered = helm("template", &format!("{values},clients.uv=true"))?;
     let clients = &file(&rendered, "node.json")?["clients"];
     let index = "http://127.0.0.1:5001/pypi/s0/simple/";
     ensure!(*clients == serde_json::json!({"index": index, "uv": index}));
-    let variable = r#"PIP_INDEX_URL: "http://release-name-shoal-sources.default.svc/pypi/s0/simple/""#;
-    ensure!(rendered.matches(variable).count() == 2, "{rendered}");
+    let setting = "index-url = http://release-name-shoal-sources.default.svc/pypi/s0/simple/";
+    ensure!(rendered.matches(setting).count() == 2, "{rendered}");
     ensure!(rendered.contains("\n  namespace: a\n") && !rendered.contains("HF_ENDPOINT"));
 
     let without_uv = helm("template", &values)?;
     ensure!(file(&without_uv, "node.json")?["clients"] == serde_json::json!({"index": index}));
-    ensure!(rendered.contains("UV_DEFAULT_INDEX:") && !without_uv.contains("UV_DEFAULT_INDEX:"));
     Ok(())
 }
 
@@ -201,21 +208,62 @@ fn nodes_are_taken_over_only_on_request() -> Result<()> {
 }
 
 #[test]
-fn estargz_is_off_unless_a_value_or_the_node_has_it() -> Result<()> {
+fn estargz_is_off_unless_a_value_has_it() -> Result<()> {
     if has_helm() {
-        for (values, is_on, node_decides) in [
-            ("", false, true),
-            ("lazyEstargz=true", true, false),
-            ("lazyEstargz=false", false, false),
-            ("snapshotter.config.experimental.enable_stargz=true", true, false),
-            ("snapshotter.config.experimental.enable_stargz=false", false, false),
+        for (values, is_on) in [
+            ("", false),
+            ("lazyEstargz=null", false),
+            ("lazyEstargz=true", true),
+            ("snapshotter.config.experimental.enable_stargz=true", true),
         ] {
             let snapshotter = &file(&helm("template", values)?, "node.json")?["snapshotter"];
             ensure!(
                 snapshotter["files"]["config.toml"]["experimental"]["enable_stargz"] == is_on,
                 "{values}"
             );
-            ensure!(snapshotter["keepsEstargz"] == node_decides, "{values}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn stale_tags_need_a_value_that_is_no_earlier_default() -> Result<()> {
+    // As `--reuse-values` makes them of a release of 0.1.4.
+    const REUSED: &str = "defaultsVersion=null,mirror.staleTags=true";
+    if has_helm() {
+        for (values, is_on) in [
+            ("", false),
+            ("mirror.staleTags=null", false),
+            ("mirror.staleTags=true", true),
+            (REUSED, false),
+            (&format!("{REUSED},mirror.config.stale_tags=true"), true),
+        ] {
+            let mirror = file(&helm("template", values)?, "mirror.json")?;
+            ensure!(mirror["stale_tags"] == is_on, "{values}");
+            let is_told = notes(values)?.contains("mirror.staleTags is off now");
+            ensure!(is_told == (values == REUSED), "{values}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn public_indexes_and_reloads_need_their_values() -> Result<()> {
+    if has_helm() {
+        for (value, is_allowed) in [("", false), ("null", false), ("true", true)] {
+            let mut values = "indexer.repository=r.example/indexes".to_owned();
+            if !value.is_empty() {
+                values += &format!(",indexer.allowPublic={value},allowSystemdReload={value}");
+            }
+            let rendered = helm("template", &values)?;
+            ensure!(
+                file(&rendered, "indexer.json")?["allowPublic"] == is_allowed,
+                "{values}"
+            );
+            ensure!(
+                file(&rendered, "node.json")?["allowsSystemdReload"] == is_allowed,
+                "{values}"
+            );
         }
     }
     Ok(())

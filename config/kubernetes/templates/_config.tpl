@@ -39,7 +39,6 @@
   {{- if eq .kind "pypi" }}{{ $_ := set $addresses "index" (printf "http://%s/pypi/%s/simple/" $host .name) }}{{ end }}
   {{- if eq .kind "huggingface" }}{{ $_ := set $addresses "hub" (printf "http://%s/hf/%s" $host .name) }}{{ end }}
 {{- end }}
-{{- if and $addresses.index ((first .).Values.clients).uv }}{{ $_ := set $addresses "uv" $addresses.index }}{{ end }}
 {{- toJson $addresses }}
 {{- end }}
 
@@ -55,9 +54,7 @@ min_free: {{ quote . }}
 metrics_listen: {{ include "shoal.metrics" . | empty | ternary "127.0.0.1" "0.0.0.0" }}:{{ include "shoal.port" (list . 1) }}
 listen: 127.0.0.1:{{ include "shoal.port" (list . 0) }}
 health_listen: 127.0.0.1:{{ include "shoal.port" (list . 2) }}
-{{- if eq (toString .Values.mirror.staleTags) "false" }}
-stale_tags: false
-{{- end }}
+stale_tags: {{ and .Values.mirror.staleTags (not (include "shoal.resetsStaleTags" .)) | empty | not }}
 {{- if .Values.trustPeerSums }}
 trust_peer_sums: true
 {{- end }}
@@ -221,6 +218,7 @@ containerd:
   socket: {{ .Values.containerd.socket | default nil | toJson }}
   takeOver: {{ .Values.containerd.takeOver | default false }}
 taint: {{ .Values.startupTaint | default nil | toJson }}
+allowsSystemdReload: {{ .Values.allowSystemdReload | default false }}
 mirrorDirectory: {{ include "shoal.mirrorDirectory" . }}
 {{- $pulls := dict }}
 {{- if include "shoal.sharesPulls" . }}
@@ -230,16 +228,16 @@ mirrorDirectory: {{ include "shoal.mirrorDirectory" . }}
 firstPort: {{ include "shoal.port" (list . 0) }}
 lendsHosts: {{ .Values.mirror.lendHosts | default false }}
 {{- if (.Values.clients).nodes }}
-{{- $addresses := include "shoal.clientAddresses" (list . (print "127.0.0.1:" (include "shoal.port" (list . 0)))) }}
-{{- if eq $addresses "{}" }}{{ fail "clients.nodes needs an entry of the kind pypi or huggingface in `sources`" }}{{ end }}
-clients: {{ $addresses }}
+{{- $addresses := include "shoal.clientAddresses" (list . (print "127.0.0.1:" (include "shoal.port" (list . 0)))) | fromJson }}
+{{- if not $addresses }}{{ fail "clients.nodes needs an entry of the kind pypi or huggingface in `sources`" }}{{ end }}
+{{- if and $addresses.index .Values.clients.uv }}{{ $_ := set $addresses "uv" $addresses.index }}{{ end }}
+clients: {{ toJson $addresses }}
 {{- end }}
 mirroredPulls: {{ toJson $pulls }}
 mirrorsAllPulls: {{ and .Values.anyRegistry $pulls | empty | not }}
 {{- if .Values.snapshotter.enabled }}
 snapshotter:
   kubelet: {{ .Values.snapshotter.kubeletEndpoint }}
-  keepsEstargz: {{ and (kindIs "invalid" .Values.lazyEstargz) (eq "unset" (dig "experimental" "enable_stargz" "unset" .Values.snapshotter.config | toString)) }}
   apiAccess: {{ or (include "shoal.watchSecrets" .) (include "shoal.events" .) | empty | not }}
   {{- with include "shoal.indexRepository" . }}
   indexRepository: {{ quote . }}

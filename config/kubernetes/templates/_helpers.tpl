@@ -114,6 +114,9 @@ securityContext:
 {{- define "shoal.indexRepository" }}{{ (.Values.indexer).repository | default "" }}{{ end }}
 {{- define "shoal.events" }}{{ if and .Values.snapshotter.enabled .Values.snapshotter.events }}true{{ end }}{{ end }}
 
+{{/* Up to 0.1.4 the default was true. `helm upgrade --reuse-values` carries that along, and no template can tell it from a user's value. */}}
+{{- define "shoal.resetsStaleTags" }}{{ if and .Values.mirror.staleTags (not .Values.defaultsVersion) }}true{{ end }}{{ end }}
+
 {{- define "shoal.mirrorDirectory" }}{{ printf "%s/shoal-mirror" (.Values.cache.directory | default "/var/lib") | clean }}{{ end }}
 
 {{/* The mirror's resources. The default request of values.yaml gives way to a lower limit, and to a running mirror's 50m. */}}

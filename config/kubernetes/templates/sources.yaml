@@ -13,23 +13,26 @@ spec:
 {{- $host := printf "%s-sources.%s.svc" (include "shoal.name" .) .Release.Namespace }}
 {{- with include "shoal.clientAddresses" (list . $host) | fromJson }}
 {{- $addresses := . }}
-{{- range append (($.Values.clients).namespaces | default list) $.Release.Namespace | uniq }}
+{{- range $namespace := append (($.Values.clients).namespaces | default list) $.Release.Namespace | uniq }}
 ---
-# For a pod's `envFrom`, which reaches only a ConfigMap of its own namespace.
+# For a pod's `envFrom`, which reaches only a ConfigMap of its own namespace. It may be empty, and pods still need it to start.
+# It has nothing for pip and uv, whose variables would replace the private index of an image or a project.
 apiVersion: v1
 kind: ConfigMap
-metadata: {{- set (include "shoal.metadata" (list $ "sources") | fromYaml) "namespace" . | toYaml | nindent 2 }}
+metadata: {{- set (include "shoal.metadata" (list $ "sources") | fromYaml) "namespace" $namespace | toYaml | nindent 2 }}
+{{- with $addresses.hub }}
 data:
-  {{- with $addresses.hub }}
   HF_ENDPOINT: {{ quote . }}
-  {{- end }}
-  {{- with $addresses.index }}
-  PIP_INDEX_URL: {{ quote . }}
-  PIP_TRUSTED_HOST: {{ quote $host }}
-  {{- end }}
-  {{- with $addresses.uv }}
-  UV_DEFAULT_INDEX: {{ quote . }}
-  {{- end }}
+{{- end }}
+{{- with $addresses.index }}
+---
+# For the first folder of XDG_CONFIG_DIRS, which all other settings of pip override. uv has no such place.
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- set (include "shoal.metadata" (list $ "pip") | fromYaml) "namespace" $namespace | toYaml | nindent 2 }}
+data:
+  pip.conf: {{ printf "[global]\nindex-url = %s\ntrusted-host = %s\n" . $host | quote }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
