@@ -7,9 +7,12 @@ use std::os::fd::AsRawFd as _;
 use nix::libc;
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
 
+use crate::ports;
+
 /// From `linux/sock_diag.h` and `net/tcp_states.h`.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const TCP_LISTEN: u8 = 10;
+const NO_PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 /// The sizes of `nlmsghdr` and `inet_diag_req_v2`.
 const HEADER: usize = 16;
 const REQUEST: usize = 56;
@@ -17,6 +20,10 @@ const REQUEST: usize = 56;
 const STATE: usize = 1;
 const RECEIVE_QUEUE: usize = 56;
 const SEND_QUEUE: usize = 60;
+const OWNER: usize = 64;
+const INODE: usize = 68;
+/// The index of `lo` in every network namespace.
+const LOOPBACK: u32 = 1;
 
 /// Returns the bytes in the send queue at `local`, and in the receive queue at `remote` if that is in this network
 /// namespace.
@@ -30,15 +37,40 @@ pub fn unread(local: SocketAddr, remote: SocketAddr) -> io::Result<u64> {
 
 /// Whether a socket listens for connections to `address`. A kernel without the module `tcp_diag` finds none.
 pub fn is_listening(address: SocketAddr) -> io::Result<bool> {
-    let no_peer = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-    Ok(find(address, no_peer)?.is_some_and(|found| is_listener(&found)))
+    Ok(find(address, NO_PEER)?.is_some_and(|found| is_listener(&found)))
+}
+
+/// Returns the users who may read what is sent on the connection from `local` to `remote`, which is on loopback. There
+/// are none if a rule of the firewall, which only root can make, leads it into another network namespace.
+pub fn receivers(local: SocketAddr, remote: SocketAddr) -> io::Result<Vec<u32>> {
+    // A sandbox may forbid netlink, and a kernel without `tcp_diag` finds nothing. `/proc` still has the listeners.
+    let find = |own, other| find(own, other).ok().flatten();
+
+    // The listener is looked up first: a connection that is still in a queue afterwards is in that listener's.
+    let listener = find(remote, NO_PEER).and_then(|found| field(&found, OWNER));
+    let connected = find(remote, local).filter(|found| !is_listener(found));
+    // Until it is accepted a socket has no inode, and the kernel may report root as its owner.
+    let accepted = connected.as_ref().filter(|found| field(found, INODE) != Some(0));
+    if let Some(owner) = accepted.and_then(|found| field(found, OWNER)).or(listener) {
+        return Ok(vec![owner]);
+    }
+
+    let owners = ports::owners(remote)?;
+    let is_forwarded = || connected.is_none() && find(local, remote).is_some();
+    if owners.is_empty() && !is_forwarded() {
+        return Err(io::Error::other("nothing listens there any more"));
+    }
+    Ok(owners)
 }
 
 /// Returns the length of one queue of the socket at `own` that is connected to `other`, if there is such a socket.
 fn queue(own: SocketAddr, other: SocketAddr, offset: usize) -> io::Result<Option<u32>> {
     let connected = find(own, other)?.filter(|found| !is_listener(found));
-    let length = connected.and_then(|found| found.get(offset..)?.first_chunk().copied());
-    Ok(length.map(u32::from_ne_bytes))
+    Ok(connected.and_then(|found| field(&found, offset)))
+}
+
+fn field(found: &[u8], offset: usize) -> Option<u32> {
+    found.get(offset..)?.first_chunk().copied().map(u32::from_ne_bytes)
 }
 
 fn is_listener(found: &[u8]) -> bool {
@@ -76,10 +108,11 @@ fn request(own: SocketAddr, other: SocketAddr) -> Vec<u8> {
     } else {
         libc::AF_INET6
     };
-    let interface = if let SocketAddr::V6(own) = own {
-        own.scope_id()
-    } else {
-        0
+    let interface = match own {
+        // A socket that is bound to the interface is found only with its index.
+        _ if own.ip().to_canonical().is_loopback() => LOOPBACK,
+        SocketAddr::V6(own) => own.scope_id(),
+        SocketAddr::V4(_) => 0,
     };
     let sequence_and_port = [0; 8];
     let all_states = [0xff; 4];
@@ -105,6 +138,7 @@ fn request(own: SocketAddr, other: SocketAddr) -> Vec<u8> {
 mod tests {
     use std::io::{Read as _, Write as _};
     use std::net::{TcpListener, TcpStream};
+    use std::os::unix::fs::fchown;
 
     use nix::sys::socket::{Shutdown, shutdown};
 
@@ -129,6 +163,34 @@ mod tests {
             caller.write_all(&[0]).unwrap();
             stream.read_exact(&mut [0]).unwrap();
             assert_eq!(unread(stream.local_addr().unwrap(), remote).unwrap(), 999, "{listen}");
+        }
+    }
+
+    #[test]
+    fn receiver_is_known_before_and_after_the_accept() {
+        // Only root can give a socket to another user.
+        let me = nix::unistd::geteuid();
+        let [listening, accepting] = if me.is_root() { [1001, 1002] } else { [me.as_raw(); 2] };
+        for (listen, connect) in [
+            ("127.0.0.1", "127.0.0.1"),
+            ("0.0.0.0", "127.0.0.9"),
+            ("::1", "::1"),
+            ("::", "127.0.0.1"),
+            ("::", "::ffff:127.0.0.1"),
+        ] {
+            // A machine may have no IPv6.
+            let Ok(listener) = TcpListener::bind((listen, 0)) else {
+                continue;
+            };
+            fchown(&listener, Some(listening), None).unwrap();
+            let caller = TcpStream::connect((connect, listener.local_addr().unwrap().port())).unwrap();
+            let found = || receivers(caller.local_addr().unwrap(), caller.peer_addr().unwrap()).unwrap();
+            assert_eq!(found(), [listening], "{listen} {connect}");
+
+            let (stream, _) = listener.accept().unwrap();
+            fchown(&stream, Some(accepting), None).unwrap();
+            drop(listener);
+            assert_eq!(found(), [accepting], "{listen} {connect}");
         }
     }
 

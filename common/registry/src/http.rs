@@ -23,6 +23,7 @@ mod environment;
 mod error;
 mod lanes;
 mod lookup;
+mod mirror_port;
 mod pools;
 mod precedence;
 mod public;
@@ -66,6 +67,7 @@ pub use tunnel::Stream;
 use environment::Environment;
 use error::{certificate_error, connect_reason, is_unacknowledged, root_cause};
 use lanes::{Kind, Lane, Lanes};
+use mirror_port::MirrorPort;
 use precedence::Precedence;
 use resolver::Resolver;
 use slow_lookup::SlowLookup;
@@ -208,6 +210,7 @@ struct Inner {
     environment: Environment,
     /// Whether the rule of `public` applies.
     is_public_only: bool,
+    mirror_port: MirrorPort,
     /// Replaces the host of every request.
     socket: Option<PathBuf>,
     /// Whether each configured host is on loopback.
@@ -230,6 +233,7 @@ impl Http {
         certificates: &Certificates,
         inherited: &ProxyVariables,
         is_public_only: bool,
+        mirror_port: MirrorPort,
         socket: Option<PathBuf>,
     ) -> Result<Self, HttpError> {
         // A process has one provider; the first one installed wins, and any will do.
@@ -262,6 +266,7 @@ impl Http {
             precedence: Precedence::default(),
             environment,
             is_public_only,
+            mirror_port,
             socket,
             local_hosts: Mutex::default(),
         }));
@@ -283,6 +288,7 @@ impl Http {
             &Certificates::default(),
             &ProxyVariables::default(),
             false,
+            MirrorPort::default(),
             Some(socket),
         )
     }
@@ -584,6 +590,7 @@ impl Http {
                 kind.fresh() == Kind::RemoteFresh,
             )))
             .connector_layer(steps::RecordConnect)
+            .connector_layer(self.0.mirror_port)
             .tcp_nodelay(true)
             .tcp_keepalive(Duration::from_secs(15))
             // A dead connection must be detected while there is still time to retry on another.

@@ -152,7 +152,7 @@ async fn rejects(mut mirror: Mirror, registry: &str, pools: Pools) -> anyhow::Re
         },
         headers: headers(&mirror.headers).map_err(|name| anyhow::anyhow!("invalid header {name}"))?,
         timeouts: Timeouts::MIRROR,
-        pools,
+        pools: pools.for_mirror(&url),
         ..ClientOptions::default()
     };
     match Client::new(url.authority(), options)?.ping().await {

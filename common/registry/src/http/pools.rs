@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex, Weak};
 
 use nydus_host::input;
 use nydus_host::sync::lock;
+use reqwest::Url;
 
-use super::{Certificates, Http, HttpError, HttpOptions, Inner, ProxyVariables};
+use super::{Certificates, Http, HttpError, HttpOptions, Inner, MirrorPort, ProxyVariables};
 
 /// A process's connection pools, one for each set of options in use. Cheap to clone.
 #[derive(Clone, Default)]
@@ -16,10 +17,11 @@ pub struct Pools {
     is_public_only: bool,
     certificates: Arc<Certificates>,
     inherited: Arc<ProxyVariables>,
+    mirror_port: MirrorPort,
 }
 
 /// Includes the contents of the certificate files, so that a renewed file gets a new pool.
-type PoolKey = (HttpOptions, Vec<Vec<u8>>, Arc<Certificates>, Arc<ProxyVariables>);
+type PoolKey = (HttpOptions, Vec<Vec<u8>>, Arc<Certificates>, Arc<ProxyVariables>, MirrorPort);
 
 impl fmt::Debug for Pools {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -56,6 +58,24 @@ impl Pools {
         }
     }
 
+    /// Returns a handle whose pools send nothing to a stranger who holds the port of the mirror at `url` on loopback.
+    /// All pools do that for the node's own mirror.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_mirror(&self, url: &Url) -> Self {
+        let mut pools = self.clone();
+        pools.mirror_port.named = url.port_or_known_default();
+        pools
+    }
+
+    /// Returns a handle for clients without any secret, which may use a mirror whose owner is hidden from them.
+    #[must_use]
+    pub(crate) fn without_secrets(&self) -> Self {
+        let mut pools = self.clone();
+        pools.mirror_port.is_anonymous = true;
+        pools
+    }
+
     /// Returns the pool with these options, creating it if none is in use. Reads certificate files, but opens no
     /// connection. Fails for an unreadable or empty certificate file, or an invalid proxy URL.
     pub fn get(&self, options: HttpOptions) -> Result<Http, HttpError> {
@@ -67,13 +87,13 @@ impl Pools {
             };
             contents.push(input::read_named(path, input::MAX_LIST).map_err(unread)?);
         }
-        let key = (options, contents, self.certificates.clone(), self.inherited.clone());
+        let key = (options, contents, self.certificates.clone(), self.inherited.clone(), self.mirror_port);
         let mut all = lock(&self.all);
         if let Some(pool) = all.get(&key).and_then(Weak::upgrade) {
             return Ok(Http(pool));
         }
-        let (options, contents, certificates, inherited) = key.clone();
-        let http = Http::new(options, &contents, &certificates, &inherited, self.is_public_only, None)?;
+        let (options, contents, certificates, inherited, mirror_port) = key.clone();
+        let http = Http::new(options, &contents, &certificates, &inherited, self.is_public_only, mirror_port, None)?;
         all.retain(|_, pool| pool.strong_count() > 0);
         all.insert(key, Arc::downgrade(&http.0));
         Ok(http)

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http::HeaderValue;
+use nydus_control::mirror_port;
 
 use super::RouteOptions;
 use super::health::Health;
@@ -13,10 +14,11 @@ use super::source::{Common, Kind, RouteSource};
 use crate::config::{Mirror, Proxy as ProxyConfig, Registry, parse_url};
 use crate::credentials::Credential;
 use crate::hosts::{Host, Hosts, is_same_host};
-use crate::http::{Proxy, authority};
+use crate::http::{Proxy, authority, is_loopback};
 use crate::registry::{Client, ClientOptions, RegistryError, Scheme, headers};
 use crate::store::Objects;
 
+const REGISTRY_HEADER: &str = "x-dragonfly-registry";
 /// The registry is probed as often as mirrors are by default.
 const ORIGIN_INTERVAL: Duration = Duration::from_secs(5);
 /// Consecutive failures after which the registry is marked down.
@@ -196,18 +198,27 @@ fn open_mirror(
         Scheme::Http
     };
     options.headers = headers(&mirror.headers).map_err(|name| format!("`headers`: `{name}` cannot be sent"))?;
+    options.pools = options.pools.for_mirror(&url);
+    // Rootless containerd cannot tell the host's mirror from a stranger, so it reads only without a login there.
+    let has_secrets = !origin.uses(&Credential::Anonymous) || options.headers.keys().any(|name| name != REGISTRY_HEADER);
+    let stays_anonymous = !has_secrets && is_loopback(&url) && url.port().is_some_and(mirror_port::is_masked);
     // This header tells the mirror from which registry to read.
-    if !options.headers.contains_key("x-dragonfly-registry") && origin.objects().is_none() {
+    if !options.headers.contains_key(REGISTRY_HEADER) && origin.objects().is_none() {
         let scheme = if config.scheme == "http" { "http" } else { "https" };
         let registry =
             HeaderValue::try_from(format!("{scheme}://{}", origin.host())).map_err(|error| error.to_string())?;
-        options.headers.insert("x-dragonfly-registry", registry);
+        options.headers.insert(REGISTRY_HEADER, registry);
     }
 
     let ping = mirror.ping().map_err(|error| format!("`ping_url`: {error}"))?;
     let authority = authority(&url);
     let client = match origin.objects() {
         Some(objects) => Client::of_store(objects.through(url.clone()), options),
+        // Unlike a mirror of `origin`, this client does not get a credential that arrives later.
+        None if stays_anonymous => {
+            options.pools = options.pools.without_secrets();
+            Client::new(&authority, options).map(|client| client.below(&url))
+        }
         None => origin.mirror(&authority, options).map(|client| {
             let client = client.below(&url);
             // The mark, a hash of the credential, lets the mirror recognize this caller when no token is available.
@@ -258,9 +269,18 @@ fn open_proxy(
     };
 
     let scheme = if *use_http { Scheme::Http } else { options.scheme };
+    // A proxy that can read the requests has the place of a mirror. Any other only carries TLS to the registry.
+    let is_store_plain = origin.objects().map(|objects| *use_http || objects.root.scheme() != "https");
+    let is_tunnel = !is_store_plain.unwrap_or(scheme != Scheme::Https) && !options.tls.skip_verify;
+    let pools = if is_tunnel {
+        options.pools.clone()
+    } else {
+        options.pools.for_mirror(&parsed)
+    };
     let options = ClientOptions {
         proxy: Proxy::Url(parsed.to_string()),
         scheme,
+        pools,
         ..options
     };
     let client = match origin.objects().cloned() {

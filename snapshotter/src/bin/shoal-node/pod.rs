@@ -21,7 +21,6 @@ use std::path::PathBuf;
 
 use anyhow::{Result, bail};
 
-pub(crate) use self::mirror::chart_user;
 use clap::Subcommand;
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -52,11 +52,6 @@ pub(crate) struct Options {
     output: PathBuf,
 }
 
-/// Returns the user of the chart's mirror, if the node has that. Runs on the node.
-pub(crate) fn chart_user() -> Option<u32> {
-    host::state(DIRECTORIES.0).exists().then_some(USER)
-}
-
 /// Makes the directory, with the node's CAs, name servers and disk thresholds. Runs on the node.
 pub(super) fn prepare(directory: &Path) -> Result<()> {
     DIRECTORIES.add(directory)?;

@@ -2,15 +2,12 @@
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use nydus_control::mirror_port;
 use nydus_control::socket::unshared::has_chart;
 use nydus_host::ports;
-
-use crate::{hold_ports, pod};
 
 /// The request needs neither the disk nor a registry, so even a busy mirror answers long before.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -22,7 +19,7 @@ const MAX_ANSWER: u64 = 16 << 10;
 /// connection.
 pub(crate) fn ensure_not_taken(address: SocketAddr) -> Result<()> {
     let owners = ports::owners(address).context("reading the node's sockets in /proc")?;
-    let reason = match owners.into_iter().find(|owner| !may_run_mirror(*owner)) {
+    let reason = match owners.into_iter().find(|owner| !mirror_port::may_hold(*owner)) {
         Some(owner) => format!("belongs to user {owner} and not to the mirror's"),
         None if is_other_program(address) => "does not answer as the mirror".to_owned(),
         None => return Ok(()),
@@ -37,11 +34,6 @@ pub(crate) fn ensure_not_taken(address: SocketAddr) -> Result<()> {
         "what listens at {address} {reason}, so no pull must go there: `ss -ltnp sport = {port}` names it; \
          {fix}"
     )
-}
-
-fn may_run_mirror(user: u32) -> bool {
-    let owns = |data_dir: PathBuf| data_dir.metadata().is_ok_and(|found| found.uid() == user);
-    user == 0 || pod::chart_user() == Some(user) || hold_ports::configured_data_dir().is_ok_and(owns)
 }
 
 /// Tells another program of a trusted user from the mirror, such as an etcd at the same port.
