@@ -29,7 +29,7 @@ mod sources;
 mod warm_up;
 mod whole;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::mem::Discriminant;
 use std::ops::Range;
@@ -39,7 +39,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nydus_host::sync::lock;
-use nydus_rafs::BlobId;
+use nydus_rafs::{BlobId, BlobInfo, ChunkTable};
 use tokio::time::{Instant, timeout_at};
 
 pub use alternatives::Alternative;
@@ -156,6 +156,8 @@ struct Inner {
     backend: Backend,
     alternatives: Option<Alternatives>,
     options: RouteOptions,
+    /// The blobs whose readers have no digests to compare their bytes with.
+    unverified: Mutex<HashSet<BlobId>>,
     /// When each kind of failure was last logged, per blob.
     logged: Mutex<HashMap<(BlobId, Discriminant<SourceError>), Instant>>,
 }
@@ -216,6 +218,7 @@ impl Route {
             backend,
             alternatives,
             options,
+            unverified: Mutex::default(),
             logged: Mutex::default(),
         }))
     }
@@ -276,6 +279,19 @@ impl Route {
         }
     }
 
+    /// Announces a blob whose bootstrap lists the chunks `known`. Unless these have digests, ranges of the blob and of
+    /// its chunk table are read only from the registry or store itself, past all mirrors.
+    #[doc(hidden)]
+    pub fn announce(&self, blob: &BlobInfo, known: &ChunkTable) {
+        if known.all().is_empty() || known.all().iter().any(|chunk| chunk.digest.is_none()) {
+            lock(&self.0.unverified).extend([blob.id.clone(), blob.table_object()]);
+        }
+    }
+
+    fn is_verified(&self, blob: &BlobId) -> bool {
+        !lock(&self.0.unverified).contains(blob)
+    }
+
     /// Returns exactly the bytes `stored` of `blob`, or fails by the deadline.
     pub async fn read(&self, blob: &BlobId, stored: Range<u64>, urgency: Urgency) -> Result<Bytes, SourceError> {
         Ok(self.read_from(blob, stored, urgency, Avoid::Nothing).await?.bytes)
@@ -321,6 +337,7 @@ impl Route {
             range: stored,
             priority: priority.clone(),
             avoid,
+            is_verified: self.is_verified(blob),
             progress,
         };
         self.read_bytes(blob, &request, urgency, &|_| true).await
@@ -341,6 +358,7 @@ impl Route {
             range: stored,
             priority,
             avoid: Avoid::Mirrors,
+            is_verified: self.is_verified(blob),
             progress: &|_| {},
         };
         let mut served = self.read_bytes(blob, &request, urgency, is_valid).await?;

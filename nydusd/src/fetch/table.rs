@@ -3,7 +3,7 @@
 //! The bootstrap describes native blobs. For batches, gzip streams and blobs that it does not describe, the first read
 //! needs the blob's own table. That is looked for in the cache directory, so that a cached image needs no source after
 //! a restart; then beside the bootstrap, where bootstrap layers put it; then in the blob. It needs no trust: chunks are
-//! verified against the bootstrap's digests.
+//! verified against the bootstrap's digests. If there are none, it comes only from the registry, like the chunks.
 //!
 //! A saved table serves only its repository: a wrong one fails reads, and that of a gzip stream holds plain bytes.
 

@@ -55,6 +55,7 @@ impl Loaded {
                 source: error,
             };
             let known = bootstrap.chunks(index).map_err(damaged)?;
+            route.announce(info, &known);
             let table = Table::of(info, known, source, &store.context, route);
             blobs.push(store.blob(info, table, route.clone())?);
         }

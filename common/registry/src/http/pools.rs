@@ -21,7 +21,13 @@ pub struct Pools {
 }
 
 /// Includes the contents of the certificate files, so that a renewed file gets a new pool.
-type PoolKey = (HttpOptions, Vec<Vec<u8>>, Arc<Certificates>, Arc<ProxyVariables>, MirrorPort);
+type PoolKey = (
+    HttpOptions,
+    Vec<Vec<u8>>,
+    Arc<Certificates>,
+    Arc<ProxyVariables>,
+    MirrorPort,
+);
 
 impl fmt::Debug for Pools {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -87,13 +93,27 @@ impl Pools {
             };
             contents.push(input::read_named(path, input::MAX_LIST).map_err(unread)?);
         }
-        let key = (options, contents, self.certificates.clone(), self.inherited.clone(), self.mirror_port);
+        let key = (
+            options,
+            contents,
+            self.certificates.clone(),
+            self.inherited.clone(),
+            self.mirror_port,
+        );
         let mut all = lock(&self.all);
         if let Some(pool) = all.get(&key).and_then(Weak::upgrade) {
             return Ok(Http(pool));
         }
         let (options, contents, certificates, inherited, mirror_port) = key.clone();
-        let http = Http::new(options, &contents, &certificates, &inherited, self.is_public_only, mirror_port, None)?;
+        let http = Http::new(
+            options,
+            &contents,
+            &certificates,
+            &inherited,
+            self.is_public_only,
+            mirror_port,
+            None,
+        )?;
         all.retain(|_, pool| pool.strong_count() > 0);
         all.insert(key, Arc::downgrade(&http.0));
         Ok(http)

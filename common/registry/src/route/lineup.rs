@@ -98,6 +98,7 @@ impl Setup {
             // A mirror's refusal is final if there is no host behind it.
             all.push(Arc::new(RouteSource {
                 refusal_is_final: maker.is_some() || hosts.is_empty(),
+                is_registry: maker.is_some(),
                 ..source
             }));
         }
@@ -121,7 +122,7 @@ impl Setup {
 
     fn alone(&self, origin: Client) -> Lineup {
         Lineup {
-            all: vec![self.origin(origin.clone(), None)],
+            all: vec![self.origin(origin.clone(), None, true)],
             origin,
         }
     }
@@ -135,11 +136,16 @@ impl Setup {
         let mut hosts = table.of(registry);
         hosts.retain(|host| !is_mirror(host));
 
+        // If the registry is not among them, the last one is the `server` that has its place.
+        let has_own = hosts.iter().any(|host| !host.is_foreign_to(registry));
+        let server = hosts.iter().rfind(|host| host.pulls).filter(|_| !has_own);
+
         let mut all = Vec::new();
         for host in &hosts {
             let client = Client::for_host(registry, host, options.clone())?;
             let access = HostAccess::new(table, registry, host, &client, &options.credential);
-            all.push(self.origin(client, Some(access)));
+            let is_registry = !host.is_foreign_to(registry) || server == Some(host);
+            all.push(self.origin(client, Some(access), is_registry));
         }
 
         let origin = match &hosts[..] {
@@ -165,13 +171,14 @@ impl Setup {
         Ok(Lineup { all, origin })
     }
 
-    fn origin(&self, client: Client, host: Option<HostAccess>) -> Arc<RouteSource> {
+    fn origin(&self, client: Client, host: Option<HostAccess>, is_registry: bool) -> Arc<RouteSource> {
         Arc::new(RouteSource {
             kind: Kind::Origin,
             name: client.host().into(),
             client,
             ping: None,
             refusal_is_final: true,
+            is_registry,
             pause: ORIGIN_PAUSE,
             health: Mutex::new(Health::new(ORIGIN_FAILURE_LIMIT, ORIGIN_INTERVAL)),
             probing: Mutex::new(false),
@@ -200,7 +207,8 @@ fn open_mirror(
     options.headers = headers(&mirror.headers).map_err(|name| format!("`headers`: `{name}` cannot be sent"))?;
     options.pools = options.pools.for_mirror(&url);
     // Rootless containerd cannot tell the host's mirror from a stranger, so it reads only without a login there.
-    let has_secrets = !origin.uses(&Credential::Anonymous) || options.headers.keys().any(|name| name != REGISTRY_HEADER);
+    let has_secrets =
+        !origin.uses(&Credential::Anonymous) || options.headers.keys().any(|name| name != REGISTRY_HEADER);
     let stays_anonymous = !has_secrets && is_loopback(&url) && url.port().is_some_and(mirror_port::is_masked);
     // This header tells the mirror from which registry to read.
     if !options.headers.contains_key(REGISTRY_HEADER) && origin.objects().is_none() {
@@ -233,6 +241,7 @@ fn open_mirror(
         client,
         ping: Some(ping),
         refusal_is_final: false,
+        is_registry: false,
         pause: Duration::from_secs(mirror.health_check_pause_elapsed),
         health: Mutex::new(Health::new(
             mirror.failure_limit,
@@ -270,7 +279,9 @@ fn open_proxy(
 
     let scheme = if *use_http { Scheme::Http } else { options.scheme };
     // A proxy that can read the requests has the place of a mirror. Any other only carries TLS to the registry.
-    let is_store_plain = origin.objects().map(|objects| *use_http || objects.root.scheme() != "https");
+    let is_store_plain = origin
+        .objects()
+        .map(|objects| *use_http || objects.root.scheme() != "https");
     let is_tunnel = !is_store_plain.unwrap_or(scheme != Scheme::Https) && !options.tls.skip_verify;
     let pools = if is_tunnel {
         options.pools.clone()
@@ -303,6 +314,7 @@ fn open_proxy(
         client,
         ping,
         refusal_is_final: !fallback,
+        is_registry: is_tunnel,
         // Probes of a proxy that is down stop after this long without reads.
         pause: Duration::from_secs(*check_pause_elapsed),
         // The proxy is marked down after five connection failures in a row, or one timeout.

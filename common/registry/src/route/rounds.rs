@@ -55,9 +55,9 @@ struct Round {
 }
 
 impl Round {
-    fn new(sources: &Sources) -> Self {
+    fn new(sources: &[Arc<RouteSource>]) -> Self {
         Self {
-            hosts_not_refusing: sources.all().iter().filter(|source| source.refusal_is_final).count(),
+            hosts_not_refusing: sources.iter().filter(|source| source.refusal_is_final).count(),
             ..Self::default()
         }
     }
@@ -91,6 +91,16 @@ impl Route {
         urgency: Urgency,
         mut deadline: Instant,
     ) -> Result<Reply, SourceError> {
+        if !request.is_verified() && sources.admitted(request).is_empty() {
+            let error = SourceError::Config(format!(
+                "blob {blob} has no chunk digests, so no mirror may serve it: convert the image with nydusify, or let \
+                 the node reach {} itself",
+                sources.place
+            ));
+            self.log(blob, &error, urgency);
+            return Err(error);
+        }
+
         let began = Instant::now();
         // In a long outage, reads fail early instead of each waiting for its full deadline.
         if sources
@@ -128,7 +138,8 @@ impl Route {
         };
 
         // This waits until a round has found a host silent.
-        let source = sources.late.subscribe().wait_for(Option::is_some).await.ok()?.clone()?;
+        let is_admitted = |late: &Option<Arc<RouteSource>>| late.as_ref().is_some_and(|late| request.admits(late));
+        let source = sources.late.subscribe().wait_for(is_admitted).await.ok()?.clone()?;
         // A host that has recovered answers the rounds first.
         tokio::time::sleep(source.client.http().timeouts().first_byte / LATE_DELAY_DIVISOR).await;
         let digest = format!("sha256:{blob}");
@@ -221,7 +232,7 @@ impl Route {
                 return Err(Failure::Unavailable(error));
             }
 
-            let wait = Self::wait_between_rounds(sources, backoff, retry.deadline, &mut retry.last_error)?;
+            let wait = Self::wait_between_rounds(sources, request, backoff, retry.deadline, &mut retry.last_error)?;
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 () = sources.revived() => {}
@@ -239,9 +250,10 @@ impl Route {
         request: &SourceRequest<'_>,
         retry: &mut RetryState,
     ) -> Result<ControlFlow<Reply, Round>, Failure> {
-        let chosen = sources.choose(request.avoid());
+        let admitted = sources.admitted(request);
+        let chosen = Sources::choose_among(&admitted, request.avoid());
         let count = chosen.len();
-        let mut round = Round::new(sources);
+        let mut round = Round::new(&admitted);
 
         for (index, source) in chosen.into_iter().enumerate() {
             let now = Instant::now();
@@ -316,12 +328,13 @@ impl Route {
     /// for another round.
     fn wait_between_rounds(
         sources: &Sources,
+        request: &SourceRequest<'_>,
         backoff: Duration,
         deadline: Instant,
         last: &mut Option<RegistryError>,
     ) -> Result<Duration, Failure> {
         let now = Instant::now();
-        let (pause, response) = sources.pause(now);
+        let (pause, response) = sources.pause(request, now);
         let left = deadline.saturating_duration_since(now);
         if pause >= left || left < BACKOFF.0 {
             return Err(match last.take().or(response) {

@@ -25,6 +25,8 @@ use crate::registry::head::{AWAITED, PRIORITY};
 use crate::registry::{BlobRequest, BlobStream, Client, Progress, RegistryError};
 use crate::store;
 
+const VERIFIES: &str = "x-shoal-verifies";
+
 /// A source that answers 429 without a `Retry-After` header is not asked for this long.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
 /// A source is paused for at most this long, whatever its `Retry-After` says, because a rate limit may be lifted early
@@ -41,6 +43,8 @@ pub(super) enum SourceRequest<'p> {
         range: Range<u64>,
         priority: Priority,
         avoid: Avoid,
+        /// Whether the reader compares the bytes with digests.
+        is_verified: bool,
         progress: Progress<'p>,
     },
     Size,
@@ -56,6 +60,7 @@ impl SourceRequest<'_> {
             range: at..at + 1,
             priority: Priority::high(),
             avoid: Avoid::Nothing,
+            is_verified: true,
             progress: &|_| {},
         }
     }
@@ -65,6 +70,15 @@ impl SourceRequest<'_> {
             Self::Bytes { avoid, .. } => *avoid,
             Self::Size | Self::Whole { .. } => Avoid::Nothing,
         }
+    }
+
+    /// Whether `source` may answer. Bytes that nothing verifies come only from the registry.
+    pub(super) fn admits(&self, source: &RouteSource) -> bool {
+        source.is_registry || self.is_verified()
+    }
+
+    pub(super) fn is_verified(&self) -> bool {
+        !matches!(self, Self::Bytes { is_verified: false, .. })
     }
 
     /// Returns the range and priority of a request for bytes whose priority is still low, which a mirror may keep in
@@ -83,11 +97,13 @@ impl SourceRequest<'_> {
                 ref range,
                 ref priority,
                 avoid,
+                is_verified,
                 ..
             } => SourceRequest::Bytes {
                 range: range.clone(),
                 priority: priority.clone(),
                 avoid,
+                is_verified,
                 progress,
             },
             Self::Size => SourceRequest::Size,
@@ -148,6 +164,8 @@ pub(super) struct RouteSource {
     /// Whether this source's refusals are final, as those of the registry's hosts are, or of a mirror or proxy with
     /// nothing behind it. A read ends when all such sources have refused it.
     pub(super) refusal_is_final: bool,
+    /// Whether its bytes are those of the registry or store itself, which no cache or peer can have changed.
+    pub(super) is_registry: bool,
     pub(super) pause: Duration,
     pub(super) health: Mutex<Health>,
     pub(super) probing: Mutex<bool>,
@@ -232,6 +250,7 @@ impl RouteSource {
                 range,
                 priority,
                 avoid,
+                is_verified,
                 progress,
             } => {
                 let mut blob_request = BlobRequest::range(range.clone());
@@ -242,6 +261,9 @@ impl RouteSource {
                 };
                 if self.is_mirror() {
                     blob_request.headers = hints(urgency, *avoid);
+                }
+                if !is_verified {
+                    blob_request.headers.remove(VERIFIES);
                 }
 
                 let mut stream = match client.blob(repository, &digest, &blob_request).await {
@@ -460,7 +482,7 @@ fn hints(urgency: Urgency, avoid: Avoid) -> HeaderMap {
     map.insert("x-dragonfly-prefetch", HeaderValue::from_static("true"));
     // This reader verifies every chunk against its digest, so the mirror may send pieces for which it has only a peer's
     // signed hash.
-    map.insert("x-shoal-verifies", HeaderValue::from_static("1"));
+    map.insert(VERIFIES, HeaderValue::from_static("1"));
     let priority = match urgency {
         Urgency::Prefetch => "3",
         Urgency::Demand => "6",

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::hidden::Missing;
 use super::lineup::{Lineup, Setup};
 use super::renewal::Renewal;
-use super::source::{Common, RouteSource};
+use super::source::{Common, RouteSource, SourceRequest};
 use super::{Avoid, RouteOptions, SourceError};
 use crate::config::{Backend, BackendKind, Registry};
 use crate::credentials::Credential;
@@ -240,8 +240,19 @@ impl Sources {
 
     /// Returns the sources to try, in order.
     pub(super) fn choose(&self, avoid: Avoid) -> Vec<Arc<RouteSource>> {
+        Self::choose_among(&self.all(), avoid)
+    }
+
+    /// Returns all sources that may answer `request`, in their order.
+    pub(super) fn admitted(&self, request: &SourceRequest<'_>) -> Vec<Arc<RouteSource>> {
+        let mut all = self.all();
+        all.retain(|source| request.admits(source));
+        all
+    }
+
+    /// Returns those of `all` to try, in order.
+    pub(super) fn choose_among(all: &[Arc<RouteSource>], avoid: Avoid) -> Vec<Arc<RouteSource>> {
         let now = Instant::now();
-        let all = self.all();
         // A source is paused after it has answered 429.
         let open: Vec<_> = all
             .iter()
@@ -266,10 +277,10 @@ impl Sources {
         chosen
     }
 
-    /// Returns how long all sources remain paused, and the response of the first to resume.
-    pub(super) fn pause(&self, now: Instant) -> (Duration, Option<RegistryError>) {
+    /// Returns how long all sources of `request` remain paused, and the response of the first to resume.
+    pub(super) fn pause(&self, request: &SourceRequest<'_>, now: Instant) -> (Duration, Option<RegistryError>) {
         let mut shortest: Option<(Instant, RegistryError)> = None;
-        for source in self.all() {
+        for source in self.admitted(request) {
             let health = lock(&source.health);
             let Some(pause) = health.paused(now) else {
                 return (Duration::ZERO, None);
