@@ -156,9 +156,9 @@ pub struct Settings {
     /// The program that mounts the overlays on lazy images, if any.
     pub(crate) helper: Option<String>,
     pub(crate) hosts: hosts::Options,
-    /// `image.lazy_docker_pulls`, whose default depends on the state.
+    /// `image.lazy_docker_pulls`.
     #[doc(hidden)]
-    pub lazy_docker_pulls: Option<bool>,
+    pub lazy_docker_pulls: bool,
 }
 
 impl From<Config> for Settings {
@@ -174,7 +174,7 @@ impl From<Config> for Settings {
             shares_content: true,
             helper: None,
             hosts: hosts::Options::default(),
-            lazy_docker_pulls: None,
+            lazy_docker_pulls: false,
         }
     }
 }
@@ -287,7 +287,7 @@ impl Config {
             shares_content,
             helper,
             hosts,
-            lazy_docker_pulls: keys.flag("image.lazy_docker_pulls"),
+            lazy_docker_pulls: keys.flag("image.lazy_docker_pulls").unwrap_or(false),
         };
         Ok((settings, warnings))
     }

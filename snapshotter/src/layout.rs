@@ -23,7 +23,6 @@
 //!       socket/<daemon>/api.sock               nydusd's API
 //!       socket/own.sock                        the API for nydusd (credentials, sources) and nydusctl (images)
 //!       socket/hosts.json                      containerd's hosts of each registry, with client certificates (0600)
-//!       docker-pulls                           whether an upgrade has kept Docker's pulls lazy
 //!       removed                                repositories of removed layers that are not yet tidied up after
 //!       logs/<daemon>/nydusd.log
 //!       index/                                 temporary files of indexes and bootstraps
@@ -87,9 +86,12 @@ impl Layout {
         self.root.join("metadata.redb")
     }
 
-    /// Says whether Docker's pulls of unconverted images are lazy without a setting.
-    pub(crate) fn docker_pulls(&self) -> PathBuf {
-        self.root.join("docker-pulls")
+    /// Deletes the file by which 0.1.4 kept Docker's pulls lazy without a setting.
+    pub(crate) fn remove_obsolete(&self) -> std::io::Result<()> {
+        match std::fs::remove_file(self.root.join("docker-pulls")) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            outcome => outcome,
+        }
     }
 
     /// Lists the repositories of removed layers, until their traces in the cache are gone.

@@ -38,7 +38,7 @@ use crate::snapshots::plain::mirror::Mirror;
 use crate::snapshots::plain::registries;
 use crate::snapshots::plain::sharing::Sharing;
 use crate::snapshots::plain::{self, PlainImages};
-use crate::snapshots::{self, Snapshots, docker_pulls, overlay};
+use crate::snapshots::{self, Snapshots, overlay};
 use crate::status::full_text;
 
 const TRIM_INTERVAL: Duration = Duration::from_secs(10);
@@ -159,7 +159,7 @@ async fn start_components(settings: Settings) -> Result<Components> {
     let layout = prepare_root(&mut config)?;
     let template = load_template(&config)?;
     let nydusd = nydusd(&config)?;
-    let lazy_docker_pulls = docker_pulls::settle(&layout, lazy_docker_pulls);
+    layout.remove_obsolete().context("cleaning the root directory")?;
     let meta = Arc::new(Meta::open(&layout.records()).context("opening the snapshot database")?);
 
     let (work_dir, exclusive) = work_dir(&config, &template, &layout);
@@ -368,7 +368,7 @@ fn start_layer_fetches(snapshots: &Snapshots) {
         jobs::spawn(bases.clone().keep_fetching());
     }
     jobs::spawn(snapshots.removals().clone().keep_tidying());
-    jobs::spawn(snapshots.backfill().run(snapshots.repositories().changes()));
+    jobs::spawn(snapshots.backfill().clone().run(snapshots.repositories().changes()));
 }
 
 /// Answers the mirror's requests for credentials with kubelet's credential providers.

@@ -10,7 +10,6 @@ mod bases;
 pub mod cache;
 mod directories;
 #[doc(hidden)]
-pub mod docker_pulls;
 mod downloads;
 pub mod estargz;
 pub mod filter;
@@ -54,6 +53,7 @@ use crate::meta::{HIDDEN, Kind, Meta, Record};
 use crate::repositories::origins::Origin;
 use crate::repositories::{Repositories, chain_id};
 use crate::status::SnapshotError;
+use crate::turns::Turns;
 use crate::usage::{self, Usage};
 use admission::Admission;
 use backfill::Backfill;
@@ -127,7 +127,7 @@ pub(crate) struct Options {
     pub(crate) watcher: Option<Arc<Watcher>>,
     /// The program that mounts the overlays on lazy images.
     pub(crate) helper: Option<String>,
-    /// See [`docker_pulls`].
+    /// `image.lazy_docker_pulls`.
     pub(crate) lazy_docker_pulls: bool,
 }
 
@@ -183,6 +183,14 @@ impl Snapshots {
             daemons: daemons.clone(),
             plain: plain.clone(),
         };
+        let backfill = Backfill {
+            layout: layout.clone(),
+            meta: meta.clone(),
+            daemons: daemons.clone(),
+            runtime: runtime.clone(),
+            lazy_docker_pulls,
+            turns: Turns::default(),
+        };
         let skipper = Skipper {
             layout: layout.clone(),
             meta: meta.clone(),
@@ -191,7 +199,7 @@ impl Snapshots {
             indexer,
             plain: plain.clone(),
             runtime: runtime.clone(),
-            lazy_docker_pulls,
+            backfill: Arc::new(backfill),
         };
         let placeholders = Arc::new(Placeholders::new(directories.clone(), images.clone()));
         let admission = plain.clone().map(|plain| Admission {
@@ -276,20 +284,8 @@ impl Snapshots {
         self.inner.daemons.repositories()
     }
 
-    pub(crate) fn backfill(&self) -> Backfill {
-        let Inner {
-            layout,
-            meta,
-            daemons,
-            runtime,
-            ..
-        } = &*self.inner;
-        Backfill {
-            layout: layout.clone(),
-            meta: meta.clone(),
-            daemons: daemons.clone(),
-            runtime: runtime.clone(),
-        }
+    pub(crate) fn backfill(&self) -> &Arc<Backfill> {
+        &self.inner.skipper.backfill
     }
 
     /// Sets whether [`Snapshots::remove`] waits until the disk space is free.
@@ -323,6 +319,13 @@ impl Snapshots {
         // A pulled layer tells the keychain that the pull's secret was accepted.
         self.announce_pull_or_refuse_bare_blob(&key, &parent, &layer, &labels)
             .await?;
+
+        // Docker's pull must not end before the image can be exported.
+        let is_nydus = layer.target.is_some() && matches!(layer.content, Content::Data | Content::Bootstrap);
+        if is_nydus && self.backfill().is_for_whole_image(&key) {
+            let stored = Box::pin(self.backfill().store_data(&key, &labels, origin.as_ref()));
+            gone.run_until_cancelled(stored).await.ok_or_else(|| cancelled(&key))??;
+        }
 
         // `skips` are the ways to serve this layer lazily instead of downloading it. They depend on the layers below.
         let mut lineage = self.lineage(&parent).await?;
@@ -387,8 +390,7 @@ impl Snapshots {
                 inner.mark_layer(id, is_confirmed, lineage.has_placeholders())?;
                 inner.directories.mount_idmapped(id, &layer, &chain)?;
                 if gone.is_cancelled() {
-                    let text = format!("request for snapshot {key:?} was cancelled by the caller");
-                    return Err(SnapshotError::Unavailable(text));
+                    return Err(cancelled(&key));
                 }
                 Ok(())
             };
@@ -978,6 +980,10 @@ fn check_not_empty(what: &str, name: &str) -> Result<()> {
         ))),
         _ => Ok(()),
     }
+}
+
+fn cancelled(key: &str) -> SnapshotError {
+    SnapshotError::Unavailable(format!("request for snapshot {key:?} was cancelled by the caller"))
 }
 
 fn refused(refusal: plan::Refusal) -> SnapshotError {

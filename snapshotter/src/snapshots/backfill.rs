@@ -1,5 +1,8 @@
-//! Puts the skipped layers of CRI's images into containerd's content store, once a runtime handler has a snapshotter of
-//! its own.
+//! Puts skipped layers into containerd's content store, for the clients that read them there:
+//!
+//! - A runtime handler with a snapshotter of its own unpacks CRI's images from it.
+//! - `docker save` leaves out what the store lacks, succeeds, and asks no snapshotter. So Docker's images are whole,
+//!   unless `image.lazy_docker_pulls` is set.
 //!
 //! No pull would bring them, because containerd fetches no layer whose snapshot exists.
 
@@ -8,36 +11,87 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use futures::{StreamExt as _, TryStreamExt as _};
 use nydus_host::text;
 use nydus_registry::{Route, RouteOptions};
 use tokio::sync::watch;
 
 use super::RuntimeSettings;
+use super::downloads::CONCURRENT_BLOBS;
 use super::estargz::TempBootstrap;
 use super::whole_blob::fetch;
 use crate::blocking;
-use crate::containerd::{CRI_NAMESPACE, Containerd};
+use crate::containerd::{CRI_NAMESPACE, Containerd, namespace_of};
 use crate::daemons::Daemons;
 use crate::jobs;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
+use crate::repositories::origins::Origin;
 use crate::repositories::{Description, ScannedImage, chain_id};
+use crate::status::SnapshotError;
+use crate::turns::Turns;
 
 /// The first and the longest delay after a failure.
 pub(super) const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
 
+#[derive(Debug)]
 pub(crate) struct Backfill {
     pub(super) layout: Layout,
     pub(super) meta: Arc<Meta>,
     pub(super) daemons: Daemons,
     pub(super) runtime: RuntimeSettings,
+    pub(super) lazy_docker_pulls: bool,
+    /// The blobs that are being stored.
+    pub(super) turns: Turns<String>,
 }
 
 impl Backfill {
+    /// Whether the snapshot `key` is of a Docker whose images must have all their layers.
+    pub(super) fn is_for_whole_image(&self, key: &str) -> bool {
+        namespace_of(key).is_some_and(|namespace| self.keeps_whole(namespace))
+    }
+
+    fn keeps_whole(&self, namespace: &str) -> bool {
+        !self.lazy_docker_pulls && self.runtime.is_docker_namespace(namespace)
+    }
+
+    /// Downloads the data layers of the Nydus image that Docker pulls as `key`. containerd cannot, because it unpacks
+    /// each layer that it downloads.
+    pub(super) async fn store_data(&self, key: &str, labels: &Labels, origin: Option<&Origin>) -> super::Result<()> {
+        // An archive names no repository, and has brought its layers.
+        let Some((namespace, image)) = namespace_of(key).zip(labels::image(labels)) else {
+            return Ok(());
+        };
+        let store_all = async {
+            let containerd = self.daemons.repositories().client_patiently().await;
+            let (containerd, origin) = containerd
+                .as_ref()
+                .zip(origin)
+                .context("containerd is not found (see containerd.address)")?;
+            let store = async |layer: Description| {
+                let route = self.daemons.routes().route_to_repository(labels.clone());
+                self.store(containerd, namespace, &layer, route).await
+            };
+            let mut layers = origin.layers.to_vec();
+            layers.retain(|layer| layer.content == Content::Data);
+            futures::stream::iter(layers)
+                .map(Ok)
+                .try_for_each_concurrent(CONCURRENT_BLOBS, store)
+                .await
+        };
+        store_all.await.map_err(|error| {
+            SnapshotError::Image(format!(
+                "cannot download the data of {image}, which `docker save` needs: {}; a private image needs `docker \
+                 login` as root",
+                text::report(&*error)
+            ))
+        })
+    }
+
     /// Runs until the snapshotter stops. `changes` has containerd after each of its starts, and each change of its
     /// images.
-    pub(crate) async fn run(self, mut changes: watch::Receiver<Option<Containerd>>) {
+    pub(crate) async fn run(self: Arc<Self>, mut changes: watch::Receiver<Option<Containerd>>) {
         let mut delay = RETRY_DELAYS.0;
         loop {
             let containerd = changes.borrow_and_update().clone();
@@ -46,8 +100,8 @@ impl Backfill {
             {
                 tracing::warn!(
                     error = text::report(&*error),
-                    "cannot fetch a skipped layer for a runtime handler with a snapshotter of its own; retrying, \
-                     or remove the image and pull it again"
+                    "cannot fetch a skipped layer for a runtime handler with a snapshotter of its own, or for `docker \
+                     save`; retrying, or remove the image and pull it again"
                 );
                 tokio::select! {
                     Ok(()) = changes.changed() => {}
@@ -61,71 +115,86 @@ impl Backfill {
         }
     }
 
-    /// Downloads the lazy layers of CRI's images into the content store, if a runtime handler has a snapshotter of its
-    /// own, which unpacks them from there. Tries all layers, and returns the first failure.
+    /// Downloads the skipped layers of the images that need them. Tries all layers, and returns the first failure.
     async fn backfill(&self, containerd: &Containerd) -> Result<()> {
         self.runtime.refresh().await;
-        if self.runtime.current().foreign_handler.is_none() {
+        let has_handler = self.runtime.current().foreign_handler.is_some();
+        let is_for_handler = |namespace: &str| has_handler && namespace == CRI_NAMESPACE;
+        let images = self.daemons.repositories().scanned_images().await?;
+        let images = Vec::from_iter(images.iter().filter(|image| {
+            let namespace = &image.target.namespace;
+            is_for_handler(namespace) || self.keeps_whole(namespace)
+        }));
+        if images.is_empty() {
             return Ok(());
         }
-        let records = blocking::on(&self.meta, |meta| meta.select(|it| it.content == Content::Indexed)).await?;
-        if records.is_empty() {
-            return Ok(());
-        }
-        let skipped: HashMap<_, _> = records
+
+        let records = blocking::on(&self.meta, |meta| meta.select(|it| it.content != Content::Files)).await?;
+        let lazy: HashMap<_, _> = records
             .iter()
             .map(|(key, record)| (chain_id(key, record), record))
             .collect();
         let mut outcome = Ok(());
-        let images = self.daemons.repositories().require_images().await?;
-        for image in images.iter().filter(|image| image.target.namespace == CRI_NAMESPACE) {
-            for layer in image.layers.iter() {
-                let Some(record) = skipped.get(&*layer.chain_id) else {
+        for image in images {
+            let namespace = &image.target.namespace;
+            for (position, layer) in image.layers.iter().enumerate() {
+                let Some(&record) = lazy.get(&*layer.chain_id) else {
                     continue;
                 };
-                let filled = self.backfill_layer(containerd, image, layer, record).await;
-                outcome = outcome.and(filled.with_context(|| image.name.clone()));
+                // An image that names another blob for the layer must not get it with the credential of the snapshot's
+                // image. The chain ID of a bootstrap covers the data below it.
+                let source = match labels::content(&record.labels) {
+                    Content::Indexed => Some(record).filter(|_| labels::indexed_blob(&record.labels) == layer.blob),
+                    // No other snapshotter unpacks Nydus data.
+                    Content::Data if !is_for_handler(namespace) => bootstrap_above(&image.layers[position..], &lazy),
+                    _ => continue,
+                };
+                let stored = self.store(containerd, namespace, layer, self.route(image, source)).await;
+                outcome = outcome.and(stored.with_context(|| image.name.clone()));
             }
         }
         outcome
     }
 
-    /// Fetches a skipped layer into the content store, where another runtime handler's snapshotter can unpack it.
-    async fn backfill_layer(
+    /// Opens the route of the snapshot `source`, or without one that to the repository in the image's name.
+    async fn route(&self, image: &ScannedImage, source: Option<&Record>) -> Result<Route> {
+        let routes = self.daemons.routes();
+        if let Some(record) = source {
+            return routes.route(record, RouteOptions::default()).await;
+        }
+        // An image's ID in CRI would parse as a repository of Docker Hub.
+        ensure!(
+            !image.name.starts_with("sha256:"),
+            "it has no name that says where its layers are"
+        );
+        let labels = Labels::from([(labels::IMAGE_REF.to_owned(), image.name.clone())]);
+        routes.route_for_pull(&labels, RouteOptions::default()).await
+    }
+
+    /// Fetches a layer into the content store, if that lacks it. Only then is `route` opened.
+    async fn store(
         &self,
         containerd: &Containerd,
-        image: &ScannedImage,
+        namespace: &str,
         layer: &Description,
-        record: &Record,
+        route: impl Future<Output = Result<Route>>,
     ) -> Result<()> {
         let Some(blob) = &layer.blob else { return Ok(()) };
-        if !is_missed(containerd, CRI_NAMESPACE, &layer.manifest, blob).await? {
-            return Ok(());
+        let _turn = self.turns.take(blob.clone()).await;
+        if is_missed(containerd, namespace, &layer.manifest, blob).await? {
+            store_layer(containerd, namespace, &self.layout, &route.await?, blob).await?;
+            tracing::info!(namespace, layer = blob, "a skipped layer was fetched into the content store");
         }
-        let daemons = &self.daemons;
-        // An image that names another blob for the layer must not get it with the credential of the snapshot's image.
-        let route = if labels::indexed_blob(&record.labels) == layer.blob {
-            daemons.routes().route(record, RouteOptions::default()).await?
-        } else {
-            // An image's ID in CRI would parse as a repository of Docker Hub.
-            ensure!(
-                !image.name.starts_with("sha256:"),
-                "it has no name that says where its layers are"
-            );
-            let labels = Labels::from([(labels::IMAGE_REF.to_owned(), image.name.clone())]);
-            daemons
-                .routes()
-                .route_for_pull(&labels, RouteOptions::default())
-                .await?
-        };
-        store_layer(containerd, CRI_NAMESPACE, &self.layout, &route, blob).await?;
-        tracing::info!(
-            image = image.name,
-            layer = blob,
-            "a skipped layer was fetched for a runtime handler"
-        );
         Ok(())
     }
+}
+
+/// Returns the snapshot of the bootstrap above the first of `layers`, if it was pulled from a repository.
+fn bootstrap_above<'r>(layers: &[Description], lazy: &HashMap<&str, &'r Record>) -> Option<&'r Record> {
+    let own = layers.iter().take_while(|layer| layer.manifest == layers[0].manifest);
+    own.filter_map(|layer| lazy.get(&*layer.chain_id).copied())
+        .find(|record| labels::content(&record.labels) == Content::Bootstrap)
+        .filter(|record| labels::reference(&record.labels).is_some())
 }
 
 /// Whether the content store lacks a layer of `manifest`, and would keep it.

@@ -39,7 +39,7 @@ use crate::usage::{self, Usage};
 use unfinished::Unfinished;
 
 /// containerd's default for a pull.
-const CONCURRENT_BLOBS: usize = 3;
+pub(super) const CONCURRENT_BLOBS: usize = 3;
 const REASON: &str = "only kubelet can renew this image's password (tokenAttributes), so it is downloaded whole";
 
 /// A blob of an image, and the snapshot that is to keep it.

@@ -16,9 +16,12 @@ impl RuntimeSettings {
     }
 
     /// Whether Docker asks for the snapshot with this key.
-    pub(super) fn is_dockers(&self, key: &str) -> bool {
-        let found = self.0.as_ref().zip(namespace_of(key));
-        found.is_some_and(|(watcher, namespace)| watcher.is_dockers(namespace))
+    fn is_dockers(&self, key: &str) -> bool {
+        namespace_of(key).is_some_and(|namespace| self.is_docker_namespace(namespace))
+    }
+
+    pub(super) fn is_docker_namespace(&self, namespace: &str) -> bool {
+        self.0.as_ref().is_some_and(|watcher| watcher.is_dockers(namespace))
     }
 
     /// Catches up with Docker, whose way to a registry may depend on its address.

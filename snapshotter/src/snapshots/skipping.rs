@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::backfill::Backfill;
 use super::directories::{Directories, OverlayWorkDir, make_directory};
 use super::estargz::{Indexer, TempBootstrap};
 use super::plain::{NotLazy, PlainImages, Staged};
@@ -33,7 +34,7 @@ pub(super) struct Skipper {
     pub(super) indexer: Option<Indexer>,
     pub(super) plain: Option<Arc<PlainImages>>,
     pub(super) runtime: RuntimeSettings,
-    pub(super) lazy_docker_pulls: bool,
+    pub(super) backfill: Arc<Backfill>,
 }
 
 impl Skipper {
@@ -68,7 +69,7 @@ impl Skipper {
                 self.daemons.start_ahead();
                 Some((target, Skipped::Data))
             }
-            Skip::Estargz { .. } | Skip::Plain { .. } if !self.lazy_docker_pulls && self.runtime.is_dockers(key) => {
+            Skip::Estargz { .. } | Skip::Plain { .. } if self.backfill.is_for_whole_image(key) => {
                 tracing::debug!(key, "a layer is unpacked for Docker; see image.lazy_docker_pulls");
                 None
             }

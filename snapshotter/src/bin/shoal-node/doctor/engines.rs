@@ -1,8 +1,6 @@
 //! Checks Docker, podman and CRI-O: whether their pulls are shared, and what Docker does with lazy images.
 
 use nydus_snapshotter::config::Settings;
-use nydus_snapshotter::layout::Layout;
-use nydus_snapshotter::snapshots::docker_pulls;
 
 use super::{Findings, MirrorConfig};
 use crate::docker::{Engine, Info};
@@ -13,7 +11,7 @@ use crate::pulls::engines::{Outcome, Plan, Request};
 pub(super) enum DockerPulls {
     /// It does not use the snapshotter.
     Unpacked,
-    OnlyNydusIsLazy,
+    Whole,
     Lazy,
 }
 
@@ -23,8 +21,8 @@ impl DockerPulls {
         match (self, format == "Nydus") {
             (Self::Unpacked, true) => Some("but Docker cannot run it, because its storage driver is not nydus"),
             (Self::Unpacked, false) => Some("but Docker downloads it whole, because its storage driver is not nydus"),
-            (Self::OnlyNydusIsLazy, false) => Some("but Docker downloads it whole; see image.lazy_docker_pulls"),
-            (Self::OnlyNydusIsLazy, true) | (Self::Lazy, _) => None,
+            (Self::Whole, _) => Some("but Docker downloads it whole; see image.lazy_docker_pulls"),
+            (Self::Lazy, _) => None,
         }
     }
 }
@@ -79,21 +77,11 @@ fn docker(found: &mut Findings, engine: &Engine, info: Option<&Info>, settings: 
         return Some(DockerPulls::Unpacked);
     }
 
-    let setting = settings.lazy_docker_pulls;
-    if !docker_pulls::are_lazy(&Layout::new(&settings.config.root), setting) {
-        found.note("Nydus images are lazy");
-        return Some(DockerPulls::OnlyNydusIsLazy);
+    if !settings.lazy_docker_pulls {
+        found.note("it runs Nydus images, and downloads every image whole");
+        return Some(DockerPulls::Whole);
     }
-    let risk = "`docker save` of an unconverted image that was pulled lazily succeeds, but writes no layers";
-    if setting.is_some() {
-        found.note(risk);
-    } else {
-        found.advise(
-            format!("warning: {risk}; the upgrade has kept such pulls"),
-            "set image.lazy_docker_pulls = false, restart the snapshotter, and remove and pull such images again; or \
-             set it to true",
-        );
-    }
+    found.note("its pulls are lazy, so `docker save` of such an image succeeds, but writes no data");
     Some(DockerPulls::Lazy)
 }
 
