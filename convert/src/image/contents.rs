@@ -65,15 +65,22 @@ impl Contents {
     fn table(&self, index: u16) -> anyhow::Result<ChunkTable> {
         match self.image.blobs()[usize::from(index)].has(features::CHUNK_INFO_V2) {
             true => self.whole_table(index),
-            false => Ok(self.image.chunks(index)?),
+            false => self.referenced(index),
         }
+    }
+
+    /// Returns the chunks that the bootstrap lists, by which the route decides whether mirrors may serve the blob.
+    fn referenced(&self, index: u16) -> anyhow::Result<ChunkTable> {
+        let known = self.image.chunks(index)?;
+        self.route.announce(&self.image.blobs()[usize::from(index)], &known);
+        Ok(known)
     }
 
     /// Returns all chunks of a blob; only referenced ones have a digest. Without a table, only the referenced ones are
     /// known.
     fn whole_table(&self, index: u16) -> anyhow::Result<ChunkTable> {
         let info: &BlobInfo = &self.image.blobs()[usize::from(index)];
-        let referenced = self.image.chunks(index)?;
+        let referenced = self.referenced(index)?;
         let Some(location) = &info.table else {
             return Ok(referenced);
         };
