@@ -330,7 +330,7 @@ impl Config {
                 .nydus_image
                 .clone()
                 .or_else(|| keys.text("daemon.nydusimage_path").map(PathBuf::from)),
-            estargz: keys.flag("experimental.enable_stargz").unwrap_or(true),
+            estargz: keys.flag("experimental.enable_stargz").unwrap_or(false),
             mode,
             recovery,
             threads,

@@ -87,10 +87,12 @@ impl Layout {
     }
 
     /// Deletes the file by which 0.1.4 kept Docker's pulls lazy without a setting.
-    pub(crate) fn remove_obsolete(&self) -> std::io::Result<()> {
-        match std::fs::remove_file(self.root.join("docker-pulls")) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            outcome => outcome,
+    pub(crate) fn remove_lazy_mark(&self) {
+        let path = self.root.join("docker-pulls");
+        // Any other text stays, because 0.1.4 would take a missing file for that mark after a rollback.
+        let is_mark = fs::read(&path).is_ok_and(|text| text == b"lazy\n");
+        if is_mark && let Err(error) = fs::remove_file(&path) {
+            tracing::debug!(path = %path.display(), %error, "cannot delete unused file");
         }
     }
 

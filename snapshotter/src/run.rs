@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use nydus_control::offload::Name;
 use nydus_host::private::is_full;
+use nydus_registry::BackendKind;
 use nydusd::config::Template;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::StreamExt as _;
@@ -41,6 +42,8 @@ use crate::snapshots::plain::{self, PlainImages};
 use crate::snapshots::{self, Snapshots, overlay};
 use crate::status::full_text;
 
+/// In seconds, as in the sample template.
+const COMPLETE_AFTER: u32 = 300;
 const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 /// How long running calls may take after a stop signal. systemd kills after 90 s.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
@@ -159,7 +162,7 @@ async fn start_components(settings: Settings) -> Result<Components> {
     let layout = prepare_root(&mut config)?;
     let template = load_template(&config)?;
     let nydusd = nydusd(&config)?;
-    layout.remove_obsolete().context("cleaning the root directory")?;
+    layout.remove_lazy_mark();
     let meta = Arc::new(Meta::open(&layout.records()).context("opening the snapshot database")?);
 
     let (work_dir, exclusive) = work_dir(&config, &template, &layout);
@@ -406,7 +409,7 @@ fn daemon_settings(config: &Config, nydusd: PathBuf, work_dir: &Path, keychain: 
 
 /// Loads nydusd's configuration template, and warns of its likely mistakes.
 fn load_template(config: &Config) -> Result<Template> {
-    let template = Template::load(&config.template).with_context(|| {
+    let mut template = Template::load(&config.template).with_context(|| {
         format!(
             "loading the nydusd template {} (set by --nydusd-config)",
             config.template.display()
@@ -420,6 +423,10 @@ fn load_template(config: &Config) -> Result<Template> {
     }
     for key in template.resolve_any().context("reading the nydusd template")?.ignored {
         tracing::warn!(key, file = %config.template.display(), "unknown key in the nydusd template");
+    }
+    // Upstream's templates lack the key, and their images would depend on the registry for ever.
+    if template.backend_type().is_some_and(BackendKind::is_remote) {
+        template.default_complete_after(COMPLETE_AFTER);
     }
     Ok(template)
 }

@@ -324,7 +324,9 @@ impl Snapshots {
         let is_nydus = layer.target.is_some() && matches!(layer.content, Content::Data | Content::Bootstrap);
         if is_nydus && self.backfill().is_for_whole_image(&key) {
             let stored = Box::pin(self.backfill().store_data(&key, &labels, origin.as_ref()));
-            gone.run_until_cancelled(stored).await.ok_or_else(|| cancelled(&key))??;
+            gone.run_until_cancelled(stored)
+                .await
+                .ok_or_else(|| cancelled(&key))??;
         }
 
         // `skips` are the ways to serve this layer lazily instead of downloading it. They depend on the layers below.

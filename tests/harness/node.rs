@@ -73,7 +73,7 @@ pub struct Setup {
     pub shares_content: bool,
     /// The snapshotter's keys in `[experimental]` that are true.
     pub experimental: Vec<&'static str>,
-    /// Whether eStargz is lazy, as without the key. A new installation turns it off.
+    /// Whether eStargz is lazy. Otherwise the key is left out.
     pub estargz: bool,
     /// The snapshotter's `image.index_keys`.
     pub index_keys: Vec<PathBuf>,
@@ -291,8 +291,8 @@ impl Node {
                 setup.index_keys, setup.image_section
             );
         }
-        sections.extend((!setup.estargz || !setup.experimental.is_empty()).then_some("[experimental]\n"));
-        sections.extend((!setup.estargz).then_some("enable_stargz = false\n"));
+        sections.extend((setup.estargz || !setup.experimental.is_empty()).then_some("[experimental]\n"));
+        sections.extend(setup.estargz.then_some("enable_stargz = true\n"));
         sections.extend(setup.experimental.iter().map(|key| format!("{key} = true\n")));
         std::fs::write(
             &snapshotter_config,

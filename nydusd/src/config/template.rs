@@ -205,14 +205,23 @@ impl Template {
         self.set_extension("complete_after", json!(seconds));
     }
 
+    /// Sets `complete_after` if the key is missing. `null` stays, and keeps images lazy.
+    pub fn default_complete_after(&mut self, seconds: u32) {
+        self.extension_table().entry("complete_after").or_insert(json!(seconds));
+    }
+
     /// Sets `local_first`.
     pub fn set_local_first(&mut self) {
         self.set_extension("local_first", json!(true));
     }
 
     fn set_extension(&mut self, key: &str, value: Value) {
+        self.extension_table().insert(key.to_owned(), value);
+    }
+
+    fn extension_table(&mut self) -> &mut Map<String, Value> {
         let path: &[&str] = if self.dialect == Dialect::V1 { &[] } else { &["rafs"] };
-        table_mut(&mut self.document, path).insert(key.to_owned(), value);
+        table_mut(&mut self.document, path)
     }
 
     /// Sets `prefetch_all` if `fs_prefetch` exists without it. Upstream's snapshotter sets it to false.

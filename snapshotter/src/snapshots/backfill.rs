@@ -149,7 +149,9 @@ impl Backfill {
                     Content::Data if !is_for_handler(namespace) => bootstrap_above(&image.layers[position..], &lazy),
                     _ => continue,
                 };
-                let stored = self.store(containerd, namespace, layer, self.route(image, source)).await;
+                let stored = self
+                    .store(containerd, namespace, layer, self.route(image, source))
+                    .await;
                 outcome = outcome.and(stored.with_context(|| image.name.clone()));
             }
         }
@@ -183,7 +185,11 @@ impl Backfill {
         let _turn = self.turns.take(blob.clone()).await;
         if is_missed(containerd, namespace, &layer.manifest, blob).await? {
             store_layer(containerd, namespace, &self.layout, &route.await?, blob).await?;
-            tracing::info!(namespace, layer = blob, "a skipped layer was fetched into the content store");
+            tracing::info!(
+                namespace,
+                layer = blob,
+                "a skipped layer was fetched into the content store"
+            );
         }
         Ok(())
     }

@@ -142,6 +142,10 @@ impl Stack {
             template["fs_prefetch"] = json!({"enable": true, "threads_count": 10, "merging_size": 131_072});
         }
         std::fs::write(dir.join("template.json"), template.to_string())?;
+        std::fs::write(
+            dir.join("config.toml"),
+            "version = 1\n[experimental]\nenable_stargz = true\n",
+        )?;
         let snapshotter = is_nydus.then(|| start_snapshotter(dir)).transpose()?;
         let containerd = Containerd::start(&dir.join("ctd"), &options)?;
         Ok(Self {
@@ -283,9 +287,7 @@ fn start_snapshotter(dir: &Path) -> Result<Process> {
     command
         .args(["--log-to-stdout", "--log-level", "debug"])
         .env("DOCKER_CONFIG", dir.join("docker"));
-    if dir.join("config.toml").exists() {
-        command.arg("--config").arg(dir.join("config.toml"));
-    }
+    command.arg("--config").arg(dir.join("config.toml"));
     let mut snapshotter = Process::start("containerd-nydus-grpc", command, &dir.join("snapshotter.log"))?;
     let socket = dir.join("snap.sock");
     snapshotter.wait_until(|| std::os::unix::net::UnixStream::connect(&socket).is_ok())?;

@@ -340,6 +340,15 @@ async fn podman_shares_on_a_host_without_containerd() -> Result<()> {
     guide.ensure_used_except(&[])
 }
 
+/// Returns a script that fails unless the archive of an image has all layers that its manifest lists.
+fn ensure_saved_whole(image: &str) -> String {
+    format!(
+        "docker save -o saved.tar {image}; tar tf saved.tar >saved
+         layers=$(tar xOf saved.tar manifest.json | jq -er '.[].Layers[]')
+         for layer in $layers; do grep -qx $layer saved || {{ echo \"the archive lacks $layer\" >&2; exit 1; }}; done"
+    )
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "tool: needs Docker"]
 async fn lazy_docker_exports_whole_images_and_holds_the_package() -> Result<()> {
@@ -364,7 +373,9 @@ async fn lazy_docker_exports_whole_images_and_holds_the_package() -> Result<()> 
     ))?;
     ensure!(host.sh(&script)? == control);
 
-    // A release before this file has skipped the layers.
+    let nydus = format!("{APP}:1-nydus");
+    host.sh(&ensure_saved_whole(&nydus))?;
+
     let lazy_pulls = || {
         anyhow::Ok(
             host.sh("journalctl -u nydus-snapshotter")?
@@ -373,11 +384,24 @@ async fn lazy_docker_exports_whole_images_and_holds_the_package() -> Result<()> 
         )
     };
     ensure!(lazy_pulls()? == 0);
-    host.sh("rm /var/lib/containerd/*.nydus/docker-pulls; systemctl restart nydus-snapshotter")?;
-    host.sh(&format!("docker run --rm {signed} true"))?;
+    host.sh("docker system prune -af
+         sed -i '/^.image/a lazy_docker_pulls = true' /etc/nydus/config.toml; systemctl restart nydus-snapshotter")?;
+    host.sh(&format!("docker run --rm {signed} true; docker run --rm {nydus} true"))?;
     ensure!(lazy_pulls()? == 1);
     let report = host.sh("shoal-node doctor")?;
-    ensure!(report.contains("warning: `docker save`"), "{report}");
+    ensure!(report.contains("`docker save` of such an image"), "{report}");
+    for image in [signed, &nydus] {
+        ensure_fails(host, &ensure_saved_whole(image), "lacks")?;
+    }
+
+    // Without the key, the skipped layers follow, also for an image that has only a name of this host.
+    host.sh(&format!(
+        "docker tag {nydus} own:1; docker rmi {nydus}
+         sed -i /^lazy_docker_pulls/d /etc/nydus/config.toml; systemctl restart nydus-snapshotter"
+    ))?;
+    for image in [signed, "own:1"] {
+        nydus_test_support::wait::until_ok("the skipped layers", || host.sh(&ensure_saved_whole(image)))?;
+    }
 
     ensure_fails(host, "apt-get remove -y shoal", "Docker uses the snapshotter")?;
     ensure_fails(host, "shoal-node retire", "Docker uses the snapshotter")?;

@@ -1,6 +1,7 @@
 //! An image that names another's diff ID or blob neither changes nor reads that image's files.
 
 mod bootstraps;
+mod defaults;
 mod placeholders;
 mod tenants;
 

@@ -206,7 +206,7 @@ async fn images(node: &Node, registry: &Registry, scratch: &Scratch) -> Result<(
     for (image, edit, problem, fix) in [
         (
             &estargz,
-            (snapshotter, "", "[experimental]\nenable_stargz = false"),
+            (snapshotter, "enable_stargz = true", ""),
             "turned off",
             "enable_stargz = true",
         ),

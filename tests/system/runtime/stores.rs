@@ -95,7 +95,8 @@ async fn images_run_from_a_bucket_or_else_from_their_registry() -> Result<()> {
         .insert("containerd.io/snapshot/nydus-bootstrap".into(), "true".into());
     image::push(&client, "bare", "0", &[layer], json!({"Env": ["PATH=/bin"]})).await?;
 
-    let stack = fixture.stack(&template("s3", bucket.config()), "[remote]\nskip_ssl_verify = true")?;
+    let lines = "[remote]\nskip_ssl_verify = true\n[experimental]\nenable_stargz = true";
+    let stack = fixture.stack(&template("s3", bucket.config()), lines)?;
     let name = format!("{}/bare:0", fixture.registry.host);
     stack.cri().await?.pull(&name).await?;
     ensure!(
