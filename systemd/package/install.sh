@@ -69,7 +69,7 @@ install_files() {
   if [ -f $manifest ]; then
     grep -vxF "$files" $manifest | delete_listed
   elif has systemctl; then
-    systemctl --quiet enable $units
+    systemctl --quiet --no-reload enable $units
   fi
   echo "$files" >$manifest
   $prefix/lib/shoal/lifecycle restart
@@ -82,13 +82,15 @@ remove_files() {
   fi
   has pgrep || fail "pgrep is missing: install procps"
   $prefix/lib/shoal/lifecycle stop
-  if has systemctl; then systemctl --quiet disable $units; fi
+  if has systemctl; then systemctl --quiet --no-reload disable $units; fi
+  reloads=
+  if [ -d /run/systemd/system ] && bin/shoal-node check-reload; then reloads=yes; fi
   delete_listed <$manifest
   sed -n 's|\(\.service\.d\)/.*|\1|p' $manifest | while read -r directory; do
     [ ! -d "$prefix/$directory" ] || rmdir --ignore-fail-on-non-empty "$prefix/$directory"
   done
   rm -rf $prefix/lib/shoal $prefix/share/shoal $prefix/share/doc/shoal
-  if [ -d /run/systemd/system ]; then systemctl daemon-reload; fi
+  if [ -n "$reloads" ]; then systemctl daemon-reload; fi
 }
 
 case ${1:-} in --no-mirror) set -- install "$@" ;; esac

@@ -3,6 +3,7 @@
 mod artifacts;
 mod engines;
 mod first_hour;
+mod gpus;
 mod installer;
 mod lifecycle;
 mod local_user;

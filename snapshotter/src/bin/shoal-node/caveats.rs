@@ -6,15 +6,15 @@ use std::path::Path;
 use anyhow::Result;
 use nydus_snapshotter::config::Config;
 use nydus_snapshotter::hosts::Cri;
-use toml_edit::{Item, TableLike};
+use toml_edit::Item;
 
 use crate::containerd::Containerd;
+use crate::reload;
 use crate::settings::Dump;
 
 const PARALLEL_UNPACKS: &[&str] = &["plugins", "io.containerd.transfer.v1.local", "max_concurrent_unpacks"];
 const SLOW_CHOWN: &[&str] = &["plugins", "io.containerd.snapshotter.v1.overlayfs", "slow_chown"];
 const CRI: [&str; 2] = ["io.containerd.cri.v1.images", "io.containerd.grpc.v1.cri"];
-const CRI_RUNTIME: [&str; 2] = ["io.containerd.cri.v1.runtime", "io.containerd.grpc.v1.cri"];
 
 /// Lists the settings of containerd that lose their effect with Shoal, or limit it.
 /// `dump` has the present settings, and `installed` those with Shoal's.
@@ -69,62 +69,17 @@ pub(crate) fn list(
             snapshotter.root.display()
         ));
     }
-    if let Some(handler) = handler_that_loses_gpus(dump) {
+    if let Some(handler) = reload::handler_that_loses_gpus(dump) {
         caveats.push(format!(
             "the runtime handler {handler} has NVIDIA's runtime and systemd's cgroups. Unless they get their GPUs by \
-             CDI, its containers can lose them when systemd reloads, as it does when Shoal is installed or removed: \
-             use CDI, or drain the node first"
+             CDI, its containers can lose them at `systemctl daemon-reload`. Shoal therefore avoids that, and changes \
+             of its units take effect at the next boot"
         ));
     }
     Ok(caveats)
 }
 
-/// systemd does not know the devices that NVIDIA's legacy hook allows, and takes them away at a reload.
-fn handler_that_loses_gpus(dump: &Dump) -> Option<&str> {
-    let is_at_risk = |handler: &Item| {
-        let option = |name: &str| handler.get("options")?.get(name);
-        let program = option("BinaryName").and_then(Item::as_str).unwrap_or_default();
-        let has_hook = program.contains("nvidia-container-runtime") && !program.ends_with("cdi");
-        has_hook && option("SystemdCgroup").and_then(Item::as_bool) == Some(true)
-    };
-    CRI_RUNTIME
-        .iter()
-        .filter_map(|plugin| {
-            dump.0
-                .get(&["plugins", plugin, "containerd", "runtimes"])?
-                .as_table_like()
-        })
-        .flat_map(TableLike::iter)
-        .find_map(|(name, handler)| is_at_risk(handler).then_some(name))
-}
-
 /// Returns the file system on which a directory is, or would be made.
 fn device(directory: &Path) -> Option<u64> {
     directory.ancestors().find_map(|path| Some(path.metadata().ok()?.dev()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::document::Document;
-
-    #[test]
-    fn only_nvidias_hook_with_systemd_loses_gpus() {
-        for plugin in CRI_RUNTIME {
-            for (program, has_systemd, is_at_risk) in [
-                ("/usr/bin/nvidia-container-runtime", true, true),
-                ("/usr/local/nvidia/toolkit/nvidia-container-runtime.legacy", true, true),
-                ("/usr/local/nvidia/toolkit/nvidia-container-runtime.cdi", true, false),
-                ("/usr/bin/nvidia-container-runtime", false, false),
-                ("", true, false),
-            ] {
-                let text = format!(
-                    "[plugins.'{plugin}'.containerd.runtimes.gpu.options]\n\
-                     BinaryName = '{program}'\nSystemdCgroup = {has_systemd}\n"
-                );
-                let dump = Dump(Document::parse(&text).unwrap());
-                assert_eq!(handler_that_loses_gpus(&dump), is_at_risk.then_some("gpu"), "{text}");
-            }
-        }
-    }
 }

@@ -20,7 +20,7 @@ use crate::journal::{self, Change, Journal, Lock, Reader};
 use crate::kubelet::{self, Kubelet};
 use crate::providers::ProviderPaths;
 use crate::settings::{Dump, NYDUS, Stage};
-use crate::{Node, adopt, caveats, proxy, retire, service};
+use crate::{Node, adopt, caveats, proxy, reload, retire, service};
 
 pub(crate) const SNAPSHOTTER_UNIT: &str = "nydus-snapshotter.service";
 /// The snapshotter's key for containerd's socket.
@@ -52,8 +52,11 @@ pub(crate) struct Options {
 }
 
 pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
-    let _lock = if options.dry_run { None } else { Some(Lock::take()?) };
-    configure(node, options).await
+    reload::when_possible(async || {
+        let _lock = if options.dry_run { None } else { Some(Lock::take()?) };
+        configure(node, options).await
+    })
+    .await
 }
 
 /// Installs again. The caller holds the lock.
@@ -79,6 +82,7 @@ async fn configure(node: &Node, options: &Options) -> Result<()> {
         plan.print();
         return Ok(());
     }
+    kubelet::ensure_changeable(&journal, plan.kubelet_changes())?;
     journal.kept.config = std::path::absolute(&node.config)?;
     plan.carry_out(&mut journal).await
 }
@@ -431,7 +435,8 @@ fn reaches(snapshotter: &Config, stage: Stage) -> impl Fn(&Dump) -> Result<()> {
 /// Also for the next boot, since no pod starts without it.
 async fn start_snapshotter(snapshotter: &Config) -> Result<()> {
     if service::is_disabled(SNAPSHOTTER_UNIT)? {
-        service::systemctl(&["enable", SNAPSHOTTER_UNIT])?;
+        service::systemctl(&["enable", "--no-reload", SNAPSHOTTER_UNIT])?;
+        reload::if_harmless()?;
     }
     let client = Client::at(&snapshotter.address).impatient();
     if client.ping_snapshotter().await.is_ok() {

@@ -221,6 +221,11 @@ impl Journal {
         self.pending.contains_key(&reader)
     }
 
+    /// Returns those changes.
+    pub(crate) fn pending(&self, reader: Reader) -> &[Change] {
+        self.pending.get(&reader).map_or(&[], Vec::as_slice)
+    }
+
     /// Writes the changes. Each is saved in the journal first, with the history of its file and the directories it
     /// creates.
     pub(crate) fn apply(&mut self, reader: Reader, changes: &[Change]) -> Result<()> {
@@ -270,7 +275,7 @@ impl Journal {
 
     /// Undoes the pending changes, but not in a file that was edited since. They stay pending.
     pub(crate) fn roll_back(&self, reader: Reader) -> Result<()> {
-        for change in self.pending.get(&reader).into_iter().flatten().rev() {
+        for change in self.pending(reader).iter().rev() {
             if read(&change.path)? == change.after {
                 replace(&change.path, change.before.as_deref(), 0o644)?;
             }

@@ -18,7 +18,7 @@ use crate::document::line_end;
 use crate::journal::{self, Change, Journal, Reader};
 use crate::service::{self, Distribution, Service};
 use crate::settings::names;
-use crate::{http, starts};
+use crate::{http, reload, starts};
 
 const KEY: &str = "imageServiceEndpoint";
 const FLAG: &str = "image-service-endpoint";
@@ -254,13 +254,23 @@ fn within_kubelite() -> Result<Option<Service>> {
     Ok(Some(kubelite))
 }
 
+/// Whether a drop-in of its unit comes or goes with `changes`, or has done so since kubelet last started well.
+fn needs_reload(journal: &Journal, changes: &[Change]) -> bool {
+    let mut all = journal.pending(Reader::Kubelet).iter().chain(changes);
+    all.any(|change| change.path.ends_with(unit::DROP_IN))
+}
+
+/// Fails while `changes` need a reload of systemd that has to wait.
+pub(crate) fn ensure_changeable(journal: &Journal, changes: &[Change]) -> Result<()> {
+    if needs_reload(journal, changes) {
+        reload::ensure_possible()?;
+    }
+    Ok(())
+}
+
 /// Has systemd read a drop-in that has come or gone.
 pub(crate) fn reload_unit(journal: &Journal) -> Result<()> {
-    if journal
-        .with_edited(Reader::Kubelet, Vec::new())
-        .iter()
-        .any(|path| path.ends_with(unit::DROP_IN))
-    {
+    if needs_reload(journal, &[]) {
         service::systemctl(&["daemon-reload"])?;
     }
     Ok(())
@@ -341,10 +351,11 @@ pub(crate) async fn apply(
             Ok(())
         }
     };
+    // A restart would interrupt the containers that are starting.
+    starts::wait(&containerd.client().impatient()).await;
+    ensure_changeable(journal, changes)?;
     let mut outcome = journal.apply(Reader::Kubelet, changes);
     if outcome.is_ok() {
-        // A restart would interrupt the containers that are starting.
-        starts::wait(&containerd.client().impatient()).await;
         outcome = restart(journal).await;
     }
     if let Err(error) = &outcome {

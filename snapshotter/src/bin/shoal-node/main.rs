@@ -32,6 +32,7 @@ mod pull_mode;
 mod pulls;
 mod purge;
 mod reapply;
+mod reload;
 mod retire;
 mod selinux;
 mod service;
@@ -91,6 +92,13 @@ enum Command {
     /// Fail while Docker or a `nydusctl mount` needs Shoal: what the package runs before its removal
     #[command(hide = true)]
     CheckRemoval,
+    /// Fail if systemd should not be reloaded: what the package runs before it does that
+    #[command(hide = true)]
+    CheckReload {
+        /// The services cannot start without the reload, so wait until it is possible
+        #[arg(long)]
+        wait: bool,
+    },
     /// What the pods of the Helm chart run
     #[command(hide = true, subcommand)]
     Pod(pod::Command),
@@ -145,6 +153,8 @@ async fn run(Cli { node, command }: Cli) -> Result<()> {
         Command::Reapply { target } => reapply::run(target).await,
         Command::HoldPorts(options) => hold_ports::run(&options).await,
         Command::CheckRemoval => purge::check_removal().await,
+        Command::CheckReload { wait: false } => reload::ensure_harmless(),
+        Command::CheckReload { wait: true } => reload::when_possible(async || reload::ensure_possible()).await,
         Command::Adopt => adopt::run(&node).await,
         Command::Mirror(options) => pulls::run(&node, &options).await,
         Command::Sources(options) => sources::run(&node, &options).await,

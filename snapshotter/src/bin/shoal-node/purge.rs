@@ -160,7 +160,7 @@ pub(crate) fn delete(extra: &[PathBuf], journal: Option<PathBuf>) -> Result<()> 
         service::output(Command::new("dpkg").args(["--purge", "shoal"]))?;
         return retire::unschedule();
     }
-    on_units(&["disable", "--now"])?;
+    on_units(&["disable", "--no-reload", "--now"])?;
     let Some(manifest) = journal::read(Path::new(MANIFEST))? else {
         say!("the programs came from no package, and stay");
         return retire::unschedule();

@@ -22,7 +22,7 @@ use crate::pulls::{Plan, Selection, engines};
 use crate::service::{self, systemctl};
 use crate::settings::{Dump, NYDUS, OVERLAYFS, Stage};
 use crate::sources::{self, Addresses};
-use crate::{Node, docker, purge};
+use crate::{Node, docker, purge, reload};
 
 const UNIT: &str = "shoal-retire.service";
 const UNIT_FILE: &str = "/etc/systemd/system/shoal-retire.service";
@@ -54,14 +54,21 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     if options.finish {
         return finish(node).await;
     }
-    let lock = Lock::take()?;
     if options.cancel {
+        let _lock = Lock::take()?;
         return cancel();
     }
     if !node.config.exists() && !is_under_way() {
         say!("Shoal is not installed");
         return Ok(());
     }
+    reload::when_possible(async || begin(node, options).await).await?;
+    if options.wait { finish(node).await } else { Ok(()) }
+}
+
+/// Schedules the second phase, and runs the first.
+async fn begin(node: &Node, options: &Options) -> Result<()> {
+    let _lock = Lock::take()?;
     check_preconditions(options)?;
     docker::ensure_independent().await?;
     ensure!(
@@ -69,6 +76,10 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
         "this host has no containerd, so nothing has to be waited for: purge Shoal's package, which also restores \
          the settings of Docker and podman"
     );
+    // Only a reload of systemd takes the flag from kubelet.
+    if Kubelet::find()?.is_some_and(|kubelet| kubelet.has_own_flag()) {
+        reload::ensure_possible()?;
+    }
 
     let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
     journal.retirement = Retirement {
@@ -87,8 +98,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
         };
     }
     say!("{UNIT} removes Shoal when its last container has gone; `shoal-node install` cancels that");
-    drop(lock);
-    if options.wait { finish(node).await } else { Ok(()) }
+    Ok(())
 }
 
 /// Refuses a removal that could not finish, or would delete a top-level directory.
@@ -133,7 +143,8 @@ fn schedule(node: &Node) -> Result<()> {
         words.join(" ")
     );
     journal::replace(Path::new(UNIT_FILE), Some(&unit), 0o644)?;
-    systemctl(&["enable", UNIT])?;
+    systemctl(&["enable", "--no-reload", UNIT])?;
+    reload::if_changed(UNIT)?;
     systemctl(&["restart", "--no-block", UNIT]).map(drop)
 }
 
@@ -150,9 +161,9 @@ pub(crate) fn cancel() -> Result<()> {
 /// Deletes the unit. Its process, which may be this one, ends when it sees that.
 pub(crate) fn unschedule() -> Result<()> {
     if is_under_way() {
-        systemctl(&["disable", UNIT])?;
+        systemctl(&["disable", "--no-reload", UNIT])?;
         journal::replace(Path::new(UNIT_FILE), None, 0)?;
-        systemctl(&["daemon-reload"])?;
+        reload::if_harmless()?;
     }
     Ok(())
 }

@@ -245,15 +245,6 @@ pub(crate) fn is_disabled(unit: &str) -> Result<bool> {
     Ok(has_systemd() && property(unit, "UnitFileState")? == "disabled")
 }
 
-/// Has systemd read its files again only if those of `unit` have changed: a reload can take the GPUs from running
-/// containers.
-pub(crate) fn reload_if_changed(unit: &str) -> Result<()> {
-    if property(unit, "NeedDaemonReload")? != "no" {
-        systemctl(&["daemon-reload"])?;
-    }
-    Ok(())
-}
-
 /// Restarts a unit, and waits until `ready` succeeds. Fails at once if its process ends.
 pub(crate) async fn restart(unit: &str, ready: impl AsyncFn() -> Result<()>) -> Result<()> {
     say!("restarting {unit}");

@@ -74,6 +74,7 @@ impl<'a> Transaction<'a> {
         if changes.is_empty() && !self.journal.is_pending(Reader::Kubelet) {
             return Ok(());
         }
+        kubelet::ensure_changeable(self.journal, changes)?;
         self.has_kubelet = true;
         self.is_restart_due = true;
         self.journal.apply(Reader::Kubelet, changes)?;

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -18,6 +18,9 @@ use crate::service::PATH;
 /// The chart's own directory on the node.
 const STATE: &str = "/var/lib/shoal-chart";
 const UNIT: &str = "shoal-chart.service";
+/// The output of that unit. In memory, so that a full disk cannot hide its own error.
+const LOG: &str = "/run/shoal-chart.log";
+const STEP_POLL: Duration = Duration::from_millis(200);
 
 /// Runs `work` on a thread that sees the node's files. The pod's stay below `/proc/self/root`.
 pub(super) async fn enter<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
@@ -97,14 +100,35 @@ pub(super) fn print_log(unit: &str) {
     }
 }
 
+/// Prints the lines that a step adds to [`LOG`] for as long as it `is_running`. Returns whether there were any.
+fn follow_step(mut is_running: impl FnMut() -> Result<bool>) -> Result<bool> {
+    let mut printed = 0;
+    loop {
+        let has_ended = !is_running()?;
+        let log = match input::read(Path::new(LOG), input::MAX_LIST) {
+            // The pod that has started the step has seen its end.
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            other => other.with_context(|| format!("reading {LOG}"))?,
+        };
+        let lines = log.split_inclusive(|byte| *byte == b'\n').skip(printed);
+        for line in lines.filter(|line| has_ended || line.ends_with(b"\n")) {
+            say!("{}", String::from_utf8_lossy(line).trim_end());
+            printed += 1;
+        }
+        if has_ended {
+            files::remove(Path::new(LOG))?;
+            return Ok(printed > 0);
+        }
+        std::thread::sleep(STEP_POLL);
+    }
+}
+
 /// Waits for a step that an earlier pod has started.
 pub(super) fn await_earlier_step() -> Result<()> {
     let is_running = || anyhow::Ok(unit_state(UNIT)?.ends_with("ating"));
     if is_running()? {
         say!("waiting for {UNIT}, which an earlier pod has started");
-        while is_running()? {
-            std::thread::sleep(Duration::from_secs(1));
-        }
+        follow_step(is_running)?;
     }
     Ok(())
 }
@@ -116,11 +140,10 @@ pub(super) fn step(program: &Path, arguments: &[OsString]) -> Result<()> {
         .chain(arguments.iter().map(OsString::as_os_str));
     let line = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
     say!("running {line}");
-    // In memory, so that a full disk cannot hide its own error.
-    let log = Path::new("/run/shoal-chart.log");
+    let log = Path::new(LOG);
     private::write(log, "").with_context(|| format!("writing {}", log.display()))?;
     crate::selinux::label_as_output(log)?;
-    let started = command("systemd-run")
+    let mut run = command("systemd-run")
         .args([
             "--quiet",
             "--collect",
@@ -132,13 +155,13 @@ pub(super) fn step(program: &Path, arguments: &[OsString]) -> Result<()> {
         .arg(format!("--property=StandardOutput=append:{}", log.display()))
         .arg(program)
         .args(arguments)
-        .output()
+        .stderr(Stdio::piped())
+        .spawn()
         .context("running systemd-run")?;
-    let output = input::read(log, input::MAX_LIST).with_context(|| format!("reading {}", log.display()))?;
-    files::remove(log)?;
+    let has_output = follow_step(|| Ok(run.try_wait()?.is_none()))?;
+    let started = run.wait_with_output().context("running systemd-run")?;
     // systemd-run has something to say only if the command never ran.
-    let output = String::from_utf8_lossy(if output.is_empty() { &started.stderr } else { &output });
-    for line in output.lines() {
+    for line in String::from_utf8_lossy(&started.stderr).lines().filter(|_| !has_output) {
         say!("{line}");
     }
     ensure!(

@@ -15,7 +15,7 @@ use crate::journal::{self, Journal};
 use crate::pull_mode::{self, Idle};
 use crate::settings::Stage;
 use crate::sources::{self, Addresses};
-use crate::{doctor, purge, selinux};
+use crate::{doctor, purge, reload, selinux};
 
 /// Exists while the pod is ready. Its directory is in memory, so that a full disk does not matter.
 const READY: &str = "/run/shoal/ready";
@@ -30,6 +30,8 @@ const UNSHARED: &str = "this node has all of Shoal, but does not share ordinary 
 
 pub(super) async fn run(settings: Settings, node: &str, state: State) -> Result<()> {
     set_ready(false)?;
+    let allows_reload = settings.allows_systemd_reload;
+    host::enter(move || permit_reload(allows_reload)).await?;
     if state == State::Absent {
         return retire(settings).await;
     }
@@ -136,7 +138,7 @@ async fn retire(settings: Settings) -> Result<()> {
         mirror_directory,
         ..
     } = settings;
-    host::enter(move || leave(&containerd)).await?;
+    host::enter(move || leave(&containerd).and_then(|()| permit_reload(false))).await?;
     say!("the node has retired");
     loop {
         // Each start of a container that mounts it makes it: the mirror's on a refused node, or a preheat that tries
@@ -152,6 +154,16 @@ async fn retire(settings: Settings) -> Result<()> {
         .await?;
         set_ready(true)?;
         tokio::time::sleep(SWEEP_INTERVAL).await;
+    }
+}
+
+/// A step that an earlier pod has left waiting sees the change too.
+fn permit_reload(is_allowed: bool) -> Result<()> {
+    let permit = Path::new(reload::PERMIT);
+    if is_allowed {
+        files::write(permit, b"", 0o600)
+    } else {
+        files::remove(permit)
     }
 }
 

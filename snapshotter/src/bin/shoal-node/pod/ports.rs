@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::Result;
 
 use super::{files, host, requirements};
+use crate::reload;
 use crate::service::{self, systemctl};
 
 const PACKAGED_UNIT: &str = include_str!("../../../../../systemd/nydus-p2p-ports.service");
@@ -23,12 +24,13 @@ pub(super) fn install(data_dir: &Path) -> Result<()> {
     let data_dir = data_dir.to_string_lossy().replace('%', "%%").replace('$', "$$");
     let command = format!("ExecStart={program_name} hold-ports --while-exists {program_name} --data-dir {data_dir:?}");
     let adapt = |line: &'static str| match line.split_once('=') {
-        Some(("ExecStart", _)) => command.clone(),
+        Some(("ExecStart", _)) => Some(command.clone()),
         // An earlier chart removes the program, but does not know the unit.
-        Some(("Documentation", _)) => format!("ConditionPathExists={program_name}"),
-        _ => line.to_owned(),
+        Some(("ConditionPathExists", _)) => Some(format!("ConditionPathExists={program_name}")),
+        Some(("Documentation", _)) => None,
+        _ => Some(line.to_owned()),
     };
-    let lines = Vec::from_iter(PACKAGED_UNIT.lines().map(adapt));
+    let lines = Vec::from_iter(PACKAGED_UNIT.lines().filter_map(adapt));
     let unit = lines.join("\n") + "\n\n[Install]\nWantedBy=multi-user.target\n";
 
     std::fs::create_dir_all(host::state("ports"))?;
@@ -40,20 +42,19 @@ pub(super) fn install(data_dir: &Path) -> Result<()> {
         "restart"
     };
     files::write(Path::new(UNIT), unit.as_bytes(), 0o644)?;
-    // This also reloads systemd.
     if service::is_disabled(NAME)? {
-        systemctl(&["enable", NAME])?;
+        systemctl(&["enable", "--no-reload", NAME])?;
     }
-    service::reload_if_changed(NAME)?;
+    reload::if_changed(NAME)?;
     systemctl(&[verb, NAME]).map(drop)
 }
 
 /// Runs on the node.
 pub(super) fn remove() -> Result<()> {
     if Path::new(UNIT).exists() {
-        systemctl(&["disable", "--now", NAME])?;
+        systemctl(&["disable", "--no-reload", "--now", NAME])?;
         files::remove(Path::new(UNIT))?;
-        systemctl(&["daemon-reload"])?;
+        reload::if_harmless()?;
     }
     files::remove(&host::state("ports"))
 }

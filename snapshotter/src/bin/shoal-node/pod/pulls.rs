@@ -8,7 +8,7 @@ use super::settings::Containerd;
 use super::{files, host, package, requirements};
 use crate::journal::{self, Journal, Lock};
 use crate::pulls::{Plan, Selection};
-use crate::{purge, service};
+use crate::{purge, reload};
 
 /// Fails if CRI is known not to read the files. Runs on the node.
 pub(super) fn set(selection: &Selection, containerd: &Containerd) -> Result<()> {
@@ -69,7 +69,7 @@ pub(super) fn set_boot_hook(is_wanted: bool) -> Result<()> {
     } else {
         return Ok(());
     }
-    service::reload_if_changed(&unit)
+    reload::if_changed(&unit)
 }
 
 fn apply(selection: &Selection, containerd: &Containerd) -> Result<Option<String>> {

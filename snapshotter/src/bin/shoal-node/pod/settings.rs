@@ -45,6 +45,9 @@ pub(super) struct Settings {
     /// What pip, uv and hf on the node get.
     #[serde(default)]
     pub(super) clients: Addresses,
+    /// Even if containers lose their GPUs.
+    #[serde(default)]
+    pub(super) allows_systemd_reload: bool,
     /// The key of the taint to lift.
     pub(super) taint: Option<String>,
 }

@@ -80,10 +80,9 @@ pub(super) fn release_kubelet(journal: &mut Journal, kubelet: &Kubelet) -> Resul
     if !kubelet.has_own_flag() && !kubelet.has_endpoint()? {
         return Ok(());
     }
-    journal.apply(
-        Reader::Kubelet,
-        &kubelet::removals(Some(kubelet), journal, &journal.kept.socket)?,
-    )?;
+    let changes = kubelet::removals(Some(kubelet), journal, &journal.kept.socket)?;
+    kubelet::ensure_changeable(journal, &changes)?;
+    journal.apply(Reader::Kubelet, &changes)?;
     kubelet::reload_unit(journal)
 }
 
