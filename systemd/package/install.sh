@@ -66,13 +66,15 @@ install_files() {
   done
   [ -e /etc/nydus/config.json ] || install -m 600 etc/config.json /etc/nydus/
   [ "$flag" != --no-mirror ] || : >/etc/nydus/nydus-p2p.disabled
+  replaces=
   if [ -f $manifest ]; then
+    replaces=--replaces
     grep -vxF "$files" $manifest | delete_listed
   elif has systemctl; then
     systemctl --quiet --no-reload enable $units
   fi
   echo "$files" >$manifest
-  $prefix/lib/shoal/lifecycle restart
+  $prefix/lib/shoal/lifecycle restart $replaces
 }
 
 remove_files() {

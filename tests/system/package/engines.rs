@@ -280,6 +280,106 @@ async fn containerd_store_shares_each_registry_and_keeps_its_settings() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "tool: needs Docker"]
+async fn docker_checks_the_hubs_certificate_as_before() -> Result<()> {
+    let Some(testbed) = boot(1).await? else { return Ok(()) };
+    let hosts = &testbed.nodes[1..];
+    let host = &hosts[0];
+    install(hosts)?;
+    host.sh(
+        "head -n -$(wc -l </etc/registry/ca.pem) /etc/ssl/certs/ca-certificates.crt >bundle
+         cp bundle /etc/ssl/certs/ca-certificates.crt; systemctl restart nydus-snapshotter nydus-p2p",
+    )?;
+    let pull = "docker pull app:1";
+    // BuildKit keeps its clients for ten minutes.
+    let build = "systemctl restart docker; echo FROM app:2 | docker build -";
+    let ensure_refused = || {
+        ensure_fails(host, pull, "certificate")?;
+        // It reports only the error of the first host.
+        ensure_fails(host, build, "failed to resolve source metadata")
+    };
+
+    for has_containerd_store in [false, true] {
+        let start = |mirrors: &str| {
+            let store = format!(r#""features": {{"containerd-snapshotter": {has_containerd_store}}}"#);
+            start_docker(hosts, &format!(r#"{{{store}, "registry-mirrors": [{mirrors}]}}"#))
+        };
+        start("")?;
+        let files = host.sh(FILES)?;
+        host.sh("shoal-node mirror --all")?;
+        ensure_refused()?;
+
+        // This is what releases up to 0.1.4 have left. The build shows that Docker then accepts the certificate.
+        host.sh("rm -r /etc/docker/certs.d/docker.io
+             sed -i '/has_hub_file/s/true/false/' /var/lib/shoal-node/engines/journal.json")?;
+        ensure_fails(host, "shoal-node doctor", "run `shoal-node mirror --all` again")?;
+        host.sh(&format!("{build}; docker system prune -af; dpkg -i shoal_*.deb"))?;
+        ensure_refused()?;
+        host.sh("shoal-node mirror --off")?;
+        ensure!(host.sh(FILES)? == files);
+
+        start(r#""http://127.0.0.1:4001""#)?;
+        ensure_fails(host, "shoal-node doctor", "accepts any certificate")?;
+        host.sh("dpkg -i shoal_*.deb")?;
+        ensure_refused()?;
+        host.sh("shoal-node mirror --off")?;
+
+        // Nothing listens at the first of the operator's mirrors. The second is the only way to the images.
+        start(r#""https://registry.example.com:1""#)?;
+        host.sh("shoal-node mirror --all")?;
+        ensure!(host.sh(pull).is_err() && host.sh(build).is_err());
+        host.sh("sed -i 's|https://registry.example.com:1|http://registry.example.com:5000|' /etc/docker/daemon.json")?;
+        ensure_fails(host, "shoal-node doctor", "run `shoal-node mirror --all` again")?;
+        host.sh("shoal-node mirror --all; systemctl stop nydus-p2p; systemctl restart docker")?;
+        host.sh(&format!("{pull}; {build}"))?;
+        host.sh("docker system prune -af; systemctl start nydus-p2p; shoal-node mirror --off")?;
+        host.sh("test ! -e /etc/docker/certs.d")?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "tool: needs podman and GnuPG"]
+async fn podman_finds_signatures_as_before() -> Result<()> {
+    if program("gpg").is_none() {
+        skip_optional("GnuPG");
+        return Ok(());
+    }
+    let Some(testbed) = boot(1).await? else { return Ok(()) };
+    let hosts = &testbed.nodes[1..];
+    let host = &hosts[0];
+    let signed = "registry.example.com/signed/app:1";
+    let pull = format!("podman rmi -af; podman pull {signed}");
+    install(hosts)?;
+    host.sh("shoal-node mirror --all")?;
+
+    // The drop-in is older than the policy, and so is as releases up to 0.1.4 have written it.
+    let rule = json!([{"type": "signedBy", "keyType": "GPGKeys", "keyPath": "/srv/release.gpg"}]);
+    let policy = json!({
+        "default": [{"type": "insecureAcceptAnything"}],
+        "transports": {"docker": {"registry.example.com/signed": rule}},
+    });
+    host.sh(&format!(
+        "export GNUPGHOME=/run/gpg; mkdir -m 700 $GNUPGHOME
+         gpg --batch --passphrase '' --quick-generate-key release@example.com rsa2048 sign; gpg --export >release.gpg
+         podman pull {APP}:1; podman push --sign-by release@example.com {APP}:1 {signed}; gpgconf --kill all
+         echo '{policy}' >/etc/containers/policy.json"
+    ))?;
+    ensure_fails(host, &pull, "no signature exists")?;
+
+    for repair in ["dpkg -i shoal_*.deb", "shoal-node mirror --all"] {
+        let said = host.sh(repair)?;
+        ensure!(
+            said.contains("registry.example.com is not shared, because the signatures"),
+            "{said}"
+        );
+        host.sh(&pull)?;
+        host.sh("grep 4001/docker.io /etc/containers/registries.conf.d/zz-shoal.conf")?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "tool: needs podman"]
 async fn podman_shares_on_a_host_without_containerd() -> Result<()> {
     let Some(testbed) = boot(2).await? else { return Ok(()) };

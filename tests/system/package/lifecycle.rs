@@ -59,12 +59,11 @@ async fn lifecycle(format: Format) -> Result<()> {
     // The warning about `cgroup.*` keys names this unit.
     node.sh("grep nydus-snapshotter.service /proc/$(pgrep -x nydusd)/cgroup")?;
 
-    if matches!(format, Format::Deb) {
-        // dpkg replaces the file of a release without the key, which has read eStargz lazily.
-        node.sh("cp /etc/nydus/config.toml new.toml; sed -i /^enable_stargz/d /etc/nydus/config.toml")?;
-        node.sh("dpkg --force-confask --force-confnew -i shoal_*.deb; rm -f /etc/nydus/*.dpkg-old")?;
-        node.sh("grep -x 'enable_stargz = false' new.toml; grep -x 'enable_stargz = true' /etc/nydus/config.toml")?;
-    }
+    let reinstall = match format {
+        Format::Deb => "dpkg -i shoal_*.deb",
+        Format::Tarball => install,
+    };
+    resets_switches_once(node, reinstall)?;
 
     // A configuration error stops the upgrade before it restarts anything.
     deliver(format, Release::Next, &testbed.nodes)?;
@@ -98,10 +97,7 @@ async fn lifecycle(format: Format) -> Result<()> {
         ))?;
         let description = || node.sh(&format!("systemctl show --value -p Description {unit}"));
         ensure!(description()?.trim() == "earlier");
-        node.sh(match format {
-            Format::Deb => "dpkg -i shoal_*.deb",
-            Format::Tarball => install,
-        })?;
+        node.sh(reinstall)?;
         ensure!(description()?.trim() != "earlier", "systemd has not read {file}");
     }
 
@@ -147,6 +143,31 @@ async fn lifecycle(format: Format) -> Result<()> {
     let after = node.sh(TRACES)?;
     ensure!(after == before, "left behind: {after}");
     Ok(())
+}
+
+fn resets_switches_once(node: &Machine, upgrade: &str) -> Result<()> {
+    const FILES: &str = "/etc/nydus/config.toml /etc/nydus/nydus-p2p.toml";
+    let set = |value: &str| {
+        node.sh(&format!(
+            r"sed -i -E 's/^(enable_stargz|stale_tags) = .*/\1 = {value}/' {FILES}; cat {FILES}"
+        ))
+    };
+    let upgraded = || anyhow::Ok((node.sh(upgrade)?, node.sh(&format!("cat {FILES}"))?));
+    let off = set("false")?;
+    let on = set("true")?;
+    ensure!(upgraded()?.1 == on, "the choice of a first installation is lost");
+
+    // Releases up to 0.1.4 lack this file.
+    node.sh("rm /etc/nydus/.defaults-reset")?;
+    let (said, files) = upgraded()?;
+    ensure!(files == off, "{files}");
+    ensure!(
+        said.contains("reset stale_tags") && said.contains("reset experimental.enable_stargz"),
+        "{said}"
+    );
+    set("true")?;
+    ensure!(upgraded()?.1 == on, "a second upgrade has reset them");
+    set("false").map(drop)
 }
 
 fn ensure_installed(node: &Machine, prefix: &str) -> Result<()> {

@@ -119,6 +119,12 @@ async fn port_of_a_stopped_mirror_is_held_until_it_is_given_up() -> Result<()> {
     await_release(node, 4001)?;
     ensure_held(node, 5002)?;
 
+    // containerd would give its credentials to whoever takes the port of a mirror that is off.
+    node.sh("shoal-node mirror --all --address 127.0.0.1:5002 --no-containerd; touch /etc/nydus/nydus-p2p.disabled")?;
+    node.sh("systemctl restart nydus-p2p-ports")?;
+    ensure_held(node, 5002)?;
+    node.sh("rm /etc/nydus/nydus-p2p.disabled; shoal-node mirror --off --no-containerd")?;
+
     // The first is how a mirror moves into a pod. A mirror of an earlier release does the second, and its package the
     // third.
     for (release, undo) in [

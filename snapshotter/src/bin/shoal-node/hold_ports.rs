@@ -1,6 +1,6 @@
 //! `hold-ports`: the service that keeps the mirror's ports from other users; see [`nydus_host::ports`].
 //!
-//! containerd and nydusd trust whatever listens there with their tags and credentials.
+//! containerd and other clients trust whatever listens there with their tags and credentials.
 
 mod stand_in;
 
@@ -18,6 +18,7 @@ use tokio::net::TcpSocket;
 
 use self::stand_in::StandIn;
 use crate::doctor::MirrorConfig;
+use crate::{pulls, sources};
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// With `pod_listen`, whose callers are refused for so long after the mirror has closed it.
@@ -88,7 +89,8 @@ fn is_mirror_off() -> bool {
 fn wanted(options: &Options) -> Result<Vec<Reservation>> {
     let data_dir = match &options.data_dir {
         Some(data_dir) => data_dir.clone(),
-        None if is_mirror_off() => return Ok(Vec::new()),
+        // containerd, podman and pip do not check who listens there.
+        None if is_mirror_off() && !pulls::is_any_routed()? && !sources::is_any_routed()? => return Ok(Vec::new()),
         None => configured_data_dir()?,
     };
     let path = data_dir.join(ports::LIST);

@@ -143,6 +143,8 @@ pub(crate) struct Pulls {
     pub(crate) docker: Option<Addition>,
     /// The registries that have got a `hosts.toml` for Docker; likewise.
     pub(crate) docker_hosts: BTreeMap<String, Security>,
+    /// Docker has got its file for Docker Hub; likewise.
+    pub(crate) has_hub_file: bool,
 }
 
 /// The services whose settings `reapply` puts back, each as it ran: the command of a unit may have only variables.

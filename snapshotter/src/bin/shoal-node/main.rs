@@ -39,6 +39,7 @@ mod service;
 mod settings;
 mod sources;
 mod starts;
+mod upgrade;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -99,6 +100,9 @@ enum Command {
         #[arg(long)]
         wait: bool,
     },
+    /// Bring the files of an earlier release up to date: what the package runs before it restarts the services
+    #[command(hide = true)]
+    Upgrade(upgrade::Options),
     /// What the pods of the Helm chart run
     #[command(hide = true, subcommand)]
     Pod(pod::Command),
@@ -155,6 +159,7 @@ async fn run(Cli { node, command }: Cli) -> Result<()> {
         Command::CheckRemoval => purge::check_removal().await,
         Command::CheckReload { wait: false } => reload::ensure_harmless(),
         Command::CheckReload { wait: true } => reload::when_possible(async || reload::ensure_possible()).await,
+        Command::Upgrade(options) => upgrade::run(&node, &options).await,
         Command::Adopt => adopt::run(&node).await,
         Command::Mirror(options) => pulls::run(&node, &options).await,
         Command::Sources(options) => sources::run(&node, &options).await,

@@ -7,8 +7,10 @@ pub(crate) mod engines;
 pub(crate) mod folders;
 mod handover;
 mod hosts_file;
+mod hub_file;
 pub(crate) mod port;
 mod registries_conf;
+mod signatures;
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -179,13 +181,17 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Whether an engine has been sent to the mirror.
+pub(crate) fn is_any_routed() -> Result<bool> {
+    Ok(Journal::open(Path::new(journal::DIRECTORY))?.kept.pulls.is_some() || engines::is_any_routed()?)
+}
+
 /// The changes that bring a node to a [`Selection`], from any earlier one.
 #[derive(Debug)]
 pub(crate) struct Plan<'a> {
     containerd: Option<&'a Containerd>,
     selection: Selection,
     hosts: Vec<Change>,
-    /// Apart from the main journal, which releases without [`Reader::Hosts`] must still read after a rollback.
     hosts_journal: Journal,
     config: Edits,
     /// Set if another program has the mirror's address. No `hosts.toml` then names it.
@@ -220,7 +226,7 @@ impl<'a> Plan<'a> {
             }
         }
 
-        let mut hosts_journal = Journal::open(&Path::new(journal::DIRECTORY).join("hosts"))?;
+        let mut hosts_journal = folders::open_journal()?;
         // If another program has the mirror's address, no `hosts.toml` may name it.
         let port = if selection.is_empty() {
             None
@@ -232,7 +238,12 @@ impl<'a> Plan<'a> {
         } else {
             selection
         };
-        let hosts = folders::changes(&setting.directories(), Path::new(CERTS), routed, &mut hosts_journal)?;
+        let mut hosts = folders::changes(&setting.directories(), Path::new(CERTS), routed, &mut hosts_journal)?;
+        // That file may only go after Docker's entry in `registry-mirrors`, so Docker's plan looks after it.
+        if engines::has_hub_file()? {
+            let path = folders::hub_path(Path::new(CERTS));
+            hosts.retain(|change| change.path != path);
+        }
         Ok(Self {
             containerd: containerd.map(|found| found.0),
             selection: selection.clone(),

@@ -93,6 +93,11 @@ impl MirrorSources {
     }
 }
 
+/// Whether a client's file has the mirror's address.
+pub(crate) fn is_any_routed() -> Result<bool> {
+    Ok(!Plan::new(Path::new("/"), &Addresses::default())?.changes.is_empty())
+}
+
 /// Runs `shoal-node sources`.
 pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let mut addresses = if options.off {

@@ -4,7 +4,7 @@ use nydus_snapshotter::config::Settings;
 
 use super::{Findings, MirrorConfig};
 use crate::docker::{Engine, Info};
-use crate::pulls::engines::{Outcome, Plan, Request};
+use crate::pulls::engines::{Outcome, Plan, Request, has_hub_file};
 
 /// How this host's Docker starts an image that is lazy for others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub(super) async fn check(
         pulls = docker(found, &engine, info.as_ref(), settings);
         let has_mirror = |info: &Info| mirror.is_some_and(|mirror| info.has_mirror(&mirror.url()));
         match &request {
-            None if info.as_ref().is_some_and(has_mirror) => found.note("it shares the public images of Docker Hub"),
+            None if info.as_ref().is_some_and(has_mirror) => own_entry(found),
             _ => sharing(found, outcome, request.as_ref()),
         }
         count += found.print("docker");
@@ -83,6 +83,18 @@ fn docker(found: &mut Findings, engine: &Engine, info: Option<&Info>, settings: 
     }
     found.note("its pulls are lazy, so `docker save` of such an image succeeds, but writes no data");
     Some(DockerPulls::Lazy)
+}
+
+/// Reports on a mirror that the operator has put into `registry-mirrors`.
+fn own_entry(found: &mut Findings) {
+    match found.check(has_hub_file(), "correct that, and run this command again") {
+        Some(true) => found.note("it shares the public images of Docker Hub"),
+        Some(false) => found.problem(
+            "with the mirror only in registry-mirrors, Docker 28 and newer accepts any certificate for Docker Hub",
+            "run `shoal-node mirror docker.io`",
+        ),
+        None => {}
+    }
 }
 
 /// Not to share is a choice of the operator, and so no problem. Files that have fallen behind are one.

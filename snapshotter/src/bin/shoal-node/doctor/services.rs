@@ -212,7 +212,7 @@ pub(super) async fn mirror(found: &mut Findings, template: Option<&Template>, co
 #[derive(Debug, Deserialize)]
 #[serde(default)]
 pub(crate) struct MirrorConfig {
-    listen: SocketAddr,
+    pub(crate) listen: SocketAddr,
     metrics_listen: SocketAddr,
     pub(crate) data_dir: PathBuf,
     swarm: Option<toml::Table>,

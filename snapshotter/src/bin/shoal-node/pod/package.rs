@@ -25,6 +25,7 @@ use crate::kubelet::Kubelet;
 use crate::providers::ProviderPaths;
 use crate::service;
 use crate::settings::Stage;
+use crate::upgrade::ESTARGZ;
 
 pub(super) const PROGRAM: &str = "/usr/local/bin/shoal-node";
 pub(super) const CONFIGURATION: &str = "/etc/nydus";
@@ -33,7 +34,6 @@ pub(crate) const HEADER: &str = "# Written by Shoal's Helm chart. Change its val
 
 /// The snapshotter's root below containerd's.
 const ROOT: &str = "/io.containerd.snapshotter.v1.nydus";
-const ESTARGZ: &[&str] = &["experimental", "enable_stargz"];
 const CACHES: Directories = Directories("nydusd-directories");
 
 fn socket_of(snapshotter: &Snapshotter) -> &Path {
@@ -77,6 +77,7 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
     let socket = socket.context("see the value containerd.socket").context(REFUSED)?;
     let root = own_root(containerd)?;
     let mut configuration = render(&snapshotter.files, node, root.as_deref())?;
+    let mut ends_estargz = false;
     // `install` would add these too, but an upgraded snapshotter must not run without them until then.
     if let Some(text) = configuration.get_mut("config.toml") {
         let mut file = Document::parse(text)?;
@@ -87,11 +88,8 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
             file.set(IMAGE_SERVICE, (&*socket.to_string_lossy()).into())?;
         }
 
-        // If the chart's values say nothing about eStargz, a node that reads it lazily goes on doing so.
-        let installed = journal::read(&Path::new(CONFIGURATION).join("config.toml"))?;
-        if snapshotter.keeps_estargz && has_lazy_estargz(installed.as_deref())? {
-            file.set(ESTARGZ, true.into())?;
-        }
+        let installed = journal::read(&Path::new(CONFIGURATION).join("config.toml"))?.unwrap_or_default();
+        ends_estargz = ESTARGZ.is_on(&Document::parse(&installed)?) && !ESTARGZ.is_on(&file);
         *text = file.text();
     }
     check(&configuration, &host::state("draft")).context("the values are wrong, and the node is left as it is")?;
@@ -105,6 +103,9 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
 
     // This installs the image's programs and this configuration, unless the node has them already.
     deployment::request(&configuration)?;
+    if ends_estargz {
+        ESTARGZ.announce("set the chart's value lazyEstargz=true");
+    }
     host::step(Path::new(PROGRAM), &install_arguments(snapshotter, containerd))
 }
 
@@ -123,12 +124,6 @@ fn own_root(containerd: &Containerd) -> Result<Option<String>> {
         return Ok(None);
     };
     Ok(found.custom_root(&dump).map(|root| format!("{root}{ROOT}")))
-}
-
-/// Whether a node with this `config.toml`, if any, reads eStargz lazily. A file without the key does.
-fn has_lazy_estargz(installed: Option<&str>) -> Result<bool> {
-    let Some(text) = installed else { return Ok(false) };
-    Ok(!Document::parse(text)?.holds(ESTARGZ, &false.into()))
 }
 
 fn install_arguments(snapshotter: &Snapshotter, containerd: &Containerd) -> Vec<OsString> {
@@ -275,14 +270,6 @@ mod tests {
         let expected =
             format!("{HEADER}root = \"/data\"\nversion = 1\n\n[kubernetes]\nevents = true\nnode_name = \"n1\"\n");
         assert_eq!([&rendered["config.toml"], &rendered["ca.crt"]], [&expected, "PEM\n"]);
-    }
-
-    #[test]
-    fn only_an_installed_node_keeps_estargz() {
-        let on = "[experimental]\nenable_stargz = true";
-        let off = "[experimental]\nenable_stargz = false";
-        let found = [None, Some("version = 1"), Some(on), Some(off)].map(|text| has_lazy_estargz(text).unwrap());
-        assert_eq!(found, [false, true, true, false]);
     }
 
     #[test]

@@ -66,9 +66,6 @@ pub(super) struct Containerd {
 pub(super) struct Snapshotter {
     pub(super) kubelet: bool,
     pub(super) api_access: bool,
-    /// The values say nothing about eStargz, so a node that reads it lazily goes on doing so.
-    #[serde(default)]
-    pub(super) keeps_estargz: bool,
     /// That of the chart's indexer.
     pub(super) index_repository: Option<String>,
     /// nydusd's cache, if it is outside the snapshotter's root.

@@ -14,7 +14,9 @@ use serde::{Deserialize, Serialize};
 
 use super::daemon_json::Addition;
 use super::folders::{self, Security};
+use super::hub_file::{self, HubFile};
 use super::registries_conf;
+use super::signatures::Signatures;
 use crate::docker::{Engine, Info};
 use crate::doctor::MirrorConfig;
 use crate::journal::{self, Change, Journal, Reader};
@@ -23,6 +25,8 @@ use crate::service::{self, systemctl};
 /// The programs that read `registries.conf`, each with its name.
 const PODMAN_FAMILY: [(&str, &str); 3] = [("podman", "podman"), ("buildah", "buildah"), ("crio", "CRI-O")];
 const CRIO_UNIT: &str = "crio.service";
+/// Has the `daemon.json` of Docker's snap.
+const SNAPS: &str = "/var/snap";
 
 /// The pulls that these engines are to share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,14 +101,36 @@ impl Outcome {
     }
 }
 
+/// What a plan may share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Extent {
+    Requested,
+    /// Only what the engines' files send to the mirror already.
+    Present,
+}
+
+/// What Docker's files are to have.
+#[derive(Default)]
+struct DockerRoute {
+    addition: Option<Addition>,
+    hub_file: Option<HubFile>,
+    hosts_files: BTreeMap<String, Security>,
+}
+
 /// The changes that bring them to a [`Request`], or to none, from any earlier one.
 pub(crate) struct Plan {
     journal: Journal,
     request: Option<Request>,
+    extent: Extent,
     engine: Option<Engine>,
     /// The edit of `daemon.json` that is in force afterwards.
     addition: Option<Addition>,
     daemon_json: Option<Change>,
+    /// The file for Docker Hub that is in force afterwards.
+    hub_file: Option<HubFile>,
+    hub_change: Option<Change>,
+    /// Its settings cannot be read, so its file for Docker Hub stays as it is.
+    is_docker_unknown: bool,
     drop_in: Option<Change>,
     /// The registries that get a `hosts.toml` for Docker. containerd may read those too, so its plan writes them.
     pub(super) hosts_files: BTreeMap<String, Security>,
@@ -114,12 +140,28 @@ pub(crate) struct Plan {
 
 impl Plan {
     pub(crate) async fn new(request: Option<Request>) -> Result<Self> {
+        Self::with_extent(request, Extent::Requested).await
+    }
+
+    /// Plans the files of an earlier release anew, and shares nothing that they do not.
+    pub(crate) async fn renewal(config: &MirrorConfig) -> Result<Self> {
+        // Without a request, the operator may still have put the mirror into `registry-mirrors`.
+        let by_hand = || Request::new(Some(&[]), config.listen, config);
+        let request = open_journal()?.pulls.request.unwrap_or_else(by_hand);
+        Self::with_extent(Some(request), Extent::Present).await
+    }
+
+    async fn with_extent(request: Option<Request>, extent: Extent) -> Result<Self> {
         let mut plan = Self {
             journal: open_journal()?,
             request,
+            extent,
             engine: Engine::find()?,
             addition: None,
             daemon_json: None,
+            hub_file: None,
+            hub_change: None,
+            is_docker_unknown: false,
             drop_in: None,
             hosts_files: BTreeMap::new(),
             docker: None,
@@ -137,12 +179,18 @@ impl Plan {
             ..Outcome::default()
         };
         if let Some((engine, request)) = self.engine.as_ref().zip(self.request.as_ref()) {
-            match route_docker(engine, request, self.journal.pulls.docker.as_ref(), &mut outcome).await {
-                Ok((addition, hosts_files)) => (self.addition, self.hosts_files) = (addition, hosts_files),
+            let earlier = self.journal.pulls.docker.as_ref();
+            match route_docker(engine, request, self.extent, earlier, &mut outcome).await {
+                Ok(route) => {
+                    self.addition = route.addition;
+                    self.hub_file = route.hub_file;
+                    self.hosts_files = route.hosts_files;
+                }
                 Err(error) => {
                     outcome.shared.clear();
                     outcome.limits = vec![format!("{}: correct that, and repeat this", text::report(&*error))];
                     self.addition.clone_from(&self.journal.pulls.docker);
+                    self.is_docker_unknown = true;
                     self.docker = Some(outcome);
                     return Ok(());
                 }
@@ -158,7 +206,13 @@ impl Plan {
             };
             self.daemon_json = Change::new(path, current, wanted);
         }
-        outcome.is_due |= self.daemon_json.is_some() || self.journal.pulls.docker_hosts != self.hosts_files;
+        if self.hub_file.is_some() || self.journal.pulls.has_hub_file {
+            self.hub_change = hub_file::change(self.hub_file.as_ref())?;
+        }
+        // An earlier release has listed Docker Hub here too.
+        self.journal.pulls.docker_hosts.remove(HUB);
+        outcome.is_due |= self.daemon_json.is_some() || self.hub_change.is_some();
+        outcome.is_due |= self.journal.pulls.docker_hosts != self.hosts_files;
         for name in self.hosts_files.keys() {
             outcome.is_due |= folders::has_outdated_certificates(&Path::new(CERTS).join(name))?;
         }
@@ -176,9 +230,19 @@ impl Plan {
             ..Outcome::default()
         };
         let directory = Path::new(registries_conf::DIRECTORY);
+        let path = registries_conf::path(directory);
+        let current = journal::read(&path)?;
         let mut wanted = None;
-        if let Some(request) = self.request.as_ref().filter(|_| !names.is_empty()) {
-            let drop_in = registries_conf::plan(directory, request).unwrap_or_else(|error| {
+        if let Some(mut request) = self.request.clone().filter(|_| !names.is_empty()) {
+            if self.extent == Extent::Present {
+                let text = current.as_deref().unwrap_or_default();
+                request
+                    .registries
+                    .retain(|registry| registries_conf::has(text, registry));
+            }
+            let planned = Signatures::find(Path::new("/"))
+                .and_then(|signatures| registries_conf::plan(directory, &request, &signatures));
+            let drop_in = planned.unwrap_or_else(|error| {
                 outcome
                     .limits
                     .push(format!("{}: correct that, and repeat this", text::report(&*error)));
@@ -192,7 +256,14 @@ impl Plan {
                     .limits
                     .push(format!("{registry} keeps its own entry in {}", file.display()));
             }
-            if request.default_registry.is_some() && request.registries.len() > drop_in.shared.len() {
+            for (registry, file) in &drop_in.signed {
+                outcome.limits.push(format!(
+                    "{registry} is not shared, because the signatures that {} asks for would not be found at a mirror",
+                    file.display()
+                ));
+            }
+            let explained = drop_in.shared.len() + drop_in.left_alone.len() + drop_in.signed.len();
+            if request.default_registry.is_some() && request.registries.len() > explained {
                 outcome
                     .limits
                     .push("the mirror's default_registry keeps it from naming another".to_owned());
@@ -204,15 +275,14 @@ impl Plan {
             }
             (wanted, outcome.shared) = (drop_in.text, drop_in.shared);
         }
-        let path = registries_conf::path(directory);
-        self.drop_in = Change::new(&path, journal::read(&path)?, wanted);
+        self.drop_in = Change::new(&path, current, wanted);
         outcome.is_due = self.drop_in.is_some();
         self.podman = (!names.is_empty()).then_some(outcome);
         Ok(())
     }
 
-    pub(super) fn changes(&self) -> impl Iterator<Item = &Change> {
-        self.daemon_json.iter().chain(&self.drop_in)
+    pub(crate) fn changes(&self) -> impl Iterator<Item = &Change> {
+        self.daemon_json.iter().chain(&self.hub_change).chain(&self.drop_in)
     }
 
     /// Writes the files, has the engines read them, and returns what each one does then.
@@ -222,6 +292,13 @@ impl Plan {
         {
             say!("reloading CRI-O");
             systemctl(&["reload", CRIO_UNIT])?;
+        }
+
+        // The file for Docker Hub comes before the entry in `registry-mirrors`, and goes after it.
+        if self.hub_file.is_some() {
+            self.journal.pulls.has_hub_file = true;
+            self.journal.save()?;
+            hub_file::write(self.hub_file.as_ref())?;
         }
 
         let earlier = self.journal.pulls.docker.clone();
@@ -240,6 +317,20 @@ impl Plan {
         }
         self.journal.remove_empty_directories()?;
         self.journal.settle(Reader::Hosts)?;
+        if self.hub_file.is_none() && self.journal.pulls.has_hub_file && !self.is_docker_unknown {
+            hub_file::write(None)?;
+            if earlier.is_none() {
+                say!(
+                    "if you have given Docker the mirror yourself, take it out too: with it, Docker 28 and newer \
+                     accepts any certificate for Docker Hub"
+                );
+            }
+            self.journal.pulls.has_hub_file = false;
+            self.journal.save()?;
+        }
+        if self.extent == Extent::Present {
+            return self.end_renewal();
+        }
 
         // A host without these engines gets no journal for them.
         let request = self
@@ -256,6 +347,15 @@ impl Plan {
         let asks_for_hub = self.docker.as_ref().is_some_and(|docker| docker.shared.contains(HUB));
         if let Some((engine, request)) = self.engine.as_ref().zip(self.request.as_ref()).filter(|_| asks_for_hub) {
             engine.reload(&request.url(), true).await?;
+        }
+        Ok(self.docker.into_iter().chain(self.podman).collect())
+    }
+
+    /// Leaves the request on record as it is.
+    fn end_renewal(mut self) -> Result<Vec<Outcome>> {
+        if self.journal.pulls.docker != self.addition {
+            self.journal.pulls.docker = self.addition;
+            self.journal.save()?;
         }
         Ok(self.docker.into_iter().chain(self.podman).collect())
     }
@@ -282,6 +382,16 @@ fn has_proxy() -> bool {
     ["HTTPS_PROXY", "https_proxy"].iter().any(is_set)
 }
 
+/// Whether Docker has got its file for Docker Hub.
+pub(crate) fn has_hub_file() -> Result<bool> {
+    Ok(open_journal()?.pulls.has_hub_file)
+}
+
+pub(super) fn is_any_routed() -> Result<bool> {
+    let pulls = open_journal()?.pulls;
+    Ok(pulls.request.is_some() || pulls.has_hub_file)
+}
+
 pub(crate) fn is_any_installed() -> bool {
     service::is_installed("dockerd") || PODMAN_FAMILY.iter().any(|(program, _)| service::is_installed(program))
 }
@@ -290,11 +400,22 @@ pub(crate) fn is_any_installed() -> bool {
 async fn route_docker(
     engine: &Engine,
     request: &Request,
+    extent: Extent,
     earlier: Option<&Addition>,
     outcome: &mut Outcome,
-) -> Result<(Option<Addition>, BTreeMap<String, Security>)> {
+) -> Result<DockerRoute> {
+    if engine.launch().config().starts_with(SNAPS) {
+        outcome.limits.push(format!(
+            "its snap does not read {CERTS}, without which it would accept any certificate for Docker Hub"
+        ));
+        return Ok(DockerRoute::default());
+    }
     let mut settings = engine.settings()?;
-    let info = engine.info().await?;
+    // A renewal does not depend on a Docker that answers.
+    let info = match extent {
+        Extent::Requested => engine.info().await?,
+        Extent::Present => None,
+    };
     let url = request.url();
     let mut hosts_files = BTreeMap::new();
     for registry in request.registries.iter().filter(|registry| *registry != HUB) {
@@ -306,7 +427,7 @@ async fn route_docker(
         hosts_files.insert(registry.clone(), security);
     }
     match info.as_ref().map(Info::reads_hosts_files) {
-        _ if hosts_files.is_empty() => {}
+        _ if hosts_files.is_empty() || extent == Extent::Present => {}
         Some(true) => outcome.shared.extend(hosts_files.keys().cloned()),
         Some(false) => outcome.limits.push(
             "for other registries than Docker Hub, it needs Docker 28 or newer with the containerd image store".into(),
@@ -316,42 +437,48 @@ async fn route_docker(
             list(hosts_files.keys(), ", ")
         )),
     }
-    if !request.registries.contains(HUB) {
-        return Ok((None, hosts_files));
-    }
 
-    // The operator's hosts hide `registry-mirrors` from the containerd image store. Without them, ours would.
-    if folders::has_own_hosts(Path::new(CERTS), HUB)? {
-        hosts_files.insert(HUB.to_owned(), Security::Verified);
-    }
-    if request.default_registry.as_ref().is_some_and(|default| default != HUB) {
-        outcome
-            .limits
-            .push("the mirror would look for Docker Hub's images at its default_registry".into());
-        return Ok((None, hosts_files));
-    }
-    if engine.launch().has_mirror_flag() {
-        if settings
-            .mirrors
-            .iter()
-            .any(|mirror| mirror.trim_end_matches('/') == url)
-        {
-            outcome.shared.insert(HUB.to_owned());
-        } else {
-            outcome.limits.push(format!(
-                "dockerd has its mirrors as flags, so for Docker Hub put `--registry-mirror {url}` before them"
-            ));
-        }
-        return Ok((None, hosts_files));
-    }
-
-    let path = earlier.map_or_else(|| engine.launch().config(), |earlier| earlier.change.path.clone());
-    let current = journal::read(&path)?;
     let is_in_place = settings
         .mirrors
         .iter()
         .any(|mirror| mirror.trim_end_matches('/') == url);
-    let addition = match earlier {
+    let mut is_wanted = request.registries.contains(HUB) && (is_in_place || extent == Extent::Requested);
+    if is_wanted && request.default_registry.as_ref().is_some_and(|default| default != HUB) {
+        outcome
+            .limits
+            .push("the mirror would look for Docker Hub's images at its default_registry".into());
+        is_wanted = false;
+    }
+    // The entry of an earlier run, for another address, is about to go.
+    let is_earlier = |mirror: &str| earlier.is_some_and(|earlier| earlier.url == mirror.trim_end_matches('/'));
+    settings.mirrors.retain(|mirror| !is_earlier(mirror));
+    // An entry of the operator's stays, and needs the file as ours does.
+    let needs_file = is_wanted || (is_in_place && earlier.is_none());
+    let mut route = DockerRoute {
+        addition: None,
+        hub_file: needs_file
+            .then(|| HubFile::new(request.mirror, &mut settings))
+            .transpose()?,
+        hosts_files,
+    };
+    if needs_file && is_in_place {
+        outcome.shared.insert(HUB.to_owned());
+    }
+    if !is_wanted {
+        return Ok(route);
+    }
+    if engine.launch().has_mirror_flag() {
+        if !is_in_place {
+            outcome.limits.push(format!(
+                "dockerd has its mirrors as flags, so for Docker Hub put `--registry-mirror {url}` before them"
+            ));
+        }
+        return Ok(route);
+    }
+
+    let path = earlier.map_or_else(|| engine.launch().config(), |earlier| earlier.change.path.clone());
+    let current = journal::read(&path)?;
+    route.addition = match earlier {
         // The operator's later edits stay as they are.
         Some(earlier) if earlier.url == url && is_in_place => {
             let before = earlier.undone(current.as_deref())?;
@@ -365,7 +492,7 @@ async fn route_docker(
     };
     outcome.shared.insert(HUB.to_owned());
     outcome.is_due = info.is_some_and(|info| !info.has_mirror(&url));
-    Ok((addition, hosts_files))
+    Ok(route)
 }
 
 /// Apart from the other journals, whose readers take each file in them for containerd's.

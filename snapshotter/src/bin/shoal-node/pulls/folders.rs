@@ -5,16 +5,20 @@
 //! hides.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::{Context, Result};
 use nydus_host::input;
+use nydus_snapshotter::docker::HUB;
 use nydus_snapshotter::hosts::registry_of;
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
-use super::{Selection, hosts_file};
+use super::Selection;
+use super::hosts_file::{self, OtherMirror};
+use super::hub_file::HubFile;
 use crate::block;
 use crate::journal::{self, Change, Journal, Reader};
 use crate::pod::HEADER as CHART_HEADER;
@@ -29,6 +33,35 @@ pub(super) const HEADER: &str = "# Written by shoal-node, which also removes it.
 pub(crate) enum Security {
     Verified,
     Insecure,
+}
+
+/// Apart from the main journal, which releases without [`Reader::Hosts`] must still read after a rollback.
+pub(super) fn open_journal() -> Result<Journal> {
+    Journal::open(&Path::new(journal::DIRECTORY).join("hosts"))
+}
+
+/// Returns the path of the file for Docker Hub in Docker's directory.
+pub(super) fn hub_path(docker: &Path) -> PathBuf {
+    real(&docker.join(HUB).join(FILE))
+}
+
+/// Returns the change after which that file has the `wanted` hosts, or nothing of ours.
+pub(super) fn hub_change(docker: &Path, wanted: Option<&HubFile>, journal: &mut Journal) -> Result<Option<Change>> {
+    let path = hub_path(docker);
+    let operators = Operators {
+        directories: &[docker.to_owned()],
+        originals: originals(&[path.clone(), real(&docker.join(DEFAULT).join(FILE))], journal)?,
+        journal,
+    };
+    let edited = match wanted {
+        Some(HubFile { mirror, others }) => file_with_mirror(&operators, HUB, None, Table::new(), *mirror, others)?,
+        None => None,
+    };
+    let original = operators.originals.get(&path).cloned();
+    match edited.map(|(_, text)| text).or(original) {
+        Some(after) => Ok(Change::new(&path, journal::read(&path)?, after)),
+        None => Ok(None),
+    }
 }
 
 /// Returns the changes after which exactly the selected registries have the mirror. New files go into the first of
@@ -61,7 +94,7 @@ pub(super) fn changes(
             keys.insert("server".to_owned(), format!("http://{name}").into());
             keys.insert("skip_verify".to_owned(), true.into());
         }
-        wanted.extend(file_with_mirror(&operators, name, None, keys, selection)?);
+        wanted.extend(file_with_mirror(&operators, name, None, keys, selection.mirror, &[])?);
     }
 
     operators.directories = directories;
@@ -81,7 +114,8 @@ pub(super) fn changes(
             name,
             server.as_deref(),
             Table::new(),
-            selection,
+            selection.mirror,
+            &[],
         )?);
     }
 
@@ -101,7 +135,8 @@ fn file_with_mirror(
     name: &str,
     server: Option<&str>,
     keys: Table,
-    selection: &Selection,
+    mirror: SocketAddr,
+    others: &[OtherMirror],
 ) -> Result<Option<(PathBuf, Option<String>)>> {
     let first = &operators.directories[0];
     // `source` is the folder that containerd reads now. Unless it is the registry's own in the first directory, a new
@@ -137,7 +172,7 @@ fn file_with_mirror(
             None => HEADER.to_owned() + &hosts_file::lines(&defaults),
         };
         let registry = Some(name).filter(|name| *name != DEFAULT);
-        hosts_file::with_mirror(&text, registry, selection.mirror, defaults)
+        hosts_file::with_mirror(&text, registry, mirror, defaults, others)
     };
     let file = source.as_ref().map_or(path.clone(), |source| source.join(FILE));
     let context = || {
@@ -217,19 +252,6 @@ impl Operators<'_> {
     }
 }
 
-/// Whether the file that is read for a registry has hosts of the operator's.
-pub(super) fn has_own_hosts(directory: &Path, name: &str) -> Result<bool> {
-    for folder in [name, DEFAULT].map(|name| directory.join(name)) {
-        match journal::read(&folder.join(FILE))? {
-            Some(text) if text.starts_with(HEADER) => {}
-            Some(text) => return Ok(hosts_file::has_hosts(&block::remove(&text))),
-            None if folder.is_dir() => break,
-            None => {}
-        }
-    }
-    Ok(false)
-}
-
 /// Whether a `hosts.toml` of ours in `folder` lacks a certificate that it hides, or names one that is gone.
 pub(super) fn has_outdated_certificates(folder: &Path) -> Result<bool> {
     let Some(text) = journal::read(&folder.join(FILE))?.filter(|text| text.starts_with(HEADER)) else {
@@ -252,7 +274,7 @@ fn certificate_paths(keys: &Table) -> BTreeSet<String> {
 }
 
 /// Returns the keys that stand for the certificates in a folder.
-fn certificates(folder: &Path) -> Result<Table> {
+pub(super) fn certificates(folder: &Path) -> Result<Table> {
     let files = list(folder)?;
     let ending = |end: &'static str| {
         files

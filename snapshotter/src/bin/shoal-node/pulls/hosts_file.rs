@@ -33,17 +33,45 @@ pub(super) fn rewrites(text: &str) -> bool {
         .any(|section| section.contains_key("rewrite"))
 }
 
-pub(super) fn has_hosts(text: &str) -> bool {
-    text::from_toml::<Table>(text).is_ok_and(|file| file.contains_key("host"))
+/// A mirror that an engine has from another setting, which the file hides.
+#[derive(Debug)]
+pub(super) struct OtherMirror {
+    pub(super) url: String,
+    /// Its TLS settings, besides those of the registry.
+    pub(super) keys: Table,
+}
+
+impl OtherMirror {
+    /// Returns its section. `registry` has the keys of the registry itself.
+    fn section(&self, registry: &Table) -> String {
+        let mut keys = registry.clone();
+        keys.retain(|key, _| OWN_SETTINGS.contains(&key));
+        for (key, own) in &self.keys {
+            let merged = match (keys.remove(key), own.as_array()) {
+                (Some(first), Some(own)) => [as_list(&first), own.clone()].concat().into(),
+                _ => own.clone(),
+            };
+            keys.insert(key.clone(), merged);
+        }
+        // With one of these, containerd would try TLS first.
+        keys.retain(|key, _| key == "header" || !self.url.starts_with("http:"));
+        let url = Value::from(&*self.url);
+        format!("[host.{url}]\ncapabilities = {RESOLVES}\n{}", lines(&keys))
+    }
+}
+
+fn as_list(value: &Value) -> Vec<Value> {
+    value.as_array().cloned().unwrap_or(vec![value.clone()])
 }
 
 /// Returns `text` with the mirror as its first host. `registry` is the one that the file is for, unless it is for all.
-/// `defaults` are keys for the registry itself, for a file without hosts.
+/// `defaults` are keys for the registry itself, and `others` follow the mirror, both only in a file without hosts.
 pub(super) fn with_mirror(
     text: &str,
     registry: Option<&str>,
     mirror: SocketAddr,
     mut defaults: Table,
+    others: &[OtherMirror],
 ) -> Result<String> {
     let file = text::from_toml::<Table>(text)?;
     let url = format!("http://{mirror}");
@@ -59,10 +87,9 @@ pub(super) fn with_mirror(
         .get("server")
         .and_then(Value::as_str)
         .map(|server| server.trim_end_matches('/'));
-    let has_mirrors = hosts
-        .into_iter()
-        .flat_map(Table::keys)
-        .any(|host| Some(host.trim_end_matches('/')) != server);
+    let others = if hosts.is_none_or(Table::is_empty) { others } else { &[] };
+    let mut names = hosts.into_iter().flat_map(Table::keys);
+    let has_mirrors = !others.is_empty() || names.any(|host| Some(host.trim_end_matches('/')) != server);
     let capabilities = if has_mirrors { r#"["pull"]"# } else { RESOLVES };
 
     // The mirror relays challenges, and containerd asks the token service with the CAs of the mirror's section.
@@ -73,10 +100,12 @@ pub(super) fn with_mirror(
     }
     added += &format!("[host.\"{url}\"]\n{keys}");
 
-    // The second entry may answer a tag with its last known digest, after containerd has failed at the registry. It
-    // serves nothing else, but containerd resolves only at hosts that may also pull.
     let mut top = file.clone();
     top.extend(defaults);
+    added.extend(others.iter().map(|other| other.section(&top)));
+
+    // The second entry may answer a tag with its last known digest, after containerd has failed at the registry. It
+    // serves nothing else, but containerd resolves only at hosts that may also pull.
     if let Some(attempt) = own_attempt(&top, registry).filter(|_| !has_mirrors) {
         added += &format!("{attempt}[host.\"{url}{OUTAGE_ROUTE}\"]\n{keys}override_path = true\n");
     }
@@ -132,9 +161,7 @@ fn authorities(hosts: Option<&Table>, file: &Table, defaults: &Table) -> Vec<Val
         .filter_map(Value::as_table)
         .chain([file, defaults]);
     let authorities = sections.filter_map(|section| section.get("ca"));
-    authorities
-        .flat_map(|ca| ca.as_array().cloned().unwrap_or(vec![ca.clone()]))
-        .collect()
+    authorities.flat_map(as_list).collect()
 }
 
 pub(super) fn lines(keys: &Table) -> String {
@@ -188,7 +215,7 @@ mod tests {
     use super::*;
 
     fn added(text: &str) -> Result<String> {
-        with_mirror(text, Some("r.example"), ADDRESS, Table::new())
+        with_mirror(text, Some("r.example"), ADDRESS, Table::new(), &[])
     }
 
     #[test]
@@ -248,8 +275,31 @@ mod tests {
             assert!(found[2].contains(OUTAGE_ROUTE), "{found:?}");
         }
         assert!(hosts("server = 'https://r.example'")[1].contains(OUTAGE_ROUTE));
-        let for_all = with_mirror("ca = 'r.crt'", None, ADDRESS, Table::new()).unwrap();
+        let for_all = with_mirror("ca = 'r.crt'", None, ADDRESS, Table::new(), &[]).unwrap();
         assert!(!for_all.contains(OUTAGE_ROUTE) && !for_all.contains("dial_timeout"));
+    }
+
+    #[test]
+    fn hidden_mirrors_follow_with_their_own_settings() {
+        let others = [
+            ("https://m.example", "ca = ['m.crt']\nskip_verify = true"),
+            ("http://n.example", ""),
+        ]
+        .map(|(url, keys)| OtherMirror {
+            url: url.to_owned(),
+            keys: keys.parse().unwrap(),
+        });
+        let added = |text| with_mirror(text, Some("docker.io"), ADDRESS, Table::new(), &others).unwrap();
+        let edited = added("ca = 'hub.crt'\n");
+        let expected = format!(
+            "[host.\"https://m.example\"]\ncapabilities = {RESOLVES}\nca = [\"hub.crt\", \"m.crt\"]\n\
+             skip_verify = true\n[host.\"http://n.example\"]\ncapabilities = {RESOLVES}\n#"
+        );
+        assert!(edited.contains(&expected), "{edited}");
+        assert_eq!(edited.matches("skip_verify").count(), 1);
+        assert_eq!(block::remove(&edited), "ca = 'hub.crt'\n");
+        // The operator's file has hidden them already.
+        assert!(!added("[host.'https://own.example']\n").contains("m.example"));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The mirror for podman, buildah and CRI-O: one drop-in of their `registries.conf`.
 //!
 //! An entry there replaces the operator's for the same registry as a whole. So a registry that the operator has
-//! blocked, moved or mirrored gets none.
+//! blocked, moved or mirrored gets none. Nor does one with [signatures](super::signatures).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -12,6 +12,7 @@ use serde::Deserialize;
 
 use super::engines::Request;
 use super::folders::{self, HEADER};
+use super::signatures::Signatures;
 use crate::journal;
 
 pub(super) const DIRECTORY: &str = "/etc/containers";
@@ -50,28 +51,36 @@ pub(super) struct DropIn {
     pub(super) shared: BTreeSet<String>,
     /// Each with the file that has the operator's entry.
     pub(super) left_alone: BTreeMap<String, PathBuf>,
+    /// Each with the file that asks for its signatures.
+    pub(super) signed: BTreeMap<String, PathBuf>,
 }
 
 pub(super) fn path(directory: &Path) -> PathBuf {
     directory.join(DROP_IN)
 }
 
+/// Whether the drop-in with this text has an entry for `registry`.
+pub(super) fn has(text: &str, registry: &str) -> bool {
+    text.contains(&format!("[[registry]]\nlocation = \"{registry}\"\n"))
+}
+
 /// Plans the drop-in below `directory`.
-pub(super) fn plan(directory: &Path, request: &Request) -> Result<DropIn> {
+pub(super) fn plan(directory: &Path, request: &Request, signatures: &Signatures) -> Result<DropIn> {
     let entries = operators_entries(directory)?;
     let mut drop_in = DropIn::default();
     for registry in &request.registries {
         let Some(location) = location(request, registry) else {
             continue;
         };
-        let host = registry.split(':').next().unwrap_or_default();
-        let is_wildcard = |prefix: &&String| prefix.strip_prefix('*').is_some_and(|domain| host.ends_with(domain));
-        let wildcard = entries.keys().filter(is_wildcard).max_by_key(|prefix| prefix.len());
-        let own = entries.get(registry).or(wildcard.map(|prefix| &entries[prefix]));
+        let own = entry_of(&entries, registry);
         if let Some((entry, file)) = own
             && (entry.blocked || !entry.mirror.is_empty() || !["", &**registry].contains(&&*entry.location))
         {
             drop_in.left_alone.insert(registry.clone(), file.clone());
+            continue;
+        }
+        if let Some(file) = signatures.file_for(registry) {
+            drop_in.signed.insert(registry.clone(), file.to_owned());
             continue;
         }
 
@@ -83,6 +92,14 @@ pub(super) fn plan(directory: &Path, request: &Request) -> Result<DropIn> {
         drop_in.shared.insert(registry.clone());
     }
     Ok(drop_in)
+}
+
+/// Returns the entry for a whole registry: that of its name, or else of the longest wildcard.
+pub(super) fn entry_of<'e, T>(entries: &'e BTreeMap<String, T>, registry: &str) -> Option<&'e T> {
+    let host = registry.split(':').next().unwrap_or_default();
+    let is_wildcard = |prefix: &&String| prefix.strip_prefix('*').is_some_and(|domain| host.ends_with(domain));
+    let wildcard = entries.keys().filter(is_wildcard).max_by_key(|prefix| prefix.len());
+    entries.get(registry).or(wildcard.map(|prefix| &entries[prefix]))
 }
 
 /// Returns what stands for a registry at the mirror, if these clients can name it there.
@@ -137,7 +154,7 @@ mod tests {
             default_registry: default_registry.map(String::from),
             mirror: ADDRESS,
         };
-        plan(directory.path(), &request).unwrap()
+        plan(directory.path(), &request, &Signatures::default()).unwrap()
     }
 
     #[test]
