@@ -9,7 +9,6 @@ mod backfill;
 mod bases;
 pub mod cache;
 mod directories;
-#[doc(hidden)]
 mod downloads;
 pub mod estargz;
 pub mod filter;

@@ -12,6 +12,7 @@ use nydus_backend::overview::Blob;
 use nydus_test_support::jobs;
 use nydus_test_support::mirror::{Config, Mirror};
 use nydus_test_support::registry::MockRegistry;
+use serde_json::Value;
 use tempfile::TempDir;
 
 /// With the requests and summaries of peers.
@@ -90,10 +91,23 @@ impl Node {
 
     /// Returns the blobs that the control socket shows.
     pub(crate) fn blobs(&self) -> Vec<Blob> {
+        serde_json::from_value(self.control("GET /swarm/blobs", "", &Value::Null)).unwrap()
+    }
+
+    /// Sends a request to the control socket, and returns the last line of its answer.
+    pub(crate) fn control(&self, request: &str, headers: &str, body: &Value) -> Value {
         let mut stream = UnixStream::connect(self.dir.path().join("data/control.sock")).unwrap();
-        stream.write_all(b"GET /swarm/blobs HTTP/1.0\r\n\r\n").unwrap();
+        let body = body.to_string();
+        write!(
+            stream,
+            "{request} HTTP/1.0\r\n{headers}Content-Length: {}\r\n\r\n{body}",
+            body.len()
+        )
+        .unwrap();
         let answer = std::io::read_to_string(stream).unwrap();
-        serde_json::from_str(answer.lines().last().unwrap()).unwrap()
+        assert!(answer.starts_with("HTTP/1.0 2"), "{request}: {answer}");
+        let last = answer.lines().last().filter(|line| !line.is_empty());
+        last.map_or(Value::Null, |line| line.parse().unwrap())
     }
 
     pub(crate) fn peer_bytes(&self) -> u64 {

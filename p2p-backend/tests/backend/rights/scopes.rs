@@ -1,7 +1,5 @@
 //! What the snapshotter and the operator do with the blobs of a registry that only `*` admits.
 
-use std::io::{Read, Write};
-use std::os::unix::net::UnixStream;
 use std::sync::atomic::Ordering::SeqCst;
 
 use nix::sys::signal::Signal;
@@ -15,22 +13,7 @@ use crate::node::{Node, ask};
 
 /// Sends a request of the owner to the control socket, and returns the last line of its answer.
 pub(super) fn control(node: &Node, request: &str, body: &Value) -> Value {
-    let mut stream = UnixStream::connect(node.dir.path().join("data/control.sock")).unwrap();
-    let body = body.to_string();
-    write!(
-        stream,
-        "{request} HTTP/1.0\r\n{OWNER}Content-Length: {}\r\n\r\n{body}",
-        body.len()
-    )
-    .unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    assert!(answer.starts_with("HTTP/1.0 2"), "{request}: {answer}");
-    answer
-        .lines()
-        .last()
-        .filter(|line| !line.is_empty())
-        .map_or(Value::Null, |line| line.parse().unwrap())
+    node.control(request, OWNER, body)
 }
 
 /// The honest repository is at both registries.

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use nydus_test_support::registry::{MockRegistry, Mode};
+use serde_json::json;
+
 use super::*;
 
 const FILE: &str = "/files/data/table.csv";
@@ -112,6 +115,69 @@ fn failure_reaches_the_caller_of_a_name_but_not_of_a_commit() {
         }
         assert_whole(&get(by_default, &BRANCH.replace("main", &commit), &[]), &content);
     }
+}
+
+fn pin(node: &Node, url: &str) {
+    let answer = node.control("POST /cache/pin", "", &json!({"url": url}));
+    assert!(answer.to_string().contains("\"pinned\":true"), "{answer}");
+}
+
+#[test]
+fn only_a_pinned_name_outlasts_an_outage() {
+    let origins = Origins::start();
+    let node = origins.node();
+    let (_, content) = upload(&origins, 1);
+    pin(&node, "hf://org/model");
+    pin(&node, &format!("{}/public/table.csv", origins.files.server.url()));
+    assert_status(&get(&node, PAGE, &[]), &[200]);
+
+    origins.set(Some(Fault::Down));
+    assert_status(&get(&node, PAGE, &[]), &[502]);
+    for path in [FILE, BRANCH] {
+        assert_whole(&get(&node, path, &[]), &content);
+    }
+    origins.set(Some(Fault::Status(429)));
+    for path in [FILE, BRANCH] {
+        assert_status(&get(&node, path, &[]), &[429]);
+    }
+}
+
+/// Returns a node that has read the tags `1` and `2` of `app`, and has pinned the first.
+fn node_with_tags(registry: &MockRegistry) -> Node {
+    let node = Node::start(&registry.host, 7, &[]);
+    let repository = registry.repository("app");
+    for tag in ["1", "2"] {
+        let config = repository.blob("application/vnd.oci.image.config.v1+json", b"{}");
+        let layer = repository.blob("application/vnd.oci.image.layer.v1.tar", tag.as_bytes());
+        registry.manifest(
+            "app",
+            tag,
+            &json!({"schemaVersion": 2, "config": config, "layers": [layer]}).to_string(),
+        );
+        assert_status(&get(&node, &format!("/v2/app/manifests/{tag}"), &[]), &[200]);
+    }
+    pin(&node, &format!("oci://{}/app:1", registry.host));
+    node
+}
+
+#[test]
+fn tag_fails_under_a_rate_limit() {
+    let registry = MockRegistry::start();
+    let node = node_with_tags(&registry);
+    registry.set(Mode::Status(429));
+    for path in ["/v2/app/manifests/1", "/v2/app/manifests/2"] {
+        assert_status(&get(&node, path, &[]), &[429]);
+    }
+}
+
+#[test]
+#[ignore = "slow: an outage must last 20 s"]
+fn only_a_pinned_tag_outlasts_an_outage() {
+    let registry = MockRegistry::start();
+    let node = node_with_tags(&registry);
+    registry.set(Mode::Down);
+    assert_status(&get(&node, "/v2/app/manifests/1", &[]), &[200]);
+    assert_status(&get(&node, "/v2/app/manifests/2", &[]), &[502, 503]);
 }
 
 #[test]
