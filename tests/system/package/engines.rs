@@ -474,7 +474,7 @@ async fn lazy_docker_exports_whole_images_and_holds_the_package() -> Result<()> 
     ensure!(host.sh(&script)? == control);
 
     let nydus = format!("{APP}:1-nydus");
-    host.sh(&ensure_saved_whole(&nydus))?;
+    host.sh(&format!("docker pull -q {nydus}; {}", ensure_saved_whole(&nydus)))?;
 
     let lazy_pulls = || {
         anyhow::Ok(
