@@ -30,6 +30,9 @@ for service in containerd kubelet; do
   for unit in $service k0s{worker,controller} "${ranchers[@]}"; do reapplies "$unit" Pre $service; done
 done
 for unit in "${ranchers[@]}"; do reapplies "$unit" Post generated; done
+# Shoal's hosts.toml for Docker Hub repeats the mirrors of daemon.json.
+reapplies docker Post docker
+echo "ExecReload=-$prefix/bin/shoal-node reapply docker" >>"$stage/lib/systemd/system/docker.service.d/zz-shoal.conf"
 
 install -D -m 644 -t "$stage/etc" config/{config,nydus-p2p}.toml
 # The template may come to hold a credential.

@@ -282,6 +282,7 @@ async fn containerd_store_shares_each_registry_and_keeps_its_settings() -> Resul
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "tool: needs Docker"]
 async fn docker_checks_the_hubs_certificate_as_before() -> Result<()> {
+    const WITHOUT_DROP_IN: &str = "rm /usr/lib/systemd/system/docker.service.d/zz-shoal.conf; systemctl daemon-reload";
     let Some(testbed) = boot(1).await? else { return Ok(()) };
     let hosts = &testbed.nodes[1..];
     let host = &hosts[0];
@@ -310,6 +311,7 @@ async fn docker_checks_the_hubs_certificate_as_before() -> Result<()> {
         ensure_refused()?;
 
         // This is what releases up to 0.1.4 have left. The build shows that Docker then accepts the certificate.
+        host.sh(WITHOUT_DROP_IN)?;
         host.sh("rm -r /etc/docker/certs.d/docker.io
              sed -i '/has_hub_file/s/true/false/' /var/lib/shoal-node/engines/journal.json")?;
         ensure_fails(host, "shoal-node doctor", "run `shoal-node mirror --all` again")?;
@@ -318,6 +320,7 @@ async fn docker_checks_the_hubs_certificate_as_before() -> Result<()> {
         host.sh("shoal-node mirror --off")?;
         ensure!(host.sh(FILES)? == files);
 
+        host.sh(WITHOUT_DROP_IN)?;
         start(r#""http://127.0.0.1:4001""#)?;
         ensure_fails(host, "shoal-node doctor", "accepts any certificate")?;
         host.sh("dpkg -i shoal_*.deb")?;
@@ -329,8 +332,8 @@ async fn docker_checks_the_hubs_certificate_as_before() -> Result<()> {
         host.sh("shoal-node mirror --all")?;
         ensure!(host.sh(pull).is_err() && host.sh(build).is_err());
         host.sh("sed -i 's|https://registry.example.com:1|http://registry.example.com:5000|' /etc/docker/daemon.json")?;
-        ensure_fails(host, "shoal-node doctor", "run `shoal-node mirror --all` again")?;
-        host.sh("shoal-node mirror --all; systemctl stop nydus-p2p; systemctl restart docker")?;
+        host.sh("systemctl stop nydus-p2p; systemctl reload docker")?;
+        host.sh("grep registry.example.com:5000 /etc/docker/certs.d/docker.io/hosts.toml; systemctl restart docker")?;
         host.sh(&format!("{pull}; {build}"))?;
         host.sh("docker system prune -af; systemctl start nydus-p2p; shoal-node mirror --off")?;
         host.sh("test ! -e /etc/docker/certs.d")?;

@@ -154,7 +154,7 @@ async fn run(Cli { node, command }: Cli) -> Result<()> {
     match command {
         Command::Install(options) => install::run(&node, &options).await,
         Command::Pod(command) => pod::run(command, node.containerd).await,
-        Command::Reapply { target } => reapply::run(target).await,
+        Command::Reapply { target } => reapply::run(&node, target).await,
         Command::HoldPorts(options) => hold_ports::run(&options).await,
         Command::CheckRemoval => purge::check_removal().await,
         Command::CheckReload { wait: false } => reload::ensure_harmless(),

@@ -20,7 +20,7 @@ use crate::containerd::{Containerd, template};
 use crate::journal::{self, Journal, Lock, Reader};
 use crate::kubelet::{self, Kubelet};
 use crate::pull_mode::PullMode;
-use crate::pulls::{self, Plan, config_path};
+use crate::pulls::{self, Plan, config_path, engines};
 use crate::service::Service;
 use crate::settings::{self, Dump, NO_ANNOTATIONS, Stage};
 use crate::{Node, retire, service};
@@ -34,15 +34,18 @@ pub(crate) enum Target {
     Kubelet,
     /// After the start of k3s or RKE2, which write containerd's files only then
     Generated,
+    /// After the start or reload of Docker, whose own mirrors may have changed
+    Docker,
     /// Wait for the snapshotter, and select it again
     Snapshotter,
 }
 
-pub(crate) async fn run(target: Target) -> Result<()> {
+pub(crate) async fn run(node: &Node, target: Target) -> Result<()> {
     match target {
         Target::Containerd => edit(Reader::Containerd, containerd).await,
         Target::Kubelet => edit(Reader::Kubelet, kubelet).await,
         Target::Generated => edit(Reader::Containerd, generated).await,
+        Target::Docker => engines::renew(node).await,
         Target::Snapshotter => fallback::end().await,
     }
 }

@@ -7,11 +7,10 @@ use anyhow::{Context as _, Result};
 use nydus_host::text;
 
 use crate::Node;
-use crate::doctor::MirrorConfig;
 use crate::document::Document;
-use crate::journal::{self, Change, Lock};
+use crate::journal::{self, Change};
 use crate::pod::HEADER as CHART_HEADER;
-use crate::pulls::engines::Plan;
+use crate::pulls::engines;
 
 /// Lies beside the configuration once that has nothing left to reset.
 const STAMP: &str = ".defaults-reset";
@@ -64,7 +63,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let had_shoal = options.replaces || STATE.iter().any(|path| Path::new(path).exists());
     let directory = node.config.parent().context("--config names no file")?;
     reset_defaults(directory, had_shoal)?;
-    if had_shoal && let Err(error) = renew_engines(directory).await {
+    if had_shoal && let Err(error) = engines::renew(node).await {
         // The services must still get their new programs.
         say!(
             "the files of Docker and podman are not up to date: {}; correct that, and repeat your `shoal-node mirror`",
@@ -109,21 +108,6 @@ fn reset_defaults(directory: &Path, had_shoal: bool) -> Result<()> {
     }
     let text = "Upgrades of Shoal reset no key of these files while this one exists.\n";
     journal::replace(&stamp, Some(text), 0o644)
-}
-
-async fn renew_engines(directory: &Path) -> Result<()> {
-    let config = MirrorConfig::load(&directory.join(STALE_TAGS.file))?.unwrap_or_default();
-    // Most upgrades change nothing, and must not wait for another run.
-    if Plan::renewal(&config).await?.changes().next().is_none() {
-        return Ok(());
-    }
-    let _lock = Lock::take()?;
-    for outcome in Plan::renewal(&config).await?.apply().await? {
-        for limit in outcome.limits {
-            say!("{}: {limit}", outcome.name);
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -17,9 +17,10 @@ use super::folders::{self, Security};
 use super::hub_file::{self, HubFile};
 use super::registries_conf;
 use super::signatures::Signatures;
+use crate::Node;
 use crate::docker::{Engine, Info};
 use crate::doctor::MirrorConfig;
-use crate::journal::{self, Change, Journal, Reader};
+use crate::journal::{self, Change, Journal, Lock, Reader};
 use crate::service::{self, systemctl};
 
 /// The programs that read `registries.conf`, each with its name.
@@ -143,8 +144,8 @@ impl Plan {
         Self::with_extent(request, Extent::Requested).await
     }
 
-    /// Plans the files of an earlier release anew, and shares nothing that they do not.
-    pub(crate) async fn renewal(config: &MirrorConfig) -> Result<Self> {
+    /// Plans the present files anew, and shares nothing that they do not.
+    async fn renewal(config: &MirrorConfig) -> Result<Self> {
         // Without a request, the operator may still have put the mirror into `registry-mirrors`.
         let by_hand = || Request::new(Some(&[]), config.listen, config);
         let request = open_journal()?.pulls.request.unwrap_or_else(by_hand);
@@ -281,7 +282,7 @@ impl Plan {
         Ok(())
     }
 
-    pub(crate) fn changes(&self) -> impl Iterator<Item = &Change> {
+    pub(super) fn changes(&self) -> impl Iterator<Item = &Change> {
         self.daemon_json.iter().chain(&self.hub_change).chain(&self.drop_in)
     }
 
@@ -380,6 +381,22 @@ impl Plan {
 fn has_proxy() -> bool {
     let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     ["HTTPS_PROXY", "https_proxy"].iter().any(is_set)
+}
+
+/// Brings the engines' files up to date with this release and with the operator's settings.
+pub(crate) async fn renew(node: &Node) -> Result<()> {
+    let config = MirrorConfig::load(&node.config.with_file_name("nydus-p2p.toml"))?.unwrap_or_default();
+    // Most runs change nothing, and must not wait for another.
+    if Plan::renewal(&config).await?.changes().next().is_none() {
+        return Ok(());
+    }
+    let _lock = Lock::take()?;
+    for outcome in Plan::renewal(&config).await?.apply().await? {
+        for limit in outcome.limits {
+            say!("{}: {limit}", outcome.name);
+        }
+    }
+    Ok(())
 }
 
 /// Whether Docker has got its file for Docker Hub.
