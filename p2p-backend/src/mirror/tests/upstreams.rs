@@ -25,12 +25,12 @@ async fn second_node_reads_from_first() {
     let third = Node::start(dirs[2].path(), &origin, &behind(&second.at.to_string(), false)).await;
     let get = async |node: &Node| send(node.get(&path).header("Authorization", "Bearer good")).await;
     assert!(get(&first).await.2 == content);
-    let seen = origin.requests().len();
+    let (requests, gets) = (origin.requests().len(), origin.gets().len());
     assert!(get(&second).await.2 == content);
     assert_eq!(
-        origin.requests().len(),
-        seen,
-        "a trusted mirror answers for rights and bytes"
+        (origin.requests().len(), origin.gets().len()),
+        (requests + 1, gets),
+        "a trusted mirror asks the registry for the right, and has the bytes"
     );
     second
         .until("nydus_p2p_source_bytes_total{source=\"mirror\"}", content.len() as u64)
