@@ -97,7 +97,12 @@ impl Node {
     /// Sends a request to the control socket, and returns the last line of its answer.
     pub(crate) fn control(&self, request: &str, headers: &str, body: &Value) -> Value {
         let mut stream = UnixStream::connect(self.dir.path().join("data/control.sock")).unwrap();
-        let body = body.to_string();
+        // A body that the mirror leaves unread would reset the connection.
+        let body = if body.is_null() {
+            String::new()
+        } else {
+            body.to_string()
+        };
         write!(
             stream,
             "{request} HTTP/1.0\r\n{headers}Content-Length: {}\r\n\r\n{body}",
