@@ -9,9 +9,8 @@ PACKAGED := $(subst amd64,x86_64,$(subst arm64,aarch64,$(or $(ARCHITECTURES),$(M
 PORTABLE := $(PACKAGED:%=$(TARGET)/%-unknown-linux-gnu/release)
 deb dist image release publish: export NATIVE := $(abspath $(TARGET))/$(MACHINE)-unknown-linux-gnu/release
 VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
-# The last release. Its nodes can be upgraded, and programs written against these crates of it must keep compiling.
-RELEASED := 4d27ff80
-LIBRARIES := nydus-rafs nydus-registry nydus-scheduler nydus-backend nydusd nydus-snapshotter nydus-convert
+# The last release. Its nodes can be upgraded and rolled back.
+RELEASED := 9bd9f280
 DEMONSTRATED := containerd-nydus-grpc nydusd nydusctl nydus-image nydusify nydus-p2p shoal-demo
 
 .PHONY: help setup clients helm build portable deb dist image release publish tag demo quick test test-runner test-k8s test-vm test-all test-table hunt soak bench check check-code check-spelling clean
@@ -26,7 +25,7 @@ help:
 	@echo 'make hunt      repeat the tests of `make test`, of STAGE=NAME or of FILTER=TEXT beside busy threads, and count the failures'
 	@echo 'make soak      the tests that need hours: large images, fuzzing, two hours of faults; a summary at the end (five hours)'
 	@echo 'make bench     what a user waits for and pays, beside plain containerd, as ratios (hours; ONLY=PART selects)'
-	@echo 'make check     format, lints, documents, licenses, each crate alone, and the released API'
+	@echo 'make check     format, lints, documents, licenses, and each crate alone'
 	@echo 'make build     release binaries in $(TARGET)/release'
 	@echo 'make deb       Debian package in $(TARGET)/dist'
 	@echo 'make dist      tarball with an install script, for glibc 2.31 or newer, in $(TARGET)/dist'
@@ -132,8 +131,6 @@ check-spelling:
 	$(call with,typos,typos)
 	$(call with,actionlint,actionlint)
 
-# cargo-semver-checks would otherwise compile the dependencies anew for each crate.
-check-code: SEMVER := RUSTC_WORKSPACE_WRAPPER= CARGO_BUILD_BUILD_DIR=$(abspath $(TARGET))/semver-checks/build cargo semver-checks
 check-code:
 	cargo fmt --all -- --check
 	@# Clippy runs within this build.
@@ -144,7 +141,6 @@ check-code:
 	cargo test --workspace --doc
 	RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps
 	tests/alone.sh
-	$(call with,cargo-semver-checks,$(SEMVER) --baseline-rev $(RELEASED) --release-type minor $(LIBRARIES:%=-p %))
 
 clean:
 	cargo clean

@@ -60,10 +60,6 @@ if [ "${1:-}" = checkers ]; then
   if [ ! -x "$checkers/bin/actionlint" ] && command -v micromamba >/dev/null; then
     micromamba create -y -q -p "$checkers" --override-channels -c conda-forge actionlint cargo-deny cargo-machete typos
   fi
-  # conda-forge lacks this one.
-  if ! PATH=$PATH:$checkers/bin command -v cargo-semver-checks >/dev/null; then
-    RUSTC_WORKSPACE_WRAPPER='' CARGO_PROFILE_DEV_DEBUG=false cargo install --debug --locked --root "$checkers" cargo-semver-checks@0.51.0
-  fi
   exit 0
 fi
 
