@@ -110,13 +110,6 @@ pub(super) struct Outcome {
 #[derive(Debug)]
 pub(super) struct Holdings(pub(super) Vec<Holding>);
 
-/// What an eviction does with data in use that could not be fetched again, because its source fails.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Irreplaceable {
-    Keep,
-    EvictLast,
-}
-
 impl Holdings {
     /// Collects the cache files that this daemon may evict from, which are those that no daemon in `peers` claims.
     pub(super) fn new(dir: &CacheDir, inventory: Inventory, peers: &[Peer]) -> Self {
@@ -204,16 +197,13 @@ impl Holdings {
     }
 
     /// Frees `bytes` from `candidates`. Data in use stays if its source fails, because it could not be fetched again.
-    /// With [`Irreplaceable::EvictLast`] it goes too, after all other.
     pub(super) fn evict(
         &self,
         dir: &CacheDir,
         checks: &mut Checks,
         mut candidates: Vec<Candidate>,
         bytes: u64,
-        irreplaceable: Irreplaceable,
     ) -> Outcome {
-        let evicts_irreplaceable = irreplaceable == Irreplaceable::EvictLast;
         let mut outcome = Outcome::default();
         checks.retain(|_, (at, _)| at.elapsed() < CHECK_TTL);
 
@@ -234,15 +224,13 @@ impl Holdings {
                     .0
                     .iter()
                     .filter_map(|it| Some((it.entry.stem.clone(), it.failure(checks)?.clone())));
-                outcome.kept.extend(failures.filter(|_| !evicts_irreplaceable));
-                candidates.retain(|candidate| evicts_irreplaceable || !fails(candidate, checks));
-                candidates.sort_by_cached_key(|candidate| fails(candidate, checks));
+                outcome.kept.extend(failures);
+                candidates.retain(|candidate| !fails(candidate, checks));
             }
 
-            // Among the oldest, unused data goes first, then data with a working source, mirrored data before other.
+            // Among the oldest, unused data goes first, and mirrored data before other.
             let oldest = window(&candidates);
-            candidates[..oldest]
-                .sort_by_cached_key(|it| (it.rank.in_use, fails(it, checks), !self.is_mirrored(it, checks)));
+            candidates[..oldest].sort_by_cached_key(|it| (it.rank.in_use, !self.is_mirrored(it, checks)));
             let chosen: Vec<Candidate> = candidates.drain(..prefix(&candidates, left)).collect();
             if chosen.is_empty() {
                 break;

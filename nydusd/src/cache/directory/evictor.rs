@@ -14,7 +14,7 @@ use nydus_control::jobs::Job;
 use nydus_host::space::Size;
 
 use super::CacheDir;
-use super::eviction::{Candidate, GRACE, Holding, Holdings, Irreplaceable, Outcome, Rank};
+use super::eviction::{Candidate, GRACE, Holding, Holdings, Outcome, Rank};
 use super::inventory::Inventory;
 use super::peers::{self, Member, Peer, Status};
 use crate::cache::file;
@@ -378,30 +378,7 @@ impl Evictor {
         if own > plan.any {
             candidates.retain(|candidate| !candidate.rank.in_use);
         }
-        let Outcome {
-            mut freed,
-            mut in_use,
-            kept,
-        } = holdings.evict(dir, &mut dir.checks(), candidates, own, Irreplaceable::Keep);
-
-        // Data without a source is lost to its containers, so only as much goes as it takes to make the disk usable.
-        let forced = own
-            .min(disk.shortfall())
-            .min(measured.used.saturating_sub(disk.working_minimum()))
-            .saturating_sub(freed);
-        if forced > 0 && plan.any > 0 {
-            let lost = holdings
-                .evict(
-                    dir,
-                    &mut dir.checks(),
-                    holdings.candidates(|it| it.in_use),
-                    forced,
-                    Irreplaceable::EvictLast,
-                )
-                .freed;
-            freed += lost;
-            in_use += lost;
-        }
+        let Outcome { freed, in_use, kept } = holdings.evict(dir, &mut dir.checks(), candidates, own);
 
         tracing::debug!(dir = %self.path.display(), freed, in_use, used = measured.used, ?plan, "evicted");
         let sizes = format!(

@@ -7,7 +7,7 @@ use std::path::Path;
 use nydus_host::space::{Disk, ThresholdReport};
 
 use super::CacheDir;
-use super::eviction::{Holding, Holdings, Irreplaceable};
+use super::eviction::{Holding, Holdings};
 use super::inventory::Inventory;
 use super::peers;
 use crate::cache::blob::Verified;
@@ -67,7 +67,7 @@ impl CacheDir {
         }
         let candidates = holdings.candidates(|holding| filter(&holding.entry.stem, holding.in_use));
         let bytes = if to == 0 { u64::MAX } else { used.saturating_sub(to) };
-        let mut outcome = holdings.evict(self, &mut checks, candidates, bytes, Irreplaceable::Keep);
+        let mut outcome = holdings.evict(self, &mut checks, candidates, bytes);
         let exported = holdings
             .0
             .iter()

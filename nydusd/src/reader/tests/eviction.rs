@@ -386,6 +386,28 @@ fn full_disk_keeps_recent_chunks() {
 }
 
 #[test]
+fn chunks_without_source_stay_on_a_full_disk() {
+    let Some(disk) = Tmpfs::new("size=2m") else { return };
+    let fixture = Fixture::new(&disk.path().join("cache"), exact(), Fake::default());
+    let stranded = sample(1, 16);
+    let other = sample(2, 8);
+    let mounts = Mounts::default()
+        .with(&stranded, true)
+        .with(&other, true)
+        .failing(&stranded);
+    fixture.limit(Limits::NONE, &mounts);
+    let blob = fixture.fill(&stranded);
+    fixture.settle();
+    assert_eq!(ready(&blob).len(), 16);
+
+    let filled = std::fs::write(disk.path().join("filler"), vec![1; 2 << 20]);
+    assert_eq!(filled.unwrap_err().kind(), std::io::ErrorKind::StorageFull);
+    fixture.fill(&other);
+    fixture.settle();
+    assert_eq!(ready(&blob).len(), 16);
+}
+
+#[test]
 fn deleted_directory_is_released_and_recreated() {
     let parent = tempfile::tempdir().unwrap();
     let sample = sample(1, 8);
