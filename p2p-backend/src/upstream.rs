@@ -64,7 +64,7 @@ pub(crate) const REGISTRY: &str = "x-dragonfly-registry";
 /// The mirrors that a request has passed, for loop detection.
 pub(crate) const HOPS: &str = "x-shoal-hops";
 
-/// An origin counts as down for this long after a request has timed out, unless it answers another one.
+/// An origin counts as down for this long after it has timed out, unless it answers a request.
 pub(crate) const DOWN_FOR: Duration = Duration::from_secs(60);
 /// Such an origin is still asked, and has this long to show that it is back.
 pub(crate) const WAIT_WHILE_DOWN: Duration = Duration::from_secs(1);
@@ -212,6 +212,11 @@ impl Upstreams {
         self.spools.give_up(&blob.to_string());
     }
 
+    /// Forgets what an upstream has sent of a blob that has failed its digest.
+    pub(crate) fn discard(&self, blob: &Digest) {
+        self.spools.discard(&blob.to_string());
+    }
+
     /// Updates the request metrics.
     pub(crate) fn report(&self) {
         for (via, traffic) in [Upstream::Mirror(0), Upstream::Registry]
@@ -231,6 +236,10 @@ impl Upstreams {
         let part = blob
             .zip(call.range.clone())
             .map(|(digest, range)| (format!("{} {digest}", link.name), range));
+
+        if let Some(((name, _), size)) = part.as_ref().zip(call.size) {
+            self.spools.discard_unless_sized(name, size);
+        }
 
         // An earlier response that has ignored its range may bring these bytes too: from its temporary file (spool), or
         // else from its body if that is still open.

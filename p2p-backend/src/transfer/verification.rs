@@ -235,6 +235,7 @@ impl Checker {
     /// Drops all pieces in one step: a running reader asks for a piece as soon as it is gone, and the replacement must
     /// not be dropped too.
     pub(super) fn drop_pieces(&self, pin: &Pin) {
+        self.driver.upstreams.discard(&pin.digest());
         let state = &mut *self.driver.state();
         let object = Object(pin.digest());
         let pieces = (0..pin.pieces()).filter_map(narrow).collect();

@@ -91,6 +91,17 @@ impl Spools {
         Some(whole)
     }
 
+    /// Drops the spools whose name ends with `digest`: their bytes are wrong. Their present readers keep them.
+    pub(super) fn discard(&self, digest: &str) {
+        lock(&self.all).retain(|name, _| !name.ends_with(digest));
+    }
+
+    /// Drops a spool that has ended with another size than the blob has, as a body without a length can.
+    pub(super) fn discard_unless_sized(&self, name: &str, size: u64) {
+        let is_other = |flow: &Flow| flow.end.is_some() && flow.size.is_some_and(|own| own != size);
+        lock(&self.all).retain(|own, whole| own != name || !is_other(&whole.flow.borrow()));
+    }
+
     /// Marks the spools whose name ends with `digest`.
     pub(super) fn give_up(&self, digest: &str) {
         for (_, whole) in lock(&self.all).iter().filter(|(name, _)| name.ends_with(digest)) {

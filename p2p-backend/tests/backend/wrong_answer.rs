@@ -1,9 +1,10 @@
 //! One wrong answer of a registry fails one pull, whichever node has received it.
 
 use std::net::Ipv4Addr;
+use std::sync::Mutex;
 
 use nydus_test_support::sources::content::Content;
-use nydus_test_support::sources::server::{Fault, Response, Server};
+use nydus_test_support::sources::server::{Fault, Request, Response, Server};
 
 use crate::node::{Node, ask, settle};
 
@@ -43,5 +44,30 @@ fn wrong_byte_fails_no_second_pull_and_quarantines_no_node() {
         for node in &nodes {
             assert_eq!(node.metric("nydus_p2p_swarm_quarantines_total"), 0, "byte {offset}");
         }
+    }
+}
+
+#[test]
+fn wrong_or_short_body_in_place_of_a_range_is_not_kept() {
+    let content = Content::noise(1, 3 << 20);
+    let bytes = content.bytes();
+    let path = format!("/v2/app/blobs/sha256:{}", content.sha256());
+    for bad in [Content::noise(2, content.size), Content::of(&bytes[..1000])] {
+        let bad = Mutex::new(Some(bad));
+        let good = content.clone();
+        let answer = move |request: &Request| match request.method.as_str() {
+            "GET" => {
+                let body = bad.lock().unwrap().take().unwrap_or_else(|| good.clone());
+                Response::whole(200, body).without_length()
+            }
+            _ => Response::file(request, &good),
+        };
+        let registry = Server::start(Ipv4Addr::LOCALHOST.into(), answer).unwrap();
+        let node = Node::start(&registry.address.to_string(), 7, &[]);
+        node.wait_for_members(1);
+        assert_eq!(ask(&node.listen, "HEAD", &path, "").unwrap().0, 200);
+
+        let pulls = || ask(&node.listen, "GET", &path, "").is_ok_and(|(_, body)| body == bytes);
+        assert!(pulls() || pulls());
     }
 }

@@ -92,7 +92,8 @@ impl Response {
         Self::whole(status, Content::of(""))
     }
 
-    pub(crate) fn whole(status: u16, body: Content) -> Self {
+    /// Returns one with all of `body`, whatever range was requested.
+    pub fn whole(status: u16, body: Content) -> Self {
         Self {
             status,
             headers: String::new(),
@@ -153,7 +154,7 @@ impl Response {
     }
 
     /// Ends the body by closing the connection.
-    pub(super) fn without_length(self) -> Self {
+    pub fn without_length(self) -> Self {
         Self {
             states_length: false,
             ..self
