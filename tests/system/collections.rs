@@ -45,6 +45,8 @@ struct Site {
     seeds: Vec<String>,
     /// For the programs of the members that join from now on.
     environment: Vec<(String, String)>,
+    /// The hub's `offline`, if it is set.
+    offline: &'static str,
     scratch: Scratch,
 }
 
@@ -64,8 +66,16 @@ impl Site {
             files: Files::start(ip)?,
             seeds: Vec::new(),
             environment: Vec::new(),
+            offline: "",
             scratch: Scratch::new(purpose)?,
         })
+    }
+
+    /// The same with branches that keep their commits in an outage.
+    fn with_offline(purpose: &str) -> Result<Self> {
+        let mut site = Self::new(purpose)?;
+        site.offline = "offline = '1h'";
+        Ok(site)
     }
 
     /// Starts a cluster with a node for each text, which precedes the sources in its configuration.
@@ -85,6 +95,7 @@ impl Site {
             .text(settings)
             .source("hub", "huggingface", &self.hub.server.url())
             .text(r#"weights = ["*.safetensors"]"#)
+            .text(self.offline)
             .source("data", "files", &format!("{}/public/", self.files.server.url()))
             .text(&swarm.section());
         self.seeds.push(swarm.listen);

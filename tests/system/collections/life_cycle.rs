@@ -75,7 +75,7 @@ fn model_outlasts_its_mount_and_is_listed_with_it() -> Result<()> {
     }
     let mut site = Site::new("remount")?;
     let files = model(3, 33 * MIB);
-    site.hub.push("o/m", &files);
+    let commit = site.hub.push("o/m", &files);
     let [mut node] = site.cluster([""])?;
     node.run(&["preheat", "hf://o/m"])?;
     node.run(&["mount", "hf://o/m", "here"])?;
@@ -95,7 +95,7 @@ fn model_outlasts_its_mount_and_is_listed_with_it() -> Result<()> {
     node.run(&["umount", "here"])?;
     node.restart()?;
     site.set(Some(Fault::Down));
-    node.run(&["mount", "hf://o/m", "again"])?;
+    node.run(&["mount", &format!("hf://o/m@{commit}"), "again"])?;
     ensure_tree(&node.dir.join("again"), &files)
 }
 

@@ -52,7 +52,7 @@ fn preheated_model_loads_on_nodes_that_knew_an_older_commit_or_none() -> Result<
     if !installed() {
         return Ok(());
     }
-    let mut site = Site::new("outage-preheat")?;
+    let mut site = Site::with_offline("outage-preheat")?;
     let [leader, earlier, new] = site.cluster(["", "", ""])?;
     site.hub.push("o/m", &bert(1));
     ensure!(earlier.get("/hf/hub/o/m/resolve/main/config.json", &[])?.status == 200);

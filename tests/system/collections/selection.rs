@@ -74,7 +74,7 @@ fn each_pattern_that_matches_nothing_is_named() -> Result<()> {
 
 #[test]
 fn branch_may_have_two_dashes_also_in_an_outage() -> Result<()> {
-    let mut site = Site::new("dashes")?;
+    let mut site = Site::with_offline("dashes")?;
     let other = named(&["b-q4.gguf", "b-q8.gguf"]);
     let commit = site.hub.push("o/m", &other);
     let main = named(&["a-q4.gguf", "a-q8.gguf"]);

@@ -29,6 +29,13 @@ fn share_pulls(node: &Node, registry: &str) -> Result<()> {
     })
 }
 
+fn allow_stale_tags(node: &mut Node) -> Result<()> {
+    node.mirror.stop()?;
+    node.mirror.edit("data_dir", "stale_tags = true\ndata_dir")?;
+    node.mirror.restart()?;
+    node.mirror.wait_for_members(2)
+}
+
 fn allocated(node: &Node) -> Result<u64> {
     let du = run(std::process::Command::new("du")
         .args(["-sB1"])
@@ -76,12 +83,20 @@ async fn existing_image_is_pulled_while_registry_is_down() -> Result<()> {
     site.link.block();
     first.mirror.crash()?;
     first.mirror.restart()?;
-    let second = site.join(&setup)?;
+    let mut second = site.join(&setup)?;
     [&first, &second]
         .iter()
         .try_for_each(|node| node.mirror.wait_for_members(2))?;
     share_pulls(&second, &site.link.host)?;
     let cri = second.cri().await?;
+    ensure!(cri.pull(&image).await.is_err(), "the tag may name another image by now");
+    let names = run(first.containerd.ctr().args(["-n", "k8s.io", "images", "ls", "-q"]))?;
+    let by_digest = names
+        .lines()
+        .find(|name| name.contains("/app@sha256:"))
+        .context("no digest")?;
+    cri.pull(by_digest).await.with_context(|| second.mirror.log())?;
+    allow_stale_tags(&mut second)?;
     cri.pull(&image).await.with_context(|| second.mirror.log())?;
     ensure!(
         cri.pull(&image.replace("app", "tagged")).await.is_err(),
@@ -153,7 +168,8 @@ async fn outage_gives_newest_tag_and_no_lazy_image() -> Result<()> {
         return Ok(());
     };
     let setup = site.setup(&["enable_cluster_index"]);
-    let [first, second] = site.cluster([&setup, &setup])?;
+    let [mut first, second] = site.cluster([&setup, &setup])?;
+    allow_stale_tags(&mut first)?;
     share_pulls(&first, &site.link.host)?;
     let image = site.push("app", &[noise("old", 5, 1000)?]).await?;
     first.cri().await?.pull(&image).await?;
