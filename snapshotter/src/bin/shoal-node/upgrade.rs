@@ -62,7 +62,7 @@ pub(crate) struct Options {
 pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let had_shoal = options.replaces || STATE.iter().any(|path| Path::new(path).exists());
     let directory = node.config.parent().context("--config names no file")?;
-    reset_defaults(directory, had_shoal)?;
+    // This comes first, because Docker's certificate check must not wait for a file that cannot be reset.
     if had_shoal && let Err(error) = engines::renew(node).await {
         // The services must still get their new programs.
         say!(
@@ -70,7 +70,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
             text::report(&*error)
         );
     }
-    Ok(())
+    reset_defaults(directory, had_shoal)
 }
 
 /// Turns the switches in `directory` off, if an earlier release may have turned them on.
@@ -94,7 +94,14 @@ fn reset_defaults(directory: &Path, had_shoal: bool) -> Result<()> {
     }
     for (change, switch) in changes {
         if let Some(change) = change {
-            journal::replace(&change.path, change.after.as_deref(), 0o644)?;
+            let advice = || {
+                format!(
+                    "set {} = false in {} yourself",
+                    switch.key.join("."),
+                    change.path.display()
+                )
+            };
+            journal::replace(&change.path, change.after.as_deref(), 0o644).with_context(advice)?;
             switch.announce("set it to true again, which later upgrades keep");
         } else {
             // The file lacks the key, or dpkg has replaced it.
