@@ -150,11 +150,38 @@ async fn is_granted(request: impl AsyncFn() -> Result<bool, RegistryError>) -> a
     with_retry("reading without a login", ask).await
 }
 
-/// Some registries answer 404 for what the caller must not see. From a token service, that is a fault.
+/// Some registries answer 404 for what the caller must not see. From a token service, that is a fault. With
+/// `MANIFEST_UNKNOWN` the registry has let the caller into the repository, and only lacks the marker so far.
 fn is_refusal(error: &RegistryError) -> bool {
-    match error.status().map(|status| status.as_u16()) {
-        Some(401 | 403) => true,
-        Some(404) => matches!(error, RegistryError::Refused(_)),
+    match (error.status().map(|status| status.as_u16()), error) {
+        (Some(401 | 403), _) => true,
+        (Some(404), RegistryError::Refused(refusal)) => {
+            !String::from_utf8_lossy(&refusal.body).contains("MANIFEST_UNKNOWN")
+        }
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use nydus_test_support::registry::{MockRegistry, Mode};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn missing_marker_is_no_refusal() {
+        let registry = MockRegistry::start();
+        let stranger = Stranger {
+            client: Client::new(&registry.host, Default::default()).unwrap(),
+            repository: "indexes",
+        };
+        for (body, is_refusal) in [
+            (r#"{"errors": [{"code": "NAME_UNKNOWN"}]}"#, true),
+            (r#"{"errors": [{"code": "MANIFEST_UNKNOWN"}]}"#, false),
+        ] {
+            registry.set(Mode::StatusWithBody(404, body));
+            let answer = stranger.reads_manifest(MARKER_TAG).await;
+            assert_eq!(answer.ok(), is_refusal.then_some(false), "{body}");
+        }
     }
 }
