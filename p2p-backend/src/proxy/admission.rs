@@ -74,8 +74,12 @@ pub(super) struct Admission {
     checks: Mutex<Checks>,
     /// Registries whose last request timed out, and when.
     timed_out_registries: Mutex<Lru<String, Instant, MAX_SILENT>>,
-    /// Those of them that have left a revalidation unanswered, and when.
-    down_registries: Mutex<Lru<String, Instant, MAX_SILENT>>,
+    /// Their repositories that have left a revalidation unanswered, and when. One says nothing about the others.
+    down_repositories: Mutex<Lru<(String, String), Instant, MAX_SILENT>>,
+}
+
+fn repository_of(context: &FetchContext) -> (String, String) {
+    (context.registry().to_owned(), context.call().repo.to_owned())
 }
 
 impl Admission {
@@ -98,7 +102,7 @@ impl Admission {
             headers_within: settings.timeouts.headers,
             checks: Mutex::default(),
             timed_out_registries: Mutex::default(),
-            down_registries: Mutex::default(),
+            down_repositories: Mutex::default(),
         })
     }
 
@@ -168,8 +172,8 @@ impl Admission {
     /// Returns how long a caller waits for the registry; none for as long as a whole blob may take to begin.
     fn patience(&self, context: &FetchContext, has_grant: bool) -> Option<Duration> {
         let is_down = || {
-            lock(&self.down_registries)
-                .get(context.registry())
+            lock(&self.down_repositories)
+                .get(&repository_of(context))
                 .is_some_and(|at| at.elapsed() < DOWN_FOR)
         };
         match (context.revalidates, has_grant) {
@@ -279,7 +283,7 @@ impl Admission {
                 .unwrap_or_else(|late| Err(silent(late).into()));
             let has_waited = context.revalidates && limit == self.upstreams.revalidation();
             if has_waited && checked.as_ref().is_err_and(|error| error.is_timeout()) {
-                self.note_down(context.registry());
+                self.note_down(context.registry(), context.call().repo);
             }
             return checked;
         }
@@ -294,11 +298,10 @@ impl Admission {
         }
     }
 
-    /// Records that `registry` has been silent for longer than a slow one would be.
-    pub(super) fn note_down(&self, registry: &str) {
-        for registries in [&self.timed_out_registries, &self.down_registries] {
-            lock(registries).insert(registry.to_owned(), Instant::now());
-        }
+    /// Records that `registry` has been silent about `repo` for longer than a slow one would be.
+    pub(super) fn note_down(&self, registry: &str, repo: &str) {
+        lock(&self.timed_out_registries).insert(registry.to_owned(), Instant::now());
+        lock(&self.down_repositories).insert((registry.to_owned(), repo.to_owned()), Instant::now());
     }
 
     /// Whether the registry's last check timed out. Stale grants are then used at once, and it is asked again in the
@@ -352,7 +355,7 @@ impl Admission {
             }
             if answer.as_ref().err().is_none_or(|error| error.is_refusal()) {
                 lock(&this.timed_out_registries).remove(context.registry());
-                lock(&this.down_registries).remove(context.registry());
+                lock(&this.down_repositories).remove(&repository_of(&context));
             }
             match (&answer, mark) {
                 // The mark identifies the credential, so its grant still serves when an outage prevents new tokens.

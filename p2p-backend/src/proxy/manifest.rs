@@ -453,7 +453,7 @@ impl Manifests {
 
         if error.is_timeout() {
             // The blobs of this pull then need not wait for the registry too.
-            self.admission.note_down(request.call.registry);
+            self.admission.note_down(request.call.registry, request.call.repo);
         }
         self.metrics.stale_tags.inc();
         tracing::warn!(
@@ -543,7 +543,8 @@ impl Manifests {
                         None => {}
                     }
                 }
-                Err(error) if request.head => return Err(error),
+                // A GET would only wait as long again, or use up more of the limit.
+                Err(error) if request.head || error.is_timeout() || error.is_rate_limit() => return Err(error),
                 Ok(None) | Err(_) => {}
             }
         }
@@ -616,7 +617,8 @@ impl Manifests {
             && error.is_timeout()
         {
             // The blobs of this pull then need not wait for the registry too.
-            self.admission.note_down(parsed.registry.as_deref()?);
+            self.admission
+                .note_down(parsed.registry.as_deref()?, parsed.target.repo()?);
         }
         tracing::warn!(
             %failure,

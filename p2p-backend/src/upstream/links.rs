@@ -48,7 +48,7 @@ pub(crate) struct Links {
     places: BTreeMap<(String, u16), String>,
     /// How long the first byte of a whole blob may take.
     pub(super) whole_blob: Duration,
-    /// 20 s by default, which leaves time to answer before containerd gives up after 30 s.
+    /// 27 s by default, which leaves time to answer before containerd gives up after 30 s.
     pub(super) revalidation: Duration,
 }
 
@@ -91,7 +91,7 @@ impl Links {
             traffic,
             places: BTreeMap::new(),
             whole_blob: settings.timeouts.whole_blob,
-            revalidation: 2 * settings.timeouts.first_byte_registry,
+            revalidation: settings.timeouts.first_byte_registry * 27 / 10,
         };
         for registry in &settings.registries {
             links.add_registry(settings, registry)?;

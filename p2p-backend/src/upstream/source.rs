@@ -308,7 +308,7 @@ impl Source {
     pub(crate) async fn current(self: &Arc<Self>, question: Question) -> Option<Document> {
         let key = self.key(&question.name, &question.credential);
         let own = self.shared.documents.get(key).await;
-        let patience = self.flights.patience(question.validation, self.timeouts.headers);
+        let patience = self.flights.patience(key, question.validation, self.timeouts.headers);
         match self.reuse(&question, own.as_ref()) {
             None if patience != Some(Duration::ZERO) => {
                 self.wait(self.flight(key, question, own), patience).await?.ok()
@@ -350,7 +350,7 @@ impl Source {
         let accepts = question.accepts.clone();
         let validation = question.validation;
         // A source that has just timed out is asked only while few requests hang there.
-        let patience = self.flights.patience(validation, self.timeouts.headers);
+        let patience = self.flights.patience(key, validation, self.timeouts.headers);
         let is_silent = patience.is_some_and(|limit| limit < self.timeouts.headers);
         let asks_at_once = !is_silent || self.flights.count() < MAX_PROBES;
         let before = own.clone();
@@ -433,7 +433,7 @@ impl Source {
         if running.is_some_and(|running| running <= OUTLIVING.count() as usize) {
             self.shared
                 .tasks
-                .spawn(self.clone().outlive_callers(name, flight.clone()));
+                .spawn(self.clone().outlive_callers(key, name, flight.clone()));
         }
         flight
     }
@@ -461,12 +461,12 @@ impl Source {
             }
             Err(failure) => Err(failure),
         };
-        self.note(&question.name, outcome.as_ref().err());
+        self.note(key, &question.name, outcome.as_ref().err());
         self.flights.end(key, began);
         outcome
     }
 
-    async fn outlive_callers(self: Arc<Self>, name: String, flight: Flight) {
+    async fn outlive_callers(self: Arc<Self>, key: Digest, name: String, flight: Flight) {
         /// `flight`, and the clone that is polled.
         const OWN_HANDLES: usize = 2;
         let has_caller = || flight.strong_count().is_some_and(|handles| handles > OWN_HANDLES);
@@ -474,7 +474,7 @@ impl Source {
             _ = flight.clone() => {}
             () = abandoned(self.abandon_after, has_caller) => {
                 let limit = self.abandon_after;
-                self.note(&name, Some(&UpstreamError::Silent { by: self.client.label(), limit }.into()));
+                self.note(key, &name, Some(&UpstreamError::Silent { by: self.client.label(), limit }.into()));
             }
         }
     }
@@ -501,10 +501,10 @@ impl Source {
         document
     }
 
-    fn note(&self, name: &str, failure: Option<&SourceError>) {
+    fn note(&self, key: Digest, name: &str, failure: Option<&SourceError>) {
         self.count(if failure.is_some() { "failed" } else { "source" });
         let is_timeout = matches!(failure, Some(SourceError::Upstream(error)) if error.is_timeout());
-        self.flights.note_outcome(is_timeout);
+        self.flights.note_outcome(key, is_timeout);
         let log = |error| self.link.note(error, name);
         match failure {
             Some(SourceError::Upstream(error)) => log(error),

@@ -23,7 +23,19 @@ pub(super) struct Flights {
     running: Mutex<BTreeMap<FlightId, WeakShared<BoxFuture<'static, Outcome>>>>,
     slow_until: Mutex<Option<Instant>>,
     /// Set when a request has timed out, and cleared by any other outcome.
-    down_until: Mutex<Option<Instant>>,
+    silence: Mutex<Option<Silence>>,
+}
+
+struct Silence {
+    until: Instant,
+    /// The only document that has timed out. One that hangs says nothing about the others.
+    only: Option<Digest>,
+}
+
+impl Silence {
+    fn holds(&self) -> bool {
+        Instant::now() < self.until
+    }
 }
 
 impl Flights {
@@ -66,20 +78,34 @@ impl Flights {
         *lock(&self.slow_until) = Some(Instant::now() + SLOW_FOR);
     }
 
-    pub(super) fn note_outcome(&self, is_timeout: bool) {
+    pub(super) fn note_outcome(&self, key: Digest, is_timeout: bool) {
         *lock(&self.slow_until) = is_timeout.then(|| Instant::now() + SLOW_FOR);
-        *lock(&self.down_until) = is_timeout.then(|| Instant::now() + DOWN_FOR);
+        let mut silence = lock(&self.silence);
+        let is_only = silence
+            .take()
+            .filter(Silence::holds)
+            .is_none_or(|earlier| earlier.only == Some(key));
+        *silence = is_timeout.then(|| Silence {
+            until: Instant::now() + DOWN_FOR,
+            only: is_only.then_some(key),
+        });
+    }
+
+    fn is_down_for(&self, key: Digest) -> bool {
+        lock(&self.silence)
+            .as_ref()
+            .is_some_and(|silence| silence.holds() && silence.only.is_none_or(|only| only == key))
     }
 
     /// Returns how long a caller waits before an earlier answer may serve it; none for until the request fails.
     ///
     /// A range has `range_limit`, because a container may be waiting for it. For others a slow answer is no outage.
-    pub(super) fn patience(&self, validation: Validation, range_limit: Duration) -> Option<Duration> {
-        let holds = |until: &Mutex<Option<Instant>>| lock(until).is_some_and(|until| Instant::now() < until);
+    pub(super) fn patience(&self, key: Digest, validation: Validation, range_limit: Duration) -> Option<Duration> {
+        let is_slow = || lock(&self.slow_until).is_some_and(|until| Instant::now() < until);
         match validation {
-            Validation::Recent if holds(&self.slow_until) => Some(Duration::ZERO),
+            Validation::Recent if is_slow() => Some(Duration::ZERO),
             Validation::Recent => Some(range_limit),
-            Validation::Right(_) | Validation::Name(_) => holds(&self.down_until).then_some(WAIT_WHILE_DOWN),
+            Validation::Right(_) | Validation::Name(_) => self.is_down_for(key).then_some(WAIT_WHILE_DOWN),
         }
     }
 }
@@ -111,6 +137,23 @@ mod tests {
                 .1
                 .is_some()
         );
+    }
+
+    #[test]
+    fn source_is_down_only_once_two_documents_time_out_in_a_row() {
+        let flights = Flights::default();
+        let keys = [KEY, Digest([2; 32]), Digest([3; 32])];
+        for (key, is_timeout, down) in [
+            (0, true, [true, false, false]),
+            (0, true, [true, false, false]),
+            (1, true, [true; 3]),
+            (0, true, [true; 3]),
+            (2, false, [false; 3]),
+            (1, true, [false, true, false]),
+        ] {
+            flights.note_outcome(keys[key], is_timeout);
+            assert_eq!(keys.map(|key| flights.is_down_for(key)), down);
+        }
     }
 
     #[test]
