@@ -461,7 +461,9 @@ impl SourceClient {
             let status = response.status();
             let size = length(response.headers()).filter(|length| *length > 0);
             // These statuses may refuse only the method, as the signed target of a redirect does.
-            if !(matches!(status.as_u16(), 400 | 403 | 405 | 406 | 501) || (status.is_success() && size.is_none())) {
+            if !(matches!(status.as_u16(), 400 | 403 | 404 | 405 | 406 | 500 | 501)
+                || (status.is_success() && size.is_none()))
+            {
                 return Ok(describe_file(&response, size));
             }
         }
