@@ -5,6 +5,7 @@
 //! | --- | --- | --- |
 //! | `GET /cache` | | [`FullCache`] |
 //! | `POST /cache/prune` | [`Prune`] | [`Pruned`] |
+//! | `POST /cache/refute` | [`Refute`] | `null` |
 //! | `POST /cache/verify` | [`Verify`] | [`Verified`] |
 
 pub mod collections;
@@ -88,6 +89,14 @@ pub struct Pruned {
 pub struct Verify {
     /// Only these blobs; `None` means all.
     pub blobs: Option<Vec<String>>,
+}
+
+/// Reports that a file without a stated hash has other bytes than its caller expects. All nodes drop it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Refute {
+    /// As in [`collections::File`].
+    pub object: String,
 }
 
 /// The result of a [`Verify`], for each of its blobs that is cached.

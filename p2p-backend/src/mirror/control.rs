@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `GET /swarm/blobs` | lists all cached blobs, of which the metrics listener shows only the public ones |
 //! | `POST /swarm/forget/sha256:…` | deletes a blob on all members, with a tombstone for 24 h; returns how many it reaches |
-//! | `/cache`, `/cache/prune`, `/cache/verify` | see [`nydus_control::socket`] |
+//! | `/cache`, `/cache/prune`, `/cache/refute`, `/cache/verify` | see [`nydus_control::socket`] |
 //! | `/files`, `/images`, `/puts`, `/cache/pin`, `/cache/unpin`, `/cache/rm` | see [`nydus_control::socket::collections`] |
 //! | `PUT /hosts`, `GET /hosts` | replaces the [hosts of registries](nydus_registry::hosts); returns the sha256 of those in force |
 //! | `/status`, `/status/failures` | see [`nydus_control::socket::status`] |
@@ -32,7 +32,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use bytes::Bytes;
 use http::StatusCode;
-use nydus_control::socket::{Cache, FullCache, Prune, Pruned, SOCKET, Verify};
+use nydus_control::socket::{Cache, FullCache, Prune, Pruned, Refute, SOCKET, Verify};
 use nydus_host::private;
 use nydus_rafs::Digest;
 use serde::Serialize;
@@ -45,6 +45,7 @@ use crate::cache::store::Inspector;
 use crate::pins::Pins;
 use crate::proxy::profile;
 use crate::services::Services;
+use crate::transfer::refutation;
 
 /// Interval between checks that the socket exists.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -144,6 +145,7 @@ impl Control {
             .route("/cache/prune", post(prune))
             .route("/store/epoch", post(async move || Json(asked.load(Ordering::Relaxed))))
             .route("/profiles/{*origin}", get(startup_profile))
+            .route("/cache/refute", post(refute))
             .route("/cache/verify", post(verify));
         if self.in_cluster {
             let overview = features.status.overview.clone();
@@ -318,24 +320,24 @@ async fn verify(State(services): State<Services>, body: Bytes) -> Reply {
     .await
 }
 
+async fn refute(State(services): State<Services>, body: Bytes) -> Reply {
+    let object = digest(&parse::<Refute>(&body)?.object)?;
+    refutation::drop_for_caller(&services.driver, object).await;
+    Ok(Json(()).into_response())
+}
+
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, (StatusCode, String)> {
     serde_json::from_slice(body).map_err(|error| (StatusCode::BAD_REQUEST, format!("malformed request: {error}")))
 }
 
+fn digest(hex: &str) -> Result<Digest, (StatusCode, String)> {
+    let message = || format!("{hex:?} is not a digest: give 64 hex digits");
+    hex.parse().map_err(|_| (StatusCode::BAD_REQUEST, message()))
+}
+
 fn digests(blobs: Option<Vec<String>>) -> Result<Option<HashSet<Digest>>, (StatusCode, String)> {
-    let malformed = |hex: &str| {
-        (
-            StatusCode::BAD_REQUEST,
-            format!("{hex:?} is not a digest: give 64 hex digits"),
-        )
-    };
     blobs
-        .map(|blobs| {
-            blobs
-                .iter()
-                .map(|hex| hex.parse().map_err(|_| malformed(hex)))
-                .collect()
-        })
+        .map(|blobs| blobs.iter().map(|hex| digest(hex)).collect())
         .transpose()
 }
 

@@ -39,6 +39,18 @@ pub(super) async fn tell_members(driver: &Driver, pin: &Pin) {
         .await;
 }
 
+/// Drops a blob here and on all members, because a caller has found it to differ from a hash that only the caller knows.
+pub(crate) async fn drop_for_caller(driver: &Arc<Driver>, digest: Digest) {
+    let Some(pin) = driver.store.pin_if_awake(&digest).filter(|_| has_origin(digest)) else {
+        return;
+    };
+    tracing::warn!(%digest, "a caller has found that this blob does not match its hash; dropping it");
+    let checker = driver.checker();
+    let dropped = pin.clone();
+    driver.tasks.blocking(move || checker.drop_pieces(&dropped)).await;
+    tell_members(driver, &pin).await;
+}
+
 /// Answers [`REFUTED`]. Pieces are dropped only once, because later ones are their replacements.
 pub(crate) async fn answer_peer(driver: Arc<Driver>, from: Peer, body: Bytes) -> Option<Bytes> {
     let digest = Digest(*body.first_chunk()?);

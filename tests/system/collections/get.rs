@@ -65,6 +65,24 @@ fn second_node_gets_model_from_peers() -> Result<()> {
 }
 
 #[test]
+fn digest_mismatch_drops_a_wrong_answer_from_all_nodes() -> Result<()> {
+    let mut site = Site::new("get-refute")?;
+    let files = model(1, 3 * MIB);
+    site.files.put("/public/file", &files[0].1);
+    let [one, two] = site.cluster(["", ""])?;
+    let url = format!("{}/public/file", site.files.server.url());
+    let checked = ["get", &url, "-o", "checked", "--digest", &files[0].1.sha256()];
+
+    site.files.server.state().fault = Some(Fault::AlwaysWrong(MIB + 1));
+    one.run(&["get", &url, "-o", "wrong"])?;
+    site.files.server.state().fault = None;
+    two.refuses(&checked, "the next attempt")?;
+
+    two.run(&checked)?;
+    one.run(&checked).map(drop)
+}
+
+#[test]
 fn refusals_name_fix_and_leave_nothing() -> Result<()> {
     let mut site = Site::new("get-refusals")?;
     let files = model(1, MIB);

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _};
+use nydus_control::socket::Refute;
 use nydus_control::socket::collections::{File, Listing, Named, Status, check_paths, check_title};
 use nydus_host::space::Size;
 use nydus_rafs::{Digest, Sha256};
@@ -122,7 +123,7 @@ pub(super) async fn run(
     if let Some(wanted) = digest
         && stated.is_none()
     {
-        check_downloaded_digest(&staging, &listing, wanted)?;
+        check_downloaded_digest(&mirror, &staging, &listing, wanted).await?;
     }
 
     let from_peers = download.share(before).await;
@@ -203,12 +204,21 @@ async fn download_all(download: &Download<'_>, listing: &Listing, total: u64, be
     Ok(())
 }
 
-/// Hashes the downloaded file, and discards it on a mismatch.
-fn check_downloaded_digest(staging: &Staging, listing: &Listing, wanted: Digest) -> anyhow::Result<()> {
+/// Hashes the downloaded file, and discards it on a mismatch. So do the mirrors, which may have cached a wrong answer.
+async fn check_downloaded_digest(
+    mirror: &Mirror,
+    staging: &Staging,
+    listing: &Listing,
+    wanted: Digest,
+) -> anyhow::Result<()> {
     let found = sha256(&staging.path(&listing.files[0].path))?;
     if found != wanted {
         staging.discard()?;
-        bail!(mismatch(listing, &found.to_string(), wanted));
+        let message = mismatch(listing, &found.to_string(), wanted);
+        let object = listing.files[0].object.clone();
+        let refuted = mirror.call::<()>("/cache/refute", &Refute { object }).await;
+        refuted.with_context(|| format!("{message}; the mirror could not drop its copy"))?;
+        bail!("{message}; the next attempt reads it from its source");
     }
     Ok(())
 }
