@@ -51,7 +51,7 @@ impl CallerStatus {
     pub(crate) fn of(answer: &Document) -> Self {
         match (answer.head.status, answer.header(ERROR_CODE)) {
             (_, Some(GATED)) => Self::Gated,
-            (401, _) | (_, Some(NO_REPOSITORY)) => Self::Closed,
+            (401 | 451, _) | (_, Some(NO_REPOSITORY)) => Self::Closed,
             (403, None) if answer.header("x-error-message").is_none() => Self::Blocked,
             // The hub explains itself without a code when a token lacks a permission.
             (403, _) => Self::Closed,
@@ -164,6 +164,7 @@ mod tests {
             (403, ERROR_CODE, GATED, Gated),
             (404, ERROR_CODE, NO_REPOSITORY, Closed),
             (401, "content-type", "text/plain", Closed),
+            (451, "content-type", "text/plain", Closed),
             (403, "x-error-message", "This token lacks a permission", Closed),
         ] {
             let mut answer = Document::default();
