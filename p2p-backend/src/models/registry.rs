@@ -10,7 +10,7 @@ use axum::response::{IntoResponse as _, Response};
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode};
-use nydus_control::socket::collections::RetryAfter;
+use nydus_control::socket::collections::{RetryAfter, concealed};
 use nydus_host::space::Size;
 use nydus_rafs::Digest;
 use nydus_registry::http::BULK;
@@ -150,14 +150,9 @@ impl ModelRegistry {
             "/v2" | "/v2/" => return Ok(ping()),
             // The snapshotter asks here which layers were made from a peer's false checksums.
             REFUTED => {
-                return Ok(Json(
-                    self.ledger
-                        .records()
-                        .iter()
-                        .flat_map(|record| record.refuted())
-                        .collect::<Vec<_>>(),
-                )
-                .into_response());
+                let records = self.ledger.records();
+                let layers = records.iter().flat_map(|record| record.refuted());
+                return Ok(Json(layers.map(|layer| concealed(&layer)).collect::<Vec<_>>()).into_response());
             }
             path => split(path).ok_or_else(missing)?,
         };

@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nydus_control::socket::collections::concealed;
 use nydus_host::text;
 use nydus_registry::http::{Proxy, Timeouts};
 use nydus_registry::registry::{Access, Call, Client, ClientOptions, Reference, Scheme};
@@ -88,13 +89,15 @@ async fn check(sources: &Sources, mirrors: &mut HashMap<String, Client>) -> anyh
     let names = sources.daemons.repositories().names().await;
     let sources = sources.clone();
     let images = blocking::spawn(move || images::list(&sources, names)).await??.images;
-    let refuted = images.into_iter().filter(|image| !image.blobs.is_disjoint(&layers));
+    let refuted = images
+        .into_iter()
+        .filter(|image| image.blobs.iter().any(|blob| layers.contains(&concealed(blob))));
     Ok(refuted
         .map(|image| (image.names.first().cloned().unwrap_or_default(), image.containers))
         .collect())
 }
 
-/// Asks a mirror for its refuted layers. An error status counts as none.
+/// Asks a mirror for its refuted layers, which are [`concealed`]. An error status counts as none.
 async fn refuted_layers(client: &Client) -> anyhow::Result<Vec<String>> {
     let url = client.url("v2/_refuted").await?;
     let response = client

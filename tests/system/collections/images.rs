@@ -195,7 +195,7 @@ async fn false_sums_quarantine_signer_and_name_containers() -> Result<()> {
     [&mut liar, &mut trusting, &mut wary]
         .into_iter()
         .try_for_each(|node| node.await_members(3))?;
-    let (_, lie) = liar.manifest("hf/hub/o/m", "main", &[])?;
+    let (forged, lie) = liar.manifest("hf/hub/o/m", "main", &[])?;
     trusting.await_sums()?;
 
     let stack = trusting.stack()?;
@@ -221,6 +221,12 @@ async fn false_sums_quarantine_signer_and_name_containers() -> Result<()> {
         })
         .with_context(|| stack.log())?;
     trusting.refuses(&["cache", "ls"], "victim")?;
+    let listed: Vec<String> = serde_json::from_slice(&trusting.get("/v2/_refuted", &[])?.body)?;
+    let known = forged.to_string();
+    ensure!(
+        !listed.is_empty() && listed.iter().all(|name| !known.contains(name)),
+        "{listed:?}"
+    );
     ensure!(
         trusting.metric("nydus_p2p_swarm_quarantines_total") == 1,
         "{}",

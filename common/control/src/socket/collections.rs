@@ -80,6 +80,11 @@ pub struct WithOmissions<T> {
     pub omissions: Omissions,
 }
 
+/// Returns the name under which `/v2/_refuted` lists a layer. That route needs no login, so it shows no digest.
+pub fn concealed(layer: &str) -> String {
+    nydus_rafs::Algorithm::Sha256.digest(layer.as_bytes()).to_string()
+}
+
 /// A request about one URL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
