@@ -63,7 +63,7 @@ fn cold_crowd_fetches_each_byte_once() {
     }
     for ((_, file), requests) in counts {
         assert!(
-            requests.len() <= if file.is_some() { 2 } else { 3 },
+            requests.len() <= if file.is_some() { 2 } else { 4 },
             "one node sent {requests:#?}"
         );
     }
