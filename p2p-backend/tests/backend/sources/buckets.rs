@@ -78,8 +78,8 @@ async fn cluster_reads_a_private_bucket_once() {
             );
             assert!(!node.log().contains("hidden"), "{}", node.log());
         }
-        // Each node checks its caller's signature with one byte.
-        assert_eq!(bucket.server.state().sent, 3 * MIB + 2, "{name}");
+        // Each node checks its caller's signature with one byte, and asks for the current size with another.
+        assert_eq!(bucket.server.state().sent, 3 * MIB + 4, "{name}");
     }
 
     let unknown = route("s3", through(buckets[0].config(), &nodes[0], "unknown"));
