@@ -8,6 +8,7 @@ use super::failure::Failure;
 use super::request::{Named, Request};
 use super::uncached::Reason;
 use crate::origin::Credential;
+use crate::serve::prefetch::VERIFIES;
 use crate::upstream::files::{describe, url};
 use crate::upstream::source::question::successful;
 
@@ -50,7 +51,13 @@ pub(super) async fn answer(
     let source = &endpoint.source;
     let locator = request.path.clone();
     let credential = credential(request);
-    let document = describe(source, &locator, &credential, request.validation(Named::ByName)).await?;
+    // nydusd reads a blob of a bucket by the digests of its chunks, and so cannot get old bytes.
+    let named = if request.headers.contains_key(VERIFIES) {
+        Named::ByContent
+    } else {
+        Named::ByName
+    };
+    let document = describe(source, &locator, &credential, request.validation(named)).await?;
     let is_relayed = match request.method {
         // The URL may be signed for HEAD alone, so the refusal of the mirror's own request proves nothing.
         http::Method::HEAD => document.head.is_refusal && credential.query.is_some(),

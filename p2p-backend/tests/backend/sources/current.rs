@@ -117,6 +117,21 @@ fn failure_reaches_the_caller_of_a_name_but_not_of_a_commit() {
     }
 }
 
+#[test]
+fn range_of_a_caller_with_chunk_digests_outlasts_an_outage() {
+    let origins = Origins::start();
+    let node = origins.node();
+    let (commit, content) = upload(&origins, 1);
+    let names = names(&commit, 1);
+    let (path, _) = names.iter().find(|(path, _)| path.starts_with("/files/")).unwrap();
+    assert_whole(&get(&node, path, &[]), &content);
+
+    origins.set(Some(Fault::Down));
+    let range = "Range: bytes=1-9";
+    assert_status(&get(&node, path, &[range]), &[502]);
+    assert_status(&get(&node, path, &[range, "X-Shoal-Verifies: 1"]), &[206]);
+}
+
 fn pin(node: &Node, url: &str) {
     let answer = node.control("POST /cache/pin", "", &json!({"url": url}));
     assert!(answer.to_string().contains("\"pinned\":true"), "{answer}");
