@@ -161,6 +161,8 @@ pub(crate) fn delete(extra: &[PathBuf], journal: Option<PathBuf>) -> Result<()> 
         return retire::unschedule();
     }
     on_units(&["disable", "--no-reload", "--now"])?;
+    // Once its file is gone, it no longer stops by itself.
+    systemctl(&["stop", "nydus.slice"])?;
     let Some(manifest) = journal::read(Path::new(MANIFEST))? else {
         say!("the programs came from no package, and stay");
         return retire::unschedule();
