@@ -164,6 +164,7 @@ fn is_refusal(error: &RegistryError) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use nydus_registry::registry::{ClientOptions, Scheme};
     use nydus_test_support::registry::{MockRegistry, Mode};
 
     use super::*;
@@ -171,8 +172,12 @@ mod tests {
     #[tokio::test]
     async fn missing_marker_is_no_refusal() {
         let registry = MockRegistry::start();
+        let options = ClientOptions {
+            scheme: Scheme::Http,
+            ..ClientOptions::default()
+        };
         let stranger = Stranger {
-            client: Client::new(&registry.host, Default::default()).unwrap(),
+            client: Client::new(&registry.host, options).unwrap(),
             repository: "indexes",
         };
         for (body, is_refusal) in [
