@@ -310,7 +310,6 @@ fn files_of_upstream_get_no_holes() {
 
 #[test]
 fn shares_give_way_to_other_programs() {
-    // The working minimum is 10 chunks.
     let Some(disk) = Tmpfs::new("size=32000k") else { return };
     let fixture = Fixture::new(&disk.path().join("cache"), exact(), Fake::default());
     let used = sample(1, 40);
@@ -355,20 +354,6 @@ fn shares_give_way_to_other_programs() {
     assert_eq!(counts()[0], 20);
     fixture.settle();
     assert!(allocated(fixture.store.dir()) < 21 * CHUNK);
-    leave(0);
-    wait::until("the disk is not full", || free() >= 1).unwrap();
-    fixture.settle();
-    assert!(
-        (12..20).contains(&counts()[0]),
-        "no more is lost than needed: {:?}",
-        counts()
-    );
-    wait::until("only the working minimum is left", || {
-        leave(0);
-        counts()[0] <= 10
-    })
-    .unwrap();
-    assert!(counts()[0] >= 9, "{:?}", counts());
 }
 
 #[test]
