@@ -61,6 +61,12 @@ impl Images for Mounted {
         blobs
     }
 
+    fn users(&self, blob: &BlobId) -> Vec<String> {
+        let mut images = self.all();
+        images.retain(|image| is_in_use(image) && image.blob_sizes().any(|(own, _)| own == blob));
+        images.iter().map(|image| image.route().place()).collect()
+    }
+
     /// Asks the sources of the mounted images whether `blobs` could be fetched again after an eviction.
     fn check(&self, blobs: Vec<BlobId>) -> HashMap<BlobId, Availability> {
         let mut routes: HashMap<BlobId, Vec<_>> = blobs.into_iter().map(|blob| (blob, Vec::new())).collect();

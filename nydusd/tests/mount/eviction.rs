@@ -85,6 +85,8 @@ fn limits_and_use_survive_failover() {
         sandbox.log().contains("keeps blobs that it cannot evict")
     })
     .unwrap();
+    let source = report(&client).images["/1"].source.clone();
+    assert!(sandbox.log().contains(&format!("{source} holds ")), "{}", sandbox.log());
     kill_and_wait(&holder);
     let pruned = block_on(client.prune_cache(&Prune::default())).unwrap();
     assert!(

@@ -101,6 +101,25 @@ async fn expired_target_is_dropped() {
 }
 
 #[tokio::test]
+async fn redirect_to_an_error_page_is_not_kept() {
+    for kind in ["text/html", "application/json"] {
+        let page = Server::start(move |_| Reply::new(200).header("Content-Type", kind).body("{}")).await;
+        let targets = Mutex::new(vec![page.url("/maintenance")]);
+        let registry = Server::start(move |seen| match targets.lock().unwrap().pop() {
+            Some(target) => Reply::new(302).header("Location", target),
+            None => Reply::ranged(seen, &sample(100)),
+        })
+        .await;
+        let client = registry.client();
+        client.blob_range("r", &name(), 1..9).await.unwrap_err();
+        assert_eq!(
+            client.blob_range("r", &name(), 1..9).await.unwrap(),
+            sample(100).slice(1..9)
+        );
+    }
+}
+
+#[tokio::test]
 async fn dropped_target_stays_dropped() {
     let calls = AtomicUsize::new(0);
     let store = Server::start(move |seen| match calls.fetch_add(1, SeqCst) {

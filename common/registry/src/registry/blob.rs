@@ -340,18 +340,15 @@ impl Client {
     }
 
     /// Checks that the registry has a blob and accepts the credential, without a cached redirect target.
+    ///
+    /// It reads a byte, because a registry that has collected a blob may still answer HEAD from its cache of sizes.
     pub(crate) async fn revalidate_blob(&self, repository: &str, digest: &str) -> Result<(), RegistryError> {
-        match self.try_head(repository, digest).await {
-            // Pull-through caches answer HEAD only for blobs that they have already fetched.
-            Err(error) if is_head_unsupported(&error) || error.status() == Some(StatusCode::NOT_FOUND) => {}
-            outcome => return outcome.map(drop),
-        }
         let request = BlobRequest::range(0..1);
         let call = Call {
             revalidate: true,
             ..self.blob_call(Method::GET, repository, digest, &request).await?
         };
-        self.stream(self.fetch(&call).await?, &request).map(drop)
+        self.stream(self.fetch(&call).await?, &request)?.next().await.map(drop)
     }
 
     pub(crate) async fn uses_tls(&self) -> Result<bool, RegistryError> {
@@ -382,9 +379,9 @@ impl Client {
                 })
                 .await
             {
-                Ok(response) if response.status().is_success() => return Ok(response),
-                // These statuses concern the blob; the target is still valid.
-                Ok(response) if matches!(response.status().as_u16(), 416 | 429) => {
+                Ok(response) if is_as_asked(call, &response) => return Ok(response),
+                // The target is still valid.
+                Ok(response) if response.status() == StatusCode::TOO_MANY_REQUESTS => {
                     return Err(self.refusal(&call.method, response).await);
                 }
                 Ok(response) => {
@@ -406,7 +403,7 @@ impl Client {
         let first = self.call(call).await?;
         let redirected = is_redirect(first.status());
         let response = self.follow(call, first).await?;
-        if redirected && response.status().is_success() {
+        if redirected && is_as_asked(call, &response) {
             self.0.targets.keep(key, response.url().clone());
         }
         self.expect(&call.method, response, &[StatusCode::OK, StatusCode::PARTIAL_CONTENT])
@@ -542,6 +539,16 @@ fn is_head_unsupported(error: &RegistryError) -> bool {
         RegistryError::Refused(refusal) => matches!(refusal.status.as_u16(), 400 | 401 | 403 | 405 | 406 | 501),
         _ => false,
     }
+}
+
+/// Whether a response looks like the blob or its range, and not like an error page that a redirect has led to.
+fn is_as_asked(call: &Call<'_>, response: &Response) -> bool {
+    let status = if call.headers.contains_key(RANGE) {
+        StatusCode::PARTIAL_CONTENT
+    } else {
+        StatusCode::OK
+    };
+    response.status() == status && head::no_blob(response.headers()).is_none()
 }
 
 fn target_key(call: &Call<'_>) -> TargetKey {

@@ -12,6 +12,7 @@ use nydus_rafs::BlobId;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::ask::{HEDGE, Proof, any_succeeds};
+use super::probe::is_unreachable;
 use super::source::RouteSource;
 use super::sources::Sources;
 use super::{Avoid, Backend, Route, SourceError};
@@ -100,6 +101,14 @@ impl Route {
     }
 }
 
+/// Whether a host has answered that it lacks a blob, or has failed to send its first byte.
+fn shows_loss(error: &RegistryError) -> bool {
+    match error.status() {
+        Some(status) => matches!(status.as_u16(), 404 | 410),
+        None => !is_unreachable(error),
+    }
+}
+
 impl Sources {
     /// Succeeds if a source confirms that the origin has `blob` now. A denial is retried once with a newer credential.
     async fn confirm(&self, blob: &BlobId, deadline: Instant) -> Result<(), Failure> {
@@ -110,9 +119,20 @@ impl Sources {
             let mut sources = self.choose(Avoid::Mirrors);
             sources.retain(|source| !source.is_paused());
             let mut errors = Vec::new();
-            let keep_error = |_: &Arc<RouteSource>, error| {
+            let mut hosts_left = sources.iter().filter(|source| source.refusal_is_final).count();
+            let mut is_lost = false;
+            let keep_error = |source: &Arc<RouteSource>, error: RegistryError| {
+                if source.refusal_is_final {
+                    hosts_left -= 1;
+                    is_lost |= shows_loss(&error);
+                }
                 errors.push(error);
-                ControlFlow::Continue(())
+                // A mirror asks only with HEAD, so its word does not outweigh that of the hosts.
+                if hosts_left == 0 && is_lost {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
             };
             if timeout_at(deadline, self.ask(sources, blob, Proof::Origin, HEDGE, keep_error)).await == Ok(true) {
                 return Ok(());

@@ -184,6 +184,6 @@ impl Sources {
     }
 }
 
-fn is_unreachable(error: &RegistryError) -> bool {
+pub(super) fn is_unreachable(error: &RegistryError) -> bool {
     matches!(error, RegistryError::Http(HttpError::Connect { slow: false, .. }))
 }

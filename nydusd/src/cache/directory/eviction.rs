@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use nydus_host::space::Size;
 use nydus_rafs::BlobId;
 use serde::{Deserialize, Serialize};
 
@@ -43,6 +44,9 @@ const SUMMARY_LEN: u64 = 64;
 pub(crate) trait Images: Debug + Send + Sync {
     /// Returns their blobs, and for each whether an image in use has it.
     fn blobs(&self) -> HashMap<BlobId, bool>;
+
+    /// Returns where the images in use that have `blob` come from.
+    fn users(&self, blob: &BlobId) -> Vec<String>;
 
     /// Asks the sources of `blobs`. Blocks for a few seconds at most, and omits those that have not answered by then.
     fn check(&self, blobs: Vec<BlobId>) -> HashMap<BlobId, Availability>;
@@ -239,6 +243,21 @@ impl Holdings {
         }
         dir.shared.history.evicted.add(outcome.freed);
         outcome
+    }
+
+    /// Lists the images in use whose blobs were `kept`, with the space that those take.
+    pub(super) fn holders(&self, dir: &CacheDir, kept: &BTreeMap<String, String>) -> String {
+        let mut sizes: BTreeMap<String, u64> = BTreeMap::new();
+        for holding in self.0.iter().filter(|it| kept.contains_key(&it.entry.stem)) {
+            let users = dir
+                .images()
+                .zip(holding.blob.as_ref())
+                .map(|(images, blob)| images.users(blob));
+            for user in BTreeSet::from_iter(users.unwrap_or_default()) {
+                *sizes.entry(user).or_default() += holding.entry.used;
+            }
+        }
+        Vec::from_iter(sizes.iter().map(|(user, size)| format!("{user} holds {}", Size(*size)))).join(", ")
     }
 
     /// Asks the sources of the blobs of `candidates`, unless that was done recently.

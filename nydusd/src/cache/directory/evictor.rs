@@ -393,7 +393,8 @@ impl Evictor {
             self.warn_once(Warning::Disk, &sizes);
         }
         if let Some((blob, why)) = kept.first_key_value().filter(|_| freed < own.min(plan.any)) {
-            self.warn_once(Warning::Kept, &format!("{blob}: {why}"));
+            let holders = holdings.holders(dir, &kept);
+            self.warn_once(Warning::Kept, &format!("{holders}; {blob}: {why}"));
         }
         freed
     }

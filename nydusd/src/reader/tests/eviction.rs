@@ -30,6 +30,10 @@ impl Images for Mounts {
             .collect()
     }
 
+    fn users(&self, blob: &BlobId) -> Vec<String> {
+        vec![blob.to_string()]
+    }
+
     fn check(&self, blobs: Vec<BlobId>) -> HashMap<BlobId, Availability> {
         let mounts = self.0.lock().unwrap();
         blobs
