@@ -425,7 +425,8 @@ impl Client {
                 self.0.traffic.count_request();
                 match self.0.http.send(probe).await {
                     Ok(_) => Ok(https),
-                    Err(_) if !self.accepts_plain_http(&plain).await.unwrap_or(false) => Ok(https),
+                    // A host that is down shows nothing, so the next call asks again.
+                    Err(error) if !self.accepts_plain_http(&plain).await.unwrap_or(false) => Err(error.into()),
                     Err(_) if self.0.identity.is(&Credential::Anonymous) => Ok(plain),
                     Err(_) => Err(RegistryError::WouldLeak {
                         to: self.0.host.clone(),

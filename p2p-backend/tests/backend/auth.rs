@@ -353,6 +353,32 @@ async fn static_token_is_used_until_rejected() {
 }
 
 #[tokio::test]
+async fn one_false_challenge_fails_one_read() {
+    let service = Server::start(|_| token("good")).await;
+    let realm = |url: &str| format!("Bearer realm=\"{url}\"");
+    let dead = realm(&format!("http://{}/t", Server::unused_address()));
+    for (credential, accepted) in [
+        (user(), "Bearer good"),
+        (Credential::Bearer("static".into()), "Bearer static"),
+    ] {
+        let healthy = guarded(realm(&service.url("/t")), accepted);
+        let (dead, calls) = (dead.clone(), AtomicUsize::new(0));
+        let registry = Server::start(move |seen: &Seen| match calls.fetch_add(1, SeqCst) {
+            0 => Reply::new(401).header("WWW-Authenticate", dead.clone()),
+            _ => healthy(seen),
+        })
+        .await;
+        let options = ClientOptions {
+            credential,
+            ..ClientOptions::default()
+        };
+        let client = client(&registry.host(), options);
+        read(&client).await.unwrap_err();
+        read(&client).await.expect(accepted);
+    }
+}
+
+#[tokio::test]
 async fn tls_credential_never_goes_to_plain_realm() {
     let mirror = Server::start(|_| {
         Reply::new(401).header(

@@ -17,6 +17,7 @@ use reqwest::{Request, Response, Url};
 
 use super::head::retry_after;
 use super::login::{Login, is_denial};
+use super::redirect::is_redirect;
 use super::token::{CHALLENGER, MARK, TokenKey};
 use super::{Challenge, Client, Refusal, RegistryError, challenges, secret};
 use crate::http::{authority, is_loopback, loggable};
@@ -101,7 +102,7 @@ impl<'c> Call<'c> {
 }
 
 /// The authentication scheme that a registry last demanded.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum AuthScheme {
     Basic,
     /// With the [`CHALLENGER`] that a mirror has named.
@@ -163,8 +164,36 @@ impl Client {
         }
     }
 
-    /// Sends a call as `login`, and answers the challenges of 401 responses, in at most three attempts.
+    /// Sends a call as `login`. What an earlier 401 has taught is given up if it fails.
     async fn call_as(&self, login: &Login<'_>, call: &Call<'_>) -> Result<Response, RegistryError> {
+        let key = (call.repository.to_owned(), call.access.clone());
+        let learned = lock(login.schemes()).get(&key).cloned();
+        let mut outcome = self.answer_challenges(login, call).await;
+
+        // The challenge of an earlier call may have named a wrong token service.
+        if matches!(outcome, Err(RegistryError::Token { .. }))
+            && let Some(learned) = learned.filter(|_| call.method.is_safe())
+            && let Ok(response) = self.send(self.request(call, None), call.patience).await
+        {
+            if response.status().is_success() || is_redirect(response.status()) {
+                return Ok(response);
+            }
+            if let Some(offered) = choose(login, response.headers(), call).filter(|offered| *offered != learned) {
+                lock(login.schemes()).insert(key, offered);
+                outcome = Box::pin(self.answer_challenges(login, call)).await;
+            }
+        }
+        let has_passed = outcome
+            .as_ref()
+            .is_ok_and(|response| !response.status().is_client_error());
+        if !has_passed {
+            login.identity().readmit_static();
+        }
+        outcome
+    }
+
+    /// Sends a call, and answers the challenges of 401 responses, in at most three attempts.
+    async fn answer_challenges(&self, login: &Login<'_>, call: &Call<'_>) -> Result<Response, RegistryError> {
         let mut is_anonymous = false;
         let mut renewed = false;
         let mut tried_mark_alone = false;

@@ -166,6 +166,11 @@ impl Identity {
         }
     }
 
+    /// Lets the next request try the configured access token again, because requests fail without it too.
+    pub(super) fn readmit_static(&self) {
+        lock(&self.state).static_refused = false;
+    }
+
     /// Drops a token that the registry rejected, unless it was replaced meanwhile.
     pub(super) fn refuse(&self, key: &TokenKey, text: &str) {
         let slot = lock(&self.state).slots.get(key).cloned();
