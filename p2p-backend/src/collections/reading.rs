@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::response::Response;
 use bytes::Bytes;
@@ -314,17 +314,20 @@ impl Reader {
             let mut sums = Vec::new();
             let mut hash = blake3::Hasher::new();
             let mut read = 0;
+            let mut last_byte = Instant::now();
             // A reader's bytes never span two pieces.
             let take = |bytes: Bytes| {
                 progress.done.fetch_add(bytes.len() as u64, Ordering::Relaxed);
                 read += bytes.len() as u64;
+                last_byte = Instant::now();
                 if hash.update(&bytes).count() == PIECE || read == file.size {
                     sums.extend(std::mem::take(&mut hash).finalize().as_bytes());
                 }
             };
             let outcome = self.read(&pin, &context, take).await;
-            // It has got past its first piece, or to within a piece of its end.
-            let may_be_mismatch = read + PIECE >= file.size.min(2 * PIECE);
+            // It has got past its first piece, or to within a piece of its end. A silence is not waited out again.
+            let is_silence = matches!(outcome, Err(Error::Unavailable(_))) && last_byte.elapsed() > self.stall;
+            let may_be_mismatch = read + PIECE >= file.size.min(2 * PIECE) && !is_silence;
             match outcome {
                 Ok(()) => return Ok(sums),
                 // A peer may have sent wrong bytes, and the next read then takes the origin's.

@@ -176,6 +176,8 @@ pub enum Fault {
     Wrong(u64),
     /// The same in every response.
     AlwaysWrong(u64),
+    /// Falls silent before this offset of a file, in every response and until the fault ends.
+    Silent(u64),
 }
 
 /// The switches and records of a server.
@@ -314,6 +316,10 @@ fn send_body(mut stream: &TcpStream, response: &Response, state: &Mutex<State>) 
         .flat_map(|part| part.chunks(64 << 10))
     {
         let span = start..start + part.len() as u64;
+        let is_silent = || matches!(state.lock().unwrap().fault, Some(Fault::Silent(at)) if span.contains(&at));
+        while response.is_file && is_silent() {
+            std::thread::sleep(Duration::from_millis(10));
+        }
         let is_due = |fault: &mut Fault| matches!(fault, Fault::Cut(at) | Fault::Wrong(at) if span.contains(at));
         let fault = response.is_file.then(|| {
             let mut state = state.lock().unwrap();

@@ -83,6 +83,22 @@ fn digest_mismatch_drops_a_wrong_answer_from_all_nodes() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: waits for the stated 30 s"]
+fn silent_server_ends_get_as_stated() -> Result<()> {
+    let mut site = Site::new("get-silent")?;
+    let files = model(1, 6 * MIB);
+    site.files.put("/public/file", &files[0].1);
+    let [node] = site.cluster([""])?;
+    let url = format!("{}/public/file", site.files.server.url());
+    let get = ["get", &url, "--digest", &files[0].1.sha256()];
+
+    site.files.server.state().fault = Some(Fault::Silent(6 * MIB - 1));
+    node.refuses(&get, "no byte has arrived for 30 s")?;
+    site.files.server.state().fault = None;
+    node.run(&get).map(drop)
+}
+
+#[test]
 fn refusals_name_fix_and_leave_nothing() -> Result<()> {
     let mut site = Site::new("get-refusals")?;
     let files = model(1, MIB);

@@ -5,7 +5,7 @@
 
 mod staging;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::fs::{self, OpenOptions};
 use std::io::{Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -23,7 +23,7 @@ use serde_json::json;
 
 use crate::cache::terminal::{self, count, escape};
 use crate::filter::Filter;
-use crate::mirror::{self, Login, Mirror, Place, Retries};
+use crate::mirror::{self, Login, Mirror, PATIENCE, Place, Retries};
 use crate::progress::{Meter, percent, speed};
 use staging::Staging;
 
@@ -34,6 +34,9 @@ const SMALL_CONCURRENCY: usize = 96;
 const SMALL: u64 = 1 << 20;
 /// Downloads of a file whose hash is wrong.
 const TRIES: u32 = 3;
+/// The mirror gives a source this long to begin its answer.
+const FIRST_BYTE: Duration = Duration::from_secs(60);
+const TICK: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
@@ -68,6 +71,8 @@ struct Download<'a> {
     /// Bytes in the files, and those of them that this run has received.
     present: Cell<u64>,
     received: Cell<u64>,
+    /// The last error since the last byte.
+    failure: RefCell<Option<String>>,
 }
 
 /// Runs `nydusctl get`: downloads a file or directory through the mirror into a staging directory, and moves it to the
@@ -112,6 +117,7 @@ pub(super) async fn run(
         staging: &staging,
         present: present.into(),
         received: 0.into(),
+        failure: RefCell::default(),
     };
     let total = listing.files.iter().map(|file| file.size).sum();
 
@@ -195,6 +201,7 @@ async fn download_all(download: &Download<'_>, listing: &Listing, total: u64, be
     let files = futures::future::try_join(all(small, SMALL_CONCURRENCY), all(large, CONCURRENCY));
     let fetched = tokio::select! {
         fetched = files => fetched,
+        error = download.stall() => Err(error),
         never = download.show(total, before) => match never {},
     };
     if fetched.is_err() && download.present.get() == 0 {
@@ -279,6 +286,27 @@ impl Download<'_> {
         }
     }
 
+    /// Returns once no file has got a byte for too long, whatever the mirror is still trying.
+    async fn stall(&self) -> anyhow::Error {
+        let mut received = 0;
+        // Ticks are counted, because this task also hashes files and writes to a disk that may be slow.
+        let mut silence = Duration::ZERO;
+        while silence < if received == 0 { FIRST_BYTE } else { PATIENCE } {
+            tokio::time::sleep(TICK).await;
+            let has_advanced = std::mem::replace(&mut received, self.received.get()) != received;
+            silence = if has_advanced || self.mirror.awaits_limit() {
+                Duration::ZERO
+            } else {
+                silence + TICK
+            };
+        }
+        let why = self
+            .failure
+            .take()
+            .unwrap_or_else(|| "its source is silent; see the log of nydus-p2p".into());
+        anyhow::anyhow!("no byte has arrived for {} s: {why}", silence.as_secs())
+    }
+
     /// Downloads one file into the staging directory. Each attempt resumes behind the bytes that are there.
     async fn file(&self, file: &File) -> anyhow::Result<()> {
         let path = self.staging.path(&file.path);
@@ -304,6 +332,8 @@ impl Download<'_> {
                 out.set_len(0)?;
             }
             if let Err(error) = self.append(file, from, &mut out).await {
+                self.failure
+                    .replace(Some(format!("could not get {:?}: {error:#}", file.path)));
                 retries.pause_or_give_up(error, out.metadata()?.len()).await?;
                 continue;
             }
@@ -334,6 +364,7 @@ impl Download<'_> {
         while let Some(bytes) = mirror::next(&mut body).await? {
             out.write_all(&bytes)
                 .with_context(|| format!("could not write beside {}", self.staging.target.display()))?;
+            self.failure.take();
             for counter in [&self.present, &self.received] {
                 counter.set(counter.get() + bytes.len() as u64);
             }

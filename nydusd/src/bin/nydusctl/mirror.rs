@@ -33,7 +33,7 @@ const MAX_RESPONSE: usize = 256 << 20;
 /// Longer than the mirror waits for any source.
 const SILENCE: Duration = Duration::from_secs(600);
 /// How long a request that fails for a passing reason is repeated without progress: the mirror may be restarting.
-const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 /// How long one request waits for rate limits in all.
 const LIMIT_PATIENCE: Duration = Duration::from_secs(3600);
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
@@ -329,6 +329,11 @@ impl Mirror {
             tokio::time::sleep(wait).await;
             waited += wait;
         }
+    }
+
+    /// Whether a request is waiting for the end of a rate limit.
+    pub(super) fn awaits_limit(&self) -> bool {
+        lock(&self.announced).is_some_and(|end| end > Instant::now())
     }
 
     /// Many requests meet the same limit.
