@@ -187,7 +187,14 @@ impl Blobs {
                 *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
                 range
             }
-            Wanted::Unsatisfiable => return Err(Failure::Range { size }),
+            Wanted::Unsatisfiable => {
+                // The caller may know the size better than the answer that the grant has it from.
+                let pin = self.store.pin_if_awake(&content.context.digest());
+                if !pin.is_some_and(|pin| pin.proved()) {
+                    self.revoke_grants(content);
+                }
+                return Err(Failure::Range { size });
+            }
         };
         answer
             .headers_mut()

@@ -231,13 +231,16 @@ pub(super) struct ResumeVerifier {
     range: std::ops::Range<u64>,
     /// The recorded beginnings, in order of length.
     prefixes: Vec<Prefix>,
+    /// Those before this response. Concurrent readers of one wrong copy count once.
+    mismatches: u32,
     journal: Journal,
 }
 
 impl ResumeVerifier {
     /// For the end `range` of an object; none if that has no check.
     pub(super) fn new(sent: &Arc<SentPrefixes>, digest: Digest, range: std::ops::Range<u64>) -> Option<Self> {
-        let mut prefixes = sent.of(&digest).unwrap_or_default().prefixes;
+        let record = sent.of(&digest).unwrap_or_default();
+        let mut prefixes = record.prefixes;
         prefixes.sort_unstable();
         let hash = WholeHash::new(digest, range.end)?;
         Some(Self {
@@ -247,6 +250,7 @@ impl ResumeVerifier {
             at: 0,
             range,
             prefixes,
+            mismatches: record.mismatches,
             journal: Journal::new(sent, &digest),
         })
     }
@@ -302,7 +306,7 @@ impl Verifier for ResumeVerifier {
         }
         if !self.hash.update(bytes) {
             self.sent.update(&self.digest, |record| {
-                record.mismatches += 1;
+                record.mismatches = record.mismatches.max(self.mismatches + 1);
                 // Wrong bytes may have been sent, unless this is the first response and all of it is held back.
                 record.is_wrong |= start > 0 || self.range.start > 0;
             });

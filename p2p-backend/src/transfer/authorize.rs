@@ -5,6 +5,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use nydus_scheduler::grid::{GROUP, MAX_PIECES, PIECE};
@@ -303,7 +304,13 @@ impl Authorizer {
     async fn probe(&self, context: &FetchContext, without_size: WithoutSize) -> Result<u64, Arc<UpstreamError>> {
         let access = context.access.clone();
         let object = context.access.object;
-        let cached = self.driver.store.pin_if_awake(&object.0).map(|pin| pin.size());
+        let is_unrefuted = |pin: &Pin| pin.proved() || pin.mismatches.load(Ordering::SeqCst) == 0;
+        let cached = self
+            .driver
+            .store
+            .pin_if_awake(&object.0)
+            .filter(is_unrefuted)
+            .map(|pin| pin.size());
         // The cached size stands in for one that the registry omits, unless it is only a peer's claim.
         let size = cached.filter(|_| !self.driver.state().scheduler.size_is_claimed(&object));
         // A registry that ignores ranges may reveal the size only by sending the whole blob. This node accepts that

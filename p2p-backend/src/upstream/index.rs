@@ -117,6 +117,9 @@ fn request_page(source: &Arc<Source>, project: &str, format: Format, credential:
         }
 
         let sent = Format::of(document.header(CONTENT_TYPE.as_str()));
+        // JSON that was cut off does not parse, but HTML does.
+        let mut end = document.body.windows(7).rev().take(256);
+        let is_whole = sent == Format::Json || end.any(|tag| tag.eq_ignore_ascii_case(b"</html>"));
         let body = document.body.clone();
         let rewrite = move || page::rewrite(&body, sent, &received.url, &project);
         let page = tokio::task::spawn_blocking(rewrite)
@@ -126,8 +129,10 @@ fn request_page(source: &Arc<Source>, project: &str, format: Format, credential:
         document.body = page.body.into();
         document.table = page.table.into();
 
-        // The rewritten page needs an ETag of its own. That of the index is kept for revalidation.
-        document.set_header(ORIGIN_ETAG, document.header(ETAG.as_str()).map(str::to_owned));
+        // The rewritten page needs an ETag of its own. That of the index is kept for revalidation, which would
+        // keep a page that was cut off for good.
+        let validator = document.header(ETAG.as_str()).filter(|_| is_whole);
+        document.set_header(ORIGIN_ETAG, validator.map(str::to_owned));
         document.set_header(
             ETAG.as_str(),
             Some(format!("\"{}\"", hex::encode(&document.sum()[..16]))),

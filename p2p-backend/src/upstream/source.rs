@@ -45,8 +45,10 @@ use flights::{Flight, Flights};
 use question::{Accepts, Outcome, Question, SourceError, Validation};
 use reading::{Target, Targets};
 
-/// How long a refusal, or a document that may change, counts as [recent](Validation::Recent).
+/// How long a document that may change counts as [recent](Validation::Recent).
 pub(super) const FRESH: Duration = Duration::from_secs(30);
+/// The same for a refusal, which may have been a mistake.
+const REFUSED: Duration = Duration::from_secs(3);
 /// How long public content serves an outage if a commit or a hash names it, or `offline` if that is longer.
 const PUBLIC_GRACE: Duration = Duration::from_secs(30 * 86_400);
 /// Requests that may hang at a source at once, for documents of which there is a copy.
@@ -264,10 +266,10 @@ impl Source {
     }
 
     pub(crate) fn is_fresh(&self, document: &Document) -> bool {
-        let lasts = if document.head.is_immutable && !document.head.is_refusal {
-            Duration::MAX
-        } else {
-            FRESH
+        let lasts = match (document.head.is_refusal, document.head.is_immutable) {
+            (true, _) => REFUSED,
+            (false, true) => Duration::MAX,
+            (false, false) => FRESH,
         };
         self.is_consent(document) && document.age().is_some_and(|age| age < lasts.min(self.grant(document)))
     }

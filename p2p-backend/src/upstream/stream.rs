@@ -123,7 +123,8 @@ impl Streams {
     /// Takes `range` from an earlier response that has not passed it.
     pub(super) fn resume(&self, name: &str, call: &Call<'_>, range: &Range<u64>) -> Option<Part> {
         let mut all = lock(&self.0);
-        let tail = all.get_mut(&key(name, call)).filter(|tail| tail.from <= range.start)?;
+        let fits = |tail: &&mut Tail| tail.from <= range.start && call.size.is_none_or(|size| size == tail.size);
+        let tail = all.get_mut(&key(name, call)).filter(fits)?;
         tail.is_live().then(|| tail.split(range, false))
     }
 

@@ -56,6 +56,9 @@ pub(crate) async fn keys(
         if !page.contains("<ListBucketResult") {
             return Err(client.invalid("does not answer as an S3 bucket; name one file").into());
         }
+        if !page.contains("</ListBucketResult>") {
+            return Err(client.invalid("has cut off a list of keys; try again").into());
+        }
 
         // With `encoding-type=url`, S3 writes a space as `+`.
         keys.extend(elements(&page, "Key").map(|key| path::decode(&key.replace('+', " "))));

@@ -12,6 +12,7 @@ use http::{HeaderValue, Method, StatusCode};
 use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
+use nydus_registry::registry::head::{content_range, length};
 use nydus_scheduler::Object;
 use reqwest::Response;
 use url::Url;
@@ -87,10 +88,19 @@ impl FileRead<'_> {
     /// limit would count that. If there is none or it is refused, the source is asked where the file is.
     async fn open(self, range: &Range<u64>, size: Option<u64>) -> Result<Response, UpstreamError> {
         if let Some(target) = self.target() {
-            match self.read_at(&target, range).await {
-                // The URL's signature may have expired.
-                Err(error) if error.is_refusal() => {}
-                outcome => return outcome,
+            let outcome = self.read_at(&target, range).await;
+            // The URL may be that of a dead host or of an error page, so the next read asks for another.
+            let has_size = |response: &Response| {
+                let headers = response.headers();
+                let stated = content_range(headers).map_or_else(|| length(headers), |(_, total)| total);
+                stated.zip(size).is_none_or(|(stated, size)| stated == size)
+            };
+            if !outcome.as_ref().map_or_else(UpstreamError::is_rate_limit, has_size) {
+                self.source.targets.set(self.key(), None);
+            }
+            // After a refusal this read does, because the URL's signature may have expired.
+            if !outcome.as_ref().is_err_and(UpstreamError::is_refusal) {
+                return outcome;
             }
         } else if let Some(url) = Box::pin(shortcut::find(self, size)).await? {
             let target = Target {

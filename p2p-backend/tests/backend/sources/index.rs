@@ -271,6 +271,25 @@ fn encoded_file_is_passed_through_unless_its_name_says_so() {
 }
 
 #[test]
+fn page_that_was_cut_off_is_read_again() {
+    let page = "<html><a href='/a-1.tar.gz'>1</a><a href='/a-2.tar.gz'>2</a></html>";
+    let ends = std::sync::Mutex::new(vec![page.find("1</a>").unwrap()]);
+    let index = Server::start(Ipv4Addr::LOCALHOST.into(), move |request| {
+        let end = ends.lock().unwrap().pop().unwrap_or(page.len());
+        let response = match request.header("if-none-match") {
+            "" => Response::whole(200, Content::of(&page[..end])).without_length(),
+            _ => Response::new(304),
+        };
+        response.header("ETag", "\"1\"").header("Content-Type", "text/html")
+    });
+    let index = index.unwrap();
+    let node = cluster(&[source("pypi", "pypi", &index.url())]).remove(0);
+    let lists_newest = || String::from_utf8_lossy(&get(&node, "/pypi/pypi/simple/a/", &[]).body).contains("a-2.tar.gz");
+    assert_eq!([lists_newest(), lists_newest(), lists_newest()], [false, true, true]);
+    assert_eq!(index.take_requests()[2].header("if-none-match"), "\"1\"");
+}
+
+#[test]
 fn newer_page_replaces_its_files_in_either_format() {
     let origins = Origins::start();
     let node = origins.node();
