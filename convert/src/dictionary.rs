@@ -1,7 +1,9 @@
 //! Chunk dictionaries: chunks in the blobs of other images, which a new blob need not store again.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 
+use nydus_rafs::blob::format::features;
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{BlobInfo, Bootstrap, Chunk, Digest, FormatError};
 
@@ -12,6 +14,13 @@ use crate::recipe::Recipe;
 mod generate;
 
 pub use generate::{DictionaryBuilder, SharedBlobs};
+
+/// The limit of RAFS v6.
+const MAX_BLOBS: usize = 254;
+/// The blobs of an earlier version that an image may name beyond one for each layer.
+const SPARE_BLOBS: usize = 32;
+/// An earlier version's blob is not named if that version uses less of it, in percent.
+const MIN_USE: u64 = 5;
 
 /// An error in using an image as a chunk dictionary.
 #[derive(Debug, thiserror::Error)]
@@ -45,6 +54,8 @@ pub struct Dictionary {
     blobs: Vec<DictionaryBlob>,
     /// Keyed by digest and plain length.
     chunks: HashMap<(Digest, u64), ChunkRef>,
+    /// It was made by [`DictionaryBuilder`] or by upstream's, and so is no link in a chain of versions.
+    is_generated: bool,
 }
 
 /// A blob of the dictionary.
@@ -54,6 +65,16 @@ pub struct DictionaryBlob {
     pub info: BlobInfo,
     /// The chunks that the dictionary's image refers to.
     pub chunks: Vec<Chunk>,
+}
+
+impl DictionaryBlob {
+    /// Returns the plain bytes of its listed chunks, each in whole blocks as in the blob's plain size.
+    fn used(&self) -> u64 {
+        self.chunks
+            .iter()
+            .map(|chunk| chunk.plain_len().next_multiple_of(4096))
+            .sum()
+    }
 }
 
 /// Checks that an image has the RAFS version and chunk size of `recipe`.
@@ -94,6 +115,8 @@ impl Dictionary {
                     "the chunk dictionary uses another digest algorithm; no chunks are shared"
                 );
             }
+            self.is_generated |= info.has(features::CHUNKDICT_GENERATED)
+                || image.lookup(image.root(), info.id.as_str().as_ref())?.is_some();
             let chunks = image.chunks(u16::try_from(index).unwrap_or(u16::MAX))?.all().to_vec();
             self.push(DictionaryBlob {
                 info: info.clone(),
@@ -101,6 +124,25 @@ impl Dictionary {
             });
         }
         Ok(())
+    }
+
+    /// Adds the blobs of `other` that an image of so many `layers` should name.
+    ///
+    /// Each version in a chain adds blobs to those of the one before. So those of which the least is used are left out,
+    /// and the new image stores their chunks again.
+    pub(crate) fn add_most_used(&mut self, other: &Self, layers: usize) {
+        let mut blobs = Vec::from_iter(other.blobs.iter().enumerate());
+        if !other.is_generated {
+            blobs.retain(|(_, blob)| blob.used() >= blob.info.plain_size / 100 * MIN_USE);
+            blobs.sort_by_cached_key(|(_, blob)| Reverse(blob.used()));
+            blobs.truncate((layers + SPARE_BLOBS).min(MAX_BLOBS.saturating_sub(layers)));
+            blobs.sort_by_key(|(position, _)| *position);
+        }
+        for (_, blob) in blobs {
+            if self.find(&blob.info).is_none() {
+                self.push(blob.clone());
+            }
+        }
     }
 
     fn push(&mut self, blob: DictionaryBlob) {

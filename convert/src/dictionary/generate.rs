@@ -17,7 +17,7 @@ use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::write::WriteError;
 use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk, ChunkIndex, Digest, Node, NodeId, NodeKind, Stat, Tree};
 
-use super::{DictionaryBlob, DictionaryError, check_compatible};
+use super::{DictionaryBlob, DictionaryError, MAX_BLOBS, check_compatible};
 use crate::bootstrap::{self, Blob, SpooledBootstrap, Style};
 use crate::recipe::Recipe;
 
@@ -25,9 +25,6 @@ use crate::recipe::Recipe;
 /// have no size.
 const UNUSABLE: u32 =
     features::ZRAN | features::SEPARATE | features::TARFS | features::EXTERNAL | features::CHUNKDICT_GENERATED;
-
-/// The limit of RAFS v6.
-const MAX_BLOBS: usize = 254;
 
 /// Collects the chunks of images, by blob.
 #[derive(Debug, Default)]

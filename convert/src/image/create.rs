@@ -210,6 +210,9 @@ fn toc_and_recipe(
     Ok((Some(toc), recipe))
 }
 
+/// The build of one layer does not know how many its image has.
+const ASSUMED_LAYERS: usize = 32;
+
 /// Loads the parent and the chunk dictionary, whose chunks are referenced and not stored again.
 fn load_known_chunks(
     request: &Request,
@@ -224,7 +227,9 @@ fn load_known_chunks(
     if let Some(path) = &request.dictionary {
         let image = open(path)?;
         let context = || format!("using {} as a chunk dictionary", path.display());
-        dictionary.add(&image, request.recipe).with_context(context)?;
+        let mut offered = Dictionary::default();
+        offered.add(&image, request.recipe).with_context(context)?;
+        dictionary.add_most_used(&offered, ASSUMED_LAYERS);
     }
     Ok((parent, Arc::new(dictionary)))
 }

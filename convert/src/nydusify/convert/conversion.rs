@@ -20,6 +20,7 @@ use super::assembly::{self, Parts, Prefetch};
 use super::cache::Cache;
 use super::profiles;
 use super::request::{Metrics, Request, VERIFY_FAILED, nanos, total_size};
+use crate::dictionary::Dictionary;
 use crate::layer::Rules;
 use crate::nydusify::copy;
 use crate::nydusify::source::base::Base;
@@ -94,6 +95,9 @@ impl Conversion<'_> {
         if let Some(file) = changes {
             append_changes(file, &mut inputs, &mut config)?;
         }
+        let mut dictionary = Dictionary::default();
+        dictionary.add_most_used(&self.build.dictionary, inputs.len());
+        self.build.dictionary = Arc::new(dictionary);
         let (base, below, mut checked) = self
             .base(nydus)
             .await

@@ -50,6 +50,53 @@ async fn dictionary_blobs_are_reused_and_copied() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn chain_of_releases_names_a_bounded_number_of_blobs() -> Result<()> {
+    if !met(NEEDS) {
+        return Ok(());
+    }
+    const LAYERS: usize = 20;
+    let fixture = Fixture::new("chain").await?;
+    let mut earlier: Vec<String> = Vec::new();
+    for release in 1..=6 {
+        let layer = |part: usize| {
+            // The first file of a layer is large, and stays. Each release adds a small one.
+            let size = |number| if number == 0 { 40_000 } else { 100 };
+            let entry = |number| {
+                file(
+                    format!("{part}-{number}"),
+                    format!("{part} {number}.").repeat(size(number)),
+                )
+            };
+            image::Layer::of(&Vec::from_iter((0..release).map(entry)))
+        };
+        let layers = (0..LAYERS).map(layer).collect::<Result<Vec<_>>>()?;
+        image::push(&fixture.client, "app", &release.to_string(), &layers, json!({})).await?;
+        let dictionary = format!("bootstrap:registry:{}/chain:nydus", fixture.registry.host);
+        let flags = ["--chunk-dict", &dictionary];
+        fixture.convert_from(
+            &format!("app:{release}"),
+            "chain",
+            if release > 1 { &flags } else { &[] },
+        )?;
+
+        let blobs = blob_names(&fixture.pulled("chain").await?)?;
+        ensure!(
+            blobs.len() <= 2 * LAYERS + 32,
+            "release {release} has {} blobs",
+            blobs.len()
+        );
+        ensure!(
+            earlier.iter().all(|blob| blobs.contains(blob)),
+            "a large file was stored again"
+        );
+        if release == 1 {
+            earlier = blobs;
+        }
+    }
+    Ok(())
+}
+
 /// Returns the sorted blob IDs of an image.
 fn blob_names(image: &Converted) -> Result<Vec<String>> {
     let mut names: Vec<_> = opened(&image.bootstrap)?
