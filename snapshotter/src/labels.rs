@@ -247,7 +247,7 @@ pub(crate) fn image(labels: &Labels) -> Option<&String> {
         .find(|value| !value.is_empty())
 }
 
-fn table(labels: &Labels) -> Option<Toc> {
+pub(crate) fn table(labels: &Labels) -> Option<Toc> {
     Some(Toc {
         layer: indexed_blob(labels)?,
         toc: toc_digest(labels)?,

@@ -16,13 +16,15 @@ use std::time::Duration;
 use std::{fs, io};
 
 use nydus_rafs::estargz::{self, EstargzError, FOOTER_SIZE};
+use nydus_registry::image::Manifest;
+use nydus_registry::registry::Reference;
 use nydus_registry::{Route, RouteOptions, SourceError, Urgency};
 use nydusd::config::{ConfigError, Template};
 
 use crate::auth::keychain::Keychain;
 use crate::blocking;
 use crate::daemons::template::{self, ConfigureError};
-use crate::labels::{Labels, Toc};
+use crate::labels::{self, Labels, Toc};
 
 /// The limit for one layer, during which containerd's call waits. After it, the layer is unpacked.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(10);
@@ -184,6 +186,28 @@ impl Indexer {
         tokio::time::timeout(INDEX_TIMEOUT, work)
             .await
             .unwrap_or(Err(IndexError::Late))
+    }
+
+    /// Indexes the layers of an image as its pull would, and keeps nothing. Returns how many of the lowest would be
+    /// lazy, and why the next would not, unless it has no TOC.
+    pub async fn rehearse(&self, image: &Reference, manifest: &Manifest) -> (usize, Option<IndexError>) {
+        let mut below: Option<TempBootstrap> = None;
+        for (count, layer) in manifest.layers.iter().enumerate() {
+            let mut labels = Labels::from_iter(layer.annotations.clone());
+            labels.insert(labels::IMAGE_REF.to_owned(), image.to_string());
+            labels.insert(labels::LAYER_DIGEST.to_owned(), layer.digest.clone());
+            let Some(table) = labels::table(&labels) else {
+                return (count, None);
+            };
+            match self
+                .index(&table, &labels, below.as_ref().map(TempBootstrap::bootstrap))
+                .await
+            {
+                Ok(bootstrap) => below = Some(bootstrap),
+                Err(error) => return (count, Some(error)),
+            }
+        }
+        (manifest.layers.len(), None)
     }
 
     /// Returns the TOC and the offset at which the layer's data ends.

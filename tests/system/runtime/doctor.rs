@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use axum::http::StatusCode;
 use nydus_test_support::registry::{MockRegistry, descriptor};
 use nydus_test_support::wait;
-use nydus_tests::image::{self, estargz, smoke};
+use nydus_tests::image::{self, estargz, rawtar, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::{Node, Setup};
 use nydus_tests::process::{Process, bin, nydusify, run};
@@ -158,6 +158,11 @@ async fn images(node: &Node, registry: &Registry, scratch: &Scratch) -> Result<(
         json!({}),
     )
     .await?;
+    // No RAFS image has chunks of this size, so the snapshotter unpacks the layer.
+    let uneven = estargz::layer(&rawtar::tar(&[rawtar::file("large", vec![1; 2_000_000])]), 1_000_000)?;
+    let good = estargz::layer(&tars[tars.len() - 1], 1 << 20)?;
+    image::push(&client, "app", "uneven", std::slice::from_ref(&uneven), json!({})).await?;
+    image::push(&client, "app", "partly", &[good, uneven], json!({})).await?;
     let name = |tag: &str| format!("{}/app:{tag}", registry.host);
     run(&mut nydusify(
         "convert",
@@ -166,7 +171,11 @@ async fn images(node: &Node, registry: &Registry, scratch: &Scratch) -> Result<(
         &scratch.path().join("work"),
     )?)?;
     run(nydusify("convert", &name("plain"), &name("both"), &scratch.path().join("work"))?.arg("--merge-platform"))?;
-    for (tag, format) in [("nydus", "(Nydus)\n"), ("estargz", "(eStargz)\n")] {
+    for (tag, format) in [
+        ("nydus", "(Nydus)\n"),
+        ("estargz", "(eStargz)\n"),
+        ("partly", "(its lower layers, eStargz)\n"),
+    ] {
         let report = doctor(node, Some(&name(tag)))?;
         ensure!(report.contains(&format!("loads lazily {format}")), "{report}");
     }
@@ -186,6 +195,7 @@ async fn images(node: &Node, registry: &Registry, scratch: &Scratch) -> Result<(
     ensure!(!report.contains("PROBLEM"), "{report}");
     for (image, problem, fix) in [
         (name("both"), "takes the original", "--merge-platform"),
+        (name("uneven"), "1000000 bytes", "nydusify convert"),
         (name("absent"), "404", "the tag"),
         (format!("{}/app:nydus", private.host), "401", "docker login"),
         (

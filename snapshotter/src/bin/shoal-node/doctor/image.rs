@@ -15,6 +15,7 @@ use nydus_snapshotter::config::Settings;
 use nydus_snapshotter::daemons::template;
 use nydus_snapshotter::labels::{IMAGE_REF, NYDUS_BOOTSTRAP, STARGZ_LAYER, TOC_DIGEST};
 use nydus_snapshotter::layout::Layout;
+use nydus_snapshotter::snapshots::estargz::{IndexError, Indexer};
 use nydus_snapshotter::snapshots::plain::NotLazy;
 use nydusd::config::Template;
 
@@ -161,9 +162,11 @@ async fn format(
         NotLazy::saved(&Layout::new(&config.root), digest),
         "check the snapshotter's root",
     )?;
-    if let Some(format) = estargz_format(image, selected, saved.as_ref(), settings).await {
-        return Some(format);
-    }
+    let estargz = estargz_format(image, selected, saved.as_ref(), route.is_some(), node, settings).await;
+    let estargz_failure = match found.check(estargz, "check the snapshotter's root and containerd")? {
+        Ok(format) => return Some(format),
+        Err(failure) => failure,
+    };
 
     // `detects` says whether the snapshotter looks for a Nydus image beside the plain one in an image index.
     let (_, detects) = settings.lazy_plain_images();
@@ -202,36 +205,83 @@ async fn format(
         );
         return None;
     }
+    if let Some((why, fix)) = estargz_failure {
+        found.problem(format!("{image} {verdict}: {why}"), fix);
+        return None;
+    }
     report_not_lazy(found, image, selected, settings, verdict, reason);
     None
 }
 
-/// Returns the name of the format if the image, or its lower layers, are read lazily as eStargz.
+/// Why the snapshotter unpacks an eStargz image that its settings would let be lazy, and the fix.
+type EstargzFailure = (String, String);
+
+/// Returns the name of the format if the image, or its lower layers, are read lazily as eStargz. Unless the image
+/// `is_readable`, only its pull can tell.
 async fn estargz_format(
     image: &Reference,
     selected: &Selected,
     saved: Option<&NotLazy>,
+    is_readable: bool,
+    node: &Node,
     settings: &Settings,
-) -> Option<&'static str> {
+) -> Result<Result<&'static str, Option<EstargzFailure>>> {
     let Selected { manifest, digest, .. } = selected;
     let config = &settings.config;
-    let is_estargz = manifest.layers.first().is_some_and(has_toc);
-    if is_estargz && config.estargz && services::program(config.nydus_image.as_deref(), "nydus-image").is_some() {
-        // Even eStargz is unpacked if containerd has the layers already, or a runtime handler has its own snapshotter.
-        let is_vetoed = matches!(saved, Some(NotLazy::Stored | NotLazy::ForeignHandler(_)))
-            || matches!(
-                settings.forecaster().forecast(None, image, digest, manifest).await,
-                Err(NotLazy::ForeignHandler(_))
-            );
-        if !is_vetoed {
-            return Some(if manifest.layers.iter().all(has_toc) {
-                "eStargz"
-            } else {
-                "its lower layers, eStargz"
-            });
-        }
+    let builder = services::program(config.nydus_image.as_deref(), "nydus-image");
+    if !manifest.layers.first().is_some_and(has_toc) || !config.estargz || builder.is_none() {
+        return Ok(Err(None));
     }
-    None
+
+    // Even eStargz is unpacked if containerd has the layers already, or a runtime handler has its own snapshotter.
+    let forecast = settings.forecaster().forecast(None, image, digest, manifest).await;
+    if matches!(saved, Some(NotLazy::Stored | NotLazy::ForeignHandler(_)))
+        || matches!(forecast, Err(NotLazy::ForeignHandler(_)))
+    {
+        return Ok(Err(None));
+    }
+
+    // The snapshotter saves a reason with the first layer that it unpacks.
+    let format = |is_whole| {
+        if is_whole {
+            "eStargz"
+        } else {
+            "its lower layers, eStargz"
+        }
+    };
+    if (saved.is_some() || !is_readable) && has_lazy_layers(node, manifest).await? {
+        return Ok(Ok(format(saved.is_none())));
+    }
+    let convert = format!("run `nydusify convert --source {image} --target-suffix=-nydus`, and use that image");
+    if !is_readable {
+        let why = "the snapshotter's log says why, at `an eStargz layer is unpacked`";
+        return Ok(Err(Some((why.to_owned(), convert))));
+    }
+
+    let scratch = tempfile::tempdir().context("creating a temporary directory")?;
+    let indexer = Indexer {
+        builder,
+        template: Template::load(&config.template)?,
+        work_dir: config.root.clone(),
+        skip_verify: config.skip_verify,
+        keychain: keychain(image, settings),
+        scratch: scratch.path().to_owned(),
+    };
+    Ok(match indexer.rehearse(image, manifest).await {
+        // The blob is missing or refused, which the read of a byte reports.
+        (0, Some(IndexError::Source(error))) if saved.is_none() && (error.is_missing() || error.is_denied()) => {
+            Ok(format(true))
+        }
+        (0, error) => Err(error.map(|error| (format!("as eStargz, {}", text::report(&error)), convert))),
+        _ if saved.is_some() => {
+            let fix = "it can be lazy now; remove the image from this node, and pull it again";
+            Err(Some((
+                "eStargz was off, or its registry failed".to_owned(),
+                fix.to_owned(),
+            )))
+        }
+        (count, _) => Ok(format(count == manifest.layers.len())),
+    })
 }
 
 /// Returns whether the image has layers that are lazy on this node already, and notes why it depends on them.
@@ -395,14 +445,20 @@ fn providers(settings: &Settings) -> Option<Providers> {
         .map(|[file, programs]| Providers::new(file, programs))
 }
 
-/// Opens the route that nydusd would get.
-fn route(image: &Reference, template: Template, settings: &Settings) -> Result<Route> {
-    let config = &settings.config;
+/// Returns the credentials that the snapshotter has for `image` without a pull.
+fn keychain(image: &Reference, settings: &Settings) -> Keychain {
     let keychain = Keychain::with_providers(providers(settings));
     // A mount would not wait for a slow provider, and ask it again later.
     if let Some(credential) = keychain.provided(image) {
         keychain.keep(image, credential.into());
     }
+    keychain
+}
+
+/// Opens the route that nydusd would get.
+fn route(image: &Reference, template: Template, settings: &Settings) -> Result<Route> {
+    let config = &settings.config;
+    let keychain = keychain(image, settings);
     let labels = [(IMAGE_REF.to_owned(), image.to_string())].into();
     let filled = template::fill(template, 0, &labels, &config.root, config.skip_verify, &keychain, None)?;
     let options = RouteOptions {
