@@ -155,7 +155,14 @@ async fn waits_and_restarts_once(node: &Machine) -> Result<()> {
     let starting = cri.create("starting", &image, &["/bin/sleep", "86400"]).await?;
     node.sh("shoal-node mirror --all --no-containerd")?;
     ensure_fails(node, "shoal-node doctor", "pulls past the mirror")?;
+    node.sh("systemctl kill --signal STOP registry-tls")?;
+    let (puller, pulled) = (cri.clone(), format!("{APP}:2"));
+    let pull = tokio::spawn(async move { puller.pull(&pulled).await });
+    node.until("ctr -n k8s.io leases ls | grep gc.expire")?;
     node.sh("systemd-run --unit install shoal-node install")?;
+    node.until("journalctl -u install | grep 'for images that are being pulled'")?;
+    node.sh("systemctl kill --signal CONT registry-tls")?;
+    pull.await??;
     node.until("journalctl -u install | grep 'for containers that are starting'")?;
     ensure!(take_starts(node)? == 0, "the restart has not waited");
     cri.launch(&starting).await?;

@@ -19,7 +19,9 @@ pub(crate) const CRI_NAMESPACE: &str = "k8s.io";
 /// A collection of garbage can hold containerd's database for long.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
-const LEASE: &str = "shoal-node";
+pub(crate) const LEASE: &str = "shoal-node";
+/// The label of a lease that ends by itself.
+pub(crate) const EXPIRY: &str = "containerd.io/gc.expire";
 
 /// A failed call.
 #[derive(Debug, thiserror::Error)]
@@ -56,7 +58,7 @@ pub(crate) fn found<T>(result: Result<T>) -> Result<Option<T>> {
 #[derive(Debug, Clone)]
 pub(crate) struct Client {
     connection: Connection,
-    socket: PathBuf,
+    pub(crate) socket: PathBuf,
     pub(crate) namespace: String,
 }
 
@@ -262,7 +264,7 @@ impl Client {
     pub(crate) async fn lease(&self) -> Result<Self> {
         self.release().await?;
         let expiry = humantime::format_rfc3339_seconds(SystemTime::now() + Duration::from_secs(86_400));
-        let labels = [("containerd.io/gc.expire".to_owned(), expiry.to_string())].into();
+        let labels = [(EXPIRY.to_owned(), expiry.to_string())].into();
         self.own::<()>(
             "leases.v1.Leases/Create",
             Lease {

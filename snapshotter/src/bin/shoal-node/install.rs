@@ -20,7 +20,7 @@ use crate::journal::{self, Change, Journal, Lock, Reader};
 use crate::kubelet::{self, Kubelet};
 use crate::providers::ProviderPaths;
 use crate::settings::{Dump, NYDUS, Stage};
-use crate::{Node, adopt, caveats, proxy, reload, retire, service};
+use crate::{Node, adopt, caveats, proxy, reload, retire, service, starts};
 
 pub(crate) const SNAPSHOTTER_UNIT: &str = "nydus-snapshotter.service";
 /// The snapshotter's key for containerd's socket.
@@ -287,6 +287,10 @@ impl<'a> Plan<'a> {
         };
         let reaches_snapshotter = self.reaches_snapshotter(running);
 
+        // A restart is due, and the images of running pulls have a say in how many.
+        if !reaches_snapshotter {
+            starts::wait(&client.clone().impatient()).await;
+        }
         let registers_first = !reaches_snapshotter
             && (running.is_none() || adopt::must_come_first(&client, &self.dump, &snapshotter.root).await?);
         let mut rest = None;
