@@ -7,6 +7,7 @@ pub mod image_service;
 pub(crate) mod image_sizes;
 mod images;
 pub mod metrics;
+pub(crate) mod refusals;
 pub(crate) mod refuted;
 pub mod server;
 pub mod system_api;

@@ -32,7 +32,7 @@ use crate::jobs;
 use crate::labels;
 pub(crate) use crate::meta::chain_id;
 use crate::meta::{Location, Meta, Repository, Sharers, Summary};
-use crate::names::name_of;
+use crate::names::{name_of, record_name};
 use crate::status::{SnapshotError, full_text};
 pub(crate) use descriptions::Description;
 pub(crate) use listing::{Listed, ScannedImage, Unlisted};
@@ -263,6 +263,17 @@ impl Repositories {
     pub(crate) async fn names(self: &Arc<Self>) -> HashMap<u64, BTreeSet<Name>> {
         self.refresh().await;
         lock(&self.names).clone()
+    }
+
+    /// Returns the topmost lazy snapshot of the image with this name, as of the last scan.
+    pub(crate) fn snapshot_of(&self, image: &Reference) -> Option<u64> {
+        let wanted = record_name(image);
+        let names = lock(&self.names);
+        let named = names
+            .iter()
+            .filter(|(_, names)| names.iter().any(|it| it.name == wanted));
+        // A snapshot is younger than its parent.
+        named.map(|(id, _)| *id).max()
     }
 
     /// Returns the chain IDs of each lazy image, by its ID in CRI.

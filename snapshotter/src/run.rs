@@ -20,6 +20,7 @@ use crate::api::grpc::Service;
 use crate::api::image_service::ImageService;
 use crate::api::image_sizes::ImageSizes;
 use crate::api::metrics::Metrics;
+use crate::api::refusals::Refusals;
 use crate::api::server::{self, BindError, SocketOwner};
 use crate::api::system_api::{self, Sources};
 use crate::auth::keychain::Keychain;
@@ -141,6 +142,7 @@ struct Components {
     daemons: Daemons,
     snapshots: Snapshots,
     sizes: Arc<ImageSizes>,
+    refusals: Arc<Refusals>,
     metrics: Arc<Metrics>,
 }
 
@@ -227,6 +229,7 @@ async fn start_components(settings: Settings) -> Result<Components> {
         cache,
     };
     let sizes = Arc::new(ImageSizes::new(sources.clone(), snapshots.clone()));
+    let refusals = Arc::new(Refusals::new(sources.clone()));
     tokio::spawn(crate::api::refuted::watch(sources.clone(), event_target));
     serve_http_apis(&config, sources, metrics_listener, system_listener).await?;
     Ok(Components {
@@ -235,6 +238,7 @@ async fn start_components(settings: Settings) -> Result<Components> {
         daemons,
         snapshots,
         sizes,
+        refusals,
         metrics,
     })
 }
@@ -246,6 +250,7 @@ fn image_service<const ALPHA: bool>(components: &Components) -> Option<ImageServ
     Some(
         service
             .with_sizes(&components.sizes)
+            .with_refusals(&components.refusals)
             .with_downloads(&components.snapshots),
     )
 }

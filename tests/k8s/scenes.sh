@@ -360,6 +360,31 @@ scene_rotation() {
   kubectl delete pod rotated bystander
 }
 
+# With default values, the pod of a rollout brings the changed password, also to the pods that were there before.
+scene_new_secret() {
+  local image=$private/renewed:1-nydus secret='imagePullSecrets: [{name: pull}]'
+  chart
+  lazy renewed 16 "$private"
+  PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
+  pod before n1 "$image" "$secret"; started before
+  trap 'set_password secret' EXIT
+  set_password changed
+  # One that may not pull and one with the old password start, but gain nothing.
+  kubectl run never --image "$image" --image-pull-policy Never --overrides '{"spec":{"nodeName":"n1"}}' -- sleep 1000
+  pod stale n1 "$image" "$secret"
+  started never stale
+  says ErrImageNeverPull kubectl describe pod never
+  says 'Failed to pull image' kubectl describe pod stale
+  fails 'Input/output error' kubectl exec stale -- dd if=/data of=/dev/null
+  PASSWORD=changed page guides/private-registries 'On Kubernetes' 1
+  pod after n1 "$image" "$secret"; started after
+  intact after; intact before
+  lacks 'Warning' kubectl get events --field-selector involvedObject.name=after,reason=Failed
+  pod later n1 "$image" "$secret"; started later
+  says 'already present' kubectl describe pod later
+  kubectl delete pod before never stale after later --grace-period 1
+}
+
 # Every 5 s the private registry gets a new account, which ends 20 s after the provider has first issued it.
 expire_passwords() {
   exec perl -e 'while (1) {

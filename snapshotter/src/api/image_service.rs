@@ -4,6 +4,7 @@
 //! kubelet (`--image-service-endpoint`) and crictl connect to the snapshotter's socket. Requests are forwarded byte for
 //! byte. The messages declare only the fields that are used, with the numbers of the published CRI.
 
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::pin::pin;
@@ -24,6 +25,7 @@ use tonic::transport::{Body, Channel, Endpoint, Uri};
 use tonic::{Code, Status};
 
 use super::image_sizes::{self, ImageSizes};
+use super::refusals::Refusals;
 use crate::auth::keychain::{Keychain, Offer};
 use crate::labels::PullSecret;
 use crate::snapshots::Snapshots;
@@ -36,6 +38,8 @@ const PREFIX: usize = 5;
 /// How long a pull waits for the check of its secret. The check then goes on beside the pull, which needs more requests
 /// before it unpacks.
 const CHECK_HEAD_START: Duration = Duration::from_secs(4);
+/// kubelet annotates each pod with the nanosecond at which it has first seen it.
+const POD_SEEN: &str = "kubernetes.io/config.seen";
 
 #[derive(Clone, PartialEq, Message)]
 struct PullImage {
@@ -69,6 +73,17 @@ struct ImageStatus {
 struct ImageSpec {
     #[prost(string, tag = "1")]
     image: String,
+    #[prost(map = "string, string", tag = "2")]
+    annotations: HashMap<String, String>,
+}
+
+impl ImageSpec {
+    /// Identifies the pod for which kubelet decides about a pull, or pulls.
+    ///
+    /// kubelet also asks for an image's user, and takes root if the image is absent then. That call names no pod.
+    fn pod(&self) -> Option<String> {
+        self.annotations.get(POD_SEEN).cloned()
+    }
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -92,6 +107,7 @@ pub struct ImageService<const ALPHA: bool> {
     keychain: Keychain,
     sizes: Option<Arc<ImageSizes>>,
     snapshots: Option<Snapshots>,
+    refusals: Option<Arc<Refusals>>,
 }
 
 impl NamedService for ImageService<false> {
@@ -112,6 +128,7 @@ impl<const ALPHA: bool> ImageService<ALPHA> {
             keychain,
             sizes: None,
             snapshots: None,
+            refusals: None,
         }
     }
 
@@ -119,6 +136,14 @@ impl<const ALPHA: bool> ImageService<ALPHA> {
     pub(crate) fn with_downloads(self, snapshots: &Snapshots) -> Self {
         Self {
             snapshots: Some(snapshots.clone()),
+            ..self
+        }
+    }
+
+    /// Makes a new pod pull an image whose registry refuses the secrets that the node has.
+    pub(crate) fn with_refusals(self, refusals: &Arc<Refusals>) -> Self {
+        Self {
+            refusals: Some(refusals.clone()),
             ..self
         }
     }
@@ -146,10 +171,11 @@ impl<const ALPHA: bool> Service<Request<Body>> for ImageService<ALPHA> {
             keychain,
             sizes,
             snapshots,
+            refusals,
         } = self.clone();
         let call = async move {
             let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
-            let response = forward(containerd, &keychain, snapshots, request).await?;
+            let response = forward(containerd, &keychain, snapshots, refusals, request).await?;
             match (sizes, method.as_str()) {
                 (Some(sizes), "ListImages" | "StreamImages") => {
                     sizes.refresh().await;
@@ -216,6 +242,7 @@ async fn forward(
     channel: Channel,
     keychain: &Keychain,
     snapshots: Option<Snapshots>,
+    refusals: Option<Arc<Refusals>>,
     request: Request<Body>,
 ) -> Result<Response<BoxBody>, Status> {
     let (parts, mut body) = request.into_parts();
@@ -225,11 +252,13 @@ async fn forward(
     } else {
         None
     };
-    let inspected = if parts.uri.path().ends_with("/ImageStatus") {
-        inspected_image(&bytes)
-    } else {
-        None
-    };
+    let is_status = parts.uri.path().ends_with("/ImageStatus");
+    // A pull begins with the same field.
+    let spec = decode::<ImageStatus>(&bytes).and_then(|request| request.image);
+    let pod = spec.as_ref().and_then(ImageSpec::pod);
+    let inspected = spec
+        .filter(|_| is_status)
+        .and_then(|spec| spec.image.parse::<Reference>().ok());
     let call = Call {
         channel,
         parts,
@@ -238,15 +267,31 @@ async fn forward(
 
     if let Some((image, secret, namespace)) = pulled {
         let offer = keychain.offer(&namespace, &image, secret.unwrap_or(PullSecret::ANONYMOUS));
-        return pull(snapshots.as_ref(), &image, offer, &call).await;
+        let response = pull(snapshots.as_ref(), &image, offer, &call).await?;
+        if let Some(refusals) = refusals.filter(|_| !is_error(&response)) {
+            refusals.note_pull(pod.as_deref(), &image);
+        }
+        return Ok(response);
     }
     let response = call.send().await?;
-    if let Some((snapshots, image)) = snapshots.zip(inspected) {
-        // An image with an unfinished download is reported as absent, so that kubelet pulls it again.
-        let unfinished = snapshots.downloads().unfinished();
-        if unfinished.is_marked(&image).await.map_err(failure)? {
-            return Ok(absent_image());
-        }
+    let Some((snapshots, image)) = snapshots.zip(inspected) else {
+        return Ok(response);
+    };
+
+    // An image with an unfinished download or a refused secret is reported as absent, so that kubelet pulls it again.
+    if snapshots
+        .downloads()
+        .unfinished()
+        .is_marked(&image)
+        .await
+        .map_err(failure)?
+    {
+        return Ok(absent_image());
+    }
+    if let Some((refusals, pod)) = refusals.zip(pod)
+        && refusals.must_pull(&pod, &image).await
+    {
+        return Ok(absent_image());
     }
     Ok(response)
 }
@@ -390,10 +435,6 @@ fn decode<M: Message + Default>(frame: &[u8]) -> Option<M> {
     M::decode(message).ok()
 }
 
-fn inspected_image(frame: &[u8]) -> Option<Reference> {
-    decode::<ImageStatus>(frame)?.image?.image.parse().ok()
-}
-
 /// Returns the image and the credential of a pull, and the namespace of its pod.
 fn pull_request(frame: &[u8]) -> Option<(Reference, Option<PullSecret>, String)> {
     let PullImage {
@@ -441,6 +482,7 @@ mod tests {
     fn found(auth: Auth) -> Option<PullSecret> {
         let image = ImageSpec {
             image: "r.example/a:1".to_owned(),
+            ..ImageSpec::default()
         };
         let message = PullImage {
             image: Some(image),

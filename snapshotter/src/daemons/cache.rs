@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use super::Report;
 use super::daemon::{Daemon, State, image_at};
 use crate::jobs;
-use crate::meta::Meta;
+use crate::meta::{Instance, Meta};
 use crate::repositories::Repositories;
 use crate::status::SnapshotError;
 use crate::{blocking, labels};
@@ -115,6 +115,20 @@ impl CacheReports {
         reports: &[(String, FullCacheReport)],
     ) -> Result<BTreeMap<String, Completeness>, SnapshotError> {
         let mut all = BTreeMap::new();
+        for (instance, own) in self.by_instance(reports)? {
+            let name = instance.image.unwrap_or_else(|| format!("snapshot {}", instance.id));
+            let worst = all.entry(name).or_insert(own);
+            *worst = own.min(*worst);
+        }
+        Ok(all)
+    }
+
+    /// The same for each mounted image. Blocks.
+    pub(crate) fn by_instance(
+        &self,
+        reports: &[(String, FullCacheReport)],
+    ) -> Result<Vec<(Instance, Completeness)>, SnapshotError> {
+        let mut all = Vec::new();
         for (daemon, report) in reports {
             for (mountpoint, is_complete) in report.directories.iter().flat_map(|directory| &directory.complete) {
                 let Some((instance, _)) = image_at(&self.meta, daemon, mountpoint)? else {
@@ -125,9 +139,7 @@ impl CacheReports {
                     false if report.cannot_complete.contains_key(mountpoint) => Completeness::Blocked,
                     false => Completeness::Lazy,
                 };
-                let name = instance.image.unwrap_or_else(|| format!("snapshot {}", instance.id));
-                let worst = all.entry(name).or_insert(own);
-                *worst = own.min(*worst);
+                all.push((instance, own));
             }
         }
         Ok(all)

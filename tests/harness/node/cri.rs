@@ -16,6 +16,16 @@ mod message {
     pub(super) struct ImageSpec {
         #[prost(string, tag = "1")]
         pub(super) image: String,
+        #[prost(map = "string, string", tag = "2")]
+        pub(super) annotations: std::collections::HashMap<String, String>,
+    }
+    impl ImageSpec {
+        pub(super) fn of(image: &str) -> Self {
+            Self {
+                image: image.to_owned(),
+                ..Self::default()
+            }
+        }
     }
     #[derive(Clone, PartialEq, Message)]
     pub(super) struct PullImage {
@@ -322,9 +332,7 @@ impl Cri {
 
     async fn pull_with(&self, image: &str, auth: Option<message::Auth>) -> Result<()> {
         let request = message::PullImage {
-            image: Some(message::ImageSpec {
-                image: image.to_owned(),
-            }),
+            image: Some(message::ImageSpec::of(image)),
             auth,
         };
         let response: message::ImageRef = self.call("ImageService", "PullImage", request).await?;
@@ -374,7 +382,7 @@ impl Cri {
         let log = format!("{name}.log");
         let config = message::ContainerConfig {
             metadata: Some(message::ContainerMetadata { name: name.into() }),
-            image: Some(message::ImageSpec { image: image.into() }),
+            image: Some(message::ImageSpec::of(image)),
             command: command.iter().map(|word| (*word).to_owned()).collect(),
             log_path: log.clone(),
             linux: Some(message::LinuxContainer {
@@ -501,12 +509,22 @@ impl Cri {
         Ok(found.with_context(|| format!("{image} is not listed"))?.size)
     }
 
-    /// Whether kubelet would start a pod of `image` without a pull.
+    /// Whether the image is present for a caller that names no pod, as when kubelet asks for the image's user.
     pub async fn has_image(&self, image: &str) -> Result<bool> {
+        self.is_present(message::ImageSpec::of(image)).await
+    }
+
+    /// Whether kubelet would start `pod` without a pull.
+    pub async fn has_image_for(&self, pod: &str, image: &str) -> Result<bool> {
+        let mut spec = message::ImageSpec::of(image);
+        spec.annotations
+            .insert("kubernetes.io/config.seen".to_owned(), pod.to_owned());
+        self.is_present(spec).await
+    }
+
+    async fn is_present(&self, image: message::ImageSpec) -> Result<bool> {
         let request = message::PullImage {
-            image: Some(message::ImageSpec {
-                image: image.to_owned(),
-            }),
+            image: Some(image),
             auth: None,
         };
         let status: message::Images = self.call("ImageService", "ImageStatus", request).await?;
@@ -516,9 +534,7 @@ impl Cri {
     /// Removes an image.
     pub async fn remove_image(&self, image: &str) -> Result<()> {
         let request = message::PullImage {
-            image: Some(message::ImageSpec {
-                image: image.to_owned(),
-            }),
+            image: Some(message::ImageSpec::of(image)),
             auth: None,
         };
         let _: message::Empty = self.call("ImageService", "RemoveImage", request).await?;

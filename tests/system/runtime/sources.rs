@@ -391,6 +391,44 @@ async fn shared_estargz_layers_use_every_repository() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn new_pod_brings_its_secret_after_a_rotation() -> Result<()> {
+    if !met(CONTAINERD) {
+        return Ok(());
+    }
+    let fixture = Fixture::with_image("rotation").await?;
+    let private = fixture.proxy(Some("unused")).await?;
+    private.set_valid("old", true);
+    let setup = Setup {
+        image_service: true,
+        ..fixture.setup(&private)?
+    };
+    let node = fixture.node(&setup, &fixture.proxy(None).await?)?;
+    let kubelet = image_service(&node).await?;
+    let image = name(&private, "app:1");
+    kubelet.pull_as(&image, USER, "old").await?;
+    let container = Container::start(&node, &image, "rotation")?;
+    node.settle()?;
+
+    // No read has failed yet.
+    private.set_valid("old", false);
+    private.set_valid("new", true);
+    ensure!(!kubelet.has_image_for("stale", &image).await?);
+    ensure!(kubelet.has_image(&image).await?, "its containers would run as root");
+    ensure!(kubelet.pull_as(&image, USER, "old").await.is_err());
+    ensure!(
+        kubelet.has_image_for("stale", &image).await?,
+        "the pod would never start"
+    );
+    ensure!(container.read(&node, 0).is_err(), "a stale secret has opened the image");
+
+    ensure!(!kubelet.has_image_for("valid", &image).await?);
+    kubelet.pull_as(&image, USER, "new").await?;
+    container.read_from(&node, 0, &private)?;
+    ensure!(kubelet.has_image_for("later", &image).await?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn kubelet_secret_survives_restart_before_mount() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
