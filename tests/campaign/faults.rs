@@ -61,6 +61,11 @@ impl ActiveFault {
                     .store_faults()
                     .set(ResponseFault::Truncated(usize::try_from(rng.below(64 << 10))?));
             }
+            Kind::ShortBodies => {
+                proxy
+                    .store_faults()
+                    .set(ResponseFault::EndsEarly(usize::try_from(rng.below(64 << 10))?));
+            }
             Kind::SlowBodies => proxy
                 .store_faults()
                 .set(ResponseFault::Slow((16 << 10) + rng.below(128 << 10))),
@@ -158,6 +163,12 @@ impl ActiveFault {
                 testbed.evictor.evict_all();
                 testbed.evictor.set_mode(Mode::FillDisk);
             }
+            Kind::ImageCollected => {
+                testbed.evictor.set_mode(Mode::Idle);
+                testbed.read_image()?;
+                testbed.collect_image().await?;
+                testbed.evictor.set_mode(Mode::FillDisk);
+            }
             Kind::CacheCut => testbed.evictor.evict_all(),
             Kind::CacheHoles => {
                 testbed.evictor.set_mode(Mode::Idle);
@@ -191,7 +202,7 @@ impl ActiveFault {
         match self.fault.kind {
             Kind::AllSourcesGone => errors > 0,
             kind if kind.kills_nydusd() => correct > 0,
-            Kind::ReadersSignalled | Kind::CacheDamaged => correct > 0,
+            Kind::ReadersSignalled | Kind::CacheDamaged | Kind::ImageCollected => correct > 0,
             Kind::SnapshotterKilled | Kind::ContainerdKilled | Kind::CacheFull | Kind::CacheCut | Kind::CacheHoles => {
                 counted && correct > 0
             }
@@ -212,6 +223,7 @@ impl ActiveFault {
             | Kind::ServerErrors
             | Kind::TooManyRequests
             | Kind::CutBodies
+            | Kind::ShortBodies
             | Kind::SlowBodies
             | Kind::WrongLengths
             | Kind::WrongBytes
@@ -233,6 +245,7 @@ impl ActiveFault {
             | Kind::SnapshotterKilled
             | Kind::ContainerdKilled
             | Kind::CacheFull
+            | Kind::ImageCollected
             | Kind::CacheCut
             | Kind::CacheHoles
             | Kind::CacheDamaged => counters.blobs.load(Ordering::Relaxed),
@@ -250,6 +263,7 @@ impl ActiveFault {
             | Kind::ServerErrors
             | Kind::TooManyRequests
             | Kind::CutBodies
+            | Kind::ShortBodies
             | Kind::SlowBodies
             | Kind::WrongLengths
             | Kind::WrongBytes
@@ -266,6 +280,12 @@ impl ActiveFault {
             }
             Kind::SnapshotterKilled | Kind::NydusdAndSnapshotterKilled => testbed.node.restart_snapshotter()?,
             Kind::ContainerdKilled => testbed.node.containerd.restart()?,
+            Kind::ImageCollected => {
+                let read = testbed.read_image();
+                testbed.restore_image()?;
+                testbed.evictor.set_mode(Mode::Evict);
+                read?;
+            }
             Kind::CacheFull | Kind::CacheHoles | Kind::CacheDamaged => testbed.evictor.set_mode(Mode::Evict),
             Kind::TokensRevoked
             | Kind::NydusdKilled

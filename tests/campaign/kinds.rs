@@ -11,6 +11,7 @@ pub(crate) enum Kind {
     ServerErrors,
     TooManyRequests,
     CutBodies,
+    ShortBodies,
     SlowBodies,
     WrongLengths,
     WrongBytes,
@@ -32,6 +33,7 @@ pub(crate) enum Kind {
     SnapshotterKilled,
     ContainerdKilled,
     CacheFull,
+    ImageCollected,
     CacheCut,
     CacheHoles,
     CacheDamaged,
@@ -46,6 +48,7 @@ impl Kind {
         Self::ServerErrors,
         Self::TooManyRequests,
         Self::CutBodies,
+        Self::ShortBodies,
         Self::SlowBodies,
         Self::WrongLengths,
         Self::WrongBytes,
@@ -67,6 +70,7 @@ impl Kind {
         Self::SnapshotterKilled,
         Self::ContainerdKilled,
         Self::CacheFull,
+        Self::ImageCollected,
         Self::CacheCut,
         Self::CacheHoles,
         Self::CacheDamaged,
@@ -81,6 +85,7 @@ impl Kind {
             Self::ServerErrors => "5xx",
             Self::TooManyRequests => "429 with Retry-After",
             Self::CutBodies => "bodies truncated",
+            Self::ShortBodies => "bodies without a length end early",
             Self::SlowBodies => "bodies slow",
             Self::WrongLengths => "wrong lengths",
             Self::WrongBytes => "wrong bytes from all sources",
@@ -102,6 +107,7 @@ impl Kind {
             Self::SnapshotterKilled => "snapshotter killed",
             Self::ContainerdKilled => "containerd killed",
             Self::CacheFull => "cache disk full",
+            Self::ImageCollected => "image deleted and collected, on a full disk",
             Self::CacheCut => "cache files truncated",
             Self::CacheHoles => "holes in cache files",
             Self::CacheDamaged => "cache damaged under a dead nydusd",
@@ -113,6 +119,8 @@ impl Kind {
         let (shortest, longest) = match self {
             // More than half of nydusd's deadline, which is the limit of a read through the page cache.
             Self::AllSourcesGone => (11_000, 12_000),
+            // Several rounds of nydusd's evictor.
+            Self::ImageCollected => (4_000, 5_000),
             // More than nydusd's timeout for a silent mirror.
             Self::MirrorWedged => (6_000, 7_000),
             _ if self.kills_nydusd() => (200, 600),
@@ -136,6 +144,7 @@ impl Kind {
                     | Self::SnapshotterKilled
                     | Self::ContainerdKilled
                     | Self::CacheFull
+                    | Self::ImageCollected
                     | Self::CacheCut
                     | Self::CacheHoles
             )

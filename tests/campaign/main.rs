@@ -125,7 +125,8 @@ async fn campaign(cli: &Cli, seed: u64, logs: &Path) -> Result<()> {
     // A dedicated nydusd cannot mount further images.
     let possible = |kind: &Kind| !(*dedicated && *kind == Kind::NydusdKilledDuringMounts);
     // The filler would count as cache.
-    let fits_quota = |kind: &Kind| !*quota || !(kind.allows_errors() || *kind == Kind::CacheFull);
+    let fits_quota =
+        |kind: &Kind| !*quota || !(kind.allows_errors() || matches!(kind, Kind::CacheFull | Kind::ImageCollected));
     let fits_erofs = |kind: &Kind| !*erofs || kind.kills_nydusd();
     let kinds: Vec<Kind> = Kind::ALL
         .iter()

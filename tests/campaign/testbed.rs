@@ -9,13 +9,16 @@ use nix::mount::{MsFlags, mount};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_host::sync::lock;
+use nydus_rafs::Algorithm;
 use nydus_test_support::wait;
+use nydus_tests::image;
 use nydus_tests::node::cri::{Container, Cri};
 use nydus_tests::node::{Node, Setup};
-use nydus_tests::process::bin;
-use nydus_tests::registry::fixture::Fixture;
+use nydus_tests::process::{bin, run};
+use nydus_tests::registry::fixture::{Fixture, REPOSITORY};
 use nydus_tests::scratch::mounts_below;
 use nydusd::failover::{HolderClient, HolderStatus};
+use std::process::Command;
 use tokio::task::JoinHandle;
 
 use crate::cache_evictor::CacheEvictor;
@@ -119,6 +122,35 @@ impl Testbed {
 
     pub(crate) fn cache(&self) -> PathBuf {
         self.node.dir.join("cache")
+    }
+
+    /// Reads every file of the image past the page cache.
+    pub(crate) fn read_image(&self) -> Result<()> {
+        let image = self.shared.paths.read().expect("no reader panics").rafs.clone();
+        let mut read = Command::new("sh");
+        read.arg("-c")
+            .arg(r#"find "$0" -type f | xargs -I{} dd if={} of=/dev/null bs=1M iflag=direct status=none"#);
+        run(read.arg(image)).map(drop).context("reading the whole image")
+    }
+
+    /// Deletes the image's manifest and has the registry collect its blobs, as a retention rule does.
+    pub(crate) async fn collect_image(&self) -> Result<()> {
+        self.copy_storage("data", "kept")?;
+        let registry = &self.fixture.registry;
+        let client = image::client(&registry.host)?;
+        let manifest = client.manifest(REPOSITORY, "nydus").await?;
+        let digest = format!("sha256:{}", Algorithm::Sha256.digest(&manifest.bytes));
+        client.delete_manifest(REPOSITORY, &digest).await?;
+        registry.collect_garbage()
+    }
+
+    pub(crate) fn restore_image(&self) -> Result<()> {
+        self.copy_storage("kept", "data")
+    }
+
+    fn copy_storage(&self, from: &str, to: &str) -> Result<()> {
+        let registry = self.fixture.scratch.path().join("registry");
+        run(Command::new("cp").args(["-aT", from, to]).current_dir(registry)).map(drop)
     }
 
     /// Kills every nydusd, waiting until at least one runs.

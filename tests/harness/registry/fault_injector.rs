@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use axum::body::{Body, Bytes};
-use axum::http::header::{CONTENT_LENGTH, RETRY_AFTER, USER_AGENT};
+use axum::http::header::{CONTENT_LENGTH, CONTENT_RANGE, RETRY_AFTER, USER_AGENT};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
@@ -28,6 +28,8 @@ pub enum ResponseFault {
     RetryAfter(u64),
     /// The body fails after this many bytes.
     Truncated(usize),
+    /// A 200 without a length, whose body ends properly after this many bytes.
+    EndsEarly(usize),
     /// The body is limited to this many bytes per second.
     Slow(u64),
     /// No response.
@@ -121,6 +123,7 @@ impl FaultInjector {
             }
             ResponseFault::None => response.await,
             ResponseFault::Truncated(after) => with_body(response.await, |body| truncate(body, after)),
+            ResponseFault::EndsEarly(after) => end_early(response.await, after),
             ResponseFault::Flipped(_) => with_body(response.await, |body| body.map_ok(flip)),
             ResponseFault::Slow(rate) => {
                 let current = self.current.subscribe();
@@ -163,6 +166,19 @@ fn truncate(
         let part = part.slice(..part.len().min(left));
         left -= part.len();
         Ok(part)
+    })
+}
+
+/// Answers as a gateway does whose backend has died.
+fn end_early(mut response: Response, after: usize) -> Response {
+    if !response.status().is_success() {
+        return response;
+    }
+    *response.status_mut() = StatusCode::OK;
+    response.headers_mut().remove(CONTENT_LENGTH);
+    response.headers_mut().remove(CONTENT_RANGE);
+    with_body(response, |body| {
+        truncate(body, after).take_while(|part| std::future::ready(part.is_ok()))
     })
 }
 

@@ -13,6 +13,11 @@ fn nydusd_kills_are_invisible_to_readers() -> Result<()> {
 }
 
 #[test]
+fn collected_image_and_short_bodies_leave_no_failure() -> Result<()> {
+    run_campaign(&["--only", "collected,end early", "--seconds", "1", "--limit", "120"])
+}
+
+#[test]
 #[ignore = "slow: takes a minute or more"]
 fn kills_are_invisible_on_erofs() -> Result<()> {
     run_campaign(&["--erofs", "--pace", "20", "--seconds", "5", "--limit", "120"])
