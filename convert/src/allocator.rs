@@ -2,9 +2,6 @@
 
 #![expect(unsafe_code, reason = "the allocator is asked through the C library")]
 
-#[deprecated]
-pub use self::{limit_malloc_arenas as be_modest, trim_heap as give_back};
-
 /// By default each thread has an arena, and each arena retains buffers of every size. Threads still cache a few small
 /// blocks.
 const MAX_ARENAS: u8 = 1;

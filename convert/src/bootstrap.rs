@@ -9,8 +9,6 @@ use nydus_rafs::write::{self, WriteError};
 use nydus_rafs::{BlobId, BlobInfo, Chunk, Digest, NodeId, NodeKind, Tree};
 use tempfile::{SpooledTempFile, spooled_tempfile_in};
 
-#[deprecated]
-pub use self::{SpooledBootstrap as Written, with_id as named};
 use crate::hashing::Hashing;
 use crate::recipe::Recipe;
 use crate::tree::nodes;

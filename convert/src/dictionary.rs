@@ -7,8 +7,6 @@ use nydus_rafs::blob::format::features;
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{BlobInfo, Bootstrap, Chunk, Digest, FormatError};
 
-#[deprecated]
-pub use self::{DictionaryBlob as KnownBlob, DictionaryBuilder as Gathering, SharedBlobs as Common};
 use crate::recipe::Recipe;
 
 mod generate;

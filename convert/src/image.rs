@@ -8,7 +8,6 @@ pub(crate) mod contents;
 mod copy;
 pub mod create;
 pub mod export;
-#[doc(hidden)]
 pub mod index;
 pub mod inspect;
 pub mod merge;

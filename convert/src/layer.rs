@@ -15,8 +15,6 @@ use std::ffi::OsStr;
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{Bootstrap, FormatError, Node, NodeId, NodeKind, Stat, Tree};
 
-#[deprecated]
-pub use self::EntryError as Refusal;
 use crate::layer::history::History;
 pub use crate::pack::BodyId;
 use crate::path::PathError;

@@ -9,7 +9,6 @@ pub mod allocator;
 pub mod bootstrap;
 mod bundle;
 pub mod chunk_size;
-mod compat;
 pub mod dictionary;
 mod gzip;
 mod hashing;
@@ -27,5 +26,3 @@ pub mod tar;
 mod tree;
 pub mod verify;
 mod zran;
-
-pub use compat::*;

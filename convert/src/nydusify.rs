@@ -17,15 +17,3 @@ mod transfer;
 
 pub use self::convert::{dictionary, reverse};
 pub use self::transfer::{fetch, layout, location, progress, store};
-
-/// The former path of [`crate::nydusify::dictionary`].
-#[deprecated = "use `nydusify::dictionary`"]
-pub mod known {
-    pub use crate::nydusify::dictionary::{ChunkDict as Known, ChunkDictRef as Named};
-}
-
-/// The former path of [`crate::nydusify::location`].
-#[deprecated = "use `nydusify::location`"]
-pub mod place {
-    pub use crate::nydusify::location::{Location as Place, LocationError as PlaceError};
-}

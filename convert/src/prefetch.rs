@@ -4,6 +4,3 @@ pub mod file_list;
 pub mod patterns;
 pub mod predict;
 pub(crate) mod profile;
-
-#[deprecated = "use `prefetch::patterns`"]
-pub use self::patterns::{directory, read};

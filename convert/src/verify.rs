@@ -15,8 +15,6 @@ use nydus_rafs::blob::table::BlobTable;
 use nydus_rafs::verified::{ChunkError, Decoder};
 use nydus_rafs::{Algorithm, Attr, BlobInfo, Bootstrap, Chunk, ChunkTable, Digest, Extent, FormatError, Ino, Kind};
 
-#[deprecated]
-pub use self::{CompareMode as Rigour, VerifiedBlob as Sound};
 pub use crate::overlay::Contents;
 use crate::pack::{BodyDigest, fold};
 

@@ -2,14 +2,11 @@
 //! `nydusctl`.
 
 pub mod address;
-#[doc(hidden)]
 pub mod cache;
 pub mod client;
 pub mod erofs;
-#[doc(hidden)]
 pub mod failures;
 pub mod types;
 
-pub use crate::compat::api::*;
 pub use client::{Client, ClientError};
 pub use types::{DaemonInfo, DaemonState, ErrorBody, FsType, MountRequest};

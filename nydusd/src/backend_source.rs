@@ -20,7 +20,7 @@ use std::time::Duration;
 use hyper::{Method, StatusCode};
 use nydus_host::sync::lock;
 use nydus_registry::route::{Alternative, Candidates, Equivalent};
-use nydus_registry::{Config, Credential, CredentialSource, hosts};
+use nydus_registry::{Backend, Credential, CredentialSource, hosts};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -70,7 +70,7 @@ impl std::str::FromStr for BackendSource {
 #[derive(Deserialize)]
 struct AlternativeEntry {
     #[serde(flatten)]
-    backend: Config,
+    backend: Backend,
     blobs: Option<Vec<String>>,
     repository: Option<String>,
     #[serde(default)]
@@ -231,7 +231,6 @@ impl ImageClient {
 }
 
 /// Parses the list of alternatives, which the snapshotter also uses for its own reads.
-#[doc(hidden)]
 pub fn alternatives(
     list: Value,
     credentials_of: impl Fn(String) -> CredentialSource,
@@ -256,7 +255,6 @@ pub fn alternatives(
 }
 
 /// Parses the credentials to try on a missing blob.
-#[doc(hidden)]
 pub fn candidates(list: &Value) -> Result<Candidates, String> {
     let credentials = list["sections"]
         .as_array()
@@ -271,7 +269,6 @@ pub fn candidates(list: &Value) -> Result<Candidates, String> {
 }
 
 /// Extracts the credential from a backend section.
-#[doc(hidden)]
 pub fn credential(section: &Value) -> Result<Credential, String> {
     let text = |key: &str| {
         section["config"][key]

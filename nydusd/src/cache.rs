@@ -44,7 +44,6 @@ pub(crate) use blob::{Fill, Stored};
 pub(crate) use claim::{Claim, ClaimResult, DemandSignal, InflightChunk};
 pub(crate) use directory::CacheDir;
 pub use directory::CacheError;
-#[doc(hidden)]
 pub use directory::donors::SIBLING;
 pub(crate) use directory::donors::{Donors, Wanted};
 pub(crate) use directory::eviction::{Availability, Images};

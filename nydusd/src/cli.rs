@@ -12,7 +12,6 @@ use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 
 use crate::backend_source::BackendSource;
 use crate::build;
-pub use crate::compat::cli::*;
 
 /// Mount Nydus images with FUSE, and fetch their chunks on demand.
 #[derive(Debug, Clone, Parser)]

@@ -180,15 +180,15 @@ impl Prefetch {
     };
 }
 
-/// The configuration of one mounted image. The released type of its backend has no object stores; [`AnyConfig`] has.
+/// The configuration of one mounted image.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Config<B = nydus_registry::Config> {
+pub struct Config {
     /// The dialect of the document.
     pub dialect: Dialect,
     /// Identifies the instance in the cache metrics.
     pub id: String,
     /// The source of blobs.
-    pub backend: B,
+    pub backend: Backend,
     /// Passed through and not used.
     pub external_backends: Vec<Value>,
     /// The chunk cache.
@@ -197,38 +197,20 @@ pub struct Config<B = nydus_registry::Config> {
     pub rafs: Rafs,
     /// The deadline of a cold read (5 to 100 s).
     pub read_deadline: Duration,
+    /// The keys that only Shoal has.
+    pub extensions: Extensions,
 }
-
-/// A configuration with a backend of any type.
-pub type AnyConfig = Config<Backend>;
 
 /// A configuration and the unknown keys of its document.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Parsed<B = nydus_registry::Config> {
+pub struct Parsed {
     /// The configuration.
-    pub config: Config<B>,
+    pub config: Config,
     /// Paths of the unknown keys.
     pub ignored: Vec<String>,
 }
 
-impl Parsed<Backend> {
-    /// Fails for an object store.
-    fn released(self) -> Result<Parsed, ConfigError> {
-        let key = if self.config.dialect == Dialect::V1 {
-            "device.backend.type"
-        } else {
-            "backend.type"
-        };
-        let backend = nydus_registry::Config::try_from(self.config.backend.clone());
-        let backend = backend.map_err(|error| ConfigError::key(key, error.to_string()))?;
-        Ok(Parsed {
-            config: self.config.map(|_| backend),
-            ignored: self.ignored,
-        })
-    }
-}
-
-impl<B: Clone + Into<Backend>> Parsed<B> {
+impl Parsed {
     /// Logs a warning for each ignored key, and for unverified certificates. The store warns about unverified chunks.
     pub fn warn(&self) {
         for key in &self.ignored {
@@ -243,13 +225,8 @@ impl<B: Clone + Into<Backend>> Parsed<B> {
     }
 }
 
-/// Like [`parse_any`], but refuses an object store.
-pub fn parse(text: &str) -> Result<Parsed, ConfigError> {
-    parse_any(text)?.released()
-}
-
 /// Parses a document of any dialect.
-pub fn parse_any(text: &str) -> Result<Parsed<Backend>, ConfigError> {
+pub fn parse(text: &str) -> Result<Parsed, ConfigError> {
     document::resolve(&to_value(text)?)
 }
 
@@ -305,31 +282,7 @@ impl Config {
             "cache": {"type": "filecache", "filecache": {"work_dir": dir}},
             "rafs": {"mode": "direct"},
         });
-        Ok(document::resolve(&document)?.released()?.config)
-    }
-}
-
-impl<B: Clone + Into<Backend>> Config<B> {
-    /// Converts its backend.
-    pub fn map<T>(self, convert: impl FnOnce(B) -> T) -> Config<T> {
-        let Self {
-            dialect,
-            id,
-            backend,
-            external_backends,
-            cache,
-            rafs,
-            read_deadline,
-        } = self;
-        Config {
-            dialect,
-            id,
-            backend: convert(backend),
-            external_backends,
-            cache,
-            rafs,
-            read_deadline,
-        }
+        Ok(document::resolve(&document)?.config)
     }
 
     /// Returns the deadline of one FUSE request: half of [`Config::read_deadline`], because the kernel retries a failed
@@ -340,7 +293,7 @@ impl<B: Clone + Into<Backend>> Config<B> {
 
     /// Checks what only a mount needs: the backend's location and a supported cache.
     pub fn ready_to_mount(&self) -> Result<(), ConfigError> {
-        match self.backend.clone().into() {
+        match &self.backend {
             Backend::Registry(registry) => {
                 for (key, value) in [("host", &registry.host), ("repo", &registry.repo)] {
                     if value.is_empty() {
@@ -397,12 +350,12 @@ impl<B: Clone + Into<Backend>> Config<B> {
     }
 
     fn backend_table(&self) -> Value {
-        serde_json::to_value(self.backend.clone().into()).unwrap_or_default()["config"].take()
+        serde_json::to_value(&self.backend).unwrap_or_default()["config"].take()
     }
 
     /// Renders the configuration as a version 2 document, with `table` as the settings of its backend.
     fn with_backend(&self, table: Value) -> Value {
-        let kind = self.backend.clone().into().kind().name();
+        let kind = self.backend.kind().name();
         let mut tables = json!({
             "type": kind, "localdisk": null, "localfs": null, "oss": null, "s3": null, "registry": null,
             "http-proxy": null,

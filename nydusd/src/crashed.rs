@@ -13,7 +13,6 @@ use crate::sys::mount;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns whether something is mounted at a resolved path, without touching it.
-#[doc(hidden)]
 pub fn is_mountpoint(path: &Path) -> bool {
     matches!(mount::mounted(path), Ok(Some(_)))
 }

@@ -59,7 +59,6 @@ pub fn layouts(all: bool) -> String {
 
 /// The role of this process.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Role {
     /// A nydusd without failover.
     Alone,

@@ -12,14 +12,14 @@ use nydus_control::jobs::Jobs;
 use nydus_host::sync::lock;
 use nydus_rafs::{BlobId, Bootstrap, ChunkTable, Ino, Stat, Tree, write};
 use nydus_registry::http::Pools;
-use nydus_registry::{Backend, Credential, CredentialSource, Route, RouteOptions};
+use nydus_registry::{Credential, CredentialSource, Route, RouteOptions};
 use serde_json::value::RawValue;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::cache::{self, CacheDir};
-use crate::config::{Config, Extensions};
+use crate::config::Config;
 use crate::events::EventLog;
 use crate::fetch::{Counters, Reuse, blocking};
 use crate::metrics::FsCounters;
@@ -49,45 +49,21 @@ mod timer;
 
 /// The description of a mount.
 #[derive(Debug, Clone)]
-pub struct Spec<B = nydus_registry::Config> {
+pub struct Spec {
     /// The path below the daemon's FUSE mount.
     pub mountpoint: String,
     /// The bootstrap, or a blob that holds one.
     pub source: PathBuf,
     /// Backend, cache and prefetch settings.
-    pub config: Config<B>,
+    pub config: Config,
     /// Replaces the image's prefetch table.
     pub prefetch_files: Option<Vec<String>>,
-}
-
-/// The description of a mount with a backend of any type.
-pub type AnySpec = Spec<Backend>;
-
-impl From<Spec> for AnySpec {
-    fn from(
-        Spec {
-            mountpoint,
-            source,
-            config,
-            prefetch_files,
-        }: Spec,
-    ) -> Self {
-        Self {
-            mountpoint,
-            source,
-            config: config.map(Into::into),
-            prefetch_files,
-        }
-    }
 }
 
 /// One mounted image.
 #[derive(Debug)]
 pub struct Instance {
-    spec: AnySpec,
-    /// For [`Self::spec`].
-    pub(crate) released_spec: OnceLock<Box<Spec>>,
-    extensions: Extensions,
+    spec: Spec,
     summary: Summary,
     residency: Residency,
     route: Route,
@@ -113,20 +89,9 @@ pub struct Instance {
 
 impl Instance {
     /// Opens an image, with connections from `pools`. `renewal` supplies a new credential when one is refused. Blocks
-    /// while the bootstrap is read.
-    pub fn open(
+    /// while the bootstrap is read. With the summary of a previous daemon, that happens only when it is needed.
+    pub(crate) fn open(
         spec: Spec,
-        store: &Store,
-        events: Arc<EventLog>,
-        pools: Pools,
-        renewal: Option<CredentialSource>,
-    ) -> Result<Self, InstanceError> {
-        Self::open_from(spec.into(), None, store, events, pools, renewal)
-    }
-
-    /// Opens an image for serving. With the summary of a previous daemon, the bootstrap is read only when it is needed.
-    pub(crate) fn open_from(
-        spec: AnySpec,
         summary: Option<Summary>,
         store: &Store,
         events: Arc<EventLog>,
@@ -162,7 +127,10 @@ impl Instance {
             ..RouteOptions::default()
         };
         let route =
-            Route::to(&spec.config.backend, options).map_err(|error| InstanceError::Backend(Box::new(error)))?;
+            Route::open(&spec.config.backend, options).map_err(|error| InstanceError::Backend(Box::new(error)))?;
+        if spec.config.extensions.local_first {
+            route.prefer_local();
+        }
 
         let reading = Options {
             deadline: spec.config.request_deadline(),
@@ -198,28 +166,18 @@ impl Instance {
             pinned: OnceLock::new(),
             any_xattrs: OnceLock::new(),
             saved_spec: OnceLock::new(),
-            released_spec: OnceLock::new(),
-            extensions: Extensions::default(),
             spec,
         })
     }
 
-    pub(crate) fn with(mut self, extensions: Extensions) -> Self {
-        if extensions.local_first {
-            self.route.prefer_local();
-        }
-        self.extensions = extensions;
-        self
-    }
-
     /// Sets the original spec of an image that was opened with substitutes.
-    pub(crate) fn described_as(mut self, spec: AnySpec) -> Self {
+    pub(crate) fn described_as(mut self, spec: Spec) -> Self {
         self.spec = spec;
         self
     }
 
     pub(crate) fn has_small_inode_numbers(&self) -> bool {
-        self.extensions.small_inode_numbers
+        self.spec.config.extensions.small_inode_numbers
     }
 
     /// Returns the bootstrap and the readers. Blocks while an idle image is loaded; a failure of that is logged.
@@ -281,7 +239,7 @@ impl Instance {
                 .filter(|_| self.store.context.dir.keeps_files())
                 .map(Path::to_owned),
             config: self.spec.config.rafs.prefetch,
-            startup_prefetch: self.extensions.startup_prefetch,
+            startup_prefetch: self.spec.config.extensions.startup_prefetch,
             files: self.spec.prefetch_files.clone(),
             attached_profile: self.spec.source.with_file_name(nydus_rafs::profile::FILE_NAME),
             stop: loaded.stop.clone(),
@@ -454,7 +412,7 @@ impl Instance {
     }
 
     /// Returns the description of the mount.
-    pub fn description(&self) -> &AnySpec {
+    pub fn description(&self) -> &Spec {
         &self.spec
     }
 
@@ -463,7 +421,7 @@ impl Instance {
         if let Some(known) = self.saved_spec.get() {
             return Ok(known.clone());
         }
-        let saved = SavedSpec::of(&self.spec, self.extensions, &self.summary);
+        let saved = SavedSpec::of(&self.spec, &self.summary);
         let made: Arc<RawValue> = serde_json::value::to_raw_value(&saved)?.into();
         Ok(self.saved_spec.get_or_init(|| made).clone())
     }

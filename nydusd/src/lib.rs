@@ -13,7 +13,6 @@ pub mod build;
 pub mod cache;
 pub mod cli;
 mod clock;
-mod compat;
 pub mod config;
 pub mod crashed;
 pub mod daemon;
@@ -30,5 +29,3 @@ pub mod reader;
 pub mod server;
 mod sys;
 mod trace;
-
-pub use compat::*;

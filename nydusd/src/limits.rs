@@ -3,8 +3,6 @@
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-pub use crate::compat::limits::*;
-
 const MAX_FILES: u64 = 1_000_000;
 
 /// Left to the rest of the machine.

@@ -12,7 +12,7 @@ use nydusd::daemon::{Daemon, Ending, Settings, Termination};
 use nydusd::failover::{self, Inherited, Role};
 use nydusd::fuse::filesystem::Mode;
 use nydusd::fuse::session;
-use nydusd::instance::AnySpec;
+use nydusd::instance::Spec;
 use nydusd::{config, crashed, limits, log, server};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -222,9 +222,9 @@ fn resolve_mountpoint(invocation: &Invocation) -> anyhow::Result<PathBuf> {
 /// Starts a new FUSE session, with the command line's image if there is one, and the holder for its failover.
 async fn mount_afresh(daemon: &Daemon, invocation: &Invocation, role: &Role) -> anyhow::Result<()> {
     let global = &invocation.global;
-    if let Some((spec, extensions)) = initial_image(invocation)? {
+    if let Some(spec) = initial_image(invocation)? {
         let daemon = daemon.clone();
-        let mounted = tokio::task::spawn_blocking(move || daemon.mount_with(spec, extensions)).await?;
+        let mounted = tokio::task::spawn_blocking(move || daemon.mount(spec)).await?;
         mounted.with_context(|| match &global.config {
             Some(path) => format!("could not mount the image with configuration {}", path.display()),
             None => "could not mount the image".to_owned(),
@@ -280,14 +280,13 @@ fn backend_source(global: &cli::Global) -> anyhow::Result<Option<BackendSource>>
 }
 
 /// Returns the image that the command line mounts.
-fn initial_image(invocation: &Invocation) -> anyhow::Result<Option<(AnySpec, config::Extensions)>> {
+fn initial_image(invocation: &Invocation) -> anyhow::Result<Option<Spec>> {
     let global = &invocation.global;
     let fuse = &invocation.fuse;
     let Some(bootstrap) = &fuse.bootstrap else {
         return Ok(None);
     };
 
-    let mut extensions = config::Extensions::default();
     let parsed = match (&global.config, &fuse.localfs_dir) {
         (Some(path), _) => {
             let mut template =
@@ -298,13 +297,12 @@ fn initial_image(invocation: &Invocation) -> anyhow::Result<Option<(AnySpec, con
             {
                 template.set_backend("auth", auth);
             }
-            extensions = template.extensions();
             template
-                .resolve_any()
+                .resolve()
                 .with_context(|| format!("could not use {}", path.display()))?
         }
         (None, Some(dir)) => config::Parsed {
-            config: config::Config::localfs(dir)?.map(Into::into),
+            config: config::Config::localfs(dir)?,
             ignored: Vec::new(),
         },
         (None, None) => bail!("both --config and --localfs-dir are missing"),
@@ -327,13 +325,10 @@ fn initial_image(invocation: &Invocation) -> anyhow::Result<Option<(AnySpec, con
     };
 
     let mountpoint = fuse.virtual_mountpoint.clone();
-    Ok(Some((
-        AnySpec {
-            mountpoint,
-            source: bootstrap.clone(),
-            config: parsed.config,
-            prefetch_files,
-        },
-        extensions,
-    )))
+    Ok(Some(Spec {
+        mountpoint,
+        source: bootstrap.clone(),
+        config: parsed.config,
+        prefetch_files,
+    }))
 }

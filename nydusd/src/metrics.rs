@@ -15,7 +15,6 @@ use crate::api::types::{AccessPattern, FileMetrics, FsMetrics};
 
 /// The counted operations, in the API's order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(missing_docs, reason = "these are the names of FUSE's operations")]
 pub enum Op {
     Getattr,
     Readlink,

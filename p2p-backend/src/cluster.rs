@@ -8,11 +8,9 @@ mod address;
 mod attestation;
 mod config;
 mod contact;
-#[doc(hidden)]
 pub mod crowd;
 mod discovery;
 mod forming;
-#[doc(hidden)]
 pub mod fuzz;
 mod gossip;
 mod handshake_limit;
@@ -143,10 +141,6 @@ pub struct Node {
     members: Members,
     gossip: Gossip,
     problems: Problems,
-    #[cfg_attr(
-        not(feature = "mirror"),
-        expect(dead_code, reason = "only the mirror has work that waits")
-    )]
     formed: Formed,
     started: Instant,
     quit: CancellationToken,
@@ -337,7 +331,6 @@ impl Node {
         &self.identity
     }
 
-    #[cfg(feature = "mirror")]
     pub(crate) fn formed(&self) -> &Formed {
         &self.formed
     }
@@ -449,7 +442,6 @@ impl Node {
     }
 
     /// Returns how many ready members a broadcast reaches, including this node.
-    #[cfg(feature = "mirror")]
     pub(crate) fn gossip_reach(&self) -> usize {
         let linked = self.gossip.linked();
         // A member with an open port has other neighbours; one without is known to be reached only if it is linked to

@@ -11,8 +11,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser};
 use futures::FutureExt as _;
-use nydus_backend::mirror::config::DEFAULT_PATH;
-use nydus_backend::mirror::{Config, ExtraConfig, Mirror, reload};
+use nydus_backend::mirror::{DEFAULT_PATH, Mirror, Settings, reload};
 use nydus_host::space::Size;
 use nydus_host::text::{self, OneLine};
 use tokio::signal::unix::{SignalKind, signal};
@@ -66,20 +65,16 @@ fn quota(text: &str) -> Result<u64, String> {
 }
 
 impl Flags {
-    fn resolve(&self) -> anyhow::Result<(Config, ExtraConfig)> {
+    fn resolve(&self) -> anyhow::Result<Settings> {
         let standard = Some(Path::new(DEFAULT_PATH)).filter(|path| path.exists());
         let file = self.config.as_deref().or(standard);
-        let loaded = match file {
-            Some(path) => Config::load(path).and_then(|config| Ok((config, ExtraConfig::load(path)?))),
-            None => Ok(Default::default()),
-        };
-        let (mut config, mut extra) = loaded.context("loading the configuration")?;
+        let loaded = file.map_or_else(|| Ok(Settings::default()), Settings::load);
+        let mut config = loaded.context("loading the configuration")?;
         let own = |slot: &mut SocketAddr, flag: Option<SocketAddr>| *slot = flag.unwrap_or(*slot);
         own(&mut config.listen, self.listen);
         own(&mut config.health_listen, self.health_listen);
         own(&mut config.metrics_listen, self.metrics_listen);
-        config.quota = self.quota.unwrap_or(config.quota);
-        extra.quota_follows_disk = self.quota.is_none() && (file.is_none() || extra.quota_follows_disk);
+        config.quota = self.quota.or(config.quota);
         if let Some(dir) = &self.data_dir {
             config.data_dir = std::path::absolute(dir).context("--data-dir")?;
         }
@@ -87,8 +82,8 @@ impl Flags {
             config.log_level.clone_from(level);
         }
         let checked = config.checked();
-        let checked = checked.and_then(|config| extra.check_listeners(&config).map(|()| config));
-        Ok((checked.context("checking the configuration")?, extra))
+        let checked = checked.and_then(|config| config.check_listeners().map(|()| config));
+        checked.context("checking the configuration")
     }
 
     /// Returns the flags of a running mirror, and enters its directory, at which their paths begin.
@@ -133,9 +128,9 @@ fn run() -> anyhow::Result<()> {
     if let Some(pid) = flags.reload {
         return reload(pid);
     }
-    let (config, extra) = flags.resolve()?;
+    let config = flags.resolve()?;
     if flags.check_config {
-        check_files(&config, &extra)?;
+        check_files(&config)?;
         writeln!(std::io::stdout(), "the configuration is good")?;
         return Ok(());
     }
@@ -156,9 +151,7 @@ fn run() -> anyhow::Result<()> {
         .enable_all()
         .build()
         .context("starting the runtime")?;
-    let next = runtime
-        .block_on(serve(config, extra))
-        .context("could not run the mirror")?;
+    let next = runtime.block_on(serve(config)).context("could not run the mirror")?;
     drop(runtime);
     match next {
         Next::Exit => Ok(()),
@@ -171,17 +164,17 @@ fn run() -> anyhow::Result<()> {
     }
 }
 
-fn check_files(config: &Config, extra: &ExtraConfig) -> anyhow::Result<()> {
-    Mirror::check_with(config, extra).context("reading the keys, certificates and passwords of the configuration")
+fn check_files(config: &Settings) -> anyhow::Result<()> {
+    Mirror::check(config).context("reading the keys, certificates and passwords of the configuration")
 }
 
 /// Restarts the mirror in process `pid`, unless it could not start again.
 fn reload(pid: i32) -> anyhow::Result<()> {
     let flags = Flags::of_process(pid).with_context(|| format!("cannot reload process {pid}"))?;
     let check = || {
-        let (config, extra) = flags.resolve()?;
-        check_files(&config, &extra)?;
-        reload::check(pid, &config, &extra)?;
+        let config = flags.resolve()?;
+        check_files(&config)?;
+        reload::check(pid, &config)?;
         anyhow::Ok(config)
     };
     let config = check().context("the mirror keeps running with its earlier configuration")?;
@@ -217,7 +210,7 @@ async fn feed_watchdog() {
 }
 
 /// Runs the mirror until a signal arrives, and waits for its shutdown.
-async fn serve(config: Config, extra: ExtraConfig) -> anyhow::Result<Next> {
+async fn serve(config: Settings) -> anyhow::Result<Next> {
     // This starts before the cache is opened, which may take longer than the watchdog waits.
     tokio::spawn(feed_watchdog());
     let mut term = signal(SignalKind::terminate())?;
@@ -227,7 +220,7 @@ async fn serve(config: Config, extra: ExtraConfig) -> anyhow::Result<Next> {
     let registries: Vec<String> = config.registries.iter().map(|registry| registry.name.clone()).collect();
     let mirrors: Vec<String> = config.mirrors.iter().map(|mirror| mirror.url.to_string()).collect();
     let data_dir = config.data_dir.display().to_string();
-    let mirror = Mirror::open_with(config, extra).await?;
+    let mirror = Mirror::open(config).await?;
     let [listen, health, metrics] = mirror
         .addresses()
         .map(|address| address.map_or_else(String::new, |address| address.to_string()));

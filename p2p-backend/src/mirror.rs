@@ -11,7 +11,6 @@ mod heap;
 mod hosts;
 mod listeners;
 mod ports;
-#[doc(hidden)]
 pub mod reload;
 mod upkeep;
 
@@ -51,7 +50,7 @@ use crate::proxy::request::RequestParser;
 use crate::serve::range;
 use crate::services::Services;
 use crate::settings::warnings::warnings;
-use crate::settings::{Settings, TimeLimits, dragonfly};
+use crate::settings::{PrepareError, Timeouts, dragonfly};
 use crate::sources::Sources;
 use crate::status::overview::Overview;
 use crate::transfer::Driver;
@@ -67,22 +66,8 @@ use health::Health;
 use upkeep::Upkeep;
 
 pub use crate::cache::store::StoreError;
-pub use crate::settings::PrepareError;
 pub use crate::settings::dragonfly::from_dragonfly;
-pub use config::{Config, ConfigError, ExtraConfig, Further};
-
-/// The configuration of `nydus-p2p`: one TOML file, then flags.
-pub mod config {
-    pub use crate::quantity::parse_size;
-    pub use crate::settings::{
-        Account, AuthTtl, Config, ConfigError, DEFAULT_PATH, ExtraConfig, Mirror, Registry, Timeouts, canonical,
-    };
-
-    #[deprecated = "renamed to `AuthTtl`"]
-    pub use crate::settings::AuthTtl as Lasting;
-    #[deprecated = "renamed to `ExtraConfig`"]
-    pub use crate::settings::ExtraConfig as Further;
-}
+pub use crate::settings::{DEFAULT_PATH, Settings};
 
 /// How often the authorization cache is saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -148,14 +133,8 @@ pub struct Mirror {
 impl Mirror {
     /// Reads every key, password and certificate that [`Mirror::open`] would; opens no connection and changes nothing.
     /// Blocks.
-    pub fn check(config: &Config) -> Result<(), MirrorError> {
-        Self::check_with(config, &ExtraConfig::default())
-    }
-
-    /// Like [`Mirror::check`], with the settings that [`Config`] does not hold.
-    pub fn check_with(config: &Config, extra: &ExtraConfig) -> Result<(), MirrorError> {
-        let settings = Settings::new(config.clone(), extra.clone());
-        Links::new(&settings, String::new(), &Metrics::new())?;
+    pub fn check(settings: &Settings) -> Result<(), MirrorError> {
+        Links::new(settings, String::new(), &Metrics::new())?;
         settings
             .sources
             .iter()
@@ -171,19 +150,9 @@ impl Mirror {
         Ok(())
     }
 
-    /// Opens the cache and the listeners. `config` must have been [checked](Config::checked).
-    pub async fn open(config: Config) -> Result<Self, MirrorError> {
-        Self::open_with(config, ExtraConfig::default()).await
-    }
-
-    /// Like [`Mirror::open`], with the settings that [`Config`] does not hold.
-    pub async fn open_with(config: Config, extra: ExtraConfig) -> Result<Self, MirrorError> {
-        // Boxed: this future is large, and would be copied into each one around it.
-        Box::pin(Self::of_settings(Settings::new(config, extra))).await
-    }
-
-    /// Opens the cache, restores the saved state and binds all listeners, without serving them yet.
-    async fn of_settings(settings: Settings) -> Result<Self, MirrorError> {
+    /// Opens the cache, restores the saved state and binds all listeners, without serving them yet. `settings` must
+    /// have been [checked](Settings::checked).
+    pub async fn open(settings: Settings) -> Result<Self, MirrorError> {
         fallback_dns::enable();
         let metrics = Arc::new(Metrics::new());
         let store = open_store(&settings, &metrics).await?;
@@ -235,7 +204,7 @@ impl Mirror {
         };
 
         let features = Features::open(&services, &settings, parser, health.listen).await;
-        let TimeLimits { drain, stall, .. } = settings.timeouts;
+        let Timeouts { drain, stall, .. } = settings.timeouts;
         let front = new_front(&services, &settings, &features)?;
         Ok(Self {
             features,
@@ -532,7 +501,6 @@ async fn save_grants(driver: &Driver, keys: AuthKeys, file: AuthCacheFile) {
 }
 
 /// Parses arbitrary bytes as a request head. For fuzzing only.
-#[doc(hidden)]
 pub fn read_head(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let mut lines = text.split("\r\n");
@@ -568,7 +536,6 @@ pub fn read_head(bytes: &[u8]) {
 
 /// Parses arbitrary bytes as a path, a tree, a page, a document, a peer's summary or order, and dfdaemon's
 /// configuration. For fuzzing only.
-#[doc(hidden)]
 pub fn read_source_documents(bytes: &[u8]) {
     crate::sources::read_documents(bytes);
     collections::read_names(bytes);

@@ -17,11 +17,6 @@ pub(crate) fn size<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> 
     Size::deserialize(from).map(|Size(bytes)| bytes)
 }
 
-/// Parses `20GiB`, `1.5Gi`, `10GB`, plain bytes.
-pub fn parse_size(text: &str) -> Option<u64> {
-    text.parse().ok().map(|Size(bytes)| bytes)
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -53,7 +48,7 @@ mod tests {
             ]),
             (zeros, inner, trailing) in ("0{0,50}", r"\s{0,2}", r"\s{0,2}"),
         ) {
-            prop_assert_eq!(parse_size(&format!("{zeros}{number}{inner}{unit}{trailing}")), number.checked_mul(factor));
+            prop_assert_eq!(size(StrDeserializer::<Error>::new(&format!("{zeros}{number}{inner}{unit}{trailing}"))).ok(), number.checked_mul(factor));
         }
 
         #[test]

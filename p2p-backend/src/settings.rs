@@ -4,35 +4,37 @@
 //! no configuration text, and knows only [`Settings`].
 
 pub(crate) mod dragonfly;
+mod durations;
+mod error;
 pub(crate) mod handoff;
 pub(crate) mod proxy;
-mod released;
 pub(crate) mod source;
+pub(crate) mod upstreams;
 pub(crate) mod warnings;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nydus_host::ports;
 use nydus_host::space::{Limits, Share, Size};
 use nydus_host::text::{from_toml, without_userinfo};
-use nydus_registry::registry::{WHOLE_BLOB, host_of};
+use nydus_host::{input, ports};
 use nydus_scheduler::FixedLimits;
 use serde::{Deserialize, Deserializer};
 
-use crate::cache::quota;
 use crate::cluster;
 use crate::origin::{Origin, PUT_SOURCE};
-use crate::quantity::duration;
+use error::invalid_value;
 use handoff::HandoffConfig;
 use proxy::ProxyConfig;
 use source::SourceConfig;
 
-pub use released::{
-    Account, AuthTtl, Config, ConfigError, DEFAULT_PATH, ExtraConfig, Mirror, PrepareError, Registry, Timeouts,
-    canonical,
-};
+pub(crate) use durations::{AuthTtl, Timeouts};
+pub(crate) use error::{ConfigError, PrepareError};
+pub(crate) use upstreams::{Mirror, Registry, canonical};
+
+/// Where the daemon looks when no `--config` is given; a missing file there means the defaults.
+pub const DEFAULT_PATH: &str = "/etc/nydus/nydus-p2p.toml";
 
 /// The name of the entry that admits the registries without one.
 pub(crate) const ANY_REGISTRY: &str = "*";
@@ -41,29 +43,41 @@ const ABANDON_AFTER: Duration = Duration::from_secs(30);
 /// Longer than the gaps of a registry's rollout, which kubelet's next pull after 10 s outlasts.
 const MIN_OUTAGE: Duration = Duration::from_secs(20);
 
-/// Every key of the file. [`Config`] describes those that it has too.
+/// Every key of the file.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct Settings {
-    pub(crate) listen: SocketAddr,
-    pub(crate) health_listen: SocketAddr,
-    pub(crate) metrics_listen: SocketAddr,
-    pub(crate) data_dir: PathBuf,
-    /// None: it follows the disk.
+pub struct Settings {
+    /// The address for registry requests.
+    pub listen: SocketAddr,
+    /// The address for `/healthy`.
+    pub health_listen: SocketAddr,
+    /// The address for `/metrics`.
+    pub metrics_listen: SocketAddr,
+    /// The directory of the piece cache; one daemon at a time.
+    pub data_dir: PathBuf,
+    /// Allocated bytes of `data_dir` before pieces are evicted; 0 caches nothing. None: it follows the disk.
     #[serde(deserialize_with = "bytes")]
-    pub(crate) quota: Option<u64>,
+    pub quota: Option<u64>,
     keep_free: Option<Share>,
     min_free: Option<Share>,
+    /// The registry of requests that name none; empty: the host at the start of their path, or else Docker Hub.
     pub(crate) default_registry: String,
+    /// Whether a ranged request starts a background fetch of the whole blob.
     pub(crate) prefetch: bool,
-    pub(crate) log_level: String,
-    pub(crate) timeouts: TimeLimits,
+    /// A `tracing` filter: `error`, `warn`, `info`, `debug`, `trace`.
+    pub log_level: String,
+    /// The `[timeouts]` section.
+    pub(crate) timeouts: Timeouts,
+    /// Lifetimes in the authorization cache.
     pub(crate) rights: AuthTtl,
+    /// Other mirrors, tried in order before the registry.
     #[serde(rename = "mirror")]
-    pub(crate) mirrors: Vec<Mirror>,
+    pub mirrors: Vec<Mirror>,
+    /// The registries that callers may name.
     #[serde(rename = "registry")]
-    pub(crate) registries: Vec<Registry>,
-    pub(crate) swarm: Option<cluster::Config>,
+    pub registries: Vec<Registry>,
+    /// The cluster settings; `None` for a standalone node.
+    pub swarm: Option<cluster::Config>,
     /// An image that is named by a tag is made from a peer's sums, before this node has read its files.
     pub(crate) trust_peer_sums: bool,
     /// Pulls through `hosts.toml` get their registry's challenge, although the mirror has a hub.
@@ -92,12 +106,9 @@ pub(crate) struct Settings {
     /// How long an outage lasts before a tag is answered from its record. It has no key; tests shorten it.
     #[serde(skip)]
     pub(crate) min_outage: Duration,
-    /// The registries that have a `url` in the file. [`Config::checked`] gives one to all.
+    /// The windows that the file names in `[swarm]`.
     #[serde(skip)]
-    with_url: Vec<String>,
-    /// The keys that the file has in `[swarm]`.
-    #[serde(skip)]
-    swarm_keys: Vec<String>,
+    pub(crate) fixed_limits: FixedLimits,
 }
 
 impl Default for Settings {
@@ -112,7 +123,7 @@ impl Default for Settings {
             default_registry: String::new(),
             prefetch: false,
             log_level: "info".into(),
-            timeouts: TimeLimits::default(),
+            timeouts: Timeouts::default(),
             rights: AuthTtl::default(),
             mirrors: Vec::new(),
             registries: Vec::new(),
@@ -132,55 +143,23 @@ impl Default for Settings {
             limits: Limits::default(),
             abandon_after: ABANDON_AFTER,
             min_outage: MIN_OUTAGE,
-            with_url: Vec::new(),
-            swarm_keys: Vec::new(),
+            fixed_limits: FixedLimits::default(),
         }
     }
 }
 
 impl Settings {
-    /// Merges `Config` and `ExtraConfig`. Flags and programs may have changed their fields since the file was read.
-    pub(crate) fn new(config: Config, extra: ExtraConfig) -> Self {
-        let Timeouts {
-            connect,
-            first_byte_mirror,
-            first_byte_registry,
-            stall,
-            headers,
-            drain,
-        } = config.timeouts;
-        let whole_blob = extra.whole_blob;
-
-        // Without a quota in the file it grows with the disk, unless a flag or a program has changed the default.
-        let follows_disk = extra.quota_follows_disk && config.quota == quota::LEAST;
-        Self {
-            listen: config.listen,
-            health_listen: config.health_listen,
-            metrics_listen: config.metrics_listen,
-            data_dir: config.data_dir,
-            quota: (!follows_disk).then_some(config.quota),
-            default_registry: config.default_registry,
-            prefetch: config.prefetch,
-            log_level: config.log_level,
-            timeouts: TimeLimits {
-                connect,
-                first_byte_mirror,
-                first_byte_registry,
-                stall,
-                headers,
-                drain,
-                whole_blob,
-            },
-            rights: config.rights,
-            mirrors: config.mirrors,
-            registries: config.registries,
-            swarm: config.swarm,
-            ..*extra.file
-        }
+    /// Reads `path`. The result is not yet [checked](Self::checked).
+    pub fn load(path: &Path) -> Result<Self, ConfigError> {
+        let text = input::read_text(path, input::MAX_CONFIG).map_err(|source| ConfigError::Read {
+            path: path.to_owned(),
+            source,
+        })?;
+        Self::parse(&text, path)
     }
 
-    /// Reads `text`, which came from `path`, and checks the keys that [`Config::checked`] does not see.
-    fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
+    /// Reads `text`, which came from `path`, and checks the keys that [`Self::checked`] does not.
+    pub fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
         let malformed = |error| ConfigError::Parse {
             path: path.to_owned(),
             error: Box::new(error),
@@ -191,43 +170,76 @@ impl Settings {
         let whole_blob = file.timeouts.whole_blob;
         if whole_blob < Duration::from_secs(1) || whole_blob > Duration::from_secs(3600) {
             let reason = format!("{whole_blob:?} is out of range; give 1s to 60m");
-            return Err(ConfigError::Value {
-                key: "timeouts.whole_blob".into(),
-                reason,
-            });
+            return invalid_value("timeouts.whole_blob", reason);
         }
         let limits = Limits::new(None, file.keep_free, file.min_free);
-        let limits = limits.map_err(|reason| ConfigError::Value {
+        file.limits = limits.map_err(|reason| ConfigError::Value {
             key: "min_free".into(),
             reason,
         })?;
         if file.pod_registries && file.pod_listen.is_none() {
-            return Err(ConfigError::Value {
-                key: "pod_registries".into(),
-                reason: "it needs `pod_listen`; add that, such as \"0.0.0.0:4004\"".into(),
-            });
+            return invalid_value(
+                "pod_registries",
+                "it needs `pod_listen`; add that, such as \"0.0.0.0:4004\"".into(),
+            );
         }
         file.check_allowed_hosts()?;
         source::check(&file.sources)?;
         file.proxy.check()?;
         file.handoff.iter().try_for_each(HandoffConfig::check)?;
 
-        // Defaults later hide which URLs and `[swarm]` keys the file has set, so that is recorded here.
-        let with_url = file
-            .registries
-            .iter()
-            .filter(|entry| entry.url.is_some())
-            .map(|entry| canonical(&entry.name))
-            .collect();
+        // Defaults hide which keys of `[swarm]` the file has set.
         let table: toml::Table = from_toml(text).map_err(malformed)?;
-        let swarm = table.get("swarm").and_then(toml::Value::as_table);
-        let swarm_keys = swarm.into_iter().flat_map(toml::Table::keys).cloned().collect();
-        Ok(Self {
-            limits,
-            with_url,
-            swarm_keys,
-            ..file
-        })
+        let has = |key: &str| table.get("swarm").is_some_and(|swarm| swarm.get(key).is_some());
+        file.fixed_limits = FixedLimits {
+            window: has("window"),
+            node_window: has("node_window"),
+            prefetch_window: has("prefetch_window"),
+            prefetch_reads: has("prefetch_reads"),
+        };
+        Ok(file)
+    }
+
+    /// Validates the values, and adds Docker Hub where it is not configured.
+    pub fn checked(mut self) -> Result<Self, ConfigError> {
+        if self.data_dir.as_os_str().is_empty() || !self.data_dir.is_absolute() {
+            return invalid_value(
+                "data_dir",
+                format!("`{}` is not an absolute path", self.data_dir.display()),
+            );
+        }
+        self.check_durations()?;
+        self.check_upstreams()?;
+        if let Some(Err((key, reason))) = self.swarm.as_ref().map(cluster::Config::check) {
+            return invalid_value(key, reason);
+        }
+        tracing_subscriber::EnvFilter::try_new(&self.log_level).map_err(|source| ConfigError::Value {
+            key: "log_level".into(),
+            reason: format!("`{}`: {source}; give error, warn, info, debug or trace", self.log_level),
+        })?;
+        Ok(self)
+    }
+
+    /// Returns `log_level` as the filter to install.
+    ///
+    /// The gossip libraries warn of what any restart of a peer causes, so they log only from `debug` on, or by name.
+    /// A filter takes an unknown word such as `warning` for the name of a module, and would then drop every line.
+    /// So warnings and errors are logged unless `log_level` has a level of its own.
+    pub fn log_filter(&self) -> String {
+        let verbose = self
+            .log_level
+            .split(',')
+            .any(|directive| matches!(directive.trim(), "debug" | "trace"));
+        let libraries = if verbose {
+            "libp2p_swarm=warn"
+        } else {
+            "libp2p=off,yamux=off,multistream_select=off"
+        };
+        // `nydus_backend` stands for the whole mirror, of which the registry client is a part.
+        let mut directives = self.log_level.split(',').map(str::trim);
+        let client = directives.rfind(|directive| directive.split('=').next() == Some("nydus_backend"));
+        let client = client.map(|directive| directive.replace("nydus_backend", "nydus_registry") + ",");
+        format!("warn,{libraries},{}{}", client.unwrap_or_default(), self.log_level)
     }
 
     fn check_allowed_hosts(&self) -> Result<(), ConfigError> {
@@ -240,10 +252,7 @@ impl Settings {
                 "{:?} is no host name; write it without scheme, port and wildcard",
                 without_userinfo(wrong)
             );
-            return Err(ConfigError::Value {
-                key: "allowed_hosts".into(),
-                reason,
-            });
+            return invalid_value("allowed_hosts", reason);
         }
         Ok(())
     }
@@ -263,37 +272,19 @@ impl Settings {
         all
     }
 
-    fn check_listeners(&self) -> Result<(), ConfigError> {
+    /// Fails if two listeners have one address.
+    pub fn check_listeners(&self) -> Result<(), ConfigError> {
         let all = self.listeners();
         for (at, (key, address)) in all.iter().enumerate() {
             let is_same = |(_, other): &&(&str, SocketAddr)| address.port() != 0 && ports::overlap(*address, *other);
             if let Some((other, taken)) = all[..at].iter().find(is_same) {
-                return Err(ConfigError::Value {
-                    key: (*key).into(),
-                    reason: format!("{address} is taken by `{other}`, which is {taken}; give one of them another port"),
-                });
+                return invalid_value(
+                    key,
+                    format!("{address} is taken by `{other}`, which is {taken}; give one of them another port"),
+                );
             }
         }
         Ok(())
-    }
-
-    /// Returns the windows that the file names, or that a program has changed.
-    pub(crate) fn fixed_limits(&self) -> FixedLimits {
-        let own = self.decisions();
-        let default = nydus_scheduler::Config::default();
-        let has = |key: &str| self.swarm_keys.iter().any(|own| own == key);
-        FixedLimits {
-            window: has("window") || own.window != default.window,
-            node_window: has("node_window") || own.node_window != default.node_window,
-            prefetch_window: has("prefetch_window") || own.prefetch_window != default.prefetch_window,
-            prefetch_reads: has("prefetch_reads") || own.prefetch_reads != default.prefetch_reads,
-        }
-    }
-
-    /// Whether the node's hosts say where a registry is read: they do unless its `url` is given.
-    pub(crate) fn follows_hosts(&self, registry: &Registry) -> bool {
-        let default = format!("https://{}", host_of(&registry.name)).parse().ok();
-        registry.url == default && !self.with_url.contains(&registry.name)
     }
 
     /// Returns the scheduler's part.
@@ -318,48 +309,6 @@ impl Settings {
     }
 }
 
-/// The `[timeouts]` section, which has more keys than [`Timeouts`].
-#[derive(Debug, Clone, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub(crate) struct TimeLimits {
-    #[serde(deserialize_with = "duration")]
-    pub(crate) connect: Duration,
-    #[serde(deserialize_with = "duration")]
-    pub(crate) first_byte_mirror: Duration,
-    #[serde(deserialize_with = "duration")]
-    pub(crate) first_byte_registry: Duration,
-    #[serde(deserialize_with = "duration")]
-    pub(crate) stall: Duration,
-    #[serde(deserialize_with = "duration")]
-    pub(crate) headers: Duration,
-    #[serde(deserialize_with = "duration")]
-    pub(crate) drain: Duration,
-    #[serde(deserialize_with = "duration")]
-    pub(crate) whole_blob: Duration,
-}
-
-impl Default for TimeLimits {
-    fn default() -> Self {
-        let Timeouts {
-            connect,
-            first_byte_mirror,
-            first_byte_registry,
-            stall,
-            headers,
-            drain,
-        } = Timeouts::default();
-        Self {
-            connect,
-            first_byte_mirror,
-            first_byte_registry,
-            stall,
-            headers,
-            drain,
-            whole_blob: WHOLE_BLOB,
-        }
-    }
-}
-
 /// Keeps the first of equal entries, because instructions that append to the file may be followed twice.
 fn remove_repeated<T: PartialEq>(entries: &mut Vec<T>) {
     for entry in std::mem::take(entries) {
@@ -372,3 +321,6 @@ fn remove_repeated<T: PartialEq>(entries: &mut Vec<T>) {
 fn bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     Size::deserialize(from).map(|Size(bytes)| Some(bytes))
 }
+
+#[cfg(test)]
+mod tests;

@@ -144,7 +144,7 @@ impl Driver {
             u64::from_le_bytes(std::array::from_fn(|at| me.0[at])) ^ u64::from(identity.map_or(0, Identity::boot));
         let mut scheduler = Scheduler::new(me, generation, settings.decisions(), seed, Time(0));
         // The limits that the operator has set explicitly apply to bulk transfers too.
-        scheduler.fix_limits(settings.fixed_limits());
+        scheduler.fix_limits(settings.fixed_limits);
 
         Arc::new_cyclic(|me| Self {
             start_gate: start_gate::StartGate::new(&peers),

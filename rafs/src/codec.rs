@@ -91,7 +91,6 @@ pub fn decode(codec: Codec, stored: &[u8], plain_len: usize) -> Result<Vec<u8>, 
 }
 
 /// Like [`decode`] for [`Codec::Zstd`], into the caller's buffer, which it must fill.
-#[doc(hidden)]
 pub fn decode_zstd_into(stored: &[u8], plain: &mut [u8]) -> Result<(), DecodeError> {
     let found = with_zstd(|context| context.decompress_to_buffer(stored, plain))?;
     if found != plain.len() {
@@ -180,7 +179,6 @@ pub(crate) fn compress_stream(mut plain: impl Read, len: u64, out: impl Write) -
 /// # Errors
 ///
 /// If there is no memory for the decoder.
-#[doc(hidden)]
 pub fn zstd_layer<R: io::BufRead>(stored: R) -> io::Result<zstd::Decoder<'static, R>> {
     let mut decoder = zstd::Decoder::with_buffer(stored)?;
     decoder.window_log_max(29)?;

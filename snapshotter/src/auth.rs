@@ -2,7 +2,6 @@
 
 pub mod credentials;
 pub mod keychain;
-#[doc(hidden)]
 pub mod lending;
 mod lookups;
 pub mod providers;

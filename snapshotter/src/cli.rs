@@ -121,9 +121,6 @@ pub fn normalize_go_flags(args: impl IntoIterator<Item = OsString>) -> Result<Ve
     })
 }
 
-#[deprecated = "renamed to `normalize_go_flags`"]
-pub use normalize_go_flags as as_in_go;
-
 /// Removes or replaces the retired flags in `args`, and returns a warning for each.
 pub fn without_retired(args: impl IntoIterator<Item = OsString>) -> (Vec<OsString>, Vec<String>) {
     let mut kept = Vec::new();

@@ -29,7 +29,6 @@ use keys::Keys;
 /// Upstream's default: CRI before containerd 2.0 reports the image file system from this path.
 const ROOT: &str = "/var/lib/containerd/io.containerd.snapshotter.v1.nydus";
 /// The default socket.
-#[doc(hidden)]
 pub const ADDRESS: &str = "/run/containerd-nydus/containerd-nydus-grpc.sock";
 const SYSTEM_ADDRESS: &str = "/run/containerd-nydus/system.sock";
 const NYDUSD_CONFIG: &str = "/etc/nydus/nydusd-config.json";
@@ -133,14 +132,6 @@ pub struct Config {
     pub skip_verify: bool,
     /// containerd's socket, if kubelet's image service is served.
     pub image_service: Option<PathBuf>,
-}
-
-/// [`Config`] plus further keys. A new field there would break callers that use a struct literal.
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub struct Settings {
-    /// The configuration.
-    pub config: Config,
     /// Whether removing a snapshot waits until its space is free.
     pub sync_remove: bool,
     /// kubelet's credential provider configuration, and the directory of the providers.
@@ -157,60 +148,44 @@ pub struct Settings {
     pub(crate) helper: Option<String>,
     pub(crate) hosts: hosts::Options,
     /// `image.lazy_docker_pulls`.
-    #[doc(hidden)]
     pub lazy_docker_pulls: bool,
 }
 
-impl From<Config> for Settings {
-    fn from(config: Config) -> Self {
-        Self {
-            config,
-            sync_remove: false,
-            providers: None,
-            containerd: None,
-            kubernetes: kubernetes::Settings::default(),
-            plain: plain::Options::default(),
-            mirror: MIRROR_DIR.into(),
-            shares_content: true,
-            helper: None,
-            hosts: hosts::Options::default(),
-            lazy_docker_pulls: false,
-        }
-    }
-}
-
-impl Settings {
+impl Config {
     /// Whether the mirror gets containerd's accounts, client certificates and headers.
-    #[doc(hidden)]
     pub fn lends_hosts(&self) -> bool {
         self.hosts.lends
     }
 
     /// Whether plain images are read lazily by the cluster's index, and whether by a Nydus image in their own.
-    #[doc(hidden)]
     pub fn lazy_plain_images(&self) -> (bool, bool) {
         (self.plain.cluster_index, self.plain.index_detect)
     }
 
+    /// Returns kubelet's credential providers, if they are enabled.
+    pub fn credential_providers(&self) -> Option<Providers> {
+        let [config, programs] = self.providers.as_ref()?;
+        Some(Providers::new(config, programs))
+    }
+
     /// Returns what says whether a plain image would be lazy with these settings.
-    #[doc(hidden)]
     pub fn forecaster(&self) -> plain::Forecaster {
-        let layout = Layout::new(&self.config.root);
-        let providers = self.providers.as_ref();
+        let layout = Layout::new(&self.root);
         plain::Forecaster {
             options: self.plain.clone(),
             layout,
             mirror: self.mirror.clone(),
-            template: self.config.template.clone(),
-            skip_verify: self.config.skip_verify,
-            keychain: Keychain::with_providers(providers.map(|[config, programs]| Providers::new(config, programs))),
+            template: self.template.clone(),
+            skip_verify: self.skip_verify,
+            keychain: Keychain::with_providers(self.credential_providers()),
         }
     }
 
-    /// Like [`Config::load`].
+    /// Reads the file that `cli` names, if any, and applies the flags. Warnings are returned because the log is not
+    /// open yet.
     pub fn load(cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
         let Some(path) = &cli.config else {
-            return Config::resolve(cli, Table::new());
+            return Self::resolve(cli, Table::new());
         };
         let text = input::read_text(path, input::MAX_CONFIG).map_err(|source| ConfigError::Read {
             path: path.clone(),
@@ -219,80 +194,27 @@ impl Settings {
         Self::parse(&text, path, cli)
     }
 
-    /// Like [`Config::parse`].
+    /// Like [`Config::load`], from a file's text. `path` is used in messages.
     pub fn parse(text: &str, path: &Path, cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
         let table: Table = from_toml(text).map_err(|source| ConfigError::Syntax {
             path: path.to_owned(),
             source: Box::new(source),
         })?;
         match table.get("version").map(toml::Value::as_integer) {
-            Some(Some(1)) => Config::resolve(cli, table),
+            Some(Some(1)) => Self::resolve(cli, table),
             _ => Err(value(
                 "version",
                 "must be 1: add the line `version = 1` at the top of the file",
             )),
         }
     }
-}
-
-impl Config {
-    /// Reads the file that `cli` names, if any, and applies the flags. Warnings are returned because the log is not
-    /// open yet.
-    pub fn load(cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
-        Settings::load(cli).map(|(settings, warnings)| (settings.config, warnings))
-    }
-
-    /// Like [`Config::load`], from a file's text. `path` is used in messages.
-    pub fn parse(text: &str, path: &Path, cli: &Cli) -> Result<(Self, Vec<String>), ConfigError> {
-        Settings::parse(text, path, cli).map(|(settings, warnings)| (settings.config, warnings))
-    }
 
     /// Combines the flags, the file's `table` and the defaults into the settings. Also returns the warnings.
-    fn resolve(cli: &Cli, table: Table) -> Result<(Settings, Vec<String>), ConfigError> {
+    fn resolve(cli: &Cli, table: Table) -> Result<(Self, Vec<String>), ConfigError> {
         let (keys, mut warnings) = Keys::check(table)?;
-        let config = Self::from_keys(cli, &keys, &mut warnings)?;
-
-        let providers = provider_paths(&keys)?;
-        let sync_remove = keys.flag("snapshot.sync_remove").unwrap_or(false);
-        let containerd = keys
-            .text("containerd.address")
-            .map(|text| text.strip_prefix("unix://").unwrap_or(text).into());
-        let kubernetes = kubernetes_settings(&keys)?;
-        let plain = plain_options(cli, &keys)?;
-        let mirror = keys.text("mirror.data_dir").unwrap_or(MIRROR_DIR).into();
-        let hosts = hosts::Options {
-            directories: keys.text("remote.mirrors_config.dir").unwrap_or_default().to_owned(),
-            lends: keys.flag("mirror.lend_hosts").unwrap_or(false),
-            // A snapshotter at another address may belong to another containerd.
-            containerd: (config.address == Path::new(ADDRESS)).then(|| IMAGE_SERVICE.into()),
-        };
-        let shares_content = keys.flag("mirror.share_content").unwrap_or(true);
-        let helper = path_setting(
-            cli.nydus_overlayfs_path.as_deref(),
-            &keys,
-            "snapshot.nydus_overlayfs_path",
-            "nydus-overlayfs",
-        );
-        let helper = (keys.flag("snapshot.enable_nydus_overlayfs") == Some(true))
-            .then(|| helper_name(&helper))
-            .transpose()?;
-        let settings = Settings {
-            config,
-            sync_remove,
-            providers,
-            containerd,
-            kubernetes,
-            plain,
-            mirror,
-            shares_content,
-            helper,
-            hosts,
-            lazy_docker_pulls: keys.flag("image.lazy_docker_pulls").unwrap_or(false),
-        };
-        Ok((settings, warnings))
+        Ok((Self::from_keys(cli, &keys, &mut warnings)?, warnings))
     }
 
-    /// Resolves the part of the settings that is in [`Config`].
     fn from_keys(cli: &Cli, keys: &Keys, warnings: &mut Vec<String>) -> Result<Self, ConfigError> {
         let root = path_setting(cli.root.as_deref(), keys, "root", ROOT);
         check_root(&root)?;
@@ -311,6 +233,12 @@ impl Config {
                 .unwrap_or(IMAGE_SERVICE)
                 .into()
         });
+        let hosts = hosts::Options {
+            directories: keys.text("remote.mirrors_config.dir").unwrap_or_default().to_owned(),
+            lends: keys.flag("mirror.lend_hosts").unwrap_or(false),
+            // A snapshotter at another address may belong to another containerd.
+            containerd: (address == Path::new(ADDRESS)).then(|| IMAGE_SERVICE.into()),
+        };
         Ok(Self {
             address,
             owner: owner(keys, "uid", "gid")?,
@@ -342,6 +270,18 @@ impl Config {
             cache: keys.text("cache_manager.cache_dir").map(PathBuf::from),
             skip_verify: keys.flag("remote.skip_ssl_verify").unwrap_or(false),
             image_service,
+            sync_remove: keys.flag("snapshot.sync_remove").unwrap_or(false),
+            providers: provider_paths(keys)?,
+            containerd: keys
+                .text("containerd.address")
+                .map(|text| text.strip_prefix("unix://").unwrap_or(text).into()),
+            kubernetes: kubernetes_settings(keys)?,
+            plain: plain_options(cli, keys)?,
+            mirror: keys.text("mirror.data_dir").unwrap_or(MIRROR_DIR).into(),
+            shares_content: keys.flag("mirror.share_content").unwrap_or(true),
+            helper: mount_helper(cli, keys)?,
+            hosts,
+            lazy_docker_pulls: keys.flag("image.lazy_docker_pulls").unwrap_or(false),
             root,
         })
     }
@@ -587,6 +527,13 @@ fn index_repository(keys: &Keys, config: Option<&Path>) -> Result<Option<IndexRe
         auth: keys.text("image.index_repository_auth").map(|file| folder.join(file)),
         key: keys.text("image.index_repository_key").map(|file| folder.join(file)),
     }))
+}
+
+fn mount_helper(cli: &Cli, keys: &Keys) -> Result<Option<String>, ConfigError> {
+    let flag = cli.nydus_overlayfs_path.as_deref();
+    let path = path_setting(flag, keys, "snapshot.nydus_overlayfs_path", "nydus-overlayfs");
+    let is_enabled = keys.flag("snapshot.enable_nydus_overlayfs") == Some(true);
+    is_enabled.then(|| helper_name(&path)).transpose()
 }
 
 /// Checks the mount helper's path, which containerd joins to the source with `#`, and `mount.fuse` hands to a shell.

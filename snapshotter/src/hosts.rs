@@ -29,7 +29,6 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 pub use cri::Cri;
-#[doc(hidden)]
 pub use local_pulls::local_pull_causes;
 pub(crate) use runtime::Runtime;
 pub use survey::{Survey, registry_of};
@@ -41,7 +40,6 @@ use crate::docker::{Docker, addresses_of};
 use crate::layout;
 
 /// How often the files and the mirror are checked. Each pull checks the files too.
-#[doc(hidden)]
 pub const INTERVAL: Duration = Duration::from_secs(2);
 /// After `containerd config dump` has failed. Pulls wait for each attempt.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);

@@ -6,7 +6,7 @@ use nydus_control::jobs::Jobs;
 pub(crate) use nydus_control::jobs::idle;
 use tokio::task::JoinHandle;
 
-/// There is one for the process, because the released constructors of the components cannot take it.
+/// There is one for the process, so that no component has to carry it.
 pub(crate) static JOBS: LazyLock<Jobs> = LazyLock::new(Jobs::default);
 
 /// Starts work that may outlive its request. A loop must wait for its next work through [`idle`].

@@ -97,9 +97,6 @@ pub struct Toc {
     pub toc: Digest,
 }
 
-#[deprecated = "renamed to `Toc`"]
-pub use Toc as Table;
-
 /// The ID mapping of a user namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdMap {

@@ -223,7 +223,6 @@ impl Layout {
     }
 
     /// The hosts of registries. nydusd finds the file beside that socket.
-    #[doc(hidden)]
     pub fn hosts(&self) -> PathBuf {
         self.own_socket().with_file_name(nydus_registry::hosts::FILE)
     }

@@ -17,23 +17,18 @@ pub mod api;
 pub mod auth;
 mod blocking;
 pub mod cli;
-mod compat;
 pub mod config;
 mod containerd;
 pub mod daemons;
-#[doc(hidden)]
 pub mod docker;
-#[doc(hidden)]
 pub mod hosts;
 mod jobs;
 mod kubernetes;
 pub mod labels;
 pub mod layout;
-#[doc(hidden)]
 pub mod log_link;
 pub mod meta;
 mod names;
-#[doc(hidden)]
 pub mod processes;
 mod repositories;
 pub mod run;
@@ -41,5 +36,3 @@ pub mod snapshots;
 pub mod status;
 mod turns;
 pub mod usage;
-
-pub use compat::*;

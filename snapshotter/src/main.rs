@@ -9,7 +9,7 @@ use clap::{CommandFactory as _, Parser as _};
 use nydus_host::private;
 use nydus_host::text::{self, OneLine};
 use nydus_snapshotter::cli::{self, Cli};
-use nydus_snapshotter::config::{Config, LogTo, Settings};
+use nydus_snapshotter::config::{Config, LogTo};
 use nydus_snapshotter::run;
 use tracing_subscriber::Layer as _;
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -46,13 +46,13 @@ fn main() -> ExitCode {
 }
 
 fn start(cli: &Cli, mut warnings: Vec<String>) -> Result<()> {
-    let (settings, more) = Settings::load(cli).with_context(|| match &cli.config {
+    let (config, more) = Config::load(cli).with_context(|| match &cli.config {
         Some(path) => format!("loading {}", path.display()),
         None => "reading the flags".to_owned(),
     })?;
     warnings.extend(more);
-    open_log(&settings.config)?;
-    let to_file = matches!(settings.config.log_to, LogTo::Directory(_));
+    open_log(&config.log_to, config.log_level)?;
+    let to_file = matches!(config.log_to, LogTo::Directory(_));
     for warning in warnings {
         tracing::warn!("{warning}");
     }
@@ -62,7 +62,7 @@ fn start(cli: &Cli, mut warnings: Vec<String>) -> Result<()> {
         .enable_all()
         .build()
         .context("starting the runtime")?;
-    let result = runtime.block_on(run::serve_all(settings));
+    let result = runtime.block_on(run::serve(config));
     // A blocked file system must not prevent the exit.
     runtime.shutdown_background();
     // Only for a log file: standard output shares the journal with standard error, where `main` prints the error.
@@ -72,11 +72,11 @@ fn start(cli: &Cli, mut warnings: Vec<String>) -> Result<()> {
     result
 }
 
-fn open_log(config: &Config) -> Result<()> {
-    let filter = log_filter(config);
+fn open_log(to: &LogTo, level: tracing::Level) -> Result<()> {
+    let filter = log_filter(level);
     let log = tracing_subscriber::fmt::layer().with_ansi(false);
     let registry = tracing_subscriber::registry();
-    match &config.log_to {
+    match to {
         LogTo::Stdout => registry
             .with(log.with_writer(|| OneLine::new(std::io::stdout())).with_filter(filter))
             .init(),
@@ -86,10 +86,7 @@ fn open_log(config: &Config) -> Result<()> {
                 private::create_dir(directory).and_then(|()| private::options().create(true).append(true).open(&path));
             // Only a running snapshotter can free space.
             if opened.as_ref().is_err_and(private::is_full) {
-                open_log(&Config {
-                    log_to: LogTo::Stdout,
-                    ..config.clone()
-                })?;
+                open_log(&LogTo::Stdout, level)?;
                 tracing::warn!(path = %path.display(), "disk is full: logging to standard output instead");
                 return Ok(());
             }
@@ -106,7 +103,7 @@ fn open_log(config: &Config) -> Result<()> {
     Ok(())
 }
 
-fn log_filter(config: &Config) -> Targets {
+fn log_filter(level: tracing::Level) -> Targets {
     // Libraries log every frame at debug level, so only their warnings are kept.
     let own_crates = [
         "nydus_snapshotter",
@@ -117,6 +114,6 @@ fn log_filter(config: &Config) -> Targets {
         "nydusd",
     ];
     Targets::new()
-        .with_default(LevelFilter::from_level(config.log_level).min(LevelFilter::WARN))
-        .with_targets(own_crates.map(|target| (target, config.log_level)))
+        .with_default(LevelFilter::from_level(level).min(LevelFilter::WARN))
+        .with_targets(own_crates.map(|target| (target, level)))
 }

@@ -25,7 +25,7 @@ use crate::api::server::{self, BindError, SocketOwner};
 use crate::api::system_api::{self, Sources};
 use crate::auth::keychain::Keychain;
 use crate::auth::providers::Providers;
-use crate::config::{self, Config, Settings, find_program};
+use crate::config::{self, Config, find_program};
 use crate::daemons::{self, Daemons, template};
 use crate::hosts::Watcher;
 use crate::jobs;
@@ -49,22 +49,16 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 /// How long running calls may take after a stop signal. systemd kills after 90 s.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Like [`serve_all`], with defaults for the settings that [`Config`] lacks.
-#[deprecated = "use `serve_all`"]
-pub async fn serve(config: Config) -> Result<()> {
-    serve_all(config.into()).await
-}
-
 /// Serves until SIGTERM or SIGINT.
 ///
 /// # Errors
 /// If a file is missing or an address is unavailable. No daemon has been started then.
-pub async fn serve_all(settings: Settings) -> Result<()> {
+pub async fn serve(config: Config) -> Result<()> {
     let sockets = nydusd::activation::sockets().context("receiving sockets from systemd")?;
     let mut terminate = signal(SignalKind::terminate()).context("catching SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("catching SIGINT")?;
 
-    let components = start_components(settings).await?;
+    let components = start_components(config).await?;
     let Components {
         config,
         daemons,
@@ -147,20 +141,7 @@ struct Components {
 }
 
 /// Opens the root, and starts the background tasks and every API but containerd's.
-async fn start_components(settings: Settings) -> Result<Components> {
-    let Settings {
-        mut config,
-        sync_remove,
-        providers,
-        containerd,
-        kubernetes,
-        plain,
-        mirror,
-        shares_content,
-        helper,
-        hosts,
-        lazy_docker_pulls,
-    } = settings;
+async fn start_components(mut config: Config) -> Result<Components> {
     let layout = prepare_root(&mut config)?;
     let template = load_template(&config)?;
     let nydusd = nydusd(&config)?;
@@ -169,10 +150,8 @@ async fn start_components(settings: Settings) -> Result<Components> {
 
     let (work_dir, exclusive) = work_dir(&config, &template, &layout);
     // The mirror gets credentials from the providers alone, and never a pod's pull secret from the keychain.
-    let lent = providers
-        .as_ref()
-        .map(|[config, programs]| Arc::new(Providers::new(config, programs)));
-    let keychain = Keychain::with_providers(providers.map(|[config, programs]| Providers::new(&config, &programs)));
+    let lent = config.credential_providers().map(Arc::new);
+    let keychain = Keychain::with_providers(config.credential_providers());
     let settings = daemon_settings(&config, nydusd, &work_dir, &keychain);
     let indexer = indexer(&config, &template, &layout, &work_dir, &keychain)?;
     let daemons = Daemons::new(layout.clone(), settings, template, meta.clone());
@@ -184,24 +163,38 @@ async fn start_components(settings: Settings) -> Result<Components> {
         None => None,
     };
 
-    let hosts = Watcher::start(hosts, layout.hosts(), mirror.clone(), daemons.repositories().caller());
+    let mirror = &config.mirror;
+    let hosts = Watcher::start(
+        config.hosts.clone(),
+        layout.hosts(),
+        mirror.clone(),
+        daemons.repositories().caller(),
+    );
     tokio::spawn(trim_heap_periodically());
     if let Some(providers) = lent {
         lend_providers(providers, mirror.clone());
     }
     tokio::spawn(daemons::failures::keep_reporting(daemons.clone(), mirror.clone()));
 
-    let plain = start_plain_images(plain, shares_content, &mirror, &indexer, &layout, &meta, &daemons);
+    let plain = start_plain_images(
+        config.plain.clone(),
+        config.shares_content,
+        mirror,
+        &indexer,
+        &layout,
+        &meta,
+        &daemons,
+    );
     jobs::spawn(daemons.repositories().clone().follow(Address {
-        configured: containerd,
+        configured: config.containerd.clone(),
         fallback: config.image_service.clone(),
     }));
 
-    let event_target = start_kubernetes_tasks(kubernetes, &keychain, &daemons, &meta);
+    let event_target = start_kubernetes_tasks(config.kubernetes.clone(), &keychain, &daemons, &meta);
 
     let cache = Arc::new(Cache::new(work_dir, exclusive));
     let metrics = Arc::new(Metrics::default());
-    let snapshots = Snapshots::with_options(
+    let snapshots = Snapshots::new(
         meta.clone(),
         layout.clone(),
         overlay::probe(),
@@ -212,13 +205,12 @@ async fn start_components(settings: Settings) -> Result<Components> {
             indexer: config.estargz.then_some(indexer),
             plain: Some(plain),
             watcher: Some(hosts),
-            helper,
-            lazy_docker_pulls,
+            helper: config.helper.clone(),
+            lazy_docker_pulls: config.lazy_docker_pulls,
+            sync_remove: config.sync_remove,
         },
     );
 
-    // This only sets whether later removals wait until their disk space is free.
-    snapshots.wait_for_removals(sync_remove);
     start_layer_fetches(&snapshots);
 
     let sources = Sources {
@@ -426,7 +418,7 @@ fn load_template(config: &Config) -> Result<Template> {
             "the nydusd template has a credential but no `host`, so it may be sent to every registry: add its `host`"
         );
     }
-    for key in template.resolve_any().context("reading the nydusd template")?.ignored {
+    for key in template.resolve().context("reading the nydusd template")?.ignored {
         tracing::warn!(key, file = %config.template.display(), "unknown key in the nydusd template");
     }
     // Upstream's templates lack the key, and their images would depend on the registry for ever.

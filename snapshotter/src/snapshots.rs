@@ -19,7 +19,6 @@ mod lower;
 pub mod mounts;
 pub mod overlay;
 mod placeholders;
-#[doc(hidden)]
 pub mod plain;
 pub mod plan;
 mod pulls;
@@ -33,7 +32,6 @@ mod whole_blob;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -98,7 +96,7 @@ struct Inner {
     plain: Option<Arc<PlainImages>>,
     runtime: RuntimeSettings,
     /// The type of mounts on lazy images, if it is not `overlay`.
-    helper: Option<&'static str>,
+    helper: Option<String>,
     directories: Directories,
     images: LazyImages,
     skipper: Arc<Skipper>,
@@ -114,7 +112,7 @@ struct Inner {
     /// removals.
     removal_lock: Mutex<()>,
     /// Whether [`Snapshots::remove`] waits for the removal.
-    sync_remove: AtomicBool,
+    sync_remove: bool,
 }
 
 /// The optional parts of [`Snapshots`].
@@ -128,6 +126,8 @@ pub(crate) struct Options {
     pub(crate) helper: Option<String>,
     /// `image.lazy_docker_pulls`.
     pub(crate) lazy_docker_pulls: bool,
+    /// Whether [`Snapshots::remove`] waits until the disk space is free.
+    pub(crate) sync_remove: bool,
 }
 
 /// UID and GID of a directory.
@@ -135,30 +135,7 @@ type Owner = (u32, u32);
 
 impl Snapshots {
     /// Creates the snapshot store from its components.
-    pub fn new(
-        meta: Arc<Meta>,
-        layout: Layout,
-        overlay: Overlay,
-        always_volatile: bool,
-        daemons: Daemons,
-        cache: Arc<Cache>,
-        indexer: Option<Indexer>,
-    ) -> Self {
-        Self::with_options(
-            meta,
-            layout,
-            overlay,
-            always_volatile,
-            daemons,
-            cache,
-            Options {
-                indexer,
-                ..Options::default()
-            },
-        )
-    }
-
-    pub(crate) fn with_options(
+    pub(crate) fn new(
         meta: Arc<Meta>,
         layout: Layout,
         overlay: Overlay,
@@ -171,6 +148,7 @@ impl Snapshots {
             watcher,
             helper,
             lazy_docker_pulls,
+            sync_remove,
         }: Options,
     ) -> Self {
         let runtime = RuntimeSettings(watcher);
@@ -240,11 +218,10 @@ impl Snapshots {
             downloads,
             bases,
             removals: Arc::new(removals),
-            // Leaked once, because the released `Mount` has a static type.
-            helper: helper.map(|program| &*format!("fuse.{program}").leak()),
+            helper: helper.map(|program| format!("fuse.{program}")),
             walks: Walks::default(),
             removal_lock: Mutex::default(),
-            sync_remove: AtomicBool::new(false),
+            sync_remove,
             meta,
             layout,
             overlay,
@@ -285,11 +262,6 @@ impl Snapshots {
 
     pub(crate) fn backfill(&self) -> &Arc<Backfill> {
         &self.inner.skipper.backfill
-    }
-
-    /// Sets whether [`Snapshots::remove`] waits until the disk space is free.
-    pub fn wait_for_removals(&self, wait: bool) {
-        self.inner.sync_remove.store(wait, Ordering::Relaxed);
     }
 
     /// Creates a view or active snapshot and returns its mounts. Creates nothing once `gone` is cancelled.
@@ -529,7 +501,7 @@ impl Snapshots {
 
     /// Fails if the snapshot `key` exists. The transaction checks this again; the early check avoids a needless mount.
     async fn refuse_taken(&self, key: &str) -> Result<()> {
-        match self.stat(key.to_owned()).await {
+        match self.stat(key) {
             Ok(_) => Err(SnapshotError::AlreadyExists(key.to_owned())),
             Err(SnapshotError::NotFound(_)) => Ok(()),
             Err(error) => Err(error),
@@ -612,7 +584,7 @@ impl Snapshots {
     }
 
     /// Removes a snapshot and its files, and unmounts its image if it is a bootstrap. Unless
-    /// [`Snapshots::wait_for_removals`] is set, the space is freed in the background, because containerd blocks other
+    /// [`Options::sync_remove`] is set, the space is freed in the background, because containerd blocks other
     /// operations while it collects garbage.
     ///
     /// # Errors
@@ -655,8 +627,7 @@ impl Snapshots {
             Ok(())
         })
         .await?;
-        let is_awaited =
-            self.inner.sync_remove.load(Ordering::Relaxed) || self.inner.runtime.current().overlayfs.sync_remove;
+        let is_awaited = self.inner.sync_remove || self.inner.runtime.current().overlayfs.sync_remove;
         let snapshots = self.clone();
         let freed = jobs::spawn(async move {
             if let Err(error) = snapshots.free_space(record.id, content, is_awaited).await {
@@ -700,11 +671,10 @@ impl Snapshots {
     ///
     /// # Errors
     /// `NotFound`.
-    #[expect(clippy::unused_async, reason = "the released signature")]
-    pub async fn stat(&self, key: String) -> Result<Record> {
+    pub fn stat(&self, key: &str) -> Result<Record> {
         // containerd asks for every snapshot every ten seconds. The database has the pages in memory, and the way to
         // a blocking thread and back would cost more than the read.
-        self.inner.meta.stat(&key).map(|record| self.inner.shown(record))
+        self.inner.meta.stat(key).map(|record| self.inner.shown(record))
     }
 
     /// Changes labels.
@@ -754,7 +724,7 @@ impl Snapshots {
     /// # Errors
     /// `NotFound`, or an unreadable directory.
     pub async fn usage(&self, key: String) -> Result<Usage> {
-        let record = self.stat(key).await?;
+        let record = self.stat(&key)?;
         let mut usage = match (record.kind, record.usage) {
             (Kind::Committed, Some(stored)) => stored,
             (Kind::Committed, None) => self.measured(record.id).await?,
@@ -918,7 +888,7 @@ impl Inner {
             self.runtime.current().overlayfs.mount_options,
             image.is_some(),
         );
-        if let Some((kind, id)) = self.helper.zip(chain.image.filter(|_| image.is_some())) {
+        if let Some((kind, id)) = self.helper.as_deref().zip(chain.image.filter(|_| image.is_some())) {
             for mount in &mut mounts {
                 helper::through_helper(&self.meta, &self.layout, mount, kind, record.id, id)?;
             }

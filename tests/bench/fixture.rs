@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use nydus_backend::registry::BlobRequest;
+use nydus_registry::registry::BlobRequest;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::image::{self, debian};
 use nydus_tests::node::Setup;

@@ -19,8 +19,8 @@ use std::io::Write;
 
 use anyhow::{Context, Result};
 use flate2::{Compression, GzBuilder};
-use nydus_backend::registry::{Client, ClientOptions, Scheme};
 use nydus_rafs::{Algorithm, Digest};
+use nydus_registry::registry::{Client, ClientOptions, Scheme};
 use serde_json::json;
 
 /// A tar layer.

@@ -169,7 +169,7 @@ impl SwarmSettings {
         if !key.exists() {
             let mut secret = [0; 32];
             std::io::Read::read_exact(&mut std::fs::File::open("/dev/urandom")?, &mut secret)?;
-            nydus_backend::private::write(&key, nydus_rafs::Digest(secret).to_string())
+            nydus_host::private::write(&key, nydus_rafs::Digest(secret).to_string())
                 .context("writing the cluster's key")?;
         }
         let listen = format!("127.0.0.1:{}", free_port()?);

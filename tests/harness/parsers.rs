@@ -315,10 +315,10 @@ fn config(bytes: &[u8]) {
         template.set_mirror_header("X-Dragonfly-Registry", "https://registry.example", false);
         template.set_id("1");
         template.set_work_dir(path);
-        let _ = template.config();
+        let _ = template.resolve().and_then(|parsed| parsed.config.ready_to_mount());
     }
     let _ = nydus_snapshotter::config::Config::parse(text, path, &Default::default());
-    let _ = nydus_backend::mirror::config::Config::parse(text, path).and_then(|config| config.checked());
+    let _ = nydus_backend::mirror::Settings::parse(text, path).and_then(|config| config.checked());
 }
 
 /// Input: a line `METHOD TARGET`, then the body of a nydusd API request. The configuration of a mount request is parsed

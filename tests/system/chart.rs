@@ -73,10 +73,7 @@ fn chart_lints_and_configures_the_mirror() -> Result<()> {
     for values in ["", EVERYTHING, "snapshotter.enabled=false"] {
         helm("lint", values)?;
         let text = toml::to_string(&file(&helm("template", values)?, "mirror.json")?)?;
-        let config = nydus_backend::mirror::Config::parse(&text, Path::new("mirror.json"))?.checked()?;
-        let file = tempfile::NamedTempFile::new()?;
-        std::fs::write(&file, &text)?;
-        nydus_backend::mirror::ExtraConfig::load(file.path())?;
+        let config = nydus_backend::mirror::Settings::parse(&text, Path::new("mirror.json"))?.checked()?;
         ensure!(
             text.contains("relay_challenges = true") == (values == EVERYTHING),
             "{text}"

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use nydus_backend::Credential;
+use nydus_registry::Credential;
 use nydus_test_support::mirror::{Config, Mirror};
 use nydus_test_support::registry::{LOGIN, MockRegistry, Profile, digest};
 use nydus_tests::cluster::noise;

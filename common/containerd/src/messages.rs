@@ -2,7 +2,6 @@
 //! to 2.x.
 //!
 //! Messages with the same encoding share a type: a response with one item decodes as a list.
-#![expect(missing_docs, reason = "containerd's API documents them")]
 
 use std::collections::HashMap;
 

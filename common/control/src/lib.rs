@@ -1,6 +1,5 @@
-//! How the programs of one node talk to each other. It is internal to Shoal, and may change in any release.
+//! How the programs of one node talk to each other.
 #![forbid(unsafe_code)]
-#![expect(missing_docs, reason = "most fields of the messages say what they are")]
 
 pub mod address;
 pub mod client;

@@ -1,5 +1,4 @@
-//! Helpers that Shoal's programs share, mostly for the machine's memory, disks and mounts. The crate is internal, and
-//! may change in any release.
+//! Helpers that Shoal's programs share, mostly for the machine's memory, disks and mounts.
 #![deny(unsafe_code)]
 
 pub mod buffer;

@@ -1,6 +1,6 @@
 //! The `backend` section of nydusd's configuration.
 //!
-//! The files are written for upstream nydusd, so unknown keys are accepted and listed by [`Config::unknown_keys`];
+//! The files are written for upstream nydusd, so unknown keys are accepted and listed by [`Backend::unknown_keys`];
 //! wrong types are errors. Every key is also serialized, because a snapshotter reads a template, fills it in and passes
 //! it on. `Debug` hides secrets.
 
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use nydus_host::text::{without_userinfo, without_value};
 use serde::de::{DeserializeOwned, Error as _};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use backend::{Backend, Store};
@@ -22,19 +22,8 @@ use crate::http::{Timeouts, Tls};
 /// Backend types of upstream nydusd that are not implemented.
 const UNSUPPORTED: [&str; 1] = ["localdisk"];
 
-/// A directory or a registry, and its settings. [`Backend`] has the object stores too.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(tag = "type", content = "config", rename_all = "lowercase")]
-pub enum Config {
-    /// Plain files in a directory.
-    LocalFs(LocalFs),
-    /// An OCI registry, with optional mirrors.
-    Registry(Box<Registry>),
-}
-
 /// The type of a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum BackendKind {
     /// Files in a directory.
     LocalFs,
@@ -107,30 +96,6 @@ pub enum ConfigError {
     },
 }
 
-impl Config {
-    /// Parses a backend section from its type and its table.
-    pub fn from_parts(kind: &str, table: Value) -> Result<Self, ConfigError> {
-        match BackendKind::parse(kind)? {
-            BackendKind::LocalFs => Ok(Self::LocalFs(read(kind, table)?)),
-            BackendKind::Registry => Ok(Self::Registry(read(kind, table)?)),
-            _ => Err(ConfigError::Unsupported(kind.to_owned())),
-        }
-    }
-
-    /// Returns the type as it is written in files.
-    pub fn kind(&self) -> &'static str {
-        match self {
-            Self::LocalFs(_) => BackendKind::LocalFs.name(),
-            Self::Registry(_) => BackendKind::Registry.name(),
-        }
-    }
-
-    /// Returns the paths of the keys in `table`, the source of this configuration, that are unknown.
-    pub fn unknown_keys(&self, table: &Value) -> Vec<String> {
-        unknown_keys(self, table)
-    }
-}
-
 fn read<T: DeserializeOwned>(kind: &str, table: Value) -> Result<T, ConfigError> {
     serde_path_to_error::deserialize(table).map_err(|error| {
         let why = format!("key `{}`: {}", error.path(), without_value(&error.inner().to_string()));
@@ -139,30 +104,6 @@ fn read<T: DeserializeOwned>(kind: &str, table: Value) -> Result<T, ConfigError>
             source: serde_json::Error::custom(why),
         }
     })
-}
-
-fn unknown_keys(section: &impl Serialize, table: &Value) -> Vec<String> {
-    let known = serde_json::to_value(section).unwrap_or_default();
-    let mut found = Vec::new();
-    compare("", table, &known["config"], &mut found);
-    found
-}
-
-impl<'de> Deserialize<'de> for Config {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        #[derive(Deserialize)]
-        struct Tagged {
-            #[serde(rename = "type")]
-            kind: String,
-            #[serde(default = "empty")]
-            config: Value,
-        }
-        fn empty() -> Value {
-            Value::Object(serde_json::Map::new())
-        }
-        let Tagged { kind, config } = Tagged::deserialize(deserializer)?;
-        Self::from_parts(&kind, config).map_err(D::Error::custom)
-    }
 }
 
 fn compare(at: &str, given: &Value, known: &Value, found: &mut Vec<String>) {
@@ -411,21 +352,21 @@ mod tests {
 
     #[test]
     fn dragonfly_example_round_trips() {
-        let config: Config = serde_json::from_value(json!({"type":"registry","config":guide()})).unwrap();
+        let config: Backend = serde_json::from_value(json!({"type":"registry","config":guide()})).unwrap();
         assert!(config.unknown_keys(&guide()).is_empty());
-        let Config::Registry(registry) = &config else {
+        let Backend::Registry(registry) = &config else {
             panic!("{config:?}")
         };
         assert_eq!(registry.mirrors[0].host, "http://127.0.0.1:4001");
         assert_eq!((registry.timeout, registry.mirrors[0].failure_limit), (Some(10), 5));
-        let again: Config = serde_json::from_value(serde_json::to_value(&config).unwrap()).unwrap();
+        let again: Backend = serde_json::from_value(serde_json::to_value(&config).unwrap()).unwrap();
         assert_eq!(again, config);
     }
 
     #[test]
     fn unknown_keys_are_listed_by_path() {
         let table = json!({"host":"h","proxi":{},"proxy":{"url":"","pingurl":""},"mirrors":[{"host":"http://m","x":1}],"readahead":false});
-        let config = Config::from_parts("registry", table.clone()).unwrap();
+        let config = Backend::from_parts("registry", table.clone()).unwrap();
         let mut unknown = config.unknown_keys(&table);
         unknown.sort();
         assert_eq!(unknown, ["mirrors[0].x", "proxi", "proxy.pingurl", "readahead"]);
@@ -433,17 +374,13 @@ mod tests {
 
     #[test]
     fn unsupported_types_are_rejected() {
-        for (kind, part) in [
-            ("oss", "not supported yet"),
-            ("http-proxy", "not supported yet"),
-            ("ftp", "unknown"),
-        ] {
-            let error = serde_json::from_value::<Config>(json!({"type": kind, "config": {}}))
+        for (kind, part) in [("localdisk", "not supported yet"), ("ftp", "unknown")] {
+            let error = serde_json::from_value::<Backend>(json!({"type": kind, "config": {}}))
                 .unwrap_err()
                 .to_string();
             assert!(error.contains(kind) && error.contains(part), "{error}");
         }
-        let error = Config::from_parts("registry", json!({"timeout":"10"}))
+        let error = Backend::from_parts("registry", json!({"timeout":"10"}))
             .unwrap_err()
             .to_string();
         assert!(error.contains("registry") && error.contains("\"10\""), "{error}");
@@ -453,7 +390,7 @@ mod tests {
     fn debug_never_prints_secrets() {
         let table = json!({"auth":"hidden","registry_token":"hidden","proxy":{"url":"http://u:hidden@p:1"},
             "mirrors":[{"host":"http://m","headers":{"Authorization":"hidden"}}]});
-        let config = Config::from_parts("registry", table).unwrap();
+        let config = Backend::from_parts("registry", table).unwrap();
         assert!(!format!("{config:?}").contains("hidden"), "{config:?}");
     }
 }

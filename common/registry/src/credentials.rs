@@ -199,7 +199,6 @@ fn run_helper(helper: &str, server: &str) -> Result<Credential, String> {
 
 /// Locates Docker's configuration file and selects its entry for a registry.
 pub mod docker_config {
-    #[doc(hidden)]
     pub mod helpers;
 
     use std::collections::BTreeMap;
@@ -231,7 +230,6 @@ pub mod docker_config {
     }
 
     /// Returns the current user's file, and then those of podman and skopeo that exist. All have one format.
-    #[doc(hidden)]
     pub fn paths() -> Vec<PathBuf> {
         let variable = |name: &str| Some(PathBuf::from(std::env::var_os(name).filter(|value| !value.is_empty())?));
         let user = std::fs::metadata("/proc/self").map_or(0, |process| process.uid());

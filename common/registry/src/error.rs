@@ -10,16 +10,11 @@ use crate::config::BackendKind;
 use crate::http::HttpError;
 use crate::registry::RegistryError;
 
-/// Begins the `place` of a registry. The released variants cannot gain a field that tells it from an object store.
-pub(crate) const REGISTRY: &str = "registry ";
+const REGISTRY_DENIED: &str = "; check the credential (`auth`, `registry_token`, pull secret)";
+const REGISTRY_MISSING: &str = "; check `repo`, and whether the image was pushed with all its blobs";
 pub(crate) const STORE_DENIED: &str = "; check the access key (`access_key_id`, `session_token`, or the role), \
     and that it may list the bucket and access its objects";
 const STORE_MISSING: &str = "; check the bucket and the prefix, and whether the image was converted into this store";
-
-/// Chooses the wording of a message, and nothing else.
-fn by_place(place: &str, registry: &'static str, store: &'static str) -> &'static str {
-    if place.starts_with(REGISTRY) { registry } else { store }
-}
 
 /// Why a read failed. It is not cached: the next read tries again.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -28,14 +23,7 @@ pub enum SourceError {
     #[error("{0}")]
     Config(String),
     /// The credential is missing, wrong or expired. `Route::set_credential` may help.
-    #[error(
-        "{place} denied access to blob {blob}: {source}{}",
-        by_place(
-            place,
-            "; check the credential (`auth`, `registry_token`, pull secret)",
-            STORE_DENIED
-        )
-    )]
+    #[error("{place} denied access to blob {blob}: {source}{advice}")]
     Denied {
         /// The registry and repository.
         place: String,
@@ -43,16 +31,11 @@ pub enum SourceError {
         blob: BlobId,
         /// The registry's error.
         source: Box<RegistryError>,
+        /// The suggested fix; begins with `; `.
+        advice: &'static str,
     },
     /// The blob does not exist.
-    #[error(
-        "{place} has no blob {blob}: {source}{}",
-        by_place(
-            place,
-            "; check `repo`, and whether the image was pushed with all its blobs",
-            STORE_MISSING
-        )
-    )]
+    #[error("{place} has no blob {blob}: {source}{advice}")]
     Missing {
         /// The registry and repository.
         place: String,
@@ -60,6 +43,8 @@ pub enum SourceError {
         blob: BlobId,
         /// The registry's error.
         source: Box<RegistryError>,
+        /// The suggested fix; begins with `; `.
+        advice: &'static str,
     },
     /// The sources failed, and a retry would not help.
     #[error("{place} failed to serve blob {blob}: {source}{advice}")]
@@ -144,21 +129,20 @@ pub(crate) enum Failure {
 impl Failure {
     /// Turns the failure into the error that a read of `blob` at `place` reports, with a suggested fix if there is one.
     pub(crate) fn into_error(self, kind: BackendKind, place: String, blob: BlobId, after: Duration) -> SourceError {
-        let advice = if kind == BackendKind::Registry {
-            advice
-        } else {
-            store_advice
-        };
+        let is_registry = kind == BackendKind::Registry;
+        let advice = if is_registry { advice } else { store_advice };
         match self {
             Self::Denied(source) => SourceError::Denied {
                 place,
                 blob,
                 source: Box::new(source),
+                advice: if is_registry { REGISTRY_DENIED } else { STORE_DENIED },
             },
             Self::Missing(source) => SourceError::Missing {
                 place,
                 blob,
                 source: Box::new(source),
+                advice: if is_registry { REGISTRY_MISSING } else { STORE_MISSING },
             },
             Self::Unavailable(source) => {
                 let advice = advice(&source);
@@ -241,7 +225,7 @@ pub(crate) fn advice(error: &RegistryError) -> &'static str {
         RegistryError::Short { .. } | RegistryError::Refused(_) => {
             "; the stored blob may be truncated or wrong: push the image again"
         }
-        RegistryError::Form { .. } | RegistryError::Redirect { .. } => {
+        RegistryError::Form { .. } | RegistryError::TooLarge { .. } | RegistryError::Redirect { .. } => {
             "; is that host a registry, and is there a proxy or login page in between?"
         }
         _ => "",

@@ -45,23 +45,17 @@ use reqwest::{Method, Request, Response, StatusCode, Url};
 use rustls::{ClientConfig, RootCertStore};
 
 pub use body::Body;
-#[doc(hidden)]
 pub use bulk::{BULK, Bulk};
-#[doc(hidden)]
 pub use certificates::{CertificateFile, Certificates};
-#[doc(hidden)]
 pub use contact::Contact;
-#[doc(hidden)]
 pub use environment::ProxyVariables;
 pub use error::HttpError;
 pub use lookup::add_fallback_resolver;
 pub use pools::Pools;
-#[doc(hidden)]
 pub use public::is_public_url;
 pub use resolver::Reach;
 pub(crate) use steps::step;
 pub use steps::{Step, Steps};
-#[doc(hidden)]
 pub use tunnel::Stream;
 
 use environment::Environment;
@@ -74,7 +68,6 @@ use slow_lookup::SlowLookup;
 
 /// What containerd allows for a name lookup and a connection, and again for a response's headers. The last way to a
 /// registry gets as much, so that no read fails where a pull would not.
-#[doc(hidden)]
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
 /// How a pool treats its connections.
@@ -316,7 +309,6 @@ impl Http {
 
     /// The same for a URL that the configured host `own` may have named, by a redirect, a link or a challenge. Where
     /// addresses are restricted, only a host on loopback can lead there.
-    #[doc(hidden)]
     pub async fn send_for(&self, own: Option<&Url>, request: Request, limit: Duration) -> Result<Response, HttpError> {
         self.0
             .precedence
@@ -479,7 +471,6 @@ impl Http {
     /// Awaits `hop`, the request to `url` that `redirect` has asked for. Where addresses are restricted, a host
     /// elsewhere may not lead to this machine's loopback: a literal address is not contacted, and the response of a
     /// name that resolves to it is dropped.
-    #[doc(hidden)]
     pub async fn after_redirect<E: From<HttpError>>(
         &self,
         redirect: Response,
@@ -633,7 +624,6 @@ fn loopback_refusal(url: &Url) -> HttpError {
 }
 
 /// Returns `host:port` of `url`.
-#[doc(hidden)]
 pub fn authority(url: &Url) -> String {
     match (url.host_str(), url.port()) {
         (Some(host), Some(port)) => format!("{host}:{port}"),
@@ -660,7 +650,6 @@ fn detach(headers: &mut HeaderMap) {
 }
 
 /// Returns whether `url` has a loopback host.
-#[doc(hidden)]
 pub fn is_loopback(url: &Url) -> bool {
     match url.host() {
         Some(url::Host::Ipv4(address)) => address.is_loopback(),

@@ -90,7 +90,6 @@ fn or_default<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(from: D)
 }
 
 /// Reads annotations, of which a null is an empty text.
-#[doc(hidden)]
 pub fn annotations<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, String>, D::Error> {
     let all: BTreeMap<String, Option<String>> = or_default(from)?;
     Ok(all

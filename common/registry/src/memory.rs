@@ -40,7 +40,6 @@ pub struct Memory(Arc<Inner>);
 struct Inner {
     blobs: Mutex<HashMap<BlobId, Bytes>>,
     faults: Mutex<VecDeque<Fault>>,
-    always: Mutex<Option<Fault>>,
     reads: AtomicU64,
     bytes: AtomicU64,
 }
@@ -66,12 +65,6 @@ impl Memory {
         lock(&self.0.faults).extend(faults);
     }
 
-    /// Sets the fault of every read while the queue is empty; `None` clears it.
-    #[deprecated = "use `inject`"]
-    pub fn inject_always(&self, fault: Option<Fault>) {
-        *lock(&self.0.always) = fault;
-    }
-
     /// Returns the number of reads.
     pub fn reads(&self) -> u64 {
         self.0.reads.load(Relaxed)
@@ -85,9 +78,7 @@ impl Memory {
     /// Reads the bytes `stored`, applying the next fault.
     pub async fn read(&self, blob: &BlobId, stored: Range<u64>) -> Result<Bytes, SourceError> {
         self.0.reads.fetch_add(1, Relaxed);
-        let fault = lock(&self.0.faults)
-            .pop_front()
-            .or_else(|| lock(&self.0.always).clone());
+        let fault = lock(&self.0.faults).pop_front();
         let fault = fault.unwrap_or(Fault::None);
         match &fault {
             Fault::Fail => return Err(SourceError::Injected { blob: blob.clone() }),

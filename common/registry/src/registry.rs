@@ -12,7 +12,6 @@ mod blob;
 mod call;
 mod endpoint;
 mod error;
-#[doc(hidden)]
 pub mod head;
 mod login;
 mod manifest;
@@ -39,19 +38,15 @@ pub use manifest::{MAX_MANIFEST, Manifest};
 pub use push::{Mounted, Upload};
 pub use reference::{InvalidReference, Reference, host_of};
 
-pub use crate::compat::registry_names::*;
 use crate::credentials::Credential;
 use crate::http::{Http, HttpError, HttpOptions, Pools, Proxy, Reach, Timeouts, Tls, is_loopback};
 use crate::store::Objects;
 use call::MAX_ERROR_BODY;
-#[doc(hidden)]
 pub use call::{Access, AuthIdentity, Call};
 use endpoint::Endpoint;
 pub(crate) use login::is_denial;
-#[doc(hidden)]
 pub use redirect::is_redirect;
 use token::Identity;
-#[doc(hidden)]
 pub use token::{CHALLENGER, MARK};
 
 /// Capacity of a client's caches of challenges and redirect targets.
@@ -245,7 +240,6 @@ impl Client {
     }
 
     /// Returns a client of the same host and connections with another credential.
-    #[doc(hidden)]
     pub fn as_user(&self, credential: Credential) -> Result<Self, RegistryError> {
         let Inner {
             host,
@@ -371,7 +365,6 @@ impl Client {
     }
 
     /// Returns whether the host has asked for a token or password.
-    #[doc(hidden)]
     pub fn was_challenged(&self) -> bool {
         !lock(&self.0.wanted).is_empty()
     }
@@ -397,7 +390,6 @@ impl Client {
     }
 
     /// Returns the URL of `path`; with [`Scheme::Auto`] the first call probes for TLS.
-    #[doc(hidden)]
     pub async fn url(&self, path: &str) -> Result<Url, RegistryError> {
         let base = self.0.base.get_or_try_init(|| self.find_base()).await?;
         self.0.endpoint.url(base, path)

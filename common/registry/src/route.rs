@@ -44,21 +44,17 @@ use tokio::time::{Instant, timeout_at};
 
 pub use alternatives::Alternative;
 use alternatives::Alternatives;
-#[doc(hidden)]
 pub use alternatives::{Equivalent, EquivalentSource};
-#[doc(hidden)]
 pub use damage::is_damaged;
-#[doc(hidden)]
 pub use hidden::Candidates;
 pub use priority::Priority;
-#[doc(hidden)]
 pub use probe::Readability;
 pub use renewal::CredentialSource;
 use source::{SourceRequest, SourceResponse};
 use sources::Sources;
 pub use whole::WholeBlob;
 
-use crate::config::{self, BackendKind, Config};
+use crate::config::{self, BackendKind};
 use crate::credentials::Credential;
 pub use crate::error::SourceError;
 use crate::http::{Pools, Timeouts};
@@ -190,12 +186,7 @@ impl From<Memory> for Route {
 impl Route {
     /// Creates a route and logs its mirrors; opens no connection. Fails if the configuration is incomplete or
     /// contradictory.
-    pub fn open(config: &Config, options: RouteOptions) -> Result<Self, SourceError> {
-        Self::to(&config.clone().into(), options)
-    }
-
-    /// Like [`Route::open`], for a backend of any type.
-    pub fn to(config: &config::Backend, options: RouteOptions) -> Result<Self, SourceError> {
+    pub fn open(config: &config::Backend, options: RouteOptions) -> Result<Self, SourceError> {
         let backend = match config {
             config::Backend::LocalFs(config) => Backend::LocalFs(LocalFs::open(config)?),
             remote => Backend::Remote(Arc::new(Sources::open(remote, &options)?)),
@@ -281,7 +272,6 @@ impl Route {
 
     /// Announces a blob whose bootstrap lists the chunks `known`. Unless these have digests, ranges of the blob and of
     /// its chunk table are read only from the registry or store itself, past all mirrors.
-    #[doc(hidden)]
     pub fn announce(&self, blob: &BlobInfo, known: &ChunkTable) {
         if known.all().is_empty() || known.all().iter().any(|chunk| chunk.digest.is_none()) {
             lock(&self.0.unverified).extend([blob.id.clone(), blob.table_object()]);

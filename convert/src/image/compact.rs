@@ -12,7 +12,7 @@ use nydus_rafs::blob::format::features;
 use nydus_rafs::blob::write::{Form, Options};
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk, Version};
-use nydus_registry::{Backend, Config};
+use nydus_registry::Backend;
 
 use super::contents::Contents;
 use super::copy::Copy;
@@ -121,9 +121,9 @@ fn plan(blobs: &[Candidate], limits: Limits) -> Vec<Action> {
 
 /// The arguments of [`compact`].
 #[derive(Debug)]
-pub struct Request<'r, B = Config> {
+pub struct Request<'r> {
     /// The backend that holds the blobs.
-    pub backend: &'r B,
+    pub backend: &'r Backend,
     /// The directory for new blobs, which are named by digest.
     pub blob_dir: &'r Path,
     /// The file for the new bootstrap.
@@ -140,10 +140,7 @@ pub struct Request<'r, B = Config> {
 /// # Errors
 ///
 /// If the image or a blob is damaged or missing, or the result cannot be written.
-pub fn compact(
-    image: Bootstrap<Vec<u8>>,
-    request: &Request<'_, impl Clone + Into<Backend>>,
-) -> anyhow::Result<Option<Report>> {
+pub fn compact(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Result<Option<Report>> {
     let start = Instant::now();
     let mut trace = Trace::default();
     let mut rewriter = Rewriter::of(&image)?;

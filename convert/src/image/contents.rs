@@ -35,14 +35,14 @@ struct Fetched {
 
 impl Contents {
     /// Opens the backend and reads the chunk tables that the bootstrap lacks.
-    pub(crate) fn open(image: Bootstrap<Vec<u8>>, backend: &(impl Clone + Into<Backend>)) -> anyhow::Result<Self> {
+    pub(crate) fn open(image: Bootstrap<Vec<u8>>, backend: &Backend) -> anyhow::Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()?;
         let route = {
             let _inside = runtime.enter();
-            Route::to(&backend.clone().into(), RouteOptions::default())?
+            Route::open(backend, RouteOptions::default())?
         };
         let mut contents = Self {
             image,

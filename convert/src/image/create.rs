@@ -17,8 +17,6 @@ use super::report::{Report, Trace};
 use super::{cache, open};
 use crate::bootstrap::{self, Blob, SpooledBootstrap, Style};
 use crate::dictionary::Dictionary;
-#[deprecated]
-pub use crate::image::output::{BlobTarget as BlobPlace, BootstrapTarget as BootstrapPlace};
 use crate::layer::stream::{self, LayerCompression};
 use crate::layer::{Layer, Rules, Whiteouts, directory, estargz, reference};
 use crate::overlay;

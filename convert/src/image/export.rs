@@ -19,7 +19,7 @@ use super::verity::Verity;
 /// If the image is not RAFS v6, the image or a blob is damaged or missing, or the device cannot be written.
 pub fn export(
     image: Bootstrap<Vec<u8>>,
-    backend: &(impl Clone + Into<Backend>),
+    backend: &Backend,
     output: &Path,
     verity: bool,
 ) -> anyhow::Result<Option<Verity>> {

@@ -12,9 +12,6 @@ use nydus_host::input::MAX_LIST;
 use nydus_rafs::{Bootstrap, FormatError, Ino, Kind, NodeId, NodeKind, Tree};
 use serde_json::{Value, json};
 
-#[deprecated]
-pub use self::InspectError as Unclear;
-
 /// The list of commands.
 pub const HELP: &str = "
     stats:              Count the inodes

@@ -14,7 +14,7 @@ use nydus_rafs::blob::format::features;
 use nydus_rafs::blob::write::Form;
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk, Compressor, Flags, NodeKind, Version};
-use nydus_registry::{Backend, Config};
+use nydus_registry::Backend;
 
 use super::contents::Contents;
 use super::copy::Copy;
@@ -27,9 +27,9 @@ use crate::recipe::Recipe;
 
 /// The arguments of [`optimize`].
 #[derive(Debug)]
-pub struct Request<'r, B = Config> {
+pub struct Request<'r> {
     /// The backend that holds the blobs.
-    pub backend: &'r B,
+    pub backend: &'r Backend,
     /// The files to prefetch, in order.
     pub hot: &'r [PrefetchFile],
     /// The directory for the new blob, which is named by digest.
@@ -44,10 +44,7 @@ pub struct Request<'r, B = Config> {
 /// # Errors
 ///
 /// If the image or a blob is damaged or missing, or the result cannot be written.
-pub fn optimize(
-    image: Bootstrap<Vec<u8>>,
-    request: &Request<'_, impl Clone + Into<Backend>>,
-) -> anyhow::Result<Report> {
+pub fn optimize(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Result<Report> {
     let start = Instant::now();
     let mut trace = Trace::default();
     if image.flags().has(Flags::TARFS) {

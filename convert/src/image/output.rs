@@ -7,8 +7,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use nydus_rafs::BlobId;
 
-#[deprecated]
-pub use self::{BlobTarget as BlobPlace, BootstrapTarget as BootstrapPlace};
 use crate::bootstrap::SpooledBootstrap;
 
 /// The destination of a bootstrap.

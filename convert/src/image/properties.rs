@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use nydus_rafs::tree::ChunkList;
 use nydus_rafs::{Compressor, NodeId, NodeKind, Stat, Tree, Version};
-use nydus_registry::Config;
+use nydus_registry::Backend;
 use proptest::prelude::*;
 
 use super::create::{BlobTarget, BootstrapTarget, Request, Source, create};
@@ -202,7 +202,7 @@ fn request(source: Source, path: &Path, dir: &Path, recipe: Recipe, toc: bool) -
 }
 
 fn unpacked(bootstrap: &Path, blobs: &Path) -> Vec<u8> {
-    let backend = Config::from_parts("localfs", serde_json::json!({ "dir": blobs })).unwrap();
+    let backend = Backend::from_parts("localfs", serde_json::json!({ "dir": blobs })).unwrap();
     let tar = blobs.join("unpacked");
     unpack::unpack(open(bootstrap).unwrap(), &backend, &tar).unwrap();
     fs::read(tar).unwrap()

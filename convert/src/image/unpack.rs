@@ -21,7 +21,7 @@ use crate::tar::write::{self, Header};
 /// # Errors
 ///
 /// If the image or a blob is damaged or missing, or the tar cannot be written.
-pub fn unpack(image: Bootstrap<Vec<u8>>, backend: &(impl Clone + Into<Backend>), output: &Path) -> anyhow::Result<()> {
+pub fn unpack(image: Bootstrap<Vec<u8>>, backend: &Backend, output: &Path) -> anyhow::Result<()> {
     let mut contents = Contents::open(image, backend)?;
     let out = BufWriter::with_capacity(256 << 10, super::output::open_stream(output)?);
     let mut unpacker = Unpacker {

@@ -13,8 +13,6 @@ use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{Algorithm, BlobInfo, Chunk, ChunkIndex, Codec, Compressor, Container, Digest};
 use serde::{Deserialize, Serialize};
 
-#[deprecated]
-pub use self::{IndexedLayer as Referred, RawLayer as Raw};
 use super::stream::{LayerCompression, StreamError};
 use super::{Layer, LayerBuilder, Rules};
 use crate::hashing::HashingBeside;

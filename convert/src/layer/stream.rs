@@ -4,8 +4,6 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 
 use nydus_rafs::blob::write::BlobWriter;
 
-#[deprecated]
-pub use self::LayerCompression as Packing;
 use super::{Layer, LayerBuilder, LayerError, Rules};
 pub use crate::hashing::Hashing;
 use crate::pack::{BodyDigest, PackError, Packed, Packer};

@@ -30,8 +30,6 @@ use super::source::artifact;
 use super::source::layer::BuildContext;
 use super::transfer::draft::join;
 pub use super::transfer::fetch::PlatformFilter;
-#[deprecated]
-pub use super::transfer::fetch::PlatformFilter as Wanted;
 use super::transfer::fetch::{self, NydusImages};
 use super::transfer::progress::Progress;
 use super::transfer::push::Destination;

@@ -36,7 +36,6 @@ const MAX_REVISION: u64 = 12;
 
 /// The image of one platform, with its artifact.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Indexed {
     /// Such as `linux/amd64`.
     pub platform: String,

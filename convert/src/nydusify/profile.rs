@@ -61,7 +61,6 @@ pub enum Source {
 
 /// What [`attach`] has done.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Attached {
     /// The digest that the image's name has now.
     pub digest: String,

@@ -28,7 +28,6 @@ const CRATE: &[&[&str]] = &[
     &["overlay"],
     &["image", "verify"],
     &["nydusify"],
-    &["compat"],
 ];
 
 const NYDUSIFY: &[&[&str]] = &[

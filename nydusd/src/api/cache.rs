@@ -21,7 +21,6 @@ pub struct CacheReport {
 /// The same response with its later keys, which an earlier daemon lacks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct FullCacheReport {
     /// As in [`CacheReport`].
     pub directories: Vec<DirectoryReport>,

@@ -270,7 +270,6 @@ impl Client {
     }
 
     /// Returns status and body of a successful response.
-    #[doc(hidden)]
     pub async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<(StatusCode, Bytes), ClientError> {
         let client = client::Client::unix(&self.socket).with_timeout(self.timeout);
         client
@@ -324,7 +323,6 @@ pub(crate) fn with_id(path: &str, id: Option<&str>) -> String {
 }
 
 /// Appends a percent-encoded query.
-#[doc(hidden)]
 pub fn with_query(path: &str, pairs: &[(&str, &str)]) -> String {
     let mut out = path.to_owned();
     for (index, (key, value)) in pairs.iter().enumerate() {

@@ -9,7 +9,7 @@ mod removal;
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
@@ -39,8 +39,6 @@ pub(super) struct BlobCache {
     shared: Arc<Shared>,
     /// `None`: the blob is read through the memory fallback. Changes only within [`Self::exclusively`].
     file: RwLock<Option<Arc<CacheFile>>>,
-    /// The file whose descriptor the released library has handed out.
-    lent: OnceLock<Arc<CacheFile>>,
     last_reopen: Mutex<Option<Instant>>,
     claims: Arc<Claims>,
     layouts: Mutex<Vec<Weak<ChunkLayout>>>,
@@ -115,7 +113,6 @@ impl BlobCache {
             plain_size,
             shared,
             file: RwLock::default(),
-            lent: OnceLock::new(),
             last_reopen: Mutex::default(),
             claims: Arc::default(),
             layouts: Mutex::default(),
@@ -130,12 +127,6 @@ impl BlobCache {
 
     fn set_file(&self, file: Option<Arc<CacheFile>>) {
         *write_lock(&self.file) = file;
-    }
-
-    /// Returns the file, and keeps it open for good.
-    pub(super) fn lend_file(&self) -> Option<&CacheFile> {
-        let file = self.file()?;
-        Some(self.lent.get_or_init(|| file))
     }
 
     /// Returns whether a fetched chunk would be cached.

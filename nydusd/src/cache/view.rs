@@ -1,6 +1,5 @@
 //! One image's view of a cached blob: the interface of the cache to the layers above.
 
-use std::fs::File;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -9,7 +8,7 @@ use nydus_rafs::{Chunk, Verified};
 
 use super::blob::{BlobCache, Fill, Stored};
 use super::claim::{Claim, ClaimResult, DemandSignal, ExpectedChunk};
-use super::file::{self, CacheFile};
+use super::file;
 use super::layout::ChunkLayout;
 use super::pin::Pin;
 use super::ranges;
@@ -47,11 +46,6 @@ impl OpenFiles {
 impl CachedBlob {
     pub(crate) fn open_files(&self) -> OpenFiles {
         OpenFiles(self.cache.clone())
-    }
-
-    /// Returns the data file; `None` if the blob is read through memory.
-    pub(crate) fn file(&self) -> Option<&File> {
-        self.cache.lend_file().map(CacheFile::data)
     }
 
     pub(crate) fn state(&self, at: usize) -> ChunkState {

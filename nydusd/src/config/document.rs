@@ -13,7 +13,9 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::schema::{FileCache, V1, V2};
-use super::{Cache, CacheKind, Config, ConfigError, Dialect, Parsed, Prefetch, READ_DEADLINE, Rafs, registry};
+use super::{
+    Cache, CacheKind, Config, ConfigError, Dialect, Extensions, Parsed, Prefetch, READ_DEADLINE, Rafs, registry,
+};
 
 /// In bytes.
 const MAX_BATCH_SIZE: u64 = 0x1000_0000;
@@ -58,22 +60,23 @@ impl KeyNames {
     }
 }
 
-pub(super) fn resolve(document: &Value) -> Result<Parsed<Backend>, ConfigError> {
+pub(super) fn resolve(document: &Value) -> Result<Parsed, ConfigError> {
     let Value::Object(map) = document else {
         return Err(ConfigError::Unrecognised);
     };
+    let extensions = Extensions::of(document);
     super::extensions::cache_limits(document)?;
     let mut ignored = Vec::new();
     match (map.get("version"), map.get("device")) {
         (Some(_), _) => {
             let v2: V2 = deserialize_at(document, "")?;
             collect_unknown("", document, &round_trip(&v2), &mut ignored);
-            validate(v2, Dialect::V2, ignored)
+            validate(v2, Dialect::V2, extensions, ignored)
         }
         (None, Some(_)) => {
             let v1: V1 = deserialize_at(document, "")?;
             collect_unknown("", document, &round_trip(&v1), &mut ignored);
-            validate(v1.into(), Dialect::V1, ignored)
+            validate(v1.into(), Dialect::V1, extensions, ignored)
         }
         (None, None) if map.contains_key("type") && map.contains_key("config") => Err(ConfigError::key(
             "type",
@@ -84,7 +87,12 @@ pub(super) fn resolve(document: &Value) -> Result<Parsed<Backend>, ConfigError> 
 }
 
 /// Validates every value; errors use the key names of `dialect`.
-fn validate(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Parsed<Backend>, ConfigError> {
+fn validate(
+    given: V2,
+    dialect: Dialect,
+    extensions: Extensions,
+    mut ignored: Vec<String>,
+) -> Result<Parsed, ConfigError> {
     if given.version != 2 {
         return Err(ConfigError::key(
             "version",
@@ -164,6 +172,7 @@ fn validate(given: V2, dialect: Dialect, mut ignored: Vec<String>) -> Result<Par
             prefetch,
         },
         read_deadline: deadline(rafs.read_deadline, names.deadline)?,
+        extensions,
     };
     Ok(Parsed { config, ignored })
 }

@@ -1,4 +1,4 @@
-//! Keys that only Shoal has. [`Config`](super::Config) cannot take new fields, because other crates construct it.
+//! Keys that only Shoal has.
 
 use nydus_host::space::{Limits, Size};
 use serde::de::DeserializeOwned;
@@ -10,7 +10,6 @@ use super::ConfigError;
 /// Shoal-specific settings of one mounted image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Extensions {
     /// Whether startup profiles are recorded and prefetched. Without it only `fs_prefetch.enable` prefetches.
     pub startup_prefetch: bool,
@@ -23,7 +22,6 @@ pub struct Extensions {
     /// Whether the snapshotter is asked for local copies of blobs before the first read.
     pub(crate) local_first: bool,
     /// The limits of the cache directory; `None` if the document names none.
-    #[doc(hidden)]
     #[serde(skip)]
     pub cache_limits: Option<Limits>,
 }
@@ -42,11 +40,6 @@ impl Default for Extensions {
 }
 
 impl Extensions {
-    /// Extracts the settings from a document that [`parse`](super::parse) accepts.
-    pub fn parse(text: &str) -> Result<Self, ConfigError> {
-        super::to_value(text).map(|document| Self::of(&document))
-    }
-
     pub(super) fn of(document: &Value) -> Self {
         let table = if document.get("version").is_some() {
             &document["rafs"]

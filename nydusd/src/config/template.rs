@@ -4,10 +4,10 @@
 
 use std::path::Path;
 
-use nydus_registry::{Backend, BackendKind};
+use nydus_registry::BackendKind;
 use serde_json::{Map, Value, json};
 
-use super::{Config, ConfigError, Dialect, Parsed, document, fscache, read, to_value};
+use super::{ConfigError, Dialect, Parsed, document, fscache, read, to_value};
 
 /// A document of either dialect. Cheap enough to clone per image.
 #[derive(Debug, Clone, PartialEq)]
@@ -38,21 +38,9 @@ impl Template {
         Self::parse(&read(path)?)
     }
 
-    /// Like [`Template::resolve_any`], but refuses an object store.
-    pub fn resolve(&self) -> Result<Parsed, ConfigError> {
-        self.resolve_any()?.released()
-    }
-
     /// Returns the current configuration and its unknown keys.
-    pub fn resolve_any(&self) -> Result<Parsed<Backend>, ConfigError> {
+    pub fn resolve(&self) -> Result<Parsed, ConfigError> {
         document::resolve(&self.document)
-    }
-
-    /// Returns the current configuration, or an error if it is not ready to mount or has an object store.
-    pub fn config(&self) -> Result<Config, ConfigError> {
-        let config = self.resolve()?.config;
-        config.ready_to_mount()?;
-        Ok(config)
     }
 
     /// Returns the document.

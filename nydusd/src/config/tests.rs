@@ -54,7 +54,7 @@ fn template_may_omit_cache_dir() {
     let mut template = Template::parse(&text).unwrap();
     assert_eq!(template.work_dir(), None);
     template.set_work_dir(Path::new("/cache"));
-    assert_eq!(template.config().unwrap().cache.work_dir, Path::new("/cache"));
+    assert_eq!(template.resolve().unwrap().config.cache.work_dir, Path::new("/cache"));
 }
 
 #[test]
@@ -63,10 +63,10 @@ fn store_survives_a_takeover_and_hides_its_secrets() {
         "access_key_secret": "hidden", "session_token": "hidden", "proxy": {"url": "http://u:hidden@p"}});
     for kind in ["s3", "oss", "http-proxy"] {
         let text = v1(|document| document["device"]["backend"] = json!({"type": kind, "config": table}));
-        let Parsed { config, ignored } = parse_any(&text).unwrap();
+        let Parsed { config, ignored } = parse(&text).unwrap();
         assert_eq!((config.backend.kind().name(), ignored.len()), (kind, 0));
         assert_eq!(
-            parse_any(&config.document().to_string()).unwrap().config.backend,
+            parse(&config.document().to_string()).unwrap().config.backend,
             config.backend
         );
         assert!(

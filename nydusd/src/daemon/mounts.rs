@@ -11,9 +11,9 @@ use super::{Daemon, DaemonError, MOUNTPOINT_LOCK_TIMEOUT};
 use crate::api::erofs::{ErofsRequest, ErofsState};
 use crate::api::types::MountRequest;
 use crate::backend_source::BackendSource;
-use crate::config::{self, AnyConfig, CacheKind, Extensions};
+use crate::config::{self, CacheKind, Config};
 use crate::fuse::namespace::{TreeError, components};
-use crate::instance::{AnySpec, Instance, InstanceError, Spec, Summary};
+use crate::instance::{Instance, InstanceError, Spec, Summary};
 use crate::reader::Store;
 
 impl Daemon {
@@ -23,18 +23,12 @@ impl Daemon {
         if self.0.namespace.get(mountpoint).is_some() {
             return Err(TreeError::Exists.into());
         }
-        let (spec, extensions) = spec(mountpoint, request)?;
-        self.mount_with(spec, extensions)
+        self.mount(spec(mountpoint, request)?)
     }
 
     /// Mounts an image. Blocks.
     pub fn mount(&self, spec: Spec) -> Result<(), DaemonError> {
-        self.mount_with(spec, Extensions::default())
-    }
-
-    /// As [`Daemon::mount`], with Shoal-specific settings.
-    pub fn mount_with(&self, spec: impl Into<AnySpec>, extensions: Extensions) -> Result<(), DaemonError> {
-        let instance = self.open(spec.into(), extensions)?;
+        let instance = self.open(spec)?;
         let changed = self.0.namespace.mount(instance.clone())?;
         self.enforce_cache_limits();
         self.serve_mirror();
@@ -51,8 +45,7 @@ impl Daemon {
         if self.0.namespace.get(mountpoint).is_none() {
             return Err(TreeError::Missing.into());
         }
-        let (spec, extensions) = spec(mountpoint, request)?;
-        let instance = self.open(spec, extensions)?;
+        let instance = self.open(spec(mountpoint, request)?)?;
         let old = self.0.namespace.replace(instance.clone())?;
         old.stop();
         self.enforce_cache_limits();
@@ -88,21 +81,16 @@ impl Daemon {
         Ok(instance.mount_erofs(request.target).await)
     }
 
-    pub(super) fn open(&self, spec: AnySpec, extensions: Extensions) -> Result<Arc<Instance>, DaemonError> {
+    pub(super) fn open(&self, spec: Spec) -> Result<Arc<Instance>, DaemonError> {
         spec.config.ready_to_mount().map_err(InstanceError::from)?;
         let store = self.store(&spec.config)?;
-        if let Some(limits) = extensions.cache_limits {
+        if let Some(limits) = spec.config.extensions.cache_limits {
             self.set_cache_limits(limits, Some(&store));
         }
-        Ok(Arc::new(self.open_in(spec, None, &store)?.with(extensions)))
+        Ok(Arc::new(self.open_in(spec, None, &store)?))
     }
 
-    pub(super) fn open_in(
-        &self,
-        spec: AnySpec,
-        summary: Option<Summary>,
-        store: &Store,
-    ) -> Result<Instance, DaemonError> {
+    pub(super) fn open_in(&self, spec: Spec, summary: Option<Summary>, store: &Store) -> Result<Instance, DaemonError> {
         let renewal = self
             .0
             .settings
@@ -112,7 +100,7 @@ impl Daemon {
         let events = self.0.events.clone();
         let pools = self.0.pools.clone();
         let instance =
-            Instance::open_from(self.offering_cache(&spec), summary, store, events, pools, renewal)?.described_as(spec);
+            Instance::open(self.offering_cache(&spec), summary, store, events, pools, renewal)?.described_as(spec);
         lock(&self.0.certificates).save(&instance.description().config);
         Ok(instance)
     }
@@ -138,7 +126,7 @@ impl Daemon {
     }
 
     /// Returns the store of a cache directory, shared by all images that use it.
-    pub(super) fn store(&self, config: &AnyConfig) -> Result<Store, DaemonError> {
+    pub(super) fn store(&self, config: &Config) -> Result<Store, DaemonError> {
         let dir = &config.cache.work_dir;
         let verify = !config.cache.skip_verification;
         if config.cache.kind == CacheKind::None {
@@ -213,19 +201,18 @@ impl Drop for MountpointGuard<'_> {
 }
 
 /// Parses a mount request.
-fn spec(mountpoint: &str, request: &MountRequest) -> Result<(AnySpec, Extensions), DaemonError> {
+fn spec(mountpoint: &str, request: &MountRequest) -> Result<Spec, DaemonError> {
     match request.fs_type.as_str() {
         "rafs" => {}
         "passthrough" | "passthroughfs" | "passthrough_fs" => return Err(DaemonError::Passthrough),
         other => return Err(DaemonError::FsType(other.to_owned())),
     }
-    let parsed = config::parse_any(&request.config).map_err(InstanceError::from)?;
+    let parsed = config::parse(&request.config).map_err(InstanceError::from)?;
     parsed.warn();
-    let spec = Spec {
+    Ok(Spec {
         mountpoint: mountpoint.to_owned(),
         source: Path::new(&request.source).to_owned(),
         config: parsed.config,
         prefetch_files: request.prefetch_files.clone(),
-    };
-    Ok((spec, Extensions::parse(&request.config).map_err(InstanceError::from)?))
+    })
 }

@@ -10,7 +10,7 @@ use nydus_rafs::{Algorithm, BlobId};
 
 use super::Daemon;
 use crate::cache::CachedBlob;
-use crate::instance::{AnySpec, Instance, Loaded};
+use crate::instance::{Instance, Loaded, Spec};
 
 impl Daemon {
     fn offload_name(&self) -> Name {
@@ -18,7 +18,7 @@ impl Daemon {
     }
 
     /// Returns `spec` with the socket announced to the mirrors of this machine.
-    pub(super) fn offering_cache(&self, spec: &AnySpec) -> AnySpec {
+    pub(super) fn offering_cache(&self, spec: &Spec) -> Spec {
         let mut spec = spec.clone();
         if self.offload_name().announce(&mut spec.config.backend) {
             self.0.has_local_mirror.store(true, Ordering::Relaxed);

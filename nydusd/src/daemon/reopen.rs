@@ -15,7 +15,7 @@ use nydus_host::input;
 use nydus_host::sync::{ignore_poison, lock};
 
 use super::{Daemon, DaemonError};
-use crate::config::AnyConfig;
+use crate::config::Config;
 use crate::fuse::inodes::MountIndex;
 use crate::fuse::namespace::saved::Image;
 use crate::instance::{Instance, InstanceError};
@@ -37,7 +37,7 @@ pub(super) struct Certificates {
 
 impl Certificates {
     /// Saves the CA files of an opened image.
-    pub(super) fn save(&mut self, config: &AnyConfig) {
+    pub(super) fn save(&mut self, config: &Config) {
         for path in config
             .backend
             .ca_cert_files()
@@ -157,7 +157,7 @@ impl Daemon {
 
         if old.instance.is_some() {
             // Fails early, without reading the bootstrap, if something is still missing.
-            let (spec, _) = old.image.saved_spec()?.spec()?;
+            let spec = old.image.saved_spec()?.spec()?;
             self.store(&spec.config)?;
             for path in spec.config.backend.ca_cert_files() {
                 lock(&self.0.certificates)
@@ -196,10 +196,10 @@ impl Daemon {
     fn open_best_effort(&self, image: &Image) -> anyhow::Result<(Arc<Instance>, bool)> {
         let mut saved = image.saved_spec()?;
         let summary = saved.summary.take();
-        let (spec, extensions) = saved.spec()?;
+        let spec = saved.spec()?;
         let inherited = |instance: Instance| {
             instance.inherit(image.progress);
-            Arc::new(instance.with(extensions))
+            Arc::new(instance)
         };
 
         let mountpoint = &spec.mountpoint;

@@ -20,7 +20,6 @@ const GRACE_MS: u64 = 5_000;
 
 /// What a daemon does on SIGTERM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Termination {
     /// Unmount and exit.
     Stop,

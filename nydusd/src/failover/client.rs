@@ -39,7 +39,6 @@ pub(super) enum Request {
 
 /// The holder's response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct HolderStatus {
     /// The process that serves, or is starting.
     pub pid: Option<i32>,

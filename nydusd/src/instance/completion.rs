@@ -111,7 +111,7 @@ impl Instance {
         }
         let after = lock(&self.use_timer)
             .changed_after
-            .unwrap_or(self.extensions.complete_after);
+            .unwrap_or(self.spec.config.extensions.complete_after);
 
         // A completion is repeated only if chunks were evicted for lack of room. The wait grows with `completions`, to
         // avoid a cycle of fetching and evicting.
@@ -164,7 +164,7 @@ impl Instance {
         if timer
             .changed_after
             .replace(seconds)
-            .unwrap_or(self.extensions.complete_after)
+            .unwrap_or(self.spec.config.extensions.complete_after)
             != seconds
         {
             timer.due = None;

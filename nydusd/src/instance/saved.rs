@@ -6,10 +6,10 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{AnySpec, Summary};
+use super::{Spec, Summary};
 use crate::config::{self, ConfigError, Extensions};
 
-/// A serializable [`AnySpec`]. Contains the configuration's secrets.
+/// A serializable [`Spec`]. Contains the configuration's secrets.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SavedSpec {
     mountpoint: String,
@@ -42,24 +42,25 @@ pub(crate) struct Progress {
 }
 
 impl SavedSpec {
-    pub(super) fn of(spec: &AnySpec, extensions: Extensions, summary: &Summary) -> Self {
+    pub(super) fn of(spec: &Spec, summary: &Summary) -> Self {
         Self {
             mountpoint: spec.mountpoint.clone(),
             source: spec.source.as_os_str().as_bytes().to_vec(),
             config: spec.config.document(),
             prefetch_files: spec.prefetch_files.clone(),
-            extensions,
+            extensions: spec.config.extensions,
             summary: Some(summary.clone()),
         }
     }
 
-    pub(crate) fn spec(self) -> Result<(AnySpec, Extensions), ConfigError> {
-        let spec = AnySpec {
+    pub(crate) fn spec(self) -> Result<Spec, ConfigError> {
+        let mut config = config::parse(&self.config.to_string())?.config;
+        config.extensions = self.extensions;
+        Ok(Spec {
             mountpoint: self.mountpoint,
             source: OsString::from_vec(self.source).into(),
-            config: config::parse_any(&self.config.to_string())?.config,
+            config,
             prefetch_files: self.prefetch_files,
-        };
-        Ok((spec, self.extensions))
+        })
     }
 }

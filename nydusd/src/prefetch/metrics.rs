@@ -12,7 +12,6 @@ use crate::fetch::Fetcher;
 /// The chunks that were fetched since an image was mounted, by their use. Bytes are stored bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct PrefetchMetrics {
     /// Prefetched chunks that were read.
     pub hit_chunks: u64,

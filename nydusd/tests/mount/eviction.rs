@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use nix::sys::signal::Signal;
-use nydus_registry::space::Limits;
+use nydus_host::space::Limits;
 use nydus_test_support::disk::Disk;
 use nydus_test_support::registry::{MockRegistry, Mode};
 use nydus_test_support::wait;

@@ -43,7 +43,6 @@ impl Formed {
         self.early.is_cancelled() || Instant::now() >= self.deadline
     }
 
-    #[cfg(feature = "mirror")]
     pub(crate) async fn wait(&self) {
         self.early
             .run_until_cancelled(tokio::time::sleep_until(self.deadline))

@@ -193,7 +193,6 @@ impl Identity {
     }
 
     /// Writes the files again, after the data directory was deleted. Blocks.
-    #[cfg(feature = "mirror")]
     pub(crate) fn save_again(&self) -> Result<(), IdentityError> {
         if let Some(storage) = &mut *lock(&self.storage) {
             storage.new_cache = true;

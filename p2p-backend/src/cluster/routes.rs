@@ -23,7 +23,6 @@ pub(super) const SUMMARY: &str = "/swarm/1/summary";
 pub(crate) struct PeerRoute(pub(crate) &'static str);
 
 impl PeerRoute {
-    #[cfg(feature = "mirror")]
     pub(crate) const LOCATE: Self = Self(LOCATE);
 }
 

@@ -9,7 +9,6 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{AccessFlags, Pid, access};
 use nydus_host::ports::{self, Listener};
 
-use super::{Config, ExtraConfig};
 use crate::settings::Settings;
 
 /// Not SIGHUP, which has to end a mirror whose terminal has closed.
@@ -37,28 +36,28 @@ pub enum ReloadError {
 }
 
 /// Fails if this machine would keep a mirror with these settings from starting in the place of process `pid`. Blocks.
-pub fn check(pid: i32, config: &Config, extra: &ExtraConfig) -> Result<(), ReloadError> {
+pub fn check(pid: i32, settings: &Settings) -> Result<(), ReloadError> {
     let running = listeners_of(pid)?;
-    for (key, address) in Settings::new(config.clone(), extra.clone()).listeners() {
+    for (key, address) in settings.listeners() {
         let will_be_free = running.iter().any(|own| ports::overlap(own.address, address));
         let port = if will_be_free { 0 } else { address.port() };
         TcpListener::bind((address.ip(), port)).map_err(|source| ReloadError::Listen { key, address, source })?;
     }
 
-    let existing = config.data_dir.ancestors().find(|path| path.exists());
+    let existing = settings.data_dir.ancestors().find(|path| path.exists());
     access(existing.unwrap_or(Path::new("/")), AccessFlags::W_OK).map_err(|errno| ReloadError::DataDir {
-        path: config.data_dir.clone(),
+        path: settings.data_dir.clone(),
         source: errno.into(),
     })
 }
 
 /// Makes process `pid` start anew, and waits until it listens again. Blocks.
-pub fn restart(pid: i32, config: &Config) -> Result<(), ReloadError> {
+pub fn restart(pid: i32, settings: &Settings) -> Result<(), ReloadError> {
     let before = listeners_of(pid)?;
     kill(Pid::from_raw(pid), SIGNAL).map_err(|errno| ReloadError::Process(pid, errno.into()))?;
 
     // It is the last to be bound.
-    let wanted = config.metrics_listen.port();
+    let wanted = settings.metrics_listen.port();
     let is_new = |listener: &Listener| !before.contains(listener) && [0, listener.address.port()].contains(&wanted);
     let began = Instant::now();
     while !listeners_of(pid)?.iter().any(is_new) && began.elapsed() < MAX_WAIT {

@@ -79,7 +79,7 @@ struct Node {
     client: reqwest::Client,
 }
 
-fn config(dir: &Path, origins: &[&MockRegistry], more: &str) -> Config {
+fn config(dir: &Path, origins: &[&MockRegistry], more: &str) -> Settings {
     let mut text = format!(
         "listen = \"127.0.0.1:0\"\nhealth_listen = \"127.0.0.1:0\"\nmetrics_listen = \"127.0.0.1:0\"\ndata_dir = \"{}\"\n{more}\n",
         dir.display()
@@ -87,7 +87,7 @@ fn config(dir: &Path, origins: &[&MockRegistry], more: &str) -> Config {
     for origin in origins {
         text += &format!("[[registry]]\nname = \"{0}\"\nurl = \"http://{0}\"\n", origin.host);
     }
-    Config::parse(&text, Path::new("test")).unwrap().checked().unwrap()
+    Settings::parse(&text, Path::new("test")).unwrap().checked().unwrap()
 }
 
 impl Node {
@@ -95,15 +95,15 @@ impl Node {
         Self::with(config(dir, &[origin], more), origin.host.clone()).await
     }
 
-    async fn with(config: Config, registry: String) -> Self {
-        let mut extra = ExtraConfig::parse("keep_free = \"0%\"", Path::new("test")).unwrap();
-        extra.file.stale_tags = true;
-        extra.file.min_outage = Duration::from_millis(500);
-        Self::with_extra(config, extra, registry).await
+    async fn with(mut config: Settings, registry: String) -> Self {
+        config.limits = space::Limits::NONE;
+        config.stale_tags = true;
+        config.min_outage = Duration::from_millis(500);
+        Self::exactly(config, registry).await
     }
 
-    async fn with_extra(config: Config, extra: ExtraConfig, registry: String) -> Self {
-        let open = async || match Mirror::open_with(config.clone(), extra.clone()).await {
+    async fn exactly(config: Settings, registry: String) -> Self {
+        let open = async || match Box::pin(Mirror::open(config.clone())).await {
             // The previous mirror may still hold the lock; a process would have exited.
             Err(MirrorError::Store(StoreError::Taken { .. })) => None,
             opened => Some(opened.unwrap()),

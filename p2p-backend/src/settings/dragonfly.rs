@@ -12,7 +12,7 @@ use serde_json::Value;
 use toml::Table;
 use url::Url;
 
-use super::{Config, ConfigError, ExtraConfig, canonical};
+use super::{ConfigError, Settings, canonical};
 
 const PASSWORD_FILE: &str = "/etc/nydus/proxy.password";
 const SECTIONS: [&str; 6] = ["proxy", "download", "upload", "storage", "host", "gc"];
@@ -88,8 +88,7 @@ pub(crate) fn translate(text: &str, path: &Path) -> Result<String, ConfigError> 
 
     // Parsing the result makes sure that the mirror accepts it.
     let result = Path::new("its translation");
-    Config::parse(&text, result)?.checked()?;
-    ExtraConfig::parse(&text, result)?;
+    Settings::parse(&text, result)?.checked()?;
     Ok(text)
 }
 

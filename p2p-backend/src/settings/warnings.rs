@@ -68,17 +68,10 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::settings::{Config, ExtraConfig};
 
     #[test]
     fn each_weakening_gets_one_line() {
-        let of = |text: &str| {
-            let config = Config::parse(text, Path::new("x")).unwrap().checked().unwrap();
-            warnings(&Settings::new(
-                config,
-                ExtraConfig::parse(text, Path::new("x")).unwrap(),
-            ))
-        };
+        let of = |text: &str| warnings(&Settings::parse(text, Path::new("x")).unwrap().checked().unwrap());
         let lent = "listen = '0.0.0.0:1'\n[[registry]]\nname = 'r'\nlend = { username = 'u', password_file = '/p' }\n";
         for (text, expected) in [
             (

@@ -138,7 +138,7 @@ impl Links {
                 pools: self.pools.clone(),
                 ..options.clone()
             },
-            own_url: (!settings.follows_hosts(registry)).then(|| url.clone()),
+            own_url: (!registry.follows_hosts).then(|| url.clone()),
         };
         self.followers.insert(name.clone(), follower);
 

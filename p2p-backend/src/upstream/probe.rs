@@ -26,7 +26,9 @@ impl Anonymous {
     fn of(answer: Result<Option<HeaderMap>, RegistryError>, path: &str) -> Self {
         match answer.inspect_err(|error| tracing::debug!(%error, path, "not readable with an anonymous token")) {
             Ok(Some(headers)) => Self::Granted(headers),
-            Ok(None) | Err(RegistryError::Form { .. }) => Self::Refused(Revocation::Content),
+            Ok(None) | Err(RegistryError::Form { .. } | RegistryError::TooLarge { .. }) => {
+                Self::Refused(Revocation::Content)
+            }
             Err(error) if error.is_transient() => Self::Unknown,
             Err(error) => Self::Refused(Revocation::of_login(&error)),
         }

@@ -38,7 +38,7 @@ use crate::origin::{Credential, Origin};
 use crate::peers::Peers;
 use crate::scope::Scopes;
 use crate::settings::source::{Kind, SourceConfig};
-use crate::settings::{AuthTtl, PrepareError, Settings, TimeLimits};
+use crate::settings::{AuthTtl, PrepareError, Settings, Timeouts};
 use crate::tasks::{Tasks, abandoned};
 use client::SourceClient;
 use flights::{Flight, Flights};
@@ -60,7 +60,7 @@ const OUTLIVING: Share = Share { one_in: 32, most: 256 };
 pub(crate) struct Source {
     pub(crate) kind: Kind,
     pub(crate) client: SourceClient,
-    pub(crate) timeouts: TimeLimits,
+    pub(crate) timeouts: Timeouts,
     link: Arc<Link>,
     pub(super) shared: Facilities,
     rights: AuthTtl,

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use nydus_backend::http::{Pools, Proxy};
-use nydus_backend::registry::{Client, ClientOptions};
+use nydus_registry::http::{Pools, Proxy};
+use nydus_registry::registry::{Client, ClientOptions};
 use nydus_test_support::authority::Authority;
 use nydus_test_support::needs;
 use nydus_test_support::registry::{MockRegistry, blob_path, digest};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use http::HeaderValue;
-use nydus_backend::Credential;
-use nydus_backend::registry::{BlobRequest, Client, ClientOptions, RegistryError, Scheme};
+use nydus_registry::Credential;
+use nydus_registry::registry::{BlobRequest, Client, ClientOptions, RegistryError, Scheme};
 use nydus_test_support::registry::digest;
 
 use crate::server::{Framing, Reply, Seen, Server, client, long_timeouts, sample};

@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
-use nydus_backend::Credential;
-use nydus_backend::http::{HttpError, Timeouts};
-use nydus_backend::registry::{BlobRequest, Client, ClientOptions, RegistryError, Scheme};
+use nydus_registry::Credential;
+use nydus_registry::http::{HttpError, Timeouts};
+use nydus_registry::registry::{BlobRequest, Client, ClientOptions, RegistryError, Scheme};
 use nydus_test_support::registry::digest;
 
 use crate::server::{Framing, Reply, Seen, Server, client, long_timeouts, sample, short_timeouts};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
-use nydus_backend::registry::ClientOptions;
-use nydus_backend::{Avoid, Credential, CredentialSource, RouteOptions, Urgency};
+use nydus_registry::registry::ClientOptions;
+use nydus_registry::{Avoid, Credential, CredentialSource, RouteOptions, Urgency};
 use nydus_test_support::registry::{MockRegistry, Profile, digest};
 use serde_json::json;
 

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-use nydus_backend::route::{Alternative, CredentialSource, Equivalent, is_damaged};
-use nydus_backend::{Config, Credential, RouteOptions};
+use nydus_registry::route::{Alternative, CredentialSource, Equivalent, is_damaged};
+use nydus_registry::{Backend, Credential, RouteOptions};
 use serde_json::json;
 
 use crate::reader::{blob, good, options, route};
@@ -13,7 +13,7 @@ const EQUIVALENT: &str = "e0e0";
 
 /// `holder` has the equivalent.
 async fn is_damaged_at(origin: &Server, holder: &Server) -> bool {
-    let config = Config::from_parts(
+    let config = Backend::from_parts(
         "registry",
         json!({"scheme": "http", "host": holder.host(), "repo": "a/b"}),
     );

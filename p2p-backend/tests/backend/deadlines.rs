@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
-use nydus_backend::{Avoid, RouteOptions, SourceError, Urgency};
+use nydus_registry::{Avoid, RouteOptions, SourceError, Urgency};
 use nydus_test_support::wait;
 use serde_json::{Value, json};
 
@@ -159,7 +159,7 @@ async fn deadline_holds_with_many_silent_sources() {
         .map(|mirror| json!({"host": mirror.url("")}))
         .collect();
     let limit = Duration::from_secs(60);
-    let long = nydus_backend::http::Timeouts {
+    let long = nydus_registry::http::Timeouts {
         connect: limit,
         first_byte: limit,
         stall: limit,

@@ -5,8 +5,8 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use nydus_backend::http::{Reach, Timeouts};
-use nydus_backend::registry::{Client, ClientOptions, RegistryError, Scheme};
+use nydus_registry::http::{Reach, Timeouts};
+use nydus_registry::registry::{Client, ClientOptions, RegistryError, Scheme};
 use nydus_test_support::needs;
 use nydus_test_support::registry::digest;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};

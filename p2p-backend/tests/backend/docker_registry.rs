@@ -5,8 +5,8 @@ use std::process::{Child, Command, Stdio};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use nydus_backend::registry::{Client, ClientOptions, Mounted, RegistryError, Scheme};
-use nydus_backend::{Config, Credential, Route, RouteOptions, Urgency};
+use nydus_registry::registry::{Client, ClientOptions, Mounted, RegistryError, Scheme};
+use nydus_registry::{Backend, Credential, Route, RouteOptions, Urgency};
 use nydus_test_support::authority::Authority;
 use nydus_test_support::needs;
 use nydus_test_support::registry::digest;
@@ -136,7 +136,11 @@ async fn blobs_and_manifests_round_trip() {
     );
 
     let table = json!({"scheme": "http", "host": registry.host, "repo": "to/there"});
-    let route = Route::open(&Config::from_parts("registry", table).unwrap(), RouteOptions::default()).unwrap();
+    let route = Route::open(
+        &Backend::from_parts("registry", table).unwrap(),
+        RouteOptions::default(),
+    )
+    .unwrap();
     let id = name.trim_start_matches("sha256:").parse().unwrap();
     assert_eq!(
         route.read(&id, 5..1_500_000, Urgency::Demand).await.unwrap(),
@@ -266,7 +270,7 @@ async fn tls_and_tokens_admit_only_authorized_users() {
     let table = json!({"scheme": "https", "host": registry.host, "repo": "to/there", "auth": "bWU6c2VjcmV0",
         "ca_cert_files": [file("ca.pem")]});
     let route = Route::open(
-        &Config::from_parts("registry", table.clone()).unwrap(),
+        &Backend::from_parts("registry", table.clone()).unwrap(),
         RouteOptions::default(),
     )
     .unwrap();
@@ -278,7 +282,7 @@ async fn tls_and_tokens_admit_only_authorized_users() {
     let mut untrusting = table;
     untrusting["ca_cert_files"] = json!([]);
     let route = Route::open(
-        &Config::from_parts("registry", untrusting).unwrap(),
+        &Backend::from_parts("registry", untrusting).unwrap(),
         RouteOptions::default(),
     )
     .unwrap();

@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
 
-use nydus_backend::overview::{Delivery, Diagnosis, Peer};
+use nydus_registry::overview::{Delivery, Diagnosis, Peer};
 use nydus_test_support::mirror::{Config, Mirror};
 use nydus_test_support::needs;
 use serde::de::DeserializeOwned;

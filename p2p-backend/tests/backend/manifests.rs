@@ -1,7 +1,7 @@
 //! Manifests and referrers.
 
 use bytes::Bytes;
-use nydus_backend::registry::{MAX_MANIFEST, RegistryError};
+use nydus_registry::registry::{MAX_MANIFEST, RegistryError};
 use nydus_test_support::registry::digest;
 
 use crate::server::{Framing, Reply, Seen, Server};

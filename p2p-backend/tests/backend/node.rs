@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use nix::sys::signal::Signal;
-use nydus_backend::overview::Blob;
+use nydus_registry::overview::Blob;
 use nydus_test_support::jobs;
 use nydus_test_support::mirror::{Config, Mirror};
 use nydus_test_support::registry::MockRegistry;
@@ -16,7 +16,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// With the requests and summaries of peers.
-const LOG_LEVEL: &str = "info,nydus_backend=debug,nydus_backend::mirror::driver::answering=trace";
+const LOG_LEVEL: &str = "info,nydus_backend=debug,nydus_backend::transfer::uploads=trace";
 
 /// A [`Mirror`] in a directory of its own, with shorthands that panic.
 pub(crate) struct Node {

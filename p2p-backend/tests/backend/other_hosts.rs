@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use nydus_backend::Credential;
-use nydus_backend::registry::{Client, ClientOptions};
+use nydus_registry::Credential;
+use nydus_registry::registry::{Client, ClientOptions};
 use nydus_test_support::registry::digest;
 
 use crate::node::Node;

@@ -316,8 +316,8 @@ fn kills_under_load_keep_data_intact() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_bypass_hung_mirror_and_return() {
-    use nydus_backend::http::Timeouts;
-    use nydus_backend::{Avoid, Route, RouteOptions, Urgency};
+    use nydus_registry::http::Timeouts;
+    use nydus_registry::{Avoid, Route, RouteOptions, Urgency};
     let dir = tempfile::tempdir().unwrap();
     let content = random_bytes(6_000_000);
     let registry = MockRegistry::with_blob(&content);
@@ -334,7 +334,11 @@ async fn readers_bypass_hung_mirror_and_return() {
         mirror_limits: limits,
         ..RouteOptions::default()
     };
-    let route = Route::open(&nydus_backend::Config::from_parts("registry", table).unwrap(), options).unwrap();
+    let route = Route::open(
+        &nydus_registry::Backend::from_parts("registry", table).unwrap(),
+        options,
+    )
+    .unwrap();
     let id = blob_path("", &content).rsplit_once(':').unwrap().1.parse().unwrap();
     let read = async |at: u64| {
         let served = route

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
-use nydus_backend::http::Tls;
-use nydus_backend::registry::{Client, ClientOptions, RegistryError, Scheme};
+use nydus_registry::http::Tls;
+use nydus_registry::registry::{Client, ClientOptions, RegistryError, Scheme};
 use nydus_test_support::authority::Authority;
 use nydus_test_support::mirror::Mirror;
 use nydus_test_support::registry::digest;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use nydus_backend::{Config, Route, RouteOptions, SourceError, Urgency};
 use nydus_rafs::BlobId;
+use nydus_registry::{Backend, Route, RouteOptions, SourceError, Urgency};
 use serde_json::{Value, json};
 
 use crate::server::{Reply, Seen, long_timeouts, sample};
@@ -30,7 +30,7 @@ pub(crate) fn with_deadline(millis: u64) -> RouteOptions {
 
 pub(crate) fn route(origin: &str, mirrors: Value, options: RouteOptions) -> Route {
     let table = json!({"scheme": "http", "host": origin, "repo": "a/b", "mirrors": mirrors});
-    Route::open(&Config::from_parts("registry", table).unwrap(), options).unwrap()
+    Route::open(&Backend::from_parts("registry", table).unwrap(), options).unwrap()
 }
 
 pub(crate) fn good(seen: &Seen) -> Reply {

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
-use nydus_backend::memory::{Fault, Memory};
-use nydus_backend::{Avoid, Config, Route, RouteOptions, SourceError, Urgency};
+use nydus_registry::memory::{Fault, Memory};
+use nydus_registry::{Avoid, Backend, Route, RouteOptions, SourceError, Urgency};
 use nydus_test_support::wait;
 use serde_json::json;
 
@@ -163,7 +163,7 @@ async fn mirror_is_tried_without_token_during_outage() {
     let mirror = Server::start(move |seen: &Seen| if outage.load(SeqCst) { good(seen) } else { guarded(seen) }).await;
     let of = |auth: &str| {
         let table = json!({"scheme": "http", "host": origin.host(), "repo": "a/b", "auth": auth, "mirrors": [{"host": mirror.url("")}]});
-        Route::open(&Config::from_parts("registry", table).unwrap(), options()).unwrap()
+        Route::open(&Backend::from_parts("registry", table).unwrap(), options()).unwrap()
     };
     let route = of("dTpw");
     read(&route).await.unwrap();
@@ -203,7 +203,7 @@ async fn mirror_challenge_goes_directly_to_token_service() {
     let unused_address = Server::unused_address().to_string();
     let table = json!({"scheme": "http", "host": unused_address, "repo": "a/b", "auth": "dTpw",
         "mirrors": [{"host": mirror.url(""), "auth_through": false}]});
-    let route = Route::open(&Config::from_parts("registry", table).unwrap(), options()).unwrap();
+    let route = Route::open(&Backend::from_parts("registry", table).unwrap(), options()).unwrap();
     assert_eq!(read(&route).await.unwrap(), expected());
     assert_eq!((service.seen().len(), mirror.count("/token")), (1, 0));
     assert_eq!(service.seen()[0].header("authorization"), "Basic dTpw");
@@ -215,7 +215,7 @@ async fn proxy_gets_plain_requests_and_falls_back() {
     let proxy = Server::start_at(Server::unused_address(), good).await;
     let table = json!({"scheme": "http", "host": origin.host(), "repo": "a/b",
         "proxy": {"url": proxy.url(""), "use_http": true}});
-    let route = Route::open(&Config::from_parts("registry", table.clone()).unwrap(), options()).unwrap();
+    let route = Route::open(&Backend::from_parts("registry", table.clone()).unwrap(), options()).unwrap();
     assert_eq!(read(&route).await.unwrap(), expected());
     assert_eq!(proxy.seen()[0].target, origin.url("/v2/a/b/blobs/sha256:b10b"));
     assert!(origin.seen().is_empty());
@@ -223,7 +223,7 @@ async fn proxy_gets_plain_requests_and_falls_back() {
     assert_eq!(read(&route).await.unwrap(), expected());
     let mut alone = table;
     alone["proxy"]["fallback"] = json!(false);
-    let route = Route::open(&Config::from_parts("registry", alone).unwrap(), with_deadline(700)).unwrap();
+    let route = Route::open(&Backend::from_parts("registry", alone).unwrap(), with_deadline(700)).unwrap();
     assert!(read(&route).await.is_err());
     assert_eq!(origin.count("/blobs/"), 1);
 }
@@ -354,7 +354,7 @@ async fn open_validates_config_without_connecting() {
             "/nonexistent/ca",
         ),
     ] {
-        let config = Config::from_parts("registry", table).unwrap();
+        let config = Backend::from_parts("registry", table).unwrap();
         let error = Route::open(&config, options()).unwrap_err().to_string();
         assert!(error.contains(part), "{error}");
     }

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use nydus_backend::http::{Timeouts, Tls};
-use nydus_backend::registry::{Client, ClientOptions, Scheme};
+use nydus_registry::http::{Timeouts, Tls};
+use nydus_registry::registry::{Client, ClientOptions, Scheme};
 use nydus_test_support::authority::Authority;
 use nydus_test_support::process::free_port;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufStream};

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use nydus_backend::store::Bucket as Client;
-use nydus_backend::{Backend, Route, RouteOptions, SourceError, Urgency};
 use nydus_rafs::BlobId;
+use nydus_registry::store::Bucket as Client;
+use nydus_registry::{Backend, Route, RouteOptions, SourceError, Urgency};
 use nydus_test_support::sources::answer::Answer;
 use nydus_test_support::sources::content::Content;
 use nydus_test_support::sources::server::{Fault, Response, Server};
@@ -32,7 +32,7 @@ fn client(kind: &str, table: &Value) -> Client {
 }
 
 pub(crate) fn route(kind: &str, table: Value) -> Route {
-    Route::to(&Backend::from_parts(kind, table).unwrap(), RouteOptions::default()).unwrap()
+    Route::open(&Backend::from_parts(kind, table).unwrap(), RouteOptions::default()).unwrap()
 }
 
 fn blob() -> BlobId {
@@ -159,7 +159,7 @@ async fn objects_round_trip() {
                 .count(),
             3
         );
-        let route = Route::to(client.backend(), RouteOptions::default()).unwrap();
+        let route = Route::open(client.backend(), RouteOptions::default()).unwrap();
         assert_eq!((&read(&route).await.unwrap()[..], route.kind()), (&large[2..5], kind));
         assert_eq!(route.size(&blob()).await.unwrap(), LARGE);
         route.confirm(&blob()).await.unwrap();
@@ -288,7 +288,7 @@ async fn reads_outlast_faults_until_the_deadline() {
         deadline: Duration::from_millis(500),
         ..RouteOptions::default()
     };
-    let route = Route::to(&Backend::from_parts("s3", bucket.config()).unwrap(), options).unwrap();
+    let route = Route::open(&Backend::from_parts("s3", bucket.config()).unwrap(), options).unwrap();
     assert!(matches!(read(&route).await, Err(SourceError::Deadline { .. })));
 }
 

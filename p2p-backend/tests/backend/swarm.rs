@@ -5,7 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use nydus_backend::overview::{Peer, Status};
+use nydus_registry::overview::{Peer, Status};
 use nydus_test_support::registry::{ANY, MockRegistry, Mode, blob_path};
 use nydus_test_support::wait;
 

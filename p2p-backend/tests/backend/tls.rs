@@ -1,9 +1,9 @@
 //! Registries with a private CA, and protection against downgrades to HTTP.
 
-use nydus_backend::Credential;
-use nydus_backend::http::{HttpError, Tls};
-use nydus_backend::registry::{Client, ClientOptions, RegistryError, Scheme};
+use nydus_registry::Credential;
 use nydus_registry::http::{CertificateFile, Certificates, Pools};
+use nydus_registry::http::{HttpError, Tls};
+use nydus_registry::registry::{Client, ClientOptions, RegistryError, Scheme};
 use nydus_test_support::authority::Authority;
 use nydus_test_support::registry::digest;
 

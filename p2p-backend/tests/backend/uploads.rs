@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use nydus_backend::registry::Mounted;
+use nydus_registry::registry::Mounted;
 use nydus_test_support::registry::digest;
 
 use crate::server::{Framing, Reply, Seen, Server, sample};

@@ -100,9 +100,7 @@ impl ctd::Snapshotter for Service {
         let snapshots = self.snapshots.clone();
         let owned_key = key.clone();
         let span = tracing::debug_span!("stat", key);
-        let record = self
-            .run(span, None, async move { snapshots.stat(owned_key).await })
-            .await?;
+        let record = self.run(span, None, async move { snapshots.stat(&owned_key) }).await?;
         Ok(info(key, record))
     }
 
@@ -220,7 +218,7 @@ fn info(name: String, record: Record) -> ctd::Info {
 
 fn to_wire(mount: Mount) -> WireMount {
     WireMount {
-        r#type: mount.kind.to_owned(),
+        r#type: mount.kind,
         source: mount.source,
         target: String::new(),
         options: mount.options,

@@ -133,7 +133,6 @@ impl Providers {
     }
 
     /// Whether a provider of `image` takes a service account's token.
-    #[doc(hidden)]
     pub fn takes_token(&self, image: &Reference) -> bool {
         self.unrenewable().contains(image)
     }
@@ -177,7 +176,6 @@ impl Providers {
     }
 
     /// Like [`Self::find`], but runs the providers even if their responses are cached.
-    #[doc(hidden)]
     pub fn issue(&self, image: &str) -> Option<ResolvedCredential> {
         self.matching(image)
             .iter()

@@ -4,7 +4,7 @@ use std::fs;
 use super::*;
 
 fn resolved(text: &str, cli: &Cli) -> Result<(Config, Vec<String>), ConfigError> {
-    Config::resolve(cli, text.parse().expect("valid TOML")).map(|(settings, warnings)| (settings.config, warnings))
+    Config::resolve(cli, text.parse().expect("valid TOML"))
 }
 
 #[test]
@@ -106,10 +106,10 @@ fn long_root_and_sync_remove_parse() {
     let root = format!("/var/lib/rancher/{}", "r".repeat(73));
     assert_eq!(root.len(), 90);
     let text = format!("version = 1\nroot = \"{root}\"\n[snapshot]\nsync_remove = true\n");
-    let (settings, warnings) = Settings::parse(&text, Path::new("c.toml"), &Cli::default()).expect("good");
+    let (settings, warnings) = Config::parse(&text, Path::new("c.toml"), &Cli::default()).expect("good");
     assert!(settings.sync_remove && warnings.is_empty(), "{warnings:?}");
-    assert_eq!(settings.config.root, Path::new(&root));
-    assert!(!Settings::load(&Cli::default()).expect("good").0.sync_remove);
+    assert_eq!(settings.root, Path::new(&root));
+    assert!(!Config::load(&Cli::default()).expect("good").0.sync_remove);
 }
 
 #[test]

@@ -63,6 +63,6 @@ impl IndexRepository {
         if let Some(secret) = self.secret()? {
             template::set_credential(&mut filled, &(&secret).into());
         }
-        Ok(Route::to(&filled.resolve_any()?.config.backend, options)?)
+        Ok(Route::open(&filled.resolve()?.config.backend, options)?)
     }
 }

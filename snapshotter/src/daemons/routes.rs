@@ -65,7 +65,7 @@ impl Routes {
             deadline: RUNTIME_REQUEST,
             ..RouteOptions::default()
         };
-        let route = Route::to(&template.resolve_any()?.config.backend, options)?;
+        let route = Route::open(&template.resolve()?.config.backend, options)?;
         tokio::time::timeout(RUNTIME_REQUEST, Box::pin(route.manifest(image.target()))).await??;
         Ok(())
     }
@@ -149,7 +149,7 @@ impl Routes {
             deadline: IDENTITY_TIMEOUT,
             ..RouteOptions::default()
         };
-        let route = Route::to(&template.resolve_any()?.config.backend, options)?;
+        let route = Route::open(&template.resolve()?.config.backend, options)?;
         Ok(matches!(
             route.probe(&blob.parse()?, &|| ()).await,
             Readability::Readable
@@ -219,12 +219,12 @@ impl Routes {
             });
         }
 
-        let resolved = filled.resolve_any()?;
+        let resolved = filled.resolve()?;
         let options = RouteOptions {
             renewal: Some(renewal),
             ..options
         };
-        Ok(Route::to(&resolved.config.backend, options)?)
+        Ok(Route::open(&resolved.config.backend, options)?)
     }
 
     fn credentials_of(self: Arc<Self>, record: Record, repository: String) -> CredentialSource {

@@ -110,7 +110,7 @@ pub fn fill(
         authenticate(&mut template, secret.as_ref(), &reference, keychain, earlier.as_ref());
     }
 
-    template.resolve_any()?.config.ready_to_mount()?;
+    template.resolve()?.config.ready_to_mount()?;
     Ok(ImageConfig {
         text: template.to_json(),
         image: layer.image,
@@ -161,7 +161,7 @@ pub(crate) fn set_repository(
 /// Returns the template with its backend replaced by a `localfs` backend with this table.
 pub(crate) fn with_local_backend(template: &Template, table: Value) -> Result<Template, ConfigureError> {
     let mut document = template.document().clone();
-    match template.resolve_any()?.config.dialect {
+    match template.resolve()?.config.dialect {
         Dialect::V1 => document["device"]["backend"] = json!({"type": "localfs", "config": table}),
         Dialect::V2 => document["backend"] = json!({"type": "localfs", "localfs": table}),
     }
@@ -174,7 +174,7 @@ pub(crate) fn with_registry_backend(template: &Template) -> Result<Template, Con
         return Ok(template.clone().without_store());
     }
     let mut document = template.document().clone();
-    match template.resolve_any()?.config.dialect {
+    match template.resolve()?.config.dialect {
         Dialect::V1 => document["device"]["backend"] = json!({"type": "registry", "config": {}}),
         Dialect::V2 => document["backend"] = json!({"type": "registry", "registry": {}}),
     }

@@ -222,12 +222,12 @@ impl Indexer {
             &self.keychain,
             None,
         )?;
-        let config = nydusd::config::parse_any(&filled.text)?.config;
+        let config = nydusd::config::parse(&filled.text)?.config;
         let options = RouteOptions {
             deadline: READ_TIMEOUT,
             ..RouteOptions::default()
         };
-        let route = Route::to(&config.backend, options)?;
+        let route = Route::open(&config.backend, options)?;
         let blob = table.layer.parse().expect("64 hexadecimal digits name a blob");
 
         // The footer has the TOC's offset. One read gets the footer and, if it is small, the TOC too.

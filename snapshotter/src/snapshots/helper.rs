@@ -25,14 +25,14 @@ pub(super) fn through_helper(
     meta: &Meta,
     layout: &Layout,
     mount: &mut Mount,
-    kind: &'static str,
+    kind: &str,
     id: u64,
     image: u64,
 ) -> Result<()> {
     let failed = |error: ServeError| error.status(image);
     let unmounted = || SnapshotError::Unavailable(format!("image {image} was unmounted meanwhile: try again"));
     let instance = meta.instance(image)?.ok_or_else(unmounted)?;
-    let config = Template::load(&layout.image_config(&instance.daemon, image)).and_then(|it| it.resolve_any());
+    let config = Template::load(&layout.image_config(&instance.daemon, image)).and_then(|it| it.resolve());
     // Secrets are left out, because containerd shows the options of a mount in its API and in its errors.
     let config = config
         .map_err(|error| failed(ConfigureError::from(error).into()))?
@@ -52,7 +52,7 @@ pub(super) fn through_helper(
         "snapshotdir": layout.snapshot(id).to_string_lossy(),
         "fs_version": if magic == bootstrap::V5_MAGIC { "v5" } else { "v6" },
     });
-    mount.kind = kind;
+    mount.kind = kind.to_owned();
     mount
         .options
         .push(format!("extraoption={}", STANDARD.encode(description.to_string())));

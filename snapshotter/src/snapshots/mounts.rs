@@ -17,7 +17,7 @@ use crate::meta::Kind;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount {
     /// The type for `mount(2)`, or `bind`.
-    pub kind: &'static str,
+    pub kind: String,
     /// The mount source.
     pub source: String,
     /// Options, in order.
@@ -102,26 +102,10 @@ pub(crate) fn on(
     }
     options.push(format!("lowerdir={}", lowers.join(":")));
     vec![Mount {
-        kind: "overlay",
+        kind: "overlay".to_owned(),
         source: "overlay".to_owned(),
         options,
     }]
-}
-
-/// Returns the mounts of `subject` on `chain`, whose image is taken to be on FUSE.
-pub(crate) fn of(subject: Subject<'_>, chain: &Chain, layout: &Layout, overlay: Overlay) -> Vec<Mount> {
-    let rafs = |id| {
-        subject
-            .id_map
-            .and_then(|map| layout.mapped(id, map))
-            .unwrap_or_else(|| layout.rafs(id))
-    };
-    let image = chain.image.map(|id| Lower {
-        directory: rafs(id),
-        xino: true,
-        empty: None,
-    });
-    on(subject, &chain.local, image.as_ref(), layout, overlay)
 }
 
 /// Adds overlayfs's `mount_options` to the overlays, in place of the snapshotter's own values for the same options.
@@ -145,7 +129,7 @@ fn bind(source: String, writable: bool, mut options: Vec<String>) -> Mount {
     options.push(if writable { "rw" } else { "ro" }.to_owned());
     options.push("rbind".to_owned());
     Mount {
-        kind: "bind",
+        kind: "bind".to_owned(),
         source,
         options,
     }
@@ -164,6 +148,22 @@ mod tests {
         index_off: true,
         userxattr: false,
     };
+
+    /// Returns the mounts of `subject` on `chain`, whose image is taken to be on FUSE.
+    fn of(subject: Subject<'_>, chain: &Chain, layout: &Layout, overlay: Overlay) -> Vec<Mount> {
+        let rafs = |id| {
+            subject
+                .id_map
+                .and_then(|map| layout.mapped(id, map))
+                .unwrap_or_else(|| layout.rafs(id))
+        };
+        let image = chain.image.map(|id| Lower {
+            directory: rafs(id),
+            xino: true,
+            empty: None,
+        });
+        on(subject, &chain.local, image.as_ref(), layout, overlay)
+    }
 
     fn mounts(id: u64, kind: Kind, local: &[u64], image: Option<u64>) -> String {
         let chain = Chain {
@@ -328,7 +328,7 @@ mod tests {
             ("bind", "rw,rbind", false, "rw,rbind"),
         ] {
             let mut mounts = [Mount {
-                kind,
+                kind: kind.to_owned(),
                 source: String::new(),
                 options: words(own),
             }];

@@ -33,7 +33,6 @@ mod manifest;
 pub(crate) mod mirror;
 mod proof;
 mod reason;
-#[doc(hidden)]
 pub mod registries;
 pub(crate) mod sharing;
 mod signed;

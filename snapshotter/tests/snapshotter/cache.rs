@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use nydus_registry::space::Limits;
+use nydus_host::space::Limits;
 use nydus_test_support::metrics::Metrics;
 use nydus_test_support::wait;
 use nydusd::api::Client;

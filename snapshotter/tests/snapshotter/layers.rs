@@ -15,7 +15,6 @@ const LAYERS: &[&[&str]] = &[
         "labels",
         "log_link",
         "names",
-        "notify",
         "processes",
         "status",
         "turns",
@@ -28,7 +27,7 @@ const LAYERS: &[&[&str]] = &[
     &["snapshots"],
     &["api"],
     &["config"],
-    &["compat", "run"],
+    &["run"],
 ];
 
 #[test]

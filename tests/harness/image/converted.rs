@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use flate2::read::GzDecoder;
-use nydus_backend::registry::{BlobRequest, Client};
 use nydus_rafs::{Bootstrap, Verified};
+use nydus_registry::registry::{BlobRequest, Client};
 use serde_json::{Value, json};
 
 /// The parts of a Nydus image.

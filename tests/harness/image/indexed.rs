@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use nydus_backend::registry::Client;
+use nydus_registry::registry::Client;
 use serde_json::Value;
 
 use super::converted::{Converted, fetch};

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use nydus_backend::registry::Client;
+use nydus_registry::registry::Client;
 use serde_json::Value;
 
 use super::converted::{Converted, fetch};

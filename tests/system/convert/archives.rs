@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use nydus_backend::registry::Client;
+use nydus_registry::registry::Client;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::image::{self, smoke, tree};
 use nydus_tests::needs::{CONTAINERD, met, skip_optional};

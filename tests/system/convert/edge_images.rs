@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use futures::StreamExt;
-use nydus_backend::registry::Client;
+use nydus_registry::registry::Client;
 use nydus_test_support::registry::MockRegistry;
 use nydus_tests::image;
 use nydus_tests::image::converted::Converted;

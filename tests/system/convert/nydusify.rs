@@ -17,8 +17,8 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use nydus_backend::registry::{BlobRequest, Client};
 use nydus_rafs::Bootstrap;
+use nydus_registry::registry::{BlobRequest, Client};
 use nydus_test_support::registry::descriptor;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::image::tree::{self, Table};

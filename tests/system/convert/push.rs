@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use axum::http::{Method, StatusCode};
-use nydus_backend::registry::Client;
+use nydus_registry::registry::Client;
 use nydus_test_support::authority::Authority;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::image::{self, Layer, rawtar, smoke};

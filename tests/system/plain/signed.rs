@@ -16,7 +16,7 @@ mod updates;
 
 use std::os::unix::fs::FileExt as _;
 
-use nydus_backend::registry::Client;
+use nydus_registry::registry::Client;
 use nydus_tests::image::signed::{Key, artifact, push_as_zstd};
 use serde_json::Value;
 

@@ -11,8 +11,8 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use containerd_snapshots::api::snapshots::v1::PrepareSnapshotRequest;
-use nydus_backend::registry::{BlobRequest, Client};
 use nydus_rafs::Algorithm;
+use nydus_registry::registry::{BlobRequest, Client};
 use nydus_test_support::stores::bucket::Bucket;
 use nydus_tests::image::rawtar::{file, tar};
 use nydus_tests::image::{self, Layer, estargz};

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use nydus_backend::registry::Client;
 use nydus_convert::tar::Archive;
 use nydus_rafs::Algorithm;
+use nydus_registry::registry::Client;
 use nydus_tests::image::estargz::{TOC_DIGEST, layer, layer_with};
 use nydus_tests::image::tree::{self, Table};
 use nydus_tests::image::{self, Layer, smoke};

@@ -3,7 +3,7 @@
 //! `SHOAL_CONTAINERD` selects another containerd.
 
 use anyhow::{Context, Result, ensure};
-use nydus_backend::registry::Client;
+use nydus_registry::registry::Client;
 use nydus_tests::image::{self, Layer, rawtar, smoke};
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::stack::Stack;

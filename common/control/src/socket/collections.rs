@@ -52,7 +52,6 @@ impl fmt::Display for RetryAfter {
 /// What is at a URL, and not among its files.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Omissions {
     /// Sentences for the user.
     #[serde(skip_serializing_if = "Vec::is_empty")]

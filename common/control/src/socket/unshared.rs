@@ -36,7 +36,6 @@ pub struct Pull {
 /// Registries, by the reason why containerd's own downloads from them are not shared.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Unshared {
     /// The mirror does not serve them.
     pub unlisted: BTreeSet<String>,

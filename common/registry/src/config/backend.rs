@@ -1,18 +1,18 @@
-//! The backends of all types. The released [`Config`] cannot gain a variant, and converts into [`Backend`].
+//! The backends of all types.
 
 use std::fmt;
 
 use nydus_control::offload::LocalMirrors;
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-use super::{BackendKind, Config, ConfigError, LocalFs, Mirror, Proxy, Registry, read, unknown_keys};
+use super::{BackendKind, ConfigError, LocalFs, Mirror, Proxy, Registry, compare, read};
 use crate::http::is_loopback;
 
 /// A blob backend and its settings.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(tag = "type", content = "config", rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Backend {
     /// Plain files in a directory.
     LocalFs(LocalFs),
@@ -31,10 +31,12 @@ impl Backend {
     /// Parses a backend section from its type and its table.
     pub fn from_parts(kind: &str, table: Value) -> Result<Self, ConfigError> {
         match BackendKind::parse(kind)? {
+            BackendKind::LocalFs => read(kind, table).map(Self::LocalFs),
+            BackendKind::Registry => read(kind, table).map(Self::Registry),
             BackendKind::S3 => read(kind, table).map(Self::S3),
             BackendKind::Oss => read(kind, table).map(Self::Oss),
             BackendKind::HttpProxy => read(kind, table).map(Self::HttpProxy),
-            _ => Config::from_parts(kind, table).map(Self::from),
+            BackendKind::Memory => Err(ConfigError::Unknown(kind.to_owned())),
         }
     }
 
@@ -51,7 +53,10 @@ impl Backend {
 
     /// Returns the paths of the keys in `table`, the source of this configuration, that are unknown.
     pub fn unknown_keys(&self, table: &Value) -> Vec<String> {
-        unknown_keys(self, table)
+        let known = serde_json::to_value(self).unwrap_or_default();
+        let mut found = Vec::new();
+        compare("", table, &known["config"], &mut found);
+        found
     }
 
     /// Returns the settings of an object store.
@@ -80,31 +85,26 @@ impl Backend {
     }
 }
 
-impl From<Config> for Backend {
-    fn from(config: Config) -> Self {
-        match config {
-            Config::LocalFs(local) => Self::LocalFs(local),
-            Config::Registry(registry) => Self::Registry(registry),
+impl<'de> Deserialize<'de> for Backend {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        #[derive(Deserialize)]
+        struct Tagged {
+            #[serde(rename = "type")]
+            kind: String,
+            #[serde(default = "empty")]
+            config: Value,
         }
-    }
-}
-
-impl TryFrom<Backend> for Config {
-    type Error = ConfigError;
-
-    fn try_from(backend: Backend) -> Result<Self, ConfigError> {
-        match backend {
-            Backend::LocalFs(local) => Ok(Self::LocalFs(local)),
-            Backend::Registry(registry) => Ok(Self::Registry(registry)),
-            other => Err(ConfigError::Unsupported(other.kind().name().to_owned())),
+        fn empty() -> Value {
+            Value::Object(serde_json::Map::new())
         }
+        let Tagged { kind, config } = Tagged::deserialize(deserializer)?;
+        Self::from_parts(&kind, config).map_err(D::Error::custom)
     }
 }
 
 /// An object store: a bucket, or the server of `http-proxy`. Times are in seconds.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Store {
     /// `http` or `https`, the default. A scheme in `endpoint` wins.
     pub scheme: String,

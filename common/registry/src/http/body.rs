@@ -32,7 +32,6 @@ impl fmt::Debug for Body {
 
 impl Body {
     /// Multiplies the stall timeout.
-    #[doc(hidden)]
     pub fn wait_longer(&mut self, factor: u32) {
         self.stall = self.stall.saturating_mul(factor);
     }
@@ -48,7 +47,6 @@ impl Body {
     }
 
     /// Returns the rest of the body if that has at most `limit` bytes. [`Body::next`] still returns all of them.
-    #[doc(hidden)]
     pub async fn peek(&mut self, limit: usize) -> Result<Option<&[u8]>, HttpError> {
         let end = tokio::time::Instant::now() + MESSAGE_TIMEOUT;
         while self.peeked.len() <= limit {
@@ -65,7 +63,6 @@ impl Body {
     }
 
     /// Returns what [`Body::peek`] has read.
-    #[doc(hidden)]
     pub fn peeked(&self) -> &[u8] {
         &self.peeked
     }

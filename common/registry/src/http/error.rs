@@ -88,14 +88,12 @@ impl HttpError {
     }
 
     /// Returns whether the proxy has refused the login.
-    #[doc(hidden)]
     pub fn is_refused_by_proxy(&self) -> bool {
         // hyper-util has no public type for it.
         matches!(self, Self::Connect { proxy: Some(_), reason, .. } if reason.contains("proxy authorization required"))
     }
 
     /// Returns whether [`Pools::public_only`](super::Pools::public_only) has refused the host.
-    #[doc(hidden)]
     pub fn is_not_public(&self) -> bool {
         matches!(self, Self::Connect { reason, .. } if reason == super::public::NOT_PUBLIC)
     }

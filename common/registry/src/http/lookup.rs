@@ -27,7 +27,6 @@ struct Fallback {
 }
 
 /// Gives all clients of this process a second resolver, unless they have one.
-#[doc(hidden)]
 pub fn add_fallback_resolver(resolve: impl Fn(String) -> BoxFuture<'static, Found> + Send + Sync + 'static) {
     FALLBACK.get_or_init(|| Fallback {
         resolve: Box::new(resolve),

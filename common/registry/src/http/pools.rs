@@ -37,7 +37,6 @@ impl fmt::Debug for Pools {
 
 impl Pools {
     /// Returns pools that refuse all but HTTPS to public addresses, and so whatever would go through a proxy.
-    #[doc(hidden)]
     pub fn public_only() -> Self {
         Self {
             is_public_only: true,
@@ -46,7 +45,6 @@ impl Pools {
     }
 
     /// Returns a handle whose pools also use these certificates.
-    #[doc(hidden)]
     #[must_use]
     pub fn with(&self, certificates: Certificates) -> Self {
         Self {
@@ -66,7 +64,6 @@ impl Pools {
 
     /// Returns a handle whose pools send nothing to a stranger who holds the port of the mirror at `url` on loopback.
     /// All pools do that for the node's own mirror.
-    #[doc(hidden)]
     #[must_use]
     pub fn for_mirror(&self, url: &Url) -> Self {
         let mut pools = self.clone();

@@ -31,13 +31,11 @@ pub enum Reach {
 
 impl Reach {
     /// Returns whether `address` is allowed.
-    #[doc(hidden)]
     pub fn covers(self, address: IpAddr) -> bool {
         self == Self::Everywhere || !is_link_local(address)
     }
 
     /// Returns false if the host of `url` is a blocked IP address; names are checked when they are resolved.
-    #[doc(hidden)]
     pub fn covers_url(self, url: &Url) -> bool {
         match url.host() {
             Some(url::Host::Ipv4(address)) => self.covers(address.into()),

@@ -20,7 +20,6 @@ use super::{Http, HttpError, authority};
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// A connection to a host or its proxy.
-#[doc(hidden)]
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
@@ -28,7 +27,6 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 impl Http {
     /// Connects to the host of `url`: through the environment's proxy with `CONNECT` and `headers`, or directly if
     /// those are `None`.
-    #[doc(hidden)]
     pub async fn tunnel(&self, url: &Url, headers: Option<HeaderMap>) -> Result<Box<dyn Stream>, HttpError> {
         // A client for public addresses gets no tunnel, because nothing below checks that the address is public.
         if self.0.is_public_only || !self.0.options.reach.covers_url(url) {

@@ -165,7 +165,7 @@ impl BlobStream {
         Ok(None)
     }
 
-    /// Reads the stream to its end; fails with [`RegistryError::Form`] if it has more than `limit` bytes.
+    /// Reads the stream to its end; fails with [`RegistryError::TooLarge`] if it has more than `limit` bytes.
     pub async fn read(self, limit: u64) -> Result<Bytes, RegistryError> {
         self.read_with_progress(limit, &|_| {}).await
     }
@@ -368,7 +368,6 @@ impl Client {
     }
 
     /// Sends `call` to its cached redirect target, else to the registry, and returns a 200 or 206.
-    #[doc(hidden)]
     pub async fn fetch(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
         let key = target_key(call);
         if let Some(target) = self.0.targets.get(&key).filter(|_| !call.revalidate) {

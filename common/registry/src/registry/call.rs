@@ -27,7 +27,6 @@ pub(super) const MAX_ERROR_BODY: usize = 2048;
 
 /// The access that a request needs; determines the token's scope.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-#[doc(hidden)]
 pub enum Access {
     Pull,
     Push,
@@ -52,7 +51,6 @@ impl Access {
 
 /// A request without authentication.
 #[derive(Clone)]
-#[doc(hidden)]
 #[expect(missing_debug_implementations, reason = "its headers may hold secrets")]
 pub struct Call<'c> {
     pub method: Method,
@@ -75,7 +73,6 @@ pub struct Call<'c> {
 
 /// The identity with which a request is sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum AuthIdentity {
     /// The client's: challenges are answered with its credential.
     Ours,
@@ -130,7 +127,6 @@ impl Authorization {
 
 impl Client {
     /// Sends an authenticated request and answers challenges. Returns any response but a 401.
-    #[doc(hidden)]
     pub async fn call(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
         // Each host has a separate login. It is the client's "own" unless the URL is at another host, such as a
         // redirect target. An object store has no challenges, and gets signed requests instead.
@@ -264,7 +260,6 @@ impl Client {
     }
 
     /// Returns the header with which a request would be sent now; none before a challenge for its repository.
-    #[doc(hidden)]
     pub async fn authorization(&self, call: &Call<'_>) -> Result<Option<HeaderValue>, RegistryError> {
         Ok(self
             .proof(&self.login_at(&call.url), call, false)
@@ -371,7 +366,6 @@ impl Client {
     }
 
     /// Converts an unexpected response to an error.
-    #[doc(hidden)]
     pub async fn refusal(&self, method: &Method, response: Response) -> RegistryError {
         let url = loggable(response.url());
         let status = response.status();

@@ -77,7 +77,6 @@ impl TokenHosts {
 
 impl Client {
     /// Creates a client for one host of `registry`. What the host does not say comes from `options`.
-    #[doc(hidden)]
     pub fn for_host(registry: &str, host: &Host, mut options: ClientOptions) -> Result<Self, RegistryError> {
         let url = host.url();
         // A host other than the registry itself may mirror several registries, so it is told which one is meant.
@@ -129,7 +128,6 @@ impl Client {
     }
 
     /// Gives a new client the path of a configured URL. `/v2` is appended, unless the path has it.
-    #[doc(hidden)]
     #[must_use]
     pub fn below(self, url: &Url) -> Self {
         let path = url.path().trim_end_matches('/');

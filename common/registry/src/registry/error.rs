@@ -8,10 +8,6 @@ use http::{HeaderValue, Method, StatusCode};
 
 use crate::http::HttpError;
 
-/// Begins the reason of a [`RegistryError::Form`] for an answer above its limit; the released enum cannot gain a
-/// variant.
-const TOO_LARGE: &str = "with more than the limit of";
-
 /// A response with an unexpected status.
 #[derive(Debug, Clone)]
 pub struct Refusal {
@@ -110,6 +106,16 @@ pub enum RegistryError {
         /// The cause.
         reason: String,
     },
+    /// The response is larger than its limit.
+    #[error("{url} answered with more than the limit of {limit} bytes for {what}")]
+    TooLarge {
+        /// The request URL.
+        url: String,
+        /// What was requested.
+        what: &'static str,
+        /// In bytes.
+        limit: u64,
+    },
     /// The response is shorter than the requested range.
     #[error("size mismatch: {url} has {have} bytes, expected {want}")]
     Short {
@@ -136,13 +142,9 @@ pub enum RegistryError {
 }
 
 impl RegistryError {
-    /// Returns the error for a response of more than `limit` bytes. It is not transient: the next one would be as
-    /// large.
-    pub(super) fn too_large(url: &str, what: &str, limit: u64) -> Self {
-        Self::Form {
-            url: url.to_owned(),
-            reason: format!("{TOO_LARGE} {limit} bytes for {what}"),
-        }
+    pub(super) fn too_large(url: &str, what: &'static str, limit: u64) -> Self {
+        let url = url.to_owned();
+        Self::TooLarge { url, what, limit }
     }
 
     /// Returns the status of the registry's or token service's response, if any.
@@ -168,7 +170,8 @@ impl RegistryError {
         match self {
             Self::Http(HttpError::Certificates { .. } | HttpError::Untrusted { .. } | HttpError::Client(_)) => false,
             Self::Http(error) if error.is_without_tls() => false,
-            Self::Form { reason, .. } if reason.starts_with(TOO_LARGE) => false,
+            // The next response would be as large.
+            Self::TooLarge { .. } => false,
             Self::Http(_) | Self::Short { .. } | Self::Form { .. } | Self::Digest { .. } => true,
             Self::Refused(refusal) => {
                 refusal.status.is_server_error()

@@ -13,31 +13,23 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 pub const EXACT_RANGES: &str = "x-shoal-exact-ranges";
 /// Dragonfly's priority of a request to a mirror, from 1 to 6. Upstream's nydusd sends 3 for prefetch and 6 for a
 /// reader.
-#[doc(hidden)]
 pub const PRIORITY: &str = "x-dragonfly-priority";
 /// Makes a mirror fetch the range of a HEAD request as it would for GET, which raises a prefetch of the same bytes.
-#[doc(hidden)]
 pub const AWAITED: &str = "x-shoal-awaited";
 /// Makes a mirror check a HEAD request upstream, whatever it has cached. It then repeats the header with the value `1`.
-#[doc(hidden)]
 pub const CONFIRM: &str = "x-shoal-confirm";
 /// Makes a mirror answer HEAD with the ranges on its disk, in a header of the same name ([`format_ranges`]).
-#[doc(hidden)]
 pub const CACHED: &str = "x-shoal-cached";
 /// In a HEAD request, has a mirror see to it that some node of its cluster holds these ranges ([`format_ranges`]). It
 /// answers with [`SEED_PENDING`] in the same header for as long as the caller should ask again.
-#[doc(hidden)]
 pub const SEED: &str = "x-shoal-seed";
-#[doc(hidden)]
 pub const SEED_PENDING: &str = "pending";
 /// Bytes of a startup profile that a mirror shares.
-#[doc(hidden)]
 pub const MAX_PROFILE: usize = 1 << 20;
 /// So many ranges fit the 8 KiB that proxies allow for a header.
 pub(crate) const MAX_RANGES: usize = 256;
 
 /// Writes the longest of these ranges in order, as `first-last,first-last`.
-#[doc(hidden)]
 pub fn format_ranges(mut ranges: Vec<Range<u64>>) -> String {
     ranges.retain(|range| !range.is_empty());
     ranges.sort_by_key(|range| std::cmp::Reverse(range.end - range.start));
@@ -51,7 +43,6 @@ pub fn format_ranges(mut ranges: Vec<Range<u64>>) -> String {
 }
 
 /// Reads what [`format_ranges`] writes; none if it is malformed, or the ranges are out of order.
-#[doc(hidden)]
 pub fn parse_ranges(text: &str) -> Option<Vec<Range<u64>>> {
     let range = |text: &str| {
         let (first, last) = text.split_once('-')?;
@@ -204,7 +195,6 @@ pub fn is_page(headers: &HeaderMap) -> bool {
 }
 
 /// The same for the value of `Content-Type`.
-#[doc(hidden)]
 pub fn is_page_type(kind: &str) -> bool {
     let kind = kind.to_ascii_lowercase();
     kind.starts_with("text/html") || kind.starts_with("application/xhtml")

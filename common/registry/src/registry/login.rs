@@ -76,7 +76,6 @@ impl Login<'_> {
 impl Client {
     /// Has `lookup` name the current credential of any `host[:port]` that denies a request. Only the first call has an
     /// effect.
-    #[doc(hidden)]
     pub fn renew_with<F>(&self, lookup: impl Fn(String) -> F + Send + Sync + 'static)
     where
         F: Future<Output = Option<Credential>> + Send + 'static,

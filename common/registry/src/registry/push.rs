@@ -283,7 +283,6 @@ impl Upload {
     }
 
     /// Returns whether a step that was `begun` then was denied, and there is a newer credential to continue with.
-    #[doc(hidden)]
     pub async fn renew(&self, error: &RegistryError, begun: Instant) -> bool {
         is_denial(error) && self.client.renew(&self.client.login_at(&self.location), begun).await
     }

@@ -17,7 +17,6 @@ impl Client {
     /// Follows the redirects of `response` and returns the final response.
     ///
     /// `Authorization` is sent only while scheme, host and port stay the same.
-    #[doc(hidden)]
     pub async fn follow(&self, call: &Call<'_>, mut response: Response) -> Result<Response, RegistryError> {
         for _ in 0..MAX_HOPS {
             if !is_repeated(&call.method, response.status()) {
@@ -39,7 +38,6 @@ impl Client {
     }
 
     /// Sends a caller's request to the registry's token service, without the client's credential or headers.
-    #[doc(hidden)]
     pub async fn relay_to_token_service(&self, request: Request) -> Result<Response, RegistryError> {
         ask_token_service(self.http(), self.traffic(), &self.url("v2/").await?, request).await
     }
@@ -132,7 +130,6 @@ fn is_repeated(method: &Method, status: StatusCode) -> bool {
     is_redirect(status) && (method.is_safe() || status != StatusCode::SEE_OTHER)
 }
 
-#[doc(hidden)]
 pub fn is_redirect(status: StatusCode) -> bool {
     matches!(status.as_u16(), 301 | 302 | 303 | 307 | 308)
 }

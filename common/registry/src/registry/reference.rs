@@ -70,17 +70,6 @@ impl Reference {
     pub fn target(&self) -> &str {
         self.digest().or(self.tag()).unwrap_or("latest")
     }
-
-    /// Returns the name of the manifest `digest` in the same repository.
-    #[must_use]
-    #[deprecated = "parse a reference that has the digest"]
-    pub fn with_digest(&self, digest: &str) -> Self {
-        Self {
-            tag: None,
-            digest: Some(digest.to_owned()),
-            ..self.clone()
-        }
-    }
 }
 
 /// Returns the host (and port) to connect to for the registry name `registry`.

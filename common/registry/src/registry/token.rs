@@ -37,11 +37,9 @@ const MAX_LIFETIME: Duration = Duration::from_secs(86_400);
 const MARGIN: Duration = Duration::from_secs(20);
 /// Identifies the caller to a mirror: a hash of the credential. When no token is available, the mirror still knows what
 /// the registry allowed this credential to read.
-#[doc(hidden)]
 pub const MARK: HeaderName = HeaderName::from_static("x-shoal-caller");
 /// A mirror names the host whose challenge it relays, and its caller repeats that with each token. The host may have
 /// changed by then.
-#[doc(hidden)]
 pub const CHALLENGER: HeaderName = HeaderName::from_static("x-shoal-challenger");
 /// Tokens are a few kilobytes; some with many groups are larger.
 const MAX_RESPONSE: usize = 1 << 20;

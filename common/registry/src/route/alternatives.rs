@@ -26,7 +26,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::source::{SourceRequest, SourceResponse};
 use super::{Avoid, CredentialSource, Reply, Route, RouteOptions, SourceError, Urgency};
-use crate::config::Config;
+use crate::config::Backend;
 
 /// The next location is tried after this long without a byte, or after a quarter of the deadline if that is shorter.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,7 +41,7 @@ pub(super) type Lookup = Arc<dyn Fn() -> BoxFuture<'static, Result<Vec<Alternati
 /// Another location of a route's blobs.
 #[derive(Debug, Clone)]
 pub struct Alternative {
-    config: Config,
+    config: Backend,
     blobs: Option<Vec<BlobId>>,
     credentials: Option<CredentialSource>,
     equivalents: Vec<Equivalent>,
@@ -97,7 +97,7 @@ impl EquivalentSource {
 impl Alternative {
     /// Describes a location that holds `blobs`, or all blobs for `None`. `credentials` is called before the first read
     /// from it, and after each refusal.
-    pub fn new(config: Config, blobs: Option<Vec<BlobId>>, credentials: Option<CredentialSource>) -> Self {
+    pub fn new(config: Backend, blobs: Option<Vec<BlobId>>, credentials: Option<CredentialSource>) -> Self {
         Self {
             config,
             blobs,
@@ -107,7 +107,6 @@ impl Alternative {
     }
 
     /// Adds the equivalent layers that the location holds.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_equivalents(self, equivalents: Vec<Equivalent>) -> Self {
         Self { equivalents, ..self }
@@ -136,7 +135,7 @@ struct Known {
 
 /// An alternative, opened by its first read.
 struct Other {
-    config: Config,
+    config: Backend,
     credentials: Option<CredentialSource>,
     route: OnceCell<Route>,
 }
@@ -184,7 +183,7 @@ impl Alternatives {
             let mut found = Vec::new();
             for (other, blobs) in others
                 .iter()
-                .filter(|(other, _)| matches!(other.config, Config::LocalFs(_)))
+                .filter(|(other, _)| matches!(other.config, Backend::LocalFs(_)))
             {
                 served.extend(
                     blobs
@@ -320,7 +319,6 @@ impl Other {
 
 impl Route {
     /// Has reads start with the local directories among the alternatives. The next read looks them up anew.
-    #[doc(hidden)]
     pub fn prefer_local(&self) {
         if let Some(alternatives) = &self.0.alternatives {
             *lock(&alternatives.local) = Some(Arc::default());
@@ -328,7 +326,6 @@ impl Route {
     }
 
     /// Returns the equivalents of `blob` as of the last lookup, which every failed or stalled read makes.
-    #[doc(hidden)]
     pub fn equivalents(&self, blob: &BlobId) -> Vec<EquivalentSource> {
         let Some(alternatives) = &self.0.alternatives else {
             return Vec::new();
@@ -337,7 +334,7 @@ impl Route {
         let fitting = known.equivalents.iter().filter(|(_, layer)| layer.stands_for(blob));
         let sources = fitting.map(|(location, layer)| EquivalentSource {
             layer: layer.clone(),
-            is_elsewhere: !matches!(&location.config, Config::Registry(other) if self.host() == Some(&other.host)),
+            is_elsewhere: !matches!(&location.config, Backend::Registry(other) if self.host() == Some(&other.host)),
             location: location.clone(),
             listed_by: self.clone(),
         });
@@ -345,7 +342,6 @@ impl Route {
     }
 
     /// Looks up the alternatives that hold `blob`.
-    #[doc(hidden)]
     pub async fn other_routes(&self, blob: &BlobId, deadline: Instant) -> Vec<Self> {
         let Some(alternatives) = &self.0.alternatives else {
             return Vec::new();
@@ -495,14 +491,14 @@ mod tests {
     use super::*;
     use crate::config::LocalFs;
 
-    fn directory(path: &std::path::Path) -> Config {
-        Config::LocalFs(LocalFs {
+    fn directory(path: &std::path::Path) -> Backend {
+        Backend::LocalFs(LocalFs {
             dir: path.to_str().unwrap().to_owned(),
             ..LocalFs::default()
         })
     }
 
-    fn route(own: &Config, listed: &Arc<Mutex<Vec<Alternative>>>, lookups: &Arc<Mutex<u32>>) -> Route {
+    fn route(own: &Backend, listed: &Arc<Mutex<Vec<Alternative>>>, lookups: &Arc<Mutex<u32>>) -> Route {
         let listed = listed.clone();
         let lookups = lookups.clone();
         let source =

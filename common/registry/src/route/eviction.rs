@@ -28,7 +28,6 @@ impl Route {
     ///
     /// A mirror's answer counts only if it states that it has asked its own upstream, because the mirror may evict its
     /// cached copy too.
-    #[doc(hidden)]
     pub async fn confirm(&self, blob: &BlobId) -> Result<(), SourceError> {
         let deadline = Instant::now() + CONFIRM_TIMEOUT;
         // The configured backend is asked first, and the image's other locations if it fails or is silent for `HEDGE`.
@@ -76,7 +75,6 @@ impl Route {
 
     /// Returns the sorted byte ranges of `blob` that the first healthy mirror has on its disk. The list is empty if it
     /// does not answer within 1 s.
-    #[doc(hidden)]
     pub async fn mirrored(&self, blob: &BlobId) -> Vec<Range<u64>> {
         let Backend::Remote(sources) = &self.0.backend else {
             return Vec::new();
@@ -167,7 +165,7 @@ impl Sources {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Config, LocalFs};
+    use crate::config::{self, LocalFs};
     use crate::route::Alternative;
     use crate::{Credential, CredentialSource, RouteOptions};
 
@@ -175,7 +173,7 @@ mod tests {
     async fn confirm_asks_the_alternatives_too() {
         let [own, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let config = |dir: &tempfile::TempDir| {
-            Config::LocalFs(LocalFs {
+            config::Backend::LocalFs(LocalFs {
                 dir: dir.path().to_str().unwrap().to_owned(),
                 ..LocalFs::default()
             })

@@ -33,7 +33,6 @@ enum Answerers {
 
 impl Route {
     /// Returns a manifest or index by tag or digest; `None` for a backend that is no registry.
-    #[doc(hidden)]
     pub async fn manifest(&self, target: &str) -> Result<Option<Manifest>, RegistryError> {
         let is_tag = !target.contains(':');
         let answerers = if is_tag { Answerers::TrustedOnly } else { Answerers::Any };
@@ -44,7 +43,6 @@ impl Route {
     }
 
     /// Returns the manifests that refer to `digest`, likewise.
-    #[doc(hidden)]
     pub async fn referrers(&self, digest: &str) -> Result<Option<ImageIndex>, RegistryError> {
         self.first_answer(Answerers::TrustedOnly, |client, repository| async move {
             client.referrers(&repository, digest, None).await
@@ -53,7 +51,6 @@ impl Route {
     }
 
     /// Returns the artifacts with signed layer indexes of `digest`; `None` if no host lists any.
-    #[doc(hidden)]
     pub async fn signed_indexes(&self, digest: &str) -> Result<Option<ImageIndex>, RegistryError> {
         self.search(Sought::ReferrerList, |client, repository| async move {
             let listed = client.referrers(&repository, digest, Some(ARTIFACT_TYPE)).await?;
@@ -63,7 +60,6 @@ impl Route {
     }
 
     /// Returns one of those by tag or digest; `None` if no host has it.
-    #[doc(hidden)]
     pub async fn signed_index(&self, target: &str) -> Result<Option<Manifest>, RegistryError> {
         self.search(Sought::Manifest, |client, repository| async move {
             match client.manifest(&repository, target).await {

@@ -56,7 +56,6 @@ struct Refusals {
 impl Route {
     /// Asks each mirror and registry host for `blob`, to learn whether reads of it can succeed.
     /// `on_failure` is called for each registry host that has definitely failed, without waiting for the other hosts.
-    #[doc(hidden)]
     pub async fn probe(&self, blob: &BlobId, on_failure: &(dyn Fn() + Sync)) -> Readability {
         let Backend::Remote(sources) = &self.0.backend else {
             return Readability::Unknown;

@@ -13,13 +13,11 @@ use crate::registry::{Access, Call, RegistryError, name};
 impl Route {
     /// Returns the shared profile, which is empty if there is none yet. `None` without a mirror; other mirrors than
     /// Shoal's refuse.
-    #[doc(hidden)]
     pub async fn shared_profile(&self, blob: &BlobId) -> Result<Option<Bytes>, RegistryError> {
         self.exchange_profile(blob, None).await
     }
 
     /// Replaces the shared profile.
-    #[doc(hidden)]
     pub async fn share_profile(&self, blob: &BlobId, profile: Bytes) -> Result<(), RegistryError> {
         self.exchange_profile(blob, Some(profile)).await.map(drop)
     }

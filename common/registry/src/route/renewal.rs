@@ -65,7 +65,6 @@ impl CredentialSource {
 
     /// Adds a function that lists credentials to try on a missing blob. Its call does not mean that the one in use was
     /// refused.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_candidates<F>(self, list: impl Fn() -> F + Send + Sync + 'static) -> Self
     where

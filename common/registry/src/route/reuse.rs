@@ -34,7 +34,6 @@ impl Route {
     /// Returns a name that all versions of the image share, and that no image with other access rights has.
     ///
     /// Returns `None` if the image is not from a registry.
-    #[doc(hidden)]
     pub fn repository(&self) -> Option<String> {
         let sources = self.registry()?;
         let name = if sources.is_made_by_mirror() {
@@ -47,7 +46,6 @@ impl Route {
 
     /// Returns whether the image's own repository has served `blob` to this route, or confirms now that it would.
     /// Other locations of the image do not count.
-    #[doc(hidden)]
     pub async fn serves(&self, blob: &BlobId) -> bool {
         let Some(sources) = self.registry() else { return false };
         let has_served = || lock(&sources.served).contains(blob);
@@ -80,7 +78,6 @@ impl Route {
     /// while the registry is down. The ranges are offsets in the blob as the registry stores it.
     ///
     /// Failures other than a 404 are retried without limit.
-    #[doc(hidden)]
     pub async fn seed(&self, blob: &BlobId, stored: Vec<Range<u64>>) {
         let Some(sources) = self.registry() else { return };
         for ranges in coarsen(stored).chunks(MAX_RANGES) {

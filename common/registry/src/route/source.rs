@@ -387,7 +387,9 @@ impl RouteSource {
             (RegistryError::Http(error), _) if error.is_without_tls() => RetryAction::Stop(Failure::Unavailable),
             (_, Some(408)) => RetryAction::Retry,
             (_, Some(300..=499)) | (RegistryError::Redirect { .. }, _) => RetryAction::RetryBriefly,
-            (RegistryError::Form { .. } | RegistryError::Short { .. }, _) => RetryAction::RetryBriefly,
+            (RegistryError::Form { .. } | RegistryError::TooLarge { .. } | RegistryError::Short { .. }, _) => {
+                RetryAction::RetryBriefly
+            }
             (error, _) if error.is_transient() => RetryAction::Retry,
             _ => RetryAction::Stop(Failure::Unavailable),
         }

@@ -99,7 +99,7 @@ impl Sources {
         let (place, host) = match &objects {
             Some(objects) => (objects.place.clone(), origin.host().to_owned()),
             None => (
-                format!("{}{}, repository {}", crate::error::REGISTRY, config.host, config.repo),
+                format!("registry {}, repository {}", config.host, config.repo),
                 config.host.clone(),
             ),
         };

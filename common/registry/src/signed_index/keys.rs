@@ -19,7 +19,6 @@ const MAKE: &str = "`openssl genpkey -algorithm ed25519 -out index.key`";
 const DERIVE: &str = "`openssl pkey -in index.key -pubout`";
 
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum KeyError {
     #[error("cannot read {}: {error}", path.display())]
     Read { path: PathBuf, error: io::Error },

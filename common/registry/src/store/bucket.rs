@@ -28,7 +28,6 @@ pub(super) const PARALLEL: usize = 4;
 
 /// Why a bucket cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum StoreError {
     /// The configuration is invalid.
     #[error("{0}")]

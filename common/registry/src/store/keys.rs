@@ -33,7 +33,6 @@ pub(super) enum Keys {
 
 /// The identity of this process at S3, by the credential chain. Cheap to clone.
 #[derive(Clone)]
-#[doc(hidden)]
 pub struct Role(Keys);
 
 impl std::fmt::Debug for Role {

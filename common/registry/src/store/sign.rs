@@ -35,7 +35,6 @@ impl AccessKey {
     }
 
     /// Returns it as a user name and a password, in which a line break precedes the token.
-    #[doc(hidden)]
     pub fn to_account(&self) -> (String, String) {
         let token = self
             .token
@@ -46,14 +45,12 @@ impl AccessKey {
     }
 
     /// Reads what [`Self::to_account`] returns.
-    #[doc(hidden)]
     pub fn of_account(user: &str, password: &str) -> Self {
         let (secret, token) = password.split_once('\n').unwrap_or((password, ""));
         Self::new(user, secret, token)
     }
 
     /// Whether the end that its provider has stated has come.
-    #[doc(hidden)]
     pub fn has_expired(&self) -> bool {
         self.expires.is_some_and(|end| end <= SystemTime::now())
     }
@@ -69,7 +66,6 @@ impl fmt::Debug for AccessKey {
 
 /// The service that checks a signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Service {
     /// Signature Version 4.
     S3 {

@@ -143,7 +143,7 @@ fn merge_rejects_different_chunk_sizes() {
 
 /// Returns names and contents of the files of an image.
 fn contents(bootstrap: &Path, blobs: &Path) -> Vec<(String, String)> {
-    let backend = nydus_registry::Config::from_parts("localfs", serde_json::json!({ "dir": blobs })).unwrap();
+    let backend = nydus_registry::Backend::from_parts("localfs", serde_json::json!({ "dir": blobs })).unwrap();
     let tar = blobs.join("unpacked");
     crate::image::unpack::unpack(open(bootstrap).unwrap(), &backend, &tar).unwrap();
     let mut archive = crate::tar::Archive::new(File::open(tar).unwrap());

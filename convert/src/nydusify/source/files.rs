@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use nydus_host::private;
 use nydus_rafs::tree::Reading;
 use nydus_rafs::{Bootstrap, NodeKind};
-use nydus_registry::Config;
+use nydus_registry::Backend;
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -138,7 +138,7 @@ impl Downloaded {
             let Self { image, dir } = self;
             work(&mut Contents::open(
                 image,
-                &Config::from_parts("localfs", json!({ "dir": dir.path() }))?,
+                &Backend::from_parts("localfs", json!({ "dir": dir.path() }))?,
             )?)
         });
         reading.await.context("the task that reads the files failed")?

@@ -5,8 +5,6 @@ use bytes::Bytes;
 use nydus_rafs::Algorithm;
 use nydus_registry::registry::Manifest as Document;
 
-#[deprecated]
-pub use self::PlatformFilter as Wanted;
 use super::location::Location;
 use super::retry::with_retry;
 use crate::layer::stream::LayerCompression;

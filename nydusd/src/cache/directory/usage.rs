@@ -5,8 +5,6 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use nydus_rafs::BlobId;
-
 use super::CacheError;
 use crate::cache::file;
 
@@ -75,11 +73,6 @@ impl Usage {
     /// Returns whether the blob is named by a digest, as all blobs of a registry are.
     pub fn is_named_by_digest(&self) -> bool {
         is_digest(&self.blob)
-    }
-
-    /// Returns whether these are the files of `blob`.
-    pub(crate) fn is_of(&self, blob: &BlobId) -> bool {
-        self.blob == file::stem(blob)
     }
 
     /// Deletes the files while holding the locks of all data files. Returns `false` and deletes nothing if a process

@@ -2,7 +2,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use nydus_registry::{Avoid, SourceError, Urgency};
+use nydus_registry::{Avoid, SourceError};
 use tokio::sync::Semaphore;
 
 use super::fake::{Fake, Fault};
@@ -58,44 +58,6 @@ fn route_serves_misses() {
         (2, 1)
     );
     assert_eq!((counters.failed_reads.get(), counters.corrupt_chunks.get()), (1, 0));
-}
-
-#[test]
-#[expect(deprecated, reason = "covers the released interface")]
-fn released_interface_fills_cache_file() {
-    use std::os::unix::fs::FileExt;
-
-    use crate::store::{Hint, PrefetchOptions, prefetch};
-    let dir = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(dir.path(), exact(), Fake::default());
-    let sample = Sample::small();
-    let blob = fixture.open(&sample);
-    let options = PrefetchOptions {
-        threads: 1,
-        merging_size: 0,
-        bandwidth_rate: 0,
-    };
-    fixture.runtime().block_on(prefetch(
-        vec![Hint {
-            blob: blob.clone(),
-            plain: 0..1,
-        }],
-        options,
-        Default::default(),
-    ));
-    fixture
-        .runtime()
-        .block_on(blob.fill(4096..4097, Urgency::Prefetch))
-        .unwrap();
-    assert!(blob.progress() == Some((8, 2)) && blob.ready(0..4097) && !blob.ready(8192..8193));
-    blob.ensure(0..sample.len()).unwrap();
-    assert_eq!(blob.read_at(&mut [0; 10], 0).unwrap(), 10);
-    assert!(matches!(fixture.store.remove(blob.id()), Err(CacheError::InUse(_))));
-    let file = std::fs::File::from(blob.file().unwrap().try_clone_to_owned().unwrap());
-    let mut bytes = vec![0; sample.plain.len()];
-    file.read_exact_at(&mut bytes, 0).unwrap();
-    assert!(bytes == sample.plain);
-    assert!(dir.path().join(format!("{}.blob.data", sample.info.id)).exists());
 }
 
 #[test]
@@ -300,7 +262,7 @@ fn lazy_table_is_retried() {
     assert!(matches!(blob.get(0..1), Err(ReadError::TableSource { .. })));
     sample.check(&blob, 0..sample.len());
     assert_eq!(asked.load(Ordering::SeqCst), 2);
-    assert!(blob.view().file().is_some());
+    assert!(blob.view().admits());
 }
 
 #[test]

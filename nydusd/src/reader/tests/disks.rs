@@ -86,7 +86,7 @@ fn read_only_disk_serves_from_memory() {
     // The remount requires that no file is open for writing.
     disk.remount("ro");
     let blob = fixture.open(&sample);
-    assert!(blob.view().file().is_none());
+    assert!(!blob.view().admits());
     sample.check(&blob, 0..sample.len());
     sample.check(&blob, 0..1000);
     assert_eq!(fixture.requests(), 20);

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Mutex;
 
-use nydus_registry::space::{Disk, Limits};
+use nydus_host::space::{Disk, Limits};
 use tokio_util::sync::CancellationToken;
 
 use super::disks::Tmpfs;
@@ -12,7 +12,8 @@ use super::fake::Fake;
 use super::*;
 use crate::cache::{Availability, CacheDir, Images};
 use crate::config::Prefetch;
-use crate::prefetch::{BlobRange, bulk};
+use crate::prefetch::bulk;
+use crate::prefetch::image::BlobRange;
 
 const CHUNK: u64 = 64 << 10;
 

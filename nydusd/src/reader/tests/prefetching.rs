@@ -8,7 +8,8 @@ use tokio_util::sync::CancellationToken;
 use super::fake::{Fake, Fault};
 use super::*;
 use crate::config::Prefetch;
-use crate::prefetch::{BlobRange, bulk, profile};
+use crate::prefetch::image::BlobRange;
+use crate::prefetch::{bulk, profile};
 
 pub(super) fn large() -> Sample {
     Sample::new(11, &[100_000; 30])

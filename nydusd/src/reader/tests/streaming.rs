@@ -9,9 +9,10 @@ use super::prefetching::{large, of};
 use super::*;
 use crate::fetch::ChunkRef;
 use crate::prefetch::forecast::MissKind;
+use crate::prefetch::image::BlobRange;
 use crate::prefetch::readahead::rest_of_file;
 use crate::prefetch::related::fetcher::{BUDGET, RelatedFetcher, Relation, peek};
-use crate::prefetch::{BlobRange, PrefetchMetrics, startup};
+use crate::prefetch::{PrefetchMetrics, startup};
 
 fn chunks(blob: &BlobReader, at: impl IntoIterator<Item = usize>) -> Vec<ChunkRef> {
     at.into_iter().map(|at| (blob.fetcher.clone(), at)).collect()

@@ -76,10 +76,10 @@ async fn ends_only_without_caller(framing: Framing, path: &str, headers: &str) {
     });
     let dir = tempfile::tempdir().unwrap();
     let registry = format!("default_registry = '{name}'\n[[registry]]\nname = '{name}'\nurl = 'http://{name}'");
-    let source = format!("keep_free = '0%'\n[[source]]\nname = 's'\nkind = 'pypi'\nurl = 'http://{name}'");
-    let mut extra = ExtraConfig::parse(&source, Path::new("test")).unwrap();
-    extra.file.abandon_after = ABANDON_AFTER;
-    let node = Node::with_extra(config(dir.path(), &[], &registry), extra, name).await;
+    let source = format!("[[source]]\nname = 's'\nkind = 'pypi'\nurl = 'http://{name}'");
+    let mut settings = config(dir.path(), &[], &format!("keep_free = '0%'\n{registry}\n{source}"));
+    settings.abandon_after = ABANDON_AFTER;
+    let node = Node::exactly(settings, name).await;
     let case = format!("{framing:?} {path} {headers:?}");
 
     let mut caller = TcpStream::connect(node.at).await.unwrap();

@@ -364,7 +364,7 @@ async fn node_with_account(dir: &Path, origin: &MockRegistry) -> Node {
     std::fs::write(&password, "pass\n").unwrap();
     let mut config = config(&dir.join("data"), &[origin], "");
     for registry in &mut config.registries {
-        registry.lend = Some(config::Account {
+        registry.lend = Some(crate::settings::upstreams::Account {
             username: "puller".into(),
             password_file: password.clone(),
         });

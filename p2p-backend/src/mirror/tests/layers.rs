@@ -8,7 +8,7 @@ use nydus_test_support::layers::assert_layers;
 const LAYERS: &[&[&str]] = &[
     &["counters", "newest", "origin", "quantity", "questions", "tasks"],
     &["cluster"],
-    &["cache", "compat"],
+    &["cache"],
     &["peers", "settings"],
     &["documents", "scope"],
     &["names", "upstream"],

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
-use nydus_registry::control::{Cache, Pruned, Verified};
+use nydus_control::socket::{Cache, Pruned, Verified};
 use nydus_registry::{Route, RouteOptions};
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -132,9 +132,8 @@ async fn cache_yields_to_other_programs() {
     };
     let data = dir.path().join("data");
     let blobs = [5, 6, 7].map(|seed| blob(&origin, 6 * MIB, seed));
-    let node = Node::with_extra(
-        config(&data, &[&origin], "prefetch = true"),
-        ExtraConfig::parse("min_free = \"16%\"", Path::new("test")).unwrap(),
+    let node = Node::exactly(
+        config(&data, &[&origin], "prefetch = true\nmin_free = '16%'"),
         origin.host.clone(),
     )
     .await;
@@ -189,8 +188,7 @@ async fn small_blobs_leave_inodes_free() {
     let Some(_mounted) = Tmpfs::mount(dir.path(), "size=64m,nr_inodes=50") else {
         return;
     };
-    let shares = ExtraConfig::parse("keep_free = \"20%\"", Path::new("test")).unwrap();
-    let node = Node::with_extra(config(dir.path(), &[&origin], ""), shares, origin.host.clone()).await;
+    let node = Node::exactly(config(dir.path(), &[&origin], "keep_free = '20%'"), origin.host.clone()).await;
     let large = blob(&origin, 2 * MIB, 99);
     read(&node, &origin, &large).await;
     for number in 0..60 {
@@ -313,14 +311,14 @@ async fn only_upstream_confirms_a_blob() {
     origin.ask_for_password();
     std::fs::write(dir.path().join("password"), "p").unwrap();
     let mut lending = config(&dir.path().join("data"), &[&origin], "");
-    lending.registries[0].lend = Some(config::Account {
+    lending.registries[0].lend = Some(crate::settings::upstreams::Account {
         username: "u".into(),
         password_file: dir.path().join("password"),
     });
     let node = Node::with(lending, origin.host.clone()).await;
     let route = |mut settings: serde_json::Value| {
         (settings["scheme"], settings["host"], settings["repo"]) = (json!("http"), json!(origin.host), json!("a"));
-        let config = nydus_registry::Config::Registry(serde_json::from_value(settings).unwrap());
+        let config = nydus_registry::Backend::Registry(serde_json::from_value(settings).unwrap());
         Route::open(&config, RouteOptions::default()).unwrap()
     };
     let direct = route(json!({"auth": "dTpw"}));

@@ -1,7 +1,7 @@
 //! Routes to a bucket through mirrors that have it as a source.
 
-use nydus_backend::Urgency;
 use nydus_rafs::BlobId;
+use nydus_registry::Urgency;
 use nydus_test_support::sources::content::Content;
 use nydus_test_support::stores::bucket::{Bucket, Key, NAME, REGION};
 use nydus_test_support::stores::seaweed::Seaweed;
@@ -102,7 +102,7 @@ async fn real_server_serves_two_nodes_and_refuses_bad_keys() {
     let content = Content::noise(1, size).bytes();
     let prefix = json!({"object_prefix": "a b+ü/"});
     let table = with(server.config(), prefix.clone());
-    let client = nydus_backend::store::Bucket::parse("s3", &table.to_string()).unwrap();
+    let client = nydus_registry::store::Bucket::parse("s3", &table.to_string()).unwrap();
     assert_eq!(client.size("b").await.unwrap(), None);
     for bytes in [&[], &content[..100], &content[..]] {
         put(&client, "b", bytes).await.unwrap();

@@ -174,7 +174,7 @@ fn bytes_are_reported_by_source() {
     let mut curl = Command::new("curl");
     curl.args(["-qsSf", "--noproxy", "*", "--unix-socket"])
         .arg(node.dir.path().join("data/control.sock"));
-    let cache: nydus_backend::control::Cache =
+    let cache: nydus_control::socket::Cache =
         serde_json::from_slice(&curl.arg("http://x/cache").output().unwrap().stdout).unwrap();
     assert_eq!(
         cache.sources,

@@ -2,8 +2,8 @@
 
 use base64::Engine as _;
 use nix::sys::signal::Signal;
-use nydus_backend::Credential;
-use nydus_backend::registry::ClientOptions;
+use nydus_registry::Credential;
+use nydus_registry::registry::ClientOptions;
 use nydus_test_support::needs::{Need, met};
 use nydus_test_support::registry::{MockRegistry, Mode, digest};
 use nydus_test_support::sources::hub::TOKEN;

@@ -102,14 +102,14 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     count += found.print("kernel");
 
     let settings = found.check(
-        node.settings(),
+        node.snapshotter(),
         format!("correct {}, or install Shoal again", node.config.display()),
     );
     let Some(settings) = settings else {
         found.print("snapshotter");
         anyhow::bail!("the other checks need the snapshotter's configuration");
     };
-    let config = &settings.config;
+    let config = &settings;
 
     // From here on, this process uses the registry hosts that the snapshotter has saved for nydusd.
     nydus_registry::hosts::follow(Layout::new(&config.root).hosts());

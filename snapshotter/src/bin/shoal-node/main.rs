@@ -47,7 +47,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use nydus_host::text;
-use nydus_snapshotter::config::{Config, Settings};
+use nydus_snapshotter::config::Config;
 
 /// Sets a node up for Shoal, checks it, and returns it to overlayfs.
 #[derive(Debug, Parser)]
@@ -110,7 +110,7 @@ enum Command {
 
 impl Node {
     /// Loads the snapshotter's configuration, with the flags of its unit.
-    fn settings(&self) -> Result<Settings> {
+    fn snapshotter(&self) -> Result<Config> {
         let path = self.config.display();
         ensure!(
             self.config.exists(),
@@ -127,11 +127,7 @@ impl Node {
             nydusd_config: flag("nydusd-config"),
             ..Default::default()
         };
-        Ok(Settings::load(&cli).with_context(|| format!("loading {path}"))?.0)
-    }
-
-    fn snapshotter(&self) -> Result<Config> {
-        Ok(self.settings()?.config)
+        Ok(Config::load(&cli).with_context(|| format!("loading {path}"))?.0)
     }
 }
 

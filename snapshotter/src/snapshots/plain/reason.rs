@@ -23,7 +23,6 @@ use crate::layout::Layout;
 
 /// The reason for which an image is unpacked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[non_exhaustive]
 pub enum NotLazy {
     #[error("it is neither a Nydus nor an eStargz image, and experimental.enable_cluster_index is off")]
     Off,

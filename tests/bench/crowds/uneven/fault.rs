@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use nydus_backend::overview::Status;
+use nydus_registry::overview::Status;
 use nydus_scheduler::grid::GROUP;
 use nydus_scheduler::{Member, Object, Peer, Time, View, Zone};
 use nydus_test_support::disk::Disk;

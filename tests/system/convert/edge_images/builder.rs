@@ -5,8 +5,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use flate2::{Compression, GzBuilder};
-use nydus_backend::registry::Client;
 use nydus_rafs::{Algorithm, Digest};
+use nydus_registry::registry::Client;
 use nydus_tests::image::rawtar::{self, Entry};
 use serde_json::{Value, json};
 

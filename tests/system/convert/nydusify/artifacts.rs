@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use nydus_backend::registry::BlobRequest;
 use nydus_rafs::{Algorithm, Digest};
+use nydus_registry::registry::BlobRequest;
 use nydus_test_support::registry::{MockRegistry, descriptor};
 use nydus_tests::image::rawtar::{Entry, dir, file, symlink, tar};
 use nydus_tests::image::tree::{self, Table};

@@ -1,7 +1,7 @@
 //! Image indexes and referrers.
 
 use anyhow::{Context, Result, ensure};
-use nydus_backend::registry::BlobRequest;
+use nydus_registry::registry::BlobRequest;
 use nydus_test_support::registry::descriptor;
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::containerd::{Containerd, Options};

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use nydus_backend::registry::BlobRequest;
+use nydus_registry::registry::BlobRequest;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::needs::met;
 use nydus_tests::process::{nydusify, run};

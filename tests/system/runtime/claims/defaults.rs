@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::mpsc;
 
 use nix::unistd::{Uid, setfsuid};
-use nydus_backend::{Config, Route, RouteOptions, Urgency};
+use nydus_registry::{Backend, Route, RouteOptions, Urgency};
 use nydus_test_support::registry::{ANY, MockRegistry};
 use nydus_test_support::wait;
 
@@ -110,7 +110,7 @@ async fn only_root_gets_the_password_at_a_mirrors_port() -> Result<()> {
             } else {
                 table["mirrors"] = json!([{"host": url}]);
             }
-            let route = Route::open(&Config::from_parts("registry", table)?, RouteOptions::default())?;
+            let route = Route::open(&Backend::from_parts("registry", table)?, RouteOptions::default())?;
             let blob = Algorithm::Sha256.digest(b"private").into();
             ensure!(route.read(&blob, 0..7, Urgency::Demand).await? == "private");
 

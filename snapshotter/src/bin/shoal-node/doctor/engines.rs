@@ -1,6 +1,6 @@
 //! Checks Docker, podman and CRI-O: whether their pulls are shared, and what Docker does with lazy images.
 
-use nydus_snapshotter::config::Settings;
+use nydus_snapshotter::config::Config;
 
 use super::{Findings, MirrorConfig};
 use crate::docker::{Engine, Info};
@@ -30,7 +30,7 @@ impl DockerPulls {
 /// Prints a part for each of these engines that the host has. Returns the number of problems.
 pub(super) async fn check(
     found: &mut Findings,
-    settings: &Settings,
+    settings: &Config,
     mirror: Option<&MirrorConfig>,
 ) -> (usize, Option<DockerPulls>) {
     let plan = async {
@@ -62,7 +62,7 @@ pub(super) async fn check(
     (count, pulls)
 }
 
-fn docker(found: &mut Findings, engine: &Engine, info: Option<&Info>, settings: &Settings) -> Option<DockerPulls> {
+fn docker(found: &mut Findings, engine: &Engine, info: Option<&Info>, settings: &Config) -> Option<DockerPulls> {
     let own = found.check(engine.settings(), "correct that file, or Docker will not start again")?;
     found.note(info.map_or("not running".to_owned(), |info| {
         let store = if info.has_containerd_store() {

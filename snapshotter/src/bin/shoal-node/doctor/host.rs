@@ -11,7 +11,7 @@ use nydus_host::space::{Meter, Role, Size};
 use nydus_host::{input, text};
 use nydus_registry::credentials::docker_config;
 use nydus_snapshotter::auth::providers::Providers;
-use nydus_snapshotter::config::Settings;
+use nydus_snapshotter::config::Config;
 use nydus_snapshotter::daemons::template;
 use nydusd::config::Template;
 
@@ -49,8 +49,8 @@ pub(super) fn selinux(found: &mut Findings) {
 }
 
 /// Lists the node's sources of registry credentials, and reports those that are exposed or broken.
-pub(super) fn credentials(found: &mut Findings, settings: &Settings, template: Option<&Template>) {
-    let path = settings.config.template.display();
+pub(super) fn credentials(found: &mut Findings, settings: &Config, template: Option<&Template>) {
+    let path = settings.template.display();
     if template.is_some_and(template::has_unscoped_credential) {
         let what = format!("the credential in {path} is sent to every registry");
         found.problem(
@@ -58,7 +58,7 @@ pub(super) fn credentials(found: &mut Findings, settings: &Settings, template: O
             "add the `host` that it is for beside it, or use `docker login` instead",
         );
     }
-    let is_public = fs::metadata(&settings.config.template).is_ok_and(|file| file.mode() & 0o004 != 0);
+    let is_public = fs::metadata(&settings.template).is_ok_and(|file| file.mode() & 0o004 != 0);
     if is_public && template.and_then(template::credential).is_some() {
         found.problem(
             format!("every user can read the credential in {path}"),
@@ -76,7 +76,7 @@ pub(super) fn credentials(found: &mut Findings, settings: &Settings, template: O
         }
     }
     docker_logins(found);
-    if settings.config.image_service.is_some() {
+    if settings.image_service.is_some() {
         found.note("pull secrets");
     }
     if found.notes.is_empty() {

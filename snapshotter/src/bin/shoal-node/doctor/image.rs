@@ -10,8 +10,7 @@ use nydus_registry::image::{Descriptor, Manifest};
 use nydus_registry::registry::{Reference, RegistryError};
 use nydus_registry::{Avoid, Priority, Route, RouteOptions, Served, SourceError, Urgency};
 use nydus_snapshotter::auth::keychain::Keychain;
-use nydus_snapshotter::auth::providers::Providers;
-use nydus_snapshotter::config::Settings;
+use nydus_snapshotter::config::Config;
 use nydus_snapshotter::daemons::template;
 use nydus_snapshotter::labels::{IMAGE_REF, NYDUS_BOOTSTRAP, STARGZ_LAYER, TOC_DIGEST};
 use nydus_snapshotter::layout::Layout;
@@ -34,11 +33,10 @@ pub(super) async fn check(
     name: &str,
     template: Template,
     node: &Node,
-    settings: &Settings,
+    settings: &Config,
 ) -> Option<&'static str> {
-    let config = &settings.config;
     let image: Reference = found.check(name.parse().map_err(Into::into), "name an image as a pod does")?;
-    let path = config.template.display();
+    let path = settings.template.display();
     if template.has_store() {
         found.note("its blobs in the object store were not read");
     }
@@ -53,7 +51,7 @@ pub(super) async fn check(
 
     // This command has no pull secret, but nydusd gets kubelet's through the image service. A denial is then no fault,
     // and the manifest is taken from containerd.
-    let has_secrets = config.image_service.is_some();
+    let has_secrets = settings.image_service.is_some();
     let is_private = has_secrets && fetched.as_ref().is_err_and(is_denied);
     if is_private && let Ok(manifest) = from_node(node, &image).await {
         found.note("it needs a pull secret, so reading it was not tried");
@@ -74,7 +72,11 @@ pub(super) async fn check(
         }
     };
 
-    if is_private && providers(settings).is_some_and(|providers| providers.takes_token(&image)) {
+    if is_private
+        && settings
+            .credential_providers()
+            .is_some_and(|providers| providers.takes_token(&image))
+    {
         let why = "only kubelet can renew its password (tokenAttributes), and the node's own identity may not read it";
         found.notes.insert(0, format!("{image} is downloaded whole: {why}"));
         return None;
@@ -110,9 +112,9 @@ pub(super) async fn check(
 }
 
 /// Returns what the operator can do about a failed request to the registry.
-fn fix_for_read(error: &anyhow::Error, image: &Reference, settings: &Settings) -> String {
-    let has_secrets = settings.config.image_service.is_some();
-    let path = settings.config.template.display();
+fn fix_for_read(error: &anyhow::Error, image: &Reference, settings: &Config) -> String {
+    let has_secrets = settings.image_service.is_some();
+    let path = settings.template.display();
     match status(error) {
         Some(401 | 403) if has_secrets => format!(
             "check the name, and the snapshotter's log for a credential provider that fails; to check a private \
@@ -141,14 +143,13 @@ async fn format(
     selected: &Selected,
     route: Option<&Route>,
     node: &Node,
-    settings: &Settings,
+    settings: &Config,
 ) -> Option<&'static str> {
     let Selected {
         manifest,
         digest,
         hides_nydus,
     } = selected;
-    let config = &settings.config;
     if manifest
         .layers
         .iter()
@@ -159,7 +160,7 @@ async fn format(
 
     // If the snapshotter has unpacked the image, it has saved the reason. Otherwise the outcome of a pull is predicted.
     let saved = found.check(
-        NotLazy::saved(&Layout::new(&config.root), digest),
+        NotLazy::saved(&Layout::new(&settings.root), digest),
         "check the snapshotter's root",
     )?;
     let estargz = estargz_format(image, selected, saved.as_ref(), route.is_some(), node, settings).await;
@@ -224,12 +225,11 @@ async fn estargz_format(
     saved: Option<&NotLazy>,
     is_readable: bool,
     node: &Node,
-    settings: &Settings,
+    settings: &Config,
 ) -> Result<Result<&'static str, Option<EstargzFailure>>> {
     let Selected { manifest, digest, .. } = selected;
-    let config = &settings.config;
-    let builder = services::program(config.nydus_image.as_deref(), "nydus-image");
-    if !manifest.layers.first().is_some_and(has_toc) || !config.estargz || builder.is_none() {
+    let builder = services::program(settings.nydus_image.as_deref(), "nydus-image");
+    if !manifest.layers.first().is_some_and(has_toc) || !settings.estargz || builder.is_none() {
         return Ok(Err(None));
     }
 
@@ -261,9 +261,9 @@ async fn estargz_format(
     let scratch = tempfile::tempdir().context("creating a temporary directory")?;
     let indexer = Indexer {
         builder,
-        template: Template::load(&config.template)?,
-        work_dir: config.root.clone(),
-        skip_verify: config.skip_verify,
+        template: Template::load(&settings.template)?,
+        work_dir: settings.root.clone(),
+        skip_verify: settings.skip_verify,
         keychain: keychain(image, settings),
         scratch: scratch.path().to_owned(),
     };
@@ -314,14 +314,13 @@ fn report_not_lazy(
     found: &mut Findings,
     image: &Reference,
     selected: &Selected,
-    settings: &Settings,
+    settings: &Config,
     verdict: &str,
     reason: NotLazy,
 ) {
     let Selected {
         manifest, hides_nydus, ..
     } = selected;
-    let config = &settings.config;
     let is_estargz = manifest.layers.first().is_some_and(has_toc);
 
     let convert = format!("run `nydusify convert --source {image} --target-suffix=-nydus`, and use that image");
@@ -378,7 +377,7 @@ fn report_not_lazy(
             "containerd takes the original from an image index that has both",
             &*detect,
         ),
-        NotLazy::Off if is_estargz && config.estargz => (
+        NotLazy::Off if is_estargz && settings.estargz => (
             "eStargz needs nydus-image, which is missing",
             "install Shoal again, or correct daemon.nydusimage_path",
         ),
@@ -438,16 +437,9 @@ fn status(error: &anyhow::Error) -> Option<u16> {
     Some(error.status()?.as_u16())
 }
 
-fn providers(settings: &Settings) -> Option<Providers> {
-    settings
-        .providers
-        .as_ref()
-        .map(|[file, programs]| Providers::new(file, programs))
-}
-
 /// Returns the credentials that the snapshotter has for `image` without a pull.
-fn keychain(image: &Reference, settings: &Settings) -> Keychain {
-    let keychain = Keychain::with_providers(providers(settings));
+fn keychain(image: &Reference, settings: &Config) -> Keychain {
+    let keychain = Keychain::with_providers(settings.credential_providers());
     // A mount would not wait for a slow provider, and ask it again later.
     if let Some(credential) = keychain.provided(image) {
         keychain.keep(image, credential.into());
@@ -456,17 +448,24 @@ fn keychain(image: &Reference, settings: &Settings) -> Keychain {
 }
 
 /// Opens the route that nydusd would get.
-fn route(image: &Reference, template: Template, settings: &Settings) -> Result<Route> {
-    let config = &settings.config;
+fn route(image: &Reference, template: Template, settings: &Config) -> Result<Route> {
     let keychain = keychain(image, settings);
     let labels = [(IMAGE_REF.to_owned(), image.to_string())].into();
-    let filled = template::fill(template, 0, &labels, &config.root, config.skip_verify, &keychain, None)?;
+    let filled = template::fill(
+        template,
+        0,
+        &labels,
+        &settings.root,
+        settings.skip_verify,
+        &keychain,
+        None,
+    )?;
     let options = RouteOptions {
         deadline: READ_TIMEOUT,
         ..RouteOptions::default()
     };
-    Ok(Route::to(
-        &nydusd::config::parse_any(&filled.text)?.config.backend,
+    Ok(Route::open(
+        &nydusd::config::parse(&filled.text)?.config.backend,
         options,
     )?)
 }

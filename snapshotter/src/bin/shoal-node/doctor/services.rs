@@ -133,7 +133,7 @@ pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Temp
     }
     let load = || {
         let template = Template::load(&config.template)?;
-        template.resolve_any()?;
+        template.resolve()?;
         anyhow::Ok(template)
     };
     let path = config.template.display();

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use nydus_snapshotter::cli::Cli;
-use nydus_snapshotter::config::{ADDRESS, Settings};
+use nydus_snapshotter::config::{ADDRESS, Config};
 use nydusd::config::Template;
 use serde_json::Value;
 
@@ -196,9 +196,9 @@ fn check(configuration: &Configuration, draft: &Path) -> Result<()> {
             config: Some(draft.join("config.toml")),
             ..Cli::default()
         };
-        Settings::load(&cli).context("snapshotter.config")?;
+        Config::load(&cli).context("snapshotter.config")?;
         Template::load(&draft.join("config.json"))
-            .and_then(|template| template.resolve_any())
+            .and_then(|template| template.resolve())
             .context("snapshotter.nydusdConfig")
     };
     let loaded = load().map(drop);

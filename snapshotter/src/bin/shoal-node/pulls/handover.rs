@@ -16,10 +16,10 @@ use crate::doctor::MirrorConfig;
 /// Tells the mirror those hosts and that proxy, unless a snapshotter runs, which does that itself. If files
 /// `have_changed`, it then waits for the snapshotter's next look at them.
 pub(super) async fn send(node: &Node, have_changed: bool) -> Result<()> {
-    let settings = node.config.exists().then(|| node.settings()).transpose()?;
+    let settings = node.config.exists().then(|| node.snapshotter()).transpose()?;
     let snapshotter = settings
         .as_ref()
-        .map_or(Path::new(ADDRESS), |settings| &settings.config.address);
+        .map_or(Path::new(ADDRESS), |settings| &settings.address);
     if UnixStream::connect(snapshotter).is_ok() {
         if have_changed {
             tokio::time::sleep(INTERVAL * 3 / 2).await;

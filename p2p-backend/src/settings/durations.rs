@@ -1,0 +1,103 @@
+//! The sections `[timeouts]` and `[rights]`.
+
+use std::time::Duration;
+
+use nydus_registry::registry::WHOLE_BLOB;
+use serde::Deserialize;
+
+use super::Settings;
+use super::error::{ConfigError, invalid_value};
+use crate::quantity::duration;
+
+/// The `[timeouts]` section.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Timeouts {
+    /// For establishing a connection.
+    #[serde(deserialize_with = "duration")]
+    pub(crate) connect: Duration,
+    /// For an upstream mirror's response headers.
+    #[serde(deserialize_with = "duration")]
+    pub(crate) first_byte_mirror: Duration,
+    /// For a registry's response headers.
+    #[serde(deserialize_with = "duration")]
+    pub(crate) first_byte_registry: Duration,
+    /// Between two bytes of a body.
+    #[serde(deserialize_with = "duration")]
+    pub(crate) stall: Duration,
+    /// Until headers are sent to a caller even though the first bytes have not arrived.
+    #[serde(deserialize_with = "duration")]
+    pub(crate) headers: Duration,
+    /// For open requests at shutdown.
+    #[serde(deserialize_with = "duration")]
+    pub(crate) drain: Duration,
+    /// For the first byte of a request for a whole blob.
+    #[serde(deserialize_with = "duration")]
+    pub(crate) whole_blob: Duration,
+}
+
+impl Default for Timeouts {
+    fn default() -> Self {
+        Self {
+            connect: Duration::from_secs(3),
+            first_byte_mirror: Duration::from_secs(5),
+            first_byte_registry: Duration::from_secs(10),
+            stall: Duration::from_secs(10),
+            headers: Duration::from_secs(4),
+            drain: Duration::from_secs(10),
+            whole_blob: WHOLE_BLOB,
+        }
+    }
+}
+
+/// Lifetimes in the authorization cache.
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct AuthTtl {
+    /// Of one caller's grant for a blob.
+    #[serde(deserialize_with = "duration")]
+    pub(crate) grant: Duration,
+    /// Of a public grant.
+    #[serde(deserialize_with = "duration")]
+    pub(crate) public: Duration,
+    /// Extension of both while the registry is unreachable.
+    #[serde(deserialize_with = "duration")]
+    pub(crate) grace: Duration,
+}
+
+impl Default for AuthTtl {
+    fn default() -> Self {
+        let hour = Duration::from_secs(3600);
+        Self {
+            grant: Duration::from_secs(300),
+            public: hour,
+            grace: hour,
+        }
+    }
+}
+
+impl Settings {
+    pub(super) fn check_durations(&self) -> Result<(), ConfigError> {
+        for (key, duration) in [
+            ("timeouts.connect", self.timeouts.connect),
+            ("timeouts.first_byte_mirror", self.timeouts.first_byte_mirror),
+            ("timeouts.first_byte_registry", self.timeouts.first_byte_registry),
+            ("timeouts.stall", self.timeouts.stall),
+            ("timeouts.headers", self.timeouts.headers),
+        ] {
+            if duration < Duration::from_millis(10) || duration > Duration::from_secs(600) {
+                return invalid_value(key, format!("{duration:?} is out of range; give 10ms to 600s"));
+            }
+        }
+        for (key, duration, least) in [
+            ("rights.grant", self.rights.grant, 1),
+            ("rights.public", self.rights.public, 1),
+            ("rights.grace", self.rights.grace, 0),
+        ] {
+            if duration < Duration::from_secs(least) || duration > Duration::from_secs(24 * 3600) {
+                return invalid_value(key, format!("{duration:?} is out of range; give {least}s to 1440m"));
+            }
+        }
+        Ok(())
+    }
+}
