@@ -34,7 +34,7 @@ pub fn limit_malloc_arenas() {
 const MIN_TRIM_BOOTSTRAP: u64 = 8 << 20;
 
 /// Releases free heap pages after a tree was dropped, if its bootstrap of `bootstrap` bytes shows that it was large.
-pub fn trim_heap(bootstrap: u64) {
+pub(crate) fn trim_heap(bootstrap: u64) {
     if bootstrap >= MIN_TRIM_BOOTSTRAP {
         nydus_host::heap::trim();
     }

@@ -15,7 +15,7 @@ use crate::tree::nodes;
 
 /// A blob that a tree refers to.
 #[derive(Debug, Clone)]
-pub struct Blob<'c> {
+pub(crate) struct Blob<'c> {
     /// Its entry in the blob table.
     pub info: BlobInfo,
     /// Its chunks.
@@ -24,7 +24,7 @@ pub struct Blob<'c> {
 
 /// Optional features of a bootstrap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Style {
+pub(crate) struct Style {
     /// Omits owners, so that readers report their own.
     pub repeatable: bool,
     /// The blob is a raw tar.
@@ -38,30 +38,25 @@ const MAX_IN_MEMORY: usize = 1 << 20;
 
 /// A serialized bootstrap. A large one is spooled to an unnamed file.
 #[derive(Debug)]
-pub struct SpooledBootstrap {
+pub(crate) struct SpooledBootstrap {
     file: SpooledTempFile,
     len: u64,
 }
 
 impl SpooledBootstrap {
     /// Returns the number of bytes.
-    pub fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.len
     }
 
-    /// Returns false: a bootstrap always has a superblock.
-    pub fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
     /// Returns a reader positioned at the start.
-    pub fn read(&mut self) -> io::Result<impl Read> {
+    pub(crate) fn read(&mut self) -> io::Result<impl Read> {
         self.file.rewind()?;
         Ok((&mut self.file).take(self.len))
     }
 
     /// Returns the SHA-256 of the bootstrap.
-    pub fn digest(&mut self) -> io::Result<Digest> {
+    pub(crate) fn digest(&mut self) -> io::Result<Digest> {
         let mut hashing = Hashing::new(io::sink());
         io::copy(&mut self.read()?, &mut hashing)?;
         Ok(hashing.finish().1)
@@ -73,7 +68,7 @@ impl SpooledBootstrap {
 /// # Errors
 ///
 /// If the format cannot hold the tree, or the file cannot be written.
-pub fn write(
+pub(crate) fn write(
     dir: &Path,
     tree: &Tree,
     blobs: &[Blob<'_>],
@@ -99,7 +94,7 @@ pub fn write(
 }
 
 /// Sets the final ID of a blob that was built with an inlined bootstrap.
-pub fn with_id(info: BlobInfo, id: BlobId) -> BlobInfo {
+pub(crate) fn with_id(info: BlobInfo, id: BlobId) -> BlobInfo {
     BlobInfo {
         id,
         features: info.features & !features::INLINED_FS_META,
@@ -112,7 +107,7 @@ pub fn with_id(info: BlobInfo, id: BlobId) -> BlobInfo {
 /// `canonical` maps each old number to a canonical one, for layers that produced the same blob. The blobs in `first`
 /// come first, used or not; other unused blobs are dropped. Files are visited in the format's order: those of a
 /// directory, then its subdirectories.
-pub fn number_blobs(tree: &mut Tree, canonical: &[u16], first: &[u16]) -> Vec<u16> {
+pub(crate) fn number_blobs(tree: &mut Tree, canonical: &[u16], first: &[u16]) -> Vec<u16> {
     let mut order = first.to_vec();
     let mut new: HashMap<u16, u16> = (0..).zip(first).map(|(position, &old)| (old, position)).collect();
     let mut todo = vec![Tree::ROOT];

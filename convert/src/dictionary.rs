@@ -11,7 +11,7 @@ use crate::recipe::Recipe;
 
 mod generate;
 
-pub use generate::{DictionaryBuilder, SharedBlobs};
+pub(crate) use generate::DictionaryBuilder;
 
 /// The limit of RAFS v6.
 const MAX_BLOBS: usize = 254;
@@ -22,7 +22,7 @@ const MIN_USE: u64 = 5;
 
 /// An error in using an image as a chunk dictionary.
 #[derive(Debug, thiserror::Error)]
-pub enum DictionaryError {
+pub(crate) enum DictionaryError {
     /// Its tables cannot be read.
     #[error(transparent)]
     Format(#[from] FormatError),
@@ -48,7 +48,7 @@ pub enum DictionaryError {
 ///
 /// In a layer's chunk references, blob 0 is the blob being built and `n + 1` is blob `n` of the dictionary.
 #[derive(Debug, Default)]
-pub struct Dictionary {
+pub(crate) struct Dictionary {
     blobs: Vec<DictionaryBlob>,
     /// Keyed by digest and plain length.
     chunks: HashMap<(Digest, u64), ChunkRef>,
@@ -58,7 +58,7 @@ pub struct Dictionary {
 
 /// A blob of the dictionary.
 #[derive(Debug, Clone)]
-pub struct DictionaryBlob {
+pub(crate) struct DictionaryBlob {
     /// Its entry in the blob table.
     pub info: BlobInfo,
     /// The chunks that the dictionary's image refers to.
@@ -101,7 +101,7 @@ impl Dictionary {
     /// # Errors
     ///
     /// If the image's RAFS version or chunk size differs from `recipe`.
-    pub fn add<B: AsRef<[u8]>>(&mut self, image: &Bootstrap<B>, recipe: Recipe) -> Result<(), DictionaryError> {
+    pub(crate) fn add<B: AsRef<[u8]>>(&mut self, image: &Bootstrap<B>, recipe: Recipe) -> Result<(), DictionaryError> {
         check_compatible(image, recipe)?;
         for (index, info) in image.blobs().iter().enumerate() {
             if self.find(info).is_some() {
@@ -158,18 +158,18 @@ impl Dictionary {
     }
 
     /// Returns the blobs.
-    pub fn blobs(&self) -> &[DictionaryBlob] {
+    pub(crate) fn blobs(&self) -> &[DictionaryBlob] {
         &self.blobs
     }
 
     /// Returns the number of a blob in a layer's chunk references.
-    pub fn find(&self, info: &BlobInfo) -> Option<u16> {
+    pub(crate) fn find(&self, info: &BlobInfo) -> Option<u16> {
         let position = self.blobs.iter().position(|blob| blob.info.id == info.id)?;
         u16::try_from(position + 1).ok()
     }
 
     /// Looks up a chunk.
-    pub fn get(&self, digest: Digest, plain_len: usize) -> Option<ChunkRef> {
+    pub(crate) fn get(&self, digest: Digest, plain_len: usize) -> Option<ChunkRef> {
         self.chunks.get(&(digest, plain_len as u64)).copied()
     }
 }

@@ -10,7 +10,7 @@ pub(crate) use beside::HashingBeside;
 
 /// A reader or writer that computes the SHA-256 of its data.
 #[derive(Debug)]
-pub struct Hashing<T> {
+pub(crate) struct Hashing<T> {
     inner: T,
     hash: Sha256,
     len: u64,
@@ -18,7 +18,7 @@ pub struct Hashing<T> {
 
 impl<T> Hashing<T> {
     /// Wraps `inner`.
-    pub fn new(inner: T) -> Self {
+    pub(crate) fn new(inner: T) -> Self {
         Self {
             inner,
             hash: Sha256::default(),
@@ -27,22 +27,17 @@ impl<T> Hashing<T> {
     }
 
     /// Returns the number of bytes hashed.
-    pub fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.len
     }
 
-    /// Returns whether no byte was hashed yet.
-    pub fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
     /// Returns the inner value and the digest.
-    pub fn finish(self) -> (T, nydus_rafs::Digest) {
+    pub(crate) fn finish(self) -> (T, nydus_rafs::Digest) {
         (self.inner, self.hash.finish())
     }
 
     /// Returns the digest so far.
-    pub fn digest(&self) -> nydus_rafs::Digest {
+    pub(crate) fn digest(&self) -> nydus_rafs::Digest {
         self.hash.clone().finish()
     }
 }

@@ -12,7 +12,7 @@ pub mod index;
 pub mod inspect;
 pub mod merge;
 pub mod optimize;
-pub mod output;
+pub(crate) mod output;
 #[cfg(test)]
 mod properties;
 pub mod report;

@@ -23,11 +23,11 @@ use crate::tree::nodes;
 
 pub(crate) mod acl;
 mod builder;
-pub mod directory;
+pub(crate) mod directory;
 pub mod estargz;
 pub(crate) mod history;
 pub mod reference;
-pub mod stream;
+pub(crate) mod stream;
 
 pub use builder::LayerBuilder;
 
@@ -168,7 +168,7 @@ pub struct Layer {
 
 impl Layer {
     /// Loads the tree of a bootstrap. Its files refer to blobs by their index in that bootstrap.
-    pub fn of_image<B: AsRef<[u8]>>(image: &Bootstrap<B>) -> Result<Self, FormatError> {
+    pub(crate) fn of_image<B: AsRef<[u8]>>(image: &Bootstrap<B>) -> Result<Self, FormatError> {
         let mut layer = Self {
             tree: Tree::read(image)?,
             whiteouts: Whiteouts::Unpacked,
@@ -186,7 +186,7 @@ impl Layer {
     }
 
     /// Marks implied directories, for the layer's own bootstrap.
-    pub fn mark_implied(&mut self) {
+    pub(crate) fn mark_implied(&mut self) {
         for (&id, &how) in &self.implied {
             if how == Implied::All {
                 self.tree.node_mut(id).xattrs.insert(IMPLIED_XATTR.into(), Vec::new());
@@ -210,7 +210,7 @@ impl Layer {
     }
 
     /// Removes the marks of [`Self::mark_implied`].
-    pub fn unmark_implied(&mut self) {
+    pub(crate) fn unmark_implied(&mut self) {
         for &id in self.implied.keys() {
             self.tree.node_mut(id).xattrs.remove(OsStr::new(IMPLIED_XATTR));
         }

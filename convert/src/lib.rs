@@ -6,17 +6,17 @@
 #![deny(unsafe_code)]
 
 pub mod allocator;
-pub mod bootstrap;
+mod bootstrap;
 mod bundle;
 pub mod chunk_size;
-pub mod dictionary;
+mod dictionary;
 mod gzip;
 mod hashing;
 pub mod image;
 pub mod layer;
 pub mod nydusify;
 pub mod oci;
-pub mod overlay;
+mod overlay;
 pub mod pack;
 pub(crate) mod path;
 pub mod prefetch;
@@ -24,5 +24,5 @@ mod recipe;
 mod spool;
 pub mod tar;
 mod tree;
-pub mod verify;
+mod verify;
 mod zran;

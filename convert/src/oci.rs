@@ -12,61 +12,61 @@ use nydus_registry::image::annotations;
 use serde::{Deserialize, Serialize};
 
 /// Media types and annotation keys.
-pub mod names {
+pub(crate) mod names {
     /// OCI manifest.
-    pub const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+    pub(crate) const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
     /// OCI index.
-    pub const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
+    pub(crate) const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
     /// OCI image configuration.
-    pub const OCI_CONFIG: &str = "application/vnd.oci.image.config.v1+json";
+    pub(crate) const OCI_CONFIG: &str = "application/vnd.oci.image.config.v1+json";
     /// OCI layer, gzip.
-    pub const OCI_LAYER_GZIP: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
+    pub(crate) const OCI_LAYER_GZIP: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
     /// Configuration of a Nydus image that shares an index with its original.
-    pub const NYDUS_CONFIG: &str = "application/vnd.nydus.image.config.v1+json";
+    pub(crate) const NYDUS_CONFIG: &str = "application/vnd.nydus.image.config.v1+json";
     /// Artifact type of the Nydus manifests in such an index.
-    pub const NYDUS_MANIFEST: &str = "application/vnd.nydus.image.manifest.v1+json";
+    pub(crate) const NYDUS_MANIFEST: &str = "application/vnd.nydus.image.manifest.v1+json";
     /// Artifact type of a CNCF ModelPack model.
     pub(crate) const MODEL_MANIFEST: &str = "application/vnd.cncf.model.manifest.v1+json";
     /// Docker manifest.
-    pub const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
+    pub(crate) const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
     /// Docker index.
-    pub const DOCKER_INDEX: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
+    pub(crate) const DOCKER_INDEX: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
     /// Docker image configuration.
-    pub const DOCKER_CONFIG: &str = "application/vnd.docker.container.image.v1+json";
+    pub(crate) const DOCKER_CONFIG: &str = "application/vnd.docker.container.image.v1+json";
     /// Uncompressed Docker layer, as in archives.
-    pub const DOCKER_LAYER: &str = "application/vnd.docker.image.rootfs.diff.tar";
+    pub(crate) const DOCKER_LAYER: &str = "application/vnd.docker.image.rootfs.diff.tar";
     /// Docker layer, gzip.
-    pub const DOCKER_LAYER_GZIP: &str = "application/vnd.docker.image.rootfs.diff.tar.gzip";
+    pub(crate) const DOCKER_LAYER_GZIP: &str = "application/vnd.docker.image.rootfs.diff.tar.gzip";
     /// Nydus blob.
-    pub const NYDUS_BLOB: &str = "application/vnd.oci.image.layer.nydus.blob.v1";
+    pub(crate) const NYDUS_BLOB: &str = "application/vnd.oci.image.layer.nydus.blob.v1";
     /// Marks a blob layer.
-    pub const ANNOTATION_BLOB: &str = "containerd.io/snapshot/nydus-blob";
+    pub(crate) const ANNOTATION_BLOB: &str = "containerd.io/snapshot/nydus-blob";
     /// On a blob layer: the digest of the original layer that it references.
-    pub const ANNOTATION_REF: &str = "containerd.io/snapshot/nydus-ref";
+    pub(crate) const ANNOTATION_REF: &str = "containerd.io/snapshot/nydus-ref";
     /// Marks the bootstrap layer.
-    pub const ANNOTATION_BOOTSTRAP: &str = "containerd.io/snapshot/nydus-bootstrap";
+    pub(crate) const ANNOTATION_BOOTSTRAP: &str = "containerd.io/snapshot/nydus-bootstrap";
     /// On the bootstrap layer, from [`LABEL_COMPLETE_AFTER`]: overrides `complete_after`.
     pub(crate) const ANNOTATION_COMPLETE_AFTER: &str = "containerd.io/snapshot/nydus-complete-after";
     /// containerd warns of labels of an image in its own namespace.
     pub(crate) const LABEL_COMPLETE_AFTER: &str = "shoal.complete-after";
     /// On the bootstrap layer: the ID of the prefetch blob.
-    pub const ANNOTATION_PREFETCH_BLOB: &str = "containerd.io/snapshot/nydus-separated-blob-with-prefetch-files";
+    pub(crate) const ANNOTATION_PREFETCH_BLOB: &str = "containerd.io/snapshot/nydus-separated-blob-with-prefetch-files";
     /// On the bootstrap layer: the digests of the blobs that commits have added, separated by commas.
     pub(crate) const ANNOTATION_COMMIT_BLOBS: &str = "containerd.io/snapshot/nydus-commit-blobs";
     /// RAFS version, on the bootstrap layer and the manifest.
-    pub const ANNOTATION_FS_VERSION: &str = "containerd.io/snapshot/nydus-fs-version";
+    pub(crate) const ANNOTATION_FS_VERSION: &str = "containerd.io/snapshot/nydus-fs-version";
     /// Digest of the source manifest.
-    pub const ANNOTATION_SOURCE_DIGEST: &str = "containerd.io/snapshot/nydus-source-digest";
+    pub(crate) const ANNOTATION_SOURCE_DIGEST: &str = "containerd.io/snapshot/nydus-source-digest";
     /// Name of the source image.
-    pub const ANNOTATION_SOURCE_REFERENCE: &str = "containerd.io/snapshot/nydus-source-reference";
+    pub(crate) const ANNOTATION_SOURCE_REFERENCE: &str = "containerd.io/snapshot/nydus-source-reference";
     /// Version of the builder.
-    pub const ANNOTATION_BUILDER: &str = "containerd.io/snapshot/nydus-builder-version";
+    pub(crate) const ANNOTATION_BUILDER: &str = "containerd.io/snapshot/nydus-builder-version";
 }
 
 /// A reference to a blob or manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Descriptor {
+pub(crate) struct Descriptor {
     /// Media type.
     #[serde(default, deserialize_with = "null_is_empty")]
     pub media_type: String,
@@ -97,7 +97,7 @@ pub struct Descriptor {
 }
 
 /// Annotations, by key.
-pub type Annotations = BTreeMap<String, String>;
+pub(crate) type Annotations = BTreeMap<String, String>;
 
 fn null_is_empty<'de, T: Deserialize<'de> + Default, D: serde::Deserializer<'de>>(
     deserializer: D,
@@ -119,7 +119,7 @@ fn stated_platform<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<
 
 impl Descriptor {
     /// Creates a descriptor from a digest and size.
-    pub fn new(media_type: &str, digest: &str, size: u64) -> Self {
+    pub(crate) fn new(media_type: &str, digest: &str, size: u64) -> Self {
         Self {
             media_type: media_type.to_owned(),
             digest: digest.to_owned(),
@@ -132,7 +132,7 @@ impl Descriptor {
     }
 
     /// Creates the descriptor of `bytes`.
-    pub fn of(media_type: &str, bytes: &[u8]) -> Self {
+    pub(crate) fn of(media_type: &str, bytes: &[u8]) -> Self {
         let digest = format!("sha256:{}", Algorithm::Sha256.digest(bytes));
         Self::new(media_type, &digest, bytes.len() as u64)
     }
@@ -145,17 +145,17 @@ impl Descriptor {
     }
 
     /// Returns whether this describes an index.
-    pub fn is_index(&self) -> bool {
+    pub(crate) fn is_index(&self) -> bool {
         self.media_type == names::OCI_INDEX || self.media_type == names::DOCKER_INDEX
     }
 
     /// Returns whether this is a foreign layer, as in old Windows images, which the registry need not hold.
-    pub fn is_foreign(&self) -> bool {
+    pub(crate) fn is_foreign(&self) -> bool {
         self.media_type.contains("foreign") || self.media_type.contains("nondistributable")
     }
 
     /// Returns whether this is a blob or bootstrap layer of a nydus image.
-    pub fn is_nydus(&self) -> bool {
+    pub(crate) fn is_nydus(&self) -> bool {
         self.media_type == names::NYDUS_BLOB
             || self.annotations.contains_key(names::ANNOTATION_BLOB)
             || self.annotations.contains_key(names::ANNOTATION_BOOTSTRAP)
@@ -184,7 +184,7 @@ impl fmt::Display for Descriptor {
 /// A manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Manifest {
+pub(crate) struct Manifest {
     /// Always 2.
     pub schema_version: u32,
     /// Media type of this document.
@@ -214,7 +214,7 @@ pub struct Manifest {
 /// A list of manifests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Index {
+pub(crate) struct Index {
     /// Always 2.
     pub schema_version: u32,
     /// Media type of this document.
@@ -332,7 +332,7 @@ impl Platform {
 
     /// Normalizes the platform as containerd does.
     #[must_use]
-    pub fn normalized(&self) -> Self {
+    pub(crate) fn normalized(&self) -> Self {
         let os = match self.os.to_ascii_lowercase().as_str() {
             "macos" => "darwin".to_owned(),
             os => os.to_owned(),

@@ -22,11 +22,11 @@ use crate::tree::{count_names, nodes};
 mod implied;
 
 /// The content digest of each regular file, indexed by node.
-pub type Contents<'b> = Vec<Option<&'b [u8; 16]>>;
+pub(crate) type Contents<'b> = Vec<Option<&'b [u8; 16]>>;
 
 /// The tree of an image, with the origin of each regular file's bytes.
 #[derive(Debug)]
-pub struct Merged {
+pub(crate) struct Merged {
     /// The files. A chunk's blob number is the index of its layer; the dictionary's blobs follow the layers.
     pub tree: Tree,
     /// The node of each body, by layer. A hidden file is no longer reachable from the root.
@@ -35,7 +35,7 @@ pub struct Merged {
 
 impl Merged {
     /// Returns the content digest of each node, given the digests of each layer's bodies.
-    pub fn contents<'b>(&self, bodies: &'b [Vec<BodyDigest>]) -> Contents<'b> {
+    pub(crate) fn contents<'b>(&self, bodies: &'b [Vec<BodyDigest>]) -> Contents<'b> {
         let mut contents = vec![None; self.tree.len()];
         for (nodes, digests) in self.bodies.iter().zip(bodies) {
             for (&node, digest) in nodes.iter().zip(digests).filter(|&(&node, _)| node != Tree::ROOT) {
@@ -52,7 +52,7 @@ impl Merged {
     "layer {layer} (counted from 0) needs the directory `{path}` without listing it, and it cannot be looked \
      up in layer {below}"
 )]
-pub struct MergeError {
+pub(crate) struct MergeError {
     /// The upper layer.
     pub layer: usize,
     /// The directory.
@@ -70,7 +70,7 @@ pub struct MergeError {
 ///
 /// If the path of an implied directory crosses a non-directory in a lower layer. containerd fails there too. Listing
 /// the directory in its layer avoids the error.
-pub fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
+pub(crate) fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
     if let Some(lowest) = layers.first_mut() {
         drop_whiteouts(lowest);
     }

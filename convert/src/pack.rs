@@ -32,7 +32,7 @@ pub use crate::recipe::Recipe;
 mod pool;
 
 use pool::Job;
-pub use pool::Pool;
+pub(crate) use pool::Pool;
 
 /// A job is submitted once it has this many bytes.
 const MAX_JOB_BYTES: usize = 256 << 10;
@@ -232,7 +232,7 @@ fn depth(threads: usize) -> usize {
 }
 
 /// Returns the most bytes of plain and compressed chunks that a packer holds.
-pub fn chunks_in_memory(threads: usize, chunk_size: u32) -> u64 {
+pub(crate) fn chunks_in_memory(threads: usize, chunk_size: u32) -> u64 {
     let job = u64::from(chunk_size) + MAX_JOB_BYTES as u64;
     2 * job * (depth(threads) as u64 + 1)
 }
@@ -247,7 +247,7 @@ pub type BodyDigest = Option<[u8; 16]>;
 
 /// The packed bodies of a layer.
 #[derive(Debug)]
-pub struct Packed<W> {
+pub(crate) struct Packed<W> {
     /// The digest of each body, in order.
     pub bodies: Vec<BodyDigest>,
     /// The remaining results of [`Packer::placed`].
@@ -257,7 +257,7 @@ pub struct Packed<W> {
 }
 
 /// Combines the digest of a file's next chunk with that of the preceding chunks.
-pub fn fold(algorithm: Algorithm, before: BodyDigest, chunk: Digest) -> BodyDigest {
+pub(crate) fn fold(algorithm: Algorithm, before: BodyDigest, chunk: Digest) -> BodyDigest {
     let folded = match before {
         None => chunk,
         Some(before) => algorithm.digest(&[&before[..], &chunk.0].concat()),
@@ -266,7 +266,7 @@ pub fn fold(algorithm: Algorithm, before: BodyDigest, chunk: Digest) -> BodyDige
 }
 
 /// Packs the bodies of one layer into one blob.
-pub struct Packer<'p, W> {
+pub(crate) struct Packer<'p, W> {
     pool: &'p Pool,
     shared: Arc<Shared>,
     blob: BlobWriter<W>,
@@ -300,7 +300,7 @@ impl<'p, W: Write> Packer<'p, W> {
     /// # Errors
     ///
     /// If no random bytes are available for an encryption key.
-    pub fn new(
+    pub(crate) fn new(
         pool: &'p Pool,
         recipe: Recipe,
         dictionary: &Arc<Dictionary>,
@@ -332,20 +332,20 @@ impl<'p, W: Write> Packer<'p, W> {
 
     /// Sets the blob's priority in the pool; higher weights go first.
     #[must_use]
-    pub fn weighing(mut self, weight: u64) -> Self {
+    pub(crate) fn weighing(mut self, weight: u64) -> Self {
         self.weight = weight;
         self
     }
 
     /// Starts the next body, of `size` bytes.
-    pub fn begin(&mut self, size: u64) -> BodyId {
+    pub(crate) fn begin(&mut self, size: u64) -> BodyId {
         self.bodies.push(None);
         self.single = size <= u64::from(self.shared.recipe.chunk_size);
         BodyId(self.bodies.len() - 1)
     }
 
     /// Returns a buffer of `len` bytes with arbitrary contents, for [`Self::push`].
-    pub fn buffer(&self, len: usize) -> Vec<u8> {
+    pub(crate) fn buffer(&self, len: usize) -> Vec<u8> {
         let spare = (len == self.shared.recipe.chunk_size as usize).then(|| self.shared.spare().pop());
         spare.flatten().unwrap_or_else(|| vec![0; len])
     }
@@ -355,7 +355,7 @@ impl<'p, W: Write> Packer<'p, W> {
     /// # Errors
     ///
     /// If this or an earlier chunk cannot be compressed or written.
-    pub fn push(&mut self, body: BodyId, plain: Vec<u8>) -> Result<(), PackError> {
+    pub(crate) fn push(&mut self, body: BodyId, plain: Vec<u8>) -> Result<(), PackError> {
         let batch_size = self.shared.recipe.batch_size.filter(|_| self.single);
         let small = batch_size.is_some_and(|size| plain.len() < size as usize / 2);
         self.bytes += plain.len();
@@ -397,7 +397,7 @@ impl<'p, W: Write> Packer<'p, W> {
     }
 
     /// Marks all data pushed so far for readahead, which RAFS v5 supports for a prefix of the blob.
-    pub fn mark_read_ahead(&mut self) -> Result<(), PackError> {
+    pub(crate) fn mark_read_ahead(&mut self) -> Result<(), PackError> {
         self.drain()?;
         self.blob.mark_read_ahead();
         Ok(())
@@ -413,12 +413,12 @@ impl<'p, W: Write> Packer<'p, W> {
 
     /// Drains the chunks whose position became known since the last call, in file order. Blobs are numbered as in
     /// [`Dictionary`].
-    pub fn placed(&mut self) -> impl Iterator<Item = (BodyId, ChunkRef)> {
+    pub(crate) fn placed(&mut self) -> impl Iterator<Item = (BodyId, ChunkRef)> {
         self.placed.drain(..)
     }
 
     /// Writes the chunks in flight and returns the result.
-    pub fn finish(mut self) -> Result<Packed<W>, PackError> {
+    pub(crate) fn finish(mut self) -> Result<Packed<W>, PackError> {
         self.drain()?;
         let Self {
             bodies, placed, blob, ..

@@ -2,5 +2,5 @@
 
 pub mod file_list;
 pub mod patterns;
-pub mod predict;
+pub(crate) mod predict;
 pub(crate) mod profile;

@@ -42,7 +42,7 @@ impl Default for Recipe {
 
 impl Recipe {
     /// Returns the settings in an image's superblock.
-    pub fn of<B: AsRef<[u8]>>(image: &Bootstrap<B>) -> Self {
+    pub(crate) fn of<B: AsRef<[u8]>>(image: &Bootstrap<B>) -> Self {
         Self {
             version: Version::from_number(image.version()).unwrap_or_default(),
             compressor: image.flags().compressor(),

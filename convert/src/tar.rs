@@ -30,7 +30,7 @@ use pax::Records;
 use sparse::Expander;
 
 /// The size of a block, and so of a header.
-pub const BLOCK: usize = 512;
+pub(crate) const BLOCK: usize = 512;
 
 /// The size limit of an extension header, as in Go's `archive/tar`.
 const MAX_EXTENSION_SIZE: u64 = 1 << 20;
@@ -127,7 +127,7 @@ pub struct Entry {
 
 impl Entry {
     /// Returns the name for messages.
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         String::from_utf8_lossy(&self.path).into_owned()
     }
 }
@@ -220,7 +220,7 @@ impl<R: Read> Archive<R> {
     }
 
     /// Reads the input to its end, so that the whole stream can be hashed.
-    pub fn drain(&mut self) -> Result<(), TarError> {
+    pub(crate) fn drain(&mut self) -> Result<(), TarError> {
         self.skip_body()?;
         let mut sink = [0; 16 * 1024];
         while self.input.read(&mut sink)? > 0 {}
@@ -266,7 +266,7 @@ impl<R: Read> Archive<R> {
     }
 
     /// Returns the underlying reader.
-    pub fn into_inner(self) -> R {
+    pub(crate) fn into_inner(self) -> R {
         self.input.inner
     }
 

@@ -15,19 +15,18 @@ use nydus_rafs::blob::table::BlobTable;
 use nydus_rafs::verified::{ChunkError, Decoder};
 use nydus_rafs::{Algorithm, Attr, BlobInfo, Bootstrap, Chunk, ChunkTable, Digest, Extent, FormatError, Ino, Kind};
 
-pub use crate::overlay::Contents;
 use crate::pack::{BodyDigest, fold};
 
 mod inventory;
 mod lists;
 
-pub use inventory::Inventory;
+pub(crate) use inventory::Inventory;
 use inventory::{Entry, Payload, Records};
 pub(crate) use lists::compare_lists;
 
 /// A difference between an image and its source, or an error in comparing them.
 #[derive(Debug, thiserror::Error)]
-pub enum VerifyError {
+pub(crate) enum VerifyError {
     /// The bootstrap cannot be read.
     #[error("could not read the metadata of `{path}`")]
     Metadata {
@@ -79,7 +78,7 @@ pub enum VerifyError {
 
 /// The attributes to compare.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CompareMode {
+pub(crate) enum CompareMode {
     /// All attributes.
     Everything,
     /// All but times and the root's attributes, which upstream's builder does not keep and its checker ignores.
@@ -88,7 +87,7 @@ pub enum CompareMode {
 
 /// The chunks of a blob that was read back. Those with a digest were verified.
 #[derive(Debug)]
-pub struct VerifiedBlob(Arc<ChunkTable>);
+pub(crate) struct VerifiedBlob(Arc<ChunkTable>);
 
 impl VerifiedBlob {
     /// Takes the chunks of a blob that is not read again.
@@ -103,7 +102,7 @@ impl VerifiedBlob {
     }
 
     /// Checks that each chunk of blob number `blob` in `image` has the position and digest that were verified.
-    pub fn is_named_by<B: AsRef<[u8]>>(&self, image: &Bootstrap<B>, blob: u16) -> Result<(), VerifyError> {
+    pub(crate) fn is_named_by<B: AsRef<[u8]>>(&self, image: &Bootstrap<B>, blob: u16) -> Result<(), VerifyError> {
         let mut mismatch = None;
         let visited = image.visit_chunks(blob, |referenced| {
             let own = self.0.at(referenced.index, referenced.plain.start);
@@ -141,7 +140,11 @@ fn misplaced(info: &BlobInfo, chunk: &Chunk) -> VerifyError {
 /// holds the bytes of `TableLocation::with_header`.
 ///
 /// Returns `referenced`, with the context from `table` for members of batches and gzip streams.
-pub fn chunks(info: &BlobInfo, referenced: Arc<ChunkTable>, table: &[u8]) -> Result<Arc<ChunkTable>, VerifyError> {
+pub(crate) fn chunks(
+    info: &BlobInfo,
+    referenced: Arc<ChunkTable>,
+    table: &[u8],
+) -> Result<Arc<ChunkTable>, VerifyError> {
     let mut found = 0;
     // This becomes true if any chunk needs a batch, a seek point or a key from the table to be decoded.
     let mut parts = false;
@@ -184,7 +187,11 @@ pub fn chunks(info: &BlobInfo, referenced: Arc<ChunkTable>, table: &[u8]) -> Res
 /// # Errors
 ///
 /// If a chunk does not match, or the blob cannot be read.
-pub fn check_blob(info: &BlobInfo, table: Arc<ChunkTable>, mut stored: impl Read) -> Result<VerifiedBlob, VerifyError> {
+pub(crate) fn check_blob(
+    info: &BlobInfo,
+    table: Arc<ChunkTable>,
+    mut stored: impl Read,
+) -> Result<VerifiedBlob, VerifyError> {
     let failed = |source| VerifyError::Blob {
         blob: info.id.to_string(),
         source,
@@ -235,7 +242,7 @@ fn skip(from: &mut impl Read, len: u64) -> io::Result<()> {
 /// each blob.
 ///
 /// Returns the number of entries compared.
-pub fn compare<B: AsRef<[u8]>>(
+pub(crate) fn compare<B: AsRef<[u8]>>(
     image: &Bootstrap<B>,
     blobs: &[VerifiedBlob],
     source: &mut Inventory,

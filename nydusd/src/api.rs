@@ -9,4 +9,4 @@ pub mod failures;
 pub mod types;
 
 pub use client::{Client, ClientError};
-pub use types::{DaemonInfo, DaemonState, ErrorBody, FsType, MountRequest};
+pub use types::{DaemonInfo, MountRequest};

@@ -90,19 +90,9 @@ impl BackendSource {
         hosts::follow(self.socket.with_file_name(hosts::FILE));
     }
 
-    /// Returns the source of credentials and alternatives for the image at `mountpoint`.
-    pub fn of_mount(&self, mountpoint: &str) -> CredentialSource {
-        self.of_mount_with(mountpoint, Responses::new(), Box::new(|_, _| ()))
-    }
-
     /// Returns a source that asks the snapshotter for the credentials of the image at `mountpoint`, and for its other
     /// locations. Each response `inherited` from the previous nydusd is used once if the snapshotter is down.
-    pub(crate) fn of_mount_with(
-        &self,
-        mountpoint: &str,
-        inherited: Responses,
-        on_response: OnResponse,
-    ) -> CredentialSource {
+    pub(crate) fn of_mount(&self, mountpoint: &str, inherited: Responses, on_response: OnResponse) -> CredentialSource {
         let mountpoint = mountpoint.to_owned();
         let inherited = Mutex::new(inherited);
         let mount = Arc::new(ImageClient {

@@ -24,14 +24,14 @@ mod registry;
 mod schema;
 pub mod template;
 
-pub use extensions::Extensions;
+pub(crate) use extensions::Extensions;
 pub use template::Template;
 
 /// Maximum size of a document in bytes, as upstream.
-pub const MAX_SIZE: u64 = input::MAX_CONFIG;
+pub(crate) const MAX_SIZE: u64 = input::MAX_CONFIG;
 
 /// The default deadline of a cold read. Half of it must leave the registry containerd's 30 s after a slow mirror.
-pub const READ_DEADLINE: Duration = Duration::from_secs(100);
+pub(crate) const READ_DEADLINE: Duration = Duration::from_secs(100);
 
 /// An unusable configuration.
 #[derive(Debug, thiserror::Error)]
@@ -89,7 +89,7 @@ pub enum Dialect {
 
 impl Dialect {
     /// Returns the path of a key in the backend's table.
-    pub fn backend_key(self, kind: &str, key: &str) -> String {
+    pub(crate) fn backend_key(self, kind: &str, key: &str) -> String {
         match self {
             Self::V1 => format!("device.backend.config.{key}"),
             Self::V2 => format!("backend.{kind}.{key}"),
@@ -164,7 +164,7 @@ pub struct Prefetch {
 
 impl Prefetch {
     /// Prefetch is not configured.
-    pub const OFF: Self = Self {
+    pub(crate) const OFF: Self = Self {
         enable: false,
         threads: 8,
         batch_size: 1 << 20,
@@ -174,7 +174,7 @@ impl Prefetch {
     };
 
     /// Prefetch is explicitly disabled, which also disables startup prefetch.
-    pub const REFUSED: Self = Self {
+    pub(crate) const REFUSED: Self = Self {
         threads: 0,
         ..Self::OFF
     };
@@ -230,11 +230,6 @@ pub fn parse(text: &str) -> Result<Parsed, ConfigError> {
     document::resolve(&to_value(text)?)
 }
 
-/// Reads and parses a file of any dialect.
-pub fn load(path: &Path) -> Result<Parsed, ConfigError> {
-    parse(&read(path)?)
-}
-
 /// Reads a file of at most [`MAX_SIZE`] bytes.
 fn read(path: &Path) -> Result<String, ConfigError> {
     let failed = |source| ConfigError::Read {
@@ -287,7 +282,7 @@ impl Config {
 
     /// Returns the deadline of one FUSE request: half of [`Config::read_deadline`], because the kernel retries a failed
     /// read-ahead once before it fails the reader.
-    pub fn request_deadline(&self) -> Duration {
+    pub(crate) fn request_deadline(&self) -> Duration {
         self.read_deadline / 2
     }
 

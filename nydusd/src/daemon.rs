@@ -246,7 +246,7 @@ impl Daemon {
     }
 
     /// Handles the Start event: READY to RUNNING. Blocks until the previous daemon has exited.
-    pub fn start(&self) -> Result<(), DaemonError> {
+    pub(crate) fn start(&self) -> Result<(), DaemonError> {
         // READY occurs only during a takeover.
         let reported = self.state().reported;
         match reported {
@@ -256,7 +256,7 @@ impl Daemon {
     }
 
     /// Handles the Takeover event: loads the state from the supervisor. Blocks.
-    pub fn take_over(&self) -> Result<(), DaemonError> {
+    pub(crate) fn take_over(&self) -> Result<(), DaemonError> {
         let reported = self.state().reported;
         match (reported, &self.0.settings.supervisor) {
             (DaemonState::Init, Some(supervisor)) => self.prepare_takeover(supervisor),
@@ -266,7 +266,7 @@ impl Daemon {
     }
 
     /// Sends the state for a successor to the supervisor. Blocks.
-    pub fn send_fd(&self) -> Result<(), DaemonError> {
+    pub(crate) fn send_fd(&self) -> Result<(), DaemonError> {
         let reported = self.state().reported;
         match (reported, &self.0.settings.supervisor) {
             (DaemonState::Init, _) => Err(DaemonError::NotReady),
@@ -282,7 +282,8 @@ impl Daemon {
     }
 
     /// Returns a token that is cancelled when shutdown is requested.
-    pub fn ending(&self) -> CancellationToken {
+    #[cfg(test)]
+    pub(crate) fn ending(&self) -> CancellationToken {
         self.0.ending.clone()
     }
 
@@ -343,7 +344,7 @@ impl Daemon {
     }
 
     /// Returns the FUSE requests in progress.
-    pub fn inflight(&self) -> Vec<crate::api::types::Inflight> {
+    pub(crate) fn inflight(&self) -> Vec<crate::api::types::Inflight> {
         let session = self.state().session.clone();
         session.map(|session| session.inflight()).unwrap_or_default()
     }
@@ -353,17 +354,17 @@ impl Daemon {
     }
 
     /// Returns the log of recent errors.
-    pub fn events(&self) -> &EventLog {
+    pub(crate) fn events(&self) -> &EventLog {
         &self.0.events
     }
 
     /// Returns the tree of mounts.
-    pub fn namespace(&self) -> &Namespace {
+    pub(crate) fn namespace(&self) -> &Namespace {
         &self.0.namespace
     }
 
     /// Changes the log level.
-    pub fn set_log_level(&self, level: &str) -> Result<(), DaemonError> {
+    pub(crate) fn set_log_level(&self, level: &str) -> Result<(), DaemonError> {
         if self.0.settings.log.set(level) {
             Ok(())
         } else {
@@ -403,7 +404,7 @@ impl Daemon {
     }
 
     /// Returns the runtime settings of one mount, or those of all mounts with keys of the form `mountpoint:key`.
-    pub fn dynamic(&self, id: Option<&str>) -> BTreeMap<String, String> {
+    pub(crate) fn dynamic(&self, id: Option<&str>) -> BTreeMap<String, String> {
         let all = lock(&self.0.dynamic);
         match id {
             Some(id) => all.get(id).cloned().unwrap_or_default(),
@@ -419,7 +420,7 @@ impl Daemon {
     }
 
     /// Changes runtime settings of a mount. Returns false if a key is unknown, or if `id` does not select one mount.
-    pub fn set_dynamic(&self, id: Option<&str>, values: &BTreeMap<String, String>) -> bool {
+    pub(crate) fn set_dynamic(&self, id: Option<&str>, values: &BTreeMap<String, String>) -> bool {
         const KNOWN: [&str; 4] = [
             "registry_auth",
             "local_first",

@@ -16,7 +16,7 @@ const MAX_BYTES: usize = 51_200;
 
 /// A ring buffer of recent errors.
 #[derive(Debug, Default)]
-pub struct EventLog(Mutex<Ring>);
+pub(crate) struct EventLog(Mutex<Ring>);
 
 #[derive(Debug, Default)]
 struct Ring {
@@ -29,7 +29,7 @@ struct Ring {
 
 impl EventLog {
     /// Adds an error, and drops the oldest ones beyond the limits.
-    pub fn push(&self, text: &str) {
+    pub(crate) fn push(&self, text: &str) {
         let entry = format!("{} - {text}", Timestamp::now().http());
         let mut ring = lock(&self.0);
         ring.total += 1;
@@ -68,7 +68,7 @@ impl EventLog {
     }
 
     /// Returns the current contents.
-    pub fn snapshot(&self) -> Events {
+    pub(crate) fn snapshot(&self) -> Events {
         let ring = lock(&self.0);
         Events {
             max_errors: MAX_ERRORS,

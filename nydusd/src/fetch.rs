@@ -19,12 +19,12 @@ mod table;
 mod transfer;
 
 pub(crate) use crate::trace::cause::Cause;
-pub use counters::{Counter, Counters, Stamp};
-pub use error::ReadError;
+pub(crate) use counters::Counters;
+pub(crate) use error::ReadError;
 pub(crate) use fetcher::{Fetcher, MIN_WORTH};
 pub(crate) use queue::{FetchPriority, MAX_REQUESTS, Permit, Waiting};
 pub(crate) use request::{ChunkRef, ChunkRequest, coalesce, merge};
 pub(crate) use reuse::Reuse;
 pub(crate) use source::ChunkSource;
-pub use table::{FetchTable, Table};
+pub(crate) use table::Table;
 pub(crate) use transfer::{FetchContext, blocking};

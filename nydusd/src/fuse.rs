@@ -5,21 +5,20 @@
 //! so they never delay cache hits. [`filesystem`] serves requests from the images in the [`Namespace`], and [`errno`]
 //! maps errors to error numbers.
 
-pub mod errno;
+pub(crate) mod errno;
 pub mod filesystem;
 mod handles;
 pub mod identity;
-pub mod inodes;
-pub mod namespace;
+pub(crate) mod inodes;
+pub(crate) mod namespace;
 pub mod noxattr;
 pub mod owners;
 pub(crate) mod requests;
 pub mod session;
 mod signals;
-pub mod slot;
+pub(crate) mod slot;
 mod waiting;
 
-pub use errno::FsError;
-pub use inodes::NodeId;
-pub use namespace::Namespace;
-pub use session::Session;
+pub(crate) use inodes::NodeId;
+pub(crate) use namespace::Namespace;
+pub(crate) use session::Session;

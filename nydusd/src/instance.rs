@@ -5,12 +5,12 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Instant, SystemTime};
 
 use nydus_control::jobs::Jobs;
 use nydus_host::sync::lock;
-use nydus_rafs::{BlobId, Bootstrap, ChunkTable, Ino, Stat, Tree, write};
+use nydus_rafs::{BlobId, Ino};
 use nydus_registry::http::Pools;
 use nydus_registry::{Credential, CredentialSource, Route, RouteOptions};
 use serde_json::value::RawValue;
@@ -24,11 +24,11 @@ use crate::events::EventLog;
 use crate::fetch::{Counters, Reuse, blocking};
 use crate::metrics::FsCounters;
 use crate::prefetch::{Image, PrefetchMetrics, Scope};
-use crate::reader::{BlobReader, Options, Store};
+use crate::reader::{Options, Store};
 
 use bootstrap::BootstrapFile;
 use completion::UseTimer;
-pub use error::InstanceError;
+pub(crate) use error::InstanceError;
 pub(crate) use loaded::Loaded;
 use residency::{Residency, Usage};
 pub(crate) use saved::{Progress, SavedSpec};
@@ -62,7 +62,7 @@ pub struct Spec {
 
 /// One mounted image.
 #[derive(Debug)]
-pub struct Instance {
+pub(crate) struct Instance {
     spec: Spec,
     summary: Summary,
     residency: Residency,
@@ -80,8 +80,6 @@ pub struct Instance {
     records: AtomicBool,
     use_timer: Mutex<UseTimer>,
     erofs_lock: tokio::sync::Mutex<()>,
-    /// Keeps the image loaded once a reference into it was handed out.
-    pinned: OnceLock<Arc<Loaded>>,
     /// These two are computed on first use.
     any_xattrs: OnceLock<bool>,
     saved_spec: OnceLock<Arc<RawValue>>,
@@ -163,7 +161,6 @@ impl Instance {
             records: AtomicBool::new(false),
             use_timer: Mutex::default(),
             erofs_lock: tokio::sync::Mutex::default(),
-            pinned: OnceLock::new(),
             any_xattrs: OnceLock::new(),
             saved_spec: OnceLock::new(),
             spec,
@@ -248,7 +245,7 @@ impl Instance {
     }
 
     /// Logs the mount. The route has logged its mirrors when it was opened.
-    pub fn announce(&self) {
+    pub(crate) fn announce(&self) {
         let blobs: Vec<&str> = self.blob_sizes().map(|(id, _)| id.as_str()).collect();
         tracing::info!(
             mountpoint = %self.spec.mountpoint,
@@ -277,7 +274,7 @@ impl Instance {
     }
 
     /// Starts prefetch in the background.
-    pub fn start_prefetch(self: &Arc<Self>, runtime: &Handle) {
+    pub(crate) fn start_prefetch(self: &Arc<Self>, runtime: &Handle) {
         self.prefetch(Scope::Mount, runtime);
     }
 
@@ -385,7 +382,7 @@ impl Instance {
 
     /// Changes a setting while mounted. Only `registry_auth`, the base64 of `user:password`, and `local_first` are
     /// supported; other keys are logged.
-    pub fn change(&self, key: &str, value: &str) {
+    pub(crate) fn change(&self, key: &str, value: &str) {
         let mountpoint = self.mountpoint();
         match key {
             "registry_auth" if value.is_empty() => self.route.set_credential(Credential::Anonymous),
@@ -402,17 +399,17 @@ impl Instance {
     }
 
     /// Stops prefetch. Running reads complete.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.stop.cancel();
     }
 
     /// Returns the path below the daemon's FUSE mount.
-    pub fn mountpoint(&self) -> &str {
+    pub(crate) fn mountpoint(&self) -> &str {
         &self.spec.mountpoint
     }
 
     /// Returns the description of the mount.
-    pub fn description(&self) -> &Spec {
+    pub(crate) fn description(&self) -> &Spec {
         &self.spec
     }
 
@@ -426,41 +423,14 @@ impl Instance {
         Ok(self.saved_spec.get_or_init(|| made).clone())
     }
 
-    /// Loads the image for good.
-    fn pin(&self) -> Option<&Loaded> {
-        let loaded = self.load().ok()?;
-        Some(self.pinned.get_or_init(|| loaded))
-    }
-
-    /// Returns the metadata, which then stays in memory. It is empty while the bootstrap of an idle image cannot be
-    /// read again.
-    pub fn bootstrap(&self) -> &Bootstrap<Vec<u8>> {
-        static EMPTY: LazyLock<Bootstrap<Vec<u8>>> = LazyLock::new(|| {
-            let bytes = write::write::<ChunkTable>(&Tree::new(Stat::default()), &[], &[], &write::Options::default());
-            Bootstrap::open(bytes.expect("an empty tree is within all limits")).expect("it was just written")
-        });
-        self.pin().map_or_else(|| &*EMPTY, |loaded| &loaded.bootstrap)
-    }
-
     /// Returns the root directory.
-    pub fn root(&self) -> Ino {
+    pub(crate) fn root(&self) -> Ino {
         self.summary.root()
     }
 
     /// Returns a path of an inode, from the root. The first call after a load walks the tree.
     pub(crate) fn path_of(&self, ino: Ino) -> Option<PathBuf> {
         self.load().ok()?.path_of(ino, self.mountpoint())
-    }
-
-    /// Returns the blob with this index in the bootstrap. See [`Self::blobs`].
-    pub fn blob(&self, index: u16) -> Option<&Arc<BlobReader>> {
-        self.blobs().get(usize::from(index))
-    }
-
-    /// Returns the blobs, which then stay open. There are none while the bootstrap of an idle image cannot be read
-    /// again.
-    pub fn blobs(&self) -> &[Arc<BlobReader>] {
-        self.pin().map_or(&[], |loaded| &loaded.blobs)
     }
 
     /// Returns the id and the plain size of each blob.
@@ -500,42 +470,42 @@ impl Instance {
     }
 
     /// Returns the backend.
-    pub fn route(&self) -> &Route {
+    pub(crate) fn route(&self) -> &Route {
         &self.route
     }
 
     /// Returns the cache.
-    pub fn store(&self) -> &Store {
+    pub(crate) fn store(&self) -> &Store {
         &self.store
     }
 
     /// Returns the counters of the filesystem.
-    pub fn counters(&self) -> &FsCounters {
+    pub(crate) fn counters(&self) -> &FsCounters {
         &self.counters
     }
 
     /// Returns the log of recent failures.
-    pub fn events(&self) -> &EventLog {
+    pub(crate) fn events(&self) -> &EventLog {
         &self.events
     }
 
     /// Returns the time of the mount.
-    pub fn mounted_at(&self) -> SystemTime {
+    pub(crate) fn mounted_at(&self) -> SystemTime {
         self.mounted_at
     }
 
     /// Returns uid and gid for files whose owner the image does not record.
-    pub fn owner(&self) -> (u32, u32) {
+    pub(crate) fn owner(&self) -> (u32, u32) {
         self.owner
     }
 
     /// Returns whether extended attributes are shown.
-    pub fn xattrs(&self) -> bool {
+    pub(crate) fn xattrs(&self) -> bool {
         self.spec.config.rafs.enable_xattr || self.summary.has_xattrs
     }
 
     /// Returns whether any inode may have extended attributes. The first call on a loaded image searches it.
-    pub fn any_xattrs(&self) -> bool {
+    pub(crate) fn any_xattrs(&self) -> bool {
         let scan = |loaded: Arc<Loaded>| *self.any_xattrs.get_or_init(|| attributes::any(&loaded.bootstrap));
         self.any_xattrs
             .get()

@@ -34,12 +34,13 @@ pub struct LevelControl(Option<reload::Handle<Targets, Registry>>);
 
 impl LevelControl {
     /// Returns a control without effect, for a process without a log.
-    pub fn none() -> Self {
+    #[cfg(test)]
+    pub(crate) fn none() -> Self {
         Self(None)
     }
 
     /// Sets the level. Returns false unless it is off, error, warn, info, debug or trace, in any case.
-    pub fn set(&self, level: &str) -> bool {
+    pub(crate) fn set(&self, level: &str) -> bool {
         let Some(level) = parse(level) else { return false };
         if let Some(handle) = &self.0 {
             // Fails only if the subscriber is gone.

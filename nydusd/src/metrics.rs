@@ -15,7 +15,7 @@ use crate::api::types::{AccessPattern, FileMetrics, FsMetrics};
 
 /// The counted operations, in the API's order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Op {
+pub(crate) enum Op {
     Getattr,
     Readlink,
     Open,
@@ -28,9 +28,6 @@ pub enum Op {
     Lookup,
     Readdir,
     Readdirplus,
-    Access,
-    Forget,
-    BatchForget,
 }
 
 /// Upper bounds of the read size buckets, in bytes; the last bucket has none.
@@ -39,11 +36,12 @@ const SIZE_BOUNDS: [u64; 7] = [1 << 10, 4 << 10, 16 << 10, 64 << 10, 128 << 10, 
 /// Upper bounds of the read latency buckets, in microseconds; the last bucket has none.
 const LATENCY_BOUNDS: [u64; 7] = [200, 1_000, 20_000, 50_000, 500_000, 1_000_000, 2_000_000];
 
+/// The API's rows end with access, forget and batch forget, which are not counted.
 type Row = [AtomicU64; 15];
 
 /// The counters of one filesystem.
 #[derive(Debug, Default)]
-pub struct FsCounters {
+pub(crate) struct FsCounters {
     hits: Row,
     errors: Row,
     micros: Row,
@@ -61,7 +59,7 @@ pub struct FsCounters {
 
 impl FsCounters {
     /// Creates counters with the configuration's per-file options.
-    pub fn new(count_files: bool, record_pattern: bool, record_latest: bool) -> Self {
+    pub(crate) fn new(count_files: bool, record_pattern: bool, record_latest: bool) -> Self {
         Self {
             count_files,
             record_pattern,
@@ -71,7 +69,7 @@ impl FsCounters {
     }
 
     /// Counts one call.
-    pub fn call(&self, op: Op, ino: Ino, ok: bool, took: Duration) {
+    pub(crate) fn call(&self, op: Op, ino: Ino, ok: bool, took: Duration) {
         let index = op as usize;
         self.hits[index].fetch_add(1, Ordering::Relaxed);
         if !ok {
@@ -100,7 +98,7 @@ impl FsCounters {
     }
 
     /// Counts the bytes that a successful read returned.
-    pub fn read(&self, ino: Ino, bytes: u64, took: Duration) {
+    pub(crate) fn read(&self, ino: Ino, bytes: u64, took: Duration) {
         let size = SIZE_BOUNDS.partition_point(|&bound| bound <= bytes);
         self.data_read.fetch_add(bytes, Ordering::Relaxed);
         self.sizes[size].fetch_add(1, Ordering::Relaxed);
@@ -136,7 +134,7 @@ impl FsCounters {
     }
 
     /// Returns the counters under the name `id`.
-    pub fn snapshot(&self, id: &str) -> FsMetrics {
+    pub(crate) fn snapshot(&self, id: &str) -> FsMetrics {
         FsMetrics {
             files_account_enabled: self.count_files,
             access_pattern_enabled: self.record_pattern,
@@ -154,19 +152,19 @@ impl FsCounters {
     }
 
     /// Returns the counters per inode; `None` if they are disabled.
-    pub fn files(&self) -> Option<BTreeMap<u64, FileMetrics>> {
+    pub(crate) fn files(&self) -> Option<BTreeMap<u64, FileMetrics>> {
         self.count_files.then(|| lock(&self.files).clone())
     }
 
     /// Returns the first accesses, earliest first.
-    pub fn pattern(&self) -> Vec<AccessPattern> {
+    pub(crate) fn pattern(&self) -> Vec<AccessPattern> {
         let mut all: Vec<_> = lock(&self.pattern).values().cloned().collect();
         all.sort_by_key(|entry| (entry.first_access_time_secs, entry.first_access_time_nanos));
         all
     }
 
     /// Returns the inodes read since the last call as ranges: `[first, last]`, or `[only]`.
-    pub fn take_latest(&self) -> Vec<Vec<u64>> {
+    pub(crate) fn take_latest(&self) -> Vec<Vec<u64>> {
         let inodes = std::mem::take(&mut *lock(&self.latest));
         let inodes = Vec::from_iter(inodes);
         let runs = inodes.chunk_by(|a, b| a + 1 == *b);

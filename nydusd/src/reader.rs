@@ -17,7 +17,7 @@ use crate::fetch::{Counters, Fetcher, ReadError};
 use crate::prefetch::Prefetcher;
 use crate::prefetch::readahead::{ReadAhead, continues_file};
 use crate::trace::TRACE;
-pub use store::{Options, Store};
+pub(crate) use store::{Options, Store};
 
 /// Attempts of a read while the cache file fails. Refetched chunks are served from memory, so the second one usually
 /// succeeds.
@@ -25,7 +25,7 @@ const MAX_ATTEMPTS: usize = 4;
 
 /// One blob of one image.
 #[derive(Debug)]
-pub struct BlobReader {
+pub(crate) struct BlobReader {
     pub(crate) fetcher: Arc<Fetcher>,
     prefetcher: Arc<Prefetcher>,
     readahead: ReadAhead,
@@ -33,17 +33,17 @@ pub struct BlobReader {
 
 impl BlobReader {
     /// Returns the blob's id.
-    pub fn id(&self) -> &BlobId {
+    pub(crate) fn id(&self) -> &BlobId {
         self.fetcher.id()
     }
 
     /// Returns the image's counters.
-    pub fn counters(&self) -> &Arc<Counters> {
+    pub(crate) fn counters(&self) -> &Arc<Counters> {
         &self.fetcher.context.counters
     }
 
     /// Returns the names of the blob's files in the cache directory.
-    pub fn file_names(&self) -> Vec<String> {
+    pub(crate) fn file_names(&self) -> Vec<String> {
         CacheDir::file_names(self.id(), self.fetcher.try_cached())
     }
 
@@ -58,7 +58,7 @@ impl BlobReader {
     }
 
     /// Fills `buf` from `offset` on if all of it is cached; returns whether it did. Never waits for a source.
-    pub fn try_read(&self, buf: &mut [u8], offset: u64) -> bool {
+    pub(crate) fn try_read(&self, buf: &mut [u8], offset: u64) -> bool {
         let (Some(cached), Some(end)) = (self.fetcher.try_cached(), offset.checked_add(buf.len() as u64)) else {
             return false;
         };
@@ -75,7 +75,7 @@ impl BlobReader {
 
     /// Fills `buf` from `offset` on, and returns its length. Decodes on the polling thread; dropping the future
     /// releases its claims.
-    pub async fn read(&self, buf: &mut [u8], offset: u64) -> Result<usize, ReadError> {
+    pub(crate) async fn read(&self, buf: &mut [u8], offset: u64) -> Result<usize, ReadError> {
         let outside = || ReadError::Outside {
             blob: self.id().clone(),
             plain: offset..u64::MAX,

@@ -16,11 +16,11 @@ mod gossip;
 mod handshake_limit;
 pub mod identity;
 mod joining;
-pub mod key;
+pub(crate) mod key;
 mod link;
 mod log_throttle;
 mod mdns;
-pub mod member;
+pub(crate) mod member;
 mod members;
 pub mod peer;
 mod peer_cache;
@@ -47,17 +47,16 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 pub use config::Config;
-pub use gossip::{Audience, GossipError};
-pub use link::LinkError;
-pub use member::Table;
-pub use pool::RequestError;
-pub use proof::ProofError;
+pub(crate) use gossip::{Audience, GossipError};
+pub(crate) use member::Table;
+pub(crate) use pool::RequestError;
 
 pub use attestation::SignedAttestation;
 pub(crate) use forming::Formed;
-pub use pool::Answer;
-pub use records::{Record, RecordError, Records};
-pub use routes::DocumentRequest;
+pub(crate) use pool::Answer;
+pub use records::Record;
+pub(crate) use records::Records;
+pub(crate) use routes::DocumentRequest;
 pub(crate) use routes::{PeerRoute, PeerRoutes};
 pub use server::{BrokenOff, Parts, PeerHandler};
 
@@ -150,7 +149,7 @@ pub struct Node {
 
 impl Bound {
     /// Validates the key files that [`Bound::bind`] reads; opens no socket and changes nothing. Blocks.
-    pub fn check(config: &Config, data_dir: &Path) -> Result<(), NodeError> {
+    pub(crate) fn check(config: &Config, data_dir: &Path) -> Result<(), NodeError> {
         ClusterKeys::read(&config.cluster_key_file)?;
         Ok(Identity::check(data_dir)?)
     }
@@ -205,7 +204,7 @@ impl Bound {
     }
 
     /// Returns the listen address.
-    pub fn address(&self) -> SocketAddr {
+    pub(crate) fn address(&self) -> SocketAddr {
         self.listener.local_addr().unwrap_or(self.config.listen)
     }
 
@@ -327,7 +326,7 @@ impl Bound {
 
 impl Node {
     /// Returns this node's identity.
-    pub fn identity(&self) -> &Arc<Identity> {
+    pub(crate) fn identity(&self) -> &Arc<Identity> {
         &self.identity
     }
 
@@ -336,27 +335,22 @@ impl Node {
     }
 
     /// Returns the live members.
-    pub fn table(&self) -> Table {
+    pub(crate) fn table(&self) -> Table {
         self.members.table()
     }
 
     /// Returns the members that went down in the last hour without leaving.
-    pub async fn lost(&self) -> Vec<Member> {
+    pub(crate) async fn lost(&self) -> Vec<Member> {
         self.members.lost().await.unwrap_or_default()
     }
 
     /// Subscribes to changes of the member list.
-    pub fn watch(&self) -> watch::Receiver<Table> {
+    pub(crate) fn watch(&self) -> watch::Receiver<Table> {
         self.members.watch()
     }
 
-    /// Sends an encoded piece request to a member.
-    pub async fn request(&self, to: &Member, body: Bytes) -> Result<Answer, RequestError> {
-        self.request_with(to, body, &|| ()).await
-    }
-
-    /// Like [`Node::request`], and calls `on_step` after each step of a handshake.
-    pub(crate) async fn request_with(
+    /// Sends an encoded piece request to a member, and calls `on_step` after each step of a handshake.
+    pub(crate) async fn request(
         &self,
         to: &Member,
         body: Bytes,
@@ -376,7 +370,7 @@ impl Node {
     }
 
     /// Encodes the addresses of `peers` for a node that may lack them; none if all are unknown.
-    pub fn introduction(&self, peers: &[Peer]) -> Option<Bytes> {
+    pub(crate) fn introduction(&self, peers: &[Peer]) -> Option<Bytes> {
         let table = self.table();
         let known = peers
             .iter()
@@ -386,7 +380,7 @@ impl Node {
     }
 
     /// Applies a member's introduction and returns the accepted peers. SWIM probes them like any other member.
-    pub async fn introduce(&self, list: &[u8]) -> Vec<Peer> {
+    pub(crate) async fn introduce(&self, list: &[u8]) -> Vec<Peer> {
         let mut watch = self.watch();
         let found = self.members.apply(list).await.unwrap_or_default();
         let peers: Vec<Peer> = found.iter().map(Member::peer).collect();
@@ -405,20 +399,9 @@ impl Node {
     }
 
     /// Sends holder updates to a member.
-    pub async fn report(&self, to: &Member, report: Bytes) -> Result<(), RequestError> {
+    pub(crate) async fn report(&self, to: &Member, report: Bytes) -> Result<(), RequestError> {
         let mut answer = self.pool.report(to.peer(), to.address, report).await?;
         answer.whole(4096).await.map(drop)
-    }
-
-    /// Sends a request about a document, and returns an answer of at most `limit` bytes.
-    pub async fn ask_about_document(
-        &self,
-        to: &Member,
-        about: DocumentRequest,
-        body: Bytes,
-        limit: usize,
-    ) -> Result<Bytes, RequestError> {
-        self.ask(to, about.route(), body, limit).await
     }
 
     /// Returns a member's answer of at most `limit` bytes.
@@ -437,7 +420,7 @@ impl Node {
     }
 
     /// Broadcasts a message.
-    pub fn gossip(&self, audience: Audience, text: Bytes) {
+    pub(crate) fn gossip(&self, audience: Audience, text: Bytes) {
         self.gossip.publish(audience, text);
     }
 
@@ -454,24 +437,24 @@ impl Node {
     }
 
     /// Returns the current membership problems, each with its fix.
-    pub fn problems(&self) -> Vec<String> {
+    pub(crate) fn problems(&self) -> Vec<String> {
         self.problems.list()
     }
 
     /// Drops pooled connections to former members.
-    pub fn forget(&self, table: &Table) {
+    pub(crate) fn forget(&self, table: &Table) {
         self.pool
             .forget(|peer| table.binary_search_by_key(peer, Member::peer).is_ok());
     }
 
     /// Announces that this node is draining, so that peers send it no new requests.
-    pub async fn say_leaving(&self) {
+    pub(crate) async fn say_leaving(&self) {
         self.joining.abort();
         self.members.change(Standing::Leaving, None).await;
     }
 
     /// Announces the departure, stops accepting requests, and aborts those still in flight at `end`.
-    pub async fn leave(&self, end: tokio::time::Instant) {
+    pub(crate) async fn leave(&self, end: tokio::time::Instant) {
         self.joining.abort();
         self.gossip.end();
         self.members.leave().await;

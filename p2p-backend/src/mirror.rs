@@ -65,7 +65,7 @@ use front::{Front, Password};
 use health::Health;
 use upkeep::Upkeep;
 
-pub use crate::cache::store::StoreError;
+pub(crate) use crate::cache::store::StoreError;
 pub use crate::settings::dragonfly::from_dragonfly;
 pub use crate::settings::{DEFAULT_PATH, Settings};
 

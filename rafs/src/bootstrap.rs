@@ -9,7 +9,8 @@ use crate::digest::BlobId;
 pub use crate::error::FormatError;
 use crate::error::invalid;
 use crate::flags::Flags;
-pub use crate::metadata::{Attr, BlobInfo, Device, Entry, Extent, Ino, Kind, TableLocation};
+pub(crate) use crate::metadata::Entry;
+pub use crate::metadata::{Attr, BlobInfo, Device, Extent, Ino, Kind, TableLocation};
 use crate::view::View;
 use crate::{v5, v6};
 

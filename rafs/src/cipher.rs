@@ -30,7 +30,7 @@ impl std::fmt::Debug for Cipher {
 
 impl Cipher {
     /// Encrypts `plain`. Inputs below 16 bytes become 18 bytes.
-    pub fn encrypt(&self, plain: &[u8]) -> Vec<u8> {
+    pub(crate) fn encrypt(&self, plain: &[u8]) -> Vec<u8> {
         let mut stored = plain.to_vec();
         if plain.len() < 16 {
             // Each padding byte holds the length of the padding.
@@ -44,7 +44,7 @@ impl Cipher {
     }
 
     /// Decrypts `stored` and removes any padding.
-    pub fn decrypt(&self, stored: &[u8]) -> Result<Vec<u8>, DecodeError> {
+    pub(crate) fn decrypt(&self, stored: &[u8]) -> Result<Vec<u8>, DecodeError> {
         if stored.len() < 16 {
             return Err(DecodeError::Length {
                 wanted: 16,

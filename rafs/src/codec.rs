@@ -15,7 +15,7 @@ use std::io::{self, Read, Write};
 use zstd::zstd_safe::CParameter;
 
 use crate::chunk::{Codec, Compressor};
-pub use crate::error::DecodeError;
+pub(crate) use crate::error::DecodeError;
 
 /// Upstream's level.
 const ZSTD_LEVEL: i32 = 3;
@@ -57,7 +57,7 @@ thread_local! {
 /// Decodes `stored` to exactly `plain_len` bytes.
 ///
 /// Rejects members of batches and gzip streams, which need their container.
-pub fn decode(codec: Codec, stored: &[u8], plain_len: usize) -> Result<Vec<u8>, DecodeError> {
+pub(crate) fn decode(codec: Codec, stored: &[u8], plain_len: usize) -> Result<Vec<u8>, DecodeError> {
     let plain = match codec {
         Codec::Plain => stored.to_vec(),
         Codec::Lz4Block => {

@@ -17,7 +17,7 @@ pub enum Algorithm {
 
 impl Algorithm {
     /// Returns the algorithm with this number in blob tables.
-    pub fn from_code(code: u32) -> Option<Self> {
+    pub(crate) fn from_code(code: u32) -> Option<Self> {
         match code {
             0 => Some(Self::Blake3),
             1 => Some(Self::Sha256),

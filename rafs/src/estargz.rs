@@ -18,7 +18,7 @@ pub const FOOTER_SIZE: u64 = 51;
 /// Name of the table in its tar entry.
 pub const TOC_NAME: &str = "stargz.index.json";
 /// The limit of the compressed table. About 100,000 files take 10 MB.
-pub const MAX_STORED: u64 = 64 << 20;
+pub(crate) const MAX_STORED: u64 = 64 << 20;
 /// The limit of the uncompressed table.
 pub const MAX_PLAIN: u64 = 256 << 20;
 

@@ -25,13 +25,13 @@ impl Flags {
     /// Some inode has extended attributes.
     pub const HAS_XATTR: u64 = 0x20;
     /// Every blob carries the digests of its chunks.
-    pub const INLINED_CHUNK_DIGEST: u64 = 0x100;
+    pub(crate) const INLINED_CHUNK_DIGEST: u64 = 0x100;
     /// Blobs are raw tars and blocks have 512 bytes.
     pub const TARFS: u64 = 0x200;
     /// Nothing is encrypted.
-    pub const ENCRYPTION_NONE: u64 = 0x0100_0000;
+    pub(crate) const ENCRYPTION_NONE: u64 = 0x0100_0000;
     /// Some blob is encrypted.
-    pub const ENCRYPTION_AES_XTS: u64 = 0x0200_0000;
+    pub(crate) const ENCRYPTION_AES_XTS: u64 = 0x0200_0000;
 
     /// Checks the flags at byte `at` of a v5 bootstrap. Old images have no digest or compressor bit.
     pub(crate) fn check_v5(self, at: u64) -> Result<Self, FormatError> {
@@ -57,7 +57,7 @@ impl Flags {
     }
 
     /// Returns the flags for a compressor and a digest algorithm.
-    pub fn of(compressor: Compressor, algorithm: Algorithm) -> Self {
+    pub(crate) fn of(compressor: Compressor, algorithm: Algorithm) -> Self {
         let compression = match compressor {
             Compressor::None => COMPRESSION_NONE,
             Compressor::Lz4Block => COMPRESSION_LZ4,

@@ -8,14 +8,14 @@
 
 pub mod blob;
 pub mod bootstrap;
-pub mod chunk;
-pub mod cipher;
+mod chunk;
+mod cipher;
 pub mod codec;
-pub mod digest;
+mod digest;
 pub mod elf;
 mod error;
 pub mod estargz;
-pub mod flags;
+mod flags;
 mod metadata;
 pub mod profile;
 mod record;
@@ -28,11 +28,11 @@ pub mod write;
 mod write_cache;
 mod zran;
 
-pub use bootstrap::{Attr, BlobInfo, Bootstrap, Device, Entry, Extent, FormatError, Ino, Kind};
+pub use bootstrap::{Attr, BlobInfo, Bootstrap, Device, Extent, FormatError, Ino, Kind};
 pub use chunk::{Chunk, ChunkIndex, ChunkTable, Codec, Compressor, Container};
 pub use cipher::Cipher;
 pub use digest::{Algorithm, BlobId, Digest, Sha256};
 pub use flags::Flags;
 pub use tree::{Node, NodeId, NodeKind, Stat, Tree};
-pub use verified::{ChunkError, Verified};
+pub use verified::Verified;
 pub use write::Version;

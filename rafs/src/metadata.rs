@@ -36,7 +36,7 @@ pub enum Kind {
 
 impl Kind {
     /// Returns the type that the upper bits of `st_mode` name.
-    pub fn from_mode(mode: u32) -> Option<Self> {
+    pub(crate) fn from_mode(mode: u32) -> Option<Self> {
         Some(match mode & 0o170_000 {
             0o100_000 => Self::Regular,
             0o040_000 => Self::Directory,

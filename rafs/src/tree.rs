@@ -18,7 +18,7 @@ use crate::metadata::Kind;
 
 pub use name::Name;
 pub use read::Reading;
-pub use xattrs::Xattrs;
+pub(crate) use xattrs::Xattrs;
 
 /// A node of a [`Tree`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -172,14 +172,10 @@ impl Tree {
     }
 
     /// Returns an exclusive upper bound of the node IDs.
+    #[expect(clippy::len_without_is_empty, reason = "there is always a root")]
     pub fn len(&self) -> usize {
         let full = self.segments.len().saturating_sub(1);
         full * SEGMENT_LEN + self.segments.last().map_or(0, Vec::len)
-    }
-
-    /// Returns false: there is always a root.
-    pub fn is_empty(&self) -> bool {
-        self.segments.is_empty()
     }
 
     /// Returns the entries of a directory; `None` for anything else.

@@ -1,6 +1,6 @@
 //! Registry credentials and their sources.
 
-pub mod credentials;
+pub(crate) mod credentials;
 pub mod keychain;
 pub mod lending;
 mod lookups;

@@ -55,14 +55,14 @@ mod lower;
 mod process;
 mod routes;
 pub mod template;
-pub mod tls_probe;
+pub(crate) mod tls_probe;
 mod version;
 
 use cache::CacheReports;
 use credentials::Credentials;
 use daemon::{Daemon, Scope};
 use erofs::ErofsMounts;
-pub use error::ServeError;
+pub(crate) use error::ServeError;
 use locations::Locations;
 pub(crate) use lower::Lower;
 use lower::{Lowers, root_owner};
@@ -104,7 +104,7 @@ pub enum Recovery {
 
 /// The settings of all daemons.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub(crate) struct Settings {
     /// The program.
     pub nydusd: PathBuf,
     /// How images are assigned to daemons.
@@ -134,7 +134,7 @@ type MountAttempt = Shared<BoxFuture<'static, Result<Owner, Arc<ServeError>>>>;
 
 /// All daemons of one root. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Daemons {
+pub(crate) struct Daemons {
     inner: Arc<Inner>,
 }
 
@@ -170,7 +170,7 @@ impl std::fmt::Debug for Inner {
 
 /// The status of a daemon, for the system API and metrics.
 #[derive(Debug, Clone)]
-pub struct Report {
+pub(crate) struct Report {
     /// The daemon's name.
     pub name: String,
     /// Its process ID, if it is running.
@@ -192,7 +192,7 @@ struct Prepared {
 
 impl Daemons {
     /// Starts nothing; [`Daemons::begin_recovery`] finds the daemons of the previous run.
-    pub fn new(layout: Layout, settings: Settings, template: Template, meta: Arc<Meta>) -> Self {
+    pub(crate) fn new(layout: Layout, settings: Settings, template: Template, meta: Arc<Meta>) -> Self {
         let Settings {
             keychain, skip_verify, ..
         } = &settings;
@@ -264,7 +264,7 @@ impl Daemons {
     ///
     /// Requests may be served as soon as this returns: each waits until its daemon is recovered, and then only for its
     /// own image.
-    pub async fn begin_recovery(&self) -> BoxFuture<'static, ()> {
+    pub(crate) async fn begin_recovery(&self) -> BoxFuture<'static, ()> {
         let inner = &self.inner;
         let instances = match inner.meta.instances() {
             Ok(instances) => instances,
@@ -310,7 +310,7 @@ impl Daemons {
     ///
     /// # Errors
     /// `Unavailable` if nydusd does not start or the mount takes more than two minutes; otherwise the image's error.
-    pub async fn serve(&self, record: &Record) -> Result<Owner, SnapshotError> {
+    pub(crate) async fn serve(&self, record: &Record) -> Result<Owner, SnapshotError> {
         let image = record.id;
         // A registry without TLS would give the container only I/O errors, so it is probed during the mount. That
         // refuses the image unless it has another source.
@@ -352,22 +352,14 @@ impl Daemons {
         self.inner.erofs.lower(self, record, map).await
     }
 
-    /// Checks that a mounted image is available with the ID mapping of a user namespace.
-    ///
-    /// # Errors
-    /// If nydusd cannot provide the mapping.
-    pub async fn show(&self, image: u64, map: &IdMap) -> Result<(), SnapshotError> {
-        self.inner.lowers().ensure_id_mapped(image, map).await
-    }
-
     /// Returns the backend section of the image that the daemon `name` has at `mountpoint`, with a credential that was
     /// not rejected if there is one; `None` if there is no such image.
-    pub async fn backend(&self, name: String, mountpoint: String) -> Result<Option<Value>, SnapshotError> {
+    pub(crate) async fn backend(&self, name: String, mountpoint: String) -> Result<Option<Value>, SnapshotError> {
         self.inner.credentials.renew(name, mountpoint).await
     }
 
     /// Starts the shared nydusd in the background, unless it is running.
-    pub fn start_ahead(&self) {
+    pub(crate) fn start_ahead(&self) {
         if self.inner.premounts() && !self.inner.daemon(SHARED).alive() {
             let inner = self.inner.clone();
             jobs::spawn(async move {
@@ -380,7 +372,7 @@ impl Daemons {
 
     /// Mounts the image of a bootstrap snapshot in the background. A failure is retried, and returned, when a container
     /// needs the image.
-    pub fn mount_ahead(&self, record: &Record) {
+    pub(crate) fn mount_ahead(&self, record: &Record) {
         if self.inner.premounts() {
             let image = record.id;
             let attempt = self.inner.attempt(record);
@@ -419,12 +411,12 @@ impl Daemons {
     }
 
     /// Starts the TLS probe for an image that is being pulled, so that no container waits for it.
-    pub fn expect(&self, image: &str) {
+    pub(crate) fn expect(&self, image: &str) {
         self.inner.tls_probe.ask(image);
     }
 
     /// Unmounts the image of a removed bootstrap snapshot. [`Daemons::release_orphans`] retries after a failure.
-    pub async fn release(&self, image: u64) {
+    pub(crate) async fn release(&self, image: u64) {
         self.inner.locations.forget(image);
         self.inner.erofs.sweep().await;
         if let Err(error) = self.inner.unmount(image).await {
@@ -433,7 +425,7 @@ impl Daemons {
     }
 
     /// Unmounts images whose bootstrap snapshot is gone.
-    pub async fn release_orphans(&self) {
+    pub(crate) async fn release_orphans(&self) {
         let meta = self.inner.meta.clone();
         let found = blocking::spawn(move || -> Result<Vec<u64>, SnapshotError> {
             let mut orphans = Vec::new();
@@ -457,7 +449,7 @@ impl Daemons {
     }
 
     /// Returns the status of all daemons, sorted by name.
-    pub fn report(&self) -> Vec<Report> {
+    pub(crate) fn report(&self) -> Vec<Report> {
         let daemons = lock(&self.inner.daemons);
         let mut reports: Vec<Report> = daemons
             .values()
@@ -486,7 +478,7 @@ impl Daemons {
     ///
     /// # Errors
     /// Stops at the first daemon whose upgrade fails.
-    pub async fn upgrade(&self, program: &Path) -> Result<(), String> {
+    pub(crate) async fn upgrade(&self, program: &Path) -> Result<(), String> {
         let program = program
             .canonicalize()
             .map_err(|error| format!("{}: {error}", program.display()))?;
@@ -512,7 +504,7 @@ impl Daemons {
     }
 
     /// Stops monitoring. Daemons keep running, unless they have no image or `end_on_close` is set.
-    pub async fn close(&self) {
+    pub(crate) async fn close(&self) {
         self.inner.closing.cancel();
         if self.inner.settings.end_on_close
             && let Err(error) = blocking::on(&self.inner.erofs, |erofs| erofs.unmount_unused(|_| Ok(None))).await

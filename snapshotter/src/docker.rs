@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 /// Its folders of certificates, which from Docker 28 on may have a `hosts.toml` too.
 pub const CERTS: &str = "/etc/docker/certs.d";
 pub const HUB: &str = "docker.io";
-pub const PID_FILE: &str = "/run/docker.pid";
+pub(crate) const PID_FILE: &str = "/run/docker.pid";
 const CONFIG: &str = "/etc/docker/daemon.json";
 const SOCKET: &str = "/run/docker.sock";
 const NAMESPACE: &str = "moby";

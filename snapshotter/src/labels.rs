@@ -21,7 +21,7 @@ pub const STARGZ_REF: &str = "containerd.io/snapshot/remote/stargz.reference";
 /// Compressed digest of the layer; for a data layer also the blob's ID.
 pub const LAYER_DIGEST: &str = "containerd.io/snapshot/cri.layer-digest";
 /// The layer digest from clients that support only the stargz snapshotter.
-pub const STARGZ_DIGEST: &str = "containerd.io/snapshot/remote/stargz.digest";
+pub(crate) const STARGZ_DIGEST: &str = "containerd.io/snapshot/remote/stargz.digest";
 /// The layer is a RAFS data blob.
 pub const NYDUS_BLOB: &str = "containerd.io/snapshot/nydus-blob";
 /// The layer holds a RAFS bootstrap.
@@ -47,9 +47,9 @@ pub const UID_MAP: &str = "containerd.io/snapshot/uidmapping";
 /// The GID mapping, in the same format.
 pub const GID_MAP: &str = "containerd.io/snapshot/gidmapping";
 /// User name for the registry.
-pub const PULL_USER: &str = "containerd.io/snapshot/pullusername";
+pub(crate) const PULL_USER: &str = "containerd.io/snapshot/pullusername";
 /// Password or token for the registry.
-pub const PULL_SECRET: &str = "containerd.io/snapshot/pullsecret";
+pub(crate) const PULL_SECRET: &str = "containerd.io/snapshot/pullsecret";
 
 /// What a layer is, and what its files were made from.
 pub(crate) const PROVENANCE: [&str; 10] = [
@@ -83,7 +83,7 @@ pub enum Content {
 
 impl Content {
     /// Whether the snapshot holds the bootstrap of an image.
-    pub fn is_image(self) -> bool {
+    pub(crate) fn is_image(self) -> bool {
         matches!(self, Self::Bootstrap | Self::Indexed)
     }
 }

@@ -58,7 +58,7 @@ impl Layout {
     }
 
     /// The root directory.
-    pub fn root(&self) -> &Path {
+    pub(crate) fn root(&self) -> &Path {
         &self.root
     }
 
@@ -82,7 +82,7 @@ impl Layout {
     }
 
     /// The snapshot database.
-    pub fn records(&self) -> PathBuf {
+    pub(crate) fn records(&self) -> PathBuf {
         self.root.join("metadata.redb")
     }
 
@@ -107,7 +107,7 @@ impl Layout {
     }
 
     /// The directory of one snapshot.
-    pub fn snapshot(&self, id: u64) -> PathBuf {
+    pub(crate) fn snapshot(&self, id: u64) -> PathBuf {
         self.snapshots().join(id.to_string())
     }
 
@@ -142,22 +142,22 @@ impl Layout {
     }
 
     /// The overlayfs work directory of a snapshot.
-    pub fn work(&self, id: u64) -> PathBuf {
+    pub(crate) fn work(&self, id: u64) -> PathBuf {
         self.snapshot(id).join("work")
     }
 
     /// The directory of all ID-mapped mounts.
-    pub fn ids(&self) -> PathBuf {
+    pub(crate) fn ids(&self) -> PathBuf {
         self.root.join("ids")
     }
 
     /// The ID-mapped mount of all layers, for the user namespace of a snapshot.
-    pub fn ids_of(&self, snapshot: u64) -> PathBuf {
+    pub(crate) fn ids_of(&self, snapshot: u64) -> PathBuf {
         self.ids().join(snapshot.to_string())
     }
 
     /// The files of one layer in that mount.
-    pub fn upper_for(&self, snapshot: u64, layer: u64) -> PathBuf {
+    pub(crate) fn upper_for(&self, snapshot: u64, layer: u64) -> PathBuf {
         self.ids_of(snapshot).join(layer.to_string()).join("fs")
     }
 
@@ -167,7 +167,7 @@ impl Layout {
     }
 
     /// The mountpoint of a bootstrap snapshot's image.
-    pub fn rafs(&self, id: u64) -> PathBuf {
+    pub(crate) fn rafs(&self, id: u64) -> PathBuf {
         self.mounts().join(id.to_string())
     }
 
@@ -187,18 +187,18 @@ impl Layout {
     }
 
     /// The ID-mapped directory of a mounted image; `None` if the mapping has more ranges than fit in a file name.
-    pub fn mapped(&self, id: u64, map: &IdMap) -> Option<PathBuf> {
+    pub(crate) fn mapped(&self, id: u64, map: &IdMap) -> Option<PathBuf> {
         let name = Owners::parse(&map.users, &map.groups)?.name_of(&id.to_string())?;
         Some(self.mounts().join(DIRECTORY).join(name))
     }
 
     /// The parent of all daemons' configuration directories.
-    pub fn configurations(&self) -> PathBuf {
+    pub(crate) fn configurations(&self) -> PathBuf {
         self.root.join("config")
     }
 
     /// The configuration directory of a daemon.
-    pub fn daemon_config(&self, daemon: &str) -> PathBuf {
+    pub(crate) fn daemon_config(&self, daemon: &str) -> PathBuf {
         self.configurations().join(daemon)
     }
 
@@ -213,7 +213,7 @@ impl Layout {
     }
 
     /// A daemon's API socket.
-    pub fn api_socket(&self, daemon: &str) -> PathBuf {
+    pub(crate) fn api_socket(&self, daemon: &str) -> PathBuf {
         self.sockets_of(daemon).join("api.sock")
     }
 
@@ -228,34 +228,34 @@ impl Layout {
     }
 
     /// A daemon's log.
-    pub fn daemon_log(&self, daemon: &str) -> PathBuf {
+    pub(crate) fn daemon_log(&self, daemon: &str) -> PathBuf {
         self.logs().join(daemon).join("nydusd.log")
     }
 
     /// The directory of all logs.
-    pub fn logs(&self) -> PathBuf {
+    pub(crate) fn logs(&self) -> PathBuf {
         self.root.join("logs")
     }
 
     /// The directory in which eStargz layers are indexed.
-    pub fn index(&self) -> PathBuf {
+    pub(crate) fn index(&self) -> PathBuf {
         self.root.join("index")
     }
 
     /// The default blob cache directory.
-    pub fn cache(&self) -> PathBuf {
+    pub(crate) fn cache(&self) -> PathBuf {
         self.root.join("cache")
     }
 
     /// Returns the maximum length of a root, in bytes. The snapshotter's socket below it has clients that support only
     /// short paths; those of daemons may be longer ([`nydusd::api::address`]).
-    pub fn longest_root() -> usize {
+    pub(crate) fn longest_root() -> usize {
         SOCKET_PATH_LIMIT - Layout::new(Path::new("/")).own_socket().as_os_str().len()
     }
 }
 
 /// Whether a unix socket can be bound at `path`.
-pub fn fits_socket(path: &Path) -> bool {
+pub(crate) fn fits_socket(path: &Path) -> bool {
     path.as_os_str().len() <= SOCKET_PATH_LIMIT
 }
 

@@ -13,7 +13,7 @@
 #![recursion_limit = "256"]
 #![forbid(unsafe_code)]
 
-pub mod api;
+mod api;
 pub mod auth;
 mod blocking;
 pub mod cli;
@@ -27,12 +27,12 @@ mod kubernetes;
 pub mod labels;
 pub mod layout;
 pub mod log_link;
-pub mod meta;
+mod meta;
 mod names;
 pub mod processes;
 mod repositories;
 pub mod run;
 pub mod snapshots;
-pub mod status;
+mod status;
 mod turns;
-pub mod usage;
+mod usage;

@@ -38,7 +38,7 @@ mod storage;
 pub(crate) use catalog::Summary;
 use database::{Database, Transaction};
 pub(crate) use record::chain_id;
-pub use record::{Ancestor, Frozen, Instance, Kind, Record, Stage};
+pub(crate) use record::{Ancestor, Instance, Kind, Record, Stage};
 pub(crate) use sources::{LayerBlob, Location, Repository, Sharers};
 
 const SNAPSHOTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("snapshots");
@@ -56,7 +56,7 @@ type Result<T> = std::result::Result<T, SnapshotError>;
 
 /// The snapshot database of one root.
 #[derive(Debug)]
-pub struct Meta {
+pub(crate) struct Meta {
     db: Database,
     /// Held while the files of an unused blob are deleted.
     deleting: Mutex<()>,
@@ -67,7 +67,7 @@ impl Meta {
     ///
     /// # Errors
     /// If another process keeps it open for more than four seconds, or it cannot be read.
-    pub fn open(path: &Path) -> Result<Self> {
+    pub(crate) fn open(path: &Path) -> Result<Self> {
         let meta = Self {
             db: Database::open(path)?,
             deleting: Mutex::default(),
@@ -90,7 +90,7 @@ impl Meta {
     ///
     /// # Errors
     /// `NotFound` or `InvalidArgument` for the parent, `AlreadyExists` for the key, or the error of `make`.
-    pub fn create(
+    pub(crate) fn create(
         &self,
         key: &str,
         parent: &str,
@@ -129,7 +129,7 @@ impl Meta {
     ///
     /// # Errors
     /// Like [`Meta::create`], except that a taken name is no error.
-    pub fn supply(
+    pub(crate) fn supply(
         &self,
         target: &str,
         leftover: &str,
@@ -186,7 +186,7 @@ impl Meta {
     ///
     /// # Errors
     /// `AlreadyExists` for the name, `NotFound` for the key, `FailedPrecondition` when it is a view or committed.
-    pub fn commit(&self, name: &str, key: &str, labels: &Labels) -> Result<Record> {
+    pub(crate) fn commit(&self, name: &str, key: &str, labels: &Labels) -> Result<Record> {
         self.write(|txn| {
             if exists(txn, name)? {
                 return Err(SnapshotError::AlreadyExists(name.to_owned()));
@@ -212,7 +212,7 @@ impl Meta {
     ///
     /// # Errors
     /// `NotFound`, or `FailedPrecondition` if the snapshot has a child.
-    pub fn remove(&self, key: &str) -> Result<Record> {
+    pub(crate) fn remove(&self, key: &str) -> Result<Record> {
         self.db.write_reserved(|txn| {
             let record = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
             let based = txn
@@ -240,7 +240,7 @@ impl Meta {
     ///
     /// # Errors
     /// `NotFound`, or `InvalidArgument` for an immutable field.
-    pub fn update(&self, key: &str, wanted: &Labels, fields: &[String]) -> Result<Record> {
+    pub(crate) fn update(&self, key: &str, wanted: &Labels, fields: &[String]) -> Result<Record> {
         self.write(|txn| {
             let mut record = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
             let is_pulled = record.kind == Kind::Committed && record.labels.contains_key(labels::TARGET);
@@ -324,7 +324,7 @@ impl Meta {
     }
 
     /// Stores the disk usage of a committed snapshot, if it still exists.
-    pub fn measured(&self, id: u64, usage: Usage) -> Result<()> {
+    pub(crate) fn measured(&self, id: u64, usage: Usage) -> Result<()> {
         self.write(|txn| {
             let Some(name) = txn.open_table(NAMES)?.get(id)?.map(|name| name.value().to_owned()) else {
                 return Ok(());
@@ -344,7 +344,7 @@ impl Meta {
     ///
     /// # Errors
     /// `NotFound`.
-    pub fn stat(&self, key: &str) -> Result<Record> {
+    pub(crate) fn stat(&self, key: &str) -> Result<Record> {
         self.db.read(|txn| {
             let table = txn.open_table(SNAPSHOTS)?;
             let found = table.get(key)?.map(|value| decode(key, value.value())).transpose()?;
@@ -353,7 +353,7 @@ impl Meta {
     }
 
     /// Returns all snapshots, sorted by key.
-    pub fn list(&self) -> Result<Vec<(String, Record)>> {
+    pub(crate) fn list(&self) -> Result<Vec<(String, Record)>> {
         self.starting_with("")
     }
 
@@ -417,7 +417,7 @@ impl Meta {
     ///
     /// # Errors
     /// `NotFound` for a missing parent, `InvalidArgument` for one that is not committed.
-    pub fn ancestors(&self, parent: &str) -> Result<Vec<(Ancestor, Record)>> {
+    pub(crate) fn ancestors(&self, parent: &str) -> Result<Vec<(Ancestor, Record)>> {
         self.db.read(|txn| {
             let table = txn.open_table(SNAPSHOTS)?;
             let mut chain = Vec::new();
@@ -477,7 +477,7 @@ impl Meta {
     ///
     /// # Errors
     /// `NotFound` if its bootstrap snapshot was removed.
-    pub fn set_instance(&self, instance: &Instance) -> Result<()> {
+    pub(crate) fn set_instance(&self, instance: &Instance) -> Result<()> {
         self.write(|txn| {
             if txn.open_table(NAMES)?.get(instance.id)?.is_none() {
                 return Err(SnapshotError::NotFound(instance.id.to_string()));
@@ -493,7 +493,7 @@ impl Meta {
     }
 
     /// Removes an image's record, and marks its blobs as candidates for deletion.
-    pub fn forget_instance(&self, id: u64) -> Result<()> {
+    pub(crate) fn forget_instance(&self, id: u64) -> Result<()> {
         self.db.write_reserved(|txn| {
             txn.changes(id);
             let mut instances = txn.open_table(INSTANCES)?;
@@ -510,7 +510,7 @@ impl Meta {
     }
 
     /// Returns the record with this ID.
-    pub fn by_id(&self, id: u64) -> Result<Option<Record>> {
+    pub(crate) fn by_id(&self, id: u64) -> Result<Option<Record>> {
         self.db.read(|txn| {
             let Some(name) = txn.open_table(NAMES)?.get(id)?.map(|name| name.value().to_owned()) else {
                 return Ok(None);
@@ -523,7 +523,7 @@ impl Meta {
     }
 
     /// Returns the image of a bootstrap snapshot.
-    pub fn instance(&self, id: u64) -> Result<Option<Instance>> {
+    pub(crate) fn instance(&self, id: u64) -> Result<Option<Instance>> {
         self.db.read(|txn| {
             let table = txn.open_table(INSTANCES)?;
             table
@@ -534,33 +534,10 @@ impl Meta {
     }
 
     /// Returns all images.
-    pub fn instances(&self) -> Result<Vec<Instance>> {
+    pub(crate) fn instances(&self) -> Result<Vec<Instance>> {
         self.db.read(|txn| {
             let table = txn.open_table(INSTANCES)?;
             table.iter()?.map(|row| decode("an instance", row?.1.value())).collect()
-        })
-    }
-
-    /// Runs `work` under the write lock, so that no snapshot or image is recorded meanwhile. The blobs that it returns
-    /// are removed from the garbage table.
-    pub fn frozen(&self, work: impl FnOnce(&Frozen) -> Vec<String>) -> Result<()> {
-        self.db.write_reserved(|txn| {
-            let mut frozen = Frozen::default();
-            for row in txn.open_table(SNAPSHOTS)?.iter()? {
-                let (key, value) = row?;
-                frozen.records.push(decode(key.value(), value.value())?);
-            }
-            for row in txn.open_table(INSTANCES)?.iter()? {
-                frozen.instances.push(decode("an instance", row?.1.value())?);
-            }
-            let mut garbage = txn.open_table(GARBAGE)?;
-            for row in garbage.iter()? {
-                frozen.garbage.push(row?.0.value().to_owned());
-            }
-            for blob in work(&frozen) {
-                garbage.remove(blob.as_str())?;
-            }
-            Ok(())
         })
     }
 

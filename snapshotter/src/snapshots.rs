@@ -7,20 +7,20 @@
 mod admission;
 mod backfill;
 mod bases;
-pub mod cache;
+pub(crate) mod cache;
 mod directories;
 mod downloads;
-pub mod estargz;
-pub mod filter;
+pub(crate) mod estargz;
+pub(crate) mod filter;
 mod helper;
 mod imports;
 mod lineage;
 mod lower;
-pub mod mounts;
-pub mod overlay;
+pub(crate) mod mounts;
+pub(crate) mod overlay;
 mod placeholders;
 pub mod plain;
-pub mod plan;
+pub(crate) mod plan;
 mod pulls;
 mod readability;
 mod removals;
@@ -81,7 +81,7 @@ type Result<T> = std::result::Result<T, SnapshotError>;
 
 /// The snapshots of one root. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Snapshots {
+pub(crate) struct Snapshots {
     inner: Arc<Inner>,
 }
 
@@ -268,7 +268,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// `AlreadyExists` also signals a layer that needs no download. See [`Meta::create`] and [`Daemons::serve`].
-    pub async fn create(
+    pub(crate) async fn create(
         &self,
         kind: Kind,
         key: String,
@@ -422,7 +422,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// `NotFound`, `FailedPrecondition` for a committed snapshot, or the error of [`Daemons::serve`].
-    pub async fn mounts(&self, key: String) -> Result<Vec<Mount>> {
+    pub(crate) async fn mounts(&self, key: String) -> Result<Vec<Mount>> {
         self.inner.runtime.refresh().await;
         let owned_key = key.clone();
         let record = self.with_inner(move |inner| inner.meta.stat(&owned_key)).await?;
@@ -528,7 +528,7 @@ impl Snapshots {
     /// # Errors
     /// If it has the bootstrap of an image that nydusd cannot read, or lacks the one that was announced. See also
     /// [`Meta::commit`].
-    pub async fn commit(&self, name: String, key: String, labels: Labels) -> Result<()> {
+    pub(crate) async fn commit(&self, name: String, key: String, labels: Labels) -> Result<()> {
         check_not_empty("name", &name)?;
         let mut labels = labels;
 
@@ -589,7 +589,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// See [`Meta::remove`].
-    pub async fn remove(&self, key: String) -> Result<()> {
+    pub(crate) async fn remove(&self, key: String) -> Result<()> {
         // This ends any test of whether nydusd can read the blobs of the snapshot's image.
         drop(self.inner.probes.take(&key));
         let remove = move |inner: &Inner| {
@@ -671,7 +671,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// `NotFound`.
-    pub fn stat(&self, key: &str) -> Result<Record> {
+    pub(crate) fn stat(&self, key: &str) -> Result<Record> {
         // containerd asks for every snapshot every ten seconds. The database has the pages in memory, and the way to
         // a blocking thread and back would cost more than the read.
         self.inner.meta.stat(key).map(|record| self.inner.shown(record))
@@ -681,7 +681,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// See [`Meta::update`].
-    pub async fn update(&self, key: String, labels: Labels, fields: Vec<String>) -> Result<Record> {
+    pub(crate) async fn update(&self, key: String, labels: Labels, fields: Vec<String>) -> Result<Record> {
         self.with_inner(move |inner| {
             inner
                 .meta
@@ -695,7 +695,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// `InvalidArgument` for an invalid filter.
-    pub async fn list(&self, filters: Vec<String>) -> Result<Vec<(String, Record)>> {
+    pub(crate) async fn list(&self, filters: Vec<String>) -> Result<Vec<(String, Record)>> {
         let filters = Filters::parse(&filters).map_err(|error| SnapshotError::InvalidArgument(error.to_string()))?;
         // containerd searches for each skipped layer by its target.
         let all = match filters.required_label(labels::TARGET).map(str::to_owned) {
@@ -723,7 +723,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// `NotFound`, or an unreadable directory.
-    pub async fn usage(&self, key: String) -> Result<Usage> {
+    pub(crate) async fn usage(&self, key: String) -> Result<Usage> {
         let record = self.stat(&key)?;
         let mut usage = match (record.kind, record.usage) {
             (Kind::Committed, Some(stored)) => stored,
@@ -756,7 +756,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// If the database or the directory of snapshots cannot be read.
-    pub async fn cleanup(&self) -> Result<()> {
+    pub(crate) async fn cleanup(&self) -> Result<()> {
         // containerd cannot remove the layers that it does not know. The topmost of them comes first.
         let hidden = self.with_inner(|inner| inner.meta.starting_with(HIDDEN)).await?;
         for (key, _) in hidden.into_iter().rev() {
@@ -775,7 +775,7 @@ impl Snapshots {
     }
 
     /// Unmounts all ID-mapped layers. [`Snapshots::mounts`] mounts them again.
-    pub async fn hide_all(&self) {
+    pub(crate) async fn hide_all(&self) {
         let hidden = self.with_inner(|inner| {
             inner.directories.unmount_all_idmapped();
             Ok(())
@@ -958,8 +958,5 @@ fn cancelled(key: &str) -> SnapshotError {
 }
 
 fn refused(refusal: plan::Refusal) -> SnapshotError {
-    match refusal {
-        plan::Refusal::DataOnly => SnapshotError::Image(refusal.to_string()),
-        plan::Refusal::MappedImage => SnapshotError::Unimplemented(refusal.to_string()),
-    }
+    SnapshotError::Image(refusal.to_string())
 }

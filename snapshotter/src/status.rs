@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 /// A snapshot call failed.
 #[derive(Debug, thiserror::Error)]
-pub enum SnapshotError {
+pub(crate) enum SnapshotError {
     /// The key, name or parent is unknown.
     #[error("snapshot {0:?} does not exist")]
     NotFound(String),
@@ -63,13 +63,13 @@ pub enum SnapshotError {
 
 impl SnapshotError {
     /// Returns a function that wraps an I/O error with its operation and path.
-    pub fn io(doing: &'static str, path: impl AsRef<Path>) -> impl FnOnce(std::io::Error) -> Self {
+    pub(crate) fn io(doing: &'static str, path: impl AsRef<Path>) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.as_ref().to_path_buf();
         move |source| Self::Io { doing, path, source }
     }
 
     /// Returns the gRPC code.
-    pub fn code(&self) -> Code {
+    pub(crate) fn code(&self) -> Code {
         match self {
             Self::NotFound(_) => Code::NotFound,
             Self::AlreadyExists(_) => Code::AlreadyExists,
@@ -93,13 +93,13 @@ impl SnapshotError {
     }
 
     /// Returns the message with all causes, on one line.
-    pub fn full_text(&self) -> String {
+    pub(crate) fn full_text(&self) -> String {
         full_text(self)
     }
 }
 
 /// Returns an error's message with all causes, on one line.
-pub fn full_text(error: &dyn std::error::Error) -> String {
+pub(crate) fn full_text(error: &dyn std::error::Error) -> String {
     nydus_host::text::report(error)
 }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// Disk space and inodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Usage {
+pub(crate) struct Usage {
     /// Bytes allocated.
     pub size: u64,
     /// Distinct inodes, the directory itself included.
@@ -25,7 +25,7 @@ impl std::ops::AddAssign for Usage {
 }
 
 /// Returns the disk usage of `root`. Files that vanish during the walk are skipped.
-pub fn of(root: &Path) -> io::Result<Usage> {
+pub(crate) fn of(root: &Path) -> io::Result<Usage> {
     let mut usage = Usage::default();
     let mut seen = HashSet::new();
     let mut waiting: Vec<PathBuf> = vec![root.to_path_buf()];

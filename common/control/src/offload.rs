@@ -31,7 +31,7 @@ pub const PIECE: u64 = 1 << 20;
 /// For each step of an exchange. nydusd may have to load an idle image.
 pub const TIMEOUT: Duration = Duration::from_secs(3);
 /// Bytes of a request.
-pub const MAX_REQUEST: u64 = 1024;
+pub(crate) const MAX_REQUEST: u64 = 1024;
 /// Pieces of an [`Inquiry`]. So many numbers fit into a request.
 pub const MAX_INQUIRED: usize = 96;
 const MAX_RESPONSE: u64 = 16 << 20;

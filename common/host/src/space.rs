@@ -128,13 +128,6 @@ pub struct Thresholds {
     pub collection_end: u64,
 }
 
-impl Thresholds {
-    /// Returns kubelet's defaults for a node with one disk.
-    fn upstream(disk: Disk) -> Self {
-        crate::kubelet::Kubelet::default().thresholds(None, disk.size)
-    }
-}
-
 /// The thresholds of a cache's file system and their origin, for an operator.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -258,43 +251,6 @@ impl Limits {
     /// Whether the node's own thresholds decide. That is so if `keep_free` is 20 %, and `min_free` is not set.
     pub fn follows_kubelet(&self) -> bool {
         self.keep_free == DEFAULT_KEEP_FREE && self.min_free == AUTOMATIC
-    }
-
-    /// Like [`Account::left_free`], with kubelet's default thresholds.
-    pub fn left_free(&self, data: Data, disk: Disk) -> u64 {
-        self.alone(disk, 0).left_free(data)
-    }
-
-    /// Like [`Account::limit`], for the only cache on a disk with kubelet's default thresholds.
-    pub fn limit(&self, data: Data, disk: Disk, used: u64) -> u64 {
-        self.alone(disk, used).limit(data)
-    }
-
-    /// Like [`Account::budget`], for such a cache.
-    pub fn budget(&self, disk: Disk, used: u64) -> Budget {
-        self.alone(disk, used).budget()
-    }
-
-    /// Like [`Account::remedy`], for such a cache.
-    pub fn remedy(&self, data: Data, disk: Disk, used: u64, needed: u64) -> String {
-        self.alone(disk, used).remedy(data, needed)
-    }
-
-    fn alone(self, disk: Disk, used: u64) -> Account {
-        let space = Space {
-            disk,
-            thresholds: Thresholds::upstream(disk),
-            others: Balance::default(),
-        };
-        let own = Balance {
-            used,
-            ..Balance::default()
-        };
-        Account {
-            limits: self,
-            space,
-            own,
-        }
     }
 }
 
@@ -528,7 +484,7 @@ impl Disk {
     }
 
     /// Returns the bytes to free so that a full disk is not; 0 for another.
-    pub fn shortfall(self) -> u64 {
+    pub(crate) fn shortfall(self) -> u64 {
         self.least_available().saturating_sub(self.available)
     }
 

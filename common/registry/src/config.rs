@@ -15,7 +15,8 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use backend::{Backend, Store};
+pub use backend::Backend;
+pub(crate) use backend::Store;
 
 use crate::http::{Timeouts, Tls};
 

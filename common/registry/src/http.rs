@@ -56,7 +56,6 @@ pub use public::is_public_url;
 pub use resolver::Reach;
 pub(crate) use steps::step;
 pub use steps::{Step, Steps};
-pub use tunnel::Stream;
 
 use environment::Environment;
 use error::{certificate_error, connect_reason, is_unacknowledged, root_cause};
@@ -122,7 +121,7 @@ impl Timeouts {
     /// `None`, zero and larger values change nothing: a long timeout in a configuration is meant for whole transfers,
     /// and must not make a dead source cost more.
     #[must_use]
-    pub fn lowered(self, connect: Option<Duration>, first_byte: Option<Duration>) -> Self {
+    pub(crate) fn lowered(self, connect: Option<Duration>, first_byte: Option<Duration>) -> Self {
         let lower = |own: Duration, asked: Option<Duration>| match asked {
             Some(asked) if !asked.is_zero() => own.min(asked),
             _ => own,
@@ -165,7 +164,7 @@ pub enum Proxy {
 
 /// The options shared by the connections of a pool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct HttpOptions {
+pub(crate) struct HttpOptions {
     /// Certificate verification settings.
     pub tls: Tls,
     /// The timeouts.
@@ -292,7 +291,7 @@ impl Http {
     }
 
     /// Returns whether certificate verification is disabled.
-    pub fn skips_verification(&self) -> bool {
+    pub(crate) fn skips_verification(&self) -> bool {
         self.0.options.tls.skip_verify
     }
 
@@ -303,7 +302,7 @@ impl Http {
     }
 
     /// Like [`Http::send`], with `limit` as the first-byte timeout.
-    pub async fn send_within(&self, request: Request, limit: Duration) -> Result<Response, HttpError> {
+    pub(crate) async fn send_within(&self, request: Request, limit: Duration) -> Result<Response, HttpError> {
         self.send_for(None, request, limit).await
     }
 

@@ -11,9 +11,9 @@ pub mod go_flags;
 pub mod hosts;
 pub mod http;
 pub mod image;
-pub mod localfs;
+mod localfs;
 pub mod memory;
-pub mod metrics;
+mod metrics;
 pub mod overview;
 pub mod registry;
 pub mod route;
@@ -22,4 +22,4 @@ pub mod store;
 
 pub use config::{Backend, BackendKind};
 pub use credentials::Credential;
-pub use route::{Avoid, CredentialSource, Priority, Route, RouteOptions, Served, SourceError, Urgency, WholeBlob};
+pub use route::{Avoid, CredentialSource, Priority, Route, RouteOptions, Served, SourceError, Urgency};

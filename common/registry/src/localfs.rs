@@ -14,14 +14,14 @@ use crate::error::SourceError;
 
 /// Directories with blobs, or a single file that serves every blob id.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LocalFs {
+pub(crate) struct LocalFs {
     blob_file: Option<PathBuf>,
     dirs: Vec<PathBuf>,
 }
 
 impl LocalFs {
     /// Creates the backend without opening a file. Fails if neither `blob_file` nor `dir` is set.
-    pub fn open(config: &config::LocalFs) -> Result<Self, SourceError> {
+    pub(crate) fn open(config: &config::LocalFs) -> Result<Self, SourceError> {
         let set = |text: &String| (!text.is_empty()).then(|| PathBuf::from(text));
         let blob_file = set(&config.blob_file);
         let dirs: Vec<_> = set(&config.dir)
@@ -37,7 +37,7 @@ impl LocalFs {
     }
 
     /// Returns the first path, for messages.
-    pub fn place(&self) -> &Path {
+    pub(crate) fn place(&self) -> &Path {
         self.blob_file
             .as_deref()
             .or(self.dirs.first().map(PathBuf::as_path))
@@ -45,7 +45,7 @@ impl LocalFs {
     }
 
     /// Reads exactly the bytes `stored`.
-    pub async fn read(&self, blob: &BlobId, stored: Range<u64>) -> Result<Bytes, SourceError> {
+    pub(crate) async fn read(&self, blob: &BlobId, stored: Range<u64>) -> Result<Bytes, SourceError> {
         let this = self.clone();
         let id = blob.clone();
         let reading = tokio::task::spawn_blocking(move || {
@@ -75,7 +75,7 @@ impl LocalFs {
     }
 
     /// Returns the size of a blob.
-    pub async fn size(&self, blob: &BlobId) -> Result<u64, SourceError> {
+    pub(crate) async fn size(&self, blob: &BlobId) -> Result<u64, SourceError> {
         let this = self.clone();
         let id = blob.clone();
         let asking = tokio::task::spawn_blocking(move || {

@@ -4,8 +4,6 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -40,8 +38,6 @@ pub struct Memory(Arc<Inner>);
 struct Inner {
     blobs: Mutex<HashMap<BlobId, Bytes>>,
     faults: Mutex<VecDeque<Fault>>,
-    reads: AtomicU64,
-    bytes: AtomicU64,
 }
 
 impl Memory {
@@ -55,29 +51,13 @@ impl Memory {
         lock(&self.0.blobs).insert(blob, bytes.into());
     }
 
-    /// Removes a blob.
-    pub fn remove(&self, blob: &BlobId) {
-        lock(&self.0.blobs).remove(blob);
-    }
-
     /// Queues one fault for each of the next reads.
     pub fn inject(&self, faults: impl IntoIterator<Item = Fault>) {
         lock(&self.0.faults).extend(faults);
     }
 
-    /// Returns the number of reads.
-    pub fn reads(&self) -> u64 {
-        self.0.reads.load(Relaxed)
-    }
-
-    /// Returns the number of bytes served.
-    pub fn bytes(&self) -> u64 {
-        self.0.bytes.load(Relaxed)
-    }
-
     /// Reads the bytes `stored`, applying the next fault.
-    pub async fn read(&self, blob: &BlobId, stored: Range<u64>) -> Result<Bytes, SourceError> {
-        self.0.reads.fetch_add(1, Relaxed);
+    pub(crate) async fn read(&self, blob: &BlobId, stored: Range<u64>) -> Result<Bytes, SourceError> {
         let fault = lock(&self.0.faults).pop_front();
         let fault = fault.unwrap_or(Fault::None);
         match &fault {
@@ -108,12 +88,11 @@ impl Memory {
             Fault::Short(by) => bytes.truncate(bytes.len().saturating_sub(by)),
             _ => {}
         }
-        self.0.bytes.fetch_add(bytes.len() as u64, Relaxed);
         Ok(bytes)
     }
 
     /// Returns the size of a blob.
-    pub async fn size(&self, blob: &BlobId) -> Result<u64, SourceError> {
+    pub(crate) async fn size(&self, blob: &BlobId) -> Result<u64, SourceError> {
         Ok(self.get(blob)?.len() as u64)
     }
 
@@ -142,6 +121,5 @@ mod tests {
         assert_eq!(memory.read(&blob, 0..4).await.unwrap(), "01");
         assert_eq!(memory.read(&blob, 0..4).await.unwrap(), "0123");
         assert!(memory.read(&blob, 8..11).await.is_err());
-        assert_eq!((memory.reads(), memory.bytes()), (5, 10));
     }
 }

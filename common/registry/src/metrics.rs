@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 /// Upper bounds in milliseconds of the latency buckets; the last bucket has none.
-pub const LATENCY_BOUNDS: [u64; 7] = [1, 20, 50, 100, 500, 1000, 2000];
+pub(crate) const LATENCY_BOUNDS: [u64; 7] = [1, 20, 50, 100, 500, 1000, 2000];
 /// Bounds in bytes below which a read falls into a size bucket; the last bucket has none.
-pub const SIZE_BOUNDS: [u64; 7] = [1 << 10, 4 << 10, 16 << 10, 64 << 10, 128 << 10, 512 << 10, 1 << 20];
+pub(crate) const SIZE_BOUNDS: [u64; 7] = [1 << 10, 4 << 10, 16 << 10, 64 << 10, 128 << 10, 512 << 10, 1 << 20];
 
 /// Counters of one route, supplied and read by the metrics exporter.
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ pub struct Snapshot {
 
 impl Counters {
     /// Counts one attempt to read `bytes`.
-    pub fn attempt(&self, bytes: u64, took: Duration, ok: bool) {
+    pub(crate) fn attempt(&self, bytes: u64, took: Duration, ok: bool) {
         let millis = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
         let latency = LATENCY_BOUNDS.partition_point(|bound| millis > *bound);
         let size = SIZE_BOUNDS.partition_point(|bound| bytes >= *bound);
@@ -61,7 +61,7 @@ impl Counters {
     }
 
     /// Counts bytes that arrived.
-    pub fn arrived(&self, bytes: u64, from_mirror: bool) {
+    pub(crate) fn arrived(&self, bytes: u64, from_mirror: bool) {
         if from_mirror {
             &self.from_mirrors
         } else {

@@ -36,7 +36,7 @@ pub use blob::{BlobRequest, BlobStream, Progress};
 pub use error::{Refusal, RegistryError};
 pub use manifest::{MAX_MANIFEST, Manifest};
 pub use push::{Mounted, Upload};
-pub use reference::{InvalidReference, Reference, host_of};
+pub use reference::{Reference, host_of};
 
 use crate::credentials::Credential;
 use crate::http::{Http, HttpError, HttpOptions, Pools, Proxy, Reach, Timeouts, Tls, is_loopback};
@@ -108,11 +108,10 @@ impl ClientOptions {
     }
 }
 
-/// Request and byte counters.
+/// Counts requests.
 #[derive(Debug, Default)]
 pub struct Traffic {
     requests: AtomicU64,
-    bytes: AtomicU64,
 }
 
 impl Traffic {
@@ -121,17 +120,8 @@ impl Traffic {
         self.requests.load(Ordering::Relaxed)
     }
 
-    /// Bytes of blob bodies received, including discarded ones.
-    pub fn bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
-    }
-
     pub(crate) fn count_request(&self) {
         self.requests.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub(crate) fn count_bytes(&self, bytes: usize) {
-        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
 
@@ -344,7 +334,7 @@ impl Client {
     }
 
     /// Returns the counters of this client.
-    pub fn traffic(&self) -> &Arc<Traffic> {
+    pub(crate) fn traffic(&self) -> &Arc<Traffic> {
         &self.0.traffic
     }
 

@@ -42,9 +42,8 @@ use nydus_host::sync::lock;
 use nydus_rafs::{BlobId, BlobInfo, ChunkTable};
 use tokio::time::{Instant, timeout_at};
 
-pub use alternatives::Alternative;
 use alternatives::Alternatives;
-pub use alternatives::{Equivalent, EquivalentSource};
+pub use alternatives::{Alternative, Equivalent, EquivalentSource};
 pub use damage::is_damaged;
 pub use hidden::Candidates;
 pub use priority::Priority;
@@ -52,7 +51,7 @@ pub use probe::Readability;
 pub use renewal::CredentialSource;
 use source::{SourceRequest, SourceResponse};
 use sources::Sources;
-pub use whole::WholeBlob;
+pub(crate) use whole::WholeBlob;
 
 use crate::config::{self, BackendKind};
 use crate::credentials::Credential;

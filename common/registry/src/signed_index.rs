@@ -19,8 +19,8 @@ pub use keys::{KeyError, PublicKey, SigningKey};
 /// Also the type of its configuration, from which older registries take it.
 pub const ARTIFACT_TYPE: &str = "application/vnd.shoal.layer-indexes.v1+json";
 pub const CONFIG: &[u8] = b"{}";
-pub const INDEX_TYPE: &str = "application/vnd.shoal.layer-index.v1+zstd";
-pub const CHUNKS_TYPE: &str = "application/vnd.shoal.layer-chunks.v1";
+pub(crate) const INDEX_TYPE: &str = "application/vnd.shoal.layer-index.v1+zstd";
+pub(crate) const CHUNKS_TYPE: &str = "application/vnd.shoal.layer-chunks.v1";
 const STARTUP_TYPE: &str = "application/vnd.shoal.startup-files.v1";
 const PROFILE_TYPE: &str = "application/vnd.shoal.startup-profile.v1";
 /// The annotation of a referrer that replaces earlier ones, which stay listed. It counts the replacements.
@@ -198,18 +198,9 @@ pub fn revision(annotation: Option<&str>) -> u64 {
     annotation.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// Returns the manifest of the artifact. It has no time, so a repetition gives the same bytes.
+/// Returns the OCI manifest that attaches signed layers and a startup profile to `subject`. It has no time, so a
+/// repetition gives the same bytes.
 pub fn manifest(
-    subject: &Value,
-    statements: &[Statement],
-    startup: Option<StartupFiles<'_>>,
-    key: &SigningKey,
-) -> Vec<u8> {
-    manifest_with_profile(subject, statements, startup, None, key)
-}
-
-/// Like [`manifest`], builds the OCI manifest that attaches signed layers to `subject`, and adds a startup profile.
-pub fn manifest_with_profile(
     subject: &Value,
     statements: &[Statement],
     startup: Option<StartupFiles<'_>>,
@@ -333,7 +324,7 @@ mod tests {
             files.message(),
             format!("shoal startup files 1\nimage sha256:ab\nlist sha256:{digest} 5001\n")
         );
-        let honest = String::from_utf8(manifest(&json!({}), &[], Some(files), &key(1))).unwrap();
+        let honest = String::from_utf8(manifest(&json!({}), &[], Some(files), None, &key(1))).unwrap();
         let read = |text: &str, image, signer| {
             StartupFiles::verified(&serde_json::from_str(text).unwrap(), image, &[key(signer).public()])
         };
@@ -350,7 +341,7 @@ mod tests {
             blob: STATEMENT.index,
             revision: 2,
         };
-        let honest = String::from_utf8(manifest_with_profile(&json!({}), &[], None, Some(profile), &key(1))).unwrap();
+        let honest = String::from_utf8(manifest(&json!({}), &[], None, Some(profile), &key(1))).unwrap();
         let read = |text: &str, image, signer| {
             StartupProfile::verified(&serde_json::from_str(text).unwrap(), image, &[key(signer).public()])
         };
@@ -381,7 +372,7 @@ mod tests {
 
     #[test]
     fn signature_covers_every_field() {
-        let honest = String::from_utf8(manifest(&json!({}), &[STATEMENT], None, &key(1))).unwrap();
+        let honest = String::from_utf8(manifest(&json!({}), &[STATEMENT], None, None, &key(1))).unwrap();
         let read = |text: &str, keys: &[PublicKey]| {
             let artifact = serde_json::from_str(text).unwrap();
             [STATEMENT.layer, Digest([0x99; 32])]

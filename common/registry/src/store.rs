@@ -12,7 +12,7 @@ mod refusal;
 mod sign;
 mod upload;
 
-pub use bucket::{Bucket, StoreError};
+pub use bucket::Bucket;
 pub use keys::Role;
 pub(crate) use objects::Objects;
 pub(crate) use refusal::{is_denial, is_slow_down, summarize};

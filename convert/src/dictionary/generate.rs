@@ -28,7 +28,7 @@ const UNUSABLE: u32 =
 
 /// Collects the chunks of images, by blob.
 #[derive(Debug, Default)]
-pub struct DictionaryBuilder {
+pub(crate) struct DictionaryBuilder {
     recipe: Option<Recipe>,
     images: usize,
     /// In the order of first use.
@@ -44,7 +44,7 @@ impl DictionaryBuilder {
     /// # Errors
     ///
     /// If it cannot be read, or its chunk settings differ from those of earlier images.
-    pub fn add<B: AsRef<[u8]>>(&mut self, image: &Bootstrap<B>) -> Result<(), DictionaryError> {
+    pub(crate) fn add<B: AsRef<[u8]>>(&mut self, image: &Bootstrap<B>) -> Result<(), DictionaryError> {
         check_compatible(image, *self.recipe.get_or_insert_with(|| Recipe::of(image)))?;
         self.images += 1;
         for (number, info) in (0..).zip(image.blobs()) {
@@ -82,7 +82,7 @@ impl DictionaryBuilder {
     /// # Errors
     ///
     /// If there is no image.
-    pub fn choose(self) -> Result<SharedBlobs, DictionaryError> {
+    pub(crate) fn choose(self) -> Result<SharedBlobs, DictionaryError> {
         let recipe = self.recipe.ok_or(DictionaryError::Empty)?;
         let min_images = self.images.min(2);
         let shared = |chunk: &Chunk| {
@@ -129,7 +129,7 @@ impl DictionaryBuilder {
 
 /// The blobs selected for a dictionary.
 #[derive(Debug)]
-pub struct SharedBlobs {
+pub(crate) struct SharedBlobs {
     /// The settings of their chunks.
     pub recipe: Recipe,
     /// The blobs.
@@ -142,7 +142,7 @@ impl SharedBlobs {
     /// # Errors
     ///
     /// If the format cannot hold them, or the file cannot be written.
-    pub fn write(&self, dir: &Path, prefetch: &[PathBuf]) -> Result<SpooledBootstrap, WriteError> {
+    pub(crate) fn write(&self, dir: &Path, prefetch: &[PathBuf]) -> Result<SpooledBootstrap, WriteError> {
         let blobs: Vec<Blob<'_>> = self
             .blobs
             .iter()

@@ -94,13 +94,9 @@ fn read(path: &Path) -> anyhow::Result<Index> {
     Index::read(path).with_context(|| format!("reading the index {}", path.display()))
 }
 
-/// Writes the bootstrap of layers, lowest first, and their chunk tables into the directory `output`.
-pub fn merge(sources: &[Source], output: &Path) -> anyhow::Result<()> {
-    merge_with_prefetch(sources, &[], output)
-}
-
-/// Like [`merge`], with these files as the prefetch table.
-pub fn merge_with_prefetch(sources: &[Source], prefetch: &[PathBuf], output: &Path) -> anyhow::Result<()> {
+/// Writes the bootstrap of layers, lowest first, and their chunk tables into the directory `output`. The files of
+/// `prefetch` become its prefetch table.
+pub fn merge(sources: &[Source], prefetch: &[PathBuf], output: &Path) -> anyhow::Result<()> {
     Merged::of(sources, output)?.write(prefetch, output)
 }
 

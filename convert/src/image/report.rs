@@ -40,7 +40,7 @@ pub struct Trace {
 
 impl Trace {
     /// Records the duration of a step.
-    pub fn took(&mut self, step: &'static str, time: Duration) {
+    pub(crate) fn took(&mut self, step: &'static str, time: Duration) {
         self.consumed_time.insert(step, time.as_secs_f64());
     }
 }
@@ -51,7 +51,7 @@ pub fn version() -> String {
 }
 
 /// Returns the name of a compressor on command lines.
-pub fn compressor_name(compressor: Compressor) -> &'static str {
+pub(crate) fn compressor_name(compressor: Compressor) -> &'static str {
     match compressor {
         Compressor::None => "none",
         Compressor::Lz4Block => "lz4_block",
@@ -62,7 +62,7 @@ pub fn compressor_name(compressor: Compressor) -> &'static str {
 
 impl Report {
     /// Creates a report.
-    pub fn new(
+    pub(crate) fn new(
         bootstrap: Option<&Path>,
         blobs: &[BlobId],
         format: Version,
@@ -87,7 +87,7 @@ impl Report {
     }
 
     /// Writes the report to `path`, if given, on one line.
-    pub fn save_compact(&self, path: Option<&PathBuf>) -> anyhow::Result<()> {
+    pub(crate) fn save_compact(&self, path: Option<&PathBuf>) -> anyhow::Result<()> {
         self.put(path, serde_json::to_vec(self))
     }
 

@@ -25,7 +25,7 @@ const OVERLAY_OPAQUE: &str = "trusted.overlay.opaque";
 
 /// An error in packing a directory.
 #[derive(Debug, thiserror::Error)]
-pub enum DirectoryError {
+pub(crate) enum DirectoryError {
     /// An entry cannot be read.
     #[error("could not read {}", path.display())]
     Read {
@@ -45,7 +45,7 @@ pub enum DirectoryError {
 
 /// The files that come first in the blob.
 #[derive(Debug, Clone, Copy)]
-pub struct Order<'a> {
+pub(crate) struct Order<'a> {
     /// Files, or directories with all below them.
     pub prefetch: &'a [PathBuf],
     /// Marks these files for readahead.
@@ -56,7 +56,7 @@ pub struct Order<'a> {
 ///
 /// Blobs are numbered as in [`crate::dictionary::Dictionary`]. The `lowest` layer's whiteouts are dropped; those of
 /// other layers stay in the tree for [`crate::overlay`].
-pub fn pack<W: Write>(
+pub(crate) fn pack<W: Write>(
     root: &Path,
     whiteouts: Whiteouts,
     lowest: bool,

@@ -220,7 +220,7 @@ pub struct RawLayer {
 }
 
 /// Indexes an uncompressed tar that is mounted as it is, reading it to its end.
-pub fn read_raw(input: impl Read, rules: Rules, chunk_size: u32) -> Result<RawLayer, ReferenceError> {
+pub(crate) fn read_raw(input: impl Read, rules: Rules, chunk_size: u32) -> Result<RawLayer, ReferenceError> {
     let mut input = BufReader::with_capacity(256 << 10, hashing(input, None)?);
     let start = input.fill_buf().map_err(|source| TarError::Read { at: 0, source })?;
     if LayerCompression::of(start) != LayerCompression::Plain {

@@ -5,7 +5,6 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use nydus_rafs::blob::write::BlobWriter;
 
 use super::{Layer, LayerBuilder, LayerError, Rules};
-pub use crate::hashing::Hashing;
 use crate::pack::{BodyDigest, PackError, Packed, Packer};
 use crate::tar::{Archive, Entry, TarError};
 
@@ -37,7 +36,7 @@ impl From<TarError> for StreamError {
 /// # Errors
 ///
 /// If the tar or one of its entries is unusable, or the blob cannot be written.
-pub fn pack_tar<R: Read, W: Write>(
+pub(crate) fn pack_tar<R: Read, W: Write>(
     input: R,
     rules: Rules,
     chunk_size: u32,
@@ -114,7 +113,7 @@ impl<'p, W: Write> LayerPacker<'p, W> {
 
 /// The compression of a layer, detected from its first bytes because manifests are sometimes wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub enum LayerCompression {
+pub(crate) enum LayerCompression {
     /// gzip, of one member or several.
     Gzip,
     /// zstd, of one frame or several.
@@ -125,7 +124,7 @@ pub enum LayerCompression {
 
 impl LayerCompression {
     /// Detects the compression from the first bytes.
-    pub fn of(start: &[u8]) -> Self {
+    pub(crate) fn of(start: &[u8]) -> Self {
         match start {
             [0x1f, 0x8b, 0x08, ..] => Self::Gzip,
             // A zstd frame, or a skippable one (seekable variants begin with it).
@@ -135,7 +134,7 @@ impl LayerCompression {
     }
 
     /// Returns a reader of the tar inside `input`.
-    pub fn open<'r>(self, input: impl BufRead + Send + 'r) -> io::Result<Box<dyn Read + Send + 'r>> {
+    pub(crate) fn open<'r>(self, input: impl BufRead + Send + 'r) -> io::Result<Box<dyn Read + Send + 'r>> {
         Ok(match self {
             Self::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(input)),
             Self::Zstd => Box::new(nydus_rafs::codec::zstd_layer(input)?),

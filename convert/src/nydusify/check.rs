@@ -61,14 +61,9 @@ pub enum Verdict {
     Same(u64),
 }
 
-/// Checks an image, and fails at the first violation.
-pub async fn check(request: &Request, progress: &Progress) -> anyhow::Result<Verdict> {
-    check_with(request, &Stores::default(), progress).await
-}
-
-/// Verifies each wanted platform of the target, and compares it with the source if there is one. This is [`check`] with
-/// object stores.
-pub async fn check_with(request: &Request, stores: &Stores, progress: &Progress) -> anyhow::Result<Verdict> {
+/// Verifies each wanted platform of the target, and compares it with the source if there is one. Fails at the first
+/// violation.
+pub async fn check(request: &Request, stores: &Stores, progress: &Progress) -> anyhow::Result<Verdict> {
     let (found, index) = fetch::manifests(
         &request.place,
         request.target.target(),

@@ -36,17 +36,12 @@ pub struct Request {
     pub work_dir: PathBuf,
 }
 
-/// Generates and pushes a dictionary, and returns its digest.
+/// Pushes a dictionary image of the blobs that the sources share, and returns its digest. Blobs in `store` stay there.
 ///
 /// # Errors
 ///
 /// If a source is not a Nydus image, the sources have different chunk settings, or a push fails.
-pub async fn generate(request: &Request, progress: &Progress) -> anyhow::Result<String> {
-    generate_in(request, None, progress).await
-}
-
-/// Pushes a dictionary image of the blobs that the sources share, like [`generate`]. Blobs in `store` stay there.
-pub async fn generate_in(request: &Request, store: Option<&Bucket>, progress: &Progress) -> anyhow::Result<String> {
+pub async fn generate(request: &Request, store: Option<&Bucket>, progress: &Progress) -> anyhow::Result<String> {
     if request.target.digest().is_some() {
         bail!("the target {} names a digest; name a tag", request.target);
     }

@@ -29,14 +29,13 @@ use super::copy;
 use super::source::artifact;
 use super::source::layer::BuildContext;
 use super::transfer::draft::join;
-pub use super::transfer::fetch::PlatformFilter;
 use super::transfer::fetch::{self, NydusImages};
 use super::transfer::progress::Progress;
 use super::transfer::push::Destination;
 use super::transfer::store::{Blobs, Store};
 use crate::oci::{Descriptor, Index, Platform, names};
 
-/// The further arguments of [`convert_with`].
+/// The further arguments of [`convert`].
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     /// The build cache.
@@ -47,18 +46,12 @@ pub struct Options {
     pub store: Option<Store>,
 }
 
-/// Converts and pushes an image, and returns its digest.
+/// Converts and pushes each wanted platform of the source, tags the result and returns its digest.
 ///
 /// # Errors
 ///
 /// If the source cannot be read, a push fails, or the pushed image differs from the source.
-pub async fn convert(request: &Request, progress: &Progress, metrics: &mut Metrics) -> anyhow::Result<String> {
-    convert_with(request, &Options::default(), progress, metrics).await
-}
-
-/// Converts and pushes each wanted platform of the source, tags the result and returns its digest. This is [`convert`]
-/// with options.
-pub async fn convert_with(
+pub async fn convert(
     request: &Request,
     options: &Options,
     progress: &Progress,

@@ -48,17 +48,12 @@ pub struct Request {
     pub work_dir: std::path::PathBuf,
 }
 
-/// Copies an image and returns its digest.
+/// Copies an image and returns its digest. The blobs of Nydus images are read from `store`, and become layers.
 ///
 /// # Errors
 ///
 /// If something of the image is missing or damaged, or cannot be pushed.
-pub async fn copy(request: &Request, progress: &Progress) -> anyhow::Result<String> {
-    copy_from(request, None, progress).await
-}
-
-/// Like [`copy`]. The blobs of Nydus images are read from `store`, and become layers.
-pub async fn copy_from(request: &Request, store: Option<&Bucket>, progress: &Progress) -> anyhow::Result<String> {
+pub async fn copy(request: &Request, store: Option<&Bucket>, progress: &Progress) -> anyhow::Result<String> {
     let (source, copied) = copy_image(request, store, progress).await?;
     if request.origin.to_string() != request.destination.to_string() {
         let mut subjects = BTreeSet::from([source, copied.digest.clone()]);
@@ -79,7 +74,7 @@ pub async fn copy_from(request: &Request, store: Option<&Bucket>, progress: &Pro
     Ok(copied.digest)
 }
 
-/// Like [`copy_from`] between two registries, with the signatures and other referrers of each manifest that keeps its
+/// Like [`copy`] between two registries, with the signatures and other referrers of each manifest that keeps its
 /// digest.
 pub async fn copy_with_referrers(
     request: &Request,

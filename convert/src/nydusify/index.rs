@@ -53,29 +53,13 @@ pub struct Indexed {
     pub was_there: bool,
 }
 
-/// Indexes the `wanted` platforms of an image in a registry, and tags each artifact. `work_dir` must exist.
+/// Publishes a signed index for each wanted Linux platform of an image. `tagging` says when the artifact also gets a
+/// tag. `work_dir` must exist.
 ///
 /// # Errors
 ///
 /// If the image is damaged or no plain Linux image, or the artifact cannot be pushed and found again.
 pub async fn index(
-    image: &Reference,
-    location: &Location,
-    wanted: &PlatformFilter,
-    key: &SigningKey,
-    work_dir: &Path,
-    progress: &Progress,
-) -> anyhow::Result<Vec<Indexed>> {
-    index_with(image, location, wanted, key, Tagging::Always, work_dir, progress).await
-}
-
-/// Publishes a signed index for each wanted Linux platform of an image, like [`index`]. `tagging` says when the
-/// artifact also gets a tag.
-///
-/// # Errors
-///
-/// As [`index`].
-pub async fn index_with(
     image: &Reference,
     location: &Location,
     wanted: &PlatformFilter,
@@ -86,23 +70,6 @@ pub async fn index_with(
 ) -> anyhow::Result<Vec<Indexed>> {
     let publisher = Publisher::new(image, location, key, progress)?.with_tagging(tagging);
     publisher.index_all(image.target(), wanted, work_dir).await
-}
-
-/// Returns whether each of the `wanted` platforms has an artifact of this key. It reads one manifest, and verifies
-/// nothing.
-///
-/// # Errors
-///
-/// If the registry does not answer, or lacks the image.
-pub async fn is_indexed(
-    image: &Reference,
-    location: &Location,
-    wanted: &PlatformFilter,
-    key: &SigningKey,
-    progress: &Progress,
-) -> anyhow::Result<bool> {
-    let publisher = Publisher::new(image, location, key, progress)?;
-    publisher.has_all(image.target(), wanted).await
 }
 
 fn is_linux_image(entry: &Descriptor) -> bool {
@@ -340,7 +307,7 @@ impl<'p> Publisher<'p> {
         let profile = run.profile(image, Some(profile::encode(&runs)), &earlier).await?;
         let startup = StartupFiles::verified(&earlier, image, &keys);
         let subject = json!({"digest": image});
-        let bytes = signed_index::manifest_with_profile(&subject, &statements, startup, profile, self.key);
+        let bytes = signed_index::manifest(&subject, &statements, startup, profile, self.key);
         artifact
             .publish(&artifact.finish(bytes)?, Some(&before), self.tagging)
             .await?;

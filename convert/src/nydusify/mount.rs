@@ -40,18 +40,12 @@ pub struct Request {
     pub nydusd: PathBuf,
 }
 
-/// Mounts the image until `shutdown` completes.
+/// Mounts an image with a child nydusd until `shutdown`. `store` has the blobs, if the registry does not.
 ///
 /// # Errors
 ///
 /// If the image cannot be read or mounted, or nydusd exits early.
-pub async fn mount(request: &Request, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
-    mount_from(request, None, shutdown).await
-}
-
-/// Mounts an image with a child nydusd until `shutdown`, like [`mount`]. `store` has the blobs, if the registry does
-/// not.
-pub async fn mount_from(
+pub async fn mount(
     request: &Request,
     store: Option<&Bucket>,
     shutdown: impl Future<Output = ()>,

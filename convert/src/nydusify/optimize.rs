@@ -63,18 +63,13 @@ struct Optimized {
     file: Arc<File>,
 }
 
-/// Optimizes and pushes an image, and returns its digest.
+/// Pushes a copy of an image with its prefetch files gathered in a new blob, and returns its digest. If there is a
+/// `store`, it has the source's blobs and receives the new one.
 ///
 /// # Errors
 ///
 /// If the source is not a Nydus image or has none of the listed files, or a read or push fails.
-pub async fn optimize(request: &Request, progress: &Progress) -> anyhow::Result<String> {
-    optimize_in(request, None, progress).await
-}
-
-/// Pushes a copy of an image with its prefetch files gathered in a new blob, like [`optimize()`]. If there is a
-/// `store`, it has the source's blobs and receives the new one.
-pub async fn optimize_in(request: &Request, store: Option<&Bucket>, progress: &Progress) -> anyhow::Result<String> {
+pub async fn optimize(request: &Request, store: Option<&Bucket>, progress: &Progress) -> anyhow::Result<String> {
     let files = PrefetchFile::list(&request.list).context("reading the prefetch files")?;
     let Location::Repository { client, name } = &request.origin else {
         bail!("only images in a registry can be optimized")

@@ -22,7 +22,7 @@ pub(super) struct Job {
 
 /// A pool of worker threads.
 #[derive(Debug)]
-pub struct Pool {
+pub(crate) struct Pool {
     queue: Arc<Queue>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -88,7 +88,7 @@ impl Drop for PanicGuard<'_> {
 
 impl Pool {
     /// Starts `threads` workers.
-    pub fn start(threads: usize) -> io::Result<Self> {
+    pub(crate) fn start(threads: usize) -> io::Result<Self> {
         let mut pool = Self {
             queue: Arc::default(),
             threads: Vec::new(),
@@ -109,12 +109,12 @@ impl Pool {
     }
 
     /// Starts one worker per available CPU.
-    pub fn for_this_machine() -> io::Result<Self> {
+    pub(crate) fn for_this_machine() -> io::Result<Self> {
         Self::start(std::thread::available_parallelism().map_or(1, usize::from))
     }
 
     /// Returns the number of workers.
-    pub fn threads(&self) -> usize {
+    pub(crate) fn threads(&self) -> usize {
         self.threads.len()
     }
 

@@ -79,7 +79,7 @@ impl PrefetchFile {
     }
 
     /// Returns whether `bytes` overlaps the ranges to prefetch.
-    pub fn needs(&self, bytes: &Range<u64>) -> bool {
+    pub(crate) fn needs(&self, bytes: &Range<u64>) -> bool {
         let overlaps = |range: &Range<u64>| range.start.max(bytes.start) < range.end.min(bytes.end);
         self.ranges.as_ref().is_none_or(|ranges| ranges.iter().any(overlaps))
     }

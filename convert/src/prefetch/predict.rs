@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 use nydus_rafs::{NodeId, NodeKind, Tree, elf};
 
-pub use command::Command;
+pub(crate) use command::Command;
 pub(crate) use command::DEFAULT_PATH;
 use files::Files;
 use python::Python;
@@ -43,13 +43,13 @@ const MAX_LIBRARY_DIRS: usize = 64;
 const MAX_SCRIPT_SIZE: u64 = 1 << 20;
 
 /// Reads parts of the tree's files.
-pub trait Contents {
+pub(crate) trait Contents {
     /// Reads `range` of a file, clipped to its size; `None` on failure.
     fn read(&mut self, file: NodeId, range: Range<u64>) -> Option<Vec<u8>>;
 }
 
 /// Returns the files that `command` reads when it starts, in order.
-pub fn predict(tree: &Tree, command: &Command, contents: &mut dyn Contents) -> Vec<PathBuf> {
+pub(crate) fn predict(tree: &Tree, command: &Command, contents: &mut dyn Contents) -> Vec<PathBuf> {
     let mut walk = Walk {
         files: Files::new(tree, contents),
         command,

@@ -23,7 +23,7 @@ const MAX_IN_MEMORY: usize = 1 << 20;
 
 /// The entries of a source.
 #[derive(Debug)]
-pub struct Inventory(SpooledTempFile);
+pub(crate) struct Inventory(SpooledTempFile);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Entry<'e> {
@@ -62,7 +62,7 @@ pub(super) enum Payload<'e> {
 
 impl Inventory {
     /// Serializes a tree. A large one is spooled in `dir`.
-    pub fn write(dir: &Path, tree: &Tree, contents: &Contents<'_>) -> io::Result<Self> {
+    pub(crate) fn write(dir: &Path, tree: &Tree, contents: &Contents<'_>) -> io::Result<Self> {
         let mut writer = InventoryWriter {
             tree,
             contents,

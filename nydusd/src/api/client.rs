@@ -11,12 +11,12 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::types::{
-    AccessPattern, BackendMetrics, CacheMetrics, DaemonChange, DaemonInfo, ErrorBody, Events, FsMetrics, Inflight,
-    MountRequest, PrefetchMetrics, TraceChange,
+    BackendMetrics, CacheMetrics, DaemonChange, DaemonInfo, ErrorBody, Events, FsMetrics, Inflight, MountRequest,
+    PrefetchMetrics, TraceChange,
 };
 
 /// The default timeout of a call.
-pub const TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A failed call.
 #[derive(Debug, thiserror::Error)]
@@ -174,11 +174,6 @@ impl Client {
         self.get(&with_id("/api/v1/metrics", id)).await
     }
 
-    /// Returns the first access to each file.
-    pub async fn pattern(&self, id: Option<&str>) -> Result<Vec<AccessPattern>, ClientError> {
-        self.get(&with_id("/api/v1/metrics/pattern", id)).await
-    }
-
     /// Returns the counters of a backend (`id` is the mountpoint).
     pub async fn backend_metrics(&self, id: Option<&str>) -> Result<BackendMetrics, ClientError> {
         self.get(&with_id("/api/v1/metrics/backend", id)).await
@@ -208,11 +203,6 @@ impl Client {
     /// Returns the recent errors.
     pub async fn events(&self) -> Result<Events, ClientError> {
         self.get("/api/v1/daemon/events").await
-    }
-
-    /// Returns the runtime settings, secrets included.
-    pub async fn config(&self, id: Option<&str>) -> Result<BTreeMap<String, String>, ClientError> {
-        self.get(&with_id("/api/v1/config", id)).await
     }
 
     /// Changes runtime settings of a mount, such as `registry_auth` (base64 of `user:password`).
@@ -270,7 +260,12 @@ impl Client {
     }
 
     /// Returns status and body of a successful response.
-    pub async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<(StatusCode, Bytes), ClientError> {
+    pub(crate) async fn call(
+        &self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<(StatusCode, Bytes), ClientError> {
         let client = client::Client::unix(&self.socket).with_timeout(self.timeout);
         client
             .call(method.clone(), path, body)

@@ -37,7 +37,7 @@ impl std::fmt::Display for DaemonState {
 
 /// The body of `PUT /api/v1/trace`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TraceChange {
+pub(crate) struct TraceChange {
     /// Whether to record. A new trace replaces the previous one.
     pub enable: bool,
 }
@@ -90,15 +90,6 @@ pub struct DaemonInfo {
     pub backend_collection: Option<BTreeMap<String, MountInfo>>,
 }
 
-/// The kind of a filesystem in a mount request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FsType {
-    /// A RAFS image.
-    Rafs,
-    /// A directory of the host.
-    Passthrough,
-}
-
 /// The body of `POST` and `PUT /api/v1/mount`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountRequest {
@@ -127,7 +118,7 @@ impl MountRequest {
 
 /// The body of `PUT /api/v1/daemon`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DaemonChange {
+pub(crate) struct DaemonChange {
     /// `off`, `error`, `warn`, `info`, `debug` or `trace`, in any case.
     pub log_level: String,
 }
@@ -175,7 +166,7 @@ pub struct FsMetrics {
 /// Counters of one file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct FileMetrics {
+pub(crate) struct FileMetrics {
     /// Calls of any kind.
     pub total_fops: u64,
     /// Bytes read.
@@ -191,7 +182,7 @@ pub struct FileMetrics {
 /// First access to a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct AccessPattern {
+pub(crate) struct AccessPattern {
     /// Inode number in the image.
     pub ino: u64,
     /// Reads so far.

@@ -261,7 +261,7 @@ fn localfs_dir_holds_blobs_and_cache() {
 fn samples_have_no_unknown_keys() {
     for name in ["nydusd-config.json", "nydusd-config.toml"] {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../config").join(name);
-        let parsed = load(&path).unwrap();
+        let parsed = parse(&read(&path).unwrap()).unwrap();
         assert_eq!(parsed.ignored, Vec::<String>::new(), "{name}");
         assert!(!parsed.config.cache.skip_verification, "{name}");
     }

@@ -18,7 +18,7 @@ use crate::reader::Store;
 
 impl Daemon {
     /// Mounts the image of an API request. Blocks.
-    pub fn mount_request(&self, mountpoint: &str, request: &MountRequest) -> Result<(), DaemonError> {
+    pub(crate) fn mount_request(&self, mountpoint: &str, request: &MountRequest) -> Result<(), DaemonError> {
         let _guard = self.lock_mountpoint(mountpoint)?;
         if self.0.namespace.get(mountpoint).is_some() {
             return Err(TreeError::Exists.into());
@@ -40,7 +40,7 @@ impl Daemon {
     }
 
     /// Replaces a mounted image. Blocks.
-    pub fn remount_request(&self, mountpoint: &str, request: &MountRequest) -> Result<(), DaemonError> {
+    pub(crate) fn remount_request(&self, mountpoint: &str, request: &MountRequest) -> Result<(), DaemonError> {
         let _guard = self.lock_mountpoint(mountpoint)?;
         if self.0.namespace.get(mountpoint).is_none() {
             return Err(TreeError::Missing.into());
@@ -57,7 +57,7 @@ impl Daemon {
     }
 
     /// Unmounts an image. Blocks while the kernel invalidates its names.
-    pub fn umount(&self, mountpoint: &str) -> Result<(), DaemonError> {
+    pub(crate) fn umount(&self, mountpoint: &str) -> Result<(), DaemonError> {
         let _guard = self.lock_mountpoint(mountpoint)?;
         let (instance, changed) = self.0.namespace.remove(mountpoint)?;
         if let Some(instance) = instance.as_deref() {
@@ -122,7 +122,7 @@ impl Daemon {
                 daemon.namespace.save();
             }
         };
-        source.of_mount_with(mountpoint, inherited, Box::new(on_response))
+        source.of_mount(mountpoint, inherited, Box::new(on_response))
     }
 
     /// Returns the store of a cache directory, shared by all images that use it.

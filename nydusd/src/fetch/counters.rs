@@ -6,23 +6,23 @@ use crate::cache::Stored;
 
 /// A monotonic counter.
 #[derive(Debug, Default)]
-pub struct Counter(AtomicU64);
+pub(crate) struct Counter(AtomicU64);
 
 impl Counter {
     /// Adds `n`.
-    pub fn add(&self, n: u64) {
+    pub(crate) fn add(&self, n: u64) {
         self.0.fetch_add(n, Ordering::Relaxed);
     }
 
     /// Returns the sum.
-    pub fn get(&self) -> u64 {
+    pub(crate) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 /// The counters of one image.
 #[derive(Debug, Default)]
-pub struct Counters {
+pub(crate) struct Counters {
     /// All reads.
     pub reads: Counter,
     /// Reads with all chunks cached.
@@ -76,11 +76,11 @@ impl Counters {
 
 /// A Unix time in milliseconds; 0 if unset.
 #[derive(Debug, Default)]
-pub struct Stamp(AtomicU64);
+pub(crate) struct Stamp(AtomicU64);
 
 impl Stamp {
     /// Sets it to now.
-    pub fn mark(&self) {
+    pub(crate) fn mark(&self) {
         let now = std::time::SystemTime::now()
             .duration_since(std::time::UNIX_EPOCH)
             .unwrap_or_default();
@@ -89,14 +89,14 @@ impl Stamp {
     }
 
     /// Sets it to now if it is unset.
-    pub fn mark_once(&self) {
+    pub(crate) fn mark_once(&self) {
         if self.get() == 0 {
             self.mark();
         }
     }
 
     /// Returns the time.
-    pub fn get(&self) -> u64 {
+    pub(crate) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }

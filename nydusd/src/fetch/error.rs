@@ -11,7 +11,7 @@ use crate::cache::CacheError;
 
 /// A failed read of a blob.
 #[derive(Debug, thiserror::Error)]
-pub enum ReadError {
+pub(crate) enum ReadError {
     /// A fetched chunk failed verification twice.
     #[error("could not read blob {blob}: chunk {} (plain bytes {plain:?}) is corrupt: {source}", chunk.0)]
     Corrupt {

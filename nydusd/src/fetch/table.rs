@@ -29,10 +29,10 @@ const MAX_FILE_SIZE: u64 = 1 << 30;
 const PADDING: u64 = 8192;
 
 /// Fetches a chunk table.
-pub type FetchTable = dyn Fn() -> BoxFuture<'static, Result<ChunkTable, ReadError>> + Send + Sync;
+pub(crate) type FetchTable = dyn Fn() -> BoxFuture<'static, Result<ChunkTable, ReadError>> + Send + Sync;
 
 /// The chunk table of a blob.
-pub enum Table {
+pub(crate) enum Table {
     /// From the bootstrap.
     Known(ChunkTable),
     /// Fetched by the first read, and again by the next if that fails.

@@ -11,7 +11,7 @@ use crate::instance::InstanceError;
 
 /// A failed FUSE request.
 #[derive(Debug, thiserror::Error)]
-pub enum FsError {
+pub(crate) enum FsError {
     /// The file's data cannot be read.
     #[error(transparent)]
     Read(#[from] ReadError),
@@ -26,15 +26,9 @@ pub enum FsError {
         /// The first missing byte.
         from: u64,
     },
-    /// The caller was interrupted or killed while it waited.
-    #[error("interrupted")]
-    Interrupted,
     /// No such name.
     #[error("no such name")]
     NoEntry,
-    /// The inode is not a directory.
-    #[error("not a directory")]
-    NotDirectory,
     /// The image that the inode belongs to was unmounted.
     #[error("the image was unmounted")]
     Unmounted,
@@ -97,12 +91,10 @@ impl FsError {
     }
 
     /// Returns the error number.
-    pub fn errno(&self) -> Errno {
+    pub(crate) fn errno(&self) -> Errno {
         match self {
             Self::Read(_) | Self::Format(_) | Self::Gap { .. } | Self::Reply(_) => Errno::EIO,
-            Self::Interrupted => Errno::EINTR,
             Self::NoEntry => Errno::ENOENT,
-            Self::NotDirectory => Errno::ENOTDIR,
             Self::Unmounted => Errno::ESTALE,
             Self::NoAttribute => Errno::ENODATA,
             Self::Range => Errno::ERANGE,

@@ -9,7 +9,7 @@ use nydus_rafs::Ino;
 const INO_BITS: u32 = 48;
 
 /// The root of the FUSE mount.
-pub const ROOT: NodeId = NodeId(1);
+pub(crate) const ROOT: NodeId = NodeId(1);
 
 /// The directory of ID-mapped views ([`super::owners`]): the last node of the pseudo tree.
 pub(crate) const USERNS: NodeId = NodeId((1 << INO_BITS) - 1);
@@ -27,30 +27,30 @@ pub(crate) const EMPTY: NodeId = NodeId(1 << 44);
 
 /// The index of a mount; 0 for pseudo directories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct MountIndex(pub u16);
+pub(crate) struct MountIndex(pub u16);
 
 impl MountIndex {
     /// The tree of pseudo directories.
-    pub const PSEUDO: Self = Self(0);
+    pub(crate) const PSEUDO: Self = Self(0);
 }
 
 /// A FUSE node id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct NodeId(pub u64);
+pub(crate) struct NodeId(pub u64);
 
 impl NodeId {
     /// Returns the id of an image's inode, truncating `ino` to 48 bits.
-    pub fn new(mount: MountIndex, ino: Ino) -> Self {
+    pub(crate) fn new(mount: MountIndex, ino: Ino) -> Self {
         Self(u64::from(mount.0) << INO_BITS | (ino.0 & ((1 << INO_BITS) - 1)))
     }
 
     /// Returns the mount.
-    pub fn mount(self) -> MountIndex {
+    pub(crate) fn mount(self) -> MountIndex {
         MountIndex((self.0 >> INO_BITS) as u16)
     }
 
     /// Returns the inode in the mount's image.
-    pub fn ino(self) -> Ino {
+    pub(crate) fn ino(self) -> Ino {
         Ino(self.0 & ((1 << INO_BITS) - 1))
     }
 }

@@ -50,7 +50,7 @@ pub enum TreeError {
 
 /// A name to invalidate in the kernel's cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Changed {
+pub(crate) struct Changed {
     /// The directory.
     pub parent: NodeId,
     /// The name in it; empty for the directory itself.
@@ -285,7 +285,7 @@ impl Table {
 
 /// The tree of one daemon. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Namespace(Arc<Tree>);
+pub(crate) struct Namespace(Arc<Tree>);
 
 #[derive(Debug)]
 struct Tree {
@@ -354,21 +354,21 @@ impl Namespace {
     }
 
     /// Returns the image at `path`.
-    pub fn get(&self, path: &str) -> Option<Arc<Instance>> {
+    pub(crate) fn get(&self, path: &str) -> Option<Arc<Instance>> {
         let table = self.table();
         let index = table.nodes.get(&table.find(&components(path).ok()?)?)?.mount?;
         table.mounts.get(&index).cloned()
     }
 
     /// Returns all images, sorted by mountpoint.
-    pub fn all(&self) -> Vec<Arc<Instance>> {
+    pub(crate) fn all(&self) -> Vec<Arc<Instance>> {
         let mut all: Vec<_> = self.table().mounts.values().cloned().collect();
         all.sort_by(|a, b| a.mountpoint().cmp(b.mountpoint()));
         all
     }
 
     /// Mounts `instance` at its mountpoint, creating the parent directories. Returns the entries to invalidate.
-    pub fn mount(&self, instance: Arc<Instance>) -> Result<Vec<Changed>, TreeError> {
+    pub(crate) fn mount(&self, instance: Arc<Instance>) -> Result<Vec<Changed>, TreeError> {
         let path = instance.mountpoint().to_owned();
         let path = components(&path)?;
         self.change(|table| {
@@ -445,7 +445,7 @@ impl Namespace {
     }
 
     /// Replaces the image at the mountpoint of `instance`, keeping the node ids.
-    pub fn replace(&self, instance: Arc<Instance>) -> Result<Arc<Instance>, TreeError> {
+    pub(crate) fn replace(&self, instance: Arc<Instance>) -> Result<Arc<Instance>, TreeError> {
         let path = instance.mountpoint().to_owned();
         let path = components(&path)?;
         self.change(|table| {
@@ -481,14 +481,6 @@ impl Namespace {
             Ok((table.mounts.insert(mount, instance), Vec::new()))
         });
         changed.is_ok()
-    }
-
-    /// Unmounts the image at `path`, and removes parent directories that become empty.
-    pub fn umount(&self, path: &str) -> Result<(Arc<Instance>, Vec<Changed>), TreeError> {
-        components(path)?;
-        self.get(path).ok_or(TreeError::Missing)?;
-        let (instance, changed) = self.remove(path)?;
-        Ok((instance.ok_or(TreeError::Missing)?, changed))
     }
 
     /// Unmounts the image at `path`, even a lost one. Returns its instance, if any, and the entries to invalidate.

@@ -49,7 +49,7 @@ pub struct Options {
 
 /// A FUSE connection that is being served.
 #[derive(Debug)]
-pub struct Session {
+pub(crate) struct Session {
     shared: Arc<Shared>,
     ended: watch::Receiver<bool>,
     noxattr: Option<Box<Self>>,
@@ -97,13 +97,13 @@ struct Shared {
 
 impl Session {
     /// Mounts and serves.
-    pub fn mount(options: Options, namespace: Namespace, runtime: Handle) -> io::Result<Self> {
+    pub(crate) fn mount(options: Options, namespace: Namespace, runtime: Handle) -> io::Result<Self> {
         let device = mount::attach(&options.mountpoint)?;
         Ok(Self::serve(device, options, namespace, runtime))
     }
 
     /// Serves an existing connection.
-    pub fn serve(device: File, options: Options, namespace: Namespace, runtime: Handle) -> Self {
+    pub(crate) fn serve(device: File, options: Options, namespace: Namespace, runtime: Handle) -> Self {
         Self::resume(Resumed::new(device), None, options, namespace, runtime)
     }
 
@@ -224,7 +224,7 @@ impl Session {
     }
 
     /// Waits until the filesystem is gone.
-    pub async fn ended(&self) {
+    pub(crate) async fn ended(&self) {
         self.connection_ended().await;
         // Containers may use the second connection after the mount was detached. One that is still there was aborted.
         if let Some(noxattr) = &self.noxattr
@@ -241,7 +241,7 @@ impl Session {
     }
 
     /// Returns the requests in progress on the first connection.
-    pub fn slots(&self) -> &Slots {
+    pub(crate) fn slots(&self) -> &Slots {
         &self.shared.slots
     }
 
@@ -262,13 +262,13 @@ impl Session {
     }
 
     /// Returns the directory of the FUSE mount.
-    pub fn mountpoint(&self) -> &Path {
+    pub(crate) fn mountpoint(&self) -> &Path {
         &self.shared.options.mountpoint
     }
 
     /// Sets the kernel's read-ahead, and makes the kernel cache the root's attributes. Must not be called on a FUSE
     /// thread, because it causes requests.
-    pub fn tune(&self) {
+    pub(crate) fn tune(&self) {
         self.both().for_each(Self::tune_connection);
     }
 
@@ -289,7 +289,7 @@ impl Session {
 
     /// Invalidates names in the kernel's cache. Must not be called on a FUSE thread or under a lock that those take:
     /// the kernel may first wait for a reply about the same directory.
-    pub fn invalidate(&self, changed: &[Changed]) {
+    pub(crate) fn invalidate(&self, changed: &[Changed]) {
         let messages: Vec<Vec<u8>> = changed.iter().map(invalidation).collect();
         let devices = Vec::from_iter(self.both().map(|session| &session.shared.device));
         if let Err(error) = own_mount::notify(&devices, &messages) {
@@ -298,7 +298,7 @@ impl Session {
     }
 
     /// Detaches the mount, and waits for requests in progress. After `timeout` it aborts them.
-    pub async fn umount(&self, timeout: Duration) {
+    pub(crate) async fn umount(&self, timeout: Duration) {
         let mountpoint = self.mountpoint();
         let mounts = Vec::from_iter(self.both().filter_map(|session| session.mount_entry().ok().flatten()));
         // This detaches the second mount too.

@@ -15,7 +15,7 @@ use crate::api::types::Inflight;
 
 /// One request in progress.
 #[derive(Debug, Default)]
-pub struct Slot {
+pub(crate) struct Slot {
     unique: AtomicU64,
     node: AtomicU64,
     opcode: AtomicU32,
@@ -82,7 +82,7 @@ impl Slot {
 
 /// The slots of a session, keyed by address. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Slots(Arc<Mutex<HashMap<usize, Arc<Slot>>>>);
+pub(crate) struct Slots(Arc<Mutex<HashMap<usize, Arc<Slot>>>>);
 
 impl Slots {
     pub(crate) fn add(&self, shared_slot: Option<SharedSlot>) -> Arc<Slot> {
@@ -104,7 +104,7 @@ impl Slots {
     }
 
     /// Returns the requests in progress.
-    pub fn inflight(&self) -> Vec<Inflight> {
+    pub(crate) fn inflight(&self) -> Vec<Inflight> {
         let busy = |slot: &Arc<Slot>| {
             let unique = slot.unique.load(Ordering::Acquire);
             (unique != 0).then(|| Inflight {

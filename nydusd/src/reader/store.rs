@@ -19,7 +19,7 @@ const UNVERIFIED: &str =
 
 /// Read settings of one image.
 #[derive(Debug, Clone)]
-pub struct Options {
+pub(crate) struct Options {
     /// Timeout of a read. A grace of 2 %, at most 0.5 s, lets a route with the same deadline report its error.
     pub deadline: Duration,
     /// Chunks to fetch ahead of a sequential reader.
@@ -40,28 +40,12 @@ impl Default for Options {
 
 /// A cache directory, with the settings, counters and prefetcher of one image. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Store {
+pub(crate) struct Store {
     pub(crate) context: FetchContext,
     pub(crate) prefetcher: Arc<Prefetcher>,
 }
 
 impl Store {
-    /// Opens or creates a cache directory; requests run on `runtime`. On a full, read-only or failing disk, blobs are
-    /// read through memory.
-    pub fn open(dir: impl Into<PathBuf>, runtime: Handle) -> Result<Self, CacheError> {
-        Self::on_disk(dir.into(), true, runtime, Jobs::default())
-    }
-
-    /// Like [`Store::open`], but chunks are not checked against their digests: any source can change an image.
-    pub fn unverified(dir: impl Into<PathBuf>, runtime: Handle) -> Result<Self, CacheError> {
-        Self::on_disk(dir.into(), false, runtime, Jobs::default())
-    }
-
-    /// Creates a store that keeps only the last few chunks, in memory.
-    pub fn without_files(verify: bool, runtime: Handle) -> Self {
-        Self::in_memory(verify, runtime, Jobs::default())
-    }
-
     pub(crate) fn on_disk(dir: PathBuf, verify: bool, runtime: Handle, jobs: Jobs) -> Result<Self, CacheError> {
         if !verify {
             tracing::warn!(dir = %dir.display(), "{UNVERIFIED}");
@@ -105,7 +89,7 @@ impl Store {
     }
 
     /// Returns a store for another image, which shares the directory and the fetch queues.
-    pub fn image(
+    pub(crate) fn image(
         &self,
         Options {
             deadline,
@@ -130,22 +114,27 @@ impl Store {
     }
 
     /// Returns whether chunks are checked against their digests.
-    pub fn verifies(&self) -> bool {
+    pub(crate) fn verifies(&self) -> bool {
         self.context.dir.verifies()
     }
 
     /// Returns the cache directory; empty without one.
-    pub fn dir(&self) -> &Path {
+    pub(crate) fn dir(&self) -> &Path {
         self.context.dir.path().unwrap_or(Path::new(""))
     }
 
     /// Returns the image's counters.
-    pub fn counters(&self) -> &Arc<Counters> {
+    pub(crate) fn counters(&self) -> &Arc<Counters> {
         &self.context.counters
     }
 
     /// Opens one of the image's blobs, without connecting to its source.
-    pub fn blob(&self, info: &BlobInfo, table: impl Into<Table>, route: Route) -> Result<Arc<BlobReader>, CacheError> {
+    pub(crate) fn blob(
+        &self,
+        info: &BlobInfo,
+        table: impl Into<Table>,
+        route: Route,
+    ) -> Result<Arc<BlobReader>, CacheError> {
         self.blob_from(info, table.into(), Arc::new(route))
     }
 
@@ -165,7 +154,7 @@ impl Store {
     }
 
     /// Syncs the cache, so that the next process need not verify it. Blocks.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.context.dir.close();
     }
 }

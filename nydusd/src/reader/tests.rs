@@ -189,9 +189,13 @@ fn exact() -> Options {
     }
 }
 
+fn verified(dir: &Path, runtime: Handle) -> Result<Store, CacheError> {
+    Store::on_disk(dir.into(), true, runtime, Default::default())
+}
+
 impl Fixture {
     fn new(dir: &Path, options: Options, fake: Fake) -> Self {
-        Self::over(Store::open, dir, options, fake)
+        Self::over(verified, dir, options, fake)
     }
 
     fn over<'d>(

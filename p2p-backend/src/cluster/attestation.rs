@@ -35,7 +35,7 @@ impl SignedAttestation {
     }
 
     /// Whether the signature is valid for this piece.
-    pub fn holds(&self, object: &Digest, piece: u32) -> bool {
+    pub(crate) fn holds(&self, object: &Digest, piece: u32) -> bool {
         self.signature.is_by(&self.by, &text(object, piece, &self.sum))
     }
 }

@@ -160,7 +160,7 @@ impl Default for Config {
 
 impl Config {
     /// Validates the values; an error has the key and the reason.
-    pub fn check(&self) -> Result<(), (&'static str, String)> {
+    pub(crate) fn check(&self) -> Result<(), (&'static str, String)> {
         if !self.cluster_key_file.is_absolute() {
             let path = self.cluster_key_file.display();
             return Err(("swarm.cluster_key_file", format!("`{path}` is not an absolute path")));
@@ -281,7 +281,7 @@ impl Config {
 
 impl Config {
     /// Returns the scheduler's configuration; `registries` are those that may be read.
-    pub fn decisions(&self, registries: Vec<String>) -> nydus_scheduler::Config {
+    pub(crate) fn decisions(&self, registries: Vec<String>) -> nydus_scheduler::Config {
         nydus_scheduler::Config {
             window: self.window,
             node_window: self.node_window,

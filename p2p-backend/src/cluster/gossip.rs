@@ -68,7 +68,7 @@ struct Topics {
 
 /// The recipients of a broadcast.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Audience {
+pub(crate) enum Audience {
     /// All members, or in a large cluster those of this node's zone.
     Near,
     /// All members, however many there are.

@@ -207,7 +207,7 @@ impl Identity {
     }
 
     /// Checks that [`Identity::take_up`] can read the existing file; changes nothing. Blocks.
-    pub fn check(data_dir: &Path) -> Result<(), IdentityError> {
+    pub(crate) fn check(data_dir: &Path) -> Result<(), IdentityError> {
         read(&data_dir.join("identity")).map(drop)
     }
 
@@ -237,12 +237,12 @@ impl Identity {
     }
 
     /// Returns the boot counter.
-    pub fn boot(&self) -> u32 {
+    pub(crate) fn boot(&self) -> u32 {
         self.boot.load(Ordering::Relaxed)
     }
 
     /// Returns the cache generation.
-    pub fn generation(&self) -> u64 {
+    pub(crate) fn generation(&self) -> u64 {
         self.generation
     }
 

@@ -54,7 +54,7 @@ pub enum KeyError {
 
 /// Identifies a key without revealing it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Fingerprint(pub [u8; 4]);
+pub(crate) struct Fingerprint(pub [u8; 4]);
 
 impl fmt::Display for Fingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -70,14 +70,14 @@ impl fmt::Debug for Fingerprint {
 
 /// One cluster key.
 #[derive(Clone)]
-pub struct ClusterKey {
+pub(crate) struct ClusterKey {
     secret: [u8; 32],
     fingerprint: Fingerprint,
 }
 
 impl ClusterKey {
     /// Returns the key of these bytes.
-    pub fn new(secret: [u8; 32]) -> Self {
+    pub(crate) fn new(secret: [u8; 32]) -> Self {
         let hash = blake3::derive_key("shoal swarm: fingerprint of a cluster key, version 1", &secret);
         Self {
             secret,
@@ -86,7 +86,7 @@ impl ClusterKey {
     }
 
     /// Returns the fingerprint, which is safe to log.
-    pub fn fingerprint(&self) -> Fingerprint {
+    pub(crate) fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
 
@@ -104,11 +104,11 @@ impl fmt::Debug for ClusterKey {
 
 /// The keys that are accepted.
 #[derive(Debug, Clone)]
-pub struct ClusterKeys(Vec<ClusterKey>);
+pub(crate) struct ClusterKeys(Vec<ClusterKey>);
 
 impl ClusterKeys {
     /// Reads the file. Blocks.
-    pub fn read(path: &Path) -> Result<Self, KeyError> {
+    pub(crate) fn read(path: &Path) -> Result<Self, KeyError> {
         let failed = |source| KeyError::Io {
             path: path.to_owned(),
             source,
@@ -146,12 +146,12 @@ impl ClusterKeys {
     }
 
     /// Returns the key that this node authenticates with.
-    pub fn own(&self) -> &ClusterKey {
+    pub(crate) fn own(&self) -> &ClusterKey {
         &self.0[0]
     }
 
     /// Returns the accepted key with this fingerprint.
-    pub fn find(&self, fingerprint: Fingerprint) -> Option<&ClusterKey> {
+    pub(crate) fn find(&self, fingerprint: Fingerprint) -> Option<&ClusterKey> {
         self.0.iter().find(|key| key.fingerprint == fingerprint)
     }
 }

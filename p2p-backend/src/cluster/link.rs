@@ -39,7 +39,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// Why a peer connection cannot be established.
 #[derive(Debug, thiserror::Error)]
-pub enum LinkError {
+pub(crate) enum LinkError {
     /// The port is closed or filtered.
     #[error("peer unreachable: {0}; check that nydus-p2p runs there and that its swarm.listen port is open for TCP")]
     Connect(io::Error),

@@ -13,7 +13,7 @@ pub(super) const MAX_ZONE_LEN: usize = 63;
 
 /// A member's life cycle state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+pub(crate) enum Standing {
     /// Its address is not confirmed by a dial-back yet: it sends requests but receives none.
     Joining,
     /// Serving requests.
@@ -24,7 +24,7 @@ pub enum Standing {
 
 /// A member. Of two records for one peer, the newer wins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub(crate) struct Member {
     peer: [u8; 32],
     /// TCP for requests and pieces, UDP on the same port for membership.
     pub address: SocketAddr,
@@ -43,11 +43,11 @@ pub struct Member {
 }
 
 /// The live members, including this node, sorted by peer id.
-pub type Table = Arc<Vec<Member>>;
+pub(crate) type Table = Arc<Vec<Member>>;
 
 impl Member {
     /// Returns the first revision of the record for `peer`.
-    pub fn new(peer: Peer, address: SocketAddr, zone: &str, boot: u32, generation: u64) -> Self {
+    pub(crate) fn new(peer: Peer, address: SocketAddr, zone: &str, boot: u32, generation: u64) -> Self {
         Self {
             peer: peer.0,
             address,
@@ -61,7 +61,7 @@ impl Member {
     }
 
     /// Returns the peer id.
-    pub fn peer(&self) -> Peer {
+    pub(crate) fn peer(&self) -> Peer {
         Peer(self.peer)
     }
 

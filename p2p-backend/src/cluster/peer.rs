@@ -18,7 +18,7 @@ impl fmt::Debug for Signature {
 
 impl Signature {
     /// Whether this is `peer`'s signature of `text`.
-    pub fn is_by(&self, peer: &Peer, text: &[u8]) -> bool {
+    pub(crate) fn is_by(&self, peer: &Peer, text: &[u8]) -> bool {
         let key = ring::signature::UnparsedPublicKey::new(&ring::signature::ED25519, &peer.0);
         key.verify(text, &self.0).is_ok()
     }

@@ -28,7 +28,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Why a request to a peer failed.
 #[derive(Debug, thiserror::Error)]
-pub enum RequestError {
+pub(crate) enum RequestError {
     /// Connecting failed.
     #[error(transparent)]
     Link(#[from] LinkError),
@@ -88,7 +88,7 @@ pub(super) struct Pool {
 
 /// A response; [`Answer::next`] reads its body.
 #[derive(Debug)]
-pub struct Answer {
+pub(crate) struct Answer {
     body: Incoming,
     checkout: Option<Checkout>,
 }
@@ -104,7 +104,7 @@ struct Checkout {
 
 impl Answer {
     /// Returns the next bytes of the body, or none at its end. Dropping it earlier closes the connection.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, RequestError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, RequestError> {
         while let Some(frame) = self.body.frame().await {
             if let Ok(bytes) = frame?.into_data() {
                 return Ok(Some(bytes));

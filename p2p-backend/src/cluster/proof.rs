@@ -37,7 +37,7 @@ enum Status {
 
 /// Why the membership handshake failed.
 #[derive(Debug, thiserror::Error)]
-pub enum ProofError {
+pub(crate) enum ProofError {
     /// The connection broke.
     #[error("connection lost during the membership handshake: {0}; if it persists, compare `swarm.tls` on both nodes")]
     Io(#[from] io::Error),

@@ -56,7 +56,7 @@ pub enum Record {
 
 /// Why a body is malformed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum RecordError {
+pub(crate) enum RecordError {
     /// Unknown record kind.
     #[error("unknown record kind {0}")]
     Kind(u8),
@@ -98,7 +98,7 @@ impl Record {
 
 /// Reads records from the parts of a body.
 #[derive(Debug, Default)]
-pub struct Records {
+pub(crate) struct Records {
     buffer: BytesMut,
     part: Bytes,
     /// Remaining bytes of the current piece.
@@ -107,18 +107,18 @@ pub struct Records {
 
 impl Records {
     /// Adds the next part of the body. The previous part must have been [read](Self::read) to its end.
-    pub fn push(&mut self, part: Bytes) {
+    pub(crate) fn push(&mut self, part: Bytes) {
         debug_assert!(self.part.is_empty(), "a part is read before the next one is pushed");
         self.part = part;
     }
 
     /// Whether the body may end here.
-    pub fn is_between(&self) -> bool {
+    pub(crate) fn is_between(&self) -> bool {
         self.left == 0 && self.buffer.is_empty() && self.part.is_empty()
     }
 
     /// Returns the next record, or `None` until the next part of the response body has arrived.
-    pub fn read(&mut self) -> Result<Option<Record>, RecordError> {
+    pub(crate) fn read(&mut self) -> Result<Option<Record>, RecordError> {
         // The data of a piece follows its header unframed, and is passed on without a copy.
         if self.left > 0 {
             let take = self.part.len().min(self.left as usize);

@@ -110,7 +110,7 @@ async fn nodes_join_through_seed_and_exchange_requests() {
     }
     let to = third.own();
     let whole = async |body: &'static [u8]| {
-        let mut answer = second.request(&to, Bytes::from_static(body)).await?;
+        let mut answer = second.request(&to, Bytes::from_static(body), &|| ()).await?;
         answer.whole(1000).await
     };
     for _ in 0..3 {
@@ -131,7 +131,11 @@ async fn nodes_join_through_seed_and_exchange_requests() {
     assert!(whole(b"and again").await.is_ok());
     // The address belongs to a different peer.
     let other = Member::new(first.identity.peer(), to.address, "", 1, 1);
-    let refused = second.request(&other, Bytes::new()).await.unwrap_err().to_string();
+    let refused = second
+        .request(&other, Bytes::new(), &|| ())
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(refused.contains(&first.identity.peer().to_string()), "{refused}");
 
     let gone = third.identity.peer();
@@ -186,7 +190,7 @@ async fn new_requester_can_be_introduced() {
     let new = joiner.identity.peer();
     assert!(home.introduction(&[new]).is_none(), "its address is unknown");
     joiner
-        .request(&home.own(), Bytes::from_static(b"what have you"))
+        .request(&home.own(), Bytes::from_static(b"what have you"), &|| ())
         .await
         .unwrap()
         .whole(1000)
@@ -205,7 +209,7 @@ async fn new_requester_can_be_introduced() {
         .find(|member| member.peer() == new)
         .cloned()
         .expect("it is in the list");
-    assert!(third.request(&to, Bytes::from_static(b"and you")).await.is_ok());
+    assert!(third.request(&to, Bytes::from_static(b"and you"), &|| ()).await.is_ok());
     assert!(third.introduce(b"malformed").await.is_empty());
 }
 

@@ -134,7 +134,7 @@ impl Requester {
             };
             // The callback reports the steps of a handshake, which the scheduler takes as signs of life.
             let end = match node
-                .request_with(&member, message.into(), &|| own.driver.connecting(outgoing))
+                .request(&member, message.into(), &|| own.driver.connecting(outgoing))
                 .await
             {
                 Ok(answer) => receiver.receive(answer).await,

@@ -33,9 +33,9 @@ pub mod features {
     /// The builder supports tar headers and tables of contents.
     pub const CAP_TAR_TOC: u32 = 0x4000_0000;
     /// Never on disk in v6.
-    pub const V5_WITHOUT_EXTENDED_TABLE: u32 = 0x8000_0000;
+    pub(crate) const V5_WITHOUT_EXTENDED_TABLE: u32 = 0x8000_0000;
     /// Incompatible features: a reader must reject those that it does not know.
-    pub const MUST_KNOW: u32 = 0xf000;
+    pub(crate) const MUST_KNOW: u32 = 0xf000;
 }
 
 use zerocopy::little_endian::{U32, U64};

@@ -14,10 +14,10 @@ use crate::codec;
 use crate::error::{DecodeError, FormatError, invalid};
 
 /// Size of a tar header.
-pub const HEADER_SIZE: u64 = 512;
+pub(crate) const HEADER_SIZE: u64 = 512;
 
 /// Returns the tar header that follows `size` bytes of `section`.
-pub fn tar_header(section: Section, size: u64) -> [u8; 512] {
+pub(crate) fn tar_header(section: Section, size: u64) -> [u8; 512] {
     let mut header = [0; 512];
     let name = section.name().as_bytes();
     header[..name.len()].copy_from_slice(name);

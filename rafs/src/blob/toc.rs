@@ -46,7 +46,7 @@ impl Section {
     ];
 
     /// Returns the section's name in tar headers and tables of contents.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Data => "image.blob",
             Self::Table => "blob.meta",
@@ -58,7 +58,7 @@ impl Section {
     }
 
     /// Returns the section of this name.
-    pub fn from_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|section| section.name() == name)
     }
 }
@@ -143,7 +143,7 @@ impl Toc {
     }
 
     /// Writes the table, without the tar header that follows it.
-    pub fn to_bytes(&self) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(128 * self.entries.len());
         for entry in &self.entries {
             let mut name = [0; 16];

@@ -32,7 +32,7 @@ const AUTHORITY_INDEX: usize = 1;
 
 /// A client connection whose `:authority` headers are sanitized.
 #[derive(Debug)]
-pub struct Connection {
+pub(crate) struct Connection {
     inner: UnixStream,
     frames: FrameParser,
     output: VecDeque<u8>,
@@ -40,7 +40,7 @@ pub struct Connection {
 
 impl Connection {
     /// Wraps an accepted connection.
-    pub fn new(inner: UnixStream) -> Self {
+    pub(crate) fn new(inner: UnixStream) -> Self {
         Self {
             inner,
             frames: FrameParser::default(),

@@ -27,14 +27,14 @@ type Result<T> = std::result::Result<T, SnapshotError>;
 
 /// The service.
 #[derive(Debug, Clone)]
-pub struct Service {
+pub(crate) struct Service {
     snapshots: Snapshots,
     metrics: Arc<Metrics>,
 }
 
 impl Service {
     /// Serves `snapshots`.
-    pub fn new(snapshots: Snapshots, metrics: Arc<Metrics>) -> Self {
+    pub(crate) fn new(snapshots: Snapshots, metrics: Arc<Metrics>) -> Self {
         Self { snapshots, metrics }
     }
 

@@ -102,7 +102,7 @@ struct Auth {
 
 /// The image service of CRI v1, or of v1alpha2 if `ALPHA`. The fields used here are the same in both.
 #[derive(Debug, Clone)]
-pub struct ImageService<const ALPHA: bool> {
+pub(crate) struct ImageService<const ALPHA: bool> {
     containerd: Channel,
     keychain: Keychain,
     sizes: Option<Arc<ImageSizes>>,
@@ -120,7 +120,7 @@ impl NamedService for ImageService<true> {
 
 impl<const ALPHA: bool> ImageService<ALPHA> {
     /// Forwards calls to containerd's `socket`, and connects at the first call.
-    pub fn new(socket: PathBuf, keychain: Keychain) -> Self {
+    pub(crate) fn new(socket: PathBuf, keychain: Keychain) -> Self {
         let connector = tower::service_fn(move |_: Uri| tokio::net::UnixStream::connect(socket.clone()));
         let containerd = Endpoint::from_static("http://containerd").connect_with_connector_lazy(connector);
         Self {

@@ -25,7 +25,7 @@ const BOUNDS: [f64; 10] = [1.0, 5.0, 10.0, 50.0, 100.0, 500.0, 1_000.0, 5_000.0,
 
 /// An operation whose duration is recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Operation {
+pub(crate) enum Operation {
     /// Prepare and View.
     Prepare,
     /// Mounts.
@@ -52,7 +52,7 @@ impl Operation {
 
 /// The metrics that accumulate between scrapes.
 #[derive(Debug)]
-pub struct Metrics {
+pub(crate) struct Metrics {
     started: Instant,
     /// The wrapper keeps this public type unwind-safe: the library's locks do not poison.
     durations: AssertUnwindSafe<Family<Label, Histogram>>,
@@ -79,19 +79,14 @@ impl Default for Metrics {
 
 impl Metrics {
     /// Records the duration of an operation.
-    pub fn took(&self, operation: Operation, duration: Duration) {
+    pub(crate) fn took(&self, operation: Operation, duration: Duration) {
         self.durations
             .get_or_create(&operation.label())
             .observe(duration.as_secs_f64() * 1_000.0);
     }
 
     /// Returns all metrics as OpenMetrics text.
-    pub fn text(&self, daemons: &[Report], cache: &Cache, process: Usage) -> String {
-        self.text_with(daemons, &[], &[], &BTreeMap::new(), cache, process)
-    }
-
-    /// Like [`Self::text`], with the cache counters of each daemon, the failed reads and the complete images.
-    pub(super) fn text_with(
+    pub(super) fn text(
         &self,
         daemons: &[Report],
         counters: &[(String, FullCacheReport)],
@@ -272,7 +267,7 @@ fn register_cache(registry: &mut Registry, reports: &[(String, FullCacheReport)]
 
 /// The resource usage of a process.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Usage {
+pub(crate) struct Usage {
     /// Resident memory, KiB.
     pub memory_kb: u64,
     /// Threads.
@@ -283,7 +278,7 @@ pub struct Usage {
 
 impl Usage {
     /// Reads the usage of a process ID or `self` from `/proc`. Unreadable values are 0.
-    pub fn of(process: &str) -> Self {
+    pub(crate) fn of(process: &str) -> Self {
         let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
         let field = |name: &str| {
             let rest = status.lines().find_map(|line| line.strip_prefix(name))?;
@@ -316,7 +311,14 @@ mod tests {
             mountpoint: path,
             images: vec![1, 2],
         };
-        let text = metrics.text(&[daemon], &Cache::new("/nonexistent".into(), true), Usage::of("self"));
+        let text = metrics.text(
+            &[daemon],
+            &[],
+            &[],
+            &BTreeMap::new(),
+            &Cache::new("/nonexistent".into(), true),
+            Usage::of("self"),
+        );
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             let (name, value) = line.rsplit_once(' ').expect("two words");
             assert!(!name.is_empty());

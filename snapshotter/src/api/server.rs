@@ -15,7 +15,7 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A socket cannot be bound.
 #[derive(Debug, thiserror::Error)]
-pub enum BindError {
+pub(crate) enum BindError {
     /// The path is another kind of file.
     #[error("{} exists and is not a socket: remove it or choose another address", .0.display())]
     NotASocket(PathBuf),
@@ -43,7 +43,7 @@ pub struct SocketOwner {
 }
 
 /// Listens on `path`. Creates its directory and replaces a stale socket.
-pub async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindError> {
+pub(crate) async fn bind(path: &Path, owner: SocketOwner) -> Result<UnixListener, BindError> {
     let failed = |source| BindError::Io {
         path: path.to_path_buf(),
         source,
@@ -100,7 +100,7 @@ async fn remove_stale_socket(path: &Path) -> Result<(), BindError> {
 ///
 /// # Errors
 /// If sockets were passed only for other paths.
-pub fn activated_listener(
+pub(crate) fn activated_listener(
     path: &Path,
     sockets: Vec<std::os::unix::net::UnixListener>,
 ) -> io::Result<Option<UnixListener>> {
@@ -162,7 +162,7 @@ pub(crate) async fn serve_metrics(listener: TcpListener, address: String, router
 ///
 /// # Errors
 /// If the address is invalid or unavailable.
-pub async fn bind_tcp(address: &str) -> io::Result<TcpListener> {
+pub(crate) async fn bind_tcp(address: &str) -> io::Result<TcpListener> {
     let Some(port) = address.strip_prefix(':') else {
         return TcpListener::bind(address).await;
     };

@@ -26,7 +26,7 @@ use crate::status::SnapshotError;
 
 /// The state that the handlers read.
 #[derive(Debug, Clone)]
-pub struct Sources {
+pub(crate) struct Sources {
     /// The daemons.
     pub daemons: Daemons,
     /// The snapshot database.
@@ -40,7 +40,7 @@ pub struct Sources {
 }
 
 /// Serves `GET /v1/metrics`.
-pub fn metrics(sources: Sources) -> Router {
+pub(crate) fn metrics(sources: Sources) -> Router {
     Router::new()
         .route("/v1/metrics", get(show_metrics))
         .with_state(sources)
@@ -48,7 +48,7 @@ pub fn metrics(sources: Sources) -> Router {
 
 /// Serves `GET /api/v1/daemons`, `PUT /api/v1/daemons/upgrade`, `GET /api/v1/images` and the metrics. The rest of
 /// upstream's API returns 501.
-pub fn system(sources: Sources) -> Router {
+pub(crate) fn system(sources: Sources) -> Router {
     Router::new()
         .route("/api/v1/daemons", get(show_daemons))
         .route("/api/v1/daemons/upgrade", put(upgrade))
@@ -60,7 +60,7 @@ pub fn system(sources: Sources) -> Router {
 
 /// Serves `GET /api/v1/daemons/ID/backend` and the routes below it. The responses contain credentials, so this must not
 /// use the system API's socket, which other users may own.
-pub fn private(daemons: Daemons) -> Router {
+pub(crate) fn private(daemons: Daemons) -> Router {
     Router::new()
         .route("/api/v1/daemons/{id}/backend", get(show_backend))
         .route("/api/v1/daemons/{id}/backend/alternatives", get(show_alternatives))
@@ -199,7 +199,7 @@ async fn show_metrics(State(sources): State<Sources>) -> Response {
                 tracing::warn!(error = error.full_text(), "cannot name the complete images");
                 Default::default()
             });
-        sources.metrics.text_with(
+        sources.metrics.text(
             &sources.daemons.report(),
             &counters,
             &failures,

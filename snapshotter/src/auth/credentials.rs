@@ -119,19 +119,6 @@ pub(super) fn lookup_with_timeout(
     })
 }
 
-/// Returns the first credential that is not in `refused`: from `pulls` in order, then from Docker's current
-/// configuration.
-///
-/// May block on a credential helper.
-pub fn find_other(pulls: &[PullSecret], registry: &str, refused: &[ResolvedCredential]) -> Option<ResolvedCredential> {
-    let fresh = |found: &ResolvedCredential| !refused.contains(found);
-    pulls
-        .iter()
-        .map(ResolvedCredential::from)
-        .find(fresh)
-        .or_else(|| from_docker(registry).filter(fresh))
-}
-
 fn from_docker(registry: &str) -> Option<ResolvedCredential> {
     ask_docker(registry).found.pop()
 }
@@ -225,17 +212,5 @@ mod tests {
         // After the helper has exited, lookups run again.
         nydus_test_support::wait::until("a lookup", || lookup_with_timeout("hangs.example", forever, quick))
             .expect("in time");
-    }
-
-    #[test]
-    fn rejected_credentials_are_skipped() {
-        let pulls = [named("new"), named("old")];
-        let [new, old] = [ResolvedCredential::from(&pulls[0]), ResolvedCredential::from(&pulls[1])];
-        assert_eq!(find_other(&pulls, "r.invalid", &[]), Some(new.clone()));
-        assert_eq!(
-            find_other(&pulls, "r.invalid", std::slice::from_ref(&new)),
-            Some(old.clone())
-        );
-        assert_eq!(find_other(&pulls, "r.invalid", &[new, old]), None);
     }
 }

@@ -261,7 +261,7 @@ impl Keychain {
     }
 
     /// Returns the latest stored secret for the repository of `image`.
-    pub fn find(&self, image: &Reference) -> Option<PullSecret> {
+    pub(crate) fn find(&self, image: &Reference) -> Option<PullSecret> {
         self.stored(image)
             .into_iter()
             .find(|secret| *secret != PullSecret::ANONYMOUS)

@@ -123,15 +123,6 @@ impl Providers {
         }
     }
 
-    /// Like [`Self::new`], but fails unless the configuration has a valid provider.
-    pub fn load(file: &Path, programs: &Path) -> Result<Self, ProvidersError> {
-        let Configuration { providers, problems } = Configuration::read(file);
-        match problems.into_iter().next() {
-            Some(problem) if providers.is_empty() => Err(problem),
-            _ => Ok(Self::new(file, programs)),
-        }
-    }
-
     /// Whether a provider of `image` takes a service account's token.
     pub fn takes_token(&self, image: &Reference) -> bool {
         self.unrenewable().contains(image)
@@ -164,7 +155,7 @@ impl Providers {
     }
 
     /// Returns the credential for an image, `host/repository` with an optional suffix. Blocks while providers run.
-    pub fn find(&self, image: &str) -> Option<ResolvedCredential> {
+    pub(crate) fn find(&self, image: &str) -> Option<ResolvedCredential> {
         let accounts = |provider: Provider| {
             self.cached(&provider, image)
                 .or_else(|| self.ask(&provider, image))
@@ -534,7 +525,7 @@ mod tests {
         );
         std::fs::write(&program, script).expect("written");
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).expect("made executable");
-        let providers = Providers::load(&file, dir.path()).expect("good");
+        let providers = Providers::new(&file, dir.path());
         let wanted = Some(ResolvedCredential::Basic {
             user: "get-me".into(),
             password: "p".into(),
@@ -557,7 +548,7 @@ mod tests {
             ("{name: WHO, value: me}", "WHO=hunter2", "line 12"),
         ] {
             std::fs::write(&file, text.replace(from, to)).expect("written");
-            let error = Providers::load(&file, dir.path()).expect_err("it is wrong").to_string();
+            let error = Configuration::read(&file).problems[0].to_string();
             assert!(
                 error.contains(named) && error.contains("config.yaml") && !error.contains("hunter2"),
                 "{error}"

@@ -23,7 +23,7 @@ const V6_BLOCK_SIZE: u64 = 4096;
 
 /// A snapshot has no mountable bootstrap.
 #[derive(Debug, thiserror::Error)]
-pub enum BootstrapError {
+pub(crate) enum BootstrapError {
     /// The file does not exist.
     #[error(
         "there is neither image/image.boot nor image.boot in {}: remove the image and pull it again",
@@ -53,7 +53,7 @@ pub enum BootstrapError {
 
 /// A bootstrap that passed the checks.
 #[derive(Debug)]
-pub struct BootstrapFile {
+pub(crate) struct BootstrapFile {
     /// The file.
     pub path: PathBuf,
     /// The IDs of its blobs; `None` if they cannot be parsed.
@@ -63,7 +63,7 @@ pub struct BootstrapFile {
 /// Finds the bootstrap in `upper`, the directory of a bootstrap snapshot.
 ///
 /// A committed snapshot is immutable, so the file can be incomplete only after a power cut.
-pub fn find(upper: &Path) -> Result<BootstrapFile, BootstrapError> {
+pub(crate) fn find(upper: &Path) -> Result<BootstrapFile, BootstrapError> {
     let path = locate(upper)?;
     Ok(BootstrapFile {
         blobs: blobs(&path)?,

@@ -10,7 +10,7 @@ use crate::status::SnapshotError;
 
 /// An image cannot be mounted.
 #[derive(Debug, thiserror::Error)]
-pub enum ServeError {
+pub(crate) enum ServeError {
     /// The snapshot has no mountable bootstrap.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),

@@ -25,12 +25,12 @@ impl Process {
     }
 
     /// Returns the process ID.
-    pub fn pid(&self) -> i32 {
+    pub(crate) fn pid(&self) -> i32 {
         self.pid
     }
 
     /// Whether the process is running. A zombie is not.
-    pub fn alive(&self) -> bool {
+    pub(crate) fn alive(&self) -> bool {
         read_stat(self.pid).is_some_and(|(state, started)| started == self.started && !has_exited(state))
     }
 }

@@ -253,7 +253,7 @@ pub fn has_unscoped_credential(template: &Template) -> bool {
 }
 
 /// Writes a credential into the backend section.
-pub fn set_credential(template: &mut Template, found: &ResolvedCredential) {
+pub(crate) fn set_credential(template: &mut Template, found: &ResolvedCredential) {
     match found {
         ResolvedCredential::Basic { user, password } => {
             template.remove_backend("registry_token");
@@ -276,7 +276,7 @@ pub fn credential(template: &Template) -> Option<ResolvedCredential> {
 }
 
 /// Writes a configuration file that only its owner can read.
-pub fn write(path: &Path, text: &str) -> Result<(), ConfigureError> {
+pub(crate) fn write(path: &Path, text: &str) -> Result<(), ConfigureError> {
     layout::replace_file(path, text).map_err(|source| ConfigureError::Io {
         path: path.to_path_buf(),
         source,

@@ -33,7 +33,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 type ProbeResult = Shared<BoxFuture<'static, bool>>;
 
 /// Probes registries for TLS, and caches the results.
-pub struct TlsProbe {
+pub(crate) struct TlsProbe {
     /// False if the template allows plain HTTP or uses a proxy.
     enabled: bool,
     mirrors: Vec<Mirror>,
@@ -53,7 +53,7 @@ impl fmt::Debug for TlsProbe {
 impl TlsProbe {
     /// Creates a probe that detects registries without TLS. It is disabled if `template` allows plain HTTP or uses a
     /// proxy.
-    pub fn new(template: &Template, skip_verify: bool) -> Self {
+    pub(crate) fn new(template: &Template, skip_verify: bool) -> Self {
         let text = |key: &str| {
             template
                 .backend(key)
@@ -84,7 +84,7 @@ impl TlsProbe {
     }
 
     /// Starts to probe the registry of an image, and returns its host and the pending result.
-    pub fn ask(&self, image: &str) -> Option<(String, ProbeResult)> {
+    pub(crate) fn ask(&self, image: &str) -> Option<(String, ProbeResult)> {
         let reference: Reference = image.parse().ok().filter(|_| self.enabled)?;
         let host = reference.host().to_owned();
         if hosts::of_node().is_some_and(|hosts| hosts.of(&host) != [Host::default()]) {
@@ -101,7 +101,7 @@ impl TlsProbe {
     }
 
     /// Returns the reason if the image with these labels is unreadable for lack of TLS.
-    pub async fn refuses(&self, labels: &Labels) -> Option<String> {
+    pub(crate) async fn refuses(&self, labels: &Labels) -> Option<String> {
         let image = labels
             .get(labels::IMAGE_REF)
             .or_else(|| labels.get(labels::STARGZ_REF))?;

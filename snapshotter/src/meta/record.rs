@@ -10,7 +10,7 @@ use crate::usage::Usage;
 /// The kind of a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Kind {
+pub(crate) enum Kind {
     /// Read-only.
     View,
     /// Writable.
@@ -21,7 +21,7 @@ pub enum Kind {
 
 impl Kind {
     /// Returns the name used in containerd's filters.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::View => "view",
             Self::Active => "active",
@@ -32,7 +32,7 @@ impl Kind {
 
 /// One snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub(crate) struct Record {
     /// The ID, which also names the directory.
     pub id: u64,
     /// The kind.
@@ -51,12 +51,12 @@ pub struct Record {
 
 impl Record {
     /// Returns the time of the creation or commit.
-    pub fn created_at(&self) -> SystemTime {
+    pub(crate) fn created_at(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_nanos(self.created)
     }
 
     /// Returns the time of the last update.
-    pub fn updated_at(&self) -> SystemTime {
+    pub(crate) fn updated_at(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_nanos(self.updated)
     }
 }
@@ -71,7 +71,7 @@ pub(crate) fn chain_id<'r>(key: &'r str, record: &'r Record) -> &'r str {
 
 /// A committed snapshot below another.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ancestor {
+pub(crate) struct Ancestor {
     /// Its ID.
     pub id: u64,
     /// The kind of layer.
@@ -81,7 +81,7 @@ pub struct Ancestor {
 /// The progress of an image's mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Stage {
+pub(crate) enum Stage {
     /// Requested; nydusd may or may not have mounted it.
     Intended,
     /// nydusd confirmed the mount.
@@ -90,7 +90,7 @@ pub enum Stage {
 
 /// An image that nydusd mounts, or is about to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Instance {
+pub(crate) struct Instance {
     /// The bootstrap snapshot.
     pub id: u64,
     /// Name of the daemon that serves it.
@@ -101,15 +101,4 @@ pub struct Instance {
     pub blobs: Option<Vec<String>>,
     /// The progress of the mount.
     pub stage: Stage,
-}
-
-/// A consistent copy of the database.
-#[derive(Debug, Default)]
-pub struct Frozen {
-    /// All snapshots.
-    pub records: Vec<Record>,
-    /// All images.
-    pub instances: Vec<Instance>,
-    /// Blobs of removed snapshots and images. Others may still use them.
-    pub garbage: Vec<String>,
 }

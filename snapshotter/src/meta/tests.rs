@@ -262,16 +262,10 @@ fn instance_needs_snapshot_and_leaves_garbage() {
     meta.set_instance(&instance).expect("recorded");
     assert_eq!(meta.instance(record.id).expect("read"), Some(instance.clone()));
     meta.forget_instance(record.id).expect("forgotten");
-    meta.frozen(|frozen| {
-        assert_eq!(frozen.garbage, ["b"]);
-        vec!["b".to_owned()]
-    })
-    .expect("read");
-    meta.frozen(|frozen| {
-        assert!(frozen.garbage.is_empty());
-        Vec::new()
-    })
-    .expect("read");
+    let garbage = meta.garbage().expect("read");
+    assert_eq!(Vec::from_iter(&garbage), ["b"]);
+    meta.forget_garbage(&garbage).expect("forgotten");
+    assert!(meta.garbage().expect("read").is_empty());
     instance.id = 99;
     assert!(matches!(meta.set_instance(&instance), Err(SnapshotError::NotFound(_))));
 }

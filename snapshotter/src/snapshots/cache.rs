@@ -33,7 +33,7 @@ const LISTING_LIFETIME: Duration = Duration::from_secs(1);
 
 /// A directory of cached blobs.
 #[derive(Debug)]
-pub struct Cache {
+pub(crate) struct Cache {
     directory: PathBuf,
     exclusive: bool,
     deleted: AtomicU64,
@@ -68,7 +68,7 @@ struct Listing {
 
 impl Cache {
     /// Manages `directory`, which is `exclusive` if no other program writes to it.
-    pub fn new(directory: PathBuf, exclusive: bool) -> Self {
+    pub(crate) fn new(directory: PathBuf, exclusive: bool) -> Self {
         let (deleted, failed, open, retries, listing) = Default::default();
         Self {
             directory,
@@ -86,7 +86,7 @@ impl Cache {
     }
 
     /// Returns the numbers of deleted files and of failed deletions since the start.
-    pub fn counts(&self) -> (u64, u64) {
+    pub(crate) fn counts(&self) -> (u64, u64) {
         (
             self.deleted.load(Ordering::Relaxed),
             self.failed.load(Ordering::Relaxed),
@@ -94,7 +94,7 @@ impl Cache {
     }
 
     /// Returns the disk usage of one blob's files.
-    pub fn usage(&self, blob: &str) -> Usage {
+    pub(crate) fn usage(&self, blob: &str) -> Usage {
         // containerd asks for all layers in a row, so the directory's listing is reused briefly.
         let mut listing = lock(&self.listing);
         let modified = self.directory.metadata().and_then(|found| found.modified()).ok();
@@ -129,16 +129,8 @@ impl Cache {
     }
 
     /// Returns the disk usage of all blobs, in bytes.
-    pub fn total(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         self.blobs(cache::usage).iter().map(|files| files.bytes).sum()
-    }
-
-    /// Deletes the files of unused blobs, except those that a nydusd has open.
-    ///
-    /// # Errors
-    /// If the database cannot be read. A failed deletion is retried by the next call.
-    pub fn reclaim(&self, meta: &Meta) -> Result<(), SnapshotError> {
-        self.try_reclaim(meta).map(drop)
     }
 
     /// Like [`Self::reclaim`], and retries open blobs: after an unmount, nydusd first ends its fetches and syncs the
@@ -146,7 +138,7 @@ impl Cache {
     pub(super) async fn reclaim_and_retry(self: &Arc<Self>, meta: &Arc<Meta>) -> Result<(), SnapshotError> {
         self.replace_retries(None);
         let meta = Arc::downgrade(meta);
-        let open_since = self.attempt(&meta, Self::try_reclaim).await;
+        let open_since = self.attempt(&meta, Self::reclaim).await;
         let Ok(Some(open_since)) = open_since else {
             return open_since.map(drop);
         };
@@ -167,7 +159,7 @@ impl Cache {
         let meta = Arc::downgrade(meta);
         let task = jobs::spawn(async move {
             tokio::time::sleep(CLEANUP_DELAY).await;
-            match cache.attempt(&meta, Self::try_reclaim).await {
+            match cache.attempt(&meta, Self::reclaim).await {
                 Ok(Some(_)) => cache.retry(meta).await,
                 Ok(None) => {}
                 Err(error) => tracing::warn!(error = error.full_text(), "cannot delete unused cached blobs"),
@@ -200,8 +192,9 @@ impl Cache {
         blocking::on(self, move |cache| meta.map_or(Ok(None), |meta| work(cache, &meta))).await
     }
 
-    /// Like [`Self::reclaim`].
-    fn try_reclaim(&self, meta: &Meta) -> Attempt {
+    /// Deletes the files of unused blobs, except those that a nydusd has open. A failed deletion is retried by the next
+    /// call.
+    fn reclaim(&self, meta: &Meta) -> Attempt {
         let mut open = lock(&self.open);
         let earlier = std::mem::take(&mut *open);
         let garbage = meta.garbage()?;
@@ -246,7 +239,7 @@ impl Cache {
         }
         let latest = open.values().map(|(_, since)| *since).max();
         drop(open);
-        latest.map_or_else(|| self.try_reclaim(meta), |latest| Ok(Some(latest)))
+        latest.map_or_else(|| self.reclaim(meta), |latest| Ok(Some(latest)))
     }
 
     fn delete(&self, meta: &Meta, files: &cache::Usage) -> Result<Deletion, SnapshotError> {
@@ -377,13 +370,13 @@ mod tests {
         meta.remove("sha256:a").expect("removed");
         let lock = fs::File::open(dir.join(format!("{}.blob.data", id('a')))).expect("opened");
         lock.lock().expect("locked");
-        let [first, again] = [(); 2].map(|()| cache.try_reclaim(&meta).expect("tried"));
+        let [first, again] = [(); 2].map(|()| cache.reclaim(&meta).expect("tried"));
         assert!(
             first.is_some() && first == again,
             "an open blob delays only the first cleanup"
         );
         lock.unlock().expect("unlocked");
-        assert_eq!(cache.try_reclaim(&meta).expect("reclaimed"), None);
+        assert_eq!(cache.reclaim(&meta).expect("reclaimed"), None);
         assert_eq!(names(&dir), [format!("{}.blob.data", id('b'))]);
     }
 

@@ -35,7 +35,7 @@ const TAIL_SIZE: u64 = 256 << 10;
 
 /// A layer cannot be indexed, and is unpacked instead.
 #[derive(Debug, thiserror::Error)]
-pub enum IndexError {
+pub(crate) enum IndexError {
     /// `nydus-image` was not found.
     #[error("nydus-image not found next to the snapshotter or on PATH: set --nydus-image")]
     NoBuilder,
@@ -70,7 +70,7 @@ pub enum IndexError {
 
 /// Builds bootstraps from TOCs.
 #[derive(Debug, Clone)]
-pub struct Indexer {
+pub(crate) struct Indexer {
     /// The `nydus-image` program, if it was found.
     pub builder: Option<PathBuf>,
     /// nydusd's configuration template.
@@ -87,7 +87,7 @@ pub struct Indexer {
 
 /// A new bootstrap, which is deleted on drop unless it was moved.
 #[derive(Debug)]
-pub struct TempBootstrap {
+pub(crate) struct TempBootstrap {
     directory: PathBuf,
 }
 
@@ -112,7 +112,7 @@ impl TempBootstrap {
     }
 
     /// Moves the bootstrap to `place`.
-    pub fn put(&self, place: &Path) -> io::Result<()> {
+    pub(crate) fn put(&self, place: &Path) -> io::Result<()> {
         // A crash must not leave a partial bootstrap under the final name.
         fs::File::open(self.bootstrap())?.sync_all()?;
         fs::rename(self.bootstrap(), place)
@@ -132,7 +132,7 @@ impl Indexer {
     ///
     /// # Errors
     /// If the layer cannot be loaded lazily and must be unpacked.
-    pub async fn index(
+    pub(crate) async fn index(
         &self,
         table: &Toc,
         labels: &Labels,

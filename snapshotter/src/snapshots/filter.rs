@@ -8,7 +8,7 @@ use crate::labels::Labels;
 
 /// The fields that a filter can test.
 #[derive(Debug, Clone, Copy)]
-pub struct Subject<'a> {
+pub(crate) struct Subject<'a> {
     /// `active`, `view` or `committed`.
     pub kind: &'a str,
     /// Key or name.
@@ -22,7 +22,7 @@ pub struct Subject<'a> {
 /// A filter is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("filter {filter:?} is not valid: {why}")]
-pub struct FilterError {
+pub(crate) struct FilterError {
     filter: String,
     why: &'static str,
 }
@@ -42,14 +42,14 @@ struct Condition {
 
 /// Alternative filters, each a list of conditions that must all hold.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Filters(Vec<Vec<Condition>>);
+pub(crate) struct Filters(Vec<Vec<Condition>>);
 
 impl Filters {
     /// Parses the filters of a request.
     ///
     /// # Errors
     /// If one is malformed or uses a regular expression.
-    pub fn parse<S: AsRef<str>>(filters: &[S]) -> Result<Self, FilterError> {
+    pub(crate) fn parse<S: AsRef<str>>(filters: &[S]) -> Result<Self, FilterError> {
         let read = |filter: &S| {
             let filter = filter.as_ref();
             Parser { rest: filter }.filter().map_err(|why| FilterError {
@@ -61,7 +61,7 @@ impl Filters {
     }
 
     /// Whether `subject` matches.
-    pub fn admit(&self, subject: Subject<'_>) -> bool {
+    pub(crate) fn admit(&self, subject: Subject<'_>) -> bool {
         self.0.is_empty() || self.0.iter().any(|parts| parts.iter().all(|part| part.holds(subject)))
     }
 

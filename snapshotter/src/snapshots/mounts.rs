@@ -15,7 +15,7 @@ use crate::meta::Kind;
 
 /// A mount, as in containerd's API.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mount {
+pub(crate) struct Mount {
     /// The type for `mount(2)`, or `bind`.
     pub kind: String,
     /// The mount source.
@@ -26,7 +26,7 @@ pub struct Mount {
 
 /// The layers below a snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Chain {
+pub(crate) struct Chain {
     /// The snapshots with local files, the topmost first.
     pub local: Vec<u64>,
     /// The bootstrap snapshot whose RAFS mount is below them all.
@@ -35,7 +35,7 @@ pub struct Chain {
 
 /// The overlayfs options that this machine needs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Overlay {
+pub(crate) struct Overlay {
     /// The kernel supports the inode index. It must be off, or mounts cannot share directories.
     pub index_off: bool,
     /// Overlay xattrs must use the `user.` namespace.
@@ -44,7 +44,7 @@ pub struct Overlay {
 
 /// A snapshot to mount.
 #[derive(Debug, Clone, Copy)]
-pub struct Subject<'a> {
+pub(crate) struct Subject<'a> {
     /// Its ID.
     pub id: u64,
     /// Its kind.

@@ -6,7 +6,7 @@ use std::{fs, io};
 use crate::snapshots::mounts::Overlay;
 
 /// Detects the options for the current user namespace.
-pub fn probe() -> Overlay {
+pub(crate) fn probe() -> Overlay {
     Overlay {
         // Known since Linux 4.13. The module cannot be asked: at boot it is loaded after this program has started.
         index_off: true,
@@ -26,7 +26,7 @@ fn in_user_namespace() -> bool {
 ///
 /// The marker warns that data may be missing after a crash, which a container that chose `volatile` accepted. With the
 /// marker its snapshot could never be mounted again, even without `volatile`.
-pub fn forget_volatile(upper: &Path, work: &Path) -> io::Result<()> {
+pub(crate) fn forget_volatile(upper: &Path, work: &Path) -> io::Result<()> {
     let mark = work.join("work/incompat/volatile");
     if !mark.exists() || is_upper_of_a_mount(upper)? {
         return Ok(());

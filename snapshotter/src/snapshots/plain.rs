@@ -66,7 +66,8 @@ use apart::Apart;
 pub(super) use check::Verdict;
 use manifest::Pulled;
 use mirror::Mirror;
-pub use reason::{Forecaster, NotLazy};
+pub(crate) use reason::Forecaster;
+pub use reason::NotLazy;
 use signed::Lookup;
 pub(super) use stack::{Detected, Staged, detected};
 

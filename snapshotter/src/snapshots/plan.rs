@@ -21,52 +21,21 @@ pub(super) enum Skip {
     Plain { target: String },
 }
 
-/// The action that a call needs.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Plan {
-    /// Skip the download, and commit the layer under its chain ID.
-    Supply {
-        /// The requested chain ID.
-        target: String,
-    },
-    /// Commit the layer with a bootstrap built from its table of contents, or unpack it if that fails.
-    Index {
-        /// The requested chain ID.
-        target: String,
-        /// The table of contents.
-        table: Toc,
-        /// The snapshot with the bootstrap of the layers below.
-        below: Option<u64>,
-    },
-    /// Mount local directories only.
-    Unpack(Chain),
-    /// The image in [`Chain::image`] must be mounted first.
-    Serve {
-        /// The layers below the snapshot.
-        chain: Chain,
-        /// The bootstrap snapshot, the same as in `chain`.
-        image: u64,
-    },
-}
-
 /// A request cannot be served.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub(crate) enum Refusal {
     /// A view of a data layer, which has no files.
     #[error(
         "a data layer of a nydus image has no files of its own: only the topmost layer, its bootstrap, can be viewed"
     )]
     DataOnly,
-    /// Never returned; kept for compatibility.
-    #[error("the owners of a lazily loaded image cannot be mapped into a user namespace")]
-    MappedImage,
 }
 
 /// Returns the layers below a snapshot, given its ancestors with the topmost first.
 ///
 /// The nearest bootstrap is the image, which includes everything below it. Layers above it keep their files. Data
 /// layers are placeholders, and are omitted.
-pub fn chain(ancestors: &[Ancestor]) -> Chain {
+pub(crate) fn chain(ancestors: &[Ancestor]) -> Chain {
     let mut chain = Chain::default();
     for ancestor in ancestors {
         match ancestor.content {
@@ -79,31 +48,6 @@ pub fn chain(ancestors: &[Ancestor]) -> Chain {
         }
     }
     chain
-}
-
-/// Plans a new snapshot of `kind`.
-///
-/// # Errors
-/// For a view of a data layer.
-pub fn create(kind: Kind, layer: &Layer, ancestors: &[Ancestor]) -> Result<Plan, Refusal> {
-    let chain = lower_layers(kind, ancestors)?;
-    Ok(match skips(kind, layer, ancestors, false).into_iter().next() {
-        Some(Skip::Data { target }) => Plan::Supply { target },
-        Some(Skip::Estargz { target, table, below }) => Plan::Index { target, table, below },
-        Some(Skip::Plain { .. }) | None => mounting(chain),
-    })
-}
-
-/// Plans the mounts of an existing snapshot.
-pub fn mount(kind: Kind, _layer: &Layer, ancestors: &[Ancestor]) -> Result<Plan, Refusal> {
-    lower_layers(kind, ancestors).map(mounting)
-}
-
-fn mounting(chain: Chain) -> Plan {
-    match chain.image {
-        Some(image) => Plan::Serve { chain, image },
-        None => Plan::Unpack(chain),
-    }
 }
 
 /// Returns the ways to commit a new snapshot of `kind` without a download, of which the first that succeeds ends the
@@ -181,37 +125,50 @@ mod tests {
         layer(&[TARGET, (labels::TOC_DIGEST, &toc), (labels::LAYER_DIGEST, &digest)])
     }
 
+    #[derive(Debug, PartialEq)]
+    enum Plan {
+        Skip(Skip),
+        Mount(Chain),
+    }
+
+    /// Returns the first thing that is tried on a node without indexes of plain layers.
+    fn create(kind: Kind, layer: &Layer, ancestors: &[Ancestor]) -> Result<Plan, Refusal> {
+        let chain = lower_layers(kind, ancestors)?;
+        let first = skips(kind, layer, ancestors, false).into_iter().next();
+        let first = first.filter(|skip| !matches!(skip, Skip::Plain { .. }));
+        Ok(first.map_or(Plan::Mount(chain), Plan::Skip))
+    }
+
     fn index(below: Option<u64>) -> Result<Plan, Refusal> {
         let table = indexed().table.expect("both digests are there");
-        Ok(Plan::Index {
+        Ok(Plan::Skip(Skip::Estargz {
             target: "sha256:c".to_owned(),
             table,
             below,
-        })
+        }))
     }
 
     fn unpack(local: &[u64]) -> Result<Plan, Refusal> {
-        Ok(Plan::Unpack(Chain {
+        Ok(Plan::Mount(Chain {
             local: local.to_vec(),
             image: None,
         }))
     }
 
     fn serve(local: &[u64], image: u64) -> Result<Plan, Refusal> {
-        Ok(Plan::Serve {
-            chain: Chain {
-                local: local.to_vec(),
-                image: Some(image),
-            },
-            image,
-        })
+        Ok(Plan::Mount(Chain {
+            local: local.to_vec(),
+            image: Some(image),
+        }))
     }
 
     #[test]
     fn each_layer_kind_has_plan() {
-        let supply = Ok(Plan::Supply {
-            target: "sha256:c".to_owned(),
-        });
+        let supply = || {
+            Ok(Plan::Skip(Skip::Data {
+                target: "sha256:c".to_owned(),
+            }))
+        };
         let table = [
             (
                 "plain layer",
@@ -221,19 +178,13 @@ mod tests {
                 unpack(&[2, 1]),
             ),
             ("first plain layer", Kind::Active, layer(&[TARGET]), vec![], unpack(&[])),
-            (
-                "data layer",
-                Kind::Active,
-                layer(&[TARGET, DATA]),
-                vec![],
-                supply.clone(),
-            ),
+            ("data layer", Kind::Active, layer(&[TARGET, DATA]), vec![], supply()),
             (
                 "second data layer",
                 Kind::Active,
                 layer(&[TARGET, DATA]),
                 vec![D],
-                supply,
+                supply(),
             ),
             (
                 "data layer not being pulled",
@@ -386,16 +337,6 @@ mod tests {
             ("view with a layer's labels", Kind::View, indexed(), false, vec![]),
         ] {
             assert_eq!(skips(kind, &layer, &ancestors(&[I]), is_on_plain), expected, "{name}");
-        }
-    }
-
-    #[test]
-    fn mount_plan_matches_create_plan() {
-        for contents in [vec![], vec![F], vec![B, D], vec![F, B, D], vec![F, F]] {
-            let below = ancestors(&contents);
-            for kind in [Kind::Active, Kind::View] {
-                assert_eq!(create(kind, &layer(&[]), &below), mount(kind, &layer(&[]), &below));
-            }
         }
     }
 

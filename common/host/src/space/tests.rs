@@ -2,17 +2,37 @@ use super::*;
 
 const GIB: u64 = 1 << 30;
 
+fn default_thresholds(disk: Disk) -> Thresholds {
+    crate::kubelet::Kubelet::default().thresholds(None, disk.size)
+}
+
+/// Returns the account of the only cache on a disk.
+fn alone(limits: Limits, disk: Disk, used: u64) -> Account {
+    let space = Space {
+        disk,
+        thresholds: default_thresholds(disk),
+        others: Balance::default(),
+    };
+    let own = Balance {
+        used,
+        ..Balance::default()
+    };
+    Account { limits, space, own }
+}
+
 #[test]
 fn budget_follows_free_space() {
     let budget = |quota, available: u64, used: u64| {
         let limits = Limits::new(quota, None, "16%".parse().ok()).unwrap();
-        let Budget { soft, hard } = limits.budget(
+        let Budget { soft, hard } = alone(
+            limits,
             Disk {
                 size: 1000 * GIB,
                 available: available * GIB,
             },
             used * GIB,
-        );
+        )
+        .budget();
         (soft / GIB, hard / GIB)
     };
     assert_eq!(budget(None, 300, 50), (150, 190));
@@ -29,15 +49,16 @@ fn budget_follows_free_space() {
         GIB
     );
     assert_eq!(
-        Limits::NONE
-            .budget(
-                Disk {
-                    size: GIB,
-                    available: 0
-                },
-                GIB
-            )
-            .soft,
+        alone(
+            Limits::NONE,
+            Disk {
+                size: GIB,
+                available: 0
+            },
+            GIB
+        )
+        .budget()
+        .soft,
         u64::MAX
     );
 }
@@ -53,7 +74,7 @@ fn terabyte(available: u64) -> Disk {
 fn default_limits_lie_between_the_thresholds_of_kubelet() {
     let limits = |available, used| {
         let kinds = [Data::Idle, Data::Shared, Data::Completion, Data::InUse];
-        kinds.map(|data| Limits::default().limit(data, terabyte(available), used * GIB) / GIB)
+        kinds.map(|data| alone(Limits::default(), terabyte(available), used * GIB).limit(data) / GIB)
     };
     assert_eq!(limits(180, 0), [17, 25, 27, 179]);
     assert_eq!(limits(145, 50), [32, 40, 42, 194]);
@@ -87,7 +108,7 @@ fn json_tells_the_default_from_the_same_shares() {
 fn remedy_names_the_limits_that_bind() {
     let remedy = |quota, min_free: &str, data, needed| {
         let limits = Limits::new(quota, None, min_free.parse().ok()).unwrap();
-        limits.remedy(data, terabyte(190), 0, needed * GIB)
+        alone(limits, terabyte(190), 0).remedy(data, needed * GIB)
     };
     assert_eq!(
         remedy(Some(GIB), "", Data::Shared, 3),
@@ -129,7 +150,7 @@ fn min_free_follows_keep_free() {
 }
 
 fn account(eviction: u64, available: u64, own: u64, others: Balance) -> Account {
-    let mut account = Limits::default().alone(terabyte(available), own * GIB);
+    let mut account = alone(Limits::default(), terabyte(available), own * GIB);
     account.space.thresholds.eviction = eviction * GIB;
     account.space.thresholds.eviction_end = eviction * GIB;
     account.space.others = others;
@@ -182,7 +203,7 @@ fn report_names_the_threshold_and_its_source() {
         source: "why".to_owned(),
     };
     assert_eq!(
-        report(Thresholds::upstream(terabyte(0))).to_string(),
+        report(default_thresholds(terabyte(0))).to_string(),
         "kubelet evicts pods below 150.0 GiB (15%) free, and images are removed below 160.0 GiB (16%): why"
     );
     assert_eq!(

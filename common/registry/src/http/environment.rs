@@ -33,18 +33,6 @@ impl ProxyVariables {
         }
     }
 
-    /// Whether they name a proxy for this URL.
-    pub fn applies_to(&self, url: &Url) -> bool {
-        self.environment().proxy_for(url).is_some()
-    }
-
-    /// Whether this process, having inherited them, takes the same way to `url` as their owner.
-    pub fn is_in_force_for(&self, url: &str) -> bool {
-        let ours = Environment::of_process().inheriting(self);
-        url.parse()
-            .is_ok_and(|url| ours.proxy_for(&url) == self.environment().proxy_for(&url))
-    }
-
     /// Whether they name a kind of proxy that cannot be inherited, such as SOCKS.
     pub fn has_foreign_kind(&self) -> bool {
         let Environment { http, https, .. } = self.environment();

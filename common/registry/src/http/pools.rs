@@ -81,7 +81,7 @@ impl Pools {
 
     /// Returns the pool with these options, creating it if none is in use. Reads certificate files, but opens no
     /// connection. Fails for an unreadable or empty certificate file, or an invalid proxy URL.
-    pub fn get(&self, options: HttpOptions) -> Result<Http, HttpError> {
+    pub(crate) fn get(&self, options: HttpOptions) -> Result<Http, HttpError> {
         let mut contents = Vec::new();
         for path in &options.tls.ca_cert_files {
             let unread = |error: std::io::Error| HttpError::Certificates {

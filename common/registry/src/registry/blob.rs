@@ -24,7 +24,7 @@ use reqwest::{Response, Url};
 
 use super::head::{self, BodyError, BodyPlan};
 use super::redirect::is_redirect;
-use super::{AuthIdentity, Call, Client, MAX_CACHED, RegistryError, Traffic, name};
+use super::{AuthIdentity, Call, Client, MAX_CACHED, RegistryError, name};
 use crate::http::{Body, Bulk, loggable};
 
 /// Called whenever bytes of a response arrive, with all bytes so far.
@@ -85,7 +85,6 @@ impl Targets {
 pub struct BlobStream {
     body: Body,
     url: String,
-    traffic: std::sync::Arc<Traffic>,
     /// Bytes before the range that are yet to be discarded.
     skip: u64,
     /// Remaining bytes, if known.
@@ -104,23 +103,14 @@ impl BlobStream {
     }
 
     /// Returns how many bytes the stream yields, if known.
+    #[expect(clippy::len_without_is_empty, reason = "the length may be unknown")]
     pub fn len(&self) -> Option<u64> {
         self.want
-    }
-
-    /// Returns whether the stream is known to yield nothing.
-    pub fn is_empty(&self) -> bool {
-        self.want == Some(0)
     }
 
     /// Returns whether the host sent the whole blob instead of the range.
     pub fn ignores_ranges(&self) -> bool {
         self.ignores_ranges
-    }
-
-    /// Returns the response's URL, without query and user info.
-    pub fn url(&self) -> &str {
-        &self.url
     }
 
     /// Sets the stall timeout.
@@ -148,7 +138,6 @@ impl BlobStream {
                     }
                 };
             };
-            self.traffic.count_bytes(piece.len());
             // The response may begin before the requested range, as it does if the server ignores ranges.
             let skipped = self.skip.min(piece.len() as u64);
             self.skip -= skipped;
@@ -255,18 +244,6 @@ impl Client {
                 _ => Err(error),
             },
         }
-    }
-
-    /// Checks with HEAD that a blob may be read; returns its size if the response states it.
-    pub async fn head_blob(
-        &self,
-        repository: &str,
-        digest: &str,
-        request: &BlobRequest,
-    ) -> Result<Option<u64>, RegistryError> {
-        let mut call = self.blob_call(Method::HEAD, repository, digest, request).await?;
-        call.headers.remove(RANGE);
-        self.stated_size(&call).await
     }
 
     /// The same for a caller that goes on with GET if HEAD [is unsupported](is_head_unsupported).
@@ -521,7 +498,6 @@ impl Client {
             exact_ranges: response.headers().contains_key(head::EXACT_RANGES),
             body: self.0.http.body(response),
             url,
-            traffic: std::sync::Arc::clone(&self.0.traffic),
             skip,
             left,
             want: left,

@@ -64,11 +64,6 @@ impl WholeBlob {
         }
     }
 
-    /// Returns the source's name, for messages.
-    pub fn source(&self) -> &Arc<str> {
-        &self.source
-    }
-
     /// Returns the size of the blob, if the source sent it.
     pub fn size(&self) -> Option<u64> {
         match &self.from {

@@ -110,7 +110,7 @@ impl Bucket {
     }
 
     /// Checks the settings; opens no connection. `mirrors` and `proxy` are for routes, and not used here.
-    pub fn open(backend: Backend) -> Result<Self, StoreError> {
+    pub(crate) fn open(backend: Backend) -> Result<Self, StoreError> {
         let kind = backend.kind().name();
         let invalid = |why: String| StoreError::Config(format!("backend `{kind}`: {why}"));
         let objects = Objects::of(&backend).map_err(|(key, why)| invalid(format!("`{key}` {why}")))?;

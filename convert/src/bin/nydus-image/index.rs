@@ -98,7 +98,7 @@ pub(crate) fn run(command: Index, out: &mut impl Write) -> anyhow::Result<()> {
             sources,
         } => {
             let prefetch = prefetch_files.as_deref().map(read_paths).transpose()?;
-            index::merge_with_prefetch(&sources, &prefetch.unwrap_or_default(), &output)
+            index::merge(&sources, &prefetch.unwrap_or_default(), &output)
         }
         Index::Extract { output, digest } => index::extract(io::stdin().lock(), digest, &output),
         Index::Check {

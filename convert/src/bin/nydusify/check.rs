@@ -61,7 +61,7 @@ pub(crate) async fn run(flags: &Check, progress: &Progress) -> anyhow::Result<()
         work_dir: work_dir.path.clone(),
     };
 
-    let checked = check::check_with(&request, &stores, progress).await;
+    let checked = check::check(&request, &stores, progress).await;
     let endpoints: Vec<&Endpoint> = [Some(&target), source.as_ref()].into_iter().flatten().collect();
     match checked
         .map_err(|error| with_auth_hint(error, &endpoints))

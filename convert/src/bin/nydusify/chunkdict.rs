@@ -70,7 +70,7 @@ pub(crate) async fn run(flags: &Chunkdict, progress: &Progress) -> anyhow::Resul
         work_dir: work_dir.path.clone(),
     };
 
-    let created = chunkdict::generate_in(&request, store.as_ref(), progress).await;
+    let created = chunkdict::generate(&request, store.as_ref(), progress).await;
     let endpoints: Vec<&Endpoint> = endpoints.iter().chain([&target]).collect();
     let digest = created
         .map_err(|error| with_auth_hint(error, &endpoints))

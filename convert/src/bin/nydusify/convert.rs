@@ -297,7 +297,7 @@ pub(crate) async fn run(flags: &Convert, progress: &Progress) -> anyhow::Result<
     };
     let outcome = match flags.reverse {
         true => reverse(&request, options.source_store.as_ref(), progress, &mut metrics).await,
-        false => convert::convert_with(&request, &options, progress, &mut metrics).await,
+        false => convert::convert(&request, &options, progress, &mut metrics).await,
     };
 
     // The error of the conversion takes precedence over one in saving its report.

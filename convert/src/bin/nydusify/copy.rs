@@ -88,7 +88,7 @@ pub(crate) async fn run(flags: &Copy, progress: &Progress) -> anyhow::Result<()>
     let copied = if flags.referrers {
         copy::copy_with_referrers(&request, store.as_ref(), progress).await
     } else {
-        copy::copy_from(&request, store.as_ref(), progress).await
+        copy::copy(&request, store.as_ref(), progress).await
     };
     let digest = copied
         .map_err(|error| with_auth_hint(error, &[&source, &target]))

@@ -67,7 +67,7 @@ pub(crate) async fn run(flags: &Mount) -> anyhow::Result<()> {
         work_dir: std::path::absolute(own.path()).context("--work-dir")?,
         nydusd,
     };
-    let mounted = mount::mount_from(&request, store.as_ref(), crate::shutdown()?).await;
+    let mounted = mount::mount(&request, store.as_ref(), crate::shutdown()?).await;
     mounted
         .map_err(|error| with_auth_hint(error, &[&target]))
         .with_context(|| format!("mounting {}", flags.target))

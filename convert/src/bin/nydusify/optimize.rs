@@ -63,7 +63,7 @@ pub(crate) async fn run(flags: &Optimize, progress: &Progress) -> anyhow::Result
         list: list.with_context(|| format!("reading the prefetch files {}", flags.prefetch_files.display()))?,
         work_dir: work_dir.path.clone(),
     };
-    let optimized = optimize::optimize_in(&request, store.as_ref(), progress).await;
+    let optimized = optimize::optimize(&request, store.as_ref(), progress).await;
     let digest = optimized
         .map_err(|error| with_auth_hint(error, &[&source, &target]))
         .with_context(|| format!("optimizing {} to {}", flags.source, flags.target))?;

@@ -206,7 +206,7 @@ async fn index_other_platforms(
         }
     } else if !platforms.is_empty() {
         let wanted = PlatformFilter::Platforms(platforms.to_vec());
-        let indexed = index::index_with(image, location, &wanted, key, Tagging::IfNeeded, work_dir, progress).await?;
+        let indexed = index::index(image, location, &wanted, key, Tagging::IfNeeded, work_dir, progress).await?;
         crate::index::report(image, key, indexed);
     }
     Ok(())

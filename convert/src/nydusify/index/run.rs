@@ -123,7 +123,7 @@ impl<'r> Run<'r> {
             .await?;
 
         let described = serde_json::to_value(&subject)?;
-        let bytes = signed_index::manifest_with_profile(&described, &statements, startup, profile, self.key);
+        let bytes = signed_index::manifest(&described, &statements, startup, profile, self.key);
         let bytes = artifact.finish(bytes)?;
         let was_there = before.as_ref().is_some_and(|before| before.bytes == bytes);
         let config = Descriptor::of(ARTIFACT_TYPE, signed_index::CONFIG);

@@ -264,7 +264,7 @@ impl Layout {
     }
 
     /// Returns the path of the layout.
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 /// A command and its search paths.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Command {
+pub(crate) struct Command {
     /// The entry point and its arguments.
     pub words: Vec<String>,
     /// `PATH`.
@@ -24,7 +24,7 @@ pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:
 
 impl Command {
     /// Reads the command from an OCI or Docker image configuration; `None` if there is none.
-    pub fn of(config: &Value) -> Option<Self> {
+    pub(crate) fn of(config: &Value) -> Option<Self> {
         let config = config.get("config")?;
         let list = |key: &str| {
             config

@@ -262,7 +262,7 @@ fn lazy_table_is_retried() {
     assert!(matches!(blob.get(0..1), Err(ReadError::TableSource { .. })));
     sample.check(&blob, 0..sample.len());
     assert_eq!(asked.load(Ordering::SeqCst), 2);
-    assert!(blob.view().admits());
+    assert!(blob.view().open_files().names().is_some());
 }
 
 #[test]
@@ -299,7 +299,8 @@ fn unchecked_chunks_are_verified_later() {
     let sample = Sample::new(3, &[4096, 4096]);
     let mut other = sample.clone();
     other.chunks[1].digest = Some(Digest([9; 32]));
-    let fixture = Fixture::over(Store::unverified, dir.path(), exact(), Fake::default());
+    let unverified = |dir: &Path, runtime| Store::on_disk(dir.into(), false, runtime, Default::default());
+    let fixture = Fixture::over(unverified, dir.path(), exact(), Fake::default());
     let blob = fixture.open(&other);
     other.check(&blob, 0..other.len());
     fixture.end(vec![blob]);

@@ -86,7 +86,7 @@ fn read_only_disk_serves_from_memory() {
     // The remount requires that no file is open for writing.
     disk.remount("ro");
     let blob = fixture.open(&sample);
-    assert!(!blob.view().admits());
+    assert!(blob.view().open_files().names().is_none());
     sample.check(&blob, 0..sample.len());
     sample.check(&blob, 0..1000);
     assert_eq!(fixture.requests(), 20);
@@ -223,7 +223,7 @@ fn only_wrong_path_fails_open() {
     let fixture = Fixture::new(&disk.path().join("missing"), exact(), Fake::default());
     sample.check(&fixture.open(&sample), 0..sample.len());
     let file = tempfile::NamedTempFile::new().unwrap();
-    let error = Store::open(file.path().join("below"), fixture.runtime().handle().clone())
+    let error = verified(&file.path().join("below"), fixture.runtime().handle().clone())
         .unwrap_err()
         .to_string();
     assert!(error.contains("work_dir") && error.contains("below"), "{error}");

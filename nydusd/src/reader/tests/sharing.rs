@@ -156,7 +156,7 @@ fn record_without_digest_serves_only_its_repository() {
 
 #[test]
 fn chunk_in_memory_serves_no_other_image() {
-    let in_memory = |_, runtime| Ok(Store::without_files(true, runtime));
+    let in_memory = |_, runtime| Ok(Store::in_memory(true, runtime, Default::default()));
     let fixture = Fixture::over(in_memory, Path::new(""), exact(), Fake::default());
     let _bystander = fixture.try_open(&raw(0), ChunkTable::default()).unwrap();
     for (repository, sample) in [("one", raw(1)), ("two", raw(2)), ("two", Sample::new(1, &[4096]))] {
