@@ -224,8 +224,12 @@ mod tests {
     use std::os::unix::process::CommandExt as _;
     use std::process::{Command, Stdio};
 
+    use nydus_test_support::needs::{self, Need};
+
     use super::*;
 
+    /// The system's, which every user may run.
+    const PYTHON: &str = "/usr/bin/python3";
     /// Takes the name, accepts nothing, and ends with its input.
     const SQUAT: &str = "import socket, sys
 taken = socket.socket(socket.AF_UNIX); taken.bind('\\0' + sys.argv[1]); taken.listen(0)
@@ -233,11 +237,11 @@ print(flush=True); sys.stdin.read()";
 
     #[test]
     fn listener_of_another_user_cannot_hang_a_request() {
-        if !nix::unistd::geteuid().is_root() || !Path::new("/usr/bin/python3").exists() {
+        if !needs::met(&[Need::Root, Need::Program(PYTHON)]) {
             return;
         }
         let name = Name::of(Path::new(&format!("/squatted/{}", std::process::id())));
-        let mut squatter = Command::new("/usr/bin/python3");
+        let mut squatter = Command::new(PYTHON);
         squatter.args(["-c", SQUAT, &name.socket_name()]).uid(65534);
         let mut squatter = squatter.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut ready = BufReader::new(squatter.stdout.take().unwrap());

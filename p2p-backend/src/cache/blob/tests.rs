@@ -244,23 +244,30 @@ fn corrupt_map_never_yields_wrong_bytes() {
     fixture.fill(0..4, PieceSource::Registry);
     assert!(matches!(fixture.blob.prove(), Verdict::Proved(_)));
     let good = std::fs::read(fixture.path("pieces")).unwrap();
-    let look = || {
-        let Some(again) = fixture.reopened() else { return };
-        for piece in 0..again.pieces() {
-            let extent = again.extent(piece);
+    // Returns how many pieces are served with this map.
+    let served = |map: &[u8]| {
+        std::fs::write(fixture.path("pieces"), map).unwrap();
+        let Some(again) = fixture.reopened() else { return 0 };
+        let is_served = |piece: &u64| {
+            let extent = again.extent(*piece);
             let wanted = &content()[extent.start as usize..extent.end as usize];
-            assert!(again.read(piece, extent, Buffered).is_none_or(|bytes| bytes == wanted));
-        }
+            let read = again.read(*piece, extent, Buffered);
+            read.inspect(|bytes| assert!(bytes == wanted, "piece {piece}"))
+                .is_some()
+        };
+        (0..again.pieces()).filter(is_served).count()
     };
-    for at in (0..good.len()).step_by(5) {
+    assert_eq!(served(&good), 4);
+    let flipped = (0..good.len()).step_by(5).map(|at| {
         let mut bad = good.clone();
         bad[at] ^= 1 << (at % 8);
-        std::fs::write(fixture.path("pieces"), &bad).unwrap();
-        look();
-    }
+        served(&bad)
+    });
+    let flipped = Vec::from_iter(flipped);
+    assert!(flipped.contains(&0), "no flip spoils the header: {flipped:?}");
+    assert!(flipped.contains(&3), "no flip costs only its own piece: {flipped:?}");
     for cut in [0, 7, 31, 40, 64, 80, good.len() - 1] {
-        std::fs::write(fixture.path("pieces"), &good[..cut]).unwrap();
-        look();
+        assert!(served(&good[..cut]) < 4, "cut at {cut}");
     }
     std::fs::write(fixture.path("pieces"), &good).unwrap();
     std::fs::write(fixture.path("data"), &content()[..PIECE as usize]).unwrap();
