@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use crate::api::types::{DaemonInfo, DaemonState, MountInfo};
 use crate::backend_source::{BackendSource, Responses};
 use crate::build;
-use crate::clock::Timestamp;
+use crate::clock;
 use crate::events::EventLog;
 use crate::failover::{Inheritance, Link};
 use crate::fuse::namespace::saved::{RuntimeSettings, Saved};
@@ -395,7 +395,7 @@ impl Daemon {
             let info = MountInfo {
                 backend_type: "Rafs".to_owned(),
                 mountpoint: instance.mountpoint().to_owned(),
-                mounted_time: Timestamp::from(instance.mounted_at()).api().to_string(),
+                mounted_time: clock::for_api(instance.mounted_at()),
                 config: instance.description().config.echo(),
             };
             (instance.mountpoint().to_owned(), info)

@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use nydus_host::sync::lock;
 
 use crate::api::failures::Failure;
 use crate::api::types::Events;
-use crate::clock::Timestamp;
 
 const MAX_ERRORS: usize = 500;
 
@@ -30,7 +29,7 @@ struct Ring {
 impl EventLog {
     /// Adds an error, and drops the oldest ones beyond the limits.
     pub(crate) fn push(&self, text: &str) {
-        let entry = format!("{} - {text}", Timestamp::now().http());
+        let entry = format!("{} - {text}", httpdate::fmt_http_date(SystemTime::now()));
         let mut ring = lock(&self.0);
         ring.total += 1;
         ring.bytes += entry.len();

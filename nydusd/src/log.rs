@@ -9,6 +9,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
 
 use nydus_host::private;
 use nydus_host::sync::lock;
@@ -23,7 +24,7 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, reload};
 
-use crate::clock::Timestamp;
+use crate::clock;
 use crate::crashed::restore_parent_dir;
 
 const MAX_ROTATED: usize = 10;
@@ -129,7 +130,7 @@ where
 {
     fn format_event(&self, ctx: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
         let meta = event.metadata();
-        write!(writer, "[{}] {} ", Timestamp::now().log(), meta.level())?;
+        write!(writer, "[{}] {} ", clock::for_log(SystemTime::now()), meta.level())?;
         if *meta.level() != Level::INFO
             && let (Some(file), Some(line)) = (meta.file(), meta.line())
         {
@@ -205,7 +206,7 @@ impl LogFile {
 
     fn rotate(&mut self) -> io::Result<()> {
         let mut old = self.path.clone().into_os_string();
-        old.push(format!(".{}", Timestamp::now().file()));
+        old.push(format!(".{}", clock::for_file(SystemTime::now())));
         std::fs::rename(&self.path, &old)?;
         self.file = private::options().create(true).append(true).open(&self.path)?;
         self.written = 0;
