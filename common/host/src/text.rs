@@ -5,22 +5,13 @@ use std::borrow::Cow;
 use std::error::Error;
 use std::io::{self, Write};
 
+use encoding_rs::{Encoding, UTF_8};
 use serde::de::{DeserializeOwned, Error as _};
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark as PowerShell writes it. The mark is dropped.
 pub fn decode(bytes: &[u8]) -> io::Result<Cow<'_, str>> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let (pairs, []) = bytes.as_chunks() else { return None };
-        char::decode_utf16(pairs.iter().copied().map(unit))
-            .collect::<Result<String, _>>()
-            .ok()
-            .map(Cow::Owned)
-    };
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        _ => str::from_utf8(bytes).ok().map(|text| without_bom(text).into()),
-    };
+    let (encoding, mark) = Encoding::for_bom(bytes).unwrap_or((UTF_8, 0));
+    let text = encoding.decode_without_bom_handling_and_without_replacement(&bytes[mark..]);
     text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "not UTF-8 text: save it as UTF-8"))
 }
 

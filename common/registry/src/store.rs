@@ -18,6 +18,10 @@ pub(crate) use objects::Objects;
 pub(crate) use refusal::{is_denial, is_slow_down, summarize};
 pub use sign::{AccessKey, Service};
 
+use quick_xml::Reader;
+use quick_xml::escape::unescape;
+use quick_xml::events::Event;
+
 use crate::config::Backend;
 
 /// Checks the settings of an object store without opening anything. The error is a key of its table, and what is wrong
@@ -26,20 +30,19 @@ pub fn check(backend: &Backend) -> Result<(), (&'static str, String)> {
     Objects::of(backend).map(drop)
 }
 
-/// Returns the texts of the XML elements of a name.
+/// Returns the texts of the XML elements of a name, up to where the document is cut off or malformed.
 pub fn elements(xml: &str, name: &str) -> impl Iterator<Item = String> {
-    const ENTITIES: [(&str, &str); 5] = [
-        ("&lt;", "<"),
-        ("&gt;", ">"),
-        ("&quot;", "\""),
-        ("&apos;", "'"),
-        ("&amp;", "&"),
-    ];
-    let starts: Vec<&str> = xml.split(&format!("<{name}>")).skip(1).collect();
-    let texts = starts.into_iter().filter_map(|rest| rest.split('<').next());
-    texts.map(|text| {
-        ENTITIES
-            .iter()
-            .fold(text.to_owned(), |text, (entity, plain)| text.replace(entity, plain))
+    let mut reader = Reader::from_str(xml);
+    std::iter::from_fn(move || {
+        loop {
+            match reader.read_event().ok()? {
+                Event::Start(tag) if tag.name().as_ref() == name.as_bytes() => {
+                    let text = reader.read_text(tag.name()).ok()?.decode().ok()?;
+                    return unescape(&text).ok().map(String::from);
+                }
+                Event::Eof => return None,
+                _ => {}
+            }
+        }
     })
 }
