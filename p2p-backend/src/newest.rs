@@ -3,8 +3,9 @@
 //! A name has one answer for all callers: an answer per caller would give one of them what this node knows to be
 //! replaced.
 
-use std::collections::HashMap;
 use std::time::Instant;
+
+use nydus_host::lru::Lru;
 
 /// Beyond this many names, the one with the oldest answer is dropped.
 const MAX_NAMES: usize = 4096;
@@ -18,34 +19,25 @@ pub(crate) trait Answer {
 
 /// Answers by the hash of their name.
 #[derive(Debug)]
-pub(crate) struct Newest<A>(HashMap<[u8; 32], A>);
+pub(crate) struct Newest<A>(Lru<[u8; 32], A, MAX_NAMES>);
 
 impl<A> Default for Newest<A> {
     fn default() -> Self {
-        Self(HashMap::new())
+        Self(Lru::default())
     }
 }
 
 impl<A: Answer> Newest<A> {
     pub(crate) fn get(&self, key: &[u8; 32]) -> Option<&A> {
-        self.0.get(key)
+        self.0.peek(key)
     }
 
     /// Keeps the newer of two answers. Returns false if that contradicts this one.
     pub(crate) fn note(&mut self, key: [u8; 32], answer: A) -> bool {
-        if let Some(newer) = self.0.get(&key).filter(|known| known.asked() > answer.asked()) {
+        if let Some(newer) = self.0.peek(&key).filter(|known| known.asked() > answer.asked()) {
             return newer.agrees_with(&answer);
         }
         self.0.insert(key, answer);
-        if self.0.len() > MAX_NAMES
-            && let Some(oldest) = self
-                .0
-                .iter()
-                .min_by_key(|(_, known)| known.asked())
-                .map(|(key, _)| *key)
-        {
-            self.0.remove(&oldest);
-        }
         true
     }
 }

@@ -1,13 +1,12 @@
 //! Gets a registry's tokens for callers that have only a password.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
 use axum::extract::Request;
 use axum::response::Response;
 use http::header::{ACCEPT, AUTHORIZATION};
 use http::{HeaderValue, Method, StatusCode};
+use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use nydus_host::text;
 use nydus_registry::registry::{Access, Call, Client, RegistryError};
@@ -27,7 +26,6 @@ struct Login {
     client: Client,
     /// During an outage the caller's grants are found by it.
     last: Option<HeaderValue>,
-    used: Instant,
 }
 
 impl Login {
@@ -57,7 +55,6 @@ impl Login {
         Ok(Self {
             last: client.authorization(&call).await?,
             client,
-            used: Instant::now(),
         })
     }
 }
@@ -75,7 +72,7 @@ pub(crate) struct LoginError(pub(crate) StatusCode, pub(crate) String);
 pub(crate) struct Logins {
     upstreams: Arc<Upstreams>,
     keys: AuthKeys,
-    logins: Mutex<HashMap<Key, Login>>,
+    logins: Mutex<Lru<Key, Login, MAX_LOGINS>>,
 }
 
 impl Logins {
@@ -140,7 +137,11 @@ impl Logins {
         };
 
         match Box::pin(attempt).await {
-            Ok(login) => Ok(self.remember(key, login)),
+            Ok(login) => {
+                let header = login.last.clone();
+                lock(&self.logins).insert(key, login);
+                Ok(header)
+            }
             // During an outage the caller's cached grants are found by its last token.
             Err(error) if error.is_transient() => Ok(known.and_then(|known| known.last)),
             Err(error) => {
@@ -154,21 +155,6 @@ impl Logins {
                 ))
             }
         }
-    }
-
-    /// Keeps a login, in place of the least recently used one if there are too many. Returns its header.
-    fn remember(&self, key: Key, login: Login) -> Option<HeaderValue> {
-        let mut logins = lock(&self.logins);
-        if logins.len() >= MAX_LOGINS && !logins.contains_key(&key) {
-            let oldest = logins
-                .iter()
-                .min_by_key(|(_, login)| login.used)
-                .map(|(key, _)| key.clone());
-            if let Some(oldest) = &oldest {
-                logins.remove(oldest);
-            }
-        }
-        logins.entry(key).insert_entry(login).get().last.clone()
     }
 
     /// Forgets the login of one caller after a 401: the registry may have begun to ask for a token.

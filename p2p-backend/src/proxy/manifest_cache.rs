@@ -3,10 +3,9 @@
 //! Manifests are immutable by digest. Nothing persists across restarts: mounted images need no manifests, and a pull
 //! starts at the registry.
 
-use std::collections::HashMap;
-
 use bytes::Bytes;
 use http::HeaderValue;
+use nydus_host::lru::Lru;
 use nydus_rafs::Digest;
 
 /// Capacity in bytes, with LRU eviction.
@@ -22,47 +21,30 @@ pub(crate) struct Manifest {
     pub(crate) body: Bytes,
 }
 
-#[derive(Debug)]
-struct Kept {
-    manifest: Manifest,
-    used: u64,
-}
-
 /// Manifests by the names of their objects.
 #[derive(Debug, Default)]
 pub(crate) struct ManifestCache {
-    kept: HashMap<Digest, Kept>,
+    /// Limited by `bytes`, and not by their number.
+    kept: Lru<Digest, Manifest, { usize::MAX }>,
     bytes: usize,
-    clock: u64,
 }
 
 impl ManifestCache {
     /// Returns the manifest of this name.
     pub(crate) fn get(&mut self, digest: &Digest) -> Option<Manifest> {
-        self.clock += 1;
-        let kept = self.kept.get_mut(digest)?;
-        kept.used = self.clock;
-        Some(kept.manifest.clone())
+        self.kept.get(digest).cloned()
     }
 
     /// Caches a manifest; its digest must have been verified.
     pub(crate) fn keep(&mut self, name: Digest, manifest: Manifest) {
-        self.clock += 1;
-        let used = self.clock;
         self.bytes += manifest.body.len();
-        if let Some(old) = self.kept.insert(name, Kept { manifest, used }) {
-            self.bytes -= old.manifest.body.len();
+        if let Some(old) = self.kept.insert(name, manifest) {
+            self.bytes -= old.body.len();
         }
-        while self.bytes > MAX_BYTES {
-            let oldest = self
-                .kept
-                .iter()
-                .min_by_key(|(_, kept)| kept.used)
-                .map(|(digest, _)| *digest);
-            let Some(old) = oldest.and_then(|digest| self.kept.remove(&digest)) else {
-                return;
-            };
-            self.bytes -= old.manifest.body.len();
+        while self.bytes > MAX_BYTES
+            && let Some((_, old)) = self.kept.remove_lru()
+        {
+            self.bytes -= old.body.len();
         }
     }
 }

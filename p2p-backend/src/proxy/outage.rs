@@ -5,12 +5,13 @@
 //! tell whether it is anonymous, so the mirror gets one itself and repeats with HEAD, in the background, what callers
 //! were allowed to read.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode};
+use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 use nydus_registry::registry::head::length;
@@ -43,14 +44,13 @@ const AFTER_FAILURE: Duration = Duration::from_secs(1);
 
 /// The repositories that have challenged a request for a manifest, by origin.
 #[derive(Debug, Default)]
-struct Repositories(HashMap<String, Repository>);
+struct Repositories(Lru<String, Repository, MAX_REPOSITORIES>);
 
 #[derive(Debug)]
 struct Repository {
     challenges: Vec<HeaderValue>,
     /// The host that they are from.
     challenger: Option<HeaderValue>,
-    challenged: Instant,
     /// None until a tag was resolved with a token.
     probes: Option<Probes>,
 }
@@ -71,23 +71,13 @@ impl Repositories {
             Repository {
                 challenges: challenges.to_vec(),
                 challenger,
-                challenged: Instant::now(),
                 probes,
             },
         );
-        if self.0.len() > MAX_REPOSITORIES
-            && let Some(oldest) = self
-                .0
-                .iter()
-                .min_by_key(|(_, known)| known.challenged)
-                .map(|(key, _)| key.clone())
-        {
-            self.0.remove(&oldest);
-        }
     }
 
     fn probes(&mut self, access: &Access) -> Option<&mut Probes> {
-        self.0.get_mut(split_hash(&access.origin).0)?.probes.as_mut()
+        self.0.peek_mut(split_hash(&access.origin).0)?.probes.as_mut()
     }
 }
 
@@ -153,7 +143,7 @@ impl Outages {
                 // A challenge holds only for the host that sent it, and the registry's hosts may have changed.
                 if let Some(known) = repositories
                     .0
-                    .get(&origin)
+                    .peek(&origin)
                     .filter(|known| known.challenger == challenger)
                 {
                     let by = registry.clone();
@@ -257,7 +247,7 @@ impl Outages {
         let turn = {
             let mut repositories = lock(&self.repositories);
             // Only a repository that has sent a challenge has an entry, and needs probes.
-            let Some(repository) = repositories.0.get_mut(split_hash(&access.origin).0) else {
+            let Some(repository) = repositories.0.peek_mut(split_hash(&access.origin).0) else {
                 return;
             };
             let probes = repository.probes.get_or_insert_default();
