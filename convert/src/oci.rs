@@ -8,7 +8,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use nydus_rafs::Algorithm;
-use nydus_registry::image::annotations;
+use nydus_registry::image::{annotations, or_default};
 use serde::{Deserialize, Serialize};
 
 /// Media types and annotation keys.
@@ -68,14 +68,14 @@ pub(crate) mod names {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Descriptor {
     /// Media type.
-    #[serde(default, deserialize_with = "null_is_empty")]
+    #[serde(default, deserialize_with = "or_default")]
     pub media_type: String,
     /// Digest, with its algorithm.
     pub digest: String,
     /// Size in bytes.
     pub size: u64,
     /// Alternative download URLs.
-    #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "null_is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "or_default")]
     pub urls: Vec<String>,
     /// Annotations.
     #[serde(
@@ -99,16 +99,10 @@ pub(crate) struct Descriptor {
 /// Annotations, by key.
 pub(crate) type Annotations = BTreeMap<String, String>;
 
-fn null_is_empty<'de, T: Deserialize<'de> + Default, D: serde::Deserializer<'de>>(
-    deserializer: D,
-) -> Result<T, D::Error> {
-    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
-}
-
 /// Reads a descriptor's platform. One without an architecture states nothing, and containerd takes one without a system
 /// for its own.
 fn stated_platform<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Platform>, D::Error> {
-    let mut fields: serde_json::Map<String, serde_json::Value> = null_is_empty(deserializer)?;
+    let mut fields: serde_json::Map<String, serde_json::Value> = or_default(deserializer)?;
     fields.retain(|_, value| !value.is_null() && value.as_str() != Some(""));
     if !fields.contains_key("architecture") {
         return Ok(None);
@@ -188,16 +182,12 @@ pub(crate) struct Manifest {
     /// Always 2.
     pub schema_version: u32,
     /// Media type of this document.
-    #[serde(
-        default,
-        skip_serializing_if = "String::is_empty",
-        deserialize_with = "null_is_empty"
-    )]
+    #[serde(default, skip_serializing_if = "String::is_empty", deserialize_with = "or_default")]
     pub media_type: String,
     /// The image configuration.
     pub config: Descriptor,
     /// The layers, lowest first.
-    #[serde(deserialize_with = "null_is_empty")]
+    #[serde(deserialize_with = "or_default")]
     pub layers: Vec<Descriptor>,
     /// The manifest that this one belongs to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -212,17 +202,13 @@ pub(crate) struct Manifest {
 }
 
 /// A list of manifests.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Index {
     /// Always 2.
     pub schema_version: u32,
     /// Media type of this document.
-    #[serde(
-        default,
-        skip_serializing_if = "String::is_empty",
-        deserialize_with = "null_is_empty"
-    )]
+    #[serde(default, skip_serializing_if = "String::is_empty", deserialize_with = "or_default")]
     pub media_type: String,
     /// The manifests.
     pub manifests: Vec<Descriptor>,
@@ -253,7 +239,7 @@ pub struct Platform {
         rename = "os.features",
         default,
         skip_serializing_if = "Vec::is_empty",
-        deserialize_with = "null_is_empty"
+        deserialize_with = "or_default"
     )]
     pub os_features: Vec<String>,
 }

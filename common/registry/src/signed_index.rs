@@ -10,7 +10,6 @@ mod keys;
 use std::collections::BTreeMap;
 
 use nydus_rafs::{Algorithm, Digest};
-pub use oci_spec::image::ImageIndex;
 use serde_json::{Value, json};
 
 use crate::image::{Descriptor, Manifest};
@@ -264,13 +263,13 @@ pub struct Candidates {
 }
 
 impl Candidates {
-    pub fn among(referrers: &ImageIndex, keys: &[PublicKey]) -> Self {
+    pub fn among(referrers: &[Descriptor], keys: &[PublicKey]) -> Self {
         let mut found = Self::default();
-        let mut entries = Vec::from_iter(referrers.manifests());
-        entries.sort_by_key(|entry| revision(annotation(entry, REVISION)));
+        let mut entries = Vec::from_iter(referrers);
+        entries.sort_by_key(|entry| revision(entry.annotation(REVISION)));
         for entry in entries {
-            let digest = entry.digest().to_string();
-            match annotation(entry, KEY) {
+            let digest = entry.digest.clone();
+            match entry.annotation(KEY) {
                 Some(id) if keys.iter().any(|key| key.id() == id) => found.digests.insert(0, digest),
                 Some(id) => found.other_key = Some(format!("{id:.16}")),
                 // Not every registry lists annotations.
@@ -280,10 +279,6 @@ impl Candidates {
         }
         found
     }
-}
-
-fn annotation<'e>(entry: &'e oci_spec::image::Descriptor, name: &str) -> Option<&'e str> {
-    entry.annotations().as_ref()?.get(name).map(String::as_str)
 }
 
 #[cfg(test)]
@@ -362,8 +357,8 @@ mod tests {
             let annotations = json!({KEY: key(1).public().id(), REVISION: revision.to_string()});
             json!({"mediaType": "a/b", "digest": format!("sha256:{revision:064}"), "size": 1, "annotations": annotations})
         };
-        let listed = json!({"schemaVersion": 2, "manifests": Vec::from_iter([3, 10, 0, 1, 2, 4].iter().map(entry))});
-        let found = Candidates::among(&serde_json::from_value(listed).unwrap(), &[key(1).public()]);
+        let listed = [3, 10, 0, 1, 2, 4].map(|revision| serde_json::from_value(entry(&revision)).unwrap());
+        let found = Candidates::among(&listed, &[key(1).public()]);
         assert_eq!(
             found.digests,
             [10, 4, 3, 2].map(|revision| format!("sha256:{revision:064}"))

@@ -286,11 +286,9 @@ async fn name_attachments(origin: &Location, digest: &str, advice: &str) {
     let tag = format!("{}.sig", digest.replace(':', "-"));
     match tokio::try_join!(client.referrers(name, digest, None), client.has_manifest(name, &tag)) {
         Ok((referrers, signature)) => {
-            let referrers = referrers.manifests().iter().map(|entry| match entry.artifact_type() {
-                Some(kind) if kind.to_string() == ARTIFACT_TYPE => {
-                    format!("{} (a signed index, with any startup profile)", entry.digest())
-                }
-                _ => entry.digest().to_string(),
+            let referrers = referrers.into_iter().map(|entry| match &*entry.artifact_type {
+                ARTIFACT_TYPE => format!("{} (a signed index, with any startup profile)", entry.digest),
+                _ => entry.digest,
             });
             let omitted: Vec<_> = referrers.chain(signature.map(|_| tag.clone())).collect();
             if !omitted.is_empty() {

@@ -126,14 +126,7 @@ async fn blobs_and_manifests_round_trip() {
         (bytes, put.as_str(), kind)
     );
     assert_eq!(client.has_manifest("to/there", "v2").await.unwrap(), None);
-    assert!(
-        client
-            .referrers("to/there", &put, None)
-            .await
-            .unwrap()
-            .manifests()
-            .is_empty()
-    );
+    assert!(client.referrers("to/there", &put, None).await.unwrap().is_empty());
 
     let table = json!({"scheme": "http", "host": registry.host, "repo": "to/there"});
     let route = Route::open(

@@ -117,16 +117,12 @@ async fn referrers_use_api_or_tag_and_filter() {
         })
         .await;
         let client = registry.client();
-        assert_eq!(
-            client.referrers("r", &subject, None).await.unwrap().manifests().len(),
-            2
-        );
+        assert_eq!(client.referrers("r", &subject, None).await.unwrap().len(), 2);
         assert_eq!(
             client
                 .referrers("r", &subject, Some("application/a"))
                 .await
                 .unwrap()
-                .manifests()
                 .len(),
             1
         );
@@ -140,16 +136,7 @@ async fn referrers_use_api_or_tag_and_filter() {
         }
     })
     .await;
-    assert_eq!(
-        paged
-            .client()
-            .referrers("r", &subject, None)
-            .await
-            .unwrap()
-            .manifests()
-            .len(),
-        4
-    );
+    assert_eq!(paged.client().referrers("r", &subject, None).await.unwrap().len(), 4);
     let registry = Server::start(|_| Reply::new(404)).await;
     assert!(
         registry
@@ -157,7 +144,6 @@ async fn referrers_use_api_or_tag_and_filter() {
             .referrers("r", &subject, None)
             .await
             .unwrap()
-            .manifests()
             .is_empty()
     );
     let registry = Server::start(|_| Reply::new(503)).await;

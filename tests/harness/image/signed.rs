@@ -73,12 +73,7 @@ pub async fn artifact(client: &Client, repo: &str, tag: &str) -> Result<(String,
     let listed = client
         .referrers(repo, &client.manifest(repo, tag).await?.digest, None)
         .await?;
-    let digest = listed
-        .manifests()
-        .last()
-        .context("it has no referrer")?
-        .digest()
-        .to_string();
+    let digest = listed.last().context("it has no referrer")?.digest.clone();
     Ok((
         digest.clone(),
         serde_json::from_slice(&client.manifest(repo, &digest).await?.bytes)?,

@@ -6,12 +6,12 @@
 use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{HeaderValue, Method, StatusCode};
-use oci_spec::image::ImageIndex;
 use ring::digest::{SHA256, SHA384, SHA512, digest};
 use serde::Deserialize;
 
 use super::{Access, Call, Client, RegistryError, name};
 use crate::http::loggable;
+use crate::image::Descriptor;
 
 /// Maximum manifest size in bytes: twice the 4 MiB that the protocol requires registries to accept.
 pub const MAX_MANIFEST: usize = 8 << 20;
@@ -56,7 +56,13 @@ const TAGS_PER_PAGE: usize = 1000;
 const MAX_TAG_PAGES: usize = 200;
 
 /// Referrers, and the query of their next page.
-type Page = (ImageIndex, Option<String>);
+type Page = (Vec<Descriptor>, Option<String>);
+
+/// An index of referrers. A document without the list is none.
+#[derive(Deserialize)]
+struct Referrers {
+    manifests: Vec<Descriptor>,
+}
 
 impl Client {
     /// Fetches a manifest or index by tag or digest. Fails if it does not match the digest or exceeds [`MAX_MANIFEST`].
@@ -173,45 +179,35 @@ impl Client {
         repository: &str,
         digest: &str,
         artifact_type: Option<&str>,
-    ) -> Result<ImageIndex, RegistryError> {
+    ) -> Result<Vec<Descriptor>, RegistryError> {
         let mut url = self
             .url(&format!("v2/{}/referrers/{}", name(repository)?, name(digest)?))
             .await?;
         if let Some(kind) = artifact_type {
             url.query_pairs_mut().append_pair("artifactType", kind);
         }
-        let (mut index, mut next) = match self.referrers_page(repository, url.clone()).await? {
+        let (mut all, mut next) = match self.referrers_page(repository, url.clone()).await? {
             Some(page) => page,
             None => (self.referrers_by_tag(repository, digest).await?, None),
         };
 
-        let mut all = index.manifests().clone();
         while let Some(query) = next {
             url.set_query(Some(&query));
             let page = self.referrers_page(repository, url.clone()).await?;
             // The list is bounded and only its last page may be empty, so that a registry cannot page forever.
-            let is_sound =
-                |(page, next): &Page| all.len() < MAX_REFERRERS && (next.is_none() || !page.manifests().is_empty());
+            let is_sound = |(page, next): &Page| all.len() < MAX_REFERRERS && (next.is_none() || !page.is_empty());
             let reason = format!("with a broken page, or more than {MAX_REFERRERS} referrers");
             let page = page.filter(is_sound).ok_or_else(|| RegistryError::Form {
                 url: loggable(&url),
                 reason,
             })?;
-            all.extend_from_slice(page.0.manifests());
+            all.extend(page.0);
             next = page.1;
         }
-        index.set_manifests(all);
 
-        if let Some(kind) = artifact_type {
-            // The filter is optional for registries.
-            let kept = index.manifests().iter().filter(|entry| match entry.artifact_type() {
-                Some(found) => found.to_string() == kind,
-                None => false,
-            });
-            let kept = kept.cloned().collect();
-            index.set_manifests(kept);
-        }
-        Ok(index)
+        // The filter is optional for registries.
+        all.retain(|entry| artifact_type.is_none_or(|kind| entry.artifact_type == kind));
+        Ok(all)
     }
 
     /// Returns whether the registry itself lists the referrers of `digest`, so that they need no tag.
@@ -239,15 +235,17 @@ impl Client {
         let next = super::head::next_query(response.headers());
         let bytes = self.document(&loggable(response.url()), response).await?;
         // Some hosts answer every unknown path with a web page and 200.
-        Ok(serde_json::from_slice(&bytes).ok().map(|index| (index, next)))
+        Ok(serde_json::from_slice(&bytes)
+            .ok()
+            .map(|Referrers { manifests }| (manifests, next)))
     }
 
-    async fn referrers_by_tag(&self, repository: &str, digest: &str) -> Result<ImageIndex, RegistryError> {
-        let mut none = ImageIndex::default();
-        none.set_manifests(Vec::new());
+    async fn referrers_by_tag(&self, repository: &str, digest: &str) -> Result<Vec<Descriptor>, RegistryError> {
         match self.manifest(repository, &digest.replace(':', "-")).await {
-            Ok(manifest) => Ok(serde_json::from_slice(&manifest.bytes).unwrap_or(none)),
-            Err(error) if error.status() == Some(StatusCode::NOT_FOUND) => Ok(none),
+            Ok(manifest) => {
+                Ok(serde_json::from_slice(&manifest.bytes).map_or(Vec::new(), |Referrers { manifests }| manifests))
+            }
+            Err(error) if error.status() == Some(StatusCode::NOT_FOUND) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
     }

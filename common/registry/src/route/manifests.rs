@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
-use oci_spec::image::ImageIndex;
-
 use super::{Avoid, Route};
+use crate::image::Descriptor;
 use crate::registry::{Client, Manifest, RegistryError};
 use crate::signed_index::ARTIFACT_TYPE;
 
@@ -43,7 +42,7 @@ impl Route {
     }
 
     /// Returns the manifests that refer to `digest`, likewise.
-    pub async fn referrers(&self, digest: &str) -> Result<Option<ImageIndex>, RegistryError> {
+    pub async fn referrers(&self, digest: &str) -> Result<Option<Vec<Descriptor>>, RegistryError> {
         self.first_answer(Answerers::TrustedOnly, |client, repository| async move {
             client.referrers(&repository, digest, None).await
         })
@@ -51,10 +50,10 @@ impl Route {
     }
 
     /// Returns the artifacts with signed layer indexes of `digest`; `None` if no host lists any.
-    pub async fn signed_indexes(&self, digest: &str) -> Result<Option<ImageIndex>, RegistryError> {
+    pub async fn signed_indexes(&self, digest: &str) -> Result<Option<Vec<Descriptor>>, RegistryError> {
         self.search(Sought::ReferrerList, |client, repository| async move {
             let listed = client.referrers(&repository, digest, Some(ARTIFACT_TYPE)).await?;
-            Ok(Some(listed).filter(|listed| !listed.manifests().is_empty()))
+            Ok(Some(listed).filter(|listed| !listed.is_empty()))
         })
         .await
     }

@@ -49,8 +49,8 @@ impl Copier<'_> {
                 let index = fetch::document(&self.destination.location, &subject.digest).await?;
                 open.extend(fetch::parse_index(&index.bytes)?.manifests);
             }
-            for entry in origin.referrers(&subject.digest, None).await?.manifests() {
-                let digest = entry.digest().to_string();
+            for entry in origin.referrers(&subject.digest, None).await? {
+                let digest = entry.digest;
                 let Some(referrer) = origin.manifest(&digest).await? else {
                     tracing::warn!(digest, "the source lists a referrer that it no longer has");
                     continue;

@@ -60,11 +60,10 @@ impl Artifact<'_> {
             return Ok(false);
         }
         let listed = self.repository.referrers(self.subject, Some(ARTIFACT_TYPE)).await?;
-        let mut annotations = listed
-            .manifests()
+        let id = self.key.id();
+        Ok(listed
             .iter()
-            .filter_map(|entry| entry.annotations().as_ref());
-        Ok(annotations.any(|annotations| annotations.get(signed_index::KEY) == Some(&self.key.id())))
+            .any(|entry| entry.annotation(signed_index::KEY) == Some(&id)))
     }
 
     /// Returns the artifact that an earlier run has pushed with this key: the tagged one, or else the newest referrer.

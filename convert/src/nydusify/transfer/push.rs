@@ -449,12 +449,11 @@ impl Destination {
         }
 
         // The registry keeps no list of referrers, so the client adds the manifest to the fallback index.
-        let known = with_retry("listing referrers", async || {
-            Ok(client.referrers(name, &subject.digest, None).await?)
-        })
-        .await?;
-        let mut index: Index =
-            serde_json::from_value(serde_json::to_value(&known)?).context("reading the list of referrers")?;
+        let tag = subject.digest.replace(':', "-");
+        let known = Repository::of(&self.location)?.manifest(&tag).await?;
+        // Anything but an index under that tag lists no referrer, and is replaced.
+        let known = known.and_then(|known| serde_json::from_slice::<Index>(&known.bytes).ok());
+        let mut index = known.unwrap_or_default();
         if index.manifests.iter().any(|entry| entry.digest == descriptor.digest) {
             return Ok(Referral::Done);
         }
@@ -465,6 +464,7 @@ impl Destination {
             .filter(|kind| !kind.is_empty())
             .or(manifest.config.map(|it| it.media_type));
         descriptor.annotations = manifest.annotations.unwrap_or_default();
+        index.schema_version = 2;
         index.media_type = names::OCI_INDEX.to_owned();
 
         // A registry refuses a list with an entry that was deleted.
@@ -478,8 +478,7 @@ impl Destination {
         }
         index.manifests.push(descriptor);
         let index = Bytes::from(serde_json::to_vec(&index).context("writing the list of referrers")?);
-        self.put(&subject.digest.replace(':', "-"), names::OCI_INDEX, &index)
-            .await?;
+        self.put(&tag, names::OCI_INDEX, &index).await?;
         Ok(Referral::Done)
     }
 

@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 
 use anyhow::{Context as _, bail};
-use nydus_registry::image::Manifest;
+use nydus_registry::image::{self, Manifest};
 use nydus_registry::registry::{Client, Manifest as Document};
-use nydus_registry::signed_index::{self, ARTIFACT_TYPE, ImageIndex};
+use nydus_registry::signed_index::{self, ARTIFACT_TYPE};
 
 use super::location::{Location, LocationError};
 use super::retry::with_retry;
@@ -29,7 +29,7 @@ impl<'r> Repository<'r> {
         Ok(Self { client, name })
     }
 
-    pub(crate) async fn referrers(self, subject: &str, kind: Option<&str>) -> anyhow::Result<ImageIndex> {
+    pub(crate) async fn referrers(self, subject: &str, kind: Option<&str>) -> anyhow::Result<Vec<image::Descriptor>> {
         with_retry("listing referrers", async || {
             Ok(self.client.referrers(self.name, subject, kind).await?)
         })
@@ -48,13 +48,12 @@ impl<'r> Repository<'r> {
     pub(crate) async fn startup_profile(self, subject: &str) -> anyhow::Result<Option<Descriptor>> {
         let listed = self.referrers(subject, Some(ARTIFACT_TYPE)).await?;
         let mut candidates = Vec::new();
-        for entry in listed.manifests() {
-            let annotations = entry.annotations().clone().unwrap_or_default();
-            let revision = signed_index::revision(annotations.get(signed_index::REVISION).map(String::as_str));
+        for entry in listed {
+            let revision = signed_index::revision(entry.annotation(signed_index::REVISION));
             // A revision above 0 announces a profile. An entry without a key may have one too, because not every
             // registry lists annotations.
-            if revision > 0 || !annotations.contains_key(signed_index::KEY) {
-                candidates.push((Reverse(revision), entry.digest().to_string()));
+            if revision > 0 || !entry.annotations.contains_key(signed_index::KEY) {
+                candidates.push((Reverse(revision), entry.digest));
             }
         }
 

@@ -139,13 +139,10 @@ async fn listed_candidates(
 
 /// Returns the referrers of the pulled manifest that may be Nydus images, the highest revision first.
 async fn referring_candidates(options: &Options, route: &Route, pulled: &Pulled) -> Result<Vec<Candidate>> {
-    let index = if options.referrer_detect {
-        route.referrers(&pulled.digest).await?
-    } else {
-        None
-    };
-    let Some(index) = index else { return Ok(Vec::new()) };
-    let mut referrers = serde_json::from_value::<Manifest>(serde_json::to_value(index)?)?.manifests;
+    if !options.referrer_detect {
+        return Ok(Vec::new());
+    }
+    let mut referrers = route.referrers(&pulled.digest).await?.unwrap_or_default();
     // Without an artifact type, registries state that of the configuration.
     referrers.retain(|it| {
         let kind = &it.artifact_type;

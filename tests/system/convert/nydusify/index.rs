@@ -210,11 +210,7 @@ async fn referrer_links_source_to_target() -> Result<()> {
         manifest["subject"]
     );
     let known = fixture.client.referrers("app", &source.digest, None).await?;
-    let found: Vec<_> = known
-        .manifests()
-        .iter()
-        .map(|entry| entry.digest().to_string())
-        .collect();
+    let found: Vec<_> = known.iter().map(|entry| entry.digest.clone()).collect();
     ensure!(found == [made.digest], "the referrers are {found:?}");
     Ok(())
 }

@@ -148,7 +148,7 @@ async fn each_platform_and_key_has_an_artifact_which_a_copy_takes_along() -> Res
             let listed = theirs
                 .referrers(repository, entry["digest"].as_str().context("a digest")?, None)
                 .await?;
-            ensure!(listed.manifests().len() == expected, "{repository}: {listed:?}");
+            ensure!(listed.len() == expected, "{repository}: {listed:?}");
         }
     }
     let signatures: Value = serde_json::from_slice(&theirs.manifest("all", &signature).await?.bytes)?;
