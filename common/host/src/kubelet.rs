@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, FsType, statfs};
 use serde::{Deserialize, Serialize};
 
-use crate::space::{Share, Thresholds};
 use crate::sync::lock;
+use crate::units::Share;
 use crate::{input, text};
 use search::Search;
 
@@ -41,6 +41,20 @@ impl FileSystem {
         }
         Ok(Self(path.metadata()?.dev()))
     }
+}
+
+/// The free bytes of one file system at which kubelet acts. Each is 0 if it never does.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Thresholds {
+    /// Below this it evicts pods.
+    pub eviction: u64,
+    /// It then goes on until this much is free.
+    pub eviction_end: u64,
+    /// Below this it removes unused images.
+    pub collection: u64,
+    /// It then goes on until this much is free.
+    pub collection_end: u64,
 }
 
 /// A value of kubelet's maps for eviction.

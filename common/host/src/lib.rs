@@ -16,4 +16,8 @@ pub mod space;
 pub mod sync;
 pub mod text;
 pub mod uncached;
+mod units;
 pub mod window;
+
+#[cfg(test)]
+mod tests;

@@ -6,7 +6,6 @@
 
 mod exchange;
 mod meter;
-mod units;
 
 use std::path::Path;
 use std::{fmt, io};
@@ -14,8 +13,9 @@ use std::{fmt, io};
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, statfs};
 use serde::{Deserialize, Serialize};
 
+pub use crate::kubelet::Thresholds;
+pub use crate::units::{Share, Size};
 pub use meter::{Meter, Role};
-pub use units::{Share, Size};
 
 /// The working minimum is the smaller of these.
 const WORKING_BYTES: u64 = 2 << 30;
@@ -112,20 +112,6 @@ pub struct Budget {
     pub soft: u64,
     /// Beyond this, any data is evicted, and none is added. At least `soft`.
     pub hard: u64,
-}
-
-/// The free bytes of one file system at which kubelet acts. Each is 0 if it never does.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Thresholds {
-    /// Below this it evicts pods.
-    pub eviction: u64,
-    /// It then goes on until this much is free.
-    pub eviction_end: u64,
-    /// Below this it removes unused images.
-    pub collection: u64,
-    /// It then goes on until this much is free.
-    pub collection_end: u64,
 }
 
 /// The thresholds of a cache's file system and their origin, for an operator.

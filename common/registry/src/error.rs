@@ -9,6 +9,7 @@ use nydus_rafs::BlobId;
 use crate::config::BackendKind;
 use crate::http::HttpError;
 use crate::registry::RegistryError;
+use crate::registry::objects::refusal::is_slow_down;
 
 const REGISTRY_DENIED: &str = "; check the credential (`auth`, `registry_token`, pull secret)";
 const REGISTRY_MISSING: &str = "; check `repo`, and whether the image was pushed with all its blobs";
@@ -177,7 +178,7 @@ pub(crate) fn store_advice(error: &RegistryError) -> &'static str {
         }
         RegistryError::Http(_) | RegistryError::Short { .. } => advice(error),
         RegistryError::Token { .. } => "; check the role and its token",
-        RegistryError::Refused(refusal) if refusal.status.as_u16() == 429 || crate::store::is_slow_down(error) => {
+        RegistryError::Refused(refusal) if refusal.status.as_u16() == 429 || is_slow_down(error) => {
             "; the store limits the rate of requests: use a mirror, or try again later"
         }
         RegistryError::Refused(refusal) if refusal.by_mirror || matches!(refusal.status.as_u16(), 407 | 416) => {

@@ -17,7 +17,6 @@ pub(crate) use followed::recent;
 pub use followed::{FILE, follow, of_node};
 
 use crate::http::{Certificates, ProxyVariables, authority, is_loopback};
-use crate::registry::host_of;
 
 /// The entry of every registry that has none of its own.
 pub const DEFAULT: &str = "_default";
@@ -203,6 +202,14 @@ impl fmt::Debug for Hosts {
 impl fmt::Debug for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Host").field("root", &self.root).finish_non_exhaustive()
+    }
+}
+
+/// Returns the host (and port) to connect to for the registry name `registry`.
+pub fn host_of(registry: &str) -> &str {
+    match registry {
+        "docker.io" | "index.docker.io" => "registry-1.docker.io",
+        other => other,
     }
 }
 

@@ -23,3 +23,6 @@ pub mod store;
 pub use config::{Backend, BackendKind};
 pub use credentials::Credential;
 pub use route::{Avoid, CredentialSource, Priority, Route, RouteOptions, Served, SourceError, Urgency};
+
+#[cfg(test)]
+mod tests;

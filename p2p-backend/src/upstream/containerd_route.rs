@@ -1,7 +1,7 @@
 //! How containerd gets to a registry when the mirror has failed.
 
+use nydus_registry::hosts::host_of;
 use nydus_registry::hosts::{Host, OUTAGE_ROUTE};
-use nydus_registry::registry::host_of;
 
 use super::hosts::{Table, is_own_host};
 

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use nydus_registry::registry::{Reference, host_of};
+use nydus_registry::hosts::host_of;
+use nydus_registry::registry::Reference;
 use nydus_registry::{BackendKind, Credential};
 use nydusd::config::{ConfigError, Dialect, Template};
 use serde_json::{Value, json};

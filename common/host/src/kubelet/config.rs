@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value, json};
 
 use super::{Amount, Kubelet, Signal, read_text};
-use crate::space::{Share, Size};
 use crate::text;
+use crate::units::{Share, Size};
 
 const HARD: &str = "evictionHard";
 const SOFT: &str = "evictionSoft";

@@ -398,7 +398,7 @@ impl Client {
 
         // An object store's XML error is cut to its code and message, because the rest has the session token.
         if self.objects().is_some() {
-            crate::store::summarize(&mut refusal);
+            super::objects::refusal::summarize(&mut refusal);
         }
         RegistryError::Refused(Box::new(refusal))
     }

@@ -8,6 +8,8 @@ use std::fmt;
 use std::net::Ipv6Addr;
 use std::str::FromStr;
 
+use crate::hosts::host_of;
+
 /// Maximum length of a repository name.
 const MAX_REPOSITORY_LEN: usize = 255;
 
@@ -69,14 +71,6 @@ impl Reference {
     /// Returns the digest if there is one, else the tag.
     pub fn target(&self) -> &str {
         self.digest().or(self.tag()).unwrap_or("latest")
-    }
-}
-
-/// Returns the host (and port) to connect to for the registry name `registry`.
-pub fn host_of(registry: &str) -> &str {
-    match registry {
-        "docker.io" | "index.docker.io" => "registry-1.docker.io",
-        other => other,
     }
 }
 

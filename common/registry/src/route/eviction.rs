@@ -19,6 +19,7 @@ use super::{Avoid, Backend, Route, SourceError};
 use crate::error::Failure;
 use crate::registry::RegistryError;
 use crate::registry::head::{CACHED, parse_ranges};
+use crate::registry::objects::refusal;
 
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 const MIRRORED_TIMEOUT: Duration = Duration::from_secs(1);
@@ -141,7 +142,7 @@ impl Sources {
                     .into_iter()
                     .map(|error| match (&error, error.status().map(|status| status.as_u16())) {
                         (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)) => Failure::Denied(error),
-                        _ if crate::store::is_denial(&error) => Failure::Denied(error),
+                        _ if refusal::is_denial(&error) => Failure::Denied(error),
                         (_, Some(404 | 410)) => Failure::Missing(error),
                         _ => Failure::Unavailable(error),
                     });

@@ -15,8 +15,8 @@ use crate::config::{Mirror, Proxy as ProxyConfig, Registry, parse_url};
 use crate::credentials::Credential;
 use crate::hosts::{Host, Hosts, is_same_host};
 use crate::http::{Proxy, authority, is_loopback};
+use crate::registry::objects::Objects;
 use crate::registry::{Client, ClientOptions, RegistryError, Scheme, headers};
-use crate::store::Objects;
 
 const REGISTRY_HEADER: &str = "x-dragonfly-registry";
 /// The registry is probed as often as mirrors are by default.

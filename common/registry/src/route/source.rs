@@ -22,8 +22,8 @@ use super::{Avoid, Priority, Urgency};
 use crate::error::Failure;
 use crate::http::{BULK, Bulk, HttpError, Step, step};
 use crate::registry::head::{AWAITED, PRIORITY};
+use crate::registry::objects::refusal;
 use crate::registry::{BlobRequest, BlobStream, Client, Progress, RegistryError};
-use crate::store;
 
 const VERIFIES: &str = "x-shoal-verifies";
 
@@ -350,7 +350,7 @@ impl RouteSource {
             RegistryError::Http(HttpError::Connect { slow: true, .. }) => self.failed(FailureCost::Timeout),
             RegistryError::Http(_) => self.failed(FailureCost::Quick),
             // An object store that asks for fewer requests is healthy, although it answers 503.
-            _ if store::is_slow_down(error) => {}
+            _ if refusal::is_slow_down(error) => {}
             // Only the 5xx of a final source, such as the registry, counts against its health. A mirror's usually
             // concerns its upstream, and asking that mirror again costs little, because it answers at once and the next
             // source is tried anyway.
@@ -381,7 +381,7 @@ impl RouteSource {
 
         match (error, status.map(|status| status.as_u16())) {
             (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)) => RetryAction::Stop(Failure::Denied),
-            _ if store::is_denial(error) => RetryAction::Stop(Failure::Denied),
+            _ if refusal::is_denial(error) => RetryAction::Stop(Failure::Denied),
             (_, Some(404 | 410)) => RetryAction::Stop(Failure::Missing),
             (RegistryError::Http(HttpError::Untrusted { .. }), _) => RetryAction::Stop(Failure::Unavailable),
             (RegistryError::Http(error), _) if error.is_without_tls() => RetryAction::Stop(Failure::Unavailable),

@@ -19,7 +19,7 @@ use crate::config::{Backend, BackendKind, Registry};
 use crate::credentials::Credential;
 use crate::hosts::{self, Hosts};
 use crate::registry::RegistryError;
-use crate::store::Objects;
+use crate::registry::objects::Objects;
 
 /// The sources of one repository's blobs.
 pub(super) struct Sources {

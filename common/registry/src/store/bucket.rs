@@ -13,8 +13,9 @@ use futures::{Stream, StreamExt as _};
 use http::StatusCode;
 use nydus_host::{input, text};
 
-use super::{Objects, is_denial, refusal};
 use crate::config::Backend;
+use crate::registry::objects::Objects;
+use crate::registry::objects::refusal::{self, is_denial};
 use crate::registry::{Client, ClientOptions, RegistryError};
 
 /// The default of `retry_limit`; the waits add up to 43 s, which outlasts the restart of a server.

@@ -14,8 +14,8 @@ use nydus_rafs::Algorithm;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::bucket::{PARALLEL, Remote, StoreError, read_range};
-use super::{elements, refusal};
 use crate::http::loggable;
+use crate::registry::objects::{elements, refusal};
 use crate::registry::{Access, Call, Refusal, RegistryError};
 
 /// The size of a part, unless that would give more than [`MAX_PARTS`].

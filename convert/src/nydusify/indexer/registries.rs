@@ -9,8 +9,9 @@ use anyhow::{Context as _, Result};
 use nydus_host::input;
 use nydus_host::sync::lock;
 use nydus_registry::Credential;
+use nydus_registry::hosts::host_of;
 use nydus_registry::http::{Pools, Reach, Timeouts, Tls};
-use nydus_registry::registry::{Client, ClientOptions, Reference, Scheme, host_of};
+use nydus_registry::registry::{Client, ClientOptions, Reference, Scheme};
 use serde::Deserialize;
 
 use super::Settings;

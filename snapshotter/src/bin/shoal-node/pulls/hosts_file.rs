@@ -6,8 +6,8 @@ use std::path::Path;
 use anyhow::Result;
 use nydus_host::text;
 use nydus_registry::hosts::OUTAGE_ROUTE;
+use nydus_registry::hosts::host_of;
 use nydus_registry::http::is_loopback;
-use nydus_registry::registry::host_of;
 use toml::{Table, Value};
 use toml_edit::{DocumentMut, Item, TableLike};
 

@@ -33,7 +33,7 @@ pub(super) fn annotate(refusal: &mut Refusal, note: &str) {
         .into();
 }
 
-pub(super) fn has_code(error: &RegistryError, code: &str) -> bool {
+pub(crate) fn has_code(error: &RegistryError, code: &str) -> bool {
     let RegistryError::Refused(refusal) = error else {
         return false;
     };

@@ -1,5 +1,11 @@
 //! The URLs of a store's objects, and the authorization of requests for them.
 
+mod chain;
+mod keys;
+pub(crate) mod refusal;
+mod sign;
+mod xml;
+
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -12,11 +18,13 @@ use nydus_host::text::without_userinfo;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Request, Response, Url};
 
-use super::keys::Keys;
-use super::{AccessKey, Service, refusal};
 use crate::config::{Backend, Store, parse_url};
 use crate::http::loggable;
 use crate::registry::{Call, Client, RegistryError};
+use keys::Keys;
+pub use keys::Role;
+pub use sign::{AccessKey, Service};
+pub use xml::elements;
 
 /// All but the unreserved characters of RFC 3986 and the slash.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC

@@ -9,9 +9,9 @@ use serde_json::Value;
 /// A share of a file system, in hundredths of a percent. Written as `20%` or `12.5%`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Share {
-    pub(super) hundredths: u16,
+    pub(crate) hundredths: u16,
     /// Tells the `min_free` of the default limits from the same share in a configuration.
-    pub(super) is_automatic: bool,
+    pub(crate) is_automatic: bool,
 }
 
 impl Share {
@@ -23,7 +23,7 @@ impl Share {
     }
 
     /// Returns the share that `part` has of `whole`, and 100 % if it is more.
-    pub(super) fn nearest(part: u64, whole: u64) -> Self {
+    pub(crate) fn nearest(part: u64, whole: u64) -> Self {
         let whole = u128::from(whole.max(1));
         let hundredths = (u128::from(part) * 10_000 + whole / 2) / whole;
         Self::new(hundredths.min(10_000) as u16)

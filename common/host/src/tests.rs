@@ -1,0 +1,20 @@
+//! Keeps the layers of this crate in order.
+
+use std::path::Path;
+
+use nydus_test_support::layers::assert_layers;
+
+/// The lowest first. The modules of one layer do not import each other.
+const LAYERS: &[&[&str]] = &[
+    &[
+        "heap", "lru", "mounts", "notify", "ports", "priority", "private", "sync", "tests", "text", "units", "window",
+    ],
+    &["buffer", "input", "sockets"],
+    &["kubelet", "uncached"],
+    &["space"],
+];
+
+#[test]
+fn layers_import_only_lower_ones() {
+    assert_layers(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), LAYERS);
+}

@@ -1,0 +1,28 @@
+//! Keeps the layers of this crate in order.
+
+use std::path::Path;
+
+use nydus_test_support::layers::assert_layers;
+
+/// The lowest first. The modules of one layer do not import each other.
+const LAYERS: &[&[&str]] = &[
+    &[
+        "credentials",
+        "go_flags",
+        "http",
+        "image",
+        "metrics",
+        "overview",
+        "tests",
+    ],
+    &["config", "hosts", "signed_index"],
+    &["registry"],
+    &["error"],
+    &["localfs", "memory", "store"],
+    &["route"],
+];
+
+#[test]
+fn layers_import_only_lower_ones() {
+    assert_layers(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), LAYERS);
+}
