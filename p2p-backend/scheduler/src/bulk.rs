@@ -20,7 +20,7 @@ const MAX_READS: usize = 64;
 
 /// The limits of [`Config`](crate::Config) that hold for bulk transfers too, because the operator has set them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[doc(hidden)]
+#[expect(missing_docs, reason = "each is named after its setting")]
 pub struct FixedLimits {
     pub window: bool,
     pub node_window: bool,

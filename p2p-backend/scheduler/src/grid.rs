@@ -9,8 +9,6 @@ use std::ops::Range;
 
 use nydus_rafs::Digest;
 
-pub use crate::compat::grid::*;
-
 /// The size of a piece in bytes. The last piece of an object may be shorter.
 pub const PIECE: u64 = 1 << 20;
 /// The number of pieces in a group. The last group of an object may have fewer.
@@ -140,12 +138,12 @@ impl Mask {
     pub const ALL: Self = Self((1 << GROUP) - 1);
 
     /// Returns the mask with these bits, or `None` if a bit lies beyond the pieces of a group.
-    pub fn from_bits(bits: u8) -> Option<Self> {
+    pub(crate) fn from_bits(bits: u8) -> Option<Self> {
         (bits & !Self::ALL.0 == 0).then_some(Self(bits))
     }
 
     /// Returns the mask as a byte, in which bit `n` stands for the `n`th piece of the group.
-    pub fn bits(self) -> u8 {
+    pub(crate) fn bits(self) -> u8 {
         self.0
     }
 
@@ -214,7 +212,7 @@ impl Pieces {
     }
 
     /// Returns the pieces whose bits are set; pieces beyond [`MAX_PIECES`] are left out.
-    pub fn from_words(mut words: Vec<u64>) -> Self {
+    pub(crate) fn from_words(mut words: Vec<u64>) -> Self {
         words.truncate(MAX_PIECES as usize / 64);
         while words.last() == Some(&0) {
             words.pop();
@@ -223,7 +221,7 @@ impl Pieces {
     }
 
     /// Returns the bitmap as words of 64 pieces each. The last word is never zero.
-    pub fn words(&self) -> &[u64] {
+    pub(crate) fn words(&self) -> &[u64] {
         &self.words
     }
 
@@ -286,24 +284,12 @@ impl Pieces {
     }
 
     /// Returns the pieces of the set that belong to `group`.
-    pub fn in_group(&self, group: u32) -> Mask {
+    pub(crate) fn in_group(&self, group: u32) -> Mask {
         let Some(first) = group.checked_mul(GROUP) else {
             return Mask::NONE;
         };
         let word = self.words.get(first as usize / 64).copied().unwrap_or(0);
         Mask((word >> (first % 64)) as u8 & Mask::ALL.0)
-    }
-
-    /// Replaces the pieces of `group` with those in `mask`.
-    #[deprecated = "has no use outside the scheduler"]
-    pub fn set_group(&mut self, group: u32, mask: Mask) {
-        for piece in Mask::ALL.pieces(group) {
-            if mask.has(piece) {
-                self.insert(piece);
-            } else {
-                self.remove(piece);
-            }
-        }
     }
 
     /// Returns the number of pieces in the set.
@@ -330,7 +316,7 @@ impl Pieces {
     }
 
     /// Returns the groups that contain a piece of the set, in ascending order.
-    pub fn groups(&self) -> impl Iterator<Item = u32> {
+    pub(crate) fn groups(&self) -> impl Iterator<Item = u32> {
         let groups = self.words.len() as u32 * (64 / GROUP);
         (0..groups).filter(|group| !self.in_group(*group).is_empty())
     }

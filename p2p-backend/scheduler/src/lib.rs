@@ -57,7 +57,6 @@ mod announcements;
 mod bulk;
 mod catalog;
 mod clock;
-mod compat;
 pub mod config;
 mod context;
 mod directory;
@@ -67,7 +66,6 @@ mod peers;
 mod place;
 pub mod port;
 pub mod protocol;
-#[doc(hidden)]
 pub mod read_ahead;
 mod readers;
 mod registries;
@@ -75,17 +73,15 @@ mod rules;
 mod scheduler;
 mod second_read;
 mod sole_reader;
-pub mod time;
+mod time;
 mod timing;
 mod tombstones;
 mod upload;
-pub mod view;
+mod view;
 pub mod wire;
 
 pub use access::{Access, AuthCache, AuthKeys, Authorization, SavedGrant};
-#[doc(hidden)]
 pub use bulk::FixedLimits;
-pub use compat::LONGEST_READ;
 pub use config::Config;
 pub use download::{PieceState, ReadCause};
 pub use grid::Object;

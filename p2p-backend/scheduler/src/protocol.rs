@@ -8,8 +8,6 @@ use std::sync::Arc;
 use super::grid::{Mask, Object, Pieces};
 use super::view::Peer;
 
-pub use crate::compat::protocol::*;
-
 /// An object's source, `<registry>/<repository>`, as the first caller named it.
 pub type Origin = Arc<str>;
 
@@ -236,12 +234,12 @@ pub struct HolderUpdate {
 pub struct Report {
     /// The sender's upload backlog, in pieces.
     pub backlog: u8,
-    /// At most [`MAX_UPDATES`].
+    /// At most `MAX_UPDATES`.
     pub updates: Vec<HolderUpdate>,
 }
 
 /// Maximum number of updates per report.
-pub const MAX_UPDATES: usize = 1024;
+pub(crate) const MAX_UPDATES: usize = 1024;
 
 /// A broadcast of a node's cache contents; supersedes earlier ones.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

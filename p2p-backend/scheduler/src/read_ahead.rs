@@ -62,10 +62,13 @@ pub trait Cache {
 /// The blob and the range of bytes that one caller reads.
 #[derive(Debug)]
 pub struct Reading {
+    /// The blob.
     pub object: Object,
+    /// The origin whose window the caller shares.
     pub registry: String,
     /// The size of the blob in bytes.
     pub size: u64,
+    /// The range.
     pub bytes: Range<u64>,
     /// Whether the caller is known to read all of `bytes`. A caller with an open-ended range may instead hang up as
     /// soon as it has enough.

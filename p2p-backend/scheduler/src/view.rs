@@ -39,7 +39,7 @@ pub struct Member {
     pub peer: Peer,
     /// Its self-declared zone.
     pub zone: Zone,
-    /// When it was first seen ready; it becomes a home node [`View::SETTLE`] later.
+    /// When it was first seen ready; it becomes a home node `View::SETTLE` later.
     pub since: Time,
     /// Whether it may be a home: not draining, its data address reachable.
     pub home: bool,
@@ -71,11 +71,11 @@ const LARGE_ZONE: usize = 256;
 const SMALL_CLUSTER: usize = 8;
 
 /// How many ranked home nodes are tried before the registry.
-pub const RANKS: usize = 8;
+const RANKS: usize = 8;
 
 impl View {
     /// How long a member is ready before it becomes a home node, so that its join has propagated.
-    pub const SETTLE: Duration = Duration::from_secs(5);
+    const SETTLE: Duration = Duration::from_secs(5);
 
     /// Returns the first view, of these members at `now`.
     pub fn new(members: Vec<Member>, now: Time) -> Self {
@@ -132,7 +132,7 @@ impl View {
     }
 
     /// Returns how many of them are homes.
-    pub fn home_count(&self) -> usize {
+    pub(crate) fn home_count(&self) -> usize {
         self.homes
     }
 

@@ -11,8 +11,6 @@ use super::protocol::{
 use super::view::Peer;
 use nydus_rafs::Digest;
 
-pub use crate::compat::wire::*;
-
 /// The protocol version.
 pub const VERSION: u8 = 1;
 /// Maximum length of an origin, in bytes.
@@ -23,7 +21,7 @@ const MAX_SCOPED_ORIGIN: usize = MAX_ORIGIN + 65;
 /// a sha256, and find the pieces wrong; it reads no such origin, and so denies the request.
 const NO_SOURCE: &str = "@";
 /// Maximum message size: a have-map of four nodes for the largest object, plus headroom.
-pub const MAX_MESSAGE_SIZE: usize = 5 * (MAX_PIECES as usize / 8) + 4096;
+const MAX_MESSAGE_SIZE: usize = 5 * (MAX_PIECES as usize / 8) + 4096;
 
 /// Ends a [`Frame::Public`] that rests on the registry's final answer.
 const FINAL_ANSWER: u8 = 1;

@@ -12,7 +12,6 @@ use crate::time::Time;
 
 /// Why a node reads a piece from the registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum ReadCause {
     /// It is the piece's home node.
     Home,

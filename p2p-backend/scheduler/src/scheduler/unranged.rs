@@ -14,7 +14,7 @@ use crate::view::Peer;
 impl Scheduler {
     /// Whether the registry of a blob has recently ignored a range. One that states no size mostly relays another
     /// registry, and counts too until the size is known.
-    pub fn is_unranged(&self, object: Object) -> bool {
+    pub(crate) fn is_unranged(&self, object: Object) -> bool {
         let blob = self.catalog.get(object);
         blob.registry.unranged_until > self.cx.now
             || self.registries.ignores_ranges(self.catalog.origin(object), self.cx.now)

@@ -42,7 +42,6 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 impl Scheduler {
     /// Sets which limits apply to bulk transfers too, because the operator has configured them explicitly.
-    #[doc(hidden)]
     pub fn fix_limits(&mut self, fixed: FixedLimits) {
         self.bulk.fixed = fixed;
     }
