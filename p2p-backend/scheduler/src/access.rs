@@ -40,6 +40,14 @@ impl Access {
     pub fn by(&self, caller: Caller) -> Self {
         Self { caller, ..self.clone() }
     }
+
+    pub(crate) fn anonymous(object: Object, origin: Origin) -> Self {
+        Self {
+            caller: None,
+            object,
+            origin,
+        }
+    }
 }
 
 /// The secret under which tokens and grants are hashed. The hashes are stored, so their inputs never change.

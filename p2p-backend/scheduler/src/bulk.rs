@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::grid::Object;
+use crate::grid::{Mask, Object};
+use crate::place::{Place, Scope};
 use crate::port::IncomingId;
 use crate::protocol::Urgency;
 use crate::time::Time;
@@ -17,6 +18,19 @@ const THROTTLED: Duration = Duration::from_millis(900);
 const DEMAND: Duration = Duration::from_secs(2);
 /// Reads of upstreams from which on a node begins none ahead of a bulk reader. Each holds up to 4 MiB of memory.
 const MAX_READS: usize = 64;
+/// All home nodes of a cluster together fetch at most this many groups of pieces for bulk transfers at once. Each gets
+/// an equal share.
+const CLUSTER_READS: usize = 512;
+/// Each home node admits at least this many groups, however small its share of `CLUSTER_READS` is in a large cluster.
+/// Otherwise even a single reader would be refused whenever a few of its groups happen to have the same home node.
+const MIN_HOME_READS: usize = 4;
+/// A read that the registry refuses is repeated during this time after the start of a bulk transfer, because the
+/// transfer's many other reads may have caused the refusal.
+const SERVING: Duration = Duration::from_secs(5);
+/// A refused read is also repeated for this long after the registry last sent bytes.
+/// A single long download would not notice a short time in which new requests fail, and a transfer in many reads should
+/// survive it too.
+const OUTAGE: Duration = Duration::from_secs(30);
 
 /// The limits of [`Config`](crate::Config) that hold for bulk transfers too, because the operator has set them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -30,11 +44,11 @@ pub struct FixedLimits {
 
 #[derive(Debug, Default)]
 pub(crate) struct BulkBlobs {
-    pub(crate) fixed: FixedLimits,
+    fixed: FixedLimits,
     /// The last request of a peer that had the mark.
-    pub(crate) marked: Option<IncomingId>,
+    marked: Option<IncomingId>,
     /// The groups that leave the registry because of such requests to this home node.
-    pub(crate) admitted: Vec<(Object, u32)>,
+    admitted: Vec<(Object, u32)>,
     blobs: BTreeMap<Object, BulkBlob>,
     demand_until: Time,
 }
@@ -53,6 +67,30 @@ struct BulkBlob {
 }
 
 impl BulkBlobs {
+    pub(crate) fn fix_limits(&mut self, fixed: FixedLimits) {
+        self.fixed = fixed;
+    }
+
+    pub(crate) fn mark_request(&mut self, incoming: IncomingId) {
+        self.marked = Some(incoming);
+    }
+
+    /// Returns whether the request of a peer that has just arrived has the mark.
+    pub(crate) fn take_mark(&mut self, incoming: IncomingId) -> bool {
+        self.marked.take() == Some(incoming)
+    }
+
+    /// Admits the read of a group, unless this node's share of `CLUSTER_READS` among `homes` home nodes is in use.
+    pub(crate) fn admit(&mut self, scope: Scope, homes: usize, is_coming: impl Fn(Place) -> bool) -> bool {
+        self.admitted
+            .retain(|(object, group)| Mask::ALL.pieces(*group).any(|piece| is_coming(object.at(piece))));
+        let has_room = self.admitted.len() < MIN_HOME_READS.max(CLUSTER_READS / homes.max(1));
+        if has_room {
+            self.admitted.push((scope.object, scope.group));
+        }
+        has_room
+    }
+
     /// A reader of this node or of a peer waits for a piece.
     pub(crate) fn note_demand(&mut self, now: Time) {
         self.demand_until = now + DEMAND;
@@ -85,12 +123,6 @@ impl BulkBlobs {
         blob.own_until = now + LIFETIME;
     }
 
-    pub(crate) fn extend_own(&mut self, object: Object, from: Time) {
-        self.blobs
-            .entry(object)
-            .and_modify(|blob| blob.own_until = from + LIFETIME);
-    }
-
     pub(crate) fn unmark_own(&mut self, object: Object, now: Time) {
         self.blobs.entry(object).and_modify(|blob| blob.own_until = now);
     }
@@ -99,18 +131,13 @@ impl BulkBlobs {
         self.blobs.entry(object).or_default().peers_until = now + LIFETIME;
     }
 
-    pub(crate) fn own_since(&self, object: Object, now: Time) -> Option<Time> {
-        self.blobs
-            .get(&object)
-            .filter(|blob| blob.own_until > now)
-            .map(|blob| blob.own_since)
+    pub(crate) fn is_own(&self, object: Object, now: Time) -> bool {
+        self.blobs.get(&object).is_some_and(|blob| blob.own_until > now)
     }
 
     /// Whether this node's requests for a blob may exceed the windows.
     pub(crate) fn may_exceed_windows(&self, object: Object, now: Time) -> bool {
-        self.blobs
-            .get(&object)
-            .is_some_and(|blob| blob.own_until > now && blob.throttled_until <= now)
+        self.is_own(object, now) && !self.is_throttled(object, now)
     }
 
     /// Whether this node or a peer reads a blob in bulk.
@@ -138,10 +165,29 @@ impl BulkBlobs {
         self.blobs.get(&object).is_some_and(|blob| blob.throttled_until > now)
     }
 
-    pub(crate) fn limit_reads(&mut self, object: Object, accepted: usize, now: Time) {
-        self.blobs
-            .entry(object)
-            .and_modify(|blob| blob.accepted_reads = (accepted, now + LIFETIME));
+    /// Throttles this node's transfer of a blob to `accepted` reads, because the registry has refused one more.
+    ///
+    /// Returns the pause before that read is repeated, which is `least` or longer, or `None` if it is not repeated.
+    pub(crate) fn refused(
+        &mut self,
+        object: Object,
+        accepted: usize,
+        least: Duration,
+        last_bytes: Time,
+        now: Time,
+    ) -> Option<Duration> {
+        let blob = self.blobs.get_mut(&object).filter(|blob| blob.own_until > now)?;
+        blob.throttled_until = now + THROTTLED;
+        blob.accepted_reads = (accepted, now + LIFETIME);
+
+        // Reads are repeated for a limited time, which is longer if the registry has sent bytes during this transfer.
+        // The pause grows with the duration of the failure.
+        let failing = now.since(last_bytes.max(blob.own_since));
+        let limit = if last_bytes > blob.own_since { OUTAGE } else { SERVING };
+        let pause = Some(least.max(failing / 8)).filter(|pause| failing + *pause < limit)?;
+        // The reader waits during the pause and does not renew the blob's bulk mark, so the mark is extended here.
+        blob.own_until = now + pause + LIFETIME;
+        Some(pause)
     }
 
     pub(crate) fn max_reads(&self, object: Object, now: Time) -> usize {

@@ -279,6 +279,20 @@ impl Download {
         self.for_peers || self.lease_from().is_some()
     }
 
+    /// Whether a waiting peer may get a lease for it.
+    pub(crate) fn can_be_leased(&self) -> bool {
+        self.accepts == Accepts::AnyPeer && self.lease_from().is_none()
+    }
+
+    /// Returns the depth that a home node announces for a piece that it has leased out.
+    ///
+    /// A lease can be passed on once: from the cluster's home node to the home node of a zone, and from there to the node
+    /// that reads. The depth must exceed that of every node further along this chain, so that this node may wait for them.
+    /// It is therefore 2, or 1 for a node that has a lease itself and passes it on.
+    pub(crate) fn lessor_depth(&self) -> u8 {
+        if self.lease_from().is_some() { 1 } else { 2 }
+    }
+
     /// Whether bytes of an upstream serve its purpose. Peers accept only attested pieces.
     pub(crate) fn accepts_bytes_from(&self, bytes: Provenance) -> bool {
         match bytes {

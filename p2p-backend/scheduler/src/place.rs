@@ -23,6 +23,16 @@ impl Place {
     pub(crate) fn pieces(self) -> Pieces {
         Pieces::from(self.piece..self.piece + 1)
     }
+
+    /// Returns the scope of a request to a peer for this piece.
+    pub(crate) fn scope(self, peer: Peer, mode: RequestMode) -> Scope {
+        Scope {
+            peer,
+            object: self.object,
+            group: self.group(),
+            mode,
+        }
+    }
 }
 
 impl Object {

@@ -38,6 +38,10 @@ impl Readers {
         }
     }
 
+    pub(crate) fn has_any(&self, object: Object) -> bool {
+        self.0.values().any(|reader| reader.access.object == object)
+    }
+
     /// Returns the readers of a blob that pass `test`.
     pub(crate) fn of(&self, object: Object, test: impl Fn(&LocalReader) -> bool) -> Vec<ReaderId> {
         self.0

@@ -54,10 +54,12 @@ pub(crate) enum RegistryHealth {
 pub(crate) struct Registries {
     pub(crate) prefetch: PrefetchBudget,
     by_name: BTreeMap<String, Registry>,
+    /// The default for every untracked registry.
+    unknown: Registry,
 }
 
 #[derive(Debug, Default)]
-struct Registry {
+pub(crate) struct Registry {
     backoff: Option<Time>,
     /// The time at which the current series of backoffs began.
     failing_since: Time,
@@ -92,6 +94,126 @@ impl Registry {
             0
         }
     }
+
+    pub(crate) fn back_off(&mut self, wait: Duration, now: Time) {
+        if self.backoff.is_none_or(|until| until + RECOVERY <= now) {
+            self.failing_since = now;
+        }
+        if self.backoff.is_none_or(|until| until <= now) && now.since(self.last_bytes) >= SERVED {
+            self.trial_leases = self.trial_leases.max(1);
+        }
+        self.backoff = self.backoff.max(Some(now + wait.min(MAX_BACKOFF)));
+    }
+
+    /// Whether this node is in backoff from a registry, or its backoff has ended within the last `RECOVERY`.
+    pub(crate) fn has_failed(&self, now: Time) -> bool {
+        self.backoff(now - RECOVERY).is_some()
+    }
+
+    /// Whether this node or a peer is in backoff from a registry, or was within the last `RECOVERY`.
+    pub(crate) fn has_failed_anywhere(&self, now: Time) -> bool {
+        self.any_backoff(now - RECOVERY).is_some()
+    }
+
+    /// Whether this node's reads of a registry have just begun to fail, while no peer reports a failure.
+    pub(crate) fn begins_to_fail_alone(&self, now: Time) -> bool {
+        self.has_trial_lease(now) && now.since(self.failing_since) < RECOVERY / 2
+    }
+
+    /// Whether this node may lease a piece to a peer to test whether the registry refuses only this node.
+    ///
+    /// That requires that this node is in backoff, that no peer has reported a backoff too, and that a trial lease is
+    /// left.
+    pub(crate) fn has_trial_lease(&self, now: Time) -> bool {
+        Rule::TrialLeases.holds() && self.backoff > Some(now) && self.trial_leases > 0 && self.reporters(now) == 0
+    }
+
+    pub(crate) fn take_trial_lease(&mut self) {
+        self.trial_leases = self.trial_leases.saturating_sub(1);
+    }
+
+    pub(crate) fn add_trial_leases(&mut self, count: u32) {
+        self.trial_leases = MAX_TRIAL_LEASES.min(self.trial_leases + count);
+    }
+
+    /// Records that a home node waits for a registry. `backoff` is `None` if that registry is merely late.
+    pub(crate) fn backoff_reported(&mut self, by: Peer, backoff: Option<Duration>, now: Time) {
+        if now.since(std::mem::replace(&mut self.reported_at, now)) >= RECOVERY {
+            self.reporters.clear();
+        }
+        self.reporters
+            .extend((self.reporters.len() < BACKOFF_QUORUM).then_some(by));
+        let end = backoff.map(|wait| now + wait.min(MAX_BACKOFF));
+        self.reported = self.reported.max(end);
+    }
+
+    /// Returns the end of the current backoff if one of this node's own reads has caused it. Backoffs that peers report
+    /// do not count.
+    pub(crate) fn backoff(&self, now: Time) -> Option<Time> {
+        self.backoff.filter(|until| *until > now)
+    }
+
+    /// Returns the end of the latest backoff that this node has met or that peers have reported.
+    pub(crate) fn any_backoff(&self, now: Time) -> Option<Time> {
+        self.reported.filter(|until| *until > now).max(self.backoff(now))
+    }
+
+    pub(crate) fn health(&self, now: Time) -> RegistryHealth {
+        let recent = |at| now.since(at) < RECOVERY;
+        match self.reporters(now) {
+            reporters if reporters >= BACKOFF_QUORUM || self.backoff.is_some_and(recent) => RegistryHealth::Confirmed,
+            0 => RegistryHealth::None,
+            _ => RegistryHealth::Reported,
+        }
+    }
+
+    pub(crate) fn mark_slow_route(&mut self, now: Time) {
+        self.slow_until = now + STUCK;
+    }
+
+    pub(crate) fn has_slow_route(&self, now: Time) -> bool {
+        self.slow_until > now
+    }
+
+    pub(crate) fn mark_in_reach(&mut self) {
+        self.out_of_reach_until = Time::default();
+    }
+
+    pub(crate) fn mark_out_of_reach(&mut self, now: Time) {
+        self.out_of_reach_until = now + OUT_OF_REACH;
+    }
+
+    pub(crate) fn is_out_of_reach(&self, now: Time) -> bool {
+        self.out_of_reach_until > now
+    }
+
+    pub(crate) fn timed_out(&mut self, now: Time) {
+        self.mark_out_of_reach(now);
+        self.stuck_until = now + STUCK;
+    }
+
+    pub(crate) fn last_bytes(&self) -> Time {
+        self.last_bytes
+    }
+
+    pub(crate) fn has_sent_bytes(&mut self, now: Time) {
+        self.stuck_until = Time::default();
+        self.last_bytes = now;
+        self.trial_leases = 0;
+    }
+
+    /// Whether this node's route to a registry is unreachable, stuck or slow.
+    pub(crate) fn has_bad_route(&self, now: Time) -> bool {
+        self.stuck_until.max(self.out_of_reach_until).max(self.slow_until) > now
+    }
+
+    pub(crate) fn ignored_range(&mut self, now: Time) {
+        self.unranged_until = now + UNRANGED_TTL;
+    }
+
+    pub(crate) fn ignores_ranges(&self, now: Time) -> bool {
+        self.unranged_until > now
+    }
 }
 
 /// Splits an origin into registry and repository.
@@ -111,11 +233,11 @@ pub(crate) fn repository(origin: &str) -> &str {
 }
 
 impl Registries {
-    fn get(&self, origin: &Origin) -> Option<&Registry> {
-        self.by_name.get(registry_name(origin))
+    pub(crate) fn get(&self, origin: &Origin) -> &Registry {
+        self.by_name.get(registry_name(origin)).unwrap_or(&self.unknown)
     }
 
-    fn entry(&mut self, origin: &Origin) -> &mut Registry {
+    pub(crate) fn entry(&mut self, origin: &Origin) -> &mut Registry {
         let name = registry_name(origin);
         if self.by_name.len() >= MAX_REGISTRIES && !self.by_name.contains_key(name) {
             let end = |registry: &Registry| {
@@ -136,157 +258,8 @@ impl Registries {
         self.by_name.entry(name.to_owned()).or_default()
     }
 
-    pub(crate) fn back_off(&mut self, origin: &Origin, wait: Duration, now: Time) {
-        let registry = self.entry(origin);
-        if registry.backoff.is_none_or(|until| until + RECOVERY <= now) {
-            registry.failing_since = now;
-        }
-        if registry.backoff.is_none_or(|until| until <= now) && now.since(registry.last_bytes) >= SERVED {
-            registry.trial_leases = registry.trial_leases.max(1);
-        }
-        registry.backoff = registry.backoff.max(Some(now + wait.min(MAX_BACKOFF)));
-    }
-
-    /// Whether this node is in backoff from a registry, or its backoff has ended within the last `RECOVERY`.
-    pub(crate) fn has_failed(&self, origin: &Origin, now: Time) -> bool {
-        self.backoff(origin, now - RECOVERY).is_some()
-    }
-
-    /// Whether this node or a peer is in backoff from a registry, or was within the last `RECOVERY`.
-    pub(crate) fn has_failed_anywhere(&self, origin: &Origin, now: Time) -> bool {
-        self.any_backoff(origin, now - RECOVERY).is_some()
-    }
-
-    /// Whether this node's reads of a registry have just begun to fail, while no peer reports a failure.
-    pub(crate) fn begins_to_fail_alone(&self, origin: &Origin, now: Time) -> bool {
-        self.has_trial_lease(origin, now)
-            && self
-                .get(origin)
-                .is_some_and(|registry| now.since(registry.failing_since) < RECOVERY / 2)
-    }
-
-    /// Whether this node may lease a piece to a peer to test whether the registry refuses only this node.
-    ///
-    /// That requires that this node is in backoff, that no peer has reported a backoff too, and that a trial lease is
-    /// left.
-    pub(crate) fn has_trial_lease(&self, origin: &Origin, now: Time) -> bool {
-        self.get(origin).is_some_and(|registry| {
-            Rule::TrialLeases.holds()
-                && registry.backoff > Some(now)
-                && registry.trial_leases > 0
-                && registry.reporters(now) == 0
-        })
-    }
-
-    pub(crate) fn take_trial_lease(&mut self, origin: &Origin) {
-        let left = &mut self.entry(origin).trial_leases;
-        *left = left.saturating_sub(1);
-    }
-
-    pub(crate) fn add_trial_leases(&mut self, origin: &Origin, count: u32) {
-        let left = &mut self.entry(origin).trial_leases;
-        *left = MAX_TRIAL_LEASES.min(*left + count);
-    }
-
-    /// Records that a home node waits for a registry. `backoff` is `None` if that registry is merely late.
-    pub(crate) fn backoff_reported(&mut self, origin: &Origin, by: Peer, backoff: Option<Duration>, now: Time) {
-        let registry = self.entry(origin);
-        if now.since(std::mem::replace(&mut registry.reported_at, now)) >= RECOVERY {
-            registry.reporters.clear();
-        }
-        registry
-            .reporters
-            .extend((registry.reporters.len() < BACKOFF_QUORUM).then_some(by));
-        let end = backoff.map(|wait| now + wait.min(MAX_BACKOFF));
-        registry.reported = registry.reported.max(end);
-    }
-
-    /// Returns the end of the current backoff if one of this node's own reads has caused it. Backoffs that peers report
-    /// do not count.
-    pub(crate) fn backoff(&self, origin: &Origin, now: Time) -> Option<Time> {
-        self.get(origin)?.backoff.filter(|until| *until > now)
-    }
-
-    /// Returns the end of the latest backoff that this node has met or that peers have reported.
-    pub(crate) fn any_backoff(&self, origin: &Origin, now: Time) -> Option<Time> {
-        self.get(origin)?
-            .reported
-            .filter(|until| *until > now)
-            .max(self.backoff(origin, now))
-    }
-
-    pub(crate) fn registry_health(&self, origin: &Origin, now: Time) -> RegistryHealth {
-        let Some(registry) = self.get(origin) else {
-            return RegistryHealth::None;
-        };
-        let recent = |at| now.since(at) < RECOVERY;
-        match registry.reporters(now) {
-            reporters if reporters >= BACKOFF_QUORUM || registry.backoff.is_some_and(recent) => {
-                RegistryHealth::Confirmed
-            }
-            0 => RegistryHealth::None,
-            _ => RegistryHealth::Reported,
-        }
-    }
-
-    pub(crate) fn mark_slow_route(&mut self, origin: &Origin, now: Time) {
-        self.entry(origin).slow_until = now + STUCK;
-    }
-
-    pub(crate) fn has_slow_route(&self, origin: &Origin, now: Time) -> bool {
-        self.get(origin).is_some_and(|registry| registry.slow_until > now)
-    }
-
     pub(crate) fn has_any_slow_route(&self, now: Time) -> bool {
         self.by_name.values().any(|registry| registry.slow_until > now)
-    }
-
-    pub(crate) fn mark_in_reach(&mut self, origin: &Origin) {
-        self.entry(origin).out_of_reach_until = Time::default();
-    }
-
-    pub(crate) fn mark_out_of_reach(&mut self, origin: &Origin, now: Time) {
-        self.entry(origin).out_of_reach_until = now + OUT_OF_REACH;
-    }
-
-    pub(crate) fn is_out_of_reach(&self, origin: &Origin, now: Time) -> bool {
-        self.get(origin)
-            .is_some_and(|registry| registry.out_of_reach_until > now)
-    }
-
-    pub(crate) fn timed_out(&mut self, origin: &Origin, now: Time) {
-        self.mark_out_of_reach(origin, now);
-        self.entry(origin).stuck_until = now + STUCK;
-    }
-
-    pub(crate) fn last_bytes(&self, origin: &Origin) -> Time {
-        self.get(origin).map(|registry| registry.last_bytes).unwrap_or_default()
-    }
-
-    pub(crate) fn has_sent_bytes(&mut self, origin: &Origin, now: Time) {
-        let registry = self.entry(origin);
-        registry.stuck_until = Time::default();
-        registry.last_bytes = now;
-        registry.trial_leases = 0;
-    }
-
-    /// Whether this node's route to a registry is unreachable, stuck or slow.
-    pub(crate) fn has_bad_route(&self, origin: &Origin, now: Time) -> bool {
-        self.get(origin).is_some_and(|registry| {
-            registry
-                .stuck_until
-                .max(registry.out_of_reach_until)
-                .max(registry.slow_until)
-                > now
-        })
-    }
-
-    pub(crate) fn ignored_range(&mut self, origin: &Origin, now: Time) {
-        self.entry(origin).unranged_until = now + UNRANGED_TTL;
-    }
-
-    pub(crate) fn ignores_ranges(&self, origin: &Origin, now: Time) -> bool {
-        self.get(origin).is_some_and(|registry| registry.unranged_until > now)
     }
 }
 
@@ -368,11 +341,13 @@ mod tests {
     fn backoff_that_ends_first_makes_room() {
         let mut registries = Registries::default();
         let long = Origin::from("a.example/r");
-        registries.back_off(&long, MAX_BACKOFF, Time(0));
+        registries.entry(&long).back_off(MAX_BACKOFF, Time(0));
         for number in 0..2 * MAX_REGISTRIES {
-            registries.back_off(&format!("r{number}.example/r").into(), RECOVERY, Time(0));
+            registries
+                .entry(&format!("r{number}.example/r").into())
+                .back_off(RECOVERY, Time(0));
         }
         assert_eq!(registries.by_name.len(), MAX_REGISTRIES);
-        assert!(registries.backoff(&long, Time(0)).is_some());
+        assert!(registries.get(&long).backoff(Time(0)).is_some());
     }
 }

@@ -23,7 +23,6 @@ mod wanting;
 mod widening;
 mod window;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::access::{Access, AuthCache, LaterChecks, PendingChecks};
@@ -44,7 +43,7 @@ use crate::place::Place;
 use crate::port::{Command, Event, Failure, Order, OutgoingId, Upstream};
 use crate::protocol::{Frame, Urgency};
 use crate::readers::{LocalReader, Readers};
-use crate::registries::Registries;
+use crate::registries::{Registries, Registry};
 use crate::second_read::SecondReads;
 use crate::sole_reader::SoleReaderTracker;
 use crate::time::Time;
@@ -76,7 +75,6 @@ pub struct Scheduler {
     announcements: Announcements,
     tombstones: Tombstones,
     sole_reader: SoleReaderTracker,
-    registry_pieces: BTreeMap<ReadCause, u64>,
     bulk: BulkBlobs,
     clock: Clock,
     second_reads: SecondReads,
@@ -112,7 +110,6 @@ impl Scheduler {
             announcements: Announcements::default(),
             tombstones: Tombstones::default(),
             sole_reader: SoleReaderTracker::default(),
-            registry_pieces: BTreeMap::new(),
             bulk: BulkBlobs::default(),
             clock: Clock::default(),
             second_reads: SecondReads::default(),
@@ -154,25 +151,14 @@ impl Scheduler {
     ///
     /// The driver uses this list to give up slow downloads for which no reader or peer waits any more.
     pub fn begun_without_peers(&self) -> Vec<(Object, u32)> {
-        let has_begun = |download: &Download| !download.sources().is_empty() || download.received.bytes > 0;
-        let first = |object| {
-            self.downloads
-                .within(object, 0..)
-                .find(|(_, download)| has_begun(download))
-        };
-        let begun = self
-            .downloads
-            .objects()
-            .filter_map(first)
-            .map(|(at, _)| (at.object, at.piece));
+        let begun = self.downloads.begun().map(|at| (at.object, at.piece));
         begun.filter(|(object, _)| !self.uploads.serves(*object)).collect()
     }
 
     /// Fails all downloads of a blob, without penalizing the peers or the registry that were asked. The next `step`
     /// returns the resulting commands.
     pub fn give_up(&mut self, object: Object) {
-        let all: Vec<Place> = self.downloads.within(object, 0..).map(|(at, _)| at).collect();
-        for at in all {
+        for at in self.downloads.places(object, ..) {
             self.fail(at, Failure::Unavailable);
         }
     }
@@ -283,7 +269,7 @@ impl Scheduler {
 
     /// Counts the pieces that registries have begun to send to this node, by the cause of the read.
     pub fn registry_pieces(&self) -> impl Iterator<Item = (ReadCause, u64)> {
-        self.registry_pieces.iter().map(|(cause, count)| (*cause, *count))
+        self.reads.pieces()
     }
 
     /// Returns the authorization cache, which the driver needs to answer requests from cached pieces and to store the
@@ -372,8 +358,10 @@ impl Scheduler {
             Event::ReadAccepted { reading } => self.read_accepted(reading),
             Event::ReadBytes { reading, piece, got } => self.note_read_progress(reading, piece, got),
             // A second read, which races a late peer, is tracked apart from the ordinary reads.
-            Event::ReadPiece { reading, sum, .. } if self.is_second_read(reading) => self.second_read_arrived(sum),
-            Event::ReadEnded { reading, end } if self.is_second_read(reading) => self.second_read_failed(end),
+            Event::ReadPiece { reading, sum, .. } if self.second_reads.is_running(reading) => {
+                self.second_read_arrived(sum);
+            }
+            Event::ReadEnded { reading, end } if self.second_reads.is_running(reading) => self.second_read_failed(end),
             Event::ReadPiece { reading, piece, sum } => self.read_piece(reading, piece, sum),
             Event::ReadEnded { reading, end } => self.read_ended(reading, end),
         }
@@ -464,8 +452,22 @@ impl Scheduler {
         self.peers.usable(peer, self.cx.now)
     }
 
+    /// Returns the state of the registry from which a blob is read.
+    fn registry(&self, object: Object) -> &Registry {
+        self.registries.get(self.catalog.origin(object))
+    }
+
+    fn has_usable_holder(&self, at: Place) -> bool {
+        self.directory.holders(at).any(|peer| self.usable(peer))
+    }
+
     fn homes(&mut self, object: Object, group: u32) -> Homes {
         self.directory.homes(&self.peers, object, group)
+    }
+
+    /// Returns the node that ranks first for a piece in this node's zone, whether or not it is usable.
+    fn zone_home(&mut self, at: Place) -> Option<Peer> {
+        self.homes(at.object, at.group()).zone.first().copied()
     }
 
     /// Begins a download or raises its urgency. Returns `None` if the piece is cached.
@@ -548,7 +550,7 @@ impl Scheduler {
     }
 
     fn end_download(&mut self, at: Place) {
-        self.end_race(at);
+        self.second_reads.stop_for(&mut self.cx, at);
         let Some(download) = self.downloads.remove(at) else {
             return;
         };

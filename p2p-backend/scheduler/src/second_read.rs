@@ -8,8 +8,10 @@ mod rivals;
 
 use std::time::Duration;
 
+use crate::context::Context;
 use crate::grid::PIECE;
-use crate::port::RegistryReadId;
+use crate::place::Place;
+use crate::port::{Command, RegistryReadId};
 use crate::time::Time;
 use crate::view::Peer;
 pub(crate) use rivals::{LATE, Rival, Rivals};
@@ -27,19 +29,11 @@ const PAUSE: Duration = Duration::from_secs(128);
 /// A peer that loses two races within this time is passed over, because it has not stopped using its slow route.
 const RELAPSE: Duration = Duration::from_secs(10);
 
-/// How a second read's race against a late peer ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RaceEnd {
-    Won,
-    /// The next second read has to wait for a pause.
-    LostOrCancelled,
-}
-
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct SecondRead {
-    pub(crate) id: RegistryReadId,
-    pub(crate) rival: Rival,
-    pub(crate) started: Time,
+struct SecondRead {
+    id: RegistryReadId,
+    rival: Rival,
+    started: Time,
 }
 
 /// The state of this node's second reads, of which at most one runs at a time.
@@ -58,8 +52,8 @@ pub(crate) struct SecondReads {
 }
 
 impl SecondReads {
-    pub(crate) fn running(&self) -> Option<SecondRead> {
-        self.running
+    pub(crate) fn is_running(&self, id: RegistryReadId) -> bool {
+        self.running.is_some_and(|read| read.id == id)
     }
 
     pub(crate) fn advance(&mut self, time: Duration, receivers: u32) {
@@ -92,8 +86,8 @@ impl SecondReads {
         self.running.is_none() && self.delay >= patience && now >= self.not_before
     }
 
-    pub(crate) fn begin(&mut self, read: SecondRead) {
-        self.running = Some(read);
+    pub(crate) fn begin(&mut self, id: RegistryReadId, rival: Rival, started: Time) {
+        self.running = Some(SecondRead { id, rival, started });
         self.other_bytes = 0;
     }
 
@@ -110,13 +104,28 @@ impl SecondReads {
             .is_some_and(|read| self.is_outrun() || now.since(read.started) >= TIME_LIMIT)
     }
 
-    pub(crate) fn end(&mut self, end: RaceEnd, now: Time) -> Option<SecondRead> {
+    /// Ends the race, and returns its rival. Unless it was won, the next one has to wait for a pause.
+    pub(crate) fn end(&mut self, has_won: bool, now: Time) -> Option<Rival> {
         let read = self.running.take()?;
         self.delay = Duration::ZERO;
-        if end == RaceEnd::LostOrCancelled {
+        if !has_won {
             self.not_before = now + PAUSE;
         }
-        Some(read)
+        Some(read.rival)
+    }
+
+    pub(crate) fn stop(&mut self, cx: &mut Context) {
+        if let Some(read) = self.running {
+            self.end(false, cx.now);
+            cx.emit(Command::StopRead { reading: read.id });
+        }
+    }
+
+    /// Ends the race for a piece that has arrived, is no longer needed, or gets an ordinary read.
+    pub(crate) fn stop_for(&mut self, cx: &mut Context, at: Place) {
+        if self.running.is_some_and(|read| read.rival.at == at) {
+            self.stop(cx);
+        }
     }
 
     /// Records that a peer has lost a race, and returns whether it had also lost the previous one a short time ago.

@@ -70,22 +70,14 @@ impl Uploads {
     }
 
     pub(crate) fn accept(&mut self, id: IncomingId, scope: Scope, request: &PieceRequest, now: Time) {
-        let &PieceRequest {
-            urgency,
-            offset,
-            below,
-            can_read,
-            ..
-        } = request;
-        let origin_awaiting_grant = request.unauthorized.then(|| request.origin.clone());
         *self.per_peer.entry(scope.peer).or_default() += 1;
         let request = IncomingRequest {
             scope,
-            urgency,
-            offset,
-            below,
-            can_read,
-            origin_awaiting_grant,
+            urgency: request.urgency,
+            offset: request.offset,
+            below: request.below,
+            can_read: request.can_read,
+            origin_awaiting_grant: request.unauthorized.then(|| request.origin.clone()),
             idle_since: now,
             acknowledged: false,
             waiting: Mask::NONE,
@@ -171,6 +163,15 @@ impl Uploads {
             .into_iter()
             .flatten()
             .filter_map(|id| Some((*id, self.get(*id)?)))
+    }
+
+    pub(crate) fn has_waiters(&self, at: Place) -> bool {
+        self.waiters(at).next().is_some()
+    }
+
+    /// Whether a peer that waits for a piece can read the registry.
+    pub(crate) fn has_able_waiter(&self, at: Place) -> bool {
+        self.waiters(at).any(|(_, request)| request.can_read)
     }
 
     /// Whether so many peers wait for a piece that no further one should.

@@ -15,6 +15,12 @@ pub(crate) struct SizeClaim {
     pub(crate) by: Option<Peer>,
 }
 
+impl SizeClaim {
+    pub(crate) fn by(peer: Peer, bytes: u64) -> Self {
+        Self { bytes, by: Some(peer) }
+    }
+}
+
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) enum BlobSize {
     #[default]

@@ -105,8 +105,11 @@ impl Downloads {
         self.blobs.remove(&object);
     }
 
-    pub(crate) fn objects(&self) -> impl Iterator<Item = Object> {
-        self.blobs.keys().copied()
+    /// Returns the first piece of each blob that has a source or some bytes.
+    pub(crate) fn begun(&self) -> impl Iterator<Item = Place> {
+        let has_begun = |download: &Download| !download.sources().is_empty() || download.received.bytes > 0;
+        let first = move |object: &Object| self.within(*object, ..).find(|(_, download)| has_begun(download));
+        self.blobs.keys().filter_map(first).map(|(at, _)| at)
     }
 
     pub(crate) fn get(&self, at: Place) -> Option<&Download> {
@@ -143,6 +146,25 @@ impl Downloads {
 
     pub(crate) fn in_group(&self, object: Object, group: u32) -> impl Iterator<Item = (Place, &Download)> {
         self.within(object, group * GROUP..(group + 1) * GROUP)
+    }
+
+    pub(crate) fn places(&self, object: Object, pieces: impl RangeBounds<u32>) -> Vec<Place> {
+        self.within(object, pieces).map(|(at, _)| at).collect()
+    }
+
+    /// Returns the sources of a piece at this moment.
+    pub(crate) fn sources(&self, at: Place) -> Vec<Source> {
+        self.get(at).map_or(Vec::new(), |download| download.sources().to_vec())
+    }
+
+    /// Returns the home node that has leased a piece to this node.
+    pub(crate) fn lessor(&self, at: Place) -> Option<Peer> {
+        self.get(at)?.lease_from()
+    }
+
+    /// Postpones the registry fallback of a piece.
+    pub(crate) fn note_progress(&mut self, at: Place, now: Time) {
+        self.update(at, |download| download.progress.last = now);
     }
 
     /// Whether a piece is the first that a reader in order waits for.
@@ -254,6 +276,7 @@ impl Downloads {
 
     pub(crate) fn seek_second_source(&mut self, at: Place) {
         self.set_wants_hedge(at, true);
+        self.wake(at.object);
     }
 
     pub(crate) fn stop_seeking_second_source(&mut self, at: Place) {

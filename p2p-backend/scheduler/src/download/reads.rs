@@ -78,59 +78,82 @@ impl RegistryRead {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct RegistryReads(BTreeMap<RegistryReadId, RegistryRead>);
+pub(crate) struct RegistryReads {
+    open: BTreeMap<RegistryReadId, RegistryRead>,
+    pieces: BTreeMap<ReadCause, u64>,
+}
 
 impl RegistryReads {
     pub(crate) fn insert(&mut self, id: RegistryReadId, read: RegistryRead) {
-        self.0.insert(id, read);
+        self.open.insert(id, read);
     }
 
     pub(crate) fn get(&self, id: RegistryReadId) -> Option<&RegistryRead> {
-        self.0.get(&id)
+        self.open.get(&id)
     }
 
     pub(crate) fn get_mut(&mut self, id: RegistryReadId) -> Option<&mut RegistryRead> {
-        self.0.get_mut(&id)
+        self.open.get_mut(&id)
+    }
+
+    /// Returns a read if it is still to deliver a piece.
+    pub(crate) fn expecting(&mut self, id: RegistryReadId, piece: u32) -> Option<&mut RegistryRead> {
+        self.get_mut(id).filter(|read| read.request.pieces.contains(&piece))
+    }
+
+    /// Counts a piece that a registry has begun to send.
+    pub(crate) fn count_piece(&mut self, cause: ReadCause) {
+        *self.pieces.entry(cause).or_default() += 1;
+    }
+
+    pub(crate) fn pieces(&self) -> impl Iterator<Item = (ReadCause, u64)> {
+        self.pieces.iter().map(|(cause, count)| (*cause, *count))
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &RegistryRead> {
-        self.0.values()
+        self.open.values()
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.0.len()
+        self.open.len()
     }
 
     pub(crate) fn remove(&mut self, id: RegistryReadId) -> Option<RegistryRead> {
-        self.0.remove(&id)
+        self.open.remove(&id)
     }
 
-    /// Counts those for local readers that are at least so urgent.
-    pub(crate) fn for_readers(&self, urgency: Urgency) -> usize {
-        self.0
-            .values()
-            .filter(|read| read.for_readers && read.urgency >= urgency)
-            .count()
+    /// Returns the blob of each read for local readers that is at least so urgent.
+    pub(crate) fn for_readers(&self, urgency: Urgency) -> impl Iterator<Item = Object> {
+        let reads = self
+            .iter()
+            .filter(move |read| read.for_readers && read.urgency >= urgency);
+        reads.map(|read| read.request.object)
     }
 
     /// Counts the pieces of a blob that wait for an earlier one of the same read.
     pub(crate) fn queued(&self, object: Object) -> usize {
-        let reads = self.0.values().filter(|read| read.request.object == object);
+        let reads = self.open.values().filter(|read| read.request.object == object);
         reads.map(|read| read.request.pieces.len().saturating_sub(1)).sum()
     }
 
     /// Counts those that were begun only because peers were late.
     pub(crate) fn fallbacks(&self) -> usize {
-        self.0.values().filter(|read| read.cause == ReadCause::Fallback).count()
+        self.open
+            .values()
+            .filter(|read| read.cause == ReadCause::Fallback)
+            .count()
     }
 
     pub(crate) fn prefetching(&self) -> usize {
-        self.0.values().filter(|read| read.urgency == Urgency::Prefetch).count()
+        self.open
+            .values()
+            .filter(|read| read.urgency == Urgency::Prefetch)
+            .count()
     }
 
     /// Whether a piece can be streamed to peers while it arrives.
     pub(crate) fn is_streaming(&self, at: Place) -> bool {
-        let mut reads = self.0.values().filter(|read| read.request.object == at.object);
+        let mut reads = self.open.values().filter(|read| read.request.object == at.object);
         reads.any(|read| read.receiving() == Some(at.piece) && read.provenance.is_trusted())
     }
 }

@@ -10,7 +10,7 @@ use crate::download::{BUSY_RETRY, RegistryReads, Source};
 use crate::grid::{Mask, Object, group_of};
 use crate::peers::Peers;
 use crate::place::Scope;
-use crate::port::OutgoingId;
+use crate::port::{Command, OutgoingId};
 use crate::protocol::{Origin, PieceRequest, RequestMode, Urgency};
 use crate::registries::{RegistryHealth, UNRANGED_TIMEOUT_FACTOR};
 use crate::rules::Rule;
@@ -102,7 +102,7 @@ pub(crate) struct OutgoingRequest {
     /// that the blob is public.
     pub(crate) origin_awaiting_grant: Option<Origin>,
     /// Whether the peer's kernel has accepted a new connection for the request.
-    pub(crate) is_connection_accepted: bool,
+    is_connection_accepted: bool,
     /// The pieces that are still to come.
     mask: Mask,
     /// The pieces of which some bytes have arrived.
@@ -316,14 +316,13 @@ impl OutgoingRequest {
 
     /// Records that the peer has sent something on this request, and feeds the time that this took into the
     /// measurements that lengthen timeouts.
-    ///
-    /// `peer_heard` is the time at which the peer last sent anything before, on any connection.
-    pub(crate) fn heard(&mut self, cx: &mut Context, peer_heard: Time) {
+    pub(crate) fn heard(&mut self, cx: &mut Context, peers: &mut Peers) {
+        let peer = self.scope.peer;
         let before = std::mem::replace(&mut self.times.heard, cx.now);
-        let silence = cx.now.since(before.max(peer_heard));
+        let silence = cx.now.since(before.max(peers.health.last_heard(&peer)));
         if let Stage::Requested { .. } = self.stage {
             self.stage = Stage::Waiting;
-            cx.timing.sample_round_trip(self.scope.peer, cx.now.since(before));
+            cx.timing.sample_round_trip(peer, cx.now.since(before));
             if !self.is_ping {
                 cx.timing.sample_latency(cx.now.since(self.times.sent));
                 cx.timing.sample_delay(silence, cx.now);
@@ -332,16 +331,24 @@ impl OutgoingRequest {
             cx.timing
                 .sample_delay(silence.saturating_sub(cx.config.keepalive_interval), cx.now);
         }
+        peers.health.responded(peer, cx.now);
+        peers.unconfirmed.met(&peer);
     }
 
     /// Records that a step of the connection's handshake is done, and samples its delay as [`Self::heard`] does.
-    pub(crate) fn connecting(&mut self, cx: &mut Context, peer_heard: Time) {
+    pub(crate) fn connecting(&mut self, cx: &mut Context, peers: &mut Peers) {
+        let peer = self.scope.peer;
         let before = std::mem::replace(&mut self.times.heard, cx.now);
-        let silence = cx.now.since(before.max(peer_heard));
+        let silence = cx.now.since(before.max(peers.health.last_heard(&peer)));
         if !self.is_ping {
             cx.timing.sample_delay(silence, cx.now);
         }
-        cx.timing.sample_round_trip(self.scope.peer, cx.now.since(before));
+        cx.timing.sample_round_trip(peer, cx.now.since(before));
+        if std::mem::replace(&mut self.is_connection_accepted, true) {
+            peers.health.responded(peer, cx.now);
+        } else {
+            peers.health.accepted(peer, cx.now);
+        }
     }
 
     /// Records that `got` bytes of a piece have arrived so far. Returns how many are new, or `None` for the first bytes
@@ -454,14 +461,15 @@ impl OutgoingRequest {
 pub(crate) struct OutgoingRequests(BTreeMap<OutgoingId, OutgoingRequest>);
 
 impl OutgoingRequests {
-    pub(crate) fn insert(&mut self, cx: &mut Context, request: OutgoingRequest) -> OutgoingId {
-        let id = OutgoingId(cx.next_id());
-        cx.set_timer(
-            request.deadline(cx).min(cx.now + cx.timing.hedge(&cx.config, cx.now)),
-            Timer::Outgoing(id),
-        );
-        self.0.insert(id, request);
-        id
+    /// Sends `request`, of which `state` is kept until it ends.
+    pub(crate) fn send(&mut self, cx: &mut Context, request: PieceRequest, state: OutgoingRequest) -> OutgoingId {
+        let outgoing = OutgoingId(cx.next_id());
+        let to = state.scope.peer;
+        let hedge_at = cx.now + cx.timing.hedge(&cx.config, cx.now);
+        cx.set_timer(state.deadline(cx).min(hedge_at), Timer::Outgoing(outgoing));
+        cx.emit(Command::Request { outgoing, to, request });
+        self.0.insert(outgoing, state);
+        outgoing
     }
 
     pub(crate) fn get(&self, id: OutgoingId) -> Option<&OutgoingRequest> {
@@ -478,6 +486,11 @@ impl OutgoingRequests {
         } else {
             None
         }
+    }
+
+    /// Whether a source is a request that passes `test`.
+    pub(crate) fn is(&self, source: Source, test: impl FnOnce(&OutgoingRequest) -> bool) -> bool {
+        self.of(source).is_some_and(test)
     }
 
     pub(crate) fn matching(&self, test: impl Fn(&OutgoingRequest) -> bool) -> Vec<OutgoingId> {
@@ -506,14 +519,27 @@ impl OutgoingRequests {
 
     /// Returns when the last bytes arrived of the pieces that a peer is sending while it reads them from the registry.
     pub(crate) fn last_streamed(&self, peer: Peer) -> Option<Time> {
-        let is_streaming = |request: &&OutgoingRequest| {
-            request.scope.peer == peer && request.receiving().is_some() && request.is_relayed()
-        };
-        self.iter().filter(is_streaming).map(OutgoingRequest::last_heard).max()
+        let is_streaming = |request: &&OutgoingRequest| request.receiving().is_some() && request.is_relayed();
+        self.to(peer)
+            .filter(is_streaming)
+            .map(OutgoingRequest::last_heard)
+            .max()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &OutgoingRequest> {
         self.0.values()
+    }
+
+    pub(crate) fn to(&self, peer: Peer) -> impl Iterator<Item = &OutgoingRequest> {
+        self.iter().filter(move |request| request.scope.peer == peer)
+    }
+
+    pub(crate) fn for_blob(&self, object: Object) -> impl Iterator<Item = &OutgoingRequest> {
+        self.iter().filter(move |request| request.scope.object == object)
+    }
+
+    fn for_readers(&self, urgency: Urgency) -> impl Iterator<Item = &OutgoingRequest> {
+        self.iter().filter(move |request| request.readers >= Some(urgency))
     }
 
     /// Removes a piece that has arrived or is no longer expected from a request, and removes the request if that was
@@ -558,28 +584,17 @@ impl OutgoingRequests {
         // Bulk transfers may exceed the window with reads and with requests that wait for the registry, unless it is
         // fixed: by the operator, on a node without peers, or for prefetch while there is demand.
         let is_fixed = match urgency {
-            Urgency::Demand => bulk.fixed.node_window || peers.is_empty(),
+            Urgency::Demand => bulk.limits(urgency, cx.now).node_window || peers.is_empty(),
             Urgency::Prefetch => bulk.limits(urgency, cx.now).prefetch_window,
         };
         let may_exceed_windows = |object: &Object| !is_fixed && bulk.may_exceed_windows(*object, cx.now);
-        let relayed = self
-            .iter()
-            .filter(|request| request.readers >= Some(urgency) && request.is_relayed());
-        let own = reads.iter().filter(|read| read.for_readers && read.urgency >= urgency);
-        let waiting = relayed
-            .map(|request| request.scope.object)
-            .chain(own.map(|read| read.request.object));
+        let blob = |request: &OutgoingRequest| request.scope.object;
+        let relayed = self.for_readers(urgency).filter(|request| request.is_relayed());
+        let waiting = relayed.map(blob).chain(reads.for_readers(urgency));
         // Small files may exceed it too, because their fetches mostly wait for an answer and hardly load the link.
-        let small = reads
-            .iter()
-            .filter(|read| read.for_readers && read.urgency >= urgency)
-            .map(|read| read.request.object)
-            .chain(
-                self.iter()
-                    .filter(|request| request.readers >= Some(urgency) && request.scope.is_to_home())
-                    .map(|request| request.scope.object),
-            )
-            .filter(|object| catalog.is_small_file(*object));
+        let at_homes = self.for_readers(urgency).filter(|request| request.scope.is_to_home());
+        let fetches = at_homes.map(blob).chain(reads.for_readers(urgency));
+        let small = fetches.filter(|object| catalog.is_small_file(*object));
 
         self.in_use(reads, urgency)
             < window
@@ -593,9 +608,7 @@ impl OutgoingRequests {
     ///
     /// A request to a home node counts as one piece, because its pieces come one after the other.
     pub(crate) fn bulk_load(&self, cx: &Context, object: Object, urgency: Urgency) -> usize {
-        let own = self
-            .iter()
-            .filter(|request| request.scope.object == object && request.urgency >= urgency);
+        let own = self.for_blob(object).filter(|request| request.urgency >= urgency);
         let moving = own.filter(|request| !request.is_relayed() && !request.is_stalled(cx));
         moving
             .map(|request| {
@@ -610,11 +623,7 @@ impl OutgoingRequests {
 
     /// Counts the requests and reads for local readers that have at least the given urgency.
     pub(crate) fn in_use(&self, reads: &RegistryReads, urgency: Urgency) -> usize {
-        self.0
-            .values()
-            .filter(|request| request.readers >= Some(urgency))
-            .count()
-            + reads.for_readers(urgency)
+        self.for_readers(urgency).count() + reads.for_readers(urgency).count()
     }
 
     /// Counts the pieces of a blob that take no room in its window, because they do not load the link.
@@ -626,7 +635,7 @@ impl OutgoingRequests {
         let mut stalled = 0;
         let mut behind = 0;
         let mut at_homes = 0;
-        for request in self.0.values().filter(|request| request.scope.object == object) {
+        for request in self.for_blob(object) {
             let pieces = request.mask.len() as usize;
             if request.is_stalled(cx) {
                 stalled += pieces;

@@ -63,9 +63,7 @@ impl Scheduler {
     /// on a request.
     pub fn set_aside(&mut self, object: Object) {
         let blob = self.catalog.get(object);
-        let is_in_use = self.downloads.is_active(object)
-            || self.uploads.serves(object)
-            || !self.readers.of(object, |_| true).is_empty();
+        let is_in_use = self.downloads.is_active(object) || self.uploads.serves(object) || self.readers.has_any(object);
         if blob.have().is_empty() || blob.withdrawn.is_some() || is_in_use {
             return;
         }
@@ -156,7 +154,7 @@ impl Scheduler {
         self.requests.note_pause(&self.cx, peer);
         for request in self.requests.iter().filter(|request| request.has_late_registry(now)) {
             for at in request.scope.places(request.mask()) {
-                self.downloads.update(at, |download| download.progress.last = now);
+                self.downloads.note_progress(at, now);
             }
         }
     }
@@ -231,8 +229,7 @@ impl Scheduler {
             .into_iter()
             .filter(|other| other.is_copy_of(&object.0));
         for object in copies.chain([object]) {
-            let downloads: Vec<Place> = self.downloads.within(object, ..).map(|(at, _)| at).collect();
-            for at in downloads {
+            for at in self.downloads.places(object, ..) {
                 self.fail(at, Failure::Forgotten);
             }
             self.withdraw(object);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::announcements::UpdateMode;
 use crate::directory::saturate;
-use crate::download::{Accepts, Backoff, Download, Mandate, RETRY};
+use crate::download::{Backoff, Download, Mandate, RETRY};
 use crate::grid::{GROUP, Mask, Object};
 use crate::place::{Place, Scope};
 use crate::port::{IncomingId, OutgoingId};
@@ -21,27 +21,18 @@ use crate::view::Peer;
 /// not keep them.
 const UNFIT: Duration = Duration::from_secs(5);
 
-/// Returns the depth that a home node announces for a piece that it has leased out.
-///
-/// A lease can be passed on once: from the cluster's home node to the home node of a zone, and from there to the node
-/// that reads. The depth must exceed that of every node further along this chain, so that this node may wait for them.
-/// It is therefore 2, or 1 for a node that has a lease itself and passes it on.
-pub(super) fn lessor_depth(download: &Download) -> u8 {
-    if download.lease_from().is_some() { 1 } else { 2 }
-}
-
 impl Scheduler {
     /// Whether a local reader or a waiting peer has a credential for a piece.
     pub(super) fn has_credential(&self, at: Place) -> bool {
-        self.reader_token_for(at).is_some() || self.uploads.waiters(at).any(|(_, request)| request.can_read)
+        self.reader_token_for(at).is_some() || self.uploads.has_able_waiter(at)
     }
 
     pub(super) fn can_take_lease(&self, at: Place) -> bool {
         let object = at.object;
         let now = self.cx.now;
         let registry_answers = self.catalog.get(object).registry.denied_until <= now
-            && self.registries.backoff(self.catalog.origin(object), now).is_none()
-            && !self.registries.is_out_of_reach(self.catalog.origin(object), now);
+            && self.registry(object).backoff(now).is_none()
+            && !self.registry(object).is_out_of_reach(now);
         self.has_credential(at) || (registry_answers && self.seems_public(object) && !self.is_unranged(object))
     }
 
@@ -126,15 +117,14 @@ impl Scheduler {
 
     pub(super) fn abandon_unless_needed(&mut self, at: Place) {
         let is_needed = |download: &Download| download.has_readers() || download.lease_from().is_some();
-        if self.uploads.waiters(at).next().is_none() && !self.downloads.is(at, is_needed) {
+        if !self.uploads.has_waiters(at) && !self.downloads.is(at, is_needed) {
             self.abandon(at);
         }
     }
 
     /// Whether a peer that waits for a piece could read it in place of this node.
     pub(super) fn can_leave_to_waiter(&self, at: Place) -> bool {
-        let may_lease = |download: &Download| download.accepts() == Accepts::AnyPeer && download.lease_from().is_none();
-        self.uploads.waiters(at).any(|(_, request)| request.can_read) && self.downloads.is(at, may_lease)
+        self.uploads.has_able_waiter(at) && self.downloads.is(at, Download::can_be_leased)
     }
 
     /// Allows more trial leases if a peer's report shows that pieces which were leased to peers have arrived. A node in
@@ -145,14 +135,14 @@ impl Scheduler {
     pub(super) fn credit_trial_leases(&mut self, update: &HolderUpdate) {
         let now = self.cx.now;
         let origin = self.catalog.origin(update.object);
-        if self.registries.has_failed(origin, now) {
+        if self.registries.get(origin).has_failed(now) {
             let read = self
                 .directory
                 .live_leases(update.object, update.group, now)
                 .and(update.have);
             // Each piece earns two leases, so that their number grows. With one, blobs of a single piece would be
             // leased one after the other.
-            self.registries.add_trial_leases(origin, 2 * read.len());
+            self.registries.entry(origin).add_trial_leases(2 * read.len());
             self.downloads.wake_all();
         }
     }
@@ -165,10 +155,8 @@ impl Scheduler {
 
     fn is_unfit(&self, object: Object) -> bool {
         let now = self.cx.now;
-        let origin = self.catalog.origin(object);
-        self.unfit_until > now
-            || self.registries.has_bad_route(origin, now)
-            || self.registries.backoff(origin, now).is_some()
+        let registry = self.registry(object);
+        self.unfit_until > now || registry.has_bad_route(now) || registry.backoff(now).is_some()
     }
 
     /// Returns the upload backlog that this node states in its requests to peers.
@@ -198,8 +186,8 @@ impl Scheduler {
         let reads = self.reads.iter().any(|read| read.request.object == object);
         let asks = self
             .requests
-            .iter()
-            .any(|request| request.scope.object == object && request.scope.is_to_home() && request.mask() == Mask::ALL);
+            .for_blob(object)
+            .any(|request| request.scope.is_to_home() && request.mask() == Mask::ALL);
         (has_company && reads) || (is_new && (asks || self.reads.queued(object) > 0))
     }
 
@@ -216,31 +204,22 @@ impl Scheduler {
         else {
             return false;
         };
-        let Scope {
-            peer,
-            object,
-            group,
-            mode,
-        } = scope;
+        let Scope { peer, object, mode, .. } = scope;
+        let lead = object.at(scope.group * GROUP);
         let now = self.cx.now;
 
         // `PASSES_OVER` says that the requester avoids a slow home node or holder. This node then acts as the home,
         // even if it does not rank first.
-        let is_first_home = self.is_first_home(object.at(group * GROUP));
+        let is_first_home = self.is_first_home(lead);
         let is_home = is_first_home || below == PASSES_OVER;
         // If the requester has passed over the piece's only holder as slow, it gets a lease, because this node
         // could only fetch from that same holder.
         let passes_holder_over = is_first_home && below == PASSES_OVER && mode == RequestMode::NoReferral;
         // The same goes for a slow home node, unless this node has its own recent verdict on that node.
-        let would_ask_slow_home = below == PASSES_OVER && !self.has_judged_home(object.at(group * GROUP));
+        let would_ask_slow_home = below == PASSES_OVER && !self.has_judged_home(lead);
 
         // A piece is not read again if it has a holder other than the slow one.
-        let slow_home = self
-            .homes(object, group)
-            .zone
-            .first()
-            .copied()
-            .filter(|_| would_ask_slow_home);
+        let slow_home = self.zone_home(lead).filter(|_| would_ask_slow_home);
         let helps = |holder: &&Peer| self.usable(holder) && Some(**holder) != slow_home;
         let holders = |at: Place| self.directory.holders(at).filter(helps).collect::<BTreeSet<_>>().len();
         let is_held = scope
@@ -265,7 +244,7 @@ impl Scheduler {
                 .all(|at| is_free(at) && !self.directory.is_leased(at, now));
         // No lease is given during a backoff, so that only this home node retries the failing registry, and not every
         // peer that asks.
-        let is_in_backoff = self.registries.backoff(self.catalog.origin(object), now).is_some();
+        let is_in_backoff = self.registry(object).backoff(now).is_some();
         let may_lease = is_home
             && accepts_lease
             && has_no_source
@@ -281,7 +260,7 @@ impl Scheduler {
         } else {
             // Only an idle peer gets a lease to save the hop. A busy one would collect the only copies of many
             // pieces, and all others would queue there.
-            let only_adds_hop = load == 0 && self.readers.of(object, |_| true).is_empty();
+            let only_adds_hop = load == 0 && !self.readers.has_any(object);
 
             only_adds_hop || would_ask_slow_home || passes_holder_over
         };
@@ -307,7 +286,7 @@ impl Scheduler {
     ///
     /// Without a verdict, this node believes a requester that says that the home node is slow.
     fn has_judged_home(&mut self, at: Place) -> bool {
-        let home = self.homes(at.object, at.group()).zone.first().copied();
+        let home = self.zone_home(at);
         home.is_some_and(|home| {
             !self.usable(&home)
                 || (self.peers.health.last_delivery(&home) + RECENT > self.cx.now
@@ -340,12 +319,7 @@ impl Scheduler {
 
         // Other requests for the piece are dropped unless they are delivering it. Their peers may be waiting for
         // the very read that was just leased to this node.
-        for source in self
-            .downloads
-            .get(at)
-            .map(|download| download.sources().to_vec())
-            .unwrap_or_default()
-        {
+        for source in self.downloads.sources(at) {
             if self.requests.of(source).is_some() && !self.is_receiving(source, at.piece) {
                 self.drop_source(source, at);
             }

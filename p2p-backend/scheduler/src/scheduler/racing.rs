@@ -1,4 +1,4 @@
-//! Starts and ends a [`SecondRead`], which races a late peer. Also handles the losing side: if a peer reports that its
+//! Starts and ends a second read, which races a late peer. Also handles the losing side: if a peer reports that its
 //! second read was much faster than this node, this node leaves the registry to its peers.
 
 use crate::clock::TICK;
@@ -10,7 +10,8 @@ use crate::protocol::{PASSES_OVER, Sum};
 use crate::registries::RegistryHealth;
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
-use crate::second_read::{LATE, RaceEnd, Rival, Rivals, SecondRead};
+use crate::second_read::{LATE, Rival, Rivals};
+use crate::view::Peer;
 
 impl Scheduler {
     pub(super) fn rivals(&self) -> Rivals<'_> {
@@ -30,7 +31,7 @@ impl Scheduler {
     pub(super) fn race_late_peer(&mut self) {
         let now = self.cx.now;
         if self.second_reads.is_lost(now) {
-            self.stop_second_read();
+            self.second_reads.stop(&mut self.cx);
         }
         // No peer is to blame for a pause of the registry, nor for the delay that was charged to it before the pause
         // was recognized.
@@ -62,19 +63,15 @@ impl Scheduler {
         });
         let may_read = self.cx.config.reads(origin) && self.can_take_lease(at) && !self.is_unranged(object);
         let registry_has_trouble = self.is_in_backoff(object)
-            || self.registries.has_bad_route(origin, now)
-            || self.registries.registry_health(origin, now) == RegistryHealth::Confirmed;
+            || self.registries.get(origin).has_bad_route(now)
+            || self.registries.get(origin).health(now) == RegistryHealth::Confirmed;
         if !would_read_registry || !may_read || registry_has_trouble {
             return;
         }
 
         let origin = origin.clone();
         let id = RegistryReadId(self.cx.next_id());
-        self.second_reads.begin(SecondRead {
-            id,
-            rival,
-            started: now,
-        });
+        self.second_reads.begin(id, rival, now);
         self.cx.emit(Command::Read(ReadRequest {
             reading: id,
             upstream: Upstream::Registry,
@@ -89,44 +86,23 @@ impl Scheduler {
         }));
     }
 
-    /// Records bytes from any source other than the second read.
+    /// Records bytes that have arrived from a peer or, if `source` is this node, from a read other than the second one.
     ///
     /// They reduce the delay that is charged to a late peer, which postpones a race, and they count against the second
     /// read of a running race.
-    pub(super) fn credit_race(&mut self, object: Object, bytes: u32) {
+    pub(super) fn note_bytes(&mut self, source: Peer, object: Object, bytes: u32) {
         let by_itself = self.rivals().own_piece_time(object);
         self.second_reads.credit(bytes, by_itself);
-    }
-
-    /// Ends the race for a piece that has arrived, is no longer needed, or gets an ordinary read.
-    pub(super) fn end_race(&mut self, at: Place) {
-        if self.second_reads.running().is_some_and(|read| read.rival.at == at) {
-            self.stop_second_read();
-        }
-    }
-
-    fn stop_second_read(&mut self) {
-        if let Some(read) = self.second_reads.end(RaceEnd::LostOrCancelled, self.cx.now) {
-            self.cx.emit(Command::StopRead { reading: read.id });
-        }
-    }
-
-    pub(super) fn is_second_read(&self, id: RegistryReadId) -> bool {
-        self.second_reads.running().is_some_and(|read| read.id == id)
+        self.clock.note_bytes(&self.cx, &self.peers, source, bytes);
     }
 
     pub(super) fn second_read_arrived(&mut self, sum: Sum) {
         let now = self.cx.now;
         let has_won = !self.second_reads.is_lost(now);
-        let end = if has_won {
-            RaceEnd::Won
-        } else {
-            RaceEnd::LostOrCancelled
-        };
-        let Some(SecondRead { rival, .. }) = self.second_reads.end(end, now) else {
+        let Some(rival) = self.second_reads.end(has_won, now) else {
             return;
         };
-        *self.registry_pieces.entry(ReadCause::Fallback).or_default() += 1;
+        self.reads.count_piece(ReadCause::Fallback);
         self.store_upstream_piece(rival.at, sum, Provenance::Registry);
         if !has_won {
             return;
@@ -143,12 +119,13 @@ impl Scheduler {
     }
 
     pub(super) fn second_read_failed(&mut self, end: ReadEnd) {
-        let Some(read) = self.second_reads.end(RaceEnd::LostOrCancelled, self.cx.now) else {
+        let Some(rival) = self.second_reads.end(false, self.cx.now) else {
             return;
         };
         if let ReadEnd::RateLimited(wait) = end {
             self.registries
-                .back_off(self.catalog.origin(read.rival.at.object), wait, self.cx.now);
+                .entry(self.catalog.origin(rival.at.object))
+                .back_off(wait, self.cx.now);
         }
     }
 
@@ -171,7 +148,7 @@ impl Scheduler {
             .filter(|read| read.request.origin == origin)
             .map(|read| read.request.reading)
             .collect();
-        self.registries.mark_slow_route(&origin, now);
+        self.registries.entry(&origin).mark_slow_route(now);
         for id in slow {
             self.give_up_read(id);
         }

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::leasing::lessor_depth;
 use crate::access::Access;
 use crate::announcements::UpdateMode;
 use crate::catalog::BlobSize;
@@ -50,15 +49,12 @@ impl Scheduler {
 
         // An interrupted piece is resumed if its first bytes are from an acceptable upstream. It is then trusted only
         // as much as the less trusted of its two upstreams.
-        let resumed = match first.received {
-            Received {
-                bytes: bytes @ 1..,
-                from,
-            } if first.accepts_bytes_from(from) => Received {
-                bytes,
-                from: from.min(fresh.from),
-            },
-            _ => fresh,
+        let Received { bytes, from } = first.received;
+        let resumed = if bytes > 0 && first.accepts_bytes_from(from) {
+            let from = from.min(fresh.from);
+            Received { bytes, from }
+        } else {
+            fresh
         };
 
         let access = Access {
@@ -73,7 +69,7 @@ impl Scheduler {
         let depth = if is_authorized || (first.lease_from().is_some() && access.caller.is_some()) {
             0
         } else {
-            lessor_depth(first)
+            first.lessor_depth()
         };
 
         // With `all`, the read takes the whole blob if the registry ignores the range.
@@ -125,7 +121,7 @@ impl Scheduler {
 
         for other in read.places() {
             // This read replaces any second read of the piece that races a late peer.
-            self.end_race(other);
+            self.second_reads.stop_for(&mut self.cx, other);
             self.downloads.assign(other, Source::Upstream(reading));
             self.downloads.update(other, |download| {
                 // Only the first piece is resumed. The others are read from their first byte.
@@ -164,9 +160,9 @@ impl Scheduler {
         let config = &self.cx.config;
         // Searches for cached copies and speculative requests run beside a read, so their pieces may still join it.
         let is_side_request = |source: &Source| {
-            self.requests
-                .of(*source)
-                .is_some_and(|request| request.scope.mode == RequestMode::CachedOnly || request.speculative)
+            self.requests.is(*source, |request| {
+                request.scope.mode == RequestMode::CachedOnly || request.speculative
+            })
         };
         let kind = |download: &Download| {
             let is_exclusive = download.accepts() == Accepts::RegistryOnly;
@@ -188,8 +184,7 @@ impl Scheduler {
         // of a group.
         let joins = |piece: &u32| {
             let at = object.at(*piece);
-            let is_held =
-                || self.directory.is_leased(at, now) || self.directory.holders(at).any(|peer| self.usable(peer));
+            let is_held = || self.directory.is_leased(at, now) || self.has_usable_holder(at);
             self.downloads.is(at, is_compatible)
                 && !(matches!(cause, ReadCause::Home | ReadCause::Takeover) && is_held())
         };
@@ -207,7 +202,7 @@ impl Scheduler {
     fn read_cause(&mut self, at: Place) -> Option<ReadCause> {
         let is_home = self.is_first_home(at);
         let download = self.downloads.get(at)?;
-        let speculates = |source: &Source| self.requests.of(*source).is_some_and(|request| request.speculative);
+        let speculates = |source: &Source| self.requests.is(*source, |request| request.speculative);
         Some(match download.mandate {
             _ if download.accepts() != Accepts::AnyPeer => ReadCause::Proof,
             _ if self.is_alone(at.object) || self.peers.epoch() == 0 => ReadCause::Alone,
@@ -257,7 +252,7 @@ impl Scheduler {
         self.advance(now);
         let at = object.at(piece);
         let has_no_readers = self.downloads.is(at, |download| !download.has_readers());
-        if has_no_readers && self.uploads.waiters(at).next().is_none() {
+        if has_no_readers && !self.uploads.has_waiters(at) {
             self.abandon(at);
         }
         self.cx.take_commands()
@@ -267,7 +262,7 @@ impl Scheduler {
     /// place, if they can.
     pub fn cannot_connect(&mut self, now: Time, origin: &Origin) -> Vec<Command> {
         self.advance(now);
-        self.registries.mark_out_of_reach(origin, now);
+        self.registries.entry(origin).mark_out_of_reach(now);
         let is_waiting = |read: &&RegistryRead| {
             read.stage == ReadStage::Requested
                 && read.request.upstream == Upstream::Registry
@@ -291,7 +286,7 @@ impl Scheduler {
     /// Tells the scheduler that this node has connected to the registry of `origin`, which undoes
     /// [`Self::cannot_connect`].
     pub fn can_connect(&mut self, origin: &Origin) {
-        self.registries.mark_in_reach(origin);
+        self.registries.entry(origin).mark_in_reach();
     }
 
     fn give_way(&mut self, id: RegistryReadId, at: Place) {
@@ -314,7 +309,7 @@ impl Scheduler {
     ///
     /// They then ask again, and a new request may say that its sender can read by now, so that it can get a lease.
     fn dismiss_unable_waiters(&mut self, at: Place) {
-        if !self.uploads.waiters(at).any(|(_, request)| request.can_read) {
+        if !self.uploads.has_able_waiter(at) {
             self.dismiss_waiters(at);
             self.abandon_unless_needed(at);
         }
@@ -345,11 +340,9 @@ impl Scheduler {
     /// Gives up this node's slow read of a piece, so that the piece can be leased to a requesting peer that can read
     /// the registry itself.
     pub(super) fn make_way(&mut self, at: Place) {
-        let unleased = self
-            .downloads
-            .get(at)
-            .filter(|download| download.lease_from().is_none());
-        if let Some(Source::Upstream(id)) = unleased.and_then(Download::read) {
+        if let Some(Source::Upstream(id)) = self.downloads.get(at).and_then(Download::read)
+            && self.downloads.lessor(at).is_none()
+        {
             self.give_up_read(id);
         }
         self.downloads
@@ -362,7 +355,7 @@ impl Scheduler {
         };
         read.stage = ReadStage::Accepted;
         if read.request.upstream == Upstream::Registry {
-            self.registries.mark_in_reach(&read.request.origin);
+            self.registries.entry(&read.request.origin).mark_in_reach();
         }
         let access = read.request.access();
         if read.request.authorizes {
@@ -376,11 +369,7 @@ impl Scheduler {
     pub(super) fn note_read_progress(&mut self, id: RegistryReadId, piece: u32, got: u32) {
         // Bytes imply that the request was accepted, which grants access if this read doubles as the access check.
         self.read_accepted(id);
-        let Some(read) = self
-            .reads
-            .get_mut(id)
-            .filter(|read| read.request.pieces.contains(&piece))
-        else {
+        let Some(read) = self.reads.expecting(id, piece) else {
             return;
         };
 
@@ -393,8 +382,9 @@ impl Scheduler {
             read.began = self.cx.now;
         }
         if are_first && read.request.upstream == Upstream::Registry {
-            *self.registry_pieces.entry(read.cause).or_default() += 1;
-            self.registries.has_sent_bytes(&read.request.origin, self.cx.now);
+            self.registries.entry(&read.request.origin).has_sent_bytes(self.cx.now);
+            let cause = read.cause;
+            self.reads.count_piece(cause);
         }
 
         let Some(download) = self.downloads.get_mut(at) else {
@@ -405,18 +395,13 @@ impl Scheduler {
         let more = (!are_first).then(|| got.saturating_sub(download.received.bytes));
         download.progress.last = self.cx.now;
         download.received = Received { bytes: got, from };
-        let others = if are_first {
-            download.sources().to_vec()
-        } else {
-            Vec::new()
-        };
 
         self.sample_throughput(more);
         self.note_bytes(self.peers.me, at.object, more.unwrap_or(got));
 
         // Once trusted bytes arrive, the piece needs no other source.
         if are_first && from.is_trusted() {
-            for source in others {
+            for source in self.downloads.sources(at) {
                 if source != Source::Upstream(id) {
                     self.drop_source(source, at);
                 }
@@ -432,11 +417,7 @@ impl Scheduler {
 
     /// Handles a piece that a read has received completely. `sum` is its hash.
     pub(super) fn read_piece(&mut self, id: RegistryReadId, piece: u32, sum: Sum) {
-        let Some(read) = self
-            .reads
-            .get_mut(id)
-            .filter(|read| read.request.pieces.contains(&piece))
-        else {
+        let Some(read) = self.reads.expecting(id, piece) else {
             return;
         };
 
@@ -591,14 +572,10 @@ impl Scheduler {
     /// Handles the end of a registry read on a node with peers: returns its leases, starts a backoff if it failed, and
     /// fails the pieces that have used up their retries.
     fn back_off_from_registry(&mut self, read: &RegistryRead, end: ReadEnd) {
-        let &ReadRequest {
-            object,
-            credential,
-            ref origin,
-            ..
-        } = &read.request;
+        let object = read.request.object;
+        let origin = &read.request.origin;
         let now = self.cx.now;
-        let is_own = credential == Credential::Own && origin == self.catalog.origin(object);
+        let is_own = read.request.credential == Credential::Own && origin == self.catalog.origin(object);
 
         let keeps_leases = match end {
             // Only this node's own credential was refused. The leases are kept, because a reader's token or a
@@ -643,7 +620,7 @@ impl Scheduler {
 
         // The failure may concern only this node. Waiting peers that could not take a lease are made to ask again,
         // because they may be able to read the registry by now.
-        if self.registries.begins_to_fail_alone(origin, now) && read.stage == ReadStage::Requested {
+        if self.registries.get(origin).begins_to_fail_alone(now) && read.stage == ReadStage::Requested {
             for at in read.places() {
                 self.dismiss_unable_waiters(at);
             }
@@ -662,13 +639,13 @@ impl Scheduler {
         let backoff = |doublings: u32| BACKOFF * (1 << failures.min(doublings + 1)) / 2;
         match end {
             ReadEnd::Finished => {}
-            ReadEnd::RangesIgnored => self.registries.ignored_range(origin, now),
-            ReadEnd::RateLimited(wait) => self.registries.back_off(origin, wait, now),
-            ReadEnd::Failed => self.registries.back_off(origin, backoff(1), now),
+            ReadEnd::RangesIgnored => self.registries.entry(origin).ignored_range(now),
+            ReadEnd::RateLimited(wait) => self.registries.entry(origin).back_off(wait, now),
+            ReadEnd::Failed => self.registries.entry(origin).back_off(backoff(1), now),
             ReadEnd::TimedOut => {
-                self.registries.back_off(origin, backoff(1), now);
+                self.registries.entry(origin).back_off(backoff(1), now);
                 // This node's route may be the cause, so a waiting peer has the next try.
-                self.registries.timed_out(origin, now);
+                self.registries.entry(origin).timed_out(now);
             }
             // An invalid response concerns only this blob, so only its reads pause. A size that a peer has
             // claimed may be the cause, and is forgotten.

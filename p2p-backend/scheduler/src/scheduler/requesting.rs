@@ -52,13 +52,7 @@ impl Scheduler {
         self.start_clock();
         let Some(first) = self.downloads.get(at) else { return };
         let object = at.object;
-        let group = at.group();
-        let scope = Scope {
-            peer,
-            object,
-            group,
-            mode,
-        };
+        let scope = at.scope(peer, mode);
 
         // A partial piece is resumed at a peer only if its first bytes came from peers too. The last received byte is
         // requested again, so that the request is not empty when all bytes have arrived and only the attestation is
@@ -77,7 +71,6 @@ impl Scheduler {
         };
 
         let batch = || scope.places(mask).filter_map(|at| self.downloads.get(at));
-        let blob = self.catalog.get(object);
         let origin = self.catalog.origin(object);
         let is_probe = mode == RequestMode::CachedOnly;
 
@@ -92,26 +85,17 @@ impl Scheduler {
         };
 
         let request = PieceRequest {
-            object,
-            size: blob.size.any(),
-            origin: origin.clone(),
-            group,
-            mask,
             offset,
-            mode,
-            below,
             urgency: first.urgency(),
             can_read: self.can_take_lease(at),
             // This invites the peer to say that the blob is public, which saves an access check at the registry.
             unauthorized: !is_probe && self.cx.config.trust == Trust::Members && self.checks.has_blob(object, origin),
-            have: blob.advertised().cloned().unwrap_or_default(),
-            // A node that wants no lease overstates its upload backlog, because home nodes lease to idle peers.
-            backlog: self.stated_backlog(object, scope.mode),
+            ..self.piece_request(scope, mask, below)
         };
 
         let mut state = OutgoingRequest::new(&self.cx, scope, &request, batch().any(Download::has_readers));
         state.speculative = answer == PeerAnswer::NotAwaited;
-        let outgoing = self.requests.insert(&mut self.cx, state);
+        let outgoing = self.requests.send(&mut self.cx, request, state);
         for at in scope.places(mask) {
             self.downloads.assign(at, Source::Peer(outgoing));
             // Asking a peer for the piece discards any bytes from the registry, because the peer sends it from the
@@ -125,11 +109,6 @@ impl Scheduler {
         }
 
         self.peers.health.requested(peer, mask.len());
-        self.cx.emit(Command::Request {
-            outgoing,
-            to: peer,
-            request,
-        });
     }
 
     /// Measures how fast a peer answers, by asking for a piece beyond the end of a blob. Nodes of every release refuse
@@ -139,28 +118,27 @@ impl Scheduler {
     pub(super) fn ping(&mut self, peer: Peer, object: Object, below: u8) {
         let at = object.at(PING);
         // One open ping is enough to time a peer, but the news of a lost race is always sent.
-        if below != PASSES_OVER
-            && self
-                .requests
-                .iter()
-                .any(|request| request.scope.peer == peer && request.is_ping)
-        {
+        if below != PASSES_OVER && self.requests.to(peer).any(|request| request.is_ping) {
             return;
         }
 
-        let scope = Scope {
-            peer,
-            object,
-            group: at.group(),
-            mode: RequestMode::CachedOnly,
-        };
-        let blob = self.catalog.get(object);
-        let request = PieceRequest {
-            object,
+        let scope = at.scope(peer, RequestMode::CachedOnly);
+        let request = self.piece_request(scope, at.mask(), below);
+
+        let mut state = OutgoingRequest::new(&self.cx, scope, &request, false);
+        state.is_ping = true;
+        self.requests.send(&mut self.cx, request, state);
+    }
+
+    /// Returns a request on demand for whole pieces, which offers no lease and seeks no authorization.
+    fn piece_request(&self, scope: Scope, mask: Mask, below: u8) -> PieceRequest {
+        let blob = self.catalog.get(scope.object);
+        PieceRequest {
+            object: scope.object,
             size: blob.size.any(),
-            origin: self.catalog.origin(object).clone(),
+            origin: self.catalog.origin(scope.object).clone(),
             group: scope.group,
-            mask: at.mask(),
+            mask,
             offset: 0,
             mode: scope.mode,
             below,
@@ -168,18 +146,9 @@ impl Scheduler {
             can_read: false,
             unauthorized: false,
             have: blob.advertised().cloned().unwrap_or_default(),
-            backlog: self.stated_backlog(object, scope.mode),
-        };
-
-        let mut state = OutgoingRequest::new(&self.cx, scope, &request, false);
-        state.is_ping = true;
-        let outgoing = self.requests.insert(&mut self.cx, state);
-
-        self.cx.emit(Command::Request {
-            outgoing,
-            to: peer,
-            request,
-        });
+            // A node that wants no lease overstates its upload backlog, because home nodes lease to idle peers.
+            backlog: self.stated_backlog(scope.object, scope.mode),
+        }
     }
 
     /// Returns the pieces for one request: `at`, whose download is `first`, and those of its group that can join it.
@@ -231,15 +200,13 @@ impl Scheduler {
         download
             .sources()
             .iter()
-            .all(|source| self.requests.of(*source).is_some_and(is_probe))
+            .all(|source| self.requests.is(*source, is_probe))
     }
 
     /// Records a sign of life on a request, and returns the request unless it has ended.
     pub(super) fn heard(&mut self, id: OutgoingId) -> Option<&OutgoingRequest> {
         let request = self.requests.get_mut(id)?;
-        request.heard(&mut self.cx, self.peers.health.last_heard(&request.scope.peer));
-        self.peers.health.responded(request.scope.peer, self.cx.now);
-        self.peers.unconfirmed.met(&request.scope.peer);
+        request.heard(&mut self.cx, &mut self.peers);
         Some(request)
     }
 
@@ -248,12 +215,7 @@ impl Scheduler {
     pub fn connecting(&mut self, now: Time, outgoing: OutgoingId) -> Vec<Command> {
         self.advance(now);
         if let Some(request) = self.requests.get_mut(outgoing) {
-            request.connecting(&mut self.cx, self.peers.health.last_heard(&request.scope.peer));
-            if std::mem::replace(&mut request.is_connection_accepted, true) {
-                self.peers.health.responded(request.scope.peer, self.cx.now);
-            } else {
-                self.peers.health.accepted(request.scope.peer, self.cx.now);
-            }
+            request.connecting(&mut self.cx, &mut self.peers);
         }
         self.step(now, Event::Tick)
     }
@@ -342,7 +304,8 @@ impl Scheduler {
         if retry_after > 0 && depth == Some(0) && scope.is_to_home() {
             let backoff = (retry_after > HELD_UP).then(|| Duration::from_millis(retry_after.into()));
             self.registries
-                .backoff_reported(self.catalog.origin(scope.object), scope.peer, backoff, now);
+                .entry(self.catalog.origin(scope.object))
+                .backoff_reported(scope.peer, backoff, now);
         }
         for at in scope.places(mask) {
             self.pending(id, scope.peer, at, depth);
@@ -416,8 +379,7 @@ impl Scheduler {
 
         // The peer has answered, so no second source is sought unless the request has stalled. While the registry
         // fails, a second source would not help even then.
-        let has_trouble = depth.is_some()
-            && self.registries.registry_health(self.catalog.origin(at.object), now) != RegistryHealth::None;
+        let has_trouble = depth.is_some() && self.registry(at.object).health(now) != RegistryHealth::None;
         let max_wait = self.cx.timing.pieces(CHAIN_PIECES).max(self.cx.config.peer_timeout);
         let is_late = self
             .downloads
@@ -427,7 +389,6 @@ impl Scheduler {
             // A chain of waiting peers may end at a dead one, so the piece that a reader needs next looks for a holder
             // meanwhile.
             self.downloads.seek_second_source(at);
-            self.downloads.wake(at.object);
         } else if has_trouble
             || self
                 .requests
@@ -440,8 +401,7 @@ impl Scheduler {
 
     fn missed(&mut self, id: OutgoingId, scope: Scope, at: Place) {
         let now = self.cx.now;
-        let was_wrong_role =
-            scope.mode == RequestMode::Holder && self.homes(at.object, scope.group).zone.first() == Some(&scope.peer);
+        let was_wrong_role = scope.mode == RequestMode::Holder && self.zone_home(at) == Some(scope.peer);
         let mut backoff = Backoff::Failed(now + RETRY);
         // The piece has no download if the request was a ping, which asks beyond the end of the blob. Such a miss is
         // not recorded.
@@ -469,17 +429,14 @@ impl Scheduler {
                 .iter()
                 .any(|holder| self.peers.lateness.is_passed_over(&holder.peer, now));
 
+        // `Busy(now)` carries no penalty, whereas `Failed` makes the next node in rank the home for a while.
+        let backoff = if useful || names_slow_peer {
+            Backoff::Busy(now)
+        } else {
+            Backoff::Failed(now + RETRY)
+        };
         for at in scope.places(mask) {
-            // `Busy(now)` carries no penalty, whereas `Failed` makes the next node in rank the home for a while.
-            self.release_and_back_off(
-                id,
-                at,
-                if useful || names_slow_peer {
-                    Backoff::Busy(now)
-                } else {
-                    Backoff::Failed(now + RETRY)
-                },
-            );
+            self.release_and_back_off(id, at, backoff);
             self.downloads.update(at, |download| {
                 if names_slow_peer {
                     download.refuse_referrals();
@@ -542,22 +499,13 @@ impl Scheduler {
 
     fn note_holders(&mut self, scope: Scope, holders: &[Holder]) {
         let pieces = |mask: Mask| mask.pieces(scope.group).collect();
-        for &Holder {
-            peer,
-            have,
-            coming,
-            backlog,
-        } in holders
-        {
-            self.note_hearsay(
-                scope.object,
-                &Other {
-                    peer,
-                    have: pieces(have),
-                    backlog,
-                },
-                &pieces(coming),
-            );
+        for holder in holders {
+            let other = Other {
+                peer: holder.peer,
+                have: pieces(holder.have),
+                backlog: holder.backlog,
+            };
+            self.note_hearsay(scope.object, &other, &pieces(holder.coming));
         }
     }
 
@@ -587,8 +535,7 @@ impl Scheduler {
         let is_streamed = request.relayed_pieces.has(piece);
         // The request's other pieces are queued behind this one, so they must not time out meanwhile.
         for at in scope.places(request.mask()) {
-            self.downloads
-                .update(at, |download| download.progress.last = self.cx.now);
+            self.downloads.note_progress(at, self.cx.now);
         }
         self.sample_throughput(more);
 
@@ -609,11 +556,6 @@ impl Scheduler {
 
         // Peers may wait here only for a download whose distance from the registry is known.
         download.set_depth_if_unknown(1);
-        let sources = if more.is_none() {
-            download.sources().to_vec()
-        } else {
-            Vec::new()
-        };
 
         let bytes = more.unwrap_or(got.saturating_sub(before));
         self.note_bytes(scope.peer, at.object, bytes);
@@ -626,7 +568,7 @@ impl Scheduler {
 
         // Once the piece begins to arrive, sources that are not sending it are no longer needed.
         if more.is_none() {
-            for source in sources {
+            for source in self.downloads.sources(at) {
                 if !self.is_receiving(source, piece) {
                     self.drop_source(source, at);
                 }
@@ -688,7 +630,7 @@ impl Scheduler {
         let limits = Limits {
             silence: Rule::Silence.limit(timeout + self.cx.timing.message_slack(now) + grace),
             peer_heard: self.peers.health.last_heard(&scope.peer),
-            registry: self.registries.registry_health(self.catalog.origin(scope.object), now),
+            registry: self.registry(scope.object).health(now),
             unranged: self.awaits_unranged_read(scope.object),
         };
 
@@ -716,7 +658,6 @@ impl Scheduler {
                     .filter(|_| unanswered || (stalled && Rule::StallHedge.holds()))
                 {
                     self.downloads.seek_second_source(at);
-                    self.downloads.wake(at.object);
                 }
                 return self.cx.set_timer(next, Timer::Outgoing(id));
             }

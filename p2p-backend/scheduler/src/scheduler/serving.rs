@@ -4,12 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::leasing::lessor_depth;
 use crate::access::Access;
 use crate::catalog::NamedBy;
 use crate::context::Timer;
 use crate::directory::CountedCopies;
-use crate::download::{Accepts, Source};
+use crate::download::{Download, Source};
 use crate::grid::{Mask, Object, PIECE};
 use crate::place::{Place, Scope};
 use crate::port::{Command, Incident, IncomingId, Order};
@@ -30,23 +29,17 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 impl Scheduler {
     /// Handles a peer's piece request: refuses it, or answers it as a home node or as a holder.
     pub(super) fn requested(&mut self, peer: Peer, incoming: IncomingId, request: PieceRequest) {
-        let PieceRequest {
-            object,
-            group,
-            mask,
-            mode,
-            ..
-        } = request;
+        let PieceRequest { object, mask, .. } = request;
         let scope = Scope {
             peer,
             object,
-            group,
-            mode,
+            group: request.group,
+            mode: request.mode,
         };
         let now = self.cx.now;
         self.peers.health.contacted_by(&peer, now);
         // Such a request is a ping, by which the peer says that it has read the registry much faster than this node.
-        if mode == RequestMode::CachedOnly && request.below == PASSES_OVER {
+        if scope.mode == RequestMode::CachedOnly && request.below == PASSES_OVER {
             // If one of its reads is indeed late, this node gives up all its reads of that registry.
             self.concede_race(object);
         }
@@ -56,7 +49,7 @@ impl Scheduler {
         let as_home = as_keeper || (scope.is_to_home() && self.may_be_home(scope));
         let missing = mask.without(self.catalog.get(scope.object).have().in_group(scope.group));
         // A bulk request is refused if this home node has used up its share of the cluster's registry reads.
-        let is_bulk = self.bulk.marked.take() == Some(incoming);
+        let is_bulk = self.bulk.take_mark(incoming);
         let refusal = self.refusal(scope, &request, missing, as_home).or_else(|| {
             let is_busy = is_bulk && as_home && !self.admit_bulk(scope, missing);
             is_busy.then_some(Frame::Busy {
@@ -191,11 +184,9 @@ impl Scheduler {
         let blob = self.catalog.get(request.scope.object);
         if let (Some(size), None, Some(grant)) = (blob.size.any(), blob.size.claim(), &blob.registry.public)
             && grant.size.is_none_or(|granted| granted == size)
-            && !self.auth.is_refused(&Access {
-                caller: None,
-                object: request.scope.object,
-                origin: grant.origin.clone(),
-            })
+            && !self
+                .auth
+                .is_refused(&Access::anonymous(request.scope.object, grant.origin.clone()))
             && request
                 .origin_awaiting_grant
                 .take_if(|asked| *asked == grant.origin && grant.until > self.cx.now)
@@ -271,11 +262,7 @@ impl Scheduler {
 
         // If this node's route to the registry is slow and the requester can read the registry itself, this node gives
         // up its own reads, because a piece that is being read cannot be leased.
-        if can_read
-            && self
-                .registries
-                .has_slow_route(self.catalog.origin(scope.object), self.cx.now)
-        {
+        if can_read && self.registry(scope.object).has_slow_route(self.cx.now) {
             for at in scope.places(mask) {
                 self.make_way(at);
             }
@@ -295,12 +282,8 @@ impl Scheduler {
             // If this node cannot connect to the registry, it drops a read that has no bytes yet, so that the piece is
             // planned again and leased to a waiting peer.
             if can_read
-                && self
-                    .registries
-                    .is_out_of_reach(self.catalog.origin(at.object), self.cx.now)
-                && self.downloads.is(at, |download| {
-                    download.lease_from().is_none() && download.accepts() == Accepts::AnyPeer
-                })
+                && self.registry(at.object).is_out_of_reach(self.cx.now)
+                && self.downloads.is(at, Download::can_be_leased)
             {
                 self.drop_unstarted_read(at);
             }
@@ -390,7 +373,7 @@ impl Scheduler {
         download.depth().or_else(|| {
             self.directory
                 .is_leased(at, self.cx.now)
-                .then(|| lessor_depth(download))
+                .then(|| download.lessor_depth())
         })
     }
 
@@ -404,9 +387,7 @@ impl Scheduler {
     /// would read the registry too. The home node that leased the piece to this node is always admitted, because all
     /// peers that ask that home node depend on its copy.
     fn admits_waiter(&self, at: Place, peer: Peer) -> bool {
-        !self.has_most_waiters(at)
-            || self.is_held_up(at, REGISTRY_LATE)
-            || self.downloads.is(at, |download| download.lease_from() == Some(peer))
+        !self.has_most_waiters(at) || self.is_held_up(at, REGISTRY_LATE) || self.downloads.lessor(at) == Some(peer)
     }
 
     fn add_waiter(&mut self, id: IncomingId, at: Place) {
@@ -477,10 +458,8 @@ impl Scheduler {
             for at in scope.places(waiting) {
                 match self.depth(at).filter(|depth| *depth < below) {
                     Some(depth) => {
-                        by_depth
-                            .entry(depth)
-                            .and_modify(|mask| *mask = mask.or(at.mask()))
-                            .or_insert(at.mask());
+                        let mask = by_depth.entry(depth).or_default();
+                        *mask = mask.or(at.mask());
                         self.downloads.update(at, |download| download.commit_depth(depth));
                     }
                     // The download may still be looking for a source, and has until `due` to find one.
@@ -522,14 +501,14 @@ impl Scheduler {
     /// Sends one `Pending` frame for each depth of the pieces that are still being downloaded.
     fn promise_downloads(&mut self, id: IncomingId, scope: Scope, by_depth: BTreeMap<u8, Mask>, held_up: u32) {
         let now = self.cx.now;
-        let origin = self.catalog.origin(scope.object);
-        let backoff_end = self.registries.backoff(origin, now).unwrap_or(now);
+        let registry = self.registry(scope.object);
+        let backoff_end = registry.backoff(now).unwrap_or(now);
         let backoff_millis = u32::try_from(backoff_end.since(now).as_millis()).unwrap_or(u32::MAX);
         let retry_after = backoff_millis.max(held_up);
 
         // If this node cannot connect to the registry, it omits the depth. The peer then counts the wait against
         // this node instead of the registry, and turns to another source sooner.
-        let is_cut_off = self.registries.is_out_of_reach(origin, now);
+        let is_cut_off = registry.is_out_of_reach(now);
         for (depth, mask) in by_depth {
             let reads = depth == 0
                 || scope
@@ -552,16 +531,13 @@ impl Scheduler {
     fn is_held_up(&self, at: Place, time: Duration) -> bool {
         let now = self.cx.now;
         let is_late = |source: &Source| match *source {
-            Source::Peer(id) => self
-                .requests
-                .get(id)
-                .is_some_and(|request| request.has_late_registry(now)),
+            Source::Peer(_) => self.requests.is(*source, |request| request.has_late_registry(now)),
             Source::Upstream(id) => self.reads.get(id).is_some_and(|read| {
                 // The many reads of a bulk transfer share the registry's link, so each may be slow without ever
                 // pausing.
                 let is_slow = self.is_bulk(at.object) && now.since(read.began) >= REGISTRY_LATE;
                 (is_slow || now.since(read.heard) >= time)
-                    && !self.registries.is_out_of_reach(&read.request.origin, now)
+                    && !self.registries.get(&read.request.origin).is_out_of_reach(now)
             }),
         };
         self.downloads.is(at, |download| download.sources().iter().any(is_late))
@@ -571,12 +547,9 @@ impl Scheduler {
     /// for which it waits.
     fn has_paused(&self, at: Place) -> bool {
         let is_paused = |source: &Source| match *source {
-            Source::Peer(id) => self
-                .requests
-                .get(id)
-                .is_some_and(|request| request.is_paused(self.cx.now)),
+            Source::Peer(_) => self.requests.is(*source, |request| request.is_paused(self.cx.now)),
             Source::Upstream(id) => self.reads.get(id).is_some_and(|read| {
-                read.has_paused(self.cx.now) && !self.registries.is_out_of_reach(&read.request.origin, self.cx.now)
+                read.has_paused(self.cx.now) && !self.registries.get(&read.request.origin).is_out_of_reach(self.cx.now)
             }),
         };
         self.downloads
@@ -589,20 +562,13 @@ impl Scheduler {
     /// other reader or peer needs them. A preheat hangs up when it pauses for a container start, and those downloads
     /// would compete with that start.
     pub(super) fn disconnected(&mut self, id: IncomingId) {
-        let request = self
-            .uploads
-            .get(id)
-            .filter(|request| self.is_bulk(request.scope.object));
-        let awaited = Vec::from_iter(
-            request
-                .into_iter()
-                .flat_map(|request| request.scope.places(request.waiting())),
-        );
+        let Some(request) = self.uploads.get(id) else { return };
+        let scope = request.scope;
+        let awaited = request.waiting();
         self.end_incoming(id);
-        for at in awaited {
-            if self.downloads.is(at, |download| {
-                download.urgency() == Urgency::Prefetch && download.received.bytes == 0
-            }) {
+        let is_cheap = |download: &Download| download.urgency() == Urgency::Prefetch && download.received.bytes == 0;
+        for at in scope.places(awaited) {
+            if self.is_bulk(scope.object) && self.downloads.is(at, is_cheap) {
                 self.abandon_unless_needed(at);
             }
         }

@@ -83,21 +83,20 @@ impl Scheduler {
 
     fn wait_of(&self, request: &OutgoingRequest, round_trip: Duration) -> Wait {
         let object = request.scope.object;
-        let origin = self.catalog.origin(object);
         match request.wait(&self.cx, round_trip, self.peers.view().members().len()) {
             _ if self.is_unranged(object) => Wait::Usual,
             _ if Rule::Connections.holds() && self.waits_for_connection(request) => Wait::Usual,
             // A peer that waits for a failing registry is not timed, because this node could not read the registry in
             // its place anyway. That includes the attempts between two backoffs.
-            Wait::Upstream if self.registries.has_failed_anywhere(origin, self.cx.now) => Wait::Usual,
+            Wait::Upstream if self.registry(object).has_failed_anywhere(self.cx.now) => Wait::Usual,
             wait => wait,
         }
     }
 
     /// Whether a request has not left this node yet, because others occupy all connections to its peer.
     fn waits_for_connection(&self, request: &OutgoingRequest) -> bool {
-        let is_occupant = |other: &&OutgoingRequest| other.scope.peer == request.scope.peer && other.is_answered();
-        !request.is_answered() && self.requests.iter().filter(is_occupant).count() >= PEER_CONNECTIONS
+        let occupants = self.requests.to(request.scope.peer).filter(|other| other.is_answered());
+        !request.is_answered() && occupants.count() >= PEER_CONNECTIONS
     }
 
     /// Whether a request has waited for its first answer, or for one step of its handshake, for longer than a busy link
@@ -119,7 +118,7 @@ impl Scheduler {
 
     fn describe(&self, peer: Peer) -> AwaitedPeer {
         let is_to_peer = |request: &OutgoingRequest| request.scope.peer == peer;
-        let requests = || self.requests.iter().filter(|request| is_to_peer(request));
+        let requests = || self.requests.to(peer);
         let asked = requests().map(OutgoingRequest::sent).min();
         AwaitedPeer {
             peer,
@@ -132,13 +131,6 @@ impl Scheduler {
         }
     }
 
-    /// Records bytes that have arrived from a peer or, if `source` is this node, from its own read. They count in the
-    /// decision to race a late peer.
-    pub(super) fn note_bytes(&mut self, source: Peer, object: Object, bytes: u32) {
-        self.credit_race(object, bytes);
-        self.clock.note_bytes(&self.cx, &self.peers, source, bytes);
-    }
-
     /// Cancels the requests to a slow peer and stops asking it, unless too many peers are passed over already.
     pub(super) fn pass_over(&mut self, peer: Peer) {
         let now = self.cx.now;
@@ -149,10 +141,7 @@ impl Scheduler {
         }
 
         // The penalty is shorter in a bulk transfer.
-        let is_bulk = self
-            .requests
-            .iter()
-            .any(|request| request.scope.peer == peer && self.is_bulk(request.scope.object));
+        let is_bulk = self.requests.to(peer).any(|request| self.is_bulk(request.scope.object));
         self.peers.lateness.pass_over(peer, is_bulk, now);
         // The slow peer's bytes must not distort the estimate of this node's own speed.
         self.cx.timing.discard_sample();
@@ -191,7 +180,6 @@ impl Scheduler {
         for at in held {
             self.peers.lateness.recall(self.cx.now);
             self.downloads.seek_second_source(at);
-            self.downloads.wake(at.object);
         }
     }
 
@@ -206,12 +194,11 @@ impl Scheduler {
         let lacks_registry = !self.can_be_read(at)
             || download.attempts.registry_failures > 0
             || self.is_in_backoff(at.object)
-            || self.registries.is_out_of_reach(origin, now)
+            || self.registries.get(origin).is_out_of_reach(now)
             || !self.cx.config.reads(origin)
             || self.are_readers_refused(at);
-        let is_awaited = download.has_readers() || self.uploads.waiters(at).next().is_some();
-        let has_usable_holder = self.directory.holders(at).any(|holder| self.usable(holder));
-        if is_awaited && lacks_registry && !has_usable_holder {
+        let is_awaited = download.has_readers() || self.uploads.has_waiters(at);
+        if is_awaited && lacks_registry && !self.has_usable_holder(at) {
             self.peers.lateness.recall(now);
             self.downloads
                 .update(at, |download| download.attempts.searched_for_replicas = false);
@@ -221,8 +208,7 @@ impl Scheduler {
     /// Whether a backoff from the registry of a blob is in force, be it this node's own or one that a peer has
     /// reported.
     pub(super) fn is_in_backoff(&self, object: Object) -> bool {
-        let origin = self.catalog.origin(object);
-        self.registries.any_backoff(origin, self.cx.now).is_some()
+        self.registry(object).any_backoff(self.cx.now).is_some()
     }
 
     /// Whether the known holders of a piece are all passed over as slow, or the home node has referred this node to a

@@ -15,7 +15,7 @@ use crate::grid::Object;
 use crate::place::Place;
 use crate::port::{Command, Credential, Failure, Incident};
 use crate::protocol::{Origin, RequestMode, Urgency};
-use crate::registries::{Registries, RegistryHealth, UNRANGED_TIMEOUT_FACTOR};
+use crate::registries::{Registry, RegistryHealth, UNRANGED_TIMEOUT_FACTOR};
 use crate::rules::Rule;
 use crate::scheduler::Scheduler;
 use crate::sole_reader::RECENT;
@@ -40,14 +40,6 @@ const REFUSALS_UNTIL_NEXT_HOME: u32 = 16;
 const PREFETCH_FALLBACK_FACTOR: u32 = 5;
 /// A backoff that only peers have reported delays a download for at most this long.
 const REPORTED_BACKOFF_TTL: Duration = Duration::from_secs(10);
-
-/// Which source a download lacks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Seeking {
-    FirstSource,
-    /// A hedge beside a source that is late.
-    SecondSource,
-}
 
 /// The next action for a download.
 #[derive(Debug)]
@@ -109,10 +101,10 @@ enum HomeLookup {
 
 impl Scheduler {
     /// Gives a download a source, or lets it wait or fail.
-    pub(super) fn find_source(&mut self, at: Place, seeking: Seeking) {
+    pub(super) fn find_source(&mut self, at: Place) {
         self.prepare(at);
         if let Some(plan) = self.plan(at) {
-            self.execute(plan, at, seeking);
+            self.execute(plan, at);
         }
     }
 
@@ -133,15 +125,15 @@ impl Scheduler {
             .is(at, |download| now.since(download.progress.last) >= RETRY);
         let is_blob_held_up = || {
             self.requests
-                .iter()
-                .any(|request| request.scope.object == at.object && request.has_late_registry(now))
+                .for_blob(at.object)
+                .any(|request| request.has_late_registry(now))
         };
         if has_waited && is_blob_held_up() && Rule::HeldUp.holds() {
-            self.downloads.update(at, |download| download.progress.last = now);
+            self.downloads.note_progress(at, now);
         }
 
         // Without waiting peers no cycle can form, so the download may again wait for a peer at any depth.
-        if self.uploads.waiters(at).next().is_none() {
+        if !self.uploads.has_waiters(at) {
             self.downloads.update(at, Download::release_depth);
         }
 
@@ -152,18 +144,18 @@ impl Scheduler {
     }
 
     /// Carries out the plan for a download.
-    fn execute(&mut self, plan: Plan, at: Place, seeking: Seeking) {
+    fn execute(&mut self, plan: Plan, at: Place) {
         let soon = self.cx.now + BUSY_RETRY;
         match plan {
             Plan::Request(peer, mode) => self.request(at, peer, mode, PeerAnswer::Awaited),
-            Plan::Read(read) => self.read_beside_search(at, read, seeking),
+            Plan::Read(read) => self.read_beside_search(at, read),
             Plan::FallBack(read) => {
                 self.cx.emit(Command::Count(Incident::RegistryFallback));
                 if let Some(download) = self.downloads.get_mut(at) {
                     // The mandate keeps a peer's later promise of the piece from cancelling this read.
                     download.mandate.get_or_insert(Mandate::Fallback);
                 }
-                self.read_beside_search(at, read, seeking);
+                self.read_beside_search(at, read);
             }
             Plan::Search(candidates) => self.search(at, &candidates),
             // This node seems to be the blob's only reader, so it reads without waiting for the home node's lease.
@@ -179,7 +171,7 @@ impl Scheduler {
             // This node is in backoff, and spends one of its few leases that test whether the registry serves peers.
             Plan::LeaseOnTrial(origin) => {
                 self.lease_to_waiter(at);
-                self.registries.take_trial_lease(&origin);
+                self.registries.entry(&origin).take_trial_lease();
                 self.wait(at, soon);
             }
             // Local readers have waited too long for a credential, and fail even if a peer takes the lease.
@@ -199,17 +191,14 @@ impl Scheduler {
         }
     }
 
-    fn read_beside_search(&mut self, at: Place, read: UpstreamRead, seeking: Seeking) {
+    fn read_beside_search(&mut self, at: Place, read: UpstreamRead) {
+        let is_second_source = self.downloads.is(at, Download::wants_hedge);
         self.search(at, &read.candidates);
         // A node that has just become a home node, and still awaits the reports of holders, does not read until the
         // candidates have answered. Otherwise a nearby registry would always be faster than they are, and pieces that
         // the cluster has would be read again.
-        let has_lease = self.downloads.is(at, |download| download.lease_from().is_some());
-        if read.candidates.is_empty()
-            || seeking == Seeking::SecondSource
-            || has_lease
-            || !self.peers.awaits_reports(&self.cx)
-        {
+        let has_lease = self.downloads.lessor(at).is_some();
+        if read.candidates.is_empty() || is_second_source || has_lease || !self.peers.awaits_reports(&self.cx) {
             self.read(at, read.origin, read.credential);
         }
     }
@@ -352,7 +341,7 @@ impl Scheduler {
     ///
     /// This happens to the home node of a zone, which gets the lease from the cluster's home node.
     fn passes_lease_on(&self, at: Place) -> bool {
-        self.downloads.is(at, |download| download.lease_from().is_some())
+        self.downloads.lessor(at).is_some()
             && (self.directory.is_leased(at, self.cx.now) || self.credential_for(at).is_none())
     }
 
@@ -532,32 +521,33 @@ impl Scheduler {
         }
 
         // A lease lets a waiting peer read the registry in place of this node.
-        if self.registries.has_bad_route(&origin, now) && self.can_leave_to_waiter(at) {
+        if self.registries.get(&origin).has_bad_route(now) && self.can_leave_to_waiter(at) {
             return Some(Plan::Lease);
         }
         // This node's backoff may have a cause that concerns no other node, such as a rate limit for its IP address or
         // a broken proxy. So a waiting peer gets a lease to try the registry meanwhile.
-        let has_trial_lease = self.registries.has_trial_lease(&origin, now) && download.urgency() == Urgency::Demand;
+        let has_trial_lease =
+            self.registries.get(&origin).has_trial_lease(now) && download.urgency() == Urgency::Demand;
         if has_trial_lease && self.can_leave_to_waiter(at) {
             return Some(Plan::LeaseOnTrial(origin));
         }
 
         // A backoff that only one peer reports may concern that peer alone, so it delays neither a first home node nor
         // a lease holder.
-        let is_unaffected = self.registries.registry_health(&origin, now) == RegistryHealth::Reported
-            && (self.is_first_home(at) || self.downloads.is(at, |download| download.lease_from().is_some()));
+        let is_unaffected = self.registries.get(&origin).health(now) == RegistryHealth::Reported
+            && (self.is_first_home(at) || self.downloads.lessor(at).is_some());
         let download = self.downloads.get(at)?;
         let is_overdue = download
             .progress
             .is_overdue(self.cx.config.registry_fallback_after, now);
         // Backoffs that peers report are only hints, so after a while only this node's own backoff counts.
         let backoff = if !is_unaffected && download.progress.elapsed(now) < REPORTED_BACKOFF_TTL {
-            Registries::any_backoff
+            Registry::any_backoff
         } else {
-            Registries::backoff
+            Registry::backoff
         };
         let paused_until = self.catalog.get(at.object).registry.paused_until;
-        let mut wait = backoff(&self.registries, &origin, now).max(Some(paused_until).filter(|until| *until > now));
+        let mut wait = backoff(self.registries.get(&origin), now).max(Some(paused_until).filter(|until| *until > now));
         if wait.is_none() && download.urgency() == Urgency::Prefetch && Rule::Budget.holds() {
             wait = self.prefetch_wait(at.object);
         }
@@ -601,11 +591,7 @@ impl Scheduler {
 
     /// Whether a peer can be tried for a download: it is not already a source, and the download has no backoff for it.
     pub(super) fn is_untried(&self, download: &Download, peer: &Peer) -> bool {
-        let is_source = |source: &Source| {
-            self.requests
-                .of(*source)
-                .is_some_and(|request| request.scope.peer == *peer)
-        };
+        let is_source = |source: &Source| self.requests.is(*source, |request| request.scope.peer == *peer);
         !download.sources().iter().any(is_source)
             && download
                 .attempts
@@ -749,11 +735,8 @@ impl Scheduler {
 
     /// Whether this node has passed over the home node of a piece as too slow.
     pub(super) fn passes_home_over(&mut self, at: Place) -> bool {
-        let homes = self.homes(at.object, at.group());
-        homes
-            .zone
-            .first()
-            .is_some_and(|home| self.peers.lateness.is_passed_over(home, self.cx.now))
+        self.zone_home(at)
+            .is_some_and(|home| self.peers.lateness.is_passed_over(&home, self.cx.now))
     }
 
     /// Returns the peers that this node asks for cached copies while it reads a piece under a lease.
@@ -795,8 +778,7 @@ impl Scheduler {
 
     /// Whether peers ask this node as the home node of a piece, although another node is the home in this node's view.
     pub(super) fn stands_in(&mut self, at: Place) -> bool {
-        self.downloads.is(at, |download| download.for_peers)
-            && self.homes(at.object, at.group()).zone.first() != Some(&self.peers.me)
+        self.downloads.is(at, |download| download.for_peers) && self.zone_home(at) != Some(self.peers.me)
     }
 
     /// Returns the peers that may hold a piece without having reported it.

@@ -17,17 +17,13 @@ impl Scheduler {
     pub(crate) fn is_unranged(&self, object: Object) -> bool {
         let blob = self.catalog.get(object);
         blob.registry.unranged_until > self.cx.now
-            || self.registries.ignores_ranges(self.catalog.origin(object), self.cx.now)
+            || self.registry(object).ignores_ranges(self.cx.now)
             || (blob.registry.states_no_size && blob.size.known().is_none())
     }
 
     /// Whether pieces are late only because the blob comes in order. A failing registry may fail only the keeper.
     pub(super) fn awaits_unranged_read(&self, object: Object) -> bool {
-        self.is_unranged(object)
-            && self
-                .registries
-                .registry_health(self.catalog.origin(object), self.cx.now)
-                == RegistryHealth::None
+        self.is_unranged(object) && self.registry(object).health(self.cx.now) == RegistryHealth::None
     }
 
     /// None if it is this node.
@@ -39,7 +35,7 @@ impl Scheduler {
 
     /// Whether a peer has such a blob or is receiving it, which begins with the first piece.
     pub(super) fn is_held(&self, object: Object) -> bool {
-        self.directory.holders(object.at(0)).any(|peer| self.usable(peer))
+        self.has_usable_holder(object.at(0))
     }
 
     /// Whether this node takes the whole blob if the registry ignores a range.

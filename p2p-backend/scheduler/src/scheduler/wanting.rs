@@ -241,15 +241,7 @@ impl Scheduler {
     pub(super) fn seems_public(&self, object: Object) -> bool {
         let origin = self.catalog.origin(object).clone();
         let now = self.cx.now;
-        self.checks.seems_public(&origin, now)
-            || self.auth.is_fresh(
-                &Access {
-                    caller: None,
-                    object,
-                    origin,
-                },
-                now,
-            )
+        self.checks.seems_public(&origin, now) || self.auth.is_fresh(&Access::anonymous(object, origin), now)
     }
 
     /// Handles a peer's statement that a blob of `bytes` bytes is public, which authorizes the waiting readers.
@@ -273,21 +265,11 @@ impl Scheduler {
                     .run_deferred(&mut self.cx, object, LaterChecks::StopDeferring);
             }
             Some(_) => {}
-            None => self.accept_size(
-                object,
-                SizeClaim {
-                    bytes,
-                    by: Some(scope.peer),
-                },
-            ),
+            None => self.accept_size(object, SizeClaim::by(scope.peer, bytes)),
         }
 
         let now = self.cx.now;
-        let access = Access {
-            caller: None,
-            object,
-            origin,
-        };
+        let access = Access::anonymous(object, origin);
         // The peer may not have heard yet that the repository is private now.
         if self.auth.is_refused(&access) {
             return self
@@ -312,7 +294,7 @@ impl Scheduler {
     pub(super) fn use_size_hint(&mut self, object: Object) {
         // A home node that only passes pieces on may have no access to the registry, and cannot cache them without a
         // size.
-        let only_relays = self.readers.of(object, |_| true).is_empty();
+        let only_relays = !self.readers.has_any(object);
         let blob = self.catalog.entry(object);
         let needed = self.cx.config.trust == Trust::Members
             && (blob.registry.states_no_size || only_relays)
@@ -326,7 +308,7 @@ impl Scheduler {
     pub fn claim_size(&mut self, now: Time, peer: Peer, object: Object, bytes: u64) -> Vec<Command> {
         self.advance(now);
         if self.known_size(&object).is_none() {
-            self.accept_size(object, SizeClaim { bytes, by: Some(peer) });
+            self.accept_size(object, SizeClaim::by(peer, bytes));
         }
         self.step(now, Event::Tick)
     }
@@ -344,8 +326,7 @@ impl Scheduler {
         let Some(end) = self.catalog.get(object).size.known_pieces() else {
             return;
         };
-        let beyond: Vec<Place> = self.downloads.within(object, end..).map(|(at, _)| at).collect();
-        for at in beyond {
+        for at in self.downloads.places(object, end..) {
             self.abandon(at);
         }
     }

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use super::sources::Seeking;
 use crate::bulk::FixedLimits;
 use crate::download::{Download, ReadStage, RegistryRead};
 use crate::grid::{Mask, Object};
@@ -16,22 +15,9 @@ use crate::scheduler::Scheduler;
 use crate::time::Time;
 use crate::view::Peer;
 
-/// All home nodes of a cluster together fetch at most this many groups of pieces for bulk transfers at once. Each gets
-/// an equal share.
-const CLUSTER_READS: usize = 512;
-/// Each home node admits at least this many groups, however small its share of `CLUSTER_READS` is in a large cluster.
-/// Otherwise even a single reader would be refused whenever a few of its groups happen to have the same home node.
-const MIN_HOME_READS: usize = 4;
 /// A bulk transfer has at most this many requests at one peer, which leaves two of the eight connections for container
 /// starts.
 const MAX_PEER_REQUESTS: usize = 6;
-/// A read that the registry refuses is repeated during this time after the start of a bulk transfer, because the
-/// transfer's many other reads may have caused the refusal.
-const SERVING: Duration = Duration::from_secs(5);
-/// A refused read is also repeated for this long after the registry last sent bytes.
-/// A single long download would not notice a short time in which new requests fail, and a transfer in many reads should
-/// survive it too.
-const OUTAGE: Duration = Duration::from_secs(30);
 /// An ordinary caller on a node without peers has this many reads open. A bulk transfer is never throttled to fewer.
 const USUAL_READS: usize = 2;
 /// If a piece is uploaded in less than this time (2 Gbit/s), a bulk transfer sends pieces only when they are complete,
@@ -43,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 impl Scheduler {
     /// Sets which limits apply to bulk transfers too, because the operator has configured them explicitly.
     pub fn fix_limits(&mut self, fixed: FixedLimits) {
-        self.bulk.fixed = fixed;
+        self.bulk.fix_limits(fixed);
     }
 
     /// Sets whether a local reader reads a blob in bulk, which means that it adapts the number of pieces that it wants
@@ -66,7 +52,7 @@ impl Scheduler {
     /// Notes that a request of a peer is marked as bulk. Call it before the
     /// [`Event::Requested`](crate::Event::Requested) of that request.
     pub fn mark_as_bulk(&mut self, incoming: IncomingId) {
-        self.bulk.marked = Some(incoming);
+        self.bulk.mark_request(incoming);
     }
 
     /// Whether this node or a peer reads a blob in bulk.
@@ -120,7 +106,7 @@ impl Scheduler {
                 if !has_room || self.exceeds_bulk_limits(at) {
                     return;
                 }
-                self.find_source(at, Seeking::FirstSource);
+                self.find_source(at);
             }
             self.bulk.set_frontier(object, at.piece + 1);
         }
@@ -145,20 +131,14 @@ impl Scheduler {
         if self.reads.len() >= self.bulk.max_reads(at.object, self.cx.now) {
             return true;
         }
-        let home = self.homes(at.object, at.group()).zone.first().copied();
+        let home = self.zone_home(at);
         home.is_some_and(|home| self.lacks_connection(at.object, home))
     }
 
     /// Whether a bulk transfer may send no further request to a peer, because `MAX_PEER_REQUESTS` requests are open
     /// there already.
     pub(super) fn lacks_connection(&self, object: Object, peer: Peer) -> bool {
-        self.bulk.may_exceed_windows(object, self.cx.now)
-            && self
-                .requests
-                .iter()
-                .filter(|request| request.scope.peer == peer)
-                .count()
-                >= MAX_PEER_REQUESTS
+        self.bulk.may_exceed_windows(object, self.cx.now) && self.requests.to(peer).count() >= MAX_PEER_REQUESTS
     }
 
     /// Whether peers get the pieces of a blob only when they are complete.
@@ -170,7 +150,7 @@ impl Scheduler {
     }
 
     /// Decides whether this home node accepts a bulk request. It refuses only one that needs a new registry read
-    /// while this node's share of `CLUSTER_READS` is in use.
+    /// while this node's share of the cluster's reads is in use.
     pub(super) fn admit_bulk(&mut self, scope: Scope, missing: Mask) -> bool {
         let now = self.cx.now;
         let is_coming = |at: Place| self.downloads.get(at).is_some() || self.directory.is_leased(at, now);
@@ -180,52 +160,29 @@ impl Scheduler {
         {
             return true;
         }
-        let admitted = &mut self.bulk.admitted;
-        admitted.retain(|(object, group)| Mask::ALL.pieces(*group).any(|piece| is_coming(object.at(piece))));
-        let has_room = admitted.len() < MIN_HOME_READS.max(CLUSTER_READS / self.peers.view().home_count().max(1));
-        if has_room {
-            admitted.push((scope.object, scope.group));
-        }
-        has_room
+        self.bulk.admit(scope, self.peers.view().home_count(), is_coming)
     }
 
     /// Reduces the concurrency of a bulk transfer after the registry has refused a read.
     ///
     /// Returns the pause before the read is repeated, or `None` if it is to be handled as an ordinary failure.
     pub(super) fn throttle(&mut self, read: &RegistryRead, end: ReadEnd) -> Option<Duration> {
-        let now = self.cx.now;
-        let object = read.request.object;
-        // Only a read of this node's own bulk transfer counts, and only if the registry never accepted it.
-        let since = self
-            .bulk
-            .own_since(object, now)
-            .filter(|_| read.stage == ReadStage::Requested)?;
         let pause = match end {
+            // Only a read of this node's own bulk transfer counts, and only if the registry never accepted it.
+            _ if read.stage != ReadStage::Requested => return None,
             ReadEnd::RateLimited(pause) => pause.max(PAUSE),
             ReadEnd::Failed => PAUSE,
             _ => return None,
         };
-
-        self.bulk.throttle(object, now);
         // Occasional errors must not leave a bulk transfer with fewer reads than an ordinary transfer has.
         let usual = if self.has_peers() {
             self.cx.config.window
         } else {
             USUAL_READS
         };
-        self.bulk.limit_reads(object, self.reads.len().max(usual), now);
-
-        // Reads are repeated for a limited time, which is longer if the registry has sent bytes during this transfer.
-        // The pause grows with the duration of the failure.
-        let last_bytes = self.registries.last_bytes(&read.request.origin);
-        let (failing, limit) = if last_bytes > since {
-            (now.since(last_bytes), OUTAGE)
-        } else {
-            (now.since(since), SERVING)
-        };
-        let pause = Some(pause.max(failing / 8)).filter(|pause| failing + *pause < limit)?;
-        // The reader waits during the pause and does not renew the blob's bulk mark, so the mark is extended here.
-        self.bulk.extend_own(object, now + pause);
-        Some(pause)
+        let accepted = self.reads.len().max(usual);
+        let last_bytes = self.registries.get(&read.request.origin).last_bytes();
+        self.bulk
+            .refused(read.request.object, accepted, pause, last_bytes, self.cx.now)
     }
 }

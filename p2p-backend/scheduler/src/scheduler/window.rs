@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::sources::Seeking;
 use crate::download::BUSY_RETRY;
 use crate::grid::Object;
 use crate::place::Place;
@@ -41,7 +40,7 @@ impl Scheduler {
         // `full_for` is the urgency for which the blob's window is full. `is_starved` says that the node's window is.
         let mut full_for = None;
         let mut is_starved = false;
-        let is_bulk = self.bulk.own_since(object, now).is_some();
+        let is_bulk = self.bulk.is_own(object, now);
         let mut pieces = self.downloads.in_need(object, now).into_iter();
         let mut held_back = 0;
         while let Some(piece) = pieces.next() {
@@ -103,12 +102,7 @@ impl Scheduler {
                     pieces = Vec::from_iter(pieces.filter(|piece| pressing.contains(piece))).into_iter();
                 }
             } else {
-                let seeking = if wants_second_source {
-                    Seeking::SecondSource
-                } else {
-                    Seeking::FirstSource
-                };
-                self.find_source(at, seeking);
+                self.find_source(at);
             }
         }
 
@@ -171,18 +165,16 @@ impl Scheduler {
             && self.cx.timing.pace() * SPREAD_REQUESTS as u32 > WINDOW_TIME
             && self.requests.in_use(&self.reads, urgency) < SPREAD_REQUESTS
             && !self.directory.is_sole_reader(self.peers.me, at.object, now - RECENT)
-            && self.registries.registry_health(self.catalog.origin(at.object), now) == RegistryHealth::None;
+            && self.registry(at.object).health(now) == RegistryHealth::None;
         if !spreads {
             return false;
         }
 
-        let home = self.homes(at.object, at.group()).zone.first().copied();
+        let home = self.zone_home(at);
         let Some(download) = self.downloads.get(at) else {
             return false;
         };
-        let is_unused = |peer: &Peer| {
-            self.may_request(download, peer) && self.requests.iter().all(|request| request.scope.peer != *peer)
-        };
+        let is_unused = |peer: &Peer| self.may_request(download, peer) && self.requests.to(*peer).next().is_none();
 
         // Without a known holder, the source is the home node, unless that has already referred this node elsewhere.
         if self.directory.holders(at).next().is_none() {

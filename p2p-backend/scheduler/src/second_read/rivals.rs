@@ -62,8 +62,7 @@ impl Rivals<'_> {
     pub(crate) fn receivers(&self) -> u32 {
         let Some(late) = self.late_request() else { return 0 };
         let Scope { peer, object, .. } = late.scope;
-        let to_peer = self.requests.iter().filter(|request| request.scope.peer == peer);
-        let own_pieces: u32 = to_peer.map(|request| request.mask().len()).sum();
+        let own_pieces: u32 = self.requests.to(peer).map(|request| request.mask().len()).sum();
         // A peer does not update its backlog in the middle of a piece. While it streams from the registry, it may thus
         // have many receivers although its stated backlog is small.
         let serves_only_this_node = !late.peer_reads_registry(self.cx.now)
@@ -105,12 +104,10 @@ impl Rivals<'_> {
         };
 
         // The race is for the piece that the peer would deliver last, so that the peer is unlikely to have begun it.
-        let is_open = |request: &&OutgoingRequest| {
-            request.scope.peer == peer && request.scope.object == object && !request.is_ping
-        };
+        let is_open = |request: &&OutgoingRequest| request.scope.object == object && !request.is_ping;
         let at = self
             .requests
-            .iter()
+            .to(peer)
             .filter(is_open)
             .flat_map(|request| request.scope.places(request.mask()))
             .last()?;
