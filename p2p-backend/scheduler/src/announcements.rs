@@ -3,10 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::catalog::Catalog;
 use crate::context::{Context, Timer};
 use crate::grid::Object;
-use crate::protocol::MAX_UPDATES;
+use crate::port::Command;
+use crate::protocol::{MAX_UPDATES, Summary};
 use crate::time::Time;
+use crate::tombstones::Tombstones;
 use crate::view::Peer;
 
 /// What a holder update does to the home node's record of this node's pieces in a group.
@@ -18,8 +21,12 @@ pub(crate) enum UpdateMode {
     Replace,
 }
 
+/// A group of a blob, and how it is reported.
+pub(crate) type Update = ((Object, u32), UpdateMode);
+
 #[derive(Debug, Default)]
 pub(crate) struct Announcements {
+    generation: u64,
     /// Changed groups by home node.
     updates: BTreeMap<Peer, BTreeMap<(Object, u32), UpdateMode>>,
     renewal_planned: bool,
@@ -29,6 +36,13 @@ pub(crate) struct Announcements {
 }
 
 impl Announcements {
+    pub(crate) fn new(generation: u64) -> Self {
+        Self {
+            generation,
+            ..Self::default()
+        }
+    }
+
     pub(crate) fn plan_update(&mut self, cx: &mut Context, home: Peer, group: (Object, u32), mode: UpdateMode) {
         let updates = self.updates.entry(home).or_default();
         if updates.is_empty() {
@@ -78,8 +92,14 @@ impl Announcements {
         }
     }
 
-    pub(crate) fn summary_sent(&mut self, now: Time) {
+    pub(crate) fn send_summary(&mut self, cx: &mut Context, catalog: &Catalog, tombstones: &Tombstones) {
         self.summary_planned = false;
-        self.last_summary = Some(now);
+        self.last_summary = Some(cx.now);
+        let summary = Summary {
+            generation: self.generation,
+            objects: catalog.summary(),
+            forgotten: tombstones.summary(cx.now),
+        };
+        cx.emit(Command::Gossip { summary });
     }
 }

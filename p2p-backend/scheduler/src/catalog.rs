@@ -98,6 +98,10 @@ impl Catalog {
         self.get(at.object).have.has(at.piece)
     }
 
+    pub(crate) fn size(&self, object: Object) -> BlobSize {
+        self.get(object).size
+    }
+
     pub(crate) fn origin(&self, object: Object) -> &Origin {
         &self.get(object).origin
     }

@@ -81,7 +81,8 @@ pub(crate) struct AwaitedPeer {
 }
 
 impl Clock {
-    /// Plans the next tick, unless one is planned already.
+    /// Plans the next tick, unless one is planned already. The clock ticks while a request to a peer is open, or while
+    /// this node has a read open and passes over any peer.
     pub(crate) fn start(&mut self, cx: &mut Context, peers: &mut Peers) {
         if self.next_tick.is_none() {
             self.next_tick = Some(cx.now + TICK);

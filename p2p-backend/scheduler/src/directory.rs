@@ -137,14 +137,6 @@ impl Directory {
         self.claims.get(&object).into_iter().flatten().copied()
     }
 
-    /// Whether no peer except `reader` has requested a blob for its own local readers since `since`, as far as this
-    /// node knows.
-    pub(crate) fn is_sole_reader(&self, reader: Peer, object: Object, since: Time) -> bool {
-        self.neighbours(object)
-            .iter()
-            .all(|(peer, other)| *peer == reader || other.read_at <= Some(since))
-    }
-
     /// Returns the least loaded holders of any piece in `mask`, which a `Busy` reply names as alternatives.
     pub(crate) fn alternatives(&self, cx: &mut Context, peers: &Peers, scope: Scope, mask: Mask) -> Vec<Holder> {
         let mut found = Vec::new();

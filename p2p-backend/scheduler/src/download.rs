@@ -16,7 +16,7 @@ use crate::view::Peer;
 pub(crate) use queue::Downloads;
 pub use reads::ReadCause;
 pub(crate) use reads::{ReadStage, RegistryRead, RegistryReads};
-pub(crate) use requests::{Limits, OutgoingRequest, OutgoingRequests, Promise, Timeout, Wait};
+pub(crate) use requests::{OutgoingRequest, OutgoingRequests, Promise, Timeout, Wait};
 
 /// How long a peer that could not deliver a piece is not asked for it.
 pub(crate) const RETRY: Duration = Duration::from_millis(500);
@@ -127,13 +127,6 @@ pub(crate) enum Backoff {
     Failed(Time),
 }
 
-impl Backoff {
-    pub(crate) fn until(self) -> Time {
-        let (Self::Busy(until) | Self::Failed(until)) = self;
-        until
-    }
-}
-
 /// The sources that were tried without success.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
@@ -161,6 +154,12 @@ pub(crate) struct Attempts {
 impl Attempts {
     pub(crate) fn backoff(&self, peer: &Peer) -> Option<Backoff> {
         self.backoff.get(peer).copied()
+    }
+
+    /// Returns when a peer may be asked again, or `None` if it may be now.
+    pub(crate) fn backoff_end(&self, peer: &Peer, now: Time) -> Option<Time> {
+        let (Backoff::Busy(until) | Backoff::Failed(until)) = self.backoff(peer)?;
+        (until > now).then_some(until)
     }
 
     pub(crate) fn back_off(&mut self, peer: Peer, backoff: Backoff) {
@@ -286,9 +285,9 @@ impl Download {
 
     /// Returns the depth that a home node announces for a piece that it has leased out.
     ///
-    /// A lease can be passed on once: from the cluster's home node to the home node of a zone, and from there to the node
-    /// that reads. The depth must exceed that of every node further along this chain, so that this node may wait for them.
-    /// It is therefore 2, or 1 for a node that has a lease itself and passes it on.
+    /// A lease can be passed on once: from the cluster's home node to the home node of a zone, and from there to the
+    /// node that reads. The depth must exceed that of every node further along this chain, so that this node may wait
+    /// for them. It is therefore 2, or 1 for a node that has a lease itself and passes it on.
     pub(crate) fn lessor_depth(&self) -> u8 {
         if self.lease_from().is_some() { 1 } else { 2 }
     }

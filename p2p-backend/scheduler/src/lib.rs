@@ -4,23 +4,25 @@
 //! The daemon's driver does so with real I/O, and the simulator's with models of a thousand nodes. The same events and
 //! seed give the same commands.
 //!
-//! | component | owns |
-//! | --- | --- |
-//! | `catalog` | the cached pieces, size and origin of each blob |
-//! | `download` | each missing piece and its state; requests to peers; reads of registries |
-//! | `upload` | requests from peers: their queue, and those that wait for a download |
-//! | `directory` | holders, home nodes and leases |
-//! | `peers` | members, their health, lateness, backoff and quarantine |
-//! | `clock`, `second_read` | which peer is too slow; the read of the registry that races such a peer |
-//! | `timing` | measured delays and throughput, which lengthen the timeouts |
-//! | `registries` | backoff and prefetch budget towards registries |
-//! | `bulk` | the blobs whose requests may exceed the windows |
-//! | `read_ahead` | how far ahead of a caller pieces are wanted; drivers call it beside the scheduler |
-//! | `access`, `readers` | the authorization cache; local readers |
-//! | `announcements`, `tombstones`, `sole_reader` | pending reports; deleted blobs; repositories that only this node reads |
+//! The scheduler routes each event to a rule in `scheduler/`. Rules have no state: they are functions, whose parameters
+//! say which of three parts they read and which they change. A part uses only those above it in this table.
 //!
-//! Components keep their collections private. Rules that involve several of them are in `scheduler`, by the event that
-//! triggers them. docs/dev/protocol.md gives the reason for each rule.
+//! | part | component | owns |
+//! | --- | --- | --- |
+//! | `node` | `catalog` | the cached pieces, size and origin of each blob |
+//! | | `directory` | holders, home nodes and leases |
+//! | | `peers` | members, their health, lateness, backoff and quarantine |
+//! | | `context`, `timing` | timers and commands; measured delays and throughput, which lengthen the timeouts |
+//! | | `registries` | backoff and prefetch budget towards registries |
+//! | | `bulk` | the blobs whose requests may exceed the windows |
+//! | | `announcements`, `tombstones`, `sole_reader` | pending reports; deleted blobs; repositories that only this node reads |
+//! | `traffic` | `download` | each missing piece and its state; requests to peers; reads of registries |
+//! | | `upload` | requests from peers: their queue, and those that wait for a download |
+//! | | `clock`, `second_read` | which peer is too slow; the read of the registry that races such a peer |
+//! | `readers` | `access` | local readers, their pending checks, and the authorization cache |
+//!
+//! Components keep their collections private. docs/dev/protocol.md gives the reason for each rule. Beside the
+//! scheduler, drivers call `read_ahead`, which says how far ahead of a caller pieces are wanted.
 //!
 //! # Terms
 //!
@@ -62,6 +64,7 @@ mod context;
 mod directory;
 mod download;
 pub mod grid;
+mod node;
 mod peers;
 mod place;
 pub mod port;
@@ -76,6 +79,7 @@ mod sole_reader;
 mod time;
 mod timing;
 mod tombstones;
+mod traffic;
 mod upload;
 mod view;
 pub mod wire;

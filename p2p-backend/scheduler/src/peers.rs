@@ -50,6 +50,11 @@ impl Peers {
         &self.view
     }
 
+    /// Counts the members, which include this node.
+    pub(crate) fn member_count(&self) -> usize {
+        self.view.members().len()
+    }
+
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch
     }
@@ -100,6 +105,13 @@ impl Peers {
     /// Whether a request may be sent to a peer now.
     pub(crate) fn usable(&self, peer: &Peer, now: Time) -> bool {
         *peer != self.me && self.health.usable(peer, now) && !self.lateness.is_passed_over(peer, now)
+    }
+
+    /// Returns the members that are not usable, other than those in quarantine.
+    pub(crate) fn slow(&self, now: Time) -> Vec<Peer> {
+        let is_slow = |peer: &Peer| *peer != self.me && !self.usable(peer, now) && !self.health.quarantined(peer, now);
+        let members = self.view.members().iter().map(|member| member.peer);
+        members.filter(is_slow).collect()
     }
 
     /// Returns the first of ranked nodes that is usable, unless that is this node.

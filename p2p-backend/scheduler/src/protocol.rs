@@ -131,6 +131,9 @@ pub struct PieceAttestation {
 /// The BLAKE3 of a piece.
 pub type Sum = [u8; 32];
 
+/// The value of `retry_after`, in milliseconds, with which a keepalive says that the registry is late.
+pub(crate) const HELD_UP: u32 = 1;
+
 /// A part of the response to a [`PieceRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {

@@ -4,8 +4,6 @@
 //! peer to find out. The race ends as soon as the second read cannot win clearly, so a lost race costs the registry
 //! only a fraction of a piece.
 
-mod rivals;
-
 use std::time::Duration;
 
 use crate::context::Context;
@@ -14,8 +12,9 @@ use crate::place::Place;
 use crate::port::{Command, RegistryReadId};
 use crate::time::Time;
 use crate::view::Peer;
-pub(crate) use rivals::{LATE, Rival, Rivals};
 
+/// A request or a read is late when it has been open for this long.
+pub(crate) const LATE: Duration = Duration::from_millis(200);
 /// To win, a second read must be faster than all other sources together by this factor times the number of the late
 /// peer's receivers. The receivers count because even a healthy peer gives each of them only a share of its link.
 const LEAD: u32 = 3;
@@ -28,6 +27,17 @@ const GOOD_PIECE: Duration = Duration::from_millis(150);
 const PAUSE: Duration = Duration::from_secs(128);
 /// A peer that loses two races within this time is passed over, because it has not stopped using its slow route.
 const RELAPSE: Duration = Duration::from_secs(10);
+
+/// A late peer, and the piece for which it would be raced.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Rival {
+    pub(crate) peer: Peer,
+    pub(crate) at: Place,
+    /// Whether the peer gets its pieces from the registry itself.
+    pub(crate) peer_reads_registry: bool,
+    /// The delay that the peer may cause before it is raced.
+    pub(crate) patience: Duration,
+}
 
 #[derive(Debug, Clone, Copy)]
 struct SecondRead {

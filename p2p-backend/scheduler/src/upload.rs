@@ -8,11 +8,12 @@ use std::time::Duration;
 use crate::config::Config;
 use crate::context::Context;
 use crate::grid::{Mask, Object};
+use crate::node::Node;
 use crate::place::{Place, Scope};
 use crate::port::{Command, IncomingId};
 use crate::protocol::{Frame, Origin, PieceRequest, Urgency};
 use crate::time::Time;
-use crate::view::{Peer, View};
+use crate::view::Peer;
 use queue::{Upload, UploadQueue};
 
 /// The most requests that one peer may have open at this node.
@@ -169,6 +170,10 @@ impl Uploads {
         self.waiters(at).next().is_some()
     }
 
+    pub(crate) fn is_waiting(&self, peer: Peer, at: Place) -> bool {
+        self.waiters(at).any(|(_, request)| request.scope.peer == peer)
+    }
+
     /// Whether a peer that waits for a piece can read the registry.
     pub(crate) fn has_able_waiter(&self, at: Place) -> bool {
         self.waiters(at).any(|(_, request)| request.can_read)
@@ -178,8 +183,9 @@ impl Uploads {
     ///
     /// Several requests of one peer count once. Queued requests count too, because a request for a piece that is still
     /// arriving from the registry is queued at once, although it has to wait for the bytes.
-    pub(crate) fn has_most_waiters(&self, at: Place, view: &View, config: &Config) -> bool {
-        let most = (MIN_WAITERS + view.members().len() / MEMBERS_PER_WAITER).min(config.waiters_per_piece);
+    pub(crate) fn has_most_waiters(&self, node: &Node, at: Place) -> bool {
+        let members = node.peers.member_count();
+        let most = (MIN_WAITERS + members / MEMBERS_PER_WAITER).min(node.cx.config.waiters_per_piece);
         let waits = |request: &&IncomingRequest| {
             request.scope.object == at.object
                 && request.scope.group == at.group()
@@ -301,5 +307,34 @@ impl Uploads {
     /// now.
     pub(crate) fn backlog(&self) -> u8 {
         self.queue.backlog()
+    }
+
+    pub(crate) fn dismiss(&mut self, node: &mut Node, id: IncomingId, at: Place) {
+        self.stop_waiting(id, at);
+        self.answer_busy(node, id, at.mask());
+        self.close_if_done(&mut node.cx, id);
+    }
+
+    pub(crate) fn dismiss_waiters(&mut self, node: &mut Node, at: Place) {
+        let waiters: Vec<IncomingId> = self.waiters(at).map(|(id, _)| id).collect();
+        for id in waiters {
+            self.dismiss(node, id, at);
+        }
+    }
+
+    pub(crate) fn answer_busy(&self, node: &mut Node, id: IncomingId, mask: Mask) {
+        let Some(request) = self.get(id) else { return };
+        let holders = node
+            .directory
+            .alternatives(&mut node.cx, &node.peers, request.scope, mask);
+        node.cx.answer(id, Frame::Busy { mask, holders });
+    }
+
+    /// Whether no peer can deliver a blob, so that only upstream mirrors and the registry can.
+    ///
+    /// A peer that requests the blob shows that this node is not alone, even before that peer is in the membership
+    /// view.
+    pub(crate) fn is_alone(&self, node: &Node, object: Object) -> bool {
+        node.peers.is_empty() && !self.serves(object)
     }
 }

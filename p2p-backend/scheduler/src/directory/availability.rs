@@ -2,7 +2,7 @@
 //!
 //! Most sources are found here, which spares the home nodes. It is a hint: a stale or false entry costs one request.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::context::Context;
 use crate::grid::Pieces;
@@ -32,6 +32,12 @@ impl PeerAvailability {
 
     pub(crate) fn get(&self, peer: &Peer) -> Option<&Neighbour> {
         self.0.get(peer)
+    }
+
+    /// Returns the peers by the number of their pieces, the most first.
+    pub(crate) fn largest(&self) -> impl Iterator<Item = Peer> {
+        let sizes: BTreeSet<_> = self.iter().map(|(peer, other)| (other.have.len(), *peer)).collect();
+        sizes.into_iter().rev().map(|(_, peer)| peer)
     }
 
     /// Returns a peer's entry for an update; the least recently updated makes room.

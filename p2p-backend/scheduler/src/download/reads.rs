@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::download::Provenance;
 use crate::grid::Object;
 use crate::place::Place;
-use crate::port::{ReadRequest, RegistryReadId};
+use crate::port::{ReadRequest, RegistryReadId, Upstream};
 use crate::protocol::Urgency;
 use crate::second_read::LATE;
 use crate::time::Time;
@@ -63,6 +63,17 @@ impl RegistryRead {
         has_begun && now.since(self.heard) >= LATE.max(self.heard.since(self.began))
     }
 
+    /// Records that bytes of a piece have arrived, and returns whether they are its first.
+    pub(crate) fn received(&mut self, piece: u32, now: Time) -> bool {
+        let are_first = self.receiving() != Some(piece);
+        self.stage = ReadStage::Receiving(piece);
+        self.heard = now;
+        if are_first {
+            self.began = now;
+        }
+        are_first
+    }
+
     pub(crate) fn receiving(&self) -> Option<u32> {
         if let ReadStage::Receiving(piece) = self.stage {
             Some(piece)
@@ -114,6 +125,11 @@ impl RegistryReads {
         self.open.values()
     }
 
+    /// Returns the reads of registries, without those of mirrors.
+    pub(crate) fn of_registries(&self) -> impl Iterator<Item = &RegistryRead> {
+        self.iter().filter(|read| read.request.upstream == Upstream::Registry)
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.open.len()
     }
@@ -163,7 +179,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::port::{Credential, Upstream};
+    use crate::port::Credential;
 
     fn at(milliseconds: u64) -> Time {
         Time(0) + Duration::from_millis(milliseconds)

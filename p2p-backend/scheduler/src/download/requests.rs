@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::bulk::BulkBlobs;
-use crate::catalog::Catalog;
 use crate::context::{Context, Timer};
 use crate::download::{BUSY_RETRY, RegistryReads, Source};
 use crate::grid::{Mask, Object, group_of};
+use crate::node::Node;
 use crate::peers::Peers;
-use crate::place::Scope;
+use crate::place::{Place, Scope};
 use crate::port::{Command, OutgoingId};
 use crate::protocol::{Origin, PieceRequest, RequestMode, Urgency};
 use crate::registries::{RegistryHealth, UNRANGED_TIMEOUT_FACTOR};
@@ -135,18 +134,6 @@ struct Times {
     paused_until: Time,
 }
 
-/// The limits and circumstances against which a request is checked for timeouts.
-#[derive(Debug)]
-pub(crate) struct Limits {
-    pub(crate) silence: Duration,
-    /// The time at which the peer's last byte arrived on any connection.
-    pub(crate) peer_heard: Time,
-    pub(crate) registry: RegistryHealth,
-    /// Whether the registry ignores ranges. A piece then comes only after all pieces before it, so the request may wait
-    /// much longer.
-    pub(crate) unranged: bool,
-}
-
 /// The result of checking a request.
 #[derive(Debug)]
 pub(crate) enum Timeout {
@@ -197,6 +184,10 @@ impl OutgoingRequest {
 
     pub(crate) fn mask(&self) -> Mask {
         self.mask
+    }
+
+    pub(crate) fn places(&self) -> impl Iterator<Item = Place> + use<> {
+        self.scope.places(self.mask)
     }
 
     pub(crate) fn is_answered(&self) -> bool {
@@ -393,12 +384,14 @@ impl OutgoingRequest {
     }
 
     /// Checks whether the request has timed out. If it has not, the result says when to check again, and whether the
-    /// request has just become late enough for a second source.
-    pub(crate) fn check(&mut self, cx: &Context, limits: &Limits) -> Timeout {
+    /// request has just become late enough for a second source. The peer may be silent for `silence`.
+    pub(crate) fn check(&mut self, node: &Node, silence: Duration) -> Timeout {
+        let cx = &node.cx;
+        let Scope { peer, object, .. } = self.scope;
         let now = cx.now;
         let sent = self.times.sent;
         let waits = self.receiving().is_none();
-        let silent_at = self.times.heard.max(limits.peer_heard) + limits.silence;
+        let silent_at = self.times.heard.max(node.peers.health.last_heard(&peer)) + silence;
         if now >= silent_at {
             return Timeout::Silent;
         }
@@ -407,7 +400,7 @@ impl OutgoingRequest {
         // If the registry ignores ranges, one node reads the whole blob from its start, and the piece may take very
         // long to begin. The deadline is renewed at every check meanwhile, so that a full deadline is left when the
         // peer begins to send.
-        if limits.unranged && within(UNRANGED_TIMEOUT_FACTOR) {
+        if node.awaits_unranged_read(object) && within(UNRANGED_TIMEOUT_FACTOR) {
             self.renew_deadline(now);
         }
 
@@ -415,7 +408,7 @@ impl OutgoingRequest {
         // request is not reported as stalled, which would start a second source. The deadline is extended only if the
         // failure is confirmed.
         let registry_health = if within(MAX_EXTENSIONS) {
-            limits.registry
+            node.registry(object).health(now)
         } else {
             RegistryHealth::None
         };
@@ -563,15 +556,8 @@ impl OutgoingRequests {
     ///
     /// Downloads that only peers wait for take no room. Prefetch is not counted when `urgency` is `Demand`, so it
     /// cannot hold up a waiting caller.
-    pub(crate) fn has_room(
-        &self,
-        cx: &Context,
-        peers: &Peers,
-        reads: &RegistryReads,
-        bulk: &BulkBlobs,
-        catalog: &Catalog,
-        urgency: Urgency,
-    ) -> bool {
+    pub(crate) fn has_room(&self, node: &Node, reads: &RegistryReads, urgency: Urgency) -> bool {
+        let Node { cx, peers, bulk, .. } = node;
         let window = match urgency {
             Urgency::Demand if peers.is_empty() => WINDOW_WITHOUT_PEERS,
             Urgency::Demand => cx.config.node_window,
@@ -594,7 +580,7 @@ impl OutgoingRequests {
         // Small files may exceed it too, because their fetches mostly wait for an answer and hardly load the link.
         let at_homes = self.for_readers(urgency).filter(|request| request.scope.is_to_home());
         let fetches = at_homes.map(blob).chain(reads.for_readers(urgency));
-        let small = fetches.filter(|object| catalog.is_small_file(*object));
+        let small = fetches.filter(|object| node.catalog.is_small_file(*object));
 
         self.in_use(reads, urgency)
             < window

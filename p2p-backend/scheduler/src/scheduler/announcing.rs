@@ -7,286 +7,243 @@ use std::time::Duration;
 use crate::announcements::UpdateMode;
 use crate::config::Config;
 use crate::context::Timer;
-use crate::grid::{GROUP, Object, Pieces, group_of};
+use crate::grid::{GROUP, Object};
+use crate::node::Node;
 use crate::place::Place;
 use crate::port::{Command, Failure};
 use crate::protocol::{HolderUpdate, PieceAttestation, Report, Summary};
 use crate::rules::Rule;
-use crate::scheduler::Scheduler;
+use crate::traffic::Traffic;
+use crate::upload::Uploads;
 use crate::view::{Peer, View};
 
 /// How often the deletion of a blob that is being uploaded is tried, and for how many eviction notices.
 const UNLINK_RETRY: Duration = Duration::from_secs(1);
 const MAX_NOTICES: u32 = 6;
 
-impl Scheduler {
-    pub(super) fn restored(
-        &mut self,
-        object: Object,
-        size: Option<u64>,
-        pieces: Vec<(u32, PieceAttestation)>,
-        verified: bool,
-    ) {
-        let blob = self.track(object);
-        blob.size.learn(size);
-        if verified {
-            blob.mark_verified();
-        }
-        for (piece, attestation) in pieces {
-            // A download for peers could fail again and again, and would hide this copy from them. They ask once more.
-            if self.downloads.is(object.at(piece), |download| !download.has_readers()) {
-                self.abandon(object.at(piece));
-            }
-            let blob = self.catalog.entry(object);
-            if self.downloads.get(object.at(piece)).is_none() && blob.insert(piece) {
-                blob.attestations.attested(piece, attestation);
-                self.plan_update(object, group_of(piece), UpdateMode::Add);
-            }
-        }
-        self.announcements.plan_summary(&mut self.cx);
+pub(super) fn restored(
+    node: &mut Node,
+    traffic: &mut Traffic,
+    object: Object,
+    size: Option<u64>,
+    pieces: Vec<(u32, PieceAttestation)>,
+    verified: bool,
+) {
+    let blob = traffic.track(node, object);
+    blob.size.learn(size);
+    if verified {
+        blob.mark_verified();
     }
-
-    pub(super) fn lost(&mut self, at: Place) {
-        if self.catalog.has(at) {
-            self.catalog.entry(at.object).remove(at.piece);
-            for id in self.uploads.dequeue(at) {
-                self.uploads.refuse(&mut self.cx, id, at);
-            }
-            self.plan_update(at.object, at.group(), UpdateMode::Replace);
-            if self.catalog.get(at.object).have().is_empty() {
-                self.announcements.plan_summary(&mut self.cx);
-            }
+    for (piece, attestation) in pieces {
+        let at = object.at(piece);
+        // A download for peers could fail again and again, and would hide this copy from them. They ask once more.
+        if traffic.downloads.is(at, |download| !download.has_readers()) {
+            traffic.abandon(node, at);
+        }
+        let blob = node.catalog.entry(object);
+        if traffic.downloads.get(at).is_none() && blob.insert(piece) {
+            blob.attestations.attested(piece, attestation);
+            plan_update(node, object, at.group(), UpdateMode::Add);
         }
     }
+    node.announcements.plan_summary(&mut node.cx);
+}
 
-    /// Forgets the pieces of an idle blob to save memory, and tells no peer. The driver restores them before it passes
-    /// on a request.
-    pub fn set_aside(&mut self, object: Object) {
-        let blob = self.catalog.get(object);
-        let is_in_use = self.downloads.is_active(object) || self.uploads.serves(object) || self.readers.has_any(object);
-        if blob.have().is_empty() || blob.withdrawn.is_some() || is_in_use {
-            return;
+pub(super) fn lost(node: &mut Node, uploads: &mut Uploads, at: Place) {
+    if node.catalog.has(at) {
+        node.catalog.entry(at.object).remove(at.piece);
+        for id in uploads.dequeue(at) {
+            uploads.refuse(&mut node.cx, id, at);
         }
-        self.catalog.entry(object).clear();
-        if self.directory.group_count(object) == 0 {
-            self.untrack(object);
-        }
-    }
-
-    /// Tells the home node that a blob of one group, which may have been set aside, is no longer cached. Follows a
-    /// `step`.
-    pub fn report_lost(&mut self, object: Object) {
-        self.plan_update(object, 0, UpdateMode::Replace);
-    }
-
-    /// Reports a change of a group to the home node of the zone, or of the cluster if this node is the zone's.
-    pub(super) fn plan_update(&mut self, object: Object, group: u32, mode: UpdateMode) {
-        if mode == UpdateMode::Add && self.catalog.get(object).withdrawn.is_some() {
-            return;
-        }
-        let homes = self.homes(object, group);
-        if let Some(home) = [homes.zone, homes.all]
-            .iter()
-            .find_map(|ranks| self.peers.first_usable(ranks, self.cx.now))
-        {
-            self.announcements
-                .plan_update(&mut self.cx, home, (object, group), mode);
+        plan_update(node, at.object, at.group(), UpdateMode::Replace);
+        if node.catalog.get(at.object).have().is_empty() {
+            node.announcements.plan_summary(&mut node.cx);
         }
     }
+}
 
-    pub(super) fn send_updates(&mut self, home: Peer) {
-        let groups = self.announcements.take_updates(&mut self.cx, home);
-        if !groups.is_empty() {
-            self.report(home, groups);
-        }
+/// Reports a change of a group to the home node of the zone, or of the cluster if this node is the zone's.
+pub(super) fn plan_update(node: &mut Node, object: Object, group: u32, mode: UpdateMode) {
+    if mode == UpdateMode::Add && node.catalog.get(object).withdrawn.is_some() {
+        return;
     }
-
-    pub(super) fn report(&mut self, to: Peer, groups: impl IntoIterator<Item = ((Object, u32), UpdateMode)>) {
-        let update = |((object, group), mode): ((Object, u32), UpdateMode)| {
-            let leased = self
-                .downloads
-                .in_group(object, group)
-                .filter(|(_, download)| download.lease_from().is_some());
-            let masks = |have: &Pieces| (have.in_group(group), leased.map(|(at, _)| at).collect());
-            let (have, reading) = self.catalog.get(object).advertised().map(masks).unwrap_or_default();
-            HolderUpdate {
-                object,
-                group,
-                have,
-                reading,
-                all: mode == UpdateMode::Replace,
-            }
-        };
-        let report = Report {
-            backlog: self.uploads.backlog(),
-            updates: groups.into_iter().map(update).collect(),
-        };
-        self.cx.emit(Command::Report { to, report });
+    let homes = node.homes(object, group);
+    if let Some(home) = [homes.zone, homes.all]
+        .iter()
+        .find_map(|ranks| node.peers.first_usable(ranks, node.cx.now))
+    {
+        node.announcements
+            .plan_update(&mut node.cx, home, (object, group), mode);
     }
+}
 
-    pub(super) fn view_changed(&mut self, view: Arc<View>) {
-        let Config { summary, rereport, .. } = self.cx.config;
-        if self.peers.set_view(&self.cx, view) {
-            self.tombstones.repeat_within(&mut self.cx, summary);
-        }
-        let jitter = rereport.mul_f64(self.cx.rng.f64());
-        self.cx.set_timer(self.cx.now + jitter, Timer::HomesMoved);
-        self.downloads.wake_all();
+pub(super) fn send_updates(node: &mut Node, traffic: &Traffic, home: Peer) {
+    let groups = node.announcements.take_updates(&mut node.cx, home);
+    if !groups.is_empty() {
+        traffic.report(node, home, groups);
     }
+}
 
-    fn cached_groups(&self, object: Object) -> Vec<u32> {
-        self.catalog.get(object).have().groups().collect()
+pub(super) fn view_changed(node: &mut Node, traffic: &mut Traffic, view: Arc<View>) {
+    let Config { summary, rereport, .. } = node.cx.config;
+    if node.peers.set_view(&node.cx, view) {
+        node.tombstones.repeat_within(&mut node.cx, summary);
     }
+    let jitter = rereport.mul_f64(node.cx.rng.f64());
+    node.cx.set_timer(node.cx.now + jitter, Timer::HomesMoved);
+    traffic.downloads.wake_all();
+}
 
-    pub(super) fn report_to_new_homes(&mut self) {
-        for object in self.catalog.objects() {
-            for group in self.cached_groups(object) {
-                if self.directory.home_moved(&self.peers, object, group) {
-                    self.plan_update(object, group, UpdateMode::Add);
-                }
+fn cached_groups(node: &Node, object: Object) -> Vec<u32> {
+    node.catalog.get(object).have().groups().collect()
+}
+
+pub(super) fn report_to_new_homes(node: &mut Node) {
+    for object in node.catalog.objects() {
+        for group in cached_groups(node, object) {
+            if node.directory.home_moved(&node.peers, object, group) {
+                plan_update(node, object, group, UpdateMode::Add);
             }
         }
     }
+}
 
-    /// Keeps waiting for a peer that says that its registry holds up the requested pieces.
-    fn extend_for_late_registry(&mut self, peer: Peer) {
-        let now = self.cx.now;
-        self.requests.note_pause(&self.cx, peer);
-        for request in self.requests.iter().filter(|request| request.has_late_registry(now)) {
-            for at in request.scope.places(request.mask()) {
-                self.downloads.note_progress(at, now);
+/// Keeps waiting for a peer that says that its registry holds up the requested pieces.
+fn extend_for_late_registry(node: &Node, traffic: &mut Traffic, peer: Peer) {
+    let now = node.cx.now;
+    traffic.requests.note_pause(&node.cx, peer);
+    for request in traffic.requests.iter().filter(|request| request.has_late_registry(now)) {
+        for at in request.places() {
+            traffic.downloads.note_progress(at, now);
+        }
+    }
+}
+
+/// Handles a peer's report of the pieces that it holds or reads under a lease.
+pub(super) fn reported(node: &mut Node, traffic: &mut Traffic, from: Peer, report: &Report) {
+    let now = node.cx.now;
+    if node.peers.health.quarantined(&from, now) {
+        return;
+    }
+    node.peers.health.contacted_by(&from, now);
+    node.peers.health.set_backlog(from, report.backlog, now);
+    // An empty report says that the peer's registry has paused, so the requests to that peer get more time.
+    if report.updates.is_empty() {
+        extend_for_late_registry(node, traffic, from);
+    }
+
+    for update in &report.updates {
+        let HolderUpdate { object, group, .. } = *update;
+        // Reports are untrusted, so groups beyond the blob's end are ignored, and those of one peer are limited.
+        let exists = !node.catalog.size(object).excludes(group.saturating_mul(GROUP));
+        let adds = !update.have.is_empty() && node.catalog.has_room_for(object);
+        if exists && node.directory.admit(from, object, group, adds) {
+            traffic.track(node, object);
+            // Leased pieces that have arrived show that the registry serves peers, even if it fails this node.
+            credit_trial_leases(node, traffic, update);
+            // A peer with new pieces was probably only waiting for them, so its penalty for sending nothing ends.
+            if node.directory.apply(&node.cx, from, update) {
+                node.peers.health.made_progress(&from, node.cx.config.deadline * 2, now);
             }
         }
     }
+}
 
-    /// Handles a peer's report of the pieces that it holds or reads under a lease.
-    pub(super) fn reported(&mut self, from: Peer, report: &Report) {
-        let now = self.cx.now;
-        if self.peers.health.quarantined(&from, now) {
-            return;
-        }
-        self.peers.health.contacted_by(&from, now);
-        self.peers.health.set_backlog(from, report.backlog, now);
-        // An empty report says that the peer's registry has paused, so the requests to that peer get more time.
-        if report.updates.is_empty() {
-            self.extend_for_late_registry(from);
-        }
+/// Allows more trial leases if a peer's report shows that pieces which were leased to peers have arrived. A node in
+/// backoff grants trial leases to test whether the registry still serves other nodes, and such a report proves that
+/// it does.
+///
+/// Call this before the report is applied to the directory, because that ends the leases which are counted here.
+fn credit_trial_leases(node: &mut Node, traffic: &mut Traffic, update: &HolderUpdate) {
+    let now = node.cx.now;
+    let origin = node.catalog.origin(update.object);
+    if node.registries.get(origin).has_failed(now) {
+        let read = node
+            .directory
+            .live_leases(update.object, update.group, now)
+            .and(update.have);
+        // Each piece earns two leases, so that their number grows. With one, blobs of a single piece would be
+        // leased one after the other.
+        node.registries.entry(origin).add_trial_leases(2 * read.len());
+        traffic.downloads.wake_all();
+    }
+}
 
-        for update @ &HolderUpdate {
-            object, group, have, ..
-        } in &report.updates
-        {
-            // Reports are untrusted, so groups beyond the blob's end are ignored, and those of one peer are limited.
-            let exists = !self.catalog.get(object).size.excludes(group.saturating_mul(GROUP));
-            if exists
-                && self.directory.admit(
-                    from,
-                    object,
-                    group,
-                    !have.is_empty() && self.catalog.has_room_for(object),
-                )
-            {
-                self.track(object);
-                // Leased pieces that have arrived show that the registry serves peers, even if it fails this node.
-                self.credit_trial_leases(update);
-                // A peer with new pieces was probably only waiting for them, so its penalty for sending nothing ends.
-                if self.directory.apply(&self.cx, from, update) {
-                    self.peers.health.made_progress(&from, self.cx.config.deadline * 2, now);
-                }
-            }
+pub(super) fn summarized(node: &mut Node, traffic: &mut Traffic, from: Peer, summary: &Summary) {
+    let counts = node.peers.in_view(&from) && !node.peers.health.quarantined(&from, node.cx.now);
+    if counts && node.directory.apply_summary(from, summary) {
+        for &(object, seconds) in &summary.forgotten {
+            add_tombstone(node, traffic, object, Duration::from_secs(seconds.into()));
         }
     }
+}
 
-    pub(super) fn send_summary(&mut self) {
-        self.announcements.summary_sent(self.cx.now);
-        let objects = self.catalog.summary();
-        let forgotten = self.tombstones.summary(self.cx.now);
-        self.cx.emit(Command::Gossip {
-            summary: Summary {
-                generation: self.generation,
-                objects,
-                forgotten,
-            },
-        });
+pub(super) fn add_tombstone(node: &mut Node, traffic: &mut Traffic, object: Object, lasts: Duration) {
+    if !node.tombstones.insert(object, lasts, node.cx.now) {
+        return;
     }
-
-    pub(super) fn summarized(&mut self, from: Peer, summary: &Summary) {
-        let counts = self.peers.in_view(&from) && !self.peers.health.quarantined(&from, self.cx.now);
-        if counts && self.directory.apply_summary(from, summary) {
-            for &(object, seconds) in &summary.forgotten {
-                self.add_tombstone(object, Duration::from_secs(seconds.into()));
-            }
+    let copies = node
+        .catalog
+        .objects()
+        .into_iter()
+        .filter(|other| other.is_copy_of(&object.0));
+    for object in copies.chain([object]) {
+        for at in traffic.downloads.places(object, ..) {
+            traffic.fail(node, at, Failure::Forgotten);
         }
+        withdraw(node, object);
     }
+    node.announcements.plan_summary(&mut node.cx);
+    let pause = node.cx.config.summary;
+    node.tombstones.repeat_within(&mut node.cx, pause);
+}
 
-    pub(super) fn add_tombstone(&mut self, object: Object, lasts: Duration) {
-        if !self.tombstones.insert(object, lasts, self.cx.now) {
-            return;
-        }
-        let copies = self
-            .catalog
-            .objects()
-            .into_iter()
-            .filter(|other| other.is_copy_of(&object.0));
-        for object in copies.chain([object]) {
-            for at in self.downloads.places(object, ..) {
-                self.fail(at, Failure::Forgotten);
-            }
-            self.withdraw(object);
-        }
-        self.announcements.plan_summary(&mut self.cx);
-        let pause = self.cx.config.summary;
-        self.tombstones.repeat_within(&mut self.cx, pause);
+/// Stops advertising a blob; it is served for the eviction notice, and then deleted.
+pub(super) fn withdraw(node: &mut Node, object: Object) {
+    if !node.catalog.contains(object) {
+        return node.cx.emit(Command::Unlink { object });
     }
-
-    /// Stops advertising a blob; it is served for the eviction notice, and then deleted.
-    pub(super) fn withdraw(&mut self, object: Object) {
-        if !self.catalog.contains(object) {
-            return self.cx.emit(Command::Unlink { object });
-        }
-        let withdrawn @ None = &mut self.catalog.entry(object).withdrawn else {
-            return;
-        };
-        *withdrawn = Some(self.cx.now);
-        for group in self
-            .cached_groups(object)
-            .into_iter()
-            .filter(|_| Rule::Withdraw.holds())
-        {
-            self.plan_update(object, group, UpdateMode::Replace);
-        }
-        self.announcements.plan_summary(&mut self.cx);
-        self.cx
-            .set_timer(self.cx.now + self.cx.config.eviction_notice, Timer::Unlink(object));
-    }
-
-    pub(super) fn unlink(&mut self, object: Object) {
-        // A node that leaves keeps its cache.
-        let Some(since) = self.catalog.get(object).withdrawn.filter(|_| !self.uploads.draining) else {
-            return;
-        };
-        let now = self.cx.now;
-        if self.downloads.is_active(object) && !self.tombstones.has(object, now) {
-            self.catalog.entry(object).withdrawn = None;
-            self.announcements.plan_summary(&mut self.cx);
-        } else if self.uploads.serves(object) && now.since(since) < self.cx.config.eviction_notice * MAX_NOTICES {
-            self.cx.set_timer(now + UNLINK_RETRY, Timer::Unlink(object));
-        } else {
-            self.catalog.entry(object).clear();
-            self.cx.emit(Command::Unlink { object });
+    let withdrawn @ None = &mut node.catalog.entry(object).withdrawn else {
+        return;
+    };
+    *withdrawn = Some(node.cx.now);
+    if Rule::Withdraw.holds() {
+        for group in cached_groups(node, object) {
+            plan_update(node, object, group, UpdateMode::Replace);
         }
     }
+    node.announcements.plan_summary(&mut node.cx);
+    node.cx
+        .set_timer(node.cx.now + node.cx.config.eviction_notice, Timer::Unlink(object));
+}
 
-    /// Withdraws everything at once: the process may end as soon as its uploads have.
-    pub(super) fn drain(&mut self) {
-        self.uploads.draining = true;
-        for object in self.catalog.objects() {
-            self.withdraw(object);
-        }
-        while let Some(home) = self.announcements.next_home() {
-            self.send_updates(home);
-        }
-        self.send_summary();
-        self.uploads.report_drained(&mut self.cx);
+pub(super) fn unlink(node: &mut Node, traffic: &Traffic, object: Object) {
+    // A node that leaves keeps its cache.
+    let Some(since) = node.catalog.get(object).withdrawn.filter(|_| !traffic.uploads.draining) else {
+        return;
+    };
+    let now = node.cx.now;
+    if traffic.downloads.is_active(object) && !node.tombstones.has(object, now) {
+        node.catalog.entry(object).withdrawn = None;
+        node.announcements.plan_summary(&mut node.cx);
+    } else if traffic.uploads.serves(object) && now.since(since) < node.cx.config.eviction_notice * MAX_NOTICES {
+        node.cx.set_timer(now + UNLINK_RETRY, Timer::Unlink(object));
+    } else {
+        node.catalog.entry(object).clear();
+        node.cx.emit(Command::Unlink { object });
     }
+}
+
+/// Withdraws everything at once: the process may end as soon as its uploads have.
+pub(super) fn drain(node: &mut Node, traffic: &mut Traffic) {
+    traffic.uploads.draining = true;
+    for object in node.catalog.objects() {
+        withdraw(node, object);
+    }
+    while let Some(home) = node.announcements.next_home() {
+        send_updates(node, traffic, home);
+    }
+    node.announcements
+        .send_summary(&mut node.cx, &node.catalog, &node.tombstones);
+    traffic.uploads.report_drained(&mut node.cx);
 }

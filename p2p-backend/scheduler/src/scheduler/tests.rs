@@ -5,9 +5,10 @@ use std::sync::Arc;
 use nydus_rafs::Digest;
 
 use super::*;
+use crate::config::Trust;
 use crate::grid::{GROUP, Mask, PIECE, Pieces};
 use crate::port::{self, IncomingId, ReadRequest, ReaderId};
-use crate::port::{Credential, End, ReadEnd, Reader, Verdict};
+use crate::port::{Credential, End, Order, ReadEnd, Reader, Upstream, Verdict};
 use crate::protocol::{Frame, HaveMap, Holder, HolderUpdate, Origin, PieceRequest, Report, RequestMode, Size, Summary};
 use crate::{Member, View, Zone, protocol};
 
@@ -110,7 +111,7 @@ fn reads(commands: &[Command]) -> Vec<(Origin, Credential, std::ops::Range<u32>,
     commands.iter().filter_map(read).collect()
 }
 
-fn reading(commands: &[Command]) -> port::RegistryReadId {
+fn reading(commands: &[Command]) -> RegistryReadId {
     let found = commands.iter().find_map(|command| match command {
         Command::Read(ReadRequest { reading, .. }) => Some(*reading),
         _ => None,
@@ -124,6 +125,10 @@ fn asks(commands: &[Command]) -> Vec<(OutgoingId, Peer, PieceRequest)> {
         _ => None,
     };
     commands.iter().filter_map(asks).collect()
+}
+
+fn have_map(scheduler: &mut Scheduler, object: Object, to: &Peer) -> HaveMap {
+    serving::have_map(&mut scheduler.node, &scheduler.traffic, object, to)
 }
 
 /// Lets time pass until nothing is due.
@@ -181,7 +186,13 @@ fn begin_elsewhere(
 /// Uses up a peer's excuse that the origin has misled it, so that its next wrong blob quarantines it.
 fn catch_once(scheduler: &mut Scheduler, peer: Peer) {
     let earlier = Object(Digest([0xee; 32]));
-    assert!(scheduler.peers.health.doubt(peer, earlier, at(100_000), at(1_000_000)));
+    assert!(
+        scheduler
+            .node
+            .peers
+            .health
+            .doubt(peer, earlier, at(100_000), at(1_000_000))
+    );
 }
 
 fn grants(commands: &[Command]) -> Vec<u64> {

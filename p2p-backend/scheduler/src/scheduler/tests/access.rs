@@ -237,7 +237,7 @@ fn lease_holder_is_asked_despite_earlier_miss() {
     scheduler.step(at(90_000), view(&[other(1), other(2)]));
     until(&mut scheduler, at(100_000));
     let group = (0..)
-        .find(|group| scheduler.is_first_home(OBJECT.at(group * GROUP)))
+        .find(|group| scheduler.node.is_first_home(OBJECT.at(group * GROUP)))
         .unwrap();
     let mask = Mask::of(0);
     let request = PieceRequest {

@@ -61,7 +61,7 @@ fn waits_for_the_registry_take_no_room() {
 fn prefetch_is_not_widened_beside_demand() {
     let mut scheduler = among(100);
     let group = (300..5000)
-        .find(|group| scheduler.is_first_home(OBJECT.at(group * GROUP)))
+        .find(|group| scheduler.node.is_first_home(OBJECT.at(group * GROUP)))
         .unwrap();
     scheduler.step(
         NOW,
@@ -79,7 +79,7 @@ fn paused_preheat_ends_the_reads_of_home_nodes() {
     for (urgency, ends) in [(Urgency::Prefetch, true), (Urgency::Demand, false)] {
         let mut scheduler = among(100);
         let group = (0..5000)
-            .find(|group| scheduler.is_first_home(OBJECT.at(group * GROUP)))
+            .find(|group| scheduler.node.is_first_home(OBJECT.at(group * GROUP)))
             .unwrap();
         scheduler.mark_as_bulk(IncomingId(1));
         scheduler.step(
@@ -145,7 +145,7 @@ fn operators_limits_hold() {
 fn home_node_admits_only_its_share() {
     let mut scheduler = among(200);
     let own: Vec<u32> = (0..5000)
-        .filter(|group| scheduler.is_first_home(OBJECT.at(group * GROUP)))
+        .filter(|group| scheduler.node.is_first_home(OBJECT.at(group * GROUP)))
         .take(9)
         .collect();
     let mut is_read = |group: u32, is_bulk: bool| {
@@ -221,7 +221,9 @@ fn blob_that_lacked_a_connection_goes_on_when_another_frees_one() {
         open.extend(asks(&scheduler.step(NOW, Event::Framed { outgoing, frame })));
     }
     let mut others = (20..).map(|number| Object(Digest([number; 32])));
-    let object = others.find(|object| !scheduler.is_first_home(object.at(0))).unwrap();
+    let object = others
+        .find(|object| !scheduler.node.is_first_home(object.at(0)))
+        .unwrap();
     scheduler.set_bulk(NOW, object, true);
     let want = Event::Want {
         want: ReaderId(2),

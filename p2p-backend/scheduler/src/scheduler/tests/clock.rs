@@ -76,7 +76,7 @@ fn trickle(is_streamed: bool) -> (Scheduler, Peer, Vec<Command>) {
 fn slow_sole_holder_is_passed_over_for_a_while() {
     let (scheduler, home, commands) = trickle(false);
     assert!(
-        scheduler.cx.now < at(START + 1000) && reads(&commands).len() == 1,
+        scheduler.node.cx.now < at(START + 1000) && reads(&commands).len() == 1,
         "{commands:?}"
     );
     assert_eq!(scheduler.slow_peers(at(START + 10_000)), [home]);
@@ -92,12 +92,15 @@ fn stops_a_read(commands: &[Command]) -> bool {
 #[test]
 fn home_behind_slow_registry_is_raced_once_and_awaited() {
     let (mut scheduler, home, commands) = trickle(true);
-    let outgoing = scheduler.requests.matching(|request| request.receiving().is_some())[0];
+    let outgoing = scheduler
+        .traffic
+        .requests
+        .matching(|request| request.receiving().is_some())[0];
     let piece = reads(&commands)[0].2.start;
     let mut later = Vec::new();
     // The race runs into its time limit after one second, and five more seconds bring no other.
     for turn in 1..=200 {
-        let now = scheduler.cx.now + Duration::from_millis(30);
+        let now = scheduler.node.cx.now + Duration::from_millis(30);
         later.extend(answering(
             &mut scheduler,
             now,
@@ -109,7 +112,7 @@ fn home_behind_slow_registry_is_raced_once_and_awaited() {
         ));
     }
     assert!(
-        stops_a_read(&later) && reads(&later).is_empty() && scheduler.usable(&home),
+        stops_a_read(&later) && reads(&later).is_empty() && scheduler.node.usable(&home),
         "{later:?}"
     );
 }
@@ -122,7 +125,7 @@ fn home_that_loses_a_race_is_told() {
         piece: reads(&commands)[0].2.start,
         sum: [1; 32],
     };
-    let commands = scheduler.step(scheduler.cx.now, won);
+    let commands = scheduler.step(scheduler.node.cx.now, won);
     assert!(
         commands
             .iter()
@@ -142,13 +145,13 @@ fn rate_limit_of_a_second_read_is_obeyed() {
     let (mut scheduler, home, commands) = trickle(true);
     let end = ReadEnd::RateLimited(Duration::from_secs(50));
     scheduler.step(
-        scheduler.cx.now,
+        scheduler.node.cx.now,
         Event::ReadEnded {
             reading: reading(&commands),
             end,
         },
     );
-    assert!(scheduler.is_in_backoff(OBJECT) && scheduler.usable(&home));
+    assert!(scheduler.node.is_in_backoff(OBJECT) && scheduler.node.usable(&home));
 }
 
 #[test]
@@ -198,7 +201,7 @@ fn slow_holder_is_asked_again_if_the_registry_does_not_help() {
     ];
     for end in ends.map(Some).into_iter().chain([None]) {
         let (mut scheduler, home, commands) = trickle(false);
-        let now = scheduler.cx.now;
+        let now = scheduler.node.cx.now;
         let commands = match end {
             Some(end) => scheduler.step(
                 now,
@@ -319,7 +322,7 @@ fn home_does_not_read_what_it_has_leased() {
         ..able_reader(piece)
     };
     scheduler.step(at(START), asked(other(1), 1, request));
-    assert!(scheduler.directory.is_leased(OBJECT.at(piece + 1), at(START)));
+    assert!(scheduler.node.directory.is_leased(OBJECT.at(piece + 1), at(START)));
     let commands = scheduler.step(at(START), want(1, piece..piece + GROUP, Urgency::Demand, None));
     assert_eq!(
         reads(&commands)
@@ -382,6 +385,6 @@ fn new_lease_outlasts_a_slow_handshake() {
             },
         ),
     );
-    assert!(scheduler.directory.is_leased(OBJECT.at(piece), at(START + 1400)));
-    assert!(!scheduler.directory.is_leased(OBJECT.at(piece), at(START + 1600)));
+    assert!(scheduler.node.directory.is_leased(OBJECT.at(piece), at(START + 1400)));
+    assert!(!scheduler.node.directory.is_leased(OBJECT.at(piece), at(START + 1600)));
 }

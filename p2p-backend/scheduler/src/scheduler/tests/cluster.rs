@@ -118,7 +118,7 @@ fn declining_peer_stays_reachable() {
         let commands = scheduler.step(at(100_000), want(1, 0..100, Urgency::Demand, None));
         let (outgoing, to, question) = asks(&commands)[0].clone();
         let commands = scheduler.step(at(100_001), Event::Ended { outgoing, end });
-        assert_eq!(scheduler.usable(&to), lives, "{end:?}");
+        assert_eq!(scheduler.node.usable(&to), lives, "{end:?}");
         let same =
             |(_, peer, request): &(OutgoingId, Peer, PieceRequest)| *peer == to && request.group == question.group;
         assert!(
@@ -166,7 +166,7 @@ fn early_reads(scheduler: &mut Scheduler) -> Vec<Command> {
     let mut commands = scheduler.step(
         at(100_050),
         Event::ReadEnded {
-            reading: port::RegistryReadId(1),
+            reading: RegistryReadId(1),
             end: ReadEnd::Finished,
         },
     );
@@ -207,7 +207,7 @@ fn new_cache_epoch_invalidates_announcements() {
             },
         },
     );
-    assert!(scheduler.is_held(OBJECT));
+    assert!(scheduler.node.is_held(OBJECT));
     scheduler.step(
         at(100_000),
         Event::Summarized {
@@ -222,7 +222,7 @@ fn new_cache_epoch_invalidates_announcements() {
             summary: summary(4),
         },
     );
-    assert!(scheduler.is_held(OBJECT), "an older or the same one is no news");
+    assert!(scheduler.node.is_held(OBJECT), "an older or the same one is no news");
     scheduler.step(
         at(100_000),
         Event::Summarized {
@@ -230,7 +230,7 @@ fn new_cache_epoch_invalidates_announcements() {
             summary: summary(5),
         },
     );
-    assert!(!scheduler.is_held(OBJECT));
+    assert!(!scheduler.node.is_held(OBJECT));
 }
 
 #[test]
@@ -370,12 +370,12 @@ fn idle_node_announces_pieces_once() {
 fn rejoined_peer_is_asked_again() {
     let mut scheduler = new_scheduler(Config::default());
     scheduler.step(at(100_000), view(&[other(1), other(2)]));
-    scheduler.peers.health.mark_unreachable(other(1), at(900_000));
-    scheduler.peers.health.mark_unreachable(other(2), at(900_000));
+    scheduler.node.peers.health.mark_unreachable(other(1), at(900_000));
+    scheduler.node.peers.health.mark_unreachable(other(2), at(900_000));
     scheduler.step(at(100_010), view(&[other(2)]));
     scheduler.step(at(100_020), view(&[other(1), other(2)]));
-    assert!(scheduler.usable(&other(1)), "it is back");
-    assert!(!scheduler.usable(&other(2)), "it never left the view");
+    assert!(scheduler.node.usable(&other(1)), "it is back");
+    assert!(!scheduler.node.usable(&other(2)), "it never left the view");
 }
 
 #[test]

@@ -10,7 +10,7 @@ fn read_deleted(is_home: bool, caller: port::Caller) -> Vec<Command> {
     scheduler.step(at(90_000), view(&[other(1)]));
     until(&mut scheduler, at(NOW));
     let piece = (0..100)
-        .find(|piece| scheduler.is_first_home(OBJECT.at(*piece)) == is_home)
+        .find(|piece| scheduler.node.is_first_home(OBJECT.at(*piece)) == is_home)
         .unwrap();
     let access = Access {
         caller,
@@ -100,7 +100,7 @@ fn refused_lease_holder_does_not_wait_for_itself() {
             end: ReadEnd::Denied,
         },
     );
-    assert!(scheduler.directory.is_leased(OBJECT.at(0), at(NOW)));
+    assert!(scheduler.node.directory.is_leased(OBJECT.at(0), at(NOW)));
     let commands = scheduler.step(at(NOW), asked(other(1), 2, request));
     let is_dismissal = |command: &Command| {
         matches!(

@@ -101,7 +101,7 @@ fn invented_peers_are_not_remembered() {
         commands = scheduler.step(at(100_001), Event::Framed { outgoing, frame });
         assert!(asks(&commands).iter().all(|(_, to, _)| *to == other(1)), "{commands:?}");
     }
-    assert!(scheduler.peers.health.len() <= 2);
+    assert!(scheduler.node.peers.health.len() <= 2);
 }
 
 #[test]
@@ -171,16 +171,17 @@ fn peer_reports_use_bounded_memory() {
         scheduler.step(at(100_001), Event::Reported { from: other(1), report });
     }
     let groups: usize = scheduler
+        .node
         .catalog
         .objects()
         .into_iter()
-        .map(|object| scheduler.directory.group_count(object))
+        .map(|object| scheduler.node.directory.group_count(object))
         .sum();
     assert!(number > 80_000 && groups <= 65_536, "{groups}");
     // A peer's reports are dropped when it leaves.
     scheduler.step(at(100_002), view(&[]));
     until(&mut scheduler, at(300_000));
-    assert!(scheduler.catalog.objects().is_empty());
+    assert!(scheduler.node.catalog.objects().is_empty());
 }
 
 #[test]
@@ -211,11 +212,11 @@ fn missing_object_requests_leave_no_state() {
     }
     until(&mut scheduler, at(300_000));
     assert!(
-        scheduler.catalog.objects().is_empty(),
+        scheduler.node.catalog.objects().is_empty(),
         "{}",
-        scheduler.catalog.objects().len()
+        scheduler.node.catalog.objects().len()
     );
-    assert!(scheduler.cx.timers().count() < 4, "{:?}", scheduler.cx);
+    assert!(scheduler.node.cx.timers().count() < 4, "{:?}", scheduler.node.cx);
 }
 
 #[test]
@@ -253,7 +254,7 @@ fn registry_correction_drops_wrong_size() {
         );
         assert!(scheduler.size_is_claimed(&object));
         let commands = scheduler.step(at(100_002), Event::Sized { object, size: 70_000 });
-        let blamed = |command: &Command| matches!(command, Command::Quarantine { peer, misbehavior: port::Misbehavior::Size, .. } if *peer == other(1));
+        let blamed = |command: &Command| matches!(command, Command::Quarantine { peer, misbehavior: Misbehavior::Size, .. } if *peer == other(1));
         let cut = |command: &Command| matches!(command, Command::Fail { .. });
         assert_eq!(
             (commands.iter().any(blamed), commands.iter().any(cut)),
@@ -335,7 +336,7 @@ fn conflict_quarantines_a_peer_only_at_its_second_object_with_a_check() {
             is_blamed
         );
         assert!(
-            scheduler.catalog.has(object.at(0)) && !scheduler.catalog.has(object.at(1)),
+            scheduler.node.catalog.has(object.at(0)) && !scheduler.node.catalog.has(object.at(1)),
             "{commands:?}"
         );
     }
@@ -375,7 +376,7 @@ fn signer_is_doubted_for_one_file_of_a_hub_and_quarantined_for_two() {
     }
     for (number, object, is_banned) in [(1, objects[0], false), (2, objects[1], true)] {
         assert!(
-            scheduler.catalog.has(object.at(1)),
+            scheduler.node.catalog.has(object.at(1)),
             "the doubt about one file spares the other"
         );
         let mut want = want(number, 0..1, Urgency::Demand, None);
@@ -407,7 +408,9 @@ fn signer_is_doubted_for_one_file_of_a_hub_and_quarantined_for_two() {
                 .any(|command| matches!(command, Command::Quarantine { .. })),
             is_banned
         );
-        assert!(!scheduler.catalog.has(object.at(1)) && scheduler.peers.health.is_doubted(&other(1), object, now));
+        assert!(
+            !scheduler.node.catalog.has(object.at(1)) && scheduler.node.peers.health.is_doubted(&other(1), object, now)
+        );
     }
 }
 
@@ -526,9 +529,9 @@ fn quarantined_node_reads_past_its_home_after_slow_pieces() {
     let (_, mut commands) = begin_elsewhere(&mut scheduler, &mut (0..100), None);
     let object = asks(&commands).remove(0).2.object;
     for step in 0..600 {
-        scheduler.cx.timing.received(Some(1000), at(40_000 + step * 100));
+        scheduler.node.cx.timing.received(Some(1000), at(40_000 + step * 100));
     }
-    assert!(scheduler.cx.adaptive_timeout(Duration::ZERO) > Duration::from_secs(60));
+    assert!(scheduler.node.cx.adaptive_timeout(Duration::ZERO) > Duration::from_secs(60));
     let is_read = (100_000..105_000).step_by(10).any(|now| {
         let mut next = Vec::new();
         for (outgoing, _, request) in asks(&commands)

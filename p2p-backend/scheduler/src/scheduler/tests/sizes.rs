@@ -53,7 +53,7 @@ fn peer_size_grants_no_access() {
     assert_eq!(scheduler.undoubted_size(&object), Some(1_500_000));
     // It is passed on as a size from a peer.
     assert_eq!(
-        scheduler.have_map(object, &ME).size,
+        have_map(&mut scheduler, object, &ME).size,
         Some(Size {
             bytes: 1_500_000,
             sure: false
@@ -67,7 +67,7 @@ fn peer_size_grants_no_access() {
         },
     );
     assert_eq!(
-        scheduler.have_map(object, &ME).size,
+        have_map(&mut scheduler, object, &ME).size,
         Some(Size {
             bytes: 1_500_000,
             sure: true

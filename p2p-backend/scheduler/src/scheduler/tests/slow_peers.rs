@@ -13,7 +13,12 @@ pub(super) fn settled(peers: u8) -> Scheduler {
 
 /// Returns the first piece of a group in which this node has that rank, and the group's home nodes.
 pub(super) fn ranked(scheduler: &Scheduler, rank: usize) -> (u32, Vec<Peer>) {
-    let mut groups = (0..25).map(|group| (group * GROUP, scheduler.peers.view().homes(&ME, &OBJECT, group).all));
+    let mut groups = (0..25).map(|group| {
+        (
+            group * GROUP,
+            scheduler.node.peers.view().homes(&ME, &OBJECT, group).all,
+        )
+    });
     groups
         .find(|(_, homes)| homes[rank] == ME)
         .expect("one of so many groups")
@@ -66,16 +71,16 @@ fn any_message_resets_peer_timeout() {
             },
         );
     }
-    assert!(scheduler.usable(&home));
+    assert!(scheduler.node.usable(&home));
 }
 
 #[test]
 fn accepted_connection_does_not_show_that_a_peer_runs() {
     let (mut scheduler, outgoing, home, _) = asking();
     scheduler.connecting(at(START + 1), outgoing);
-    assert!(scheduler.peers.health.last_ran(&home) < at(START));
+    assert!(scheduler.node.peers.health.last_ran(&home) < at(START));
     scheduler.connecting(at(START + 2), outgoing);
-    assert_eq!(scheduler.peers.health.last_ran(&home), at(START + 2));
+    assert_eq!(scheduler.node.peers.health.last_ran(&home), at(START + 2));
 }
 
 #[test]
@@ -125,7 +130,7 @@ fn slow_handshake_lengthens_timeout() {
     scheduler.connecting(at(START + 400), outgoing);
     assert!(is_quiet(&until(&mut scheduler, at(START + 1800))));
     until(&mut scheduler, at(START + 3000));
-    assert!(!scheduler.usable(&home));
+    assert!(!scheduler.node.usable(&home));
 }
 
 #[test]
@@ -167,7 +172,7 @@ fn takeover_asks_all_peers_first() {
 }
 
 /// Returns a home node that has begun to read a group for peer 1.
-fn reading_for_peer(urgency: Urgency) -> (Scheduler, port::RegistryReadId, u32) {
+fn reading_for_peer(urgency: Urgency) -> (Scheduler, RegistryReadId, u32) {
     let mut scheduler = settled(3);
     let (piece, _) = ranked(&scheduler, 0);
     let request = request(OBJECT, ORIGIN, piece / GROUP, RequestMode::Home, urgency);
@@ -264,7 +269,11 @@ fn remote_holder_is_left_to_zone_home() {
         let piece = group * GROUP;
         let (_, to, _) =
             asks(&scheduler.step(at(START), want(number, piece..piece + 1, Urgency::Demand, None))).remove(0);
-        assert_eq!(to == far, scheduler.homes(OBJECT, group).zone[0] == ME, "group {group}");
+        assert_eq!(
+            to == far,
+            scheduler.node.homes(OBJECT, group).zone[0] == ME,
+            "group {group}"
+        );
         crossed += u32::from(to == far);
         scheduler.step(at(START), Event::Unwant { want: ReaderId(number) });
     }

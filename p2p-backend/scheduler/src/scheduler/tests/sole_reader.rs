@@ -348,7 +348,7 @@ fn reader_that_reads_while_asking_states_no_backlog() {
         scheduler.step(at(100_000), view(&[other(1)]));
         scheduler.step(at(100_000), free());
         for time in [100_000, 100_500] {
-            scheduler.sole_reader.leased(&ORIGIN.into(), at(time));
+            scheduler.node.sole_reader.leased(&ORIGIN.into(), at(time));
         }
         if is_unfit {
             scheduler.cannot_store(at(100_500));

@@ -38,10 +38,10 @@ fn stalled_node_does_not_time_out_peers() {
     assert!(!left(&commands, outgoing));
     // All that was due meanwhile is due at once.
     let commands = scheduler.step(at(107_000), Event::Tick);
-    assert!(!left(&commands, outgoing) && scheduler.usable(&to), "{commands:?}");
+    assert!(!left(&commands, outgoing) && scheduler.node.usable(&to), "{commands:?}");
     // The peer timeout counts from here, lengthened by the stall.
     let commands = until(&mut scheduler, at(110_000));
-    assert!(left(&commands, outgoing) && !scheduler.usable(&to), "{commands:?}");
+    assert!(left(&commands, outgoing) && !scheduler.node.usable(&to), "{commands:?}");
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn stalled_home_looks_for_replicas_first() {
         )
     };
     let mut ours = (0..200).filter(|group| {
-        let homes = scheduler.peers.view().homes(&ME, &OBJECT, *group);
+        let homes = scheduler.node.peers.view().homes(&ME, &OBJECT, *group);
         homes.all.first() == Some(&ME)
     });
     let before = ours.next().unwrap();
@@ -78,7 +78,7 @@ fn stalled_home_looks_for_replicas_first() {
 fn contact_revives_unreachable_peer() {
     let (mut scheduler, _, to, question) = waiting();
     until(&mut scheduler, at(101_000));
-    assert!(!scheduler.usable(&to));
+    assert!(!scheduler.node.usable(&to));
     scheduler.step(
         at(101_000),
         asked(
@@ -87,7 +87,7 @@ fn contact_revives_unreachable_peer() {
             request(OBJECT, ORIGIN, question.group, RequestMode::Holder, Urgency::Demand),
         ),
     );
-    assert!(scheduler.usable(&to));
+    assert!(scheduler.node.usable(&to));
 }
 
 #[test]

@@ -19,7 +19,7 @@ fn among(homes: [Peer; 2]) -> (Scheduler, u32) {
     let mut scheduler = new_scheduler(Config::default());
     let all: Vec<Peer> = others.collect();
     scheduler.step(at(100_000), view(&all));
-    let first = |group| scheduler.peers.view().homes(&ME, &OBJECT, group).all[0];
+    let first = |group| scheduler.node.peers.view().homes(&ME, &OBJECT, group).all[0];
     let group = (1..24).find(|group| first(*group) == homes[0] && first(0) == homes[1]);
     (scheduler, group.unwrap_or(0))
 }
@@ -173,7 +173,7 @@ fn keeper_gets_full_time_once_sending() {
 fn late_search_for_replicas_does_not_take_whole_blob() {
     let (mut scheduler, group, keeper) = with(|peer| [ME, peer]);
     let piece = group * GROUP;
-    scheduler.cx.config.newcomer = Duration::from_secs(600);
+    scheduler.node.cx.config.newcomer = Duration::from_secs(600);
     for time in (100_000..110_500).step_by(100) {
         until(&mut scheduler, at(time));
     }

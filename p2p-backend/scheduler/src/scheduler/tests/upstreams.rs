@@ -64,7 +64,7 @@ fn attestation_requires_trusted_upstreams() {
                 commands.iter().any(|command| matches!(command, Command::Attest { .. })),
                 attested
             );
-            assert_eq!(scheduler.have_map(OBJECT, &ME).have.has(piece), attested);
+            assert_eq!(have_map(&mut scheduler, OBJECT, &ME).have.has(piece), attested);
         }
     }
 }
@@ -133,5 +133,5 @@ fn externally_granted_reader_changes_no_grant() {
         scheduler.auth_cache().lookup(&read.access(), at(2)),
         crate::Authorization::Unknown
     );
-    assert!(!scheduler.seems_public(OBJECT));
+    assert!(!scheduler.readers.seems_public(&scheduler.node, OBJECT));
 }
