@@ -146,7 +146,7 @@ async fn readers_need_no_registry_for_unchanged_files() -> Result<()> {
     [0, 1, 3, 4, 5, 7]
         .into_iter()
         .try_for_each(|file| update.new.check_file(&root, file))?;
-    ensure!(node.client.full_cache().await?.reused_bytes == update.unchanged());
+    ensure!(node.client.cache().await?.reused_bytes == update.unchanged());
     update.registry.restart()?;
     update.new.check(&root)
 }

@@ -3,7 +3,7 @@
 //!
 //! | request | body | response |
 //! | --- | --- | --- |
-//! | `GET /cache` | | [`FullCache`] |
+//! | `GET /cache` | | [`Cache`] |
 //! | `POST /cache/prune` | [`Prune`] | [`Pruned`] |
 //! | `POST /cache/refute` | [`Refute`] | `null` |
 //! | `POST /cache/verify` | [`Verify`] | [`Verified`] |
@@ -40,14 +40,6 @@ pub struct Cache {
     pub sources: BTreeMap<String, BTreeSet<String>>,
     #[serde(default)]
     pub items: Vec<collections::Item>,
-}
-
-/// [`Cache`] with the later keys, which an earlier mirror lacks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FullCache {
-    #[serde(flatten)]
-    pub cache: Cache,
-    #[serde(default)]
     pub thresholds: Option<ThresholdReport>,
 }
 

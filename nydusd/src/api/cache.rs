@@ -16,14 +16,6 @@ use super::client::{Client, ClientError, json};
 pub struct CacheReport {
     /// The cache directories of the mounted images.
     pub directories: Vec<DirectoryReport>,
-}
-
-/// The same response with its later keys, which an earlier daemon lacks.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct FullCacheReport {
-    /// As in [`CacheReport`].
-    pub directories: Vec<DirectoryReport>,
     /// Plain bytes that images have copied from the cached blobs of their repositories since the daemon started.
     pub reused_bytes: u64,
     /// The same for each image since its mount, by mountpoint.
@@ -144,11 +136,6 @@ pub struct Verification {
 impl Client {
     /// Returns what the caches hold.
     pub async fn cache(&self) -> Result<CacheReport, ClientError> {
-        self.get("/api/v1/cache").await
-    }
-
-    /// Like [`Self::cache`], with all keys.
-    pub async fn full_cache(&self) -> Result<FullCacheReport, ClientError> {
         self.get("/api/v1/cache").await
     }
 

@@ -16,7 +16,7 @@ use nydus_registry::Route;
 
 use super::{Daemon, Inner};
 use crate::api::cache::{
-    BlobReport, CacheChange, DirectoryReport, FullCacheReport, ImageReport, Prune, Pruned, Verification, Verify,
+    BlobReport, CacheChange, CacheReport, DirectoryReport, ImageReport, Prune, Pruned, Verification, Verify,
 };
 use crate::cache::{Availability, CacheDir, Images};
 use crate::instance::Instance;
@@ -186,7 +186,7 @@ impl Daemon {
 
     /// Reports the usage of each cache directory, with its blobs and mounted images.
     /// Blocks. Without `contents` it has only limits, counters and `complete`, and no directory is read.
-    pub(crate) fn cache_report(&self, contents: bool) -> io::Result<FullCacheReport> {
+    pub(crate) fn cache_report(&self, contents: bool) -> io::Result<CacheReport> {
         let describe = |image: Arc<Instance>| {
             let blobs = image
                 .blob_sizes()
@@ -240,7 +240,7 @@ impl Daemon {
         let images = self.0.namespace.all();
         let failure = |image: &Arc<Instance>| Some((image.mountpoint().to_owned(), image.completion_failure()?));
         let thresholds = |(path, dir): (PathBuf, Arc<CacheDir>)| Some((path, dir.thresholds()?));
-        Ok(FullCacheReport {
+        Ok(CacheReport {
             thresholds: self.directories().into_iter().filter_map(thresholds).collect(),
             cannot_complete: images.iter().filter_map(failure).collect(),
             directories: self.directories().into_iter().map(report).collect::<io::Result<_>>()?,

@@ -32,7 +32,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use bytes::Bytes;
 use http::StatusCode;
-use nydus_control::socket::{Cache, FullCache, Prune, Pruned, Refute, SOCKET, Verify};
+use nydus_control::socket::{Cache, Prune, Pruned, Refute, SOCKET, Verify};
 use nydus_host::private;
 use nydus_rafs::Digest;
 use serde::Serialize;
@@ -203,12 +203,10 @@ async fn list(State(services): State<Services>, pins: Arc<Pins>) -> Reply {
         let cache = Cache {
             items,
             sources,
+            thresholds: services.store.space().thresholds(),
             ..Inspector::of(&services.store).describe()
         };
-        FullCache {
-            cache: by_digests(cache, &services),
-            thresholds: services.store.space().thresholds(),
-        }
+        by_digests(cache, &services)
     })
     .await
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
 
-use nydusd::api::cache::{DirectoryReport, FullCacheReport};
+use nydusd::api::cache::{CacheReport, DirectoryReport};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
@@ -89,7 +89,7 @@ impl Metrics {
     pub(super) fn text(
         &self,
         daemons: &[Report],
-        counters: &[(String, FullCacheReport)],
+        counters: &[(String, CacheReport)],
         failures: &[FailedReads],
         complete: &BTreeMap<String, Completeness>,
         cache: &Cache,
@@ -217,7 +217,7 @@ fn register_failures(registry: &mut Registry, failures: &[FailedReads]) {
     );
 }
 
-fn register_cache(registry: &mut Registry, reports: &[(String, FullCacheReport)]) {
+fn register_cache(registry: &mut Registry, reports: &[(String, CacheReport)]) {
     let mut register = |name: &str, help: &str, value: fn(&DirectoryReport) -> u64| {
         let family = Family::<_, Counter>::default();
         for (daemon, report) in reports {

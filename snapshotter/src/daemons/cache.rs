@@ -11,7 +11,7 @@ use std::time::Duration;
 use axum::body::Bytes;
 use axum::http::Method;
 use nydus_host::space::Limits;
-use nydusd::api::cache::{CacheChange, FullCacheReport};
+use nydusd::api::cache::{CacheChange, CacheReport};
 use nydusd::api::client::{Client, ClientError};
 use nydusd::config::Template;
 use tokio::sync::watch;
@@ -112,7 +112,7 @@ impl CacheReports {
     /// Blocks.
     pub(crate) fn completeness(
         &self,
-        reports: &[(String, FullCacheReport)],
+        reports: &[(String, CacheReport)],
     ) -> Result<BTreeMap<String, Completeness>, SnapshotError> {
         let mut all = BTreeMap::new();
         for (instance, own) in self.by_instance(reports)? {
@@ -126,7 +126,7 @@ impl CacheReports {
     /// The same for each mounted image. Blocks.
     pub(crate) fn by_instance(
         &self,
-        reports: &[(String, FullCacheReport)],
+        reports: &[(String, CacheReport)],
     ) -> Result<Vec<(Instance, Completeness)>, SnapshotError> {
         let mut all = Vec::new();
         for (daemon, report) in reports {
@@ -230,7 +230,7 @@ impl CacheReports {
 }
 
 /// Returns the cache counters of the daemons that respond, by name.
-pub(crate) async fn all_counters(daemons: Vec<Report>) -> Vec<(String, FullCacheReport)> {
+pub(crate) async fn all_counters(daemons: Vec<Report>) -> Vec<(String, CacheReport)> {
     let calls = daemons
         .into_iter()
         .filter(|daemon| daemon.pid.is_some())
@@ -243,7 +243,7 @@ pub(crate) async fn all_counters(daemons: Vec<Report>) -> Vec<(String, FullCache
 }
 
 /// Asks for a report without the files: in dedicated mode, every daemon would list the same directory.
-async fn counters(client: &Client) -> Result<FullCacheReport, ClientError> {
+async fn counters(client: &Client) -> Result<CacheReport, ClientError> {
     let method = Method::GET;
     let path = "/api/v1/cache?contents=false";
     let report = client.raw(method.clone(), path, Bytes::new()).await?;

@@ -71,7 +71,7 @@ impl SharedNydusd {
     /// Returns the bytes that the image at `/name` has taken from other versions.
     pub async fn reused(&self, name: &str) -> Result<u64> {
         self.client
-            .full_cache()
+            .cache()
             .await?
             .reused
             .remove(&format!("/{name}"))

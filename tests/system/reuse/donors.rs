@@ -113,7 +113,7 @@ async fn copy_evicts_nothing_that_is_in_use() -> Result<()> {
     let root = update.mount_new(&node).await?;
     node.settle()?;
     ensure!(node.process.log().contains("no room to copy"), "{}", node.process.log());
-    let report = node.client.full_cache().await?;
+    let report = node.client.cache().await?;
     ensure!(
         report.reused_bytes > 0 && report.directories[0].evicted_bytes == 0,
         "{report:?}"
@@ -150,7 +150,7 @@ async fn chunks_move_where_only_one_version_fits() -> Result<()> {
         update.new.check(&root)?;
         node.settle()?;
         ensure!(
-            node.client.full_cache().await?.directories[0].evicted_bytes > 50 * FILE,
+            node.client.cache().await?.directories[0].evicted_bytes > 50 * FILE,
             "{case}"
         );
         ensure!(update.sent() < 3 * FILE, "{case}: {} bytes", update.sent());

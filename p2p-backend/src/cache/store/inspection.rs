@@ -74,6 +74,7 @@ impl<'s> Inspector<'s> {
             blobs,
             sources: BTreeMap::new(),
             items: Vec::new(),
+            thresholds: None,
         }
     }
 

@@ -402,8 +402,7 @@ impl Survey {
     /// socket, so a stopped daemon is a failure.
     async fn ask_daemons(&mut self, mut sockets: Vec<PathBuf>, single: bool) {
         sockets.sort();
-        let calls =
-            futures::stream::iter(sockets).map(async |socket| (Client::new(&socket).full_cache().await, socket));
+        let calls = futures::stream::iter(sockets).map(async |socket| (Client::new(&socket).cache().await, socket));
         let mut answers = calls.buffered(MAX_CONCURRENT_CALLS);
         while let Some((answer, socket)) = answers.next().await {
             let at = socket.display();
@@ -565,7 +564,7 @@ impl Survey {
         let client = Client::new(dir.join(socket::SOCKET));
         let at = dir.display();
         let (severity, text) = match call(&client, "/cache", None).await.map_err(Silence::from) {
-            Ok(socket::FullCache { cache, thresholds }) => {
+            Ok(cache) => {
                 let socket::Cache {
                     path,
                     limits,
@@ -574,6 +573,7 @@ impl Survey {
                     blobs,
                     sources,
                     items,
+                    thresholds,
                 } = cache;
                 self.sources = sources;
                 self.items = items;

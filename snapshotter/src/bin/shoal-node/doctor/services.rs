@@ -15,7 +15,7 @@ use nydus_registry::overview::Diagnosis;
 use nydus_snapshotter::config::{Config, find_program};
 use nydus_snapshotter::docker::HUB;
 use nydus_snapshotter::layout::Layout;
-use nydusd::api::cache::FullCacheReport;
+use nydusd::api::cache::CacheReport;
 use nydusd::api::failures::Failure;
 use nydusd::config::Template;
 use serde::Deserialize;
@@ -92,7 +92,7 @@ async fn incomplete_images(found: &mut Findings, daemon: &Daemon) {
     let Ok(report) = http::get_unix(&daemon.api_socket, "/api/v1/cache?contents=false").await else {
         return;
     };
-    let report: Result<FullCacheReport> = text::from_json(report).map_err(Into::into);
+    let report: Result<CacheReport> = text::from_json(report).map_err(Into::into);
     let Some(report) = found.check(report, "restart the snapshotter") else {
         return;
     };
