@@ -10,7 +10,7 @@ mod bases;
 pub(crate) mod cache;
 mod directories;
 mod downloads;
-pub(crate) mod estargz;
+pub mod estargz;
 pub(crate) mod filter;
 mod helper;
 mod imports;

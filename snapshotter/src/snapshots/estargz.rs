@@ -35,7 +35,7 @@ const TAIL_SIZE: u64 = 256 << 10;
 
 /// A layer cannot be indexed, and is unpacked instead.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum IndexError {
+pub enum IndexError {
     /// `nydus-image` was not found.
     #[error("nydus-image not found next to the snapshotter or on PATH: set --nydus-image")]
     NoBuilder,
@@ -70,7 +70,7 @@ pub(crate) enum IndexError {
 
 /// Builds bootstraps from TOCs.
 #[derive(Debug, Clone)]
-pub(crate) struct Indexer {
+pub struct Indexer {
     /// The `nydus-image` program, if it was found.
     pub builder: Option<PathBuf>,
     /// nydusd's configuration template.
