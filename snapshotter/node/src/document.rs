@@ -6,7 +6,7 @@ use similar::{Algorithm, DiffTag, capture_diff_slices};
 use toml_edit::{DocumentMut, InlineTable, Item, Table, TableLike, Value};
 
 /// Its comments go with the settings that an operator copied from it. All other comments stay.
-const SAMPLE: &str = include_str!("../../../../config/containerd.toml");
+const SAMPLE: &str = include_str!("../../../config/containerd.toml");
 
 /// A parsed file.
 #[derive(Debug, Clone)]

@@ -10,7 +10,7 @@ use super::*;
 use crate::pull_mode;
 use crate::pulls::{self, config_path};
 
-const SAMPLE: &str = include_str!("../../../../../config/containerd.toml");
+const SAMPLE: &str = include_str!("../../../../config/containerd.toml");
 const DEBIAN: &str = r#"version = 2
 
 [plugins]

@@ -142,6 +142,6 @@ mod tests {
     #[test]
     fn chart_has_the_level_of_the_label() {
         let level = POD_LABEL.splitn(4, ':').last().unwrap();
-        assert!(include_str!("../../../../config/kubernetes/templates/_helpers.tpl").contains(level));
+        assert!(include_str!("../../../config/kubernetes/templates/_helpers.tpl").contains(level));
     }
 }

@@ -8,7 +8,7 @@ use super::{files, host, requirements};
 use crate::reload;
 use crate::service::{self, systemctl};
 
-const PACKAGED_UNIT: &str = include_str!("../../../../../systemd/nydus-p2p-ports.service");
+const PACKAGED_UNIT: &str = include_str!("../../../../systemd/nydus-p2p-ports.service");
 const NAME: &str = "shoal-chart-ports.service";
 const UNIT: &str = "/etc/systemd/system/shoal-chart-ports.service";
 const PROGRAM: &str = "ports/shoal-node";
