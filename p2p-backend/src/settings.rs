@@ -16,6 +16,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nydus_control::mirror_config;
 use nydus_host::space::{Limits, Share, Size};
 use nydus_host::text::{from_toml, without_userinfo};
 use nydus_host::{input, ports};
@@ -31,10 +32,11 @@ use source::SourceConfig;
 
 pub(crate) use durations::{AuthTtl, Timeouts};
 pub(crate) use error::{ConfigError, PrepareError};
-pub(crate) use upstreams::{Mirror, Registry, canonical};
+pub(crate) use nydus_control::mirror_config::canonical;
+pub(crate) use upstreams::{Mirror, Registry};
 
 /// Where the daemon looks when no `--config` is given; a missing file there means the defaults.
-pub const DEFAULT_PATH: &str = "/etc/nydus/nydus-p2p.toml";
+pub const DEFAULT_PATH: &str = mirror_config::PATH;
 
 /// The name of the entry that admits the registries without one.
 pub(crate) const ANY_REGISTRY: &str = "*";
@@ -115,10 +117,10 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             // Dragonfly's ports, on loopback: reads are authorized, but any caller can cause load.
-            listen: SocketAddr::from(([127, 0, 0, 1], 4001)),
+            listen: mirror_config::LISTEN,
             health_listen: SocketAddr::from(([127, 0, 0, 1], 4003)),
-            metrics_listen: SocketAddr::from(([127, 0, 0, 1], 4002)),
-            data_dir: PathBuf::from("/var/lib/nydus-p2p"),
+            metrics_listen: mirror_config::METRICS_LISTEN,
+            data_dir: mirror_config::DATA_DIR.into(),
             quota: None,
             default_registry: String::new(),
             prefetch: false,

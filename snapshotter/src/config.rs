@@ -33,7 +33,7 @@ pub const ADDRESS: &str = "/run/containerd-nydus/containerd-nydus-grpc.sock";
 const SYSTEM_ADDRESS: &str = "/run/containerd-nydus/system.sock";
 const NYDUSD_CONFIG: &str = "/etc/nydus/nydusd-config.json";
 const KUBECONFIG: &str = "/etc/nydus/kubeconfig";
-const MIRROR_DIR: &str = "/var/lib/nydus-p2p";
+const MIRROR_DIR: &str = nydus_control::mirror_config::DATA_DIR;
 /// containerd's default socket.
 const IMAGE_SERVICE: &str = "/run/containerd/containerd.sock";
 /// Upstream's default, in MB.

@@ -54,7 +54,7 @@ BY_CONTAINERD = [
     "plain::pulls",
     "runtime::claims",
     "archives::imported_",
-    "containerd::tests",
+    "tests::edits",
 ]
 ENGINES = ["package::engines"]
 SOAK = ["large::full_8_gib"]

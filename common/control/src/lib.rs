@@ -6,6 +6,7 @@ pub mod client;
 pub mod jobs;
 pub mod launch;
 pub mod listener;
+pub mod mirror_config;
 pub mod mirror_port;
 pub mod offload;
 pub mod socket;

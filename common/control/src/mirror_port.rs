@@ -13,11 +13,9 @@ use nydus_host::{input, ports, sockets, text};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use crate::mirror_config::{self, MirrorConfig};
 use crate::socket::unshared::has_chart;
 
-const DEFAULT_PORT: u16 = 4001;
-const DEFAULT_DATA_DIR: &str = "/var/lib/nydus-p2p";
-const MIRROR_CONFIG: &str = "/etc/nydus/nydus-p2p.toml";
 const SNAPSHOTTER_CONFIG: &str = "/etc/nydus/config.toml";
 /// The user of the chart's mirror, and a file that each node with that mirror has.
 const CHART_USER: u32 = 65532;
@@ -39,11 +37,9 @@ pub enum Distrust {
     Unknown(io::Error),
 }
 
-/// The keys of the mirror's configuration that say where it is.
+/// The section `mirror` of the snapshotter's configuration.
 #[derive(Default, Deserialize)]
 struct Mirror {
-    listen: Option<SocketAddr>,
-    pod_listen: Option<SocketAddr>,
     data_dir: Option<PathBuf>,
 }
 
@@ -55,9 +51,8 @@ struct Snapshotter {
 
 /// Whether the node's mirror serves its callers at this port, if it runs.
 pub fn is_configured(port: u16) -> bool {
-    let Mirror { listen, pod_listen, .. } = load(MIRROR_CONFIG);
-    port == listen.map_or(DEFAULT_PORT, |address| address.port())
-        || pod_listen.is_some_and(|address| address.port() == port)
+    let MirrorConfig { listen, pod_listen, .. } = load(mirror_config::PATH);
+    port == listen.port() || pod_listen.is_some_and(|address| address.port() == port)
 }
 
 /// Fails unless the other end of the connection from `local` to `remote`, which is on loopback, may be a mirror.
@@ -75,9 +70,9 @@ pub fn check(local: SocketAddr, remote: SocketAddr) -> Result<(), Distrust> {
 pub fn may_hold(user: u32) -> bool {
     let owns = |data_dir: &Path| data_dir.metadata().is_ok_and(|found| found.uid() == user);
     let owns_data_dir = || {
-        let own = load::<Mirror>(MIRROR_CONFIG).data_dir;
+        let own = load::<MirrorConfig>(mirror_config::PATH).data_dir;
         let named = load::<Snapshotter>(SNAPSHOTTER_CONFIG).mirror.data_dir;
-        owns(own.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIR))) || named.as_deref().is_some_and(owns)
+        owns(&own) || named.as_deref().is_some_and(owns)
     };
     let is_charts = || user == CHART_USER && (has_chart() || Path::new(CHART_STATE).exists());
     user == 0 || (!is_mask(user) && (user == nix::unistd::geteuid().as_raw() || is_charts() || owns_data_dir()))

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use nydus_control::mirror_config::canonical;
 use nydus_host::input;
 use nydus_host::text::without_userinfo;
 use nydus_registry::credentials::Credential;
@@ -190,15 +191,6 @@ fn usable(url: &Url, key: &str) -> Result<(), ConfigError> {
         return value(format!("`{url}` is a link-local address, which is never asked"));
     }
     Ok(())
-}
-
-/// Returns the canonical form of a registry's name: Docker Hub has three hosts, hosts have no case.
-pub(crate) fn canonical(name: &str) -> String {
-    let name = name.trim().to_ascii_lowercase();
-    match name.as_str() {
-        "index.docker.io" | "registry-1.docker.io" | "registry.hub.docker.com" => "docker.io".into(),
-        _ => name,
-    }
 }
 
 fn url<'de, D: Deserializer<'de>>(from: D) -> Result<Url, D::Error> {

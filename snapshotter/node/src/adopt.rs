@@ -19,9 +19,9 @@ use crate::client::{self, Client, Labels};
 use crate::containerd::Containerd;
 use crate::images::{self, BASE, SNAPSHOT_REF};
 use crate::journal::Lock;
-use crate::pulls::folders;
+use crate::node::Node;
 use crate::settings::{Dump, NYDUS, OVERLAYFS};
-use crate::{Node, purge, service};
+use crate::{files, purge, service};
 
 /// containerd's longest pause before it connects to a restarted snapshotter again.
 const RECONNECT: Duration = Duration::from_secs(150);
@@ -47,7 +47,7 @@ pub(crate) async fn run(node: &Node) -> Result<()> {
 pub(crate) async fn must_come_first(client: &Client, dump: &Dump, root: &Path) -> Result<bool> {
     // An earlier installation may have left snapshots or their records, which have to be cleared.
     let label = format!("{SNAPSHOT_REF}{NYDUS}");
-    let has_leftovers = !folders::list(&Layout::new(root).snapshots())?.is_empty()
+    let has_leftovers = !files::list(&Layout::new(root).snapshots())?.is_empty()
         || client.blobs().await?.values().any(|labels| labels.contains_key(&label));
     Ok(has_leftovers
         || dump.cri_switch("discard_unpacked_layers") == Some(true)

@@ -1,45 +1,43 @@
 //! The node's containerd: its program, files and socket, and changes of its configuration.
 
 pub(crate) mod drop_ins;
-pub(crate) mod edits;
-pub(crate) mod layout;
-pub(crate) mod template;
-pub(crate) mod transaction;
+pub(crate) mod kinds;
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use nydus_snapshotter::config::Config;
 use toml_edit::{Array, Item};
 
 use self::drop_ins::DropIns;
-use self::layout::ConfigLayout;
+use self::kinds::Kind;
 use crate::client::Client;
 use crate::document::Document;
-use crate::journal::{self, Change, Journal, Reader};
-use crate::kubelet::Kubelet;
-use crate::pull_mode::PullMode;
+use crate::files::Change;
+use crate::journal::Reader;
+use crate::node::Node;
+use crate::records::{Journal, PullMode};
 use crate::service::{self, Service};
 use crate::settings::{self, Dump, NYDUS, Plugin, Stage};
-use crate::{Node, docker, http, starts};
+use crate::{docker, files};
 
 pub(crate) const SOCKET: &str = "/run/containerd/containerd.sock";
 /// A file without settings. Every containerd from 1.6 on reads this version.
-const EMPTY: &str = "version = 2\n";
+pub(crate) const EMPTY: &str = "version = 2\n";
 const KNOWS_EROFS_IMAGES: (u32, u32) = (2, 3);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Containerd {
     pub(crate) service: Service,
     pub(crate) version: (u32, u32),
-    pub(crate) layout: ConfigLayout,
+    pub(crate) kind: &'static dyn Kind,
     pub(crate) config: PathBuf,
     pub(crate) socket: PathBuf,
     /// The planned texts of files, which hide those on disk.
-    planned: BTreeMap<PathBuf, Option<String>>,
+    pub(crate) planned: BTreeMap<PathBuf, Option<String>>,
 }
 
 impl Containerd {
@@ -81,13 +79,13 @@ impl Containerd {
         let printed = service::output(command(&service).arg("--version"))?;
         let version =
             service::version(&printed).with_context(|| format!("containerd's version is unreadable: {printed}"))?;
-        let (layout, config) = ConfigLayout::find(&service)?;
+        let (kind, config) = kinds::of_config(&service)?;
         let socket = socket.or(service.path_flag(&["address", "a"]));
-        let socket = socket.or((layout == ConfigLayout::Rancher).then(|| "/run/k3s/containerd/containerd.sock".into()));
+        let socket = socket.or(kind.facts().socket.map(PathBuf::from));
         let mut found = Self {
             service,
             version,
-            layout,
+            kind,
             config,
             socket: socket.clone().unwrap_or(SOCKET.into()),
             planned: BTreeMap::new(),
@@ -132,7 +130,7 @@ impl Containerd {
     pub(crate) fn read(&self, path: &Path) -> Result<Option<String>> {
         self.planned
             .get(path)
-            .map_or_else(|| journal::read(path), |text| Ok(text.clone()))
+            .map_or_else(|| files::read(path), |text| Ok(text.clone()))
     }
 
     /// Returns the newest version of the configuration that it reads, which is also that of its dump.
@@ -147,9 +145,10 @@ impl Containerd {
     /// Returns the start of a new file. NVIDIA's toolkit gives its drop-in the version of the dump, and containerd 2.3
     /// does not start with an import that is newer than the main file.
     fn new_file(&self) -> String {
-        match self.layout {
-            ConfigLayout::Plain => format!("version = {}\n", self.config_version()),
-            ConfigLayout::Rancher | ConfigLayout::K0s | ConfigLayout::MicroK8s => EMPTY.to_owned(),
+        if self.kind.facts().is_generated {
+            EMPTY.to_owned()
+        } else {
+            format!("version = {}\n", self.config_version())
         }
     }
 
@@ -197,7 +196,7 @@ impl Containerd {
         // Each copy imports only the next one, which keeps their order.
         for path in self.files()?.iter().rev() {
             let (_, mut file) = self.load(path)?;
-            file.remove(&[template::IMPORTS]);
+            file.remove(&[kinds::IMPORTS]);
             let next = copies.last().map(|next| next.path().display().to_string());
             file.set(&["imports"], Array::from_iter(next).into())?;
             let copy = draft().and_then(|copy| fs::write(&copy, file.text()).map(|()| copy));
@@ -227,35 +226,17 @@ impl Containerd {
             .filter(|path| !path.is_empty())
             .or(of_containerd)
             .map(|root| root.trim_end_matches('/'));
-        // k3s may pass it in a flag, which it hides.
-        let agent = self
-            .config
-            .ancestors()
-            .nth(3)
-            .filter(|_| self.layout == ConfigLayout::Rancher);
-        let of_rancher = agent.map(|agent| format!("{}/containerd", agent.display()));
         named
             .filter(|root| *root != "/var/lib/containerd")
             .map(str::to_owned)
-            .or(of_rancher)
+            .or(self.kind.root(&self.config))
     }
 
     /// Says what the operator has to do with the lines, if the file cannot be changed here.
     pub(crate) fn manual_step(&self) -> Option<String> {
         let config = self.config.display();
-        // A file that cannot be read is reported by the step that needs it.
-        if self.layout == ConfigLayout::Rancher && matches!(DropIns::of(self), Ok(None)) {
-            return Some(format!(
-                "k3s and RKE2 regenerate {config} from your template beside it, which has the snapshotter or \
-                 imports of its own: make these changes there, and restart {}",
-                self.service.unit.as_deref().unwrap_or("the distribution")
-            ));
-        }
-        if self.layout == ConfigLayout::MicroK8s {
-            return Some(format!(
-                "MicroK8s regenerates {config}: make these changes in containerd-template.toml beside it, and \
-                 restart MicroK8s"
-            ));
+        if let Some(step) = self.kind.manual_step(self) {
+            return Some(step);
         }
         let Some(unit) = self.service.own_unit("containerd") else {
             return Some(format!(
@@ -381,14 +362,9 @@ impl Containerd {
 
     /// Returns the changes that take containerd back to `stage`.
     pub(crate) fn removals(&self, journal: &Journal, stage: Stage) -> Result<Vec<Change>> {
-        let mut changes = Vec::new();
+        let mut changes = self.kind.removals(self, stage)?;
         let mut paths = journal.with_edited(Reader::Containerd, self.files()?);
-
-        // k3s and RKE2 generate the main file from a template, which is edited separately.
-        if self.layout == ConfigLayout::Rancher {
-            changes.extend(template::removals(self, stage)?);
-        }
-        paths.retain(|path| !template::is_template(path));
+        paths.retain(|path| !kinds::is_template(path));
         if let Some(drop_ins) = DropIns::of(self)? {
             changes.extend(drop_ins.removal(stage)?);
             // A new template can change the directory that is imported.
@@ -396,7 +372,7 @@ impl Containerd {
                 .iter()
                 .filter(|path| path.ends_with(drop_ins::SNAPSHOTTER) && !drop_ins.contains(path))
             {
-                changes.extend(Change::new(left, journal::read(left)?, None));
+                changes.extend(Change::new(left, files::read(left)?, None));
             }
             // The operator may have configured the snapshotter in another.
             let has_snapshotter = |path: &Path| fs::read_to_string(path).is_ok_and(|text| text.contains(NYDUS));
@@ -461,61 +437,20 @@ impl Containerd {
         Ok(all.find_map(|plugin| Some(plugin.error?.message)))
     }
 
-    /// Restarts containerd, and waits for it, for CRI if that ran before, and for a kubelet in the same unit.
-    pub(crate) async fn restart(&self, had_cri: bool) -> Result<()> {
-        let unit = self
-            .service
-            .own_unit("containerd")
-            .context("containerd has no systemd unit of its own")?;
-        let client = self.client().impatient();
-        let kubelet = if self.service.distribution().is_some() {
-            Kubelet::find()?
-        } else {
-            None
-        };
-        let health = if let Some(kubelet) = kubelet {
-            kubelet.health().await?
-        } else {
-            None
-        };
-        let is_ready = async || {
-            if self.has_cri().await? {
-                // This call fails until CRI is ready.
-                client.image_directory().await?;
-                if let Some(address) = &health {
-                    http::get_tcp(address, "/healthz")
-                        .await
-                        .context("kubelet is not healthy")?;
-                }
-            }
-            Ok(())
-        };
-        // Starting containers get time to come up, because an interrupted start fails a pod that runs only once.
-        starts::wait(&client).await;
-        service::restart(unit, is_ready).await?;
-        if had_cri && !self.has_cri().await? {
-            bail!(
-                "containerd's CRI did not start: {}",
-                self.cri_error().await?.unwrap_or_default()
-            );
-        }
-        Ok(())
-    }
-
     /// Whether its dump shows a change of Shoal's only after the distribution has generated its files anew.
     pub(crate) fn dump_needs_restart(&self) -> Result<bool> {
         Ok(DropIns::of(self)?.is_some_and(|drop_ins| drop_ins.need_restart()))
     }
 }
 
-fn version_of(file: &Document) -> Option<i64> {
+pub(crate) fn version_of(file: &Document) -> Option<i64> {
     file.get(&["version"])?.as_integer()
 }
 
 fn imports(file: &Document) -> Vec<PathBuf> {
     let list = file
         .get(&["imports"])
-        .or(file.get(&[template::IMPORTS]))
+        .or(file.get(&[kinds::IMPORTS]))
         .and_then(Item::as_array);
     list.into_iter()
         .flatten()
@@ -523,7 +458,7 @@ fn imports(file: &Document) -> Vec<PathBuf> {
         .collect()
 }
 
-fn command(service: &Service) -> Command {
+pub(crate) fn command(service: &Service) -> Command {
     use std::os::unix::process::CommandExt as _;
     let mut command = Command::new(&service.program);
     // k3s is one program that acts by the name under which it is called.
@@ -552,7 +487,7 @@ fn expand(pattern: &Path) -> Vec<PathBuf> {
 }
 
 /// Matches `*`, `?` and `[a-z]`.
-fn matches(pattern: &[u8], name: &[u8]) -> bool {
+pub(crate) fn matches(pattern: &[u8], name: &[u8]) -> bool {
     match (pattern, name) {
         ([b'*', rest @ ..], _) => (0..=name.len()).any(|skipped| matches(rest, &name[skipped..])),
         ([b'[', rest @ ..], [byte, name @ ..]) => rest.iter().position(|byte| *byte == b']').is_some_and(|end| {
@@ -566,6 +501,3 @@ fn matches(pattern: &[u8], name: &[u8]) -> bool {
         _ => pattern.is_empty() && name.is_empty(),
     }
 }
-
-#[cfg(test)]
-mod tests;

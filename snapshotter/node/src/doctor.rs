@@ -11,14 +11,15 @@ use std::fmt::Display;
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
+use nydus_control::mirror_config::MirrorConfig;
 use nydus_control::socket::unshared::has_chart;
 use nydus_host::text;
 use nydus_snapshotter::layout::Layout;
 
-pub(crate) use self::services::MirrorConfig;
 use crate::containerd::Containerd;
 use crate::kubelet::Kubelet;
-use crate::{Node, pulls, retire};
+use crate::node::Node;
+use crate::{pulls, retirement};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -91,7 +92,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "run this as root");
     let found = &mut Findings::default();
     let mut count = 0;
-    if retire::is_under_way() {
+    if retirement::is_under_way() {
         let fix = "to keep Shoal, run `shoal-node install`; `journalctl -u shoal-retire` says what it waits for";
         found.problem("Shoal is being removed from this node", fix);
         found.print("containerd");
@@ -149,12 +150,12 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let template = services::nydusd(found, config).await;
     count += found.print("nydusd");
 
-    let path = options
-        .mirror_config
-        .clone()
-        .unwrap_or(node.config.with_file_name("nydus-p2p.toml"));
+    let path = options.mirror_config.clone().unwrap_or(node.mirror_config());
     let mirror = found
-        .check(MirrorConfig::load(&path), format!("correct {}", path.display()))
+        .check(
+            MirrorConfig::load(&path).map_err(Into::into),
+            format!("correct {}", path.display()),
+        )
         .flatten();
     let has_mirror = services::mirror(found, template.as_ref(), config).await;
     count += found.print("mirror");

@@ -12,18 +12,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use nydus_control::mirror_config;
+use nydus_control::mirror_config::MirrorConfig;
 use nydus_control::socket::unshared::has_chart;
 use nydus_host::{input, notify, ports, text};
 use tokio::net::TcpSocket;
 
 use self::stand_in::StandIn;
-use crate::doctor::MirrorConfig;
 use crate::{pulls, sources};
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// With `pod_listen`, whose callers are refused for so long after the mirror has closed it.
 const STAND_IN_INTERVAL: Duration = Duration::from_millis(100);
-const MIRROR_CONFIG: &str = "/etc/nydus/nydus-p2p.toml";
+
 const DISABLED: &str = "/etc/nydus/nydus-p2p.disabled";
 const MASK: &str = "/etc/systemd/system/nydus-p2p.service";
 /// The list is written by an unprivileged user.
@@ -75,7 +76,7 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
 
 /// Returns the `data_dir` of the mirror that the node's configuration describes.
 pub(crate) fn configured_data_dir() -> Result<PathBuf> {
-    Ok(MirrorConfig::load(Path::new(MIRROR_CONFIG))?
+    Ok(MirrorConfig::load(Path::new(mirror_config::PATH))?
         .unwrap_or_default()
         .data_dir)
 }

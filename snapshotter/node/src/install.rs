@@ -12,21 +12,21 @@ use nydus_snapshotter::config::Config;
 
 use self::refusals::Request;
 use crate::client::{self, Client};
-use crate::containerd::edits::Edits;
-use crate::containerd::transaction::{Restart, Transaction};
 use crate::containerd::{self, Containerd};
 use crate::document::Document;
-use crate::journal::{self, Change, Journal, Lock, Reader};
+use crate::edits::Edits;
+use crate::files::{Change, NO_CHANGE};
+use crate::journal::{Lock, Reader};
 use crate::kubelet::{self, Kubelet};
+use crate::node::{Node, SNAPSHOTTER_UNIT};
 use crate::providers::ProviderPaths;
+use crate::records::Journal;
 use crate::settings::{Dump, NYDUS, Stage};
-use crate::{Node, adopt, caveats, proxy, reload, retire, service, starts};
+use crate::transaction::{Restart, Transaction};
+use crate::{adopt, caveats, files, proxy, records, reload, retirement, service, starts};
 
-pub(crate) const SNAPSHOTTER_UNIT: &str = "nydus-snapshotter.service";
 /// The snapshotter's key for containerd's socket.
 pub(crate) const IMAGE_SERVICE: &[&str] = &["remote", "auth", "image_service_address"];
-/// What `--dry-run` prints on a node that is configured.
-pub(crate) const NO_CHANGE: &str = "no file would change";
 /// Begins the message of a refusal.
 pub(crate) const REFUSED: &str = "the node is left as it is";
 /// How long services that are starting, as after a boot, may take to answer.
@@ -72,7 +72,7 @@ pub(crate) async fn repeat(node: &Node, kubelet: bool) -> Result<()> {
 }
 
 async fn configure(node: &Node, options: &Options) -> Result<()> {
-    let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
+    let mut journal = records::open()?;
     let plan = Plan::new(node, options, &journal).await.context(REFUSED)?;
     let installed = plan.containerd.after(&plan.edits.changes).dump()?;
     for caveat in caveats::list(&plan.containerd, &plan.dump, &installed, &plan.snapshotter)? {
@@ -132,7 +132,7 @@ impl<'a> Plan<'a> {
         }
 
         // The snapshotter's own configuration gets kubelet's credential providers and the image service.
-        let before = journal::read(&node.config)?;
+        let before = files::read(&node.config)?;
         let mut file = Document::parse(before.as_deref().unwrap_or_default())?;
         if let Some(providers) = ProviderPaths::find() {
             providers.add_to(&mut file, journal.history(Reader::Snapshotter, &node.config))?;
@@ -210,7 +210,7 @@ impl<'a> Plan<'a> {
             containerd,
             ..
         } = self;
-        retire::cancel()?;
+        retirement::cancel()?;
         start_snapshotter(snapshotter).await?;
         // This warns if containerd's proxy is not an HTTP proxy, and the snapshotter has none of its own.
         if let Some((what, fix)) = proxy::missing(&containerd.service)? {

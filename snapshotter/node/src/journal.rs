@@ -5,26 +5,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::io;
+use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use nydus_host::{input, private, text};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::pull_mode::PullMode;
-use crate::pulls::Selection;
-use crate::pulls::daemon_json::Addition;
-use crate::pulls::engines::Request;
-use crate::pulls::folders::Security;
-use crate::service::Service;
+use crate::files::{Change, is_draft, read, replace};
 
 pub(crate) const DIRECTORY: &str = "/var/lib/shoal-node";
 /// A directory, so that the lock leaves no file behind.
 const LOCK: &str = "/run";
-/// The ending of a file that is being written. It keeps the file out of containerd's and kubelet's drop-ins.
-const DRAFT: &str = "shoal-new";
 
 /// Excludes other runs until it is dropped.
 #[derive(Debug)]
@@ -63,40 +57,6 @@ pub(crate) enum Reader {
     Snapshotter,
 }
 
-/// A file's text before and after; `None` if it does not exist.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Change {
-    pub(crate) path: PathBuf,
-    pub(crate) before: Option<String>,
-    pub(crate) after: Option<String>,
-}
-
-impl Change {
-    /// Returns `None` if the texts are equal.
-    pub(crate) fn new(path: &Path, before: Option<String>, after: Option<String>) -> Option<Self> {
-        (before != after).then(|| Self {
-            path: path.to_owned(),
-            before,
-            after,
-        })
-    }
-
-    pub(crate) fn diff(&self) -> String {
-        let name = |text: &Option<String>| {
-            if text.is_some() {
-                self.path.to_string_lossy()
-            } else {
-                "/dev/null".into()
-            }
-        };
-        let [before, after] = [&self.before, &self.after].map(|text| text.as_deref().unwrap_or_default());
-        let diff = similar::TextDiff::from_lines(before, after);
-        diff.unified_diff()
-            .header(&name(&self.before), &name(&self.after))
-            .to_string()
-    }
-}
-
 /// What is known of a file that was edited.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct History {
@@ -122,70 +82,35 @@ fn is_configured(text: Option<&str>) -> bool {
         .any(|line| line.split('#').next().is_some_and(|code| code.contains("nydus")))
 }
 
-/// What the second phase of a retirement does.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Retirement {
-    pub(crate) no_containerd: bool,
-    pub(crate) remove: Vec<PathBuf>,
-}
-
-/// What is known of containerd's pulls through the mirror.
+/// The edited files, and the `Notes` that their editor keeps in the same file.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Pulls {
-    /// The edits that have set `config_path`, oldest first.
-    pub(crate) config: Vec<Change>,
-    /// The chart's mirror outlives the snapshotter, so a retirement leaves them, and this journal.
-    pub(crate) are_the_charts: bool,
-    /// What `shoal-node mirror` was last asked for; only in the journal of Docker and podman.
-    pub(crate) request: Option<Request>,
-    /// The edit that has given Docker the mirror; likewise.
-    pub(crate) docker: Option<Addition>,
-    /// The registries that have got a `hosts.toml` for Docker; likewise.
-    pub(crate) docker_hosts: BTreeMap<String, Security>,
-    /// Docker has got its file for Docker Hub; likewise.
-    pub(crate) has_hub_file: bool,
-}
-
-/// The services whose settings `reapply` puts back, each as it ran: the command of a unit may have only variables.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Kept {
-    pub(crate) containerd: Option<Service>,
-    /// containerd gets the snapshotter, and not only the mirror.
-    pub(crate) has_snapshotter: bool,
-    pub(crate) pulls: Option<Selection>,
-    /// The mode for which containerd's files were last edited.
-    pub(crate) pull_mode: Option<PullMode>,
-    /// Shoal has left `disable_snapshot_annotations` at its default, so another value is not its to take back.
-    pub(crate) has_left_annotations: bool,
-    pub(crate) kubelet: Option<Service>,
-    /// The snapshotter's configuration.
-    pub(crate) config: PathBuf,
-    /// Its socket, which must be known also when that file is broken.
-    pub(crate) socket: PathBuf,
-    /// Pods use overlayfs until the snapshotter answers.
-    pub(crate) is_falling_back: bool,
-    /// By a retirement, even a cancelled one. Only `install` undoes that, because it adopts the layers that have come
-    /// since.
-    pub(crate) is_deselected: bool,
-}
-
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Journal {
+pub(crate) struct Journal<Notes> {
     #[serde(skip)]
     path: PathBuf,
     files: BTreeMap<Reader, BTreeMap<PathBuf, History>>,
     pending: BTreeMap<Reader, Vec<Change>>,
-    pub(crate) retirement: Retirement,
-    pub(crate) pulls: Pulls,
-    pub(crate) kept: Kept,
+    #[serde(flatten)]
+    notes: Notes,
     /// Those that were made for a file. Even an empty one hides the hosts of `_default`.
     pub(crate) directories: BTreeSet<PathBuf>,
 }
 
-impl Journal {
+impl<Notes> Deref for Journal<Notes> {
+    type Target = Notes;
+
+    fn deref(&self) -> &Notes {
+        &self.notes
+    }
+}
+
+impl<Notes> DerefMut for Journal<Notes> {
+    fn deref_mut(&mut self) -> &mut Notes {
+        &mut self.notes
+    }
+}
+
+impl<Notes: Default + Serialize + DeserializeOwned> Journal<Notes> {
     pub(crate) fn open(directory: &Path) -> Result<Self> {
         let path = directory.join("journal.json");
         let context = || format!("reading {}; if it is damaged, delete it", path.display());
@@ -200,11 +125,6 @@ impl Journal {
         let directory = self.path.parent().context("the journal is in a directory")?;
         private::create_dir(directory).with_context(|| format!("creating {}", directory.display()))?;
         replace(&self.path, Some(&serde_json::to_string_pretty(self)?), 0o600)
-    }
-
-    /// Whether pulls through the mirror are wanted, or containerd's files still have the settings for them.
-    pub(crate) fn has_sharing(&self) -> bool {
-        self.kept.pulls.is_some() || !self.pulls.config.is_empty()
     }
 
     pub(crate) fn history(&self, reader: Reader, path: &Path) -> Option<&History> {
@@ -318,69 +238,4 @@ impl Journal {
             Ok(())
         }
     }
-}
-
-pub(crate) fn is_draft(path: &Path) -> bool {
-    path.extension() == Some(DRAFT.as_ref())
-}
-
-/// Reads a file as it is, with its byte order mark; `None` if it does not exist.
-pub(crate) fn read(path: &Path) -> Result<Option<String>> {
-    match input::read(path, input::MAX_CONFIG) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        other => {
-            let bytes = other.with_context(|| format!("reading {}", path.display()))?;
-            String::from_utf8(bytes)
-                .map(Some)
-                .with_context(|| format!("{} is not UTF-8: save it as UTF-8", path.display()))
-        }
-    }
-}
-
-/// Replaces or deletes a file, durably and in one step. Keeps its owner, mode, label and a link to it; a new one gets
-/// `mode`.
-pub(crate) fn replace(path: &Path, text: Option<&str>, mode: u32) -> Result<()> {
-    let write = || {
-        let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        let directory = path.parent().unwrap_or(Path::new("/"));
-        let Some(text) = text else {
-            return fs::remove_file(&path).and_then(|()| File::open(directory)?.sync_all());
-        };
-        // Every user must get to the file, whatever root's umask is.
-        let missing = Vec::from_iter(directory.ancestors().take_while(|directory| !directory.exists()));
-        for directory in missing.into_iter().rev() {
-            fs::create_dir(directory)?;
-            fs::set_permissions(directory, fs::Permissions::from_mode(0o755))?;
-        }
-        let temporary = path.with_extension(DRAFT);
-        let mut file = private::options()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(&temporary)?;
-        let mut fill = || {
-            let old = fs::metadata(&path).ok();
-            std::os::unix::fs::fchown(
-                &file,
-                old.as_ref().map(|old| old.uid()),
-                old.as_ref().map(|old| old.gid()),
-            )?;
-            file.set_permissions(fs::Permissions::from_mode(old.map_or(mode, |old| old.mode())))?;
-            crate::selinux::keep_label(&path, &file)?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&temporary, &path)
-        };
-        let Err(error) = fill() else {
-            return File::open(directory)?.sync_all();
-        };
-        fs::remove_file(&temporary)?;
-        // The file is a mountpoint, as in nodes that are containers.
-        if error.kind() == io::ErrorKind::ResourceBusy {
-            fs::write(&path, text)
-        } else {
-            Err(error)
-        }
-    };
-    write().with_context(|| format!("writing {}", path.display()))
 }

@@ -13,17 +13,17 @@ use nydus_host::text;
 use serde_json::Value;
 
 use crate::containerd::Containerd;
-use crate::containerd::layout::ConfigLayout;
+use crate::containerd::kinds::{self, KubeletSettings};
 use crate::document::line_end;
-use crate::journal::{self, Change, Journal, Reader};
-use crate::service::{self, Distribution, Service};
+use crate::files::Change;
+use crate::journal::Reader;
+use crate::records::Journal;
+use crate::service::{self, Service};
 use crate::settings::names;
-use crate::{http, reload, starts};
+use crate::{files, http, reload, starts};
 
 const KEY: &str = "imageServiceEndpoint";
 const FLAG: &str = "image-service-endpoint";
-/// kubelite's flag for the file of kubelet's flags.
-const ARGUMENTS_FILE: &str = "kubelet-args-file";
 const DROP_IN: &str = "zz-shoal.conf";
 const EMPTY: &str = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n";
 /// kubeadm's unit passes this path in a variable, which only a running kubelet shows.
@@ -42,7 +42,7 @@ impl Kubelet {
     pub(crate) fn find() -> Result<Option<Self>> {
         let service = match Service::find("kubelet")? {
             Some(running) if running.pid.is_some() => Some(with_starting_unit(running)?),
-            stopped => built_in()?.or(within_kubelite()?).or(stopped),
+            stopped => kinds::built_in_kubelet()?.or(stopped),
         };
         Ok(service.map(Self::of))
     }
@@ -65,7 +65,7 @@ impl Kubelet {
     /// Returns a key's value and the file that has the last word on it.
     fn setting(&self, key: &str) -> Result<Option<(&Path, Value)>> {
         for path in self.files.iter().rev() {
-            let file = parse(&journal::read(path)?.unwrap_or_default()).with_context(|| path.display().to_string())?;
+            let file = parse(&files::read(path)?.unwrap_or_default()).with_context(|| path.display().to_string())?;
             if let Some(value) = file.get(key) {
                 return Ok(Some((path, value.clone())));
             }
@@ -78,7 +78,7 @@ impl Kubelet {
         Ok(match self.service.flag(&[FLAG]) {
             Some(endpoint) => names(endpoint, socket),
             // No process shows the flags of that one.
-            None if self.service.distribution() == Some(Distribution::K3s) && self.has_own_flag() => true,
+            None if kinds::of_unit(&self.service).facts().hides_kubelet && self.has_own_flag() => true,
             None => self
                 .setting(KEY)?
                 .is_some_and(|(_, value)| names(value.as_str().unwrap_or_default(), socket)),
@@ -128,22 +128,22 @@ impl Kubelet {
             .setting(KEY)?
             .map(|(path, _)| path)
             .or(self.files.first().map(PathBuf::as_path));
-        match (self.service.distribution(), path) {
-            (Some(Distribution::K0s), _) => by_flag(unit),
-            (Some(Distribution::K3s | Distribution::Rke2), _) => match self.service.path_flag(&["config-dir"]) {
+        match (kinds::of_unit(&self.service).facts().kubelet, path) {
+            (KubeletSettings::AsFlag, _) => by_flag(unit),
+            (KubeletSettings::InDropIn, _) => match self.service.path_flag(&["config-dir"]) {
                 Some(directory) => Self::by_drop_in(&directory, &endpoint).map(Some),
                 None => by_flag(unit),
             },
-            (None, Some(path)) if self.knows_key()? => Self::by_edit(path, &endpoint).map(Some),
-            (None, _) if unit::passes_flags(unit, &self.service)? => by_flag(unit),
-            (None, _) => Ok(None),
+            (KubeletSettings::InItsFiles, Some(path)) if self.knows_key()? => Self::by_edit(path, &endpoint).map(Some),
+            (KubeletSettings::InItsFiles, _) if unit::passes_flags(unit, &self.service)? => by_flag(unit),
+            (KubeletSettings::InItsFiles, _) => Ok(None),
         }
     }
 
     /// Tells the operator how to do what [`Self::additions`] cannot.
     pub(crate) fn manual_step(&self, socket: &Path) -> String {
         let flag = flag(socket);
-        match (self.service.path_flag(&[ARGUMENTS_FILE]), &self.service.unit) {
+        match (kinds::flags_file(&self.service), &self.service.unit) {
             (Some(file), Some(unit)) => format!("add the line {flag} to {}, and restart {unit}", file.display()),
             _ => format!("start it with {flag}"),
         }
@@ -159,13 +159,13 @@ impl Kubelet {
         let path = directory.join(DROP_IN);
         Ok(Vec::from_iter(Change::new(
             &path,
-            journal::read(&path)?,
+            files::read(&path)?,
             Some(edit(EMPTY, Some(endpoint))?),
         )))
     }
 
     fn by_edit(path: &Path, endpoint: &str) -> Result<Vec<Change>> {
-        let before = journal::read(path)?.with_context(|| format!("kubelet's {} does not exist", path.display()))?;
+        let before = files::read(path)?.with_context(|| format!("kubelet's {} does not exist", path.display()))?;
         let after = edit(&before, Some(endpoint)).with_context(|| format!("editing {}", path.display()))?;
         Ok(Vec::from_iter(Change::new(path, Some(before), Some(after))))
     }
@@ -223,37 +223,6 @@ fn with_starting_unit(kubelet: Service) -> Result<Service> {
     })
 }
 
-/// Returns the kubelet within k3s, which from 1.32 on reads a directory beside containerd's. The process is that of
-/// containerd.
-fn built_in() -> Result<Option<Service>> {
-    let Some(sibling) = Service::of_distribution("containerd")? else {
-        return Ok(None);
-    };
-    let (_, config) = ConfigLayout::find(&sibling)?;
-    let directory = config.parent().map(|own| own.with_file_name("kubelet.conf.d"));
-    let flag = directory
-        .filter(|path| path.is_dir())
-        .map(|path| format!("--config-dir={}", path.display()));
-    let is_known = flag.is_some() || sibling.distribution() == Some(Distribution::K3s);
-    Ok(is_known.then(|| Service {
-        args: Vec::from_iter(flag),
-        ..sibling
-    }))
-}
-
-/// Returns the kubelet of MicroK8s, whose flags are in a file. Its unit also runs the control plane, and is left to the
-/// operator.
-fn within_kubelite() -> Result<Option<Service>> {
-    let Some(mut kubelite) = Service::of_root("kubelite")? else {
-        return Ok(None);
-    };
-    if let Some(file) = kubelite.path_flag(&[ARGUMENTS_FILE]) {
-        let flags = journal::read(&file)?.unwrap_or_default();
-        kubelite.args.extend(nydus_host::kubelet::config::words(&flags));
-    }
-    Ok(Some(kubelite))
-}
-
 /// Whether a drop-in of its unit comes or goes with `changes`, or has done so since kubelet last started well.
 fn needs_reload(journal: &Journal, changes: &[Change]) -> bool {
     let mut all = journal.pending(Reader::Kubelet).iter().chain(changes);
@@ -291,7 +260,7 @@ pub(crate) fn removals(kubelet: Option<&Kubelet>, journal: &Journal, socket: &Pa
         .as_deref()
         .is_some_and(|path| path.exists() || is_being_removed(path));
     paths.extend(drop_in);
-    let file = kubelet.and_then(|kubelet| kubelet.service.path_flag(&[ARGUMENTS_FILE]));
+    let file = kubelet.and_then(|kubelet| kinds::flags_file(&kubelet.service));
     let place = file.map(|file| format!(" from {}", file.display())).unwrap_or_default();
     let unit = kubelet
         .and_then(|kubelet| kubelet.service.unit.as_deref())
@@ -302,7 +271,7 @@ pub(crate) fn removals(kubelet: Option<&Kubelet>, journal: &Journal, socket: &Pa
     );
     let mut changes = Vec::new();
     for path in journal.with_edited(Reader::Kubelet, paths) {
-        let Some(before) = journal::read(&path)? else { continue };
+        let Some(before) = files::read(&path)? else { continue };
         if path.ends_with(unit::DROP_IN) || path.ends_with(DROP_IN) {
             changes.extend(Change::new(&path, Some(before), None));
             continue;

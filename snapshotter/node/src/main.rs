@@ -15,16 +15,20 @@ mod adopt;
 mod block;
 mod caveats;
 mod client;
+mod config_path;
 mod containerd;
 mod docker;
 mod doctor;
 mod document;
+mod edits;
+mod files;
 mod hold_ports;
 mod http;
 mod images;
 mod install;
 mod journal;
 mod kubelet;
+mod node;
 mod pod;
 mod providers;
 mod proxy;
@@ -32,22 +36,27 @@ mod pull_mode;
 mod pulls;
 mod purge;
 mod reapply;
+mod records;
 mod reload;
 mod retire;
+mod retirement;
 mod selinux;
 mod service;
 mod settings;
 mod sources;
 mod starts;
+#[cfg(test)]
+mod tests;
+mod transaction;
 mod upgrade;
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, ensure};
-use clap::{Args, CommandFactory as _, Parser, Subcommand};
+use anyhow::Result;
+use clap::{CommandFactory as _, Parser, Subcommand};
 use nydus_host::text;
-use nydus_snapshotter::config::Config;
+
+use crate::node::Node;
 
 /// Sets a node up for Shoal, checks it, and returns it to overlayfs.
 #[derive(Debug, Parser)]
@@ -57,17 +66,6 @@ struct Cli {
     node: Node,
     #[command(subcommand)]
     command: Command,
-}
-
-/// The flags that say where things are.
-#[derive(Debug, Args)]
-struct Node {
-    /// containerd's socket [default: that of containerd.service, or else of the running containerd]
-    #[arg(long, global = true, value_name = "SOCKET")]
-    containerd: Option<PathBuf>,
-    /// The snapshotter's configuration
-    #[arg(long, global = true, value_name = "FILE", default_value = "/etc/nydus/config.toml")]
-    config: PathBuf,
 }
 
 #[derive(Debug, Subcommand)]
@@ -106,29 +104,6 @@ enum Command {
     /// What the pods of the Helm chart run
     #[command(hide = true, subcommand)]
     Pod(pod::Command),
-}
-
-impl Node {
-    /// Loads the snapshotter's configuration, with the flags of its unit.
-    fn snapshotter(&self) -> Result<Config> {
-        let path = self.config.display();
-        ensure!(
-            self.config.exists(),
-            "{path} does not exist: install Shoal's package or tarball first"
-        );
-        let unit = service::Service::of_unit(install::SNAPSHOTTER_UNIT)?;
-        let unit = unit.filter(|unit| unit.path_flag(&["config"]).as_ref() == Some(&self.config));
-        let flag = |name| unit.as_ref().and_then(|unit| unit.path_flag(&[name]));
-        let cli = nydus_snapshotter::cli::Cli {
-            config: Some(self.config.clone()),
-            root: flag("root"),
-            address: flag("address"),
-            nydusd: flag("nydusd"),
-            nydusd_config: flag("nydusd-config"),
-            ..Default::default()
-        };
-        Ok(Config::load(&cli).with_context(|| format!("loading {path}"))?.0)
-    }
 }
 
 #[expect(clippy::print_stderr, reason = "the error goes to the terminal")]

@@ -24,7 +24,6 @@ use anyhow::{Result, bail};
 use clap::Subcommand;
 use tokio::signal::unix::{SignalKind, signal};
 
-pub(crate) use self::package::HEADER;
 use self::settings::{Settings, State};
 
 #[derive(Debug, Subcommand)]

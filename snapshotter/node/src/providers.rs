@@ -7,15 +7,14 @@ use anyhow::Result;
 use nydus_host::text;
 use nydus_snapshotter::auth::providers::Providers;
 
+use crate::containerd::kinds;
 use crate::document::Document;
 use crate::journal::History;
-use crate::service::{Distribution, Service};
+use crate::service::Service;
 
 const ENABLE_KEY: [&str; 3] = ["remote", "auth", "enable_kubelet_credential_providers"];
 const CONFIG_KEY: [&str; 3] = ["remote", "auth", "credential_provider_config"];
 const PROGRAMS_KEY: [&str; 3] = ["remote", "auth", "credential_provider_bin_dir"];
-/// Where k3s, whose kubelet has no command line, looks by default.
-const K3S_DIRECTORY: &str = "/var/lib/rancher/credentialprovider";
 
 /// The paths of kubelet's providers.
 #[derive(Debug)]
@@ -39,7 +38,7 @@ impl ProviderPaths {
     }
 
     pub(crate) fn of(kubelet: Option<&Service>) -> Result<Option<Self>> {
-        let paths = match kubelet.filter(|kubelet| kubelet.distribution() != Some(Distribution::K3s)) {
+        let paths = match kubelet.filter(|kubelet| !kinds::of_unit(kubelet).facts().hides_kubelet) {
             // Any user can name a process kubelet, and providers run as root.
             Some(kubelet) if !kubelet.is_started_by_root()? => None,
             Some(kubelet) => {
@@ -47,8 +46,8 @@ impl ProviderPaths {
                 flag("image-credential-provider-config").zip(flag("image-credential-provider-bin-dir"))
             }
             None => Some((
-                Path::new(K3S_DIRECTORY).join("config.yaml"),
-                Path::new(K3S_DIRECTORY).join("bin"),
+                Path::new(kinds::HIDDEN_PROVIDERS).join("config.yaml"),
+                Path::new(kinds::HIDDEN_PROVIDERS).join("bin"),
             )),
         };
         // The command of a stopped unit may have variables in place of paths.
@@ -83,7 +82,9 @@ pub(crate) fn is_decided(file: &Document) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::journal::{Change, Journal, Reader};
+    use crate::files::Change;
+    use crate::journal::Reader;
+    use crate::records::Journal;
 
     #[test]
     fn flags_are_followed_unless_operator_has_decided() -> Result<()> {

@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use anyhow::{Context, Result};
 use nydus_registry::http::ProxyVariables;
 
-use crate::install::SNAPSHOTTER_UNIT;
+use crate::node::SNAPSHOTTER_UNIT;
 use crate::service::{self, Service};
 
 /// Returns the problem and its fix. They leave out the proxy's URL, which may have a password.

@@ -7,27 +7,16 @@ use std::path::Path;
 
 use anyhow::Result;
 use nydus_snapshotter::hosts::local_pull_causes;
-use serde::{Deserialize, Serialize};
 use toml_edit::Item;
 
 use crate::containerd::Containerd;
 use crate::document::Document;
-use crate::journal::{Journal, Reader};
-use crate::pulls::{config_path, folders};
+use crate::journal::Reader;
+use crate::records::{Journal, PullMode};
 use crate::settings::{self, Dump, NO_ANNOTATIONS, Stage};
+use crate::{config_path, files};
 
 const VERIFIER: &str = "io.containerd.image-verifier.v1.bindir";
-
-/// How CRI pulls.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum PullMode {
-    Transfer,
-    /// The node would pull locally without Shoal too.
-    Local,
-    /// Only Shoal's settings make the pulls local, but the transfer service would miss a `hosts.toml`.
-    LocalForHosts,
-}
 
 impl PullMode {
     /// Returns the mode that the node would have without Shoal, unless a change to it would lose a `hosts.toml`.
@@ -41,7 +30,7 @@ impl PullMode {
             Some(mode) => mode == Self::LocalForHosts,
             None => journal.kept.has_snapshotter || !journal.pulls.config.is_empty(),
         };
-        let reads_lists = is_local(dump) || (was_local && dump.stage() < Stage::Selected);
+        let reads_lists = dump.is_local() || (was_local && dump.stage() < Stage::Selected);
         if reads_lists && config_path::has_hosts_beyond_transfer(containerd, dump, journal.kept.pulls.is_some())? {
             return Ok(Self::LocalForHosts);
         }
@@ -53,10 +42,6 @@ impl PullMode {
         dump.cri_switch(NO_ANNOTATIONS)
             .is_none_or(|are_off| are_off == (self == Self::Transfer))
     }
-}
-
-pub(crate) fn is_local(dump: &Dump) -> bool {
-    !local_pull_causes(dump.0.root()).is_empty()
 }
 
 /// Lists the causes of local pulls that the node would have without Shoal's edits.
@@ -116,7 +101,7 @@ pub(crate) struct Idle {
 
 /// Describes the problem if the node has image verifiers that CRI's pulls bypass: only the transfer service runs them.
 pub(crate) fn idle_verifiers(containerd: &Containerd, dump: &Dump, journal: &Journal) -> Result<Option<Idle>> {
-    let Some(directory) = verifiers(dump)?.filter(|_| is_local(dump)) else {
+    let Some(directory) = verifiers(dump)?.filter(|_| dump.is_local()) else {
         return Ok(None);
     };
     let mut what =
@@ -160,5 +145,5 @@ pub(crate) fn verifiers(Dump(dump): &Dump) -> Result<Option<&str>> {
             .get(&["plugins", VERIFIER, "max_verifiers"])
             .and_then(Item::as_integer)
             == Some(0);
-    Ok((!is_off && !folders::list(Path::new(directory))?.is_empty()).then_some(directory))
+    Ok((!is_off && !files::list(Path::new(directory))?.is_empty()).then_some(directory))
 }

@@ -1,7 +1,6 @@
 //! `mirror`: sends the pulls of the host's engines through the mirror, and undoes that. The chart's installer does the
 //! same for containerd.
 
-pub(crate) mod config_path;
 pub(crate) mod daemon_json;
 pub(crate) mod engines;
 pub(crate) mod folders;
@@ -12,29 +11,26 @@ pub(crate) mod port;
 mod registries_conf;
 mod signatures;
 
-use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::SocketAddr;
 use std::path::Path;
+use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use nydus_control::mirror_config::LISTEN;
+use nydus_control::socket::unshared::has_chart;
 use nydus_snapshotter::docker::CERTS;
-use serde::{Deserialize, Serialize};
 
-use self::config_path::ConfigPath;
 use self::engines::Request;
-use self::folders::Security;
-use crate::Node;
+use crate::config_path::{self, ConfigPath};
 use crate::containerd::Containerd;
-use crate::containerd::edits::Edits;
-use crate::containerd::transaction::{Restart, Transaction};
-use crate::doctor::MirrorConfig;
-use crate::install::NO_CHANGE;
-use crate::journal::{self, Change, Journal, Lock, Reader};
-use crate::pull_mode::PullMode;
+use crate::edits::Edits;
+use crate::files::{Change, NO_CHANGE};
+use crate::journal::{Lock, Reader};
+use crate::node::Node;
+use crate::records::{Journal, PullMode, Selection};
 use crate::settings::{Dump, NO_ANNOTATIONS};
-
-/// The mirror's default `listen`.
-pub(crate) const ADDRESS: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 4001));
+use crate::transaction::{Restart, Transaction};
+use crate::{records, service};
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("selection").required(true))]
@@ -49,7 +45,7 @@ pub(crate) struct Options {
     #[arg(long, group = "selection")]
     off: bool,
     /// The mirror's `listen`
-    #[arg(long, value_name = "IP:PORT", default_value_t = ADDRESS)]
+    #[arg(long, value_name = "IP:PORT", default_value_t = LISTEN)]
     address: SocketAddr,
     /// Print the changes as a diff, and make none
     #[arg(long)]
@@ -73,39 +69,10 @@ pub(crate) fn registry_name(text: &str) -> Result<String, &'static str> {
     }
 }
 
-/// The pulls that go through the mirror. The default is none.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Selection {
-    pub(crate) all: bool,
-    /// Each with the URL that containerd gets for it, if it has no `hosts.toml` yet.
-    pub(crate) named: BTreeMap<String, Option<String>>,
-    pub(crate) mirror: SocketAddr,
-    /// Those that get a `hosts.toml` for Docker. All else is for containerd.
-    #[serde(default)]
-    pub(crate) docker: BTreeMap<String, Security>,
-}
-
-impl Default for Selection {
-    fn default() -> Self {
-        Self {
-            all: false,
-            named: BTreeMap::new(),
-            mirror: ADDRESS,
-            docker: BTreeMap::new(),
-        }
-    }
-}
-
-impl Selection {
-    pub(crate) fn is_empty(&self) -> bool {
-        !self.all && self.named.is_empty()
-    }
-}
-
 /// Runs `shoal-node mirror`, which sends the pulls from the selected registries through the mirror.
 pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let _lock = if options.dry_run { None } else { Some(Lock::take()?) };
-    let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
+    let mut journal = records::open()?;
     let containerd = Containerd::find_if_any(node).await?;
     containerd.iter().try_for_each(Containerd::check_version)?;
     let dump = containerd.as_ref().map(Containerd::dump).transpose()?;
@@ -113,7 +80,8 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let mut request = None;
     let mut taken = None;
     if !options.off {
-        let config = MirrorConfig::checked(&node.config.with_file_name("nydus-p2p.toml"))?;
+        check_mirror_config(&node.mirror_config())?;
+        let config = node.mirror()?;
         let named = (!options.all).then_some(&options.registries[..]);
         request = Some(Request::new(named, options.address, &config));
         taken = port::ensure_not_taken(options.address).err();
@@ -181,9 +149,19 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Fails if the mirror would not start with this file.
+fn check_mirror_config(path: &Path) -> Result<()> {
+    // The chart's file is only an extract, for a mirror in a pod.
+    if let Some(program) = service::program(None, "nydus-p2p").filter(|_| path.exists() && !has_chart()) {
+        let checked = service::output(Command::new(program).arg("--check-config").arg("--config").arg(path));
+        checked.context("the mirror would not start with its configuration")?;
+    }
+    Ok(())
+}
+
 /// Whether an engine has been sent to the mirror.
 pub(crate) fn is_any_routed() -> Result<bool> {
-    Ok(Journal::open(Path::new(journal::DIRECTORY))?.kept.pulls.is_some() || engines::is_any_routed()?)
+    Ok(records::open()?.kept.pulls.is_some() || engines::is_any_routed()?)
 }
 
 /// The changes that bring a node to a [`Selection`], from any earlier one.

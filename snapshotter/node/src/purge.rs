@@ -14,8 +14,9 @@ use nix::unistd::Pid;
 use nydus_host::mounts::{self, Mount};
 use nydus_snapshotter::log_link;
 
+use crate::files::remove_if_empty;
 use crate::service::{self, systemctl};
-use crate::{docker, journal, retire};
+use crate::{docker, files, retirement};
 
 const UNITS: [&str; 4] = [
     "nydus-snapshotter.socket",
@@ -158,14 +159,14 @@ pub(crate) fn delete(extra: &[PathBuf], journal: Option<PathBuf>) -> Result<()> 
     log_link::remove(Path::new(log_link::DIRECTORY)).with_context(|| format!("deleting {}", log_link::DIRECTORY))?;
     if Path::new(DEBIAN).exists() {
         service::output(Command::new("dpkg").args(["--purge", "shoal"]))?;
-        return retire::unschedule();
+        return retirement::unschedule();
     }
     on_units(&["disable", "--no-reload", "--now"])?;
     // Once its file is gone, it no longer stops by itself.
     systemctl(&["stop", "nydus.slice"])?;
-    let Some(manifest) = journal::read(Path::new(MANIFEST))? else {
+    let Some(manifest) = files::read(Path::new(MANIFEST))? else {
         say!("the programs came from no package, and stay");
-        return retire::unschedule();
+        return retirement::unschedule();
     };
 
     // The manifest lists the tarball's files. This program and its unit go last, so that a killed run can be repeated.
@@ -181,16 +182,9 @@ pub(crate) fn delete(extra: &[PathBuf], journal: Option<PathBuf>) -> Result<()> 
     ["share/shoal", "share/doc/shoal"]
         .iter()
         .try_for_each(|directory| remove_tree(&prefix.join(directory)))?;
-    retire::unschedule()?;
+    retirement::unschedule()?;
     remove_file(&prefix.join(PROGRAM))?;
     remove_tree(&prefix.join("lib/shoal"))
-}
-
-pub(crate) fn remove_if_empty(directory: &Path) -> Result<()> {
-    match fs::remove_dir(directory) {
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::DirectoryNotEmpty) => Ok(()),
-        other => other.with_context(|| format!("deleting {}", directory.display())),
-    }
 }
 
 fn remove_file(path: &Path) -> Result<()> {

@@ -5,25 +5,22 @@
 
 mod fallback;
 
-use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use nydus_host::text;
 
 use crate::client::Client;
 use crate::containerd::drop_ins::{self, DropIns};
-use crate::containerd::edits::Edits;
-use crate::containerd::layout::ConfigLayout;
-use crate::containerd::{Containerd, template};
-use crate::journal::{self, Journal, Lock, Reader};
+use crate::containerd::{Containerd, kinds};
+use crate::edits::Edits;
+use crate::journal::{Lock, Reader};
 use crate::kubelet::{self, Kubelet};
-use crate::pull_mode::PullMode;
-use crate::pulls::{self, Plan, config_path, engines};
+use crate::node::Node;
+use crate::pulls::{self, Plan, engines};
+use crate::records::{Journal, PullMode, open};
 use crate::service::Service;
 use crate::settings::{self, Dump, NO_ANNOTATIONS, Stage};
-use crate::{Node, retire, service};
+use crate::{config_path, retirement, service};
 
 /// For another run, and for the image service. The unit's start has a timeout too.
 const MAX_WAIT: Duration = Duration::from_secs(10);
@@ -50,10 +47,6 @@ pub(crate) async fn run(node: &Node, target: Target) -> Result<()> {
     }
 }
 
-fn open() -> Result<Journal> {
-    Journal::open(Path::new(journal::DIRECTORY))
-}
-
 fn node(journal: &Journal) -> Node {
     Node {
         containerd: None,
@@ -62,7 +55,7 @@ fn node(journal: &Journal) -> Node {
 }
 
 fn is_leaving(journal: &Journal) -> bool {
-    journal.kept.is_deselected || retire::is_under_way()
+    journal.kept.is_deselected || retirement::is_under_way()
 }
 
 /// Runs `steps` under the lock while the service `reader` starts, if Shoal has settings to keep in its files.
@@ -106,13 +99,18 @@ async fn containerd(journal: &mut Journal) -> Result<()> {
         journal.kept.containerd = Some(service.clone());
     }
     let checked = fallback::check(journal, &service).await;
-    let (layout, config) = ConfigLayout::find(&service)?;
-    let edited = match layout {
-        ConfigLayout::K0s => before_k0s(journal, &service, &config),
-        ConfigLayout::Rancher => before_rancher(journal, service),
-        ConfigLayout::Plain | ConfigLayout::MicroK8s => before_containerd(journal, service).await,
+    checked.and(renew(journal, service).await)
+}
+
+/// Makes the changes that are due before containerd's unit starts.
+async fn renew(journal: &mut Journal, service: Service) -> Result<()> {
+    let (kind, config) = kinds::of_config(&service)?;
+    let Some(changes) = kind.renewals(&service, &config, journal)? else {
+        return before_containerd(journal, service).await;
     };
-    checked.and(edited)
+    let for_pulls = changes.iter().filter(|change| change.path.ends_with(drop_ins::PULLS));
+    journal.pulls.config.extend(for_pulls.cloned());
+    journal.apply(Reader::Containerd, &changes)
 }
 
 /// Whether the selection has gone with its file or section. One key that names another snapshotter was changed on
@@ -213,38 +211,6 @@ async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()
     hosts(&containerd, journal).await
 }
 
-/// An upgraded k0s has not unpacked its containerd yet, but tells its version.
-fn before_k0s(journal: &mut Journal, containerd: &Service, config: &Path) -> Result<()> {
-    let Some(k0s) = containerd.unit.as_deref().map(Service::of_unit).transpose()?.flatten() else {
-        return Ok(());
-    };
-    let parts: serde_json::Value =
-        text::from_json(service::output(Command::new(k0s.program).args(["version", "--json"]))?)?;
-    let (major, _) = parts["containerd"]
-        .as_str()
-        .and_then(service::version)
-        .context("k0s names no version of containerd")?;
-    let changes = drop_ins::for_k0s(config, major)?;
-    journal.pulls.config.extend(
-        changes
-            .iter()
-            .filter(|change| change.path.ends_with(drop_ins::PULLS))
-            .cloned(),
-    );
-    journal.apply(Reader::Containerd, &changes)
-}
-
-fn before_rancher(journal: &mut Journal, service: Service) -> Result<()> {
-    let edited = journal.with_edited(Reader::Containerd, Vec::new());
-    if journal.kept.has_snapshotter && edited.iter().any(|path| template::is_template(path)) {
-        journal.apply(
-            Reader::Containerd,
-            &template::renewals(&Containerd::of(service, None)?)?,
-        )?;
-    }
-    Ok(())
-}
-
 async fn generated(journal: &mut Journal) -> Result<()> {
     let Some(service) = Service::of_distribution("containerd")? else {
         return Ok(());
@@ -312,7 +278,7 @@ async fn kubelet(journal: &mut Journal) -> Result<()> {
     }
     let socket = node(journal).snapshotter()?.address;
     let changes = kubelet.additions(&socket)?.unwrap_or_default();
-    if changes.is_empty() || retire::is_under_way() {
+    if changes.is_empty() || retirement::is_under_way() {
         return Ok(());
     }
 

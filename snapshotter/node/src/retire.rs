@@ -12,20 +12,22 @@ use nydus_snapshotter::config::Config;
 use tonic::Code;
 
 use crate::client::{self, CRI_NAMESPACE, Client};
-use crate::containerd::edits::Edits;
-use crate::containerd::transaction::{Restart, Transaction};
-use crate::containerd::{Containerd, template};
+use crate::containerd::{Containerd, kinds};
+use crate::edits::Edits;
+use crate::files::Change;
 use crate::images::{self, SNAPSHOT_REF};
-use crate::journal::{self, Change, Journal, Lock, Retirement};
+use crate::journal::{self, Lock};
 use crate::kubelet::{self, Kubelet};
-use crate::pulls::{Plan, Selection, engines};
+use crate::node::Node;
+use crate::pulls::{Plan, engines};
+use crate::records::{Journal, Retirement, Selection};
+use crate::retirement::{UNIT, UNIT_FILE, cancel, is_under_way};
 use crate::service::{self, systemctl};
 use crate::settings::{Dump, NYDUS, OVERLAYFS, Stage};
 use crate::sources::{self, Addresses};
-use crate::{Node, docker, purge, reload};
+use crate::transaction::{Restart, Transaction};
+use crate::{docker, files, purge, records, reload};
 
-const UNIT: &str = "shoal-retire.service";
-const UNIT_FILE: &str = "/etc/systemd/system/shoal-retire.service";
 const POLL: Duration = Duration::from_secs(2);
 /// How long kubelet gets to finish with containers that have just ended, before they lose their snapshots.
 const GRACE: Duration = Duration::from_secs(10);
@@ -81,7 +83,7 @@ async fn begin(node: &Node, options: &Options) -> Result<()> {
         reload::ensure_possible()?;
     }
 
-    let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
+    let mut journal = records::open()?;
     journal.retirement = Retirement {
         no_containerd: options.no_containerd,
         remove: options.remove.clone(),
@@ -119,10 +121,6 @@ fn check_preconditions(options: &Options) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn is_under_way() -> bool {
-    Path::new(UNIT_FILE).exists()
-}
-
 fn schedule(node: &Node) -> Result<()> {
     let mut words = vec![
         std::env::current_exe().context("finding this program")?,
@@ -142,30 +140,10 @@ fn schedule(node: &Node) -> Result<()> {
          [Service]\nExecStart={}\nRestart=on-failure\nRestartSec=30\n\n[Install]\nWantedBy=multi-user.target\n",
         words.join(" ")
     );
-    journal::replace(Path::new(UNIT_FILE), Some(&unit), 0o644)?;
+    files::replace(Path::new(UNIT_FILE), Some(&unit), 0o644)?;
     systemctl(&["enable", "--no-reload", UNIT])?;
     reload::if_changed(UNIT)?;
     systemctl(&["restart", "--no-block", UNIT]).map(drop)
-}
-
-/// Ends a retirement. The caller holds the lock, so the unit is between two steps.
-pub(crate) fn cancel() -> Result<()> {
-    if is_under_way() {
-        systemctl(&["stop", UNIT])?;
-        unschedule()?;
-        say!("cancelled the removal of Shoal");
-    }
-    Ok(())
-}
-
-/// Deletes the unit. Its process, which may be this one, ends when it sees that.
-pub(crate) fn unschedule() -> Result<()> {
-    if is_under_way() {
-        systemctl(&["disable", "--no-reload", UNIT])?;
-        journal::replace(Path::new(UNIT_FILE), None, 0)?;
-        reload::if_harmless()?;
-    }
-    Ok(())
 }
 
 /// Runs the first phase, after which new pods do not use the snapshotter.
@@ -239,7 +217,7 @@ async fn step_back(
         return Ok(is_due.then(|| format!("the operator:\n{}{step}", edits.diff())));
     }
     // containerd does not call a plugin that has no snapshots, so it may keep that until its next start.
-    let changes_template = edits.changes.iter().any(|change| template::is_template(&change.path));
+    let changes_template = edits.changes.iter().any(|change| kinds::is_template(&change.path));
     if stage == Stage::Absent && !changes_template && !containerd.dump_needs_restart()? {
         edits.needs_restart = false;
     }
@@ -327,7 +305,7 @@ async fn finish(node: &Node) -> Result<()> {
             );
             return Ok(());
         }
-        let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
+        let mut journal = records::open()?;
         if node.config.exists() {
             // The first round repeats the first phase, which may have been killed.
             let (containerd, snapshotter) = match found.take() {

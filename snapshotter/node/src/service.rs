@@ -16,24 +16,8 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 const POLL: Duration = Duration::from_millis(200);
 /// A kubelet of a cluster has one of these.
 const KUBELET_FLAGS: &[&str] = &["kubeconfig", "config", "config-dir", "container-runtime-endpoint"];
-
-/// A Kubernetes distribution whose one unit writes the files of containerd and kubelet, and then runs both.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Distribution {
-    K3s,
-    Rke2,
-    K0s,
-}
-
-impl Distribution {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::K3s => "k3s",
-            Self::Rke2 => "rke2",
-            Self::K0s => "k0s",
-        }
-    }
-}
+/// How the units begin that write the files of containerd and kubelet, and then run both.
+const DISTRIBUTIONS: [&str; 3] = ["k3s", "rke2", "k0s"];
 
 /// A program that runs, or that a unit would start.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -178,11 +162,9 @@ impl Service {
         processes::is_started_by_root(pid).with_context(|| format!("inspecting process {pid}"))
     }
 
-    pub(crate) fn distribution(&self) -> Option<Distribution> {
+    pub(crate) fn distribution(&self) -> Option<&'static str> {
         let unit = self.unit.as_deref()?;
-        [Distribution::K3s, Distribution::Rke2, Distribution::K0s]
-            .into_iter()
-            .find(|one| unit.starts_with(one.name()))
+        DISTRIBUTIONS.into_iter().find(|name| unit.starts_with(name))
     }
 
     /// Returns the unit that restarts it: its own or its distribution's, but not that of a shell from which it was
@@ -205,6 +187,16 @@ pub(crate) fn arguments(pid: i32) -> std::io::Result<Vec<String>> {
         .skip(1)
         .map(str::to_owned)
         .collect())
+}
+
+/// Looks where the snapshotter does, which is installed beside this program.
+pub(crate) fn program(configured: Option<&Path>, name: &str) -> Option<PathBuf> {
+    let own = std::env::current_exe().ok();
+    processes::find_program(
+        configured.unwrap_or(Path::new(name)),
+        own.as_deref(),
+        std::env::var_os("PATH").as_deref(),
+    )
 }
 
 pub(crate) fn is_installed(program: &str) -> bool {

@@ -7,10 +7,11 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use nydus_snapshotter::hosts::local_pull_causes;
 use toml_edit::{Array, ArrayOfTables, Item, Table, TableLike, Value};
 
 use crate::document::Document;
-use crate::pull_mode::{self, PullMode};
+use crate::records::PullMode;
 
 /// The snapshotter's name in containerd.
 pub(crate) const NYDUS: &str = "nydus";
@@ -37,6 +38,26 @@ fn cri_keys() -> [(&'static str, Value); 3] {
         (NO_ANNOTATIONS, false.into()),
         ("discard_unpacked_layers", false.into()),
     ]
+}
+
+pub(crate) type Key = &'static [&'static str];
+
+/// CRI's `config_path` in files of version 1, of version 2, and of later ones.
+pub(crate) const CRI_HOSTS: [Key; 3] = [
+    &["plugins", "cri", "registry", "config_path"],
+    &["plugins", "io.containerd.grpc.v1.cri", "registry", "config_path"],
+    &["plugins", "io.containerd.cri.v1.images", "registry", "config_path"],
+];
+pub(crate) const TRANSFER_HOSTS: Key = &["plugins", "io.containerd.transfer.v1.local", "config_path"];
+
+pub(crate) const LOCAL_PULL: Key = &["plugins", "io.containerd.cri.v1.images", "use_local_image_pull"];
+
+/// Whether sharing may set this key.
+pub(crate) fn is_sharing_key(key: &[String]) -> bool {
+    CRI_HOSTS
+        .into_iter()
+        .chain([TRANSFER_HOSTS, LOCAL_PULL])
+        .any(|own| own == key)
 }
 
 /// Whether `add` may set this key.
@@ -304,6 +325,11 @@ pub(crate) fn remove(file: &mut Document, original: &Document, stage: Stage) -> 
 pub(crate) struct Dump(pub(crate) Document);
 
 impl Dump {
+    /// Whether CRI pulls by itself, and not through the transfer service.
+    pub(crate) fn is_local(&self) -> bool {
+        !local_pull_causes(self.0.root()).is_empty()
+    }
+
     /// Returns CRI's section; `None` if containerd 1.x has CRI disabled.
     fn cri(&self) -> Option<&'static [&'static str]> {
         CRI.into_iter().rev().find(|section| self.0.get(section).is_some())
@@ -349,7 +375,7 @@ impl Dump {
             // Only pulls without the transfer service need CRI's snapshot annotations.
             let keys = cri_keys()
                 .into_iter()
-                .filter(|(key, _)| *key != NO_ANNOTATIONS || pull_mode::is_local(self));
+                .filter(|(key, _)| *key != NO_ANNOTATIONS || self.is_local());
             wanted.extend(keys.map(|(key, value)| (below(section, key), value)));
 
             // This is the section of containerd 2.x, whose transfer service needs settings of its own.

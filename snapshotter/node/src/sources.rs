@@ -7,19 +7,19 @@
 
 mod files;
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use nydus_control::mirror_config::{MirrorConfig, Source};
 use nydus_control::socket::unshared::has_chart;
-use nydus_host::text;
 use serde::Deserialize;
 
 use self::files::Plan;
-use crate::install::NO_CHANGE;
-use crate::journal::{self, Change};
-use crate::pulls::{self, port};
-use crate::{Node, http, purge};
+use crate::files::{Change, NO_CHANGE, remove_if_empty, replace};
+use crate::http;
+use crate::node::Node;
+use crate::pulls::port;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -45,47 +45,22 @@ pub(crate) struct Addresses {
     hub: Option<String>,
 }
 
-/// What this command needs of the mirror's configuration.
-#[derive(Debug, Deserialize)]
-struct MirrorSources {
-    listen: Option<SocketAddr>,
-    #[serde(default)]
-    source: Vec<Source>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Source {
-    name: String,
-    kind: String,
-}
-
-impl MirrorSources {
-    /// Returns where programs of this node reach the mirror.
-    fn address(&self) -> SocketAddr {
-        let mut address = self.listen.unwrap_or(pulls::ADDRESS);
-        if address.ip() == Ipv4Addr::UNSPECIFIED {
-            address.set_ip(Ipv4Addr::LOCALHOST.into());
-        } else if address.ip() == Ipv6Addr::UNSPECIFIED {
-            address.set_ip(Ipv6Addr::LOCALHOST.into());
-        }
-        address
-    }
-
+impl Addresses {
     /// Takes the first source of each kind. With a second index, pip would take a package from whichever has the
     /// higher version.
-    fn addresses(&self) -> Result<Addresses> {
+    fn of(config: &MirrorConfig) -> Result<Self> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-        for Source { name, .. } in &self.source {
+        for Source { name, .. } in &config.source {
             // A name becomes part of a script that every login runs.
             ensure!(
                 name.bytes().all(is_plain),
                 "the source name {name:?} is invalid: run `nydus-p2p --check-config`"
             );
         }
-        let mirror = self.address();
-        let first = |kind: &str| self.source.iter().find(|source| source.kind == kind);
+        let mirror = config.address();
+        let first = |kind: &str| config.source.iter().find(|source| source.kind == kind);
         let index = first("pypi").map(|source| format!("http://{mirror}/pypi/{}/simple/", source.name));
-        Ok(Addresses {
+        Ok(Self {
             uv: index.clone(),
             index,
             hub: first("huggingface").map(|source| format!("http://{mirror}/hf/{}", source.name)),
@@ -103,7 +78,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     let mut addresses = if options.off {
         Addresses::default()
     } else {
-        configured(&node.config.with_file_name("nydus-p2p.toml")).await?
+        configured(&node.mirror_config()).await?
     };
     let is_uv_left_out = addresses.uv.take_if(|_| !options.uv).is_some();
     if options.dry_run {
@@ -127,9 +102,9 @@ async fn configured(path: &Path) -> Result<Addresses> {
         "the chart manages this node: set its value `clients.nodes`"
     );
     let name = path.display();
-    let file = journal::read(path)?.with_context(|| format!("{name} does not exist: install Shoal's package first"))?;
-    let mirror: MirrorSources = text::from_toml(&file).with_context(|| format!("{name} is invalid"))?;
-    let addresses = mirror.addresses()?;
+    let mirror =
+        MirrorConfig::load(path)?.with_context(|| format!("{name} does not exist: install Shoal's package first"))?;
+    let addresses = Addresses::of(&mirror)?;
     ensure!(
         addresses.index.is_some() || addresses.hub.is_some(),
         "{name} has no [[source]] of the kind pypi or huggingface: add one and restart nydus-p2p, or pass --off"
@@ -192,12 +167,12 @@ pub(crate) fn set(addresses: &Addresses) -> Result<()> {
 
 fn apply(changes: &[Change]) -> Result<()> {
     for Change { path, after, .. } in changes {
-        journal::replace(path, after.as_deref(), 0o644)?;
+        replace(path, after.as_deref(), 0o644)?;
         say!("changed {}", path.display());
 
         let is_removable = |directory: &&Path| after.is_none() && files::is_client_directory(directory);
         for directory in path.ancestors().skip(1).take_while(is_removable) {
-            purge::remove_if_empty(directory)?;
+            remove_if_empty(directory)?;
         }
     }
     Ok(())

@@ -6,11 +6,11 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use nydus_host::text;
 
-use crate::Node;
 use crate::document::Document;
-use crate::journal::{self, Change};
-use crate::pod::HEADER as CHART_HEADER;
+use crate::files::{CHART_HEADER, Change};
+use crate::node::Node;
 use crate::pulls::engines;
+use crate::{files, journal};
 
 /// Lies beside the configuration once that has nothing left to reset.
 const STAMP: &str = ".defaults-reset";
@@ -83,7 +83,7 @@ fn reset_defaults(directory: &Path, had_shoal: bool) -> Result<()> {
     for switch in [ESTARGZ, STALE_TAGS].into_iter().filter(|_| had_shoal) {
         let path = directory.join(switch.file);
         // The chart writes its files from its values.
-        let Some(before) = journal::read(&path)?.filter(|text| !text.starts_with(CHART_HEADER)) else {
+        let Some(before) = files::read(&path)?.filter(|text| !text.starts_with(CHART_HEADER)) else {
             continue;
         };
         let mut file = Document::parse(&before).with_context(|| format!("{} is invalid", path.display()))?;
@@ -101,7 +101,7 @@ fn reset_defaults(directory: &Path, had_shoal: bool) -> Result<()> {
                     change.path.display()
                 )
             };
-            journal::replace(&change.path, change.after.as_deref(), 0o644).with_context(advice)?;
+            files::replace(&change.path, change.after.as_deref(), 0o644).with_context(advice)?;
             switch.announce("set it to true again, which later upgrades keep");
         } else {
             // The file lacks the key, or dpkg has replaced it.
@@ -114,7 +114,7 @@ fn reset_defaults(directory: &Path, had_shoal: bool) -> Result<()> {
         }
     }
     let text = "Upgrades of Shoal reset no key of these files while this one exists.\n";
-    journal::replace(&stamp, Some(text), 0o644)
+    files::replace(&stamp, Some(text), 0o644)
 }
 
 #[cfg(test)]

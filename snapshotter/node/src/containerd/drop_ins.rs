@@ -1,4 +1,4 @@
-//! Settings for a containerd whose main file is generated at each start, as on k3s, RKE2 and k0s.
+//! Settings for a containerd whose main file is generated at each start.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -7,26 +7,26 @@ use anyhow::{Context, Result, ensure};
 use nydus_host::text;
 use toml::{Table, Value};
 
-use super::{ConfigLayout, Containerd, imports, template};
-use crate::journal::{self, Change};
-use crate::pulls::config_path;
+use super::{Containerd, version_of};
+use crate::document::Document;
+use crate::files;
+use crate::files::Change;
 use crate::settings::{self, Dump, Stage};
 
 /// The snapshotter's settings. A later file wins.
-pub(super) const SNAPSHOTTER: &str = "zz-shoal.toml";
+pub(crate) const SNAPSHOTTER: &str = "zz-shoal.toml";
 /// Those for pulls through the mirror, which may outlast the snapshotter.
 pub(crate) const PULLS: &str = "zz-shoal-pulls.toml";
 const HEADER: &str = "# Written by shoal-node, which also removes it.\n";
-const K0S_DIRECTORY: &str = "containerd.d";
 
 /// The values of a file, each by its whole key.
-type Values = BTreeMap<Vec<String>, Value>;
+pub(super) type Values = BTreeMap<Vec<String>, Value>;
 
 /// How a drop-in's section of a plugin is combined with the generated one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Merge {
+pub(super) enum Merge {
     ByContainerd,
-    /// k0s does it for containerd 1.x when it starts.
+    /// It does so for containerd 1.x when it starts.
     ByDistribution,
     /// containerd 1.x takes only the last.
     Never,
@@ -39,69 +39,33 @@ pub(crate) struct DropIns {
     merge: Merge,
     /// Of the main file. containerd 2.1 migrates all files by the version of the last.
     version: i64,
-    /// The template of k3s or RKE2, if only our line in it makes them import the directory.
-    template: Option<PathBuf>,
+    /// Set if only a line of ours makes the main file import the directory, with the change that adds it if it is
+    /// missing.
+    pub(super) import: Option<Option<Change>>,
     /// The main file imports the directory, and has no copy of our settings.
-    acts_at_once: bool,
+    pub(super) acts_at_once: bool,
 }
 
 impl DropIns {
-    /// Finds the directory for drop-ins on k0s, k3s and RKE2, which generate containerd's main file at each start.
-    /// Returns `None` if the main file is the operator's, imports only single files, or has the snapshotter from a
-    /// template that we cannot edit.
+    /// Returns `None` if Shoal's settings go into the main file, or only the operator can add them.
     pub(crate) fn of(containerd: &Containerd) -> Result<Option<Self>> {
-        let (_, main) = containerd.load(&containerd.config)?;
-        let version = main
-            .get(&["version"])
-            .and_then(|version| version.as_integer())
-            .unwrap_or(1);
+        containerd.kind.drop_ins(containerd)
+    }
 
-        // containerd 1.x replaces a plugin's section with an imported one, while later versions merge the two.
-        let merge = |on_1_x| {
-            if containerd.version.0 == 1 {
+    /// containerd 1.x replaces a plugin's section with an imported one, unless `on_1_x` says otherwise. Later versions
+    /// merge the two.
+    pub(super) fn new(containerd: &Containerd, main: &Document, directory: PathBuf, on_1_x: Merge) -> Self {
+        Self {
+            directory,
+            merge: if containerd.version.0 == 1 {
                 on_1_x
             } else {
                 Merge::ByContainerd
-            }
-        };
-        if containerd.layout == ConfigLayout::K0s {
-            let directory = containerd.config.with_file_name(K0S_DIRECTORY);
-            return Ok(Some(Self {
-                directory,
-                merge: merge(Merge::ByDistribution),
-                version,
-                template: None,
-                acts_at_once: true,
-            }));
+            },
+            version: version_of(main).unwrap_or(1),
+            import: None,
+            acts_at_once: true,
         }
-
-        let has_snapshotter = main.get(settings::PLUGIN).is_some();
-        let is_by_hand = || anyhow::Ok(has_snapshotter && !template::is_editable(&template::path(containerd))?);
-        if containerd.layout != ConfigLayout::Rancher || is_by_hand()? {
-            return Ok(None);
-        }
-
-        // A release that imports nothing needs a line in its template that imports the directory.
-        let template = main.get(&["imports"]).is_none().then(|| template::path(containerd));
-        let pattern = imports(&main)
-            .into_iter()
-            .rfind(|pattern| pattern.ends_with("*.toml") || pattern.ends_with(SNAPSHOTTER));
-        let imported = pattern
-            .as_deref()
-            .and_then(Path::parent)
-            .map(|path| containerd.config.with_file_name(path));
-        let directory = template.as_deref().map(template::directory).or(imported.clone());
-
-        // A drop-in takes effect without a regenerated main file only if that imports it and has no copy of our
-        // settings.
-        let acts_at_once = directory == imported && !has_snapshotter;
-        Ok(directory.map(|directory| Self {
-            directory,
-            merge: merge(Merge::Never),
-            version,
-            template,
-            acts_at_once,
-        }))
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -113,7 +77,7 @@ impl DropIns {
     }
 
     /// Whether `containerd config dump` shows a change only after the distribution's restart.
-    pub(super) fn need_restart(&self) -> bool {
+    pub(crate) fn need_restart(&self) -> bool {
         self.merge == Merge::ByDistribution || !self.acts_at_once
     }
 
@@ -124,12 +88,12 @@ impl DropIns {
         }
         // The import and the copy of CRI's section go with the snapshotter.
         ensure!(
-            name == SNAPSHOTTER || (self.template.is_none() && self.merge != Merge::Never),
+            name == SNAPSHOTTER || (self.import.is_none() && self.merge != Merge::Never),
             "the generated file lacks CRI's config_path: set it in the template beside {}",
             self.directory.display()
         );
         let path = self.path(name);
-        let before = journal::read(&path)?;
+        let before = files::read(&path)?;
         let mut own = values(before.as_deref())?;
         own.insert(vec!["version".to_owned()], self.version.into());
         for edit in edits {
@@ -143,7 +107,7 @@ impl DropIns {
                 own.extend(new.clone().into_iter().filter(|(key, _)| key.starts_with(needed)));
             }
         }
-        let import = self.template.as_deref().map(template::addition).transpose()?.flatten();
+        let import = self.import.clone().flatten();
         Ok(Change::new(&path, before, Some(print(own)?))
             .into_iter()
             .chain(import)
@@ -153,7 +117,7 @@ impl DropIns {
     /// Returns the change after which the snapshotter's drop-in hides nothing that the other files say now.
     pub(crate) fn renewal(&self, containerd: &Containerd) -> Result<Option<Change>> {
         let path = self.path(SNAPSHOTTER);
-        let Some(before) = journal::read(&path)? else {
+        let Some(before) = files::read(&path)? else {
             return Ok(None);
         };
         let mut own = values(Some(&before))?;
@@ -161,7 +125,7 @@ impl DropIns {
         let mut hidden = Values::new();
         if self.merge == Merge::Never {
             for earlier in containerd.files()?.iter().take_while(|file| **file != path) {
-                let found = values(journal::read(earlier)?.as_deref())?;
+                let found = values(files::read(earlier)?.as_deref())?;
                 hidden.retain(|key, _| !has_section_of(&found, key));
                 hidden.extend(found.into_iter().filter(|(key, _)| has_section_of(&own, key)));
             }
@@ -176,7 +140,7 @@ impl DropIns {
     /// Returns the change of the snapshotter's drop-in that leads back to `stage`.
     pub(super) fn removal(&self, stage: Stage) -> Result<Option<Change>> {
         let path = self.path(SNAPSHOTTER);
-        let Some(before) = journal::read(&path)? else {
+        let Some(before) = files::read(&path)? else {
             return Ok(None);
         };
         let mut own = values(Some(&before))?;
@@ -191,45 +155,14 @@ fn has_section_of(file: &Values, key: &[String]) -> bool {
     key[0] == "plugins" && file.keys().any(|other| other.get(..2) == key.get(..2))
 }
 
-/// Returns the changes that rewrite our drop-ins for a k0s with containerd `major`.x. It does not start with those for
-/// another.
-pub(crate) fn for_k0s(config: &Path, major: u32) -> Result<Vec<Change>> {
-    let version = Value::from(if major == 1 { 2 } else { 3 });
-    let mut changes = Vec::new();
-    for path in [PULLS, SNAPSHOTTER].map(|name| config.with_file_name(K0S_DIRECTORY).join(name)) {
-        let Some(before) = journal::read(&path)? else { continue };
-        let mut own = values(Some(&before))?;
-        if own.insert(vec!["version".to_owned()], version.clone()).as_ref() != Some(&version) {
-            let moved = own.into_iter().map(|(key, value)| (key_for(major, &key), value));
-            changes.extend(Change::new(&path, Some(before), Some(print(moved.collect())?)));
-        }
-    }
-    Ok(changes)
-}
-
-/// Returns where containerd `major`.x has one of the settings that we write.
-fn key_for(major: u32, key: &[String]) -> Vec<String> {
-    const OLD: &str = "io.containerd.grpc.v1.cri";
-    const NEW: &str = "io.containerd.cri.v1.images";
-    let key: Vec<&str> = key.iter().map(String::as_str).collect();
-    let moved = match (major, &key[..]) {
-        (1, ["plugins", NEW, name]) => vec!["plugins", OLD, "containerd", name],
-        (1, ["plugins", NEW, "registry", name]) => vec!["plugins", OLD, "registry", name],
-        (2.., ["plugins", OLD, "containerd", name]) => vec!["plugins", NEW, name],
-        (2.., ["plugins", OLD, "registry", name]) => vec!["plugins", NEW, "registry", name],
-        _ => key,
-    };
-    moved.into_iter().map(str::to_owned).collect()
-}
-
 /// Fails if two dumps differ in anything but Shoal's settings. Names no value, because some are passwords.
-pub(super) fn check_other_settings(before: &Dump, after: &Dump) -> Result<()> {
+pub(crate) fn check_other_settings(before: &Dump, after: &Dump) -> Result<()> {
     let old = values(Some(&before.0.text()))?;
     let new = values(Some(&after.0.text()))?;
     let is_changed = |(key, value): &(&Vec<String>, &Value)| {
         let is_ours = key[0] == "imports" || settings::is_own_key(key);
         // Sharing never empties one of its keys, but a replaced section would.
-        let is_for_sharing = config_path::is_own_key(key) && new.get(*key).is_some_and(|new| new.as_str() != Some(""));
+        let is_for_sharing = settings::is_sharing_key(key) && new.get(*key).is_some_and(|new| new.as_str() != Some(""));
         !value.is_table() && new.get(*key) != Some(value) && !is_ours && !is_for_sharing
     };
     let changed: Vec<String> = old.iter().filter(is_changed).map(|(key, _)| key.join(".")).collect();
@@ -244,14 +177,14 @@ pub(super) fn check_other_settings(before: &Dump, after: &Dump) -> Result<()> {
 /// Whether a file sets anything but its version, its imports and Shoal's keys.
 pub(super) fn has_other_settings(file: &str) -> Result<bool> {
     let is_known = |key: &[String]| {
-        key == ["version"] || key == ["imports"] || settings::is_own_key(key) || config_path::is_own_key(key)
+        key == ["version"] || key == ["imports"] || settings::is_own_key(key) || settings::is_sharing_key(key)
     };
     Ok(values(Some(file))?
         .iter()
         .any(|(key, value)| !value.is_table() && !is_known(key)))
 }
 
-fn values(file: Option<&str>) -> Result<Values> {
+pub(super) fn values(file: Option<&str>) -> Result<Values> {
     let mut found = Values::new();
     let mut tables = vec![(Vec::new(), text::from_toml::<Table>(file.unwrap_or_default())?)];
     while let Some((prefix, table)) = tables.pop() {
@@ -266,7 +199,7 @@ fn values(file: Option<&str>) -> Result<Values> {
     Ok(found)
 }
 
-fn print(values: Values) -> Result<String> {
+pub(super) fn print(values: Values) -> Result<String> {
     let mut file = Table::new();
     for (key, value) in values {
         let (name, parents) = key.split_last().context("a value has a key")?;

@@ -48,7 +48,8 @@ pub(super) async fn check(
             .check(engine.info().await, "read `journalctl -u docker`")
             .flatten();
         pulls = docker(found, &engine, info.as_ref(), settings);
-        let has_mirror = |info: &Info| mirror.is_some_and(|mirror| info.has_mirror(&mirror.url()));
+        let has_mirror =
+            |info: &Info| mirror.is_some_and(|mirror| info.has_mirror(&format!("http://{}", mirror.listen)));
         match &request {
             None if info.as_ref().is_some_and(has_mirror) => own_entry(found),
             _ => sharing(found, outcome, request.as_ref()),

@@ -18,10 +18,11 @@ use nydus_snapshotter::snapshots::estargz::{IndexError, Indexer};
 use nydus_snapshotter::snapshots::plain::NotLazy;
 use nydusd::config::Template;
 
-use super::{Findings, services, setting};
-use crate::Node;
+use super::{Findings, setting};
 use crate::containerd::Containerd;
 use crate::images::SNAPSHOT_REF;
+use crate::node::Node;
+use crate::service;
 use crate::settings::NYDUS;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
@@ -228,7 +229,7 @@ async fn estargz_format(
     settings: &Config,
 ) -> Result<Result<&'static str, Option<EstargzFailure>>> {
     let Selected { manifest, digest, .. } = selected;
-    let builder = services::program(settings.nydus_image.as_deref(), "nydus-image");
+    let builder = service::program(settings.nydus_image.as_deref(), "nydus-image");
     if !manifest.layers.first().is_some_and(has_toc) || !settings.estargz || builder.is_none() {
         return Ok(Err(None));
     }

@@ -1,7 +1,6 @@
 //! Checks containerd and kubelet.
 
 use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -12,13 +11,14 @@ use super::Findings;
 use crate::client::{self, Client};
 use crate::containerd::Containerd;
 use crate::document::Document;
-use crate::journal::{self, Journal, Reader};
+use crate::journal::Reader;
 use crate::kubelet::{self, Kubelet};
+use crate::node::Node;
 use crate::providers::{self, ProviderPaths};
 use crate::pull_mode::{self, Idle};
-use crate::pulls::config_path;
+use crate::records::Journal;
 use crate::settings::{Dump, NYDUS, OVERLAYFS, Stage};
-use crate::{Node, adopt, caveats, images, proxy, service};
+use crate::{adopt, caveats, config_path, files, images, proxy, records, service};
 
 const INSTALL: &str = "run `shoal-node install`";
 
@@ -32,7 +32,7 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
         containerd.config.display()
     ));
     found.check(containerd.check_version(), "install a newer containerd")?;
-    let journal = found.check(Journal::open(Path::new(journal::DIRECTORY)), INSTALL)?;
+    let journal = found.check(records::open(), INSTALL)?;
     journal_state(found, &journal);
     if let Some((what, fix)) = found
         .check(proxy::missing(&containerd.service), "run this command again")
@@ -249,6 +249,6 @@ pub(super) async fn kubelet(found: &mut Findings, kubelet: Option<&Kubelet>, nod
 }
 
 fn lacks_providers(kubelet: Option<&Kubelet>, node: &Node) -> Result<bool> {
-    let file = Document::parse(&journal::read(&node.config)?.unwrap_or_default())?;
+    let file = Document::parse(&files::read(&node.config)?.unwrap_or_default())?;
     Ok(!providers::is_decided(&file) && ProviderPaths::of(kubelet.map(|kubelet| &kubelet.service))?.is_some())
 }

@@ -1,19 +1,16 @@
 //! Checks Shoal's own services. The mirror is judged by its ports, because it may run in a pod.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
+use nydus_control::mirror_config::MirrorConfig;
 use nydus_control::socket::status::RECENT_FAILURE;
-use nydus_control::socket::unshared::has_chart;
 use nydus_host::text;
 use nydus_registry::config::Mirror;
-use nydus_registry::hosts::host_of;
 use nydus_registry::overview::Diagnosis;
-use nydus_snapshotter::config::{Config, find_program};
-use nydus_snapshotter::docker::HUB;
+use nydus_snapshotter::config::Config;
 use nydus_snapshotter::layout::Layout;
 use nydusd::api::cache::CacheReport;
 use nydusd::api::failures::Failure;
@@ -22,8 +19,8 @@ use serde::Deserialize;
 
 use super::{Findings, setting};
 use crate::client::Client;
-use crate::install::SNAPSHOTTER_UNIT;
-use crate::{http, journal, pulls, service};
+use crate::node::SNAPSHOTTER_UNIT;
+use crate::{http, service};
 
 const RESTART_MIRROR: &str =
     "read its log and restart it: `journalctl -u nydus-p2p` and `systemctl restart nydus-p2p`, or its pod";
@@ -58,16 +55,6 @@ pub(super) async fn snapshotter(found: &mut Findings, config: &Config) {
             ),
         );
     }
-}
-
-/// Looks where the snapshotter does, which is installed beside this program.
-pub(super) fn program(configured: Option<&Path>, name: &str) -> Option<PathBuf> {
-    let own = std::env::current_exe().ok();
-    find_program(
-        configured.unwrap_or(Path::new(name)),
-        own.as_deref(),
-        std::env::var_os("PATH").as_deref(),
-    )
 }
 
 /// An entry of the snapshotter's list of daemons.
@@ -112,7 +99,7 @@ async fn incomplete_images(found: &mut Findings, daemon: &Daemon) {
 
 /// Checks nydusd's program, its running daemons and its template. Returns the template, if it is valid.
 pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Template> {
-    let runs = program(config.nydusd.as_deref(), "nydusd").context("its program is missing");
+    let runs = service::program(config.nydusd.as_deref(), "nydusd").context("its program is missing");
     let runs = runs.and_then(|program| service::output(Command::new(program).arg("--version")));
     found.check(runs, "install Shoal again, or correct daemon.nydusd_path");
     // An earlier release lists its daemons only on the system API, which is optional.
@@ -206,81 +193,6 @@ pub(super) async fn mirror(found: &mut Findings, template: Option<&Template>, co
         }
     }
     !all.is_empty() && found.problems.is_empty()
-}
-
-/// The keys of the mirror's configuration that the checks need.
-#[derive(Debug, Deserialize)]
-#[serde(default)]
-pub(crate) struct MirrorConfig {
-    pub(crate) listen: SocketAddr,
-    metrics_listen: SocketAddr,
-    pub(crate) data_dir: PathBuf,
-    swarm: Option<toml::Table>,
-    default_registry: String,
-    registry: Vec<Registry>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Registry {
-    name: String,
-}
-
-impl Default for MirrorConfig {
-    fn default() -> Self {
-        Self {
-            listen: pulls::ADDRESS,
-            metrics_listen: (Ipv4Addr::LOCALHOST, 4002).into(),
-            data_dir: "/var/lib/nydus-p2p".into(),
-            swarm: None,
-            default_registry: String::new(),
-            registry: Vec::new(),
-        }
-    }
-}
-
-impl MirrorConfig {
-    pub(crate) fn load(path: &Path) -> Result<Option<Self>> {
-        let parsed = journal::read(path)?.map(|file| text::from_toml(&file)).transpose();
-        parsed.with_context(|| format!("{} is invalid", path.display()))
-    }
-
-    /// Loads a file with which the mirror can start. Without a file it has its defaults.
-    pub(crate) fn checked(path: &Path) -> Result<Self> {
-        // The chart's file is only an extract, for a mirror in a pod.
-        if let Some(program) = program(None, "nydus-p2p").filter(|_| path.exists() && !has_chart()) {
-            let checked = service::output(Command::new(program).arg("--check-config").arg("--config").arg(path));
-            checked.context("the mirror would not start with its configuration")?;
-        }
-        Ok(Self::load(path)?.unwrap_or_default())
-    }
-
-    pub(super) fn url(&self) -> String {
-        format!("http://{}", self.listen)
-    }
-
-    /// Returns the registries that the mirror serves by name.
-    pub(crate) fn registries(&self) -> BTreeSet<String> {
-        let listed = self.registry.iter().map(|entry| Self::canonical(&entry.name));
-        // A name becomes that of a folder.
-        listed
-            .chain([HUB.to_owned()])
-            .filter(|name| pulls::registry_name(name).is_ok())
-            .collect()
-    }
-
-    pub(crate) fn default_registry(&self) -> Option<String> {
-        Some(Self::canonical(&self.default_registry)).filter(|name| !name.is_empty())
-    }
-
-    /// Returns a registry's name as engines write it.
-    pub(crate) fn canonical(name: &str) -> String {
-        let name = name.trim().to_lowercase();
-        if host_of(&name) == host_of(HUB) {
-            HUB.to_owned()
-        } else {
-            name
-        }
-    }
 }
 
 /// Checks the mirror's cluster, if it has one.

@@ -11,8 +11,8 @@ use nydus_host::text;
 use nydus_registry::registry::Reference;
 use nydus_snapshotter::snapshots::plain::registries;
 
-use crate::Node;
 use crate::containerd::Containerd;
+use crate::node::Node;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -5,8 +5,8 @@ use std::path::Path;
 use anyhow::{Result, bail, ensure};
 
 use crate::containerd::Containerd;
-use crate::journal::Journal;
 use crate::kubelet::Kubelet;
+use crate::records::Journal;
 use crate::settings::{Dump, NYDUS, OVERLAYFS};
 use crate::{images, service};
 

@@ -16,9 +16,9 @@ use nydus_host::text;
 
 use super::package::CONFIGURATION;
 use super::{files, host};
-use crate::install::SNAPSHOTTER_UNIT;
 use crate::journal::Lock;
-use crate::{reload, retire};
+use crate::node::SNAPSHOTTER_UNIT;
+use crate::{reload, retirement};
 
 /// The tarball's tree in the pod's image.
 const IMAGE_TREE: &str = "/proc/self/root/opt/shoal";
@@ -47,9 +47,9 @@ fn installed_program(name: &Path) -> Option<PathBuf> {
 /// Makes the node run the image's programs with this configuration, unless it does.
 pub(super) fn request(configuration: &Configuration) -> Result<()> {
     let wanted = serde_json::to_vec(configuration)?;
-    if retire::is_under_way() {
+    if retirement::is_under_way() {
         let _lock = Lock::take()?;
-        retire::cancel()?;
+        retirement::cancel()?;
     }
     let next = staged("next");
     files::remove(&next)?;

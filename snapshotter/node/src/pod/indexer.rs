@@ -11,7 +11,6 @@ use serde_json::json;
 
 use super::settings::Settings;
 use super::{files, host};
-use crate::journal;
 
 const MOUNTED_KEY: &str = "/etc/shoal-indexer/index.pub";
 const MOUNTED_ACCOUNT: &str = "/etc/shoal-indexer-account/config.json";
@@ -22,7 +21,7 @@ pub(super) async fn deliver(settings: &Settings) -> Result<()> {
         .snapshotter
         .as_ref()
         .and_then(|found| found.index_repository.as_deref());
-    let key = journal::read(Path::new(MOUNTED_KEY))?;
+    let key = crate::files::read(Path::new(MOUNTED_KEY))?;
     let account = repository
         .map(account)
         .transpose()

@@ -11,11 +11,10 @@ use super::hosts::Courier;
 use super::settings::{Containerd, Settings, State};
 use super::{api, files, host, indexer, mirror, package, ports, pulls, requirements};
 use crate::install::REFUSED;
-use crate::journal::{self, Journal};
 use crate::pull_mode::{self, Idle};
 use crate::settings::Stage;
 use crate::sources::{self, Addresses};
-use crate::{doctor, purge, reload, selinux};
+use crate::{doctor, records, reload, selinux};
 
 /// Exists while the pod is ready. Its directory is in memory, so that a full disk does not matter.
 const READY: &str = "/run/shoal/ready";
@@ -146,7 +145,7 @@ async fn retire(settings: Settings) -> Result<()> {
         let directory = mirror_directory.clone();
         host::enter(move || {
             if directory.exists() {
-                purge::remove_if_empty(&directory)
+                crate::files::remove_if_empty(&directory)
             } else {
                 Ok(())
             }
@@ -284,7 +283,7 @@ fn check_verifiers(containerd: &Containerd) -> Result<()> {
     let Some((containerd, dump)) = containerd.inspect() else {
         return Ok(());
     };
-    match pull_mode::idle_verifiers(&containerd, &dump, &Journal::open(Path::new(journal::DIRECTORY))?)? {
+    match pull_mode::idle_verifiers(&containerd, &dump, &records::open()?)? {
         Some(Idle { what, fix: Some(fix) }) => bail!("{what}: {fix}. In place of that command, delete this pod"),
         Some(Idle { what, fix: None }) => say!("{what}"),
         None => {}

@@ -18,19 +18,17 @@ use super::host::{self, Directories};
 use super::settings::{Containerd, Snapshotter};
 use crate::containerd::SOCKET;
 use crate::document::Document;
+use crate::files::{CHART_HEADER, NO_CHANGE};
 use crate::install::refusals::Request;
-use crate::install::{IMAGE_SERVICE, NO_CHANGE, REFUSED};
-use crate::journal::{self, Journal};
+use crate::install::{IMAGE_SERVICE, REFUSED};
 use crate::kubelet::Kubelet;
 use crate::providers::ProviderPaths;
-use crate::service;
 use crate::settings::Stage;
 use crate::upgrade::ESTARGZ;
+use crate::{records, service};
 
 pub(super) const PROGRAM: &str = "/usr/local/bin/shoal-node";
 pub(super) const CONFIGURATION: &str = "/etc/nydus";
-/// Begins each TOML file, and tells the chart's installation from one by hand.
-pub(crate) const HEADER: &str = "# Written by Shoal's Helm chart. Change its values, not this file.\n";
 
 /// The snapshotter's root below containerd's.
 const ROOT: &str = "/io.containerd.snapshotter.v1.nydus";
@@ -65,7 +63,7 @@ pub(super) fn check_node(snapshotter: &Snapshotter, containerd: &Containerd) -> 
         edits_containerd: containerd.configure,
         takes_over: containerd.take_over,
     };
-    let journal = Journal::open(Path::new(journal::DIRECTORY))?;
+    let journal = records::open()?;
     host::block_on(async || request.check(&found, &dump, &journal).await)
 }
 
@@ -88,7 +86,7 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
             file.set(IMAGE_SERVICE, (&*socket.to_string_lossy()).into())?;
         }
 
-        let installed = journal::read(&Path::new(CONFIGURATION).join("config.toml"))?.unwrap_or_default();
+        let installed = crate::files::read(&Path::new(CONFIGURATION).join("config.toml"))?.unwrap_or_default();
         ends_estargz = ESTARGZ.is_on(&Document::parse(&installed)?) && !ESTARGZ.is_on(&file);
         *text = file.text();
     }
@@ -112,7 +110,7 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
 /// Returns the snapshotter's root, unless it is the default. All layers go there, so it belongs on containerd's disk;
 /// and it never moves.
 fn own_root(containerd: &Containerd) -> Result<Option<String>> {
-    if let Some(text) = journal::read(&Path::new(CONFIGURATION).join("config.toml"))? {
+    if let Some(text) = crate::files::read(&Path::new(CONFIGURATION).join("config.toml"))? {
         // Any other is the operator's, and must not be deleted with the chart.
         return Ok(Document::parse(&text)?
             .string(&["root"])
@@ -229,7 +227,7 @@ pub(super) fn is_installed() -> bool {
 }
 
 fn is_ours() -> bool {
-    fs::read_to_string(Path::new(CONFIGURATION).join("config.toml")).is_ok_and(|text| text.starts_with(HEADER))
+    fs::read_to_string(Path::new(CONFIGURATION).join("config.toml")).is_ok_and(|text| text.starts_with(CHART_HEADER))
 }
 
 /// Returns the text of each configuration file of a node.
@@ -243,7 +241,7 @@ fn render(files: &BTreeMap<String, Value>, node: &str, root: Option<&str>) -> Re
             if let (Some(root), "config.toml", None) = (root, name, content.get("root")) {
                 content["root"] = root.into();
             }
-            Ok(format!("{HEADER}{}", toml::to_string(&content)?))
+            Ok(format!("{CHART_HEADER}{}", toml::to_string(&content)?))
         }
         _ => Ok(format!("{content:#}\n")),
     };
@@ -268,7 +266,7 @@ mod tests {
         let files = json!({"config.toml": {"kubernetes": {"events": true}, "version": 1}, "ca.crt": "PEM\n"});
         let rendered = render(&serde_json::from_value(files).unwrap(), "n1", Some("/data")).unwrap();
         let expected =
-            format!("{HEADER}root = \"/data\"\nversion = 1\n\n[kubernetes]\nevents = true\nnode_name = \"n1\"\n");
+            format!("{CHART_HEADER}root = \"/data\"\nversion = 1\n\n[kubernetes]\nevents = true\nnode_name = \"n1\"\n");
         assert_eq!([&rendered["config.toml"], &rendered["ca.crt"]], [&expected, "PEM\n"]);
     }
 

@@ -6,9 +6,10 @@ use anyhow::{Result, bail};
 
 use super::settings::Containerd;
 use super::{files, host, package, requirements};
-use crate::journal::{self, Journal, Lock};
-use crate::pulls::{Plan, Selection};
-use crate::{purge, reload};
+use crate::journal::{self, Lock};
+use crate::pulls::Plan;
+use crate::records::Selection;
+use crate::{records, reload};
 
 /// Fails if CRI is known not to read the files. Runs on the node.
 pub(super) fn set(selection: &Selection, containerd: &Containerd) -> Result<()> {
@@ -51,8 +52,13 @@ pub(super) fn remove(containerd: &Containerd) -> Result<()> {
 /// Has containerd's unit run `reapply` on a node without the package, while its configuration has an edit of ours. Runs
 /// on the node.
 pub(super) fn set_boot_hook(is_wanted: bool) -> Result<()> {
-    let journal = Journal::open(Path::new(journal::DIRECTORY))?;
-    let Some(unit) = journal.kept.containerd.and_then(|service| service.unit) else {
+    let journal = records::open()?;
+    let Some(unit) = journal
+        .kept
+        .containerd
+        .as_ref()
+        .and_then(|service| service.unit.clone())
+    else {
         return Ok(());
     };
     let directory = PathBuf::from(format!("/etc/systemd/system/{unit}.d"));
@@ -65,7 +71,7 @@ pub(super) fn set_boot_hook(is_wanted: bool) -> Result<()> {
     } else if hook.exists() {
         files::remove(&program)?;
         files::remove(&hook)?;
-        purge::remove_if_empty(&directory)?;
+        crate::files::remove_if_empty(&directory)?;
     } else {
         return Ok(());
     }
@@ -75,7 +81,7 @@ pub(super) fn set_boot_hook(is_wanted: bool) -> Result<()> {
 fn apply(selection: &Selection, containerd: &Containerd) -> Result<Option<String>> {
     host::block_on(async || {
         let _lock = Lock::take()?;
-        let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
+        let mut journal = records::open()?;
         if journal.pulls.are_the_charts == selection.is_empty() {
             journal.pulls.are_the_charts = !selection.is_empty();
             journal.save()?;

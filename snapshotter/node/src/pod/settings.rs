@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::pulls::Selection;
+use crate::records::Selection;
 use crate::service::Service;
 use crate::settings::Dump;
 use crate::sources::Addresses;
@@ -119,7 +119,7 @@ impl Containerd {
 
     /// Returns the socket of the containerd that `install` will find, and fails unless that runs pods.
     pub(super) fn serving_socket(&self) -> Result<PathBuf> {
-        let node = crate::Node {
+        let node = crate::node::Node {
             containerd: self.named_socket(),
             config: PathBuf::new(),
         };

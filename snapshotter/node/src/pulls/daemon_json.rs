@@ -9,7 +9,7 @@ use nydus_host::text;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::journal::Change;
+use crate::files::Change;
 
 const KEY: &str = "registry-mirrors";
 

@@ -7,35 +7,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use anyhow::{Context, Result};
 use nydus_host::input;
 use nydus_snapshotter::docker::HUB;
 use nydus_snapshotter::hosts::registry_of;
-use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 use super::Selection;
 use super::hosts_file::{self, OtherMirror};
 use super::hub_file::HubFile;
-use crate::block;
-use crate::journal::{self, Change, Journal, Reader};
-use crate::pod::HEADER as CHART_HEADER;
+use crate::files::{CHART_HEADER, Change, list};
+use crate::journal::{self, Reader};
+use crate::records::{Journal, Security};
+use crate::{block, files};
 
 const FILE: &str = "hosts.toml";
 const DEFAULT: &str = "_default";
 /// Begins a file where there was none.
 pub(super) const HEADER: &str = "# Written by shoal-node, which also removes it.\n";
 
-/// Whether Docker's `insecure-registries` has a registry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Security {
-    Verified,
-    Insecure,
-}
-
-/// Apart from the main journal, which releases without [`Reader::Hosts`] must still read after a rollback.
+/// The `hosts.toml` files have a journal of their own, because they outlast a change of containerd's that is undone.
 pub(super) fn open_journal() -> Result<Journal> {
     Journal::open(&Path::new(journal::DIRECTORY).join("hosts"))
 }
@@ -59,7 +51,7 @@ pub(super) fn hub_change(docker: &Path, wanted: Option<&HubFile>, journal: &mut 
     };
     let original = operators.originals.get(&path).cloned();
     match edited.map(|(_, text)| text).or(original) {
-        Some(after) => Ok(Change::new(&path, journal::read(&path)?, after)),
+        Some(after) => Ok(Change::new(&path, files::read(&path)?, after)),
         None => Ok(None),
     }
 }
@@ -121,7 +113,7 @@ pub(super) fn changes(
 
     let mut changes = Vec::new();
     for (path, after) in wanted {
-        changes.extend(Change::new(&path, journal::read(&path)?, after));
+        changes.extend(Change::new(&path, files::read(&path)?, after));
     }
     // `_default` comes last and goes first, so that after a kill it hides no folder of a later directory.
     changes.sort_by_key(|change| change.path.ends_with("_default/hosts.toml") == change.after.is_some());
@@ -222,7 +214,7 @@ struct Operators<'a> {
 
 impl Operators<'_> {
     fn has(&self, folder: &Path) -> Result<bool> {
-        let is_theirs = |path: &PathBuf| self.originals.get(&real(path)) != Some(&None) && !journal::is_draft(path);
+        let is_theirs = |path: &PathBuf| self.originals.get(&real(path)) != Some(&None) && !files::is_draft(path);
         Ok(folder.is_dir()
             && (!self.journal.directories.contains(&real(folder)) || list(folder)?.iter().any(is_theirs)))
     }
@@ -248,13 +240,13 @@ impl Operators<'_> {
         let path = real(&folder.join(FILE));
         self.originals
             .get(&path)
-            .map_or_else(|| journal::read(&path), |text| Ok(text.clone()))
+            .map_or_else(|| files::read(&path), |text| Ok(text.clone()))
     }
 }
 
 /// Whether a `hosts.toml` of ours in `folder` lacks a certificate that it hides, or names one that is gone.
 pub(super) fn has_outdated_certificates(folder: &Path) -> Result<bool> {
-    let Some(text) = journal::read(&folder.join(FILE))?.filter(|text| text.starts_with(HEADER)) else {
+    let Some(text) = files::read(&folder.join(FILE))?.filter(|text| text.starts_with(HEADER)) else {
         return Ok(false);
     };
     let named = certificate_paths(&nydus_host::text::from_toml(&text)?);
@@ -295,14 +287,6 @@ pub(super) fn certificates(folder: &Path) -> Result<Table> {
         .filter(|(_, list)| !list.is_empty())
         .map(|(key, list)| (key.into(), list.into()))
         .collect())
-}
-
-/// Lists a directory, which may be missing.
-pub(crate) fn list(directory: &Path) -> Result<BTreeSet<PathBuf>> {
-    match fs::read_dir(directory).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect()) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
-        other => other.with_context(|| format!("listing {}", directory.display())),
-    }
 }
 
 /// Resolves links in the part of a path that exists, so that a file with two names is changed once.

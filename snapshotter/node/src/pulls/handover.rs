@@ -9,9 +9,8 @@ use nydus_snapshotter::config::ADDRESS;
 use nydus_snapshotter::docker::Docker;
 use nydus_snapshotter::hosts::{Cri, Handover, INTERVAL, Survey};
 
-use crate::Node;
 use crate::containerd::Containerd;
-use crate::doctor::MirrorConfig;
+use crate::node::Node;
 
 /// Tells the mirror those hosts and that proxy, unless a snapshotter runs, which does that itself. If files
 /// `have_changed`, it then waits for the snapshotter's next look at them.
@@ -26,7 +25,7 @@ pub(super) async fn send(node: &Node, have_changed: bool) -> Result<()> {
         }
         return Ok(());
     }
-    let mirror = MirrorConfig::load(&node.config.with_file_name("nydus-p2p.toml"))?.unwrap_or_default();
+    let mirror = node.mirror()?;
     // It may have been restarted just now.
     let cri = match Containerd::find_if_any(node).await? {
         Some(containerd) => Cri::of_dump(&containerd.dump()?.0.text())?.with_proxy_of(containerd.service.pid)?,

@@ -5,8 +5,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use nydus_host::text;
-use nydus_registry::hosts::OUTAGE_ROUTE;
-use nydus_registry::hosts::host_of;
+use nydus_registry::hosts::{OUTAGE_ROUTE, host_of};
 use nydus_registry::http::is_loopback;
 use toml::{Table, Value};
 use toml_edit::{DocumentMut, Item, TableLike};
@@ -211,11 +210,12 @@ pub(super) fn with_absolute_paths(text: &str, folder: &Path) -> Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ADDRESS;
+    use nydus_control::mirror_config::LISTEN;
+
     use super::*;
 
     fn added(text: &str) -> Result<String> {
-        with_mirror(text, Some("r.example"), ADDRESS, Table::new(), &[])
+        with_mirror(text, Some("r.example"), LISTEN, Table::new(), &[])
     }
 
     #[test]
@@ -275,7 +275,7 @@ mod tests {
             assert!(found[2].contains(OUTAGE_ROUTE), "{found:?}");
         }
         assert!(hosts("server = 'https://r.example'")[1].contains(OUTAGE_ROUTE));
-        let for_all = with_mirror("ca = 'r.crt'", None, ADDRESS, Table::new(), &[]).unwrap();
+        let for_all = with_mirror("ca = 'r.crt'", None, LISTEN, Table::new(), &[]).unwrap();
         assert!(!for_all.contains(OUTAGE_ROUTE) && !for_all.contains("dial_timeout"));
     }
 
@@ -289,7 +289,7 @@ mod tests {
             url: url.to_owned(),
             keys: keys.parse().unwrap(),
         });
-        let added = |text| with_mirror(text, Some("docker.io"), ADDRESS, Table::new(), &others).unwrap();
+        let added = |text| with_mirror(text, Some("docker.io"), LISTEN, Table::new(), &others).unwrap();
         let edited = added("ca = 'hub.crt'\n");
         let expected = format!(
             "[host.\"https://m.example\"]\ncapabilities = {RESOLVES}\nca = [\"hub.crt\", \"m.crt\"]\n\

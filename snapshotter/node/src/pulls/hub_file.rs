@@ -15,7 +15,8 @@ use url::{Position, Url};
 
 use super::folders;
 use super::hosts_file::OtherMirror;
-use crate::journal::{Change, Reader};
+use crate::files::Change;
+use crate::journal::Reader;
 
 /// The hosts of that file.
 #[derive(Debug)]

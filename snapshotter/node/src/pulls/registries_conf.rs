@@ -11,9 +11,9 @@ use nydus_host::text;
 use serde::Deserialize;
 
 use super::engines::Request;
-use super::folders::{self, HEADER};
+use super::folders::HEADER;
 use super::signatures::Signatures;
-use crate::journal;
+use crate::files;
 
 pub(super) const DIRECTORY: &str = "/etc/containers";
 /// They are read in the order of their names.
@@ -114,11 +114,11 @@ fn location(request: &Request, registry: &str) -> Option<String> {
 
 /// Returns the entries in force without the drop-in, by prefix, each with its file.
 fn operators_entries(directory: &Path) -> Result<BTreeMap<String, (Entry, PathBuf)>> {
-    let mut drop_ins = folders::list(&directory.join("registries.conf.d"))?;
+    let mut drop_ins = files::list(&directory.join("registries.conf.d"))?;
     drop_ins.retain(|file| file.extension() == Some("conf".as_ref()) && *file != path(directory));
     let mut entries = BTreeMap::new();
     for path in [directory.join("registries.conf")].into_iter().chain(drop_ins) {
-        let text = journal::read(&path)?.unwrap_or_default();
+        let text = files::read(&path)?.unwrap_or_default();
         let mut file: File = text::from_toml(&text).with_context(|| format!("{} is invalid", path.display()))?;
         let [blocked, insecure] = ["block", "insecure"].map(|key| file.registries.remove(key).unwrap_or_default());
         for name in blocked.registries.iter().chain(&insecure.registries) {
@@ -140,19 +140,20 @@ fn operators_entries(directory: &Path) -> Result<BTreeMap<String, (Entry, PathBu
 
 #[cfg(test)]
 mod tests {
-    use super::super::ADDRESS;
+    use nydus_control::mirror_config::LISTEN;
+
     use super::*;
 
     fn planned(main: &str, drop_in: &str, default_registry: Option<&str>) -> DropIn {
         let directory = tempfile::tempdir().unwrap();
         for (name, text) in [("registries.conf", main), ("registries.conf.d/a.conf", drop_in)] {
-            journal::replace(&directory.path().join(name), Some(text), 0o644).unwrap();
+            files::replace(&directory.path().join(name), Some(text), 0o644).unwrap();
         }
         let request = Request {
             is_all: true,
             registries: ["docker.io", "r.example:5000"].map(String::from).into(),
             default_registry: default_registry.map(String::from),
-            mirror: ADDRESS,
+            mirror: LISTEN,
         };
         plan(directory.path(), &request, &Signatures::default()).unwrap()
     }

@@ -11,9 +11,8 @@ use anyhow::{Context as _, Result};
 use nydus_host::text;
 use serde::Deserialize;
 
-use super::folders;
 use super::registries_conf::entry_of;
-use crate::journal;
+use crate::files;
 
 /// Each may have a `policy.json` and a `registries.d`.
 const SYSTEM: [&str; 3] = ["etc/containers", "usr/share/containers", "etc/crio"];
@@ -63,7 +62,7 @@ impl Signatures {
     }
 
     fn add_policy(&mut self, path: PathBuf) -> Result<()> {
-        let Some(text) = journal::read(&path)? else {
+        let Some(text) = files::read(&path)? else {
             return Ok(());
         };
         let mut policy: Policy = text::from_json(text).with_context(|| format!("{} is invalid", path.display()))?;
@@ -78,7 +77,7 @@ impl Signatures {
 
     fn add_places(&mut self, directory: &Path) -> Result<()> {
         for path in files_in(&directory.join("registries.d"), "yaml")? {
-            let text = journal::read(&path)?.unwrap_or_default();
+            let text = files::read(&path)?.unwrap_or_default();
             let documents = serde_saphyr::from_multiple::<Option<Places>>(&text);
             let documents = documents.with_context(|| format!("{} is invalid", path.display()))?;
             let places = documents.into_iter().flatten().next().unwrap_or_default();
@@ -146,12 +145,12 @@ impl Place {
 /// Returns the policies that CRI-O's configuration names, and those in its directories of policies.
 fn crio_policies(root: &Path) -> Result<BTreeSet<PathBuf>> {
     let mut policies = files_in(&root.join(CRIO_POLICIES), "json")?;
-    let drop_ins = folders::list(&root.join("etc/crio/crio.conf.d"))?;
+    let drop_ins = files::list(&root.join("etc/crio/crio.conf.d"))?;
     for path in drop_ins.into_iter().chain([root.join("etc/crio/crio.conf")]) {
         if !path.is_file() {
             continue;
         }
-        let file: toml::Table = text::from_toml(&journal::read(&path)?.unwrap_or_default())
+        let file: toml::Table = text::from_toml(&files::read(&path)?.unwrap_or_default())
             .with_context(|| format!("{} is invalid", path.display()))?;
         let named = |key: &str| {
             let value = file.get("crio")?.get("image")?.get(key)?.as_str()?;
@@ -167,8 +166,8 @@ fn crio_policies(root: &Path) -> Result<BTreeSet<PathBuf>> {
 
 /// Returns the home directories. Users of a directory service are not in `/etc/passwd`.
 fn homes(root: &Path) -> Result<BTreeSet<PathBuf>> {
-    let mut homes = folders::list(&root.join("home"))?;
-    let users = journal::read(&root.join("etc/passwd"))?.unwrap_or_default();
+    let mut homes = files::list(&root.join("home"))?;
+    let users = files::read(&root.join("etc/passwd"))?.unwrap_or_default();
     let listed = users
         .lines()
         .filter_map(|user| user.split(':').nth(5)?.strip_prefix('/'));
@@ -178,7 +177,7 @@ fn homes(root: &Path) -> Result<BTreeSet<PathBuf>> {
 }
 
 fn files_in(directory: &Path, extension: &str) -> Result<BTreeSet<PathBuf>> {
-    let mut files = folders::list(directory)?;
+    let mut files = files::list(directory)?;
     files.retain(|file| file.extension() == Some(extension.as_ref()));
     Ok(files)
 }
@@ -195,7 +194,7 @@ mod tests {
     fn is_signed(files: &[(&str, &str)]) -> Result<bool> {
         let root = tempfile::tempdir()?;
         for (name, text) in files {
-            journal::replace(&root.path().join(name), Some(text), 0o644)?;
+            files::replace(&root.path().join(name), Some(text), 0o644)?;
         }
         Ok(Signatures::find(root.path())?.file_for("r.example:5000").is_some())
     }

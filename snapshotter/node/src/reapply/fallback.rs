@@ -11,11 +11,13 @@ use nydus_host::text;
 use super::{is_leaving, node, open};
 use crate::client::Client;
 use crate::containerd::Containerd;
-use crate::journal::{Journal, Lock, Reader};
+use crate::journal::{Lock, Reader};
 use crate::kubelet::{self, Kubelet};
+use crate::node::Node;
+use crate::records::Journal;
 use crate::service::{self, Service};
 use crate::settings::Stage;
-use crate::{Node, install, retire};
+use crate::{install, node, retirement};
 
 const UNIT: &str = "shoal-fallback.service";
 /// Well within systemd's 90 s for a start.
@@ -31,7 +33,7 @@ pub(super) async fn check(journal: &mut Journal, containerd: &Service) -> Result
     }
     let client = Client::at(&journal.kept.socket).impatient();
     let runs = async || {
-        if is_active(install::SNAPSHOTTER_UNIT)? {
+        if is_active(node::SNAPSHOTTER_UNIT)? {
             Ok(())
         } else {
             client.ping_snapshotter().await
@@ -105,7 +107,7 @@ pub(super) async fn end() -> Result<()> {
             continue;
         };
         let _lock = Lock::take()?;
-        if open()?.kept.is_falling_back && !retire::is_under_way() {
+        if open()?.kept.is_falling_back && !retirement::is_under_way() {
             let Err(error) = install::repeat(&node, journal.kept.kubelet.is_some()).await else {
                 return Ok(());
             };

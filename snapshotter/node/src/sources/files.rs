@@ -8,8 +8,8 @@ use nydus_host::{input, text};
 use toml::{Table, Value};
 
 use super::Addresses;
-use crate::block;
-use crate::journal::{self, Change};
+use crate::files::Change;
+use crate::{block, files};
 
 /// pip reads this before all its other files, which therefore override it.
 const PIP: &str = "etc/xdg/pip/pip.conf";
@@ -147,7 +147,7 @@ impl Plan {
         if add.is_none() && !lossy_text(&path).contains(block::BEGIN) {
             return Ok(());
         }
-        let before = journal::read(&path)?;
+        let before = files::read(&path)?;
         let Some(own) = before.as_deref().or(blank).map(block::remove) else {
             return Ok(());
         };

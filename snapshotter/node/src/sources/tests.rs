@@ -1,3 +1,4 @@
+use nydus_host::text;
 use std::collections::BTreeMap;
 use std::fs;
 
@@ -8,7 +9,7 @@ const CONFIG: &str = "[[source]]\nname = 'data'\nkind = 'files'\n[[source]]\nnam
                       [[source]]\nname = 'second'\nkind = 'pypi'\n[[source]]\nname = 'hub'\nkind = 'huggingface'\n";
 
 fn addresses(config: &str) -> Result<Addresses> {
-    text::from_toml::<MirrorSources>(config)?.addresses()
+    Addresses::of(&text::from_toml(config)?)
 }
 
 struct Root(tempfile::TempDir);

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::Args;
+use nydus_control::mirror_config::{self, MirrorConfig};
 use nydus_host::{input, text};
 use nydusd::config::Template;
 use serde_json::Value;
@@ -13,8 +14,6 @@ const SNAPSHOTTER_CONFIG: &str = "/etc/nydus/config.toml";
 const ROOT: &str = "/var/lib/containerd/io.containerd.snapshotter.v1.nydus";
 const SYSTEM_SOCKET: &str = "/run/containerd-nydus/system.sock";
 const TEMPLATE: &str = "/etc/nydus/nydusd-config.json";
-const MIRROR_CONFIG: &str = "/etc/nydus/nydus-p2p.toml";
-const MIRROR_DIR: &str = "/var/lib/nydus-p2p";
 /// For the pods of the chart that do not have the mirror's configuration.
 const MIRROR_DIR_VARIABLE: &str = "NYDUSCTL_MIRROR_DIR";
 
@@ -102,8 +101,15 @@ impl Places {
 
 /// Returns the `data_dir` in the mirror's configuration.
 pub(crate) fn mirror_dir(config: Option<PathBuf>) -> anyhow::Result<PathBuf> {
-    let default = || std::env::var_os(MIRROR_DIR_VARIABLE).map_or(MIRROR_DIR.into(), PathBuf::from);
-    Ok(path(&load(config, MIRROR_CONFIG)?["data_dir"]).unwrap_or_else(default))
+    let path = config.as_deref().unwrap_or(Path::new(mirror_config::PATH));
+    let loaded = MirrorConfig::load(path)?;
+    anyhow::ensure!(
+        loaded.is_some() || config.is_none(),
+        "could not read {}: it does not exist",
+        path.display()
+    );
+    let default = || std::env::var_os(MIRROR_DIR_VARIABLE).map_or(mirror_config::DATA_DIR.into(), PathBuf::from);
+    Ok(loaded.map_or_else(default, |loaded| loaded.data_dir))
 }
 
 /// Returns nydusd's template on this node: the one that the snapshotter's configuration names, or else the one at the

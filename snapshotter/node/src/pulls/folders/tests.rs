@@ -1,4 +1,6 @@
 use super::*;
+use crate::files;
+use std::fs;
 
 /// The directories `first` and `second`, and a journal.
 struct Fixture(tempfile::TempDir);
@@ -8,7 +10,7 @@ impl Fixture {
         let fixture = Self(tempfile::tempdir().unwrap());
         files
             .iter()
-            .for_each(|(name, text)| journal::replace(&fixture.path(name), Some(text), 0o644).unwrap());
+            .for_each(|(name, text)| files::replace(&fixture.path(name), Some(text), 0o644).unwrap());
         fixture
     }
 

@@ -8,43 +8,29 @@ use anyhow::{Context, Result, ensure};
 use nydus_snapshotter::hosts::local_pull_causes;
 use toml_edit::Item;
 
-use super::folders;
 use crate::containerd::Containerd;
 use crate::containerd::drop_ins::{self, DropIns};
 use crate::document::Document;
-use crate::journal::Change;
-use crate::pull_mode::{self, PullMode};
-use crate::settings::Dump;
+use crate::files;
+use crate::files::Change;
+use crate::records::PullMode;
+use crate::settings::{CRI_HOSTS, Dump, Key, LOCAL_PULL, TRANSFER_HOSTS};
 
 const DIRECTORY: &str = "/etc/containerd/certs.d";
 /// Without a `config_path`, containerd 2.2 and newer read this one too.
 const DOCKER_DIRECTORY: &str = "/etc/docker/certs.d";
 
-type Key = &'static [&'static str];
-
-/// CRI's key in files of version 1, of version 2, and of later ones.
-const CRI: [Key; 3] = [
-    &["plugins", "cri", "registry", "config_path"],
-    &["plugins", "io.containerd.grpc.v1.cri", "registry", "config_path"],
-    &["plugins", "io.containerd.cri.v1.images", "registry", "config_path"],
-];
-const TRANSFER: Key = &["plugins", "io.containerd.transfer.v1.local", "config_path"];
-
-const LOCAL_PULL: Key = &["plugins", "io.containerd.cri.v1.images", "use_local_image_pull"];
-
 /// Returns CRI's key in force, and its value; `None` if CRI is disabled.
 fn in_force(Dump(dump): &Dump) -> Option<(Key, &str)> {
-    CRI.into_iter().rev().find_map(|key| Some((key, dump.string(key)?)))
-}
-
-/// Whether sharing may set this key.
-pub(crate) fn is_own_key(key: &[String]) -> bool {
-    CRI.into_iter().chain([TRANSFER, LOCAL_PULL]).any(|own| own == key)
+    CRI_HOSTS
+        .into_iter()
+        .rev()
+        .find_map(|key| Some((key, dump.string(key)?)))
 }
 
 /// Whether CRI's pulls read no `hosts.toml` of ours. The transfer service takes a list for the name of one directory.
 pub(crate) fn is_missing(dump: &Dump) -> bool {
-    in_force(dump).is_some_and(|(_, value)| value.is_empty() || (value.contains(':') && !pull_mode::is_local(dump)))
+    in_force(dump).is_some_and(|(_, value)| value.is_empty() || (value.contains(':') && !dump.is_local()))
 }
 
 /// Whether local pulls find a registry's folder that the transfer service would not. Sharing shortens a list to its
@@ -56,7 +42,7 @@ pub(crate) fn has_hosts_beyond_transfer(containerd: &Containerd, dump: &Dump, is
         _ => return Ok(false),
     };
     for directory in list.directories().iter().skip(is_sharing.into()) {
-        if folders::list(directory)?.iter().any(|path| path.is_dir()) {
+        if files::list(directory)?.iter().any(|path| path.is_dir()) {
             return Ok(true);
         }
     }
@@ -127,7 +113,7 @@ impl ConfigPath {
 
         // `CRI` has the key's path for each version of the file format. The key replaces the older `registry.mirrors`.
         let is_new = in_force(dump).is_some_and(|(_, value)| value != self.0);
-        for (key, of_version) in CRI.into_iter().zip(1..).filter(|_| is_new) {
+        for (key, of_version) in CRI_HOSTS.into_iter().zip(1..).filter(|_| is_new) {
             let has_mirrors = |file: &&mut Document| {
                 file.get(&mirrors(key))
                     .and_then(Item::as_table_like)
@@ -160,10 +146,10 @@ impl ConfigPath {
         }
 
         // k0s restarts containerd for any drop-in, and this key is not worth that.
-        if version > 1 && dump.0.string(TRANSFER) == Some("") && DropIns::of(containerd)?.is_none() {
-            let index = owner(files, TRANSFER).unwrap_or(0);
+        if version > 1 && dump.0.string(TRANSFER_HOSTS) == Some("") && DropIns::of(containerd)?.is_none() {
+            let index = owner(files, TRANSFER_HOSTS).unwrap_or(0);
             let first = &self.directories()[0];
-            files[index].set(TRANSFER, (&*first.to_string_lossy()).into())?;
+            files[index].set(TRANSFER_HOSTS, (&*first.to_string_lossy()).into())?;
         }
         Ok(())
     }
@@ -234,7 +220,7 @@ pub(crate) fn removals(containerd: &Containerd, made: &[Change]) -> Result<Vec<C
             let mut file = parse(text)?;
             let before = parse(&change.before)?;
             let after = parse(&change.after)?;
-            for key in CRI.into_iter().chain([TRANSFER, LOCAL_PULL]) {
+            for key in CRI_HOSTS.into_iter().chain([TRANSFER_HOSTS, LOCAL_PULL]) {
                 if value(&after, key) != value(&before, key) && value(&after, key) == value(&file, key) {
                     match before.get(key).and_then(Item::as_value) {
                         Some(old) => file.set(key, old.clone())?,
@@ -262,7 +248,7 @@ pub(crate) fn concerns_cri(changes: &[Change]) -> Result<bool> {
     for change in changes {
         let before = parse(&change.before)?;
         let after = parse(&change.after)?;
-        if CRI
+        if CRI_HOSTS
             .into_iter()
             .chain([LOCAL_PULL])
             .any(|key| value(&before, key) != value(&after, key))

@@ -1,7 +1,7 @@
 //! A node keeps its way of pulling. Only containerd 2.1 and newer has two.
 
 use super::*;
-use crate::pulls::Selection;
+use crate::records::Selection;
 
 /// Returns nodes with a verifier and these keys of CRI's images, in an ordinary and in a generated file. `DIR` stands
 /// for the node's folder.
@@ -45,7 +45,7 @@ impl Fixture {
         }
         self.journal.kept.has_snapshotter = has_snapshotter;
         self.journal.kept.pull_mode = None;
-        assert!(pull_mode::is_local(&self.dump()));
+        assert!(self.dump().is_local());
     }
 
     fn verifier_fix(&self) -> Option<&'static str> {
@@ -69,7 +69,7 @@ fn local_pulls_stay_local() {
         "max_concurrent_downloads = 9",
     ] {
         for mut node in nodes(keys) {
-            assert!(pull_mode::is_local(&node.install()), "{keys}");
+            assert!(node.install().is_local(), "{keys}");
             assert_eq!(node.plan(Stage::Selected).changes, [], "{keys}");
             assert_eq!(node.verifier_fix(), None, "{keys}");
         }
@@ -79,7 +79,7 @@ fn local_pulls_stay_local() {
 #[test]
 fn key_that_was_set_by_hand_stays_and_is_reported() {
     for mut node in nodes("snapshotter = 'nydus'\ndisable_snapshot_annotations = false") {
-        assert!(pull_mode::is_local(&node.install()));
+        assert!(node.install().is_local());
         assert!(
             node.verifier_fix()
                 .is_some_and(|fix| fix.contains("remove disable_snapshot_annotations"))
@@ -110,7 +110,7 @@ fn upgrade_restores_transfer_unless_hosts_are_lost() {
                 } else {
                     node.set_config_path().expect("planned");
                 }
-                assert_eq!(pull_mode::is_local(&node.dump()), !restores, "{case}");
+                assert_eq!(node.dump().is_local(), !restores, "{case}");
             }
             assert!(!shares || !config_path::is_missing(&node.dump()), "{case}");
             assert_eq!(
@@ -130,7 +130,7 @@ fn snapshotter_can_replace_a_released_mirror() {
     for mut node in nodes("registry.config_path = 'DIR/a:DIR/b'") {
         node.install_as_released(true, false);
         node.journal.kept.pulls = None;
-        assert!(!pull_mode::is_local(&node.install()));
+        assert!(!node.install().is_local());
     }
 }
 
@@ -141,7 +141,7 @@ fn regenerated_file_keeps_the_hosts_of_a_list() {
         node.install_as_released(false, true);
         for _ in 0..2 {
             node.retire();
-            assert!(pull_mode::is_local(&node.install()));
+            assert!(node.install().is_local());
         }
     }
 }
@@ -149,14 +149,14 @@ fn regenerated_file_keeps_the_hosts_of_a_list() {
 #[test]
 fn annotations_follow_the_operators_later_keys() {
     for mut node in nodes("registry.config_path = 'DIR/a'") {
-        assert!(!pull_mode::is_local(&node.install()));
+        assert!(!node.install().is_local());
         node.write(
             "conf.d/a.toml",
             "version = 3\n[plugins.'io.containerd.cri.v1.images'.registry.configs.r.auth]\nusername = 'u'\n",
         );
         assert_eq!(node.follow_mode().cri_switch(settings::NO_ANNOTATIONS), Some(false));
         node.write("conf.d/a.toml", "version = 3\n");
-        assert!(!pull_mode::is_local(&node.follow_mode()));
+        assert!(!node.follow_mode().is_local());
     }
 }
 
@@ -182,7 +182,7 @@ fn annotations_of_a_later_installer_stay() {
         let name = node.containerd.config.display().to_string();
         let key = "images']\ndisable_snapshot_annotations = false";
         node.write(&name, &node.read(&name).replace("images']", key));
-        assert!(pull_mode::is_local(&node.follow_mode()) && pull_mode::is_local(&node.install()));
+        assert!(node.follow_mode().is_local() && node.install().is_local());
         node.retire();
         assert!(node.read(&name).contains(key));
     }

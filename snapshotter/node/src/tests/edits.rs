@@ -2,13 +2,27 @@
 
 mod pull_modes;
 
+use std::fs;
+use std::path::Path;
+
 use nydus_snapshotter::processes::RANCHER_CONFIG;
 use nydus_test_support::needs::{Need, met, program};
 
-use super::edits::Edits;
-use super::*;
-use crate::pull_mode;
-use crate::pulls::{self, config_path};
+use crate::config_path::{self};
+use crate::containerd::drop_ins::DropIns;
+use crate::containerd::kinds::k0s;
+use crate::containerd::kinds::rancher::template;
+use crate::containerd::*;
+use crate::document::Document;
+use crate::edits::Edits;
+use crate::files::Change;
+use crate::journal::Reader;
+use crate::records::{Journal, PullMode};
+use crate::service::{self, Service};
+use crate::settings::{self, Dump, NYDUS, Plugin, Stage};
+use crate::{files, pull_mode, pulls};
+use anyhow::Result;
+use nydus_snapshotter::config::Config;
 
 const SAMPLE: &str = include_str!("../../../../config/containerd.toml");
 const DEBIAN: &str = r#"version = 2
@@ -99,7 +113,7 @@ impl Fixture {
     }
 
     fn write(&self, name: &str, text: &str) {
-        journal::replace(&self.directory.path().join(name), Some(text), 0o644).expect("written");
+        files::replace(&self.directory.path().join(name), Some(text), 0o644).expect("written");
     }
 
     fn read(&self, name: &str) -> String {
@@ -446,7 +460,7 @@ fn list_of_directories_is_shortened_for_the_transfer_service() {
             node.containerd.version >= (2, 1)
         );
         assert!(!config_path::is_missing(&node.dump()));
-        assert_eq!(pull_mode::is_local(&node.dump()), node.containerd.version < (2, 1));
+        assert_eq!(node.dump().is_local(), node.containerd.version < (2, 1));
         node.write("config.toml", &format!("# Later.\n{}", node.read("config.toml")));
         node.unset_config_path(&made);
         assert_eq!(node.read("config.toml"), format!("# Later.\n{text}"));
@@ -456,7 +470,7 @@ fn list_of_directories_is_shortened_for_the_transfer_service() {
 impl Fixture {
     /// Writes the main file as k3s does at its start.
     fn generate(&self, base: &str) {
-        let template = journal::read(&template::path(&self.containerd))
+        let template = files::read(&template::path(&self.containerd))
             .expect("read")
             .unwrap_or(base.to_owned());
         let text = template.replace("{{ template \"base\" . }}", base);
@@ -480,7 +494,7 @@ fn template_imports_the_drop_in_through_an_upgrade() {
         for mut node in all() {
             node.restart_with(RANCHER_CONFIG);
             let path = template::path(&node.containerd);
-            own.inspect(|_| journal::replace(&path, own, 0o644).expect("written"));
+            own.inspect(|_| files::replace(&path, own, 0o644).expect("written"));
             node.generate(DISCARDING);
             let before = node.containerd.dump().expect("accepted");
             assert!(
@@ -505,7 +519,7 @@ fn template_imports_the_drop_in_through_an_upgrade() {
             assert!(dump.0.text().contains("/later") && dump.stage() == Stage::Selected);
             assert!(!node.renew());
             node.retire();
-            assert_eq!(journal::read(&path).expect("read").as_deref(), own);
+            assert_eq!(files::read(&path).expect("read").as_deref(), own);
         }
     }
 }
@@ -519,7 +533,7 @@ fn copy_of_the_settings_in_a_template_is_cleaned() {
             "imports = ['{}/*.toml']\n{DEBIAN}",
             template::directory(&path).display()
         ));
-        journal::replace(&path, Some(&node.install().0.text()), 0o644).expect("written");
+        files::replace(&path, Some(&node.install().0.text()), 0o644).expect("written");
         node.generate("");
         for stage in [Stage::Registered, Stage::Absent] {
             assert!(
@@ -573,14 +587,17 @@ fn drop_ins_of_k0s_follow_its_containerd() {
         node.set_config_path().expect("planned");
         node.install();
         for next in [3 - major, major] {
-            let changes = drop_ins::for_k0s(&node.containerd.config, next).expect("planned");
+            let changes = k0s::rewritten_drop_ins(&node.containerd.config, next).expect("planned");
             assert_eq!(changes.len(), 2);
             for text in changes.iter().flat_map(|change| &change.after) {
                 assert_eq!(text.contains("grpc.v1.cri"), next == 1, "{text}");
             }
             node.journal.apply(Reader::Containerd, &changes).expect("written");
         }
-        assert_eq!(drop_ins::for_k0s(&node.containerd.config, major).expect("planned"), []);
+        assert_eq!(
+            k0s::rewritten_drop_ins(&node.containerd.config, major).expect("planned"),
+            []
+        );
         assert_eq!(
             node.containerd
                 .dump()

@@ -6,14 +6,15 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use toml_edit::Item;
 
-use super::{Containerd, drop_ins};
+use crate::containerd::{Containerd, drop_ins};
 use crate::document::Document;
-use crate::journal::{self, Change};
+use crate::files;
+use crate::files::Change;
 use crate::settings::{self, Stage};
 
 /// containerd takes this spelling too. The usual one would be there twice after an upgrade, and containerd would not
 /// start.
-pub(super) const IMPORTS: &str = "IMPORTS";
+pub(crate) const IMPORTS: &str = "IMPORTS";
 /// It also keeps a `{{-` of the operator's from taking the end of our line.
 const NOTE: &str = "{{/* shoal-node has added the line above, and also removes it. */}}\n";
 const BASE: &str = "{{ template \"base\" . }}{{/* shoal-node has made this file. */}}\n";
@@ -21,7 +22,7 @@ const BASE: &str = "{{ template \"base\" . }}{{/* shoal-node has made this file.
 const NAMES: [&str; 2] = ["config-v3.toml.tmpl", "config.toml.tmpl"];
 
 /// Returns the template in use, or else the one to make.
-pub(super) fn path(containerd: &Containerd) -> PathBuf {
+pub(crate) fn path(containerd: &Containerd) -> PathBuf {
     let [new, old] = NAMES.map(|name| containerd.config.with_file_name(name));
     if containerd.version.0 == 1 || (old.exists() && !new.exists()) {
         old
@@ -31,12 +32,12 @@ pub(super) fn path(containerd: &Containerd) -> PathBuf {
 }
 
 /// Returns the directory that later releases import by themselves.
-pub(super) fn directory(template: &Path) -> PathBuf {
+pub(crate) fn directory(template: &Path) -> PathBuf {
     template.with_extension("d")
 }
 
 pub(super) fn addition(template: &Path) -> Result<Option<Change>> {
-    let before = journal::read(template)?;
+    let before = files::read(template)?;
     let rest = before.as_deref().map_or(BASE.to_owned(), without_import);
     let pattern = toml::Value::from(format!("{}/*.toml", directory(template).display()));
     Ok(Change::new(
@@ -52,10 +53,10 @@ pub(crate) fn is_template(path: &Path) -> bool {
 
 /// Returns the changes after which the template has our line, and nothing of ours hides what the operator has written
 /// since.
-pub(crate) fn renewals(containerd: &Containerd) -> Result<Vec<Change>> {
+pub(super) fn renewals(containerd: &Containerd) -> Result<Vec<Change>> {
     let used = path(containerd);
     let older = used.with_file_name(NAMES[1]);
-    let text = journal::read(&used)?;
+    let text = files::read(&used)?;
     if used != older && older.exists() && text.as_deref().is_some_and(|text| without_import(text) == BASE) {
         return Ok(Change::new(&used, text, None)
             .into_iter()
@@ -68,19 +69,19 @@ pub(crate) fn renewals(containerd: &Containerd) -> Result<Vec<Change>> {
 /// Whether it has the snapshotter at most in a form that we can take out.
 pub(super) fn is_editable(template: &Path) -> Result<bool> {
     Ok(copy_of_settings(template)?.is_some()
-        || !journal::read(template)?.is_some_and(|text| text.contains(settings::NYDUS)))
+        || !files::read(template)?.is_some_and(|text| text.contains(settings::NYDUS)))
 }
 
 /// Returns a template that is plain TOML with the snapshotter. Other installers make theirs from the settings in force.
 fn copy_of_settings(template: &Path) -> Result<Option<Document>> {
-    let file = journal::read(template)?.and_then(|text| Document::parse(&without_import(&text)).ok());
+    let file = files::read(template)?.and_then(|text| Document::parse(&without_import(&text)).ok());
     Ok(file.filter(|file| file.get(settings::PLUGIN).is_some()))
 }
 
 pub(super) fn removals(containerd: &Containerd, stage: Stage) -> Result<Vec<Change>> {
     let mut changes = Vec::new();
     for template in NAMES.map(|name| containerd.config.with_file_name(name)) {
-        let before = journal::read(&template)?;
+        let before = files::read(&template)?;
         let after = match copy_of_settings(&template)? {
             Some(copy) => Some(without_snapshotter(&copy, stage)?),
             None if stage == Stage::Absent => before.as_deref().map(without_import).filter(|rest| rest != BASE),

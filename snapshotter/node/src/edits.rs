@@ -4,12 +4,14 @@ use anyhow::{Result, bail, ensure};
 use nydus_host::text;
 use nydus_snapshotter::config::Config;
 
-use super::Containerd;
-use super::drop_ins::{self, DropIns};
-use crate::journal::{self, Change, Journal, Reader};
-use crate::pull_mode::{self, PullMode};
-use crate::pulls::config_path::{self, ConfigPath};
+use crate::config_path::{self, ConfigPath};
+use crate::containerd::Containerd;
+use crate::containerd::drop_ins::{self, DropIns};
+use crate::files::Change;
+use crate::journal::Reader;
+use crate::records::{Journal, PullMode};
 use crate::settings::{self, Dump, Stage};
+use crate::{files, pull_mode};
 
 /// What happens to the settings for pulls through the mirror.
 #[derive(Debug, Default)]
@@ -140,9 +142,8 @@ impl Edits {
     }
 
     /// Fails if added settings take something away. A removal may well bring back what they have hidden.
-    pub(super) fn check_side_effects(&self, containerd: &Containerd, before: &Dump, after: &Dump) -> Result<()> {
-        let leaves_transfer =
-            self.mode == Some(PullMode::Transfer) && !pull_mode::is_local(before) && pull_mode::is_local(after);
+    pub(crate) fn check_side_effects(&self, containerd: &Containerd, before: &Dump, after: &Dump) -> Result<()> {
+        let leaves_transfer = self.mode == Some(PullMode::Transfer) && !before.is_local() && after.is_local();
         if leaves_transfer && let Some(directory) = pull_mode::verifiers(after)? {
             bail!(
                 "with Shoal's settings CRI would pull locally, and skip the image verifiers in {directory}: give \
@@ -164,7 +165,7 @@ impl Edits {
         }
         for change in &self.changes {
             // Other installers, such as a GPU operator's, edit these files on a new node too.
-            let is_unchanged = journal::read(&change.path)? == change.before;
+            let is_unchanged = files::read(&change.path)? == change.before;
             ensure!(
                 is_unchanged,
                 "another program has just changed {}: try again",
@@ -179,7 +180,7 @@ impl Edits {
     }
 
     /// Notes that containerd runs with the changes.
-    pub(super) fn conclude(&self, journal: &mut Journal) -> Result<()> {
+    pub(crate) fn conclude(&self, journal: &mut Journal) -> Result<()> {
         if matches!(self.sharing, Sharing::Removed) && !journal.pulls.config.is_empty() {
             journal.pulls.config.clear();
             journal.save()?;

@@ -1,12 +1,15 @@
 //! Writes planned changes and restarts containerd, or gives it its earlier files back.
 
-use anyhow::Result;
+use anyhow::{Context as _, Result, bail};
 
-use super::edits::Edits;
-use super::{ConfigLayout, Containerd};
-use crate::journal::{Change, Journal, Reader};
+use crate::containerd::Containerd;
+use crate::edits::Edits;
+use crate::files::Change;
+use crate::journal::Reader;
+use crate::kubelet::Kubelet;
+use crate::records::Journal;
 use crate::settings::Dump;
-use crate::{kubelet, starts};
+use crate::{http, kubelet, service, starts};
 
 /// When containerd restarts after its files are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,14 +97,13 @@ impl<'a> Transaction<'a> {
             .dump_needs_restart()?
             .then(|| self.containerd.dump())
             .transpose()?;
-        // k0s restarts containerd by itself as soon as a drop-in changes.
-        if self.containerd.layout == ConfigLayout::K0s && !edits.changes.is_empty() {
+        if self.containerd.kind.facts().restarts_for_drop_ins && !edits.changes.is_empty() {
             starts::wait(&self.containerd.client().impatient()).await;
         }
         edits.write(self.journal)?;
         if std::mem::take(&mut self.is_restart_due) || restart == Restart::Always || edits.needs_restart {
             self.has_restarted = true;
-            self.containerd.restart(self.had_cri).await?;
+            restart_containerd(self.containerd, self.had_cri).await?;
         }
         if let Some(before) = unrehearsed {
             let after = self.containerd.dump()?;
@@ -121,7 +123,7 @@ impl<'a> Transaction<'a> {
             if !self.containerd.dump_needs_restart()? {
                 self.containerd.dump()?;
             }
-            self.containerd.restart(self.had_cri).await?;
+            restart_containerd(self.containerd, self.had_cri).await?;
         }
         self.settle()
     }
@@ -132,4 +134,45 @@ impl<'a> Transaction<'a> {
         }
         self.journal.settle(Reader::Containerd)
     }
+}
+
+/// Restarts containerd, and waits for it, for CRI if that ran before, and for a kubelet in the same unit.
+async fn restart_containerd(containerd: &Containerd, had_cri: bool) -> Result<()> {
+    let unit = containerd
+        .service
+        .own_unit("containerd")
+        .context("containerd has no systemd unit of its own")?;
+    let client = containerd.client().impatient();
+    let kubelet = if containerd.service.distribution().is_some() {
+        Kubelet::find()?
+    } else {
+        None
+    };
+    let health = if let Some(kubelet) = kubelet {
+        kubelet.health().await?
+    } else {
+        None
+    };
+    let is_ready = async || {
+        if containerd.has_cri().await? {
+            // This call fails until CRI is ready.
+            client.image_directory().await?;
+            if let Some(address) = &health {
+                http::get_tcp(address, "/healthz")
+                    .await
+                    .context("kubelet is not healthy")?;
+            }
+        }
+        Ok(())
+    };
+    // Starting containers get time to come up, because an interrupted start fails a pod that runs only once.
+    starts::wait(&client).await;
+    service::restart(unit, is_ready).await?;
+    if had_cri && !containerd.has_cri().await? {
+        bail!(
+            "containerd's CRI did not start: {}",
+            containerd.cri_error().await?.unwrap_or_default()
+        );
+    }
+    Ok(())
 }
