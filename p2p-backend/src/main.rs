@@ -88,12 +88,11 @@ impl Flags {
 
     /// Returns the flags of a running mirror, and enters its directory, at which their paths begin.
     fn of_process(pid: i32) -> anyhow::Result<Self> {
-        let process = PathBuf::from(format!("/proc/{pid}"));
-        let line = std::fs::read_to_string(process.join("cmdline"))?;
-        let words = Vec::from_iter(line.split_terminator('\0'));
+        let process = nydus_host::processes::Process::of(pid)?;
+        let words = process.command()?;
         let is_mirror = words.first().is_some_and(|program| program.ends_with("nydus-p2p"));
         anyhow::ensure!(is_mirror, "it is no nydus-p2p");
-        std::env::set_current_dir(process.join("cwd"))?;
+        std::env::set_current_dir(process.path().join("cwd"))?;
         Ok(Self::try_parse_from(words)?)
     }
 }

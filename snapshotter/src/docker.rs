@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use anyhow::{Context as _, Result};
+use nydus_host::processes::{Process, flag_values};
 use nydus_host::{input, text};
 use nydus_registry::hosts::is_in_network;
 use nydus_registry::http::ProxyVariables;
@@ -43,46 +44,34 @@ impl Launch {
 
     /// Blocks.
     pub fn of_process(pid: i32) -> io::Result<Self> {
-        let words = |name: &str| -> io::Result<Vec<String>> {
-            let bytes = fs::read(format!("/proc/{pid}/{name}"))?;
-            let text = String::from_utf8_lossy(&bytes);
-            Ok(text.split_terminator('\0').map(str::to_owned).collect())
-        };
-        let environ = words("environ")?;
-        let pairs = environ.iter().filter_map(|pair| pair.split_once('='));
-        let is_read = |name: &str| name == "DOCKER_DRIVER" || name.to_lowercase().ends_with("_proxy");
-        let variables = pairs.filter(|(name, _)| is_read(name));
-        Ok(Self {
-            args: words("cmdline")?.into_iter().skip(1).collect(),
-            variables: variables.map(|(name, value)| (name.into(), value.into())).collect(),
-        })
+        let process = Process::of(pid)?;
+        let mut variables = process.variables()?;
+        variables.retain(|name, _| name == "DOCKER_DRIVER" || name.to_lowercase().ends_with("_proxy"));
+        let args = process.arguments()?;
+        Ok(Self { args, variables })
     }
 
     /// Returns that of the dockerd in [`PID_FILE`], which only root can write. Blocks.
     pub(crate) fn running() -> Option<Self> {
         let pid = fs::read_to_string(PID_FILE).ok()?.trim().parse().ok()?;
         // The file outlives a dockerd that was killed.
-        let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
-        Self::of_process(pid).ok().filter(|_| name.trim() == "dockerd")
+        let name = Process::of(pid).ok()?.name().ok()?;
+        Self::of_process(pid).ok().filter(|_| name == "dockerd")
     }
 
     /// Returns the path of `daemon.json`.
     pub fn config(&self) -> PathBuf {
-        self.flags(&["--config-file"]).pop().unwrap_or(CONFIG.into()).into()
+        self.flags(&["config-file"]).pop().unwrap_or(CONFIG.into()).into()
     }
 
     /// Whether it has `--registry-mirror`. dockerd does not start with that flag beside the same key in its file.
     pub fn has_mirror_flag(&self) -> bool {
-        !self.flags(&["--registry-mirror"]).is_empty()
+        !self.flags(&["registry-mirror"]).is_empty()
     }
 
     /// Returns the values of all flags with one of these names.
     fn flags(&self, names: &[&str]) -> Vec<String> {
-        let value_at = |(at, word): (usize, &String)| match word.split_once('=') {
-            Some((name, value)) => names.contains(&name).then(|| value.to_owned()),
-            None => self.args.get(at + 1).filter(|_| names.contains(&&**word)).cloned(),
-        };
-        self.args.iter().enumerate().filter_map(value_at).collect()
+        flag_values(&self.args, names).into_iter().map(str::to_owned).collect()
     }
 }
 
@@ -142,7 +131,7 @@ impl Docker {
         let mut variables = launch.variables.clone();
         let mut proxies = file.proxies.unwrap_or_default();
         for key in PROXY_KEYS {
-            let value = launch.flags(&[&format!("--{key}")]).pop();
+            let value = launch.flags(&[key]).pop();
             if let Some(value) = value
                 .or(proxies.remove(key).flatten())
                 .filter(|value| !value.is_empty())
@@ -152,21 +141,17 @@ impl Docker {
                 variables.insert(name, value);
             }
         }
-        let environ: String = variables
-            .iter()
-            .map(|(name, value)| format!("{name}={value}\0"))
-            .collect();
 
         let driver = variables.remove("DOCKER_DRIVER").filter(|name| !name.is_empty());
-        let driver = driver.or(launch.flags(&["--storage-driver", "-s"]).pop());
+        let driver = driver.or(launch.flags(&["storage-driver", "s"]).pop());
         let without_scheme = |entry: String| entry.rsplit("://").next().unwrap_or_default().to_lowercase();
-        let insecure = list(&["--insecure-registry"], file.insecure_registries);
-        let hosts = list(&["--host", "-H"], file.hosts);
+        let insecure = list(&["insecure-registry"], file.insecure_registries);
+        let hosts = list(&["host", "H"], file.hosts);
         let socket = hosts.iter().find_map(|host| host.strip_prefix("unix://"));
-        let namespace = launch.flags(&["--containerd-namespace"]).pop();
+        let namespace = launch.flags(&["containerd-namespace"]).pop();
         Ok(Self {
-            mirrors: list(&["--registry-mirror"], file.registry_mirrors),
-            proxy: ProxyVariables::of_environ(environ.as_bytes()),
+            mirrors: list(&["registry-mirror"], file.registry_mirrors),
+            proxy: ProxyVariables::among(variables),
             uses_snapshotter: driver.or(file.storage_driver).as_deref() == Some(DRIVER),
             insecure: insecure.into_iter().map(without_scheme).collect(),
             addresses: BTreeMap::new(),
@@ -275,8 +260,13 @@ mod tests {
             r#"{"proxies": {"https-proxy": "http://new:1", "no-proxy": ""}}"#,
         )
         .unwrap();
-        let expected = b"HTTPS_PROXY=http://new:1\0https_proxy=http://new:1\0NO_PROXY=r.example";
-        assert_eq!(docker.proxy, ProxyVariables::of_environ(expected));
+        let expected = [
+            ("HTTPS_PROXY", "http://new:1"),
+            ("https_proxy", "http://new:1"),
+            ("NO_PROXY", "r.example"),
+        ];
+        let expected = expected.map(|(name, value)| (name.into(), value.into()));
+        assert_eq!(docker.proxy, ProxyVariables::among(expected.into()));
     }
 
     #[test]

@@ -29,7 +29,7 @@ pub mod layout;
 pub mod log_link;
 mod meta;
 mod names;
-pub mod processes;
+pub mod programs;
 mod repositories;
 pub mod run;
 pub mod snapshots;

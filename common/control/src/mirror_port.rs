@@ -9,6 +9,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use nydus_host::processes::in_user_namespace;
 use nydus_host::{input, ports, sockets, text};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -81,22 +82,14 @@ pub fn may_hold(user: u32) -> bool {
 /// Whether [`check`] would find [`Distrust::Masked`] at this port now, as rootless containerd does at the host's mirror.
 pub fn is_masked(port: u16) -> bool {
     let anywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
-    !maps_all_users() && ports::owners(anywhere).is_ok_and(|owners| owners.into_iter().any(is_mask))
+    in_user_namespace() && ports::owners(anywhere).is_ok_and(|owners| owners.into_iter().any(is_mask))
 }
 
 /// Whether `user` stands for all users that this user namespace does not map, among them the machine's root.
 fn is_mask(user: u32) -> bool {
     let overflow = fs::read_to_string("/proc/sys/kernel/overflowuid").ok();
     let overflow = overflow.and_then(|text| text.trim().parse().ok());
-    user == overflow.unwrap_or(NOBODY) && !maps_all_users()
-}
-
-fn maps_all_users() -> bool {
-    // A kernel without user namespaces lacks the file.
-    let Ok(map) = fs::read_to_string("/proc/self/uid_map") else {
-        return true;
-    };
-    map.split_whitespace().eq(["0", "0", "4294967295"])
+    user == overflow.unwrap_or(NOBODY) && in_user_namespace()
 }
 
 /// A file that cannot be read names nobody. The program that it is for reports why.

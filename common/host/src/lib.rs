@@ -11,6 +11,7 @@ pub mod notify;
 pub mod ports;
 pub mod priority;
 pub mod private;
+pub mod processes;
 pub mod sockets;
 pub mod space;
 pub mod sync;

@@ -4,9 +4,15 @@
 //! so a connection is still refused at once. Both sockets have `SO_REUSEPORT`, with which the kernel admits further
 //! sockets only of the same user.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, BufRead as _, BufReader};
 use std::net::{IpAddr, SocketAddr};
+
+use procfs::FromReadSI as _;
+use procfs::net::TcpNetEntries;
+pub use procfs::net::TcpNetEntry as Listener;
+
+use crate::processes::{Process, io_error};
 
 /// The list in the mirror's `data_dir`, one address a line. Mirrors up to 0.1.3 cannot share a port. They delete this
 /// file as a stray one when they start, which releases the ports for them.
@@ -16,15 +22,6 @@ pub const POD_LISTEN: usize = 3;
 
 const TABLES: [&str; 2] = ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"];
 const LISTENING: &str = "0A";
-
-/// A listening TCP socket.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Listener {
-    /// Where it is bound.
-    pub address: SocketAddr,
-    owner: u32,
-    inode: u64,
-}
 
 /// Whether a connection could be meant for both addresses.
 pub fn overlap(one: SocketAddr, other: SocketAddr) -> bool {
@@ -37,17 +34,15 @@ pub fn overlap(one: SocketAddr, other: SocketAddr) -> bool {
 /// Returns the users whose listening sockets may get a connection to `address`.
 pub fn owners(address: SocketAddr) -> io::Result<Vec<u32>> {
     let mut found = listeners()?;
-    found.retain(|listener| overlap(listener.address, address));
-    Ok(found.iter().map(|listener| listener.owner).collect())
+    found.retain(|listener| overlap(listener.local_address, address));
+    Ok(found.iter().map(|listener| listener.uid).collect())
 }
 
 /// Returns the listening sockets of a process.
 pub fn of_process(pid: i32) -> io::Result<Vec<Listener>> {
-    // A descriptor may be closed while they are listed.
-    let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))?.flatten();
-    let targets = Vec::from_iter(descriptors.filter_map(|entry| fs::read_link(entry.path()).ok()));
+    let sockets = Process::of(pid)?.sockets()?;
     let mut found = listeners()?;
-    found.retain(|listener| targets.contains(&format!("socket:[{}]", listener.inode).into()));
+    found.retain(|listener| sockets.contains(&listener.inode));
     Ok(found)
 }
 
@@ -59,38 +54,16 @@ fn listeners() -> io::Result<Vec<Listener>> {
             Err(error) if error.kind() == io::ErrorKind::NotFound && table.ends_with('6') => continue,
             other => other?,
         };
-        for line in BufReader::new(file).lines().skip(1) {
-            // The listeners come first, and there may be many connections.
-            let Some(listener) = parse_listener(&line?) else {
-                break;
-            };
-            found.push(listener);
-        }
+        // The heading and the listeners come first, and there may be many connections.
+        let is_wanted = |line: &String| matches!(line.split_whitespace().nth(3), Some("st" | LISTENING));
+        let lines = BufReader::new(file)
+            .lines()
+            .take_while(|line| line.as_ref().map_or(true, is_wanted));
+        let text = lines.collect::<io::Result<Vec<_>>>()?.join("\n");
+        let entries = TcpNetEntries::from_read(text.as_bytes(), procfs::current_system_info());
+        found.extend(entries.map_err(io_error)?.0);
     }
     Ok(found)
-}
-
-fn parse_listener(line: &str) -> Option<Listener> {
-    let fields = Vec::from_iter(line.split_whitespace());
-    let [_, local, _, LISTENING, _, _, _, owner, _, inode, ..] = fields[..] else {
-        return None;
-    };
-    let (host, port) = local.split_once(':')?;
-
-    // The kernel prints an address as words in the machine's byte order.
-    let mut bytes = Vec::new();
-    for at in (0..host.len()).step_by(8) {
-        bytes.extend(u32::from_str_radix(host.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
-    }
-    let ip = match <[u8; 4]>::try_from(&bytes[..]) {
-        Ok(v4) => IpAddr::from(v4),
-        Err(_) => IpAddr::from(<[u8; 16]>::try_from(&bytes[..]).ok()?),
-    };
-    Some(Listener {
-        address: (ip, u16::from_str_radix(port, 16).ok()?).into(),
-        owner: owner.parse().ok()?,
-        inode: inode.parse().ok()?,
-    })
 }
 
 #[cfg(test)]
@@ -112,14 +85,5 @@ mod tests {
             let asked = SocketAddr::new(asked.parse().unwrap(), listener.local_addr().unwrap().port());
             assert_eq!(owners(asked).unwrap().contains(&me), is_found, "{bound} {asked}");
         }
-    }
-
-    #[test]
-    #[cfg(target_endian = "little")]
-    fn mapped_address_is_read() {
-        let line =
-            "0: 0000000000000000FFFF00000100007F:0FA1 00000000000000000000000000000000:0000 0A 0:0 0:0 0 1000 0 9";
-        let Listener { address, owner, .. } = parse_listener(line).unwrap();
-        assert_eq!((address.to_string(), owner), ("[::ffff:127.0.0.1]:4001".into(), 1000));
     }
 }

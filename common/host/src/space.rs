@@ -488,14 +488,7 @@ pub fn lacks_inodes(path: &Path, share: Share) -> io::Result<bool> {
 
 /// Returns the dirty pages of all file systems; 0 without `/proc`.
 fn unwritten_bytes() -> u64 {
-    let memory = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let fields = memory
-        .lines()
-        .filter_map(|line| line.strip_prefix("Dirty:").or(line.strip_prefix("Writeback:")));
-    fields
-        .filter_map(|field| field.split_whitespace().next()?.parse::<u64>().ok())
-        .sum::<u64>()
-        << 10
+    <procfs::Meminfo as procfs::Current>::current().map_or(0, |memory| memory.dirty + memory.writeback)
 }
 
 #[cfg(test)]

@@ -7,9 +7,21 @@ use nydus_test_support::layers::assert_layers;
 /// The lowest first. The modules of one layer do not import each other.
 const LAYERS: &[&[&str]] = &[
     &[
-        "heap", "lru", "mounts", "notify", "ports", "priority", "private", "sync", "tests", "text", "units", "window",
+        "backoff",
+        "heap",
+        "lru",
+        "mounts",
+        "notify",
+        "priority",
+        "private",
+        "processes",
+        "sync",
+        "tests",
+        "text",
+        "units",
+        "window",
     ],
-    &["buffer", "input", "sockets"],
+    &["buffer", "input", "ports", "sockets"],
     &["kubelet", "uncached"],
     &["space"],
 ];

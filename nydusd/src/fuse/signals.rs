@@ -4,6 +4,7 @@
 //! a local disk ends only for a fatal signal. To match that, the reader's pending signals are polled.
 
 use nix::sys::signal::Signal;
+use nydus_host::processes::{Process, Status};
 
 /// Signals whose default action leaves the process alive.
 const HARMLESS: [Signal; 8] = [
@@ -20,39 +21,33 @@ const HARMLESS: [Signal; 8] = [
 /// Returns whether the thread dies once its read returns; `None` if it is not visible. The kernel sends 0 for a thread
 /// outside nydusd's PID namespace.
 pub(super) fn is_dying(thread: u32) -> Option<bool> {
-    has_fatal_signal(&status(thread)?)
+    status(thread).as_ref().map(has_fatal_signal)
 }
 
 /// Returns whether a thread sleeps although it has a fatal signal. Only SIGKILL wakes one that waits for a page.
 pub(super) fn sleeps_dying(thread: u32) -> bool {
-    status(thread).is_some_and(|status| status.contains("\nState:\tD") && has_fatal_signal(&status) == Some(true))
+    status(thread).is_some_and(|status| status.state.starts_with('D') && has_fatal_signal(&status))
 }
 
-fn status(thread: u32) -> Option<String> {
+fn status(thread: u32) -> Option<Status> {
     // In the `/proc` of another PID namespace the id belongs to a different thread.
-    std::fs::read_link("/proc/self")
+    Process::own()
         .ok()
-        .filter(|own| *own.as_os_str() == *std::process::id().to_string())?;
-    // The thread's name need not be UTF-8.
-    let status = std::fs::read(format!("/proc/{thread}/status")).ok()?;
-    Some(String::from_utf8_lossy(&status).into_owned())
+        .filter(|own| own.pid().cast_unsigned() == std::process::id())?;
+    Process::of(thread.cast_signed()).ok()?.status().ok()
 }
 
 /// Checking SIGKILL is not enough: the kernel adds it for another fatal signal only if that dumps no core and is the
 /// first one pending.
-fn has_fatal_signal(status: &str) -> Option<bool> {
-    let field = |name: &str| {
-        let value = status.lines().find_map(|line| line.strip_prefix(name))?;
-        u128::from_str_radix(value.trim(), 16).ok()
-    };
+fn has_fatal_signal(status: &Status) -> bool {
     let bit = |signal: Signal| 1 << (signal as u32 - 1);
-    let pending = field("SigPnd:")? | field("ShdPnd:")?;
-    if field("TracerPid:")? != 0 {
+    let pending = status.sigpnd | status.shdpnd;
+    if status.tracerpid != 0 {
         // A debugger may discard any other signal.
-        return Some(pending & bit(Signal::SIGKILL) != 0);
+        return pending & bit(Signal::SIGKILL) != 0;
     }
-    let survived = field("SigBlk:")? | field("SigIgn:")? | field("SigCgt:")? | HARMLESS.map(bit).iter().sum::<u128>();
-    Some(pending & !survived != 0)
+    let survived = status.sigblk | status.sigign | status.sigcgt | HARMLESS.map(bit).iter().sum::<u64>();
+    pending & !survived != 0
 }
 
 #[cfg(test)]
@@ -66,7 +61,7 @@ mod tests {
         let kill = 1 << 8;
         let child = 1 << 16;
         // Pending, blocked, caught, tracer.
-        let table: [([u32; 4], bool); 8] = [
+        let table: [([u64; 4], bool); 8] = [
             ([0, 0, 0, 0], false),
             ([alarm, 0, alarm, 0], false),
             ([child, 0, 0, 0], false),
@@ -77,10 +72,10 @@ mod tests {
             ([kill, 0, 0, 7], true),
         ];
         for ([pending, blocked, caught, tracer], fatal) in table {
-            let status = format!(
-                "TracerPid:\t{tracer}\nSigPnd:\t0\nShdPnd:\t{pending:016x}\nSigBlk:\t{blocked:x}\nSigIgn:\t0\nSigCgt:\t{caught:x}\n"
-            );
-            assert_eq!(has_fatal_signal(&status), Some(fatal), "{status}");
+            let mut status = status(std::process::id()).unwrap();
+            (status.shdpnd, status.sigblk, status.sigcgt) = (pending, blocked, caught);
+            (status.tracerpid, status.sigign) = (tracer.try_into().unwrap(), 0);
+            assert_eq!(has_fatal_signal(&status), fatal, "{status:?}");
         }
         assert_eq!((is_dying(std::process::id()), is_dying(0)), (Some(false), None));
     }

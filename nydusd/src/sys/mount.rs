@@ -103,10 +103,14 @@ pub(crate) fn is_used_by_overlay(mountpoint: &Path) -> io::Result<bool> {
 pub(crate) fn lower_directories() -> io::Result<Vec<PathBuf>> {
     let mut lowers = lowers_in(&mounts::list()?);
     let mut seen = HashSet::from([std::fs::read_link("/proc/self/ns/mnt")?]);
-    // Entries that are not processes, and processes that have just exited, have no table.
-    for process in std::fs::read_dir("/proc")?.flatten().map(|entry| entry.path()) {
-        if std::fs::read_link(process.join("ns/mnt")).is_ok_and(|namespace| seen.insert(namespace)) {
-            lowers.extend(mounts::of_process(&process).iter().flat_map(|table| lowers_in(table)));
+    // A process that has just exited has no table.
+    for process in nydus_host::processes::all()? {
+        if std::fs::read_link(process.path().join("ns/mnt")).is_ok_and(|namespace| seen.insert(namespace)) {
+            lowers.extend(
+                mounts::of_process(process.path())
+                    .iter()
+                    .flat_map(|table| lowers_in(table)),
+            );
         }
     }
     Ok(lowers)

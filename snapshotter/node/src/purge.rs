@@ -12,6 +12,7 @@ use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_host::mounts::{self, Mount};
+use nydus_host::processes::{self, Process};
 use nydus_snapshotter::log_link;
 
 use crate::files::remove_if_empty;
@@ -53,9 +54,9 @@ pub(crate) fn user_of(root: &Path) -> Result<Option<PathBuf>> {
 /// Returns the command that ends a `nydusctl mount` that is still served. Its reads need the mirror. Each has a folder,
 /// in any `--work-dir`, with its nydusd's socket and a link to its mountpoint.
 pub(crate) fn host_mount() -> Result<Option<String>> {
-    for pid in daemons_in(Path::new("/"))? {
+    for daemon in daemons_in(Path::new("/"))? {
         // The process may have ended meanwhile.
-        let args = service::arguments(pid).unwrap_or_default();
+        let args = daemon.arguments().unwrap_or_default();
         let mut states = args.iter().filter_map(|arg| Path::new(arg).parent());
         // `nydusctl umount` deletes the link.
         let link = |state: &Path| {
@@ -97,12 +98,10 @@ pub(crate) async fn check_removal() -> Result<()> {
 }
 
 /// Returns each nydusd and holder whose arguments name a path below `directory`.
-fn daemons_in(directory: &Path) -> Result<Vec<i32>> {
-    let is_daemon = |name: String| ["nydusd", "nydus-holder"].contains(&name.trim());
+fn daemons_in(directory: &Path) -> Result<Vec<Process>> {
     let names_directory = |args: Vec<String>| args.iter().any(|arg| Path::new(arg).starts_with(directory));
-    let mut all = nydus_snapshotter::processes::all().context("reading /proc")?;
-    all.retain(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(is_daemon));
-    all.retain(|pid| service::arguments(*pid).is_ok_and(names_directory));
+    let mut all = processes::named(&["nydusd", "nydus-holder"]).context("reading /proc")?;
+    all.retain(|daemon| daemon.arguments().is_ok_and(names_directory));
     Ok(all)
 }
 
@@ -138,8 +137,8 @@ pub(crate) async fn stop(root: &Path) -> Result<()> {
         .await
         .is_err()
     {
-        for pid in daemons()? {
-            kill(Pid::from_raw(pid), Signal::SIGKILL)
+        for daemon in daemons()? {
+            kill(Pid::from_raw(daemon.pid()), Signal::SIGKILL)
                 .or_else(|error| if error == nix::Error::ESRCH { Ok(()) } else { Err(error) })?;
         }
     }

@@ -142,21 +142,20 @@ pub(crate) fn handler_that_loses_gpus(dump: &Dump) -> Option<&str> {
 fn scopes_at_risk() -> Result<BTreeSet<String>> {
     let mut checked = BTreeSet::new();
     let mut at_risk = BTreeSet::new();
-    for process in fs::read_dir("/proc").context("reading /proc")?.flatten() {
-        // It is no process, or has ended.
-        let groups = fs::read_to_string(process.path().join("cgroup")).unwrap_or_default();
-        let mut scopes = BTreeSet::from_iter(groups.split(['/', '\n']));
-        scopes.retain(|name| name.ends_with(".scope") && !checked.contains(*name));
+    for process in nydus_host::processes::all().context("reading /proc")? {
+        // It may have ended.
+        let mut scopes = BTreeSet::from_iter(process.units(".scope").unwrap_or_default());
+        scopes.retain(|name| !checked.contains(name));
         if scopes.is_empty() {
             continue;
         }
         let devices = Device::all_in(&process.path().join("root/dev"));
         for scope in scopes.into_iter().filter(|_| !devices.is_empty()) {
-            let rules = systemctl(&["show", "--property", "DevicePolicy,DeviceAllow", "--", scope])?;
+            let rules = systemctl(&["show", "--property", "DevicePolicy,DeviceAllow", "--", &scope])?;
             if !devices.iter().all(|device| device.is_allowed_by(&rules)) {
-                at_risk.insert(scope.to_owned());
+                at_risk.insert(scope.clone());
             }
-            checked.insert(scope.to_owned());
+            checked.insert(scope);
         }
     }
     Ok(at_risk)

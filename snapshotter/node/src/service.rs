@@ -1,13 +1,13 @@
 //! Finds a program's process and systemd unit, and restarts it.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use nydus_host::input;
-use nydus_snapshotter::processes;
+use nydus_host::processes::{self, Process};
+use nydus_snapshotter::programs;
 use serde::{Deserialize, Serialize};
 
 pub(crate) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -63,7 +63,7 @@ impl Service {
         // A process that has exited since it was listed is skipped.
         Ok(named
             .into_iter()
-            .flat_map(Self::of_process)
+            .flat_map(|process| Self::of_process(process.pid()))
             .filter(|found| !found.is_query())
             .collect())
     }
@@ -111,18 +111,15 @@ impl Service {
 
     pub(crate) fn of_process(pid: i32) -> Result<Self> {
         let read = || {
-            let program = fs::read_link(format!("/proc/{pid}/exe"))?
-                .to_string_lossy()
-                .into_owned();
-            let groups = fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
-            let unit = groups.split(['/', '\n']).rfind(|name| name.ends_with(".service"));
+            let process = Process::of(pid)?;
+            let program = process.path().join("exe").read_link()?;
             std::io::Result::Ok(Self {
                 // After an upgrade, the file at this path is what a restart will run.
-                program: program.trim_end_matches(" (deleted)").into(),
-                args: arguments(pid)?,
+                program: program.to_string_lossy().trim_end_matches(" (deleted)").into(),
+                args: process.arguments()?,
                 pid: Some(pid),
-                unit: unit.map(str::to_owned),
-                directory: fs::read_link(format!("/proc/{pid}/cwd"))?,
+                unit: process.units(".service")?.pop(),
+                directory: process.path().join("cwd").read_link()?,
             })
         };
         read().with_context(|| format!("inspecting process {pid}"))
@@ -130,24 +127,13 @@ impl Service {
 
     /// Returns `None` if it has ended, or its parent has.
     pub(crate) fn parent(&self) -> Option<Self> {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.pid?)).ok()?;
-        let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
-        Self::of_process(parent.trim().parse().ok()?).ok()
+        let status = Process::of(self.pid?).ok()?.status().ok()?;
+        Self::of_process(status.ppid).ok()
     }
 
     /// Returns the last value of a flag with one of these names.
     pub(crate) fn flag(&self, names: &[&str]) -> Option<&str> {
-        self.args.iter().enumerate().rev().find_map(|(index, arg)| {
-            let flag = arg.strip_prefix('-')?.trim_start_matches('-');
-            match flag.split_once('=') {
-                Some((name, value)) => names.contains(&name).then_some(value),
-                None => self
-                    .args
-                    .get(index + 1)
-                    .filter(|_| names.contains(&flag))
-                    .map(String::as_str),
-            }
-        })
+        processes::flag_values(&self.args, names).pop()
     }
 
     pub(crate) fn path_flag(&self, names: &[&str]) -> Option<PathBuf> {
@@ -159,7 +145,8 @@ impl Service {
     /// Whether root has chosen its arguments.
     pub(crate) fn is_started_by_root(&self) -> Result<bool> {
         let Some(pid) = self.pid else { return Ok(true) };
-        processes::is_started_by_root(pid).with_context(|| format!("inspecting process {pid}"))
+        let is_roots = Process::of(pid).and_then(|process| process.is_started_by_root());
+        is_roots.with_context(|| format!("inspecting process {pid}"))
     }
 
     pub(crate) fn distribution(&self) -> Option<&'static str> {
@@ -176,32 +163,9 @@ impl Service {
     }
 }
 
-pub(crate) fn arguments(pid: i32) -> std::io::Result<Vec<String>> {
-    let line = fs::read(format!("/proc/{pid}/cmdline"))?;
-    // It has its name already, or still, and would pass for a daemon without flags.
-    if line.is_empty() {
-        return Err(std::io::Error::other("the process is just starting or ending"));
-    }
-    Ok(String::from_utf8_lossy(&line)
-        .split_terminator('\0')
-        .skip(1)
-        .map(str::to_owned)
-        .collect())
-}
-
-/// Looks where the snapshotter does, which is installed beside this program.
-pub(crate) fn program(configured: Option<&Path>, name: &str) -> Option<PathBuf> {
-    let own = std::env::current_exe().ok();
-    processes::find_program(
-        configured.unwrap_or(Path::new(name)),
-        own.as_deref(),
-        std::env::var_os("PATH").as_deref(),
-    )
-}
-
 pub(crate) fn is_installed(program: &str) -> bool {
     let path = std::env::var("PATH").map_or(PATH.to_owned(), |own| format!("{own}:{PATH}"));
-    processes::find_program(Path::new(program), None, Some(path.as_ref())).is_some()
+    programs::find_program(Path::new(program), None, Some(path.as_ref())).is_some()
 }
 
 pub(crate) fn has_systemd() -> bool {
@@ -287,19 +251,4 @@ pub(crate) fn version(text: &str) -> Option<(u32, u32)> {
             rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()?,
         ))
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn process_without_a_command_line_is_not_one_without_arguments() {
-        let mut child = Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
-        let pid = i32::try_from(child.id()).unwrap();
-        nydus_test_support::wait::until("its start", || arguments(pid).is_ok_and(|all| all.is_empty())).unwrap();
-        child.kill().unwrap();
-        nydus_test_support::wait::until("its end", || arguments(pid).is_err()).unwrap();
-        child.wait().unwrap();
-    }
 }

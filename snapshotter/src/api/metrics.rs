@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
 
+use nydus_host::processes::Process;
 use nydusd::api::cache::{CacheReport, DirectoryReport};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
@@ -163,7 +164,7 @@ fn register_memory(registry: &mut Registry, daemons: &[Report]) {
     let memory = Family::<_, Gauge>::default();
     for daemon in daemons {
         let Some(pid) = daemon.pid else { continue };
-        let resident = Usage::of(&pid.to_string()).memory_kb.cast_signed();
+        let resident = Usage::of(pid).memory_kb.cast_signed();
         memory
             .get_or_create(&[("daemon_id", daemon.name.clone())])
             .set(resident);
@@ -277,19 +278,17 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    /// Reads the usage of a process ID or `self` from `/proc`. Unreadable values are 0.
-    pub(crate) fn of(process: &str) -> Self {
-        let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
-        let field = |name: &str| {
-            let rest = status.lines().find_map(|line| line.strip_prefix(name))?;
-            rest.split_ascii_whitespace().next()?.parse().ok()
+    /// A process that has ended uses nothing.
+    pub(crate) fn of(pid: i32) -> Self {
+        let read = |process: Process| {
+            let status = process.status()?;
+            Ok(Self {
+                memory_kb: status.vmrss.unwrap_or(0),
+                threads: status.threads,
+                descriptors: process.descriptors()? as u64,
+            })
         };
-        let descriptors = std::fs::read_dir(format!("/proc/{process}/fd")).map_or(0, |entries| entries.count() as u64);
-        Self {
-            memory_kb: field("VmRSS:").unwrap_or(0),
-            threads: field("Threads:").unwrap_or(0),
-            descriptors,
-        }
+        Process::of(pid).and_then(read).unwrap_or_default()
     }
 }
 
@@ -317,7 +316,7 @@ mod tests {
             &[],
             &BTreeMap::new(),
             &Cache::new("/nonexistent".into(), true),
-            Usage::of("self"),
+            Usage::of(std::process::id().cast_signed()),
         );
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             let (name, value) = line.rsplit_once(' ').expect("two words");

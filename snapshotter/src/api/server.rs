@@ -35,7 +35,7 @@ pub(crate) enum BindError {
 
 /// The user and group that may connect.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct SocketOwner {
+pub(crate) struct SocketOwner {
     /// Owner of the socket file; by default the process's.
     pub user: Option<u32>,
     /// Group of the socket file; by default the process's.

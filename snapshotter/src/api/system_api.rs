@@ -205,7 +205,7 @@ async fn show_metrics(State(sources): State<Sources>) -> Response {
             &failures,
             &complete,
             &sources.cache,
-            Usage::of("self"),
+            Usage::of(std::process::id().cast_signed()),
         )
     })
     .await;
@@ -230,7 +230,7 @@ fn daemons(sources: &Sources) -> Value {
             .iter()
             .map(|image| (image.to_string(), describe_instance(sources, *image)))
             .collect();
-        let memory = daemon.pid.map_or(0, |pid| Usage::of(&pid.to_string()).memory_kb);
+        let memory = daemon.pid.map_or(0, |pid| Usage::of(pid).memory_kb);
         json!({
             "id": daemon.name,
             "pid": daemon.pid.unwrap_or(0),

@@ -15,7 +15,7 @@ use nydus_registry::credentials::{Credential, IDENTITY, docker_config};
 use super::lookups::{Answer, Outlook};
 use crate::jobs;
 use crate::labels::PullSecret;
-use crate::processes::find_program;
+use crate::programs::find_program;
 
 /// How long a mount waits for a credential helper or provider.
 pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);

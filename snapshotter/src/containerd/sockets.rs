@@ -1,43 +1,34 @@
 //! Finds containerd's socket from its process, because containerd does not pass its address to snapshotters.
 
 use std::collections::HashSet;
+use std::io;
 use std::path::PathBuf;
-use std::{fs, io};
+
+use nydus_host::processes::Process;
 
 /// `__SO_ACCEPTCON` in the flags of `/proc/net/unix`.
 const LISTENING: &str = "00010000";
 
 /// Whether `pid` is a containerd, and not another client such as kubelet.
 pub(crate) fn is_containerd(pid: i32) -> bool {
-    fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.contains("containerd"))
+    Process::of(pid)
+        .and_then(|process| process.name())
+        .is_ok_and(|name| name.contains("containerd"))
 }
 
 /// Returns the sockets of containerd's process that may serve its gRPC API.
 pub(crate) fn of_process(pid: i32) -> io::Result<Vec<PathBuf>> {
-    let mut inodes = HashSet::new();
-    for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
-        match fs::read_link(entry?.path()) {
-            Ok(link) => inodes.extend(inode_of(&link.to_string_lossy()).map(str::to_owned)),
-            // Closed since it was listed.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
-        }
-    }
-    let table = fs::read(format!("/proc/{pid}/net/unix"))?;
-    Ok(candidates(&String::from_utf8_lossy(&table), &inodes))
-}
-
-fn inode_of(link: &str) -> Option<&str> {
-    link.strip_prefix("socket:[")?.strip_suffix(']')
+    let process = Process::of(pid)?;
+    Ok(candidates(&process.read("net/unix")?, &process.sockets()?))
 }
 
 /// Returns the listening sockets among `inodes` that may serve containerd's gRPC API. Filters the rows of
 /// `/proc/net/unix`: `Num RefCount Protocol Flags Type St Inode Path`.
-fn candidates(table: &str, inodes: &HashSet<String>) -> Vec<PathBuf> {
+fn candidates(table: &str, inodes: &HashSet<u64>) -> Vec<PathBuf> {
     let listeners = table.lines().filter_map(|row| {
         let path = &row[row.find(" /")? + 1..];
         let columns: Vec<&str> = row.split_whitespace().take(7).collect();
-        (*columns.get(3)? == LISTENING && inodes.contains(*columns.get(6)?)).then_some(path)
+        (*columns.get(3)? == LISTENING && inodes.contains(&columns.get(6)?.parse().ok()?)).then_some(path)
     });
     let paths: Vec<&str> = listeners.collect();
     // By default the socket for shims is named like the gRPC socket plus this suffix.
@@ -72,8 +63,8 @@ mod tests {
             0: 00000003 00000000 00000000 0001 03     4 /run/accepted.sock\n\
             0: 00000002 00000000 00010000 0001 01     5 @abstract\n\
             0: 00000002 00000000 00010000 0001 01     6 /run/of-another-process.sock\n";
-        let found = |inodes: &[&str]| candidates(table, &inodes.iter().map(|inode| (*inode).to_owned()).collect());
-        assert_eq!(found(&["1", "2", "3", "4", "5"]), [PathBuf::from("/run/c d/c.sock")]);
-        assert_eq!(found(&["1", "3", "4", "5"]), [PathBuf::from("/run/c d/c.sock")]);
+        let found = |inodes: &[u64]| candidates(table, &inodes.iter().copied().collect());
+        assert_eq!(found(&[1, 2, 3, 4, 5]), [PathBuf::from("/run/c d/c.sock")]);
+        assert_eq!(found(&[1, 3, 4, 5]), [PathBuf::from("/run/c d/c.sock")]);
     }
 }

@@ -3,10 +3,9 @@
 //! Process IDs are reused. With the start time, an adopted daemon, which is not a child of the snapshotter, is never
 //! confused with another process.
 
-use std::fs;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use nydus_host::processes;
 use nydusd::failover::{HOLDER_NAME, holder_socket};
 
 /// A process on this machine.
@@ -20,8 +19,8 @@ pub struct Process {
 impl Process {
     /// Returns the process with this ID, unless it has exited.
     pub fn find(pid: i32) -> Option<Self> {
-        let (state, started) = read_stat(pid)?;
-        (!has_exited(state)).then_some(Self { pid, started })
+        let started = processes::Process::of(pid).ok()?.started()?;
+        Some(Self { pid, started })
     }
 
     /// Returns the process ID.
@@ -31,41 +30,24 @@ impl Process {
 
     /// Whether the process is running. A zombie is not.
     pub(crate) fn alive(&self) -> bool {
-        read_stat(self.pid).is_some_and(|(state, started)| started == self.started && !has_exited(state))
+        Self::find(self.pid) == Some(*self)
     }
 }
 
 /// Whether there is a nydusd with this API socket, or a holder that starts one.
 pub(super) fn serves(socket: &Path) -> bool {
     let holder = holder_socket(socket);
-    let socket = socket.as_os_str().as_bytes();
-    let is_match = |line: &[u8]| {
-        let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
-        words.windows(2).any(|pair| match pair {
-            [b"--apisock", value] => *value == socket,
-            [name, value] => name.ends_with(HOLDER_NAME.as_bytes()) && *value == holder.as_os_str().as_bytes(),
-            _ => false,
-        })
+    let is_match = |pair: &[String]| match pair {
+        [flag, value] if flag == "--apisock" => Path::new(value) == socket,
+        [name, value] => name.ends_with(HOLDER_NAME) && Path::new(value) == holder,
+        _ => false,
     };
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     // A zombie has no command line.
-    processes
-        .map(|process| process.path().join("cmdline"))
-        .any(|line| fs::read(line).is_ok_and(|line| is_match(&line)))
-}
-
-fn has_exited(state: char) -> bool {
-    matches!(state, 'Z' | 'X' | 'x')
-}
-
-/// Returns the state and start time of a process.
-fn read_stat(pid: i32) -> Option<(char, u64)> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The command name is in parentheses and may contain any character; the fields follow the last `)`.
-    let mut fields = stat[stat.rfind(')')? + 1..].split_ascii_whitespace();
-    let state = fields.next()?.chars().next()?;
-    let started = fields.nth(18)?.parse().ok()?;
-    Some((state, started))
+    let mut commands = processes::all()
+        .into_iter()
+        .flatten()
+        .flat_map(|process| process.command());
+    commands.any(|words| words.windows(2).any(is_match))
 }
 
 #[cfg(test)]

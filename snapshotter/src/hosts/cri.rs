@@ -2,7 +2,6 @@
 //! prints it.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use nydus_host::processes::{Process, flag_values};
 use nydus_host::{input, text};
 use nydus_registry::credentials::IDENTITY;
 use nydus_registry::http::ProxyVariables;
@@ -115,12 +115,10 @@ impl Cri {
 
     /// Adds the proxy variables of containerd's process, if that runs. Blocks.
     pub fn with_proxy_of(self, pid: Option<i32>) -> Result<Self> {
-        let environ = pid.map(|pid| fs::read(format!("/proc/{pid}/environ"))).transpose();
-        let environ = environ
-            .context("reading containerd's proxy variables")?
-            .unwrap_or_default();
+        let variables = pid.map(|pid| Process::of(pid)?.variables()).transpose();
+        let variables = variables.context("reading containerd's proxy variables")?;
         Ok(Self {
-            proxy: ProxyVariables::of_environ(&environ),
+            proxy: ProxyVariables::among(variables.unwrap_or_default()),
             ..self
         })
     }
@@ -144,17 +142,18 @@ impl Cri {
 
     /// Reads the settings of a running containerd by having its program print them. Blocks.
     pub(super) fn of_process(pid: i32) -> Result<Self> {
-        let process = PathBuf::from(format!("/proc/{pid}"));
-        let program = process.join("exe");
-        let directory = process.join("cwd");
-        let arguments = fs::read_to_string(process.join("cmdline")).context("reading its command line")?;
+        let process = Process::of(pid).context("finding its process")?;
+        let program = process.path().join("exe");
+        let directory = process.path().join("cwd");
+        let arguments = process.arguments().context("reading its command line")?;
         let config = directory.join(config_file(
             &arguments,
             &program.read_link().context("finding its program")?,
         ));
         // The socket may be open to other users, whose programs must not run with our rights.
         let is_ours = |user: u32| user == 0 || user == nix::unistd::geteuid().as_raw();
-        ensure!(is_ours(real_user(&process)?), "process {pid} is another user's");
+        // Not the owner of its folder in `/proc`, which any process can make root.
+        ensure!(is_ours(process.status()?.ruid), "process {pid} is another user's");
 
         let mut command = Command::new(program);
         // k3s is one program that acts by the name under which it is called.
@@ -174,25 +173,11 @@ impl Cri {
     }
 }
 
-/// Not the owner of its folder in `/proc`, which any process can make root.
-fn real_user(process: &Path) -> Result<u32> {
-    let status = fs::read_to_string(process.join("status"))?;
-    let user = status
-        .lines()
-        .find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().next()?.parse().ok());
-    user.context("its user is unknown")
-}
-
-pub(super) fn config_file(arguments: &str, program: &Path) -> PathBuf {
-    let mut words = arguments
-        .split('\0')
-        .flat_map(|word| word.splitn(if word.starts_with('-') { 2 } else { 1 }, '='));
-    if words.any(|word| matches!(word, "-c" | "--c" | "-config" | "--config"))
-        && let Some(path) = words.next()
-    {
+pub(super) fn config_file(arguments: &[String], program: &Path) -> PathBuf {
+    if let Some(path) = flag_values(arguments, &["c", "config"]).pop() {
         return path.into();
     }
-    crate::processes::rancher_config(program)
+    crate::programs::rancher_config(program)
         .filter(|_| program.ends_with("k3s"))
         .unwrap_or(CONFIG.into())
 }

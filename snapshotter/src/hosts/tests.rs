@@ -148,7 +148,8 @@ fn configuration_is_found_from_the_process() {
             "/k/agent/etc/containerd/config.toml",
         ),
     ] {
-        assert_eq!(cri::config_file(arguments, Path::new(program)), Path::new(file));
+        let arguments = Vec::from_iter(arguments.split_terminator('\0').skip(1).map(str::to_owned));
+        assert_eq!(cri::config_file(&arguments, Path::new(program)), Path::new(file));
     }
 }
 

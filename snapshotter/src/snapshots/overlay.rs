@@ -10,16 +10,8 @@ pub(crate) fn probe() -> Overlay {
     Overlay {
         // Known since Linux 4.13. The module cannot be asked: at boot it is loaded after this program has started.
         index_off: true,
-        userxattr: in_user_namespace(),
+        userxattr: nydus_host::processes::in_user_namespace(),
     }
-}
-
-/// In a user namespace, `trusted.` xattrs are inaccessible.
-fn in_user_namespace() -> bool {
-    fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| {
-        let fields: Vec<&str> = map.split_whitespace().collect();
-        fields != ["0", "0", "4294967295"] && !fields.is_empty()
-    })
 }
 
 /// Removes the marker that makes overlayfs reject directories once mounted `volatile`, unless they are mounted.

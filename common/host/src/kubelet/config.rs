@@ -68,17 +68,8 @@ pub(super) struct CommandLine {
 }
 
 impl CommandLine {
-    /// Returns each value of a flag. kubelet takes underscores for dashes.
     pub(super) fn values(&self, name: &str) -> Vec<&str> {
-        let mut values = Vec::new();
-        for (index, arg) in self.args.iter().enumerate().filter(|(_, arg)| arg.starts_with('-')) {
-            let (flag, value) = match arg.split_once('=') {
-                Some((flag, value)) => (flag, Some(value)),
-                None => (arg.as_str(), self.args.get(index + 1).map(String::as_str)),
-            };
-            values.extend(value.filter(|_| flag.trim_start_matches('-').replace('_', "-") == name));
-        }
-        values
+        crate::processes::flag_values(&self.args, &[name])
     }
 
     /// Returns the path that a flag names, as this process reaches it.

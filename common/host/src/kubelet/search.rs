@@ -4,13 +4,14 @@
 
 use std::collections::HashMap;
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
 use super::config::{self, CommandLine, words};
 use super::{FileSystem, Kubelet, read_text};
+use crate::processes;
 
 const K3S_CONFIG: &str = "/etc/rancher/k3s/config.yaml";
 const K3S_DATA: &str = "/var/lib/rancher/k3s";
@@ -52,12 +53,11 @@ impl Program {
 }
 
 /// A process's directory in `/proc`, and the time of its start.
-type Identity = (PathBuf, String);
+type Identity = (PathBuf, Option<u64>);
 
 #[derive(Debug)]
 struct Process {
-    /// Its directory in `/proc`.
-    path: PathBuf,
+    found: processes::Process,
     program: Program,
     command: CommandLine,
 }
@@ -65,36 +65,29 @@ struct Process {
 impl Process {
     /// Returns `None` for another program, for one that root has not started, and for one in a container that has
     /// its own process IDs, such as a node of kind.
-    fn inspect(path: PathBuf) -> Option<Self> {
-        let program = Program::named(fs::read_to_string(path.join("comm")).ok()?.trim())?;
-        let status = fs::read_to_string(path.join("status")).ok()?;
-        let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name));
-        let is_nested = field("NSpid:").is_some_and(|ids| ids.split_whitespace().count() > 1);
-        let is_setuid = path.join("exe").metadata().is_ok_and(|file| file.mode() & 0o4000 != 0);
-        if is_nested || is_setuid || !field("Uid:")?.starts_with("\t0\t") {
+    fn inspect(found: processes::Process) -> Option<Self> {
+        let program = Program::named(&found.name().ok()?)?;
+        // The mirror may not look at the program of a root process, and goes by the user alone.
+        let is_roots = found.is_started_by_root();
+        if !found.is_on_host() || !is_roots.unwrap_or_else(|error| error.kind() == ErrorKind::PermissionDenied) {
             return None;
         }
-
-        // A process that is starting or ending has no command line.
-        let line = fs::read(path.join("cmdline")).ok().filter(|line| !line.is_empty())?;
-        let line = String::from_utf8_lossy(&line);
-        let args = line.split_terminator('\0').skip(1).map(str::to_owned);
-        let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
-        let root = path.join("root");
-        let has_own_root = identity(&root).is_some_and(|theirs| Some(theirs) != identity(Path::new("/")));
+        let has_own_root = found.has_same_root().is_ok_and(|is_same| !is_same);
         let command = CommandLine {
-            args: args.collect(),
-            directory: fs::read_link(path.join("cwd")).unwrap_or("/".into()),
-            root: has_own_root.then_some(root),
+            args: found.arguments().ok()?,
+            directory: found.path().join("cwd").read_link().unwrap_or("/".into()),
+            root: has_own_root.then(|| found.path().join("root")),
         };
         let is_query = command.args.iter().any(|arg| arg == "--version" || arg == "dump");
-        (!is_query).then_some(Self { path, program, command })
+        (!is_query).then_some(Self {
+            found,
+            program,
+            command,
+        })
     }
 
     fn identity(&self) -> Identity {
-        let stat = fs::read_to_string(self.path.join("stat")).unwrap_or_default();
-        let start = stat.rsplit(") ").next().and_then(|fields| fields.split(' ').nth(19));
-        (self.path.clone(), start.unwrap_or_default().to_owned())
+        (self.found.path().to_owned(), self.found.started())
     }
 
     /// Returns the command line that its kubelet has.
@@ -132,8 +125,7 @@ impl Process {
             }
         }
 
-        let groups = fs::read_to_string(self.path.join("cgroup")).unwrap_or_default();
-        let unit = groups.split(['/', '\n']).rfind(|name| name.ends_with(".service"));
+        let unit = self.found.units(".service").unwrap_or_default().pop();
         let unit = unit.map(|name| self.command.resolve("/etc/systemd/system").join(name));
         if let Some(unit) = unit.filter(|path| path.exists()) {
             args.extend(words(&read_text(&unit)?));
@@ -228,16 +220,16 @@ impl Search {
     }
 
     fn processes(&mut self) -> Vec<Process> {
-        let known: Vec<Process> = self.known.iter().cloned().filter_map(Process::inspect).collect();
+        let running = self.known.iter().cloned().flat_map(processes::Process::at);
+        let known: Vec<Process> = running.filter_map(Process::inspect).collect();
         self.searches = (self.searches + 1) % FULL_SEARCH;
         let has_kubelet = known.iter().any(|process| process.program.is_kubelet());
         if known.len() == self.known.len() && has_kubelet && self.searches > 0 {
             return known;
         }
-        let entries = fs::read_dir(&self.proc).into_iter().flatten().flatten();
-        let numbered = entries.filter(|entry| entry.file_name().as_encoded_bytes()[0].is_ascii_digit());
-        let found: Vec<Process> = numbered.filter_map(|entry| Process::inspect(entry.path())).collect();
-        self.known = found.iter().map(|process| process.path.clone()).collect();
+        let all = processes::all_in(&self.proc).into_iter().flatten();
+        let found: Vec<Process> = all.filter_map(Process::inspect).collect();
+        self.known = found.iter().map(|process| process.found.path().to_owned()).collect();
         found
     }
 

@@ -29,12 +29,22 @@ impl Node {
         let name = line.split(' ').next().unwrap();
         self.write(&format!("proc/{pid}/comm"), &format!("{name}\n"));
         self.write(&format!("proc/{pid}/cmdline"), &(line.replace(' ', "\0") + "\0"));
-        self.write(
-            &format!("proc/{pid}/status"),
-            &format!("Uid:\t0\t0\t0\t0\nNSpid:\t{pid}\n"),
-        );
+        self.set_status(pid, 0, &pid.to_string());
+        symlink("/bin/sh", self.path(&format!("proc/{pid}/exe"))).unwrap();
         self.write(&format!("proc/{pid}/cgroup"), "0::/system.slice/k3s.service\n");
         symlink(self.0.path(), self.path(&format!("proc/{pid}/root"))).unwrap();
+    }
+
+    fn set_status(&self, pid: u32, user: u32, ids: &str) {
+        let own = fs::read_to_string("/proc/self/status").unwrap();
+        let others = own
+            .lines()
+            .filter(|line| !line.starts_with("Uid:") && !line.starts_with("NSpid:"));
+        let others = Vec::from_iter(others).join("\n");
+        self.write(
+            &format!("proc/{pid}/status"),
+            &format!("{others}\nUid:\t{user}\t0\t0\t0\nNSpid:\t{ids}\n"),
+        );
     }
 
     fn search(&self) -> Search {
@@ -160,9 +170,9 @@ fn only_the_nodes_own_kubelet_counts_and_is_followed() {
     let node = Node::new(&[]);
     let mut search = node.search();
     node.start(5, "kubelet --eviction-hard=nodefs.available<50%");
-    node.write("proc/5/status", "Uid:\t1000\t0\t0\t0\nNSpid:\t5\n");
+    node.set_status(5, 1000, "5");
     node.start(6, "kubelet --eviction-hard=nodefs.available<60%");
-    node.write("proc/6/status", "Uid:\t0\t0\t0\t0\nNSpid:\t6\t1\n");
+    node.set_status(6, 0, "6\t1");
     node.start(7, "kubelet --version");
     assert_eq!(search.run(), None);
 
@@ -185,7 +195,7 @@ fn lower_threshold_counts_only_after_a_restart() {
     node.start(7, "kubelet --config /k.yaml");
     assert_eq!([25, 10, 30].map(|percent| after_edit(&with(percent))), [25, 25, 30]);
     assert_eq!(after_edit("evictionHard: ["), 25);
-    node.write("proc/7/stat", &format!("7 (kubelet) S{} 4711 0", " 0".repeat(18)));
+    node.write("proc/7/stat", &fs::read_to_string("/proc/self/stat").unwrap());
     assert_eq!(after_edit(&with(10)), 10, "another process has its ID");
 }
 

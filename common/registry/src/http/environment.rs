@@ -19,13 +19,9 @@ pub struct ProxyVariables(BTreeMap<String, String>);
 
 impl ProxyVariables {
     /// Takes those that Go reads from the content of `/proc/PID/environ`.
-    pub fn of_environ(environ: &[u8]) -> Self {
-        let is_read = |name: &str| ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"].contains(&&*name.to_uppercase());
-        let pairs = environ
-            .split(|byte| *byte == 0)
-            .filter_map(|pair| str::from_utf8(pair).ok()?.split_once('='));
-        let pairs = pairs.filter(|(name, _)| is_read(name));
-        let found = Self(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect());
+    pub fn among(mut variables: BTreeMap<String, String>) -> Self {
+        variables.retain(|name, _| ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"].contains(&&*name.to_uppercase()));
+        let found = Self(variables);
         if found.environment().has_proxy() {
             found
         } else {
@@ -200,6 +196,11 @@ impl Exemption {
 mod tests {
     use super::*;
 
+    fn among(words: &str) -> ProxyVariables {
+        let pairs = words.split(' ').filter_map(|word| word.split_once('='));
+        ProxyVariables::among(pairs.map(|(name, value)| (name.into(), value.into())).collect())
+    }
+
     fn proxy(variables: &[(&str, &str)], url: &str) -> Option<String> {
         let variable = |name: &str| {
             variables
@@ -260,7 +261,7 @@ mod tests {
 
     #[test]
     fn own_proxy_wins_over_an_inherited_one() {
-        let theirs = ProxyVariables::of_environ(b"PATH=/bin\0https_proxy=http://u:secret@theirs\0NO_PROXY=near.test\0");
+        let theirs = among("PATH=/bin https_proxy=http://u:secret@theirs NO_PROXY=near.test");
         let host = |own: Option<(&str, &str)>, url: &str| {
             let own = Environment::read(|name| own.filter(|own| own.0 == name).map(|own| own.1.to_owned()));
             own.inheriting(&theirs)
@@ -275,10 +276,7 @@ mod tests {
             "ours"
         );
         assert!(!format!("{theirs:?}").contains("secret"));
-        assert_eq!(
-            ProxyVariables::of_environ(b"NO_PROXY=near.test\0ALL_PROXY=x\0"),
-            ProxyVariables::default()
-        );
+        assert_eq!(among("NO_PROXY=near.test ALL_PROXY=x"), ProxyVariables::default());
     }
 
     #[test]

@@ -196,13 +196,9 @@ fn shutdown() -> anyhow::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate()).context("catching SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("catching SIGINT")?;
     // Under nohup it must stay ignored. It is the lowest bit of that mask.
-    let status = std::fs::read_to_string("/proc/self/status").context("reading /proc/self/status")?;
-    let ignored = status
-        .lines()
-        .find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    let hangup = ignored
-        .is_none_or(|mask| mask & 1 == 0)
-        .then(|| signal(SignalKind::hangup()));
+    let status = nydus_host::processes::Process::own().and_then(|own| own.status());
+    let ignored = status.context("reading /proc/self/status")?.sigign;
+    let hangup = (ignored & 1 == 0).then(|| signal(SignalKind::hangup()));
     let mut hangup = hangup.transpose().context("catching SIGHUP")?;
     Ok(async move {
         tokio::select! {

@@ -5,7 +5,7 @@ mod pull_modes;
 use std::fs;
 use std::path::Path;
 
-use nydus_snapshotter::processes::RANCHER_CONFIG;
+use nydus_snapshotter::programs::RANCHER_CONFIG;
 use nydus_test_support::needs::{Need, met, program};
 
 use crate::config_path::{self};

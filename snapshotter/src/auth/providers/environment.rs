@@ -1,13 +1,11 @@
 //! kubelet's environment, which its providers inherit: proxies, regions, the paths of keys.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::io;
-use std::os::unix::ffi::OsStrExt as _;
 use std::sync::Mutex;
 
+use nydus_host::processes::{self, Process};
 use nydus_host::sync::lock;
-
-use crate::processes;
 
 /// k3s has kubelet built in.
 const KUBELETS: [&str; 4] = ["kubelet", "k3s", "k3s-server", "k3s-agent"];
@@ -27,7 +25,7 @@ impl Environment {
     fn of(&self, names: &[&str]) -> Variables {
         let report = |error: &io::Error| tracing::warn!(%error, "cannot read kubelet's environment in /proc");
         let mut running = processes::named(names).inspect_err(report).into_iter().flatten();
-        if let Some(found) = running.find_map(|pid| read(pid).inspect_err(report).ok().flatten()) {
+        if let Some(found) = running.find_map(|process| read(&process).inspect_err(report).ok().flatten()) {
             *lock(&self.0) = found;
         }
         lock(&self.0).clone()
@@ -35,21 +33,11 @@ impl Environment {
 }
 
 /// None for a process that only has the name: providers run as root, and their environment decides what they execute.
-fn read(pid: i32) -> io::Result<Option<Variables>> {
-    // Opened before the checks, so that it cannot belong to a later process with this number.
-    let mut file = std::fs::File::open(format!("/proc/{pid}/environ"))?;
-    if !processes::is_started_by_root(pid)? || !processes::has_same_root(pid)? {
-        return Ok(None);
-    }
-    let mut all = Vec::new();
-    io::copy(&mut file, &mut all)?;
-    let variable = |entry: &[u8]| {
-        let mut parts = entry
-            .splitn(2, |byte| *byte == b'=')
-            .map(|part| OsStr::from_bytes(part).to_owned());
-        parts.next().zip(parts.next())
-    };
-    Ok(Some(all.split(|byte| *byte == 0).filter_map(variable).collect()))
+fn read(process: &Process) -> io::Result<Option<Variables>> {
+    // Read before the checks, so that it cannot belong to a program that the process runs after them.
+    let variables = process.environment()?;
+    let is_trusted = process.is_started_by_root()? && process.has_same_root()?;
+    Ok(is_trusted.then(|| variables.into_iter().collect()))
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ pub(crate) mod template;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use nydus_snapshotter::processes::{self, RANCHER_CONFIG};
+use nydus_snapshotter::programs::{self, RANCHER_CONFIG};
 
 use super::{Facts, Kind, KubeletSettings};
 use crate::containerd::drop_ins::{DropIns, Merge, SNAPSHOTTER};
@@ -51,7 +51,7 @@ impl Kind for Rancher {
     }
 
     fn config(&self, program: &Path) -> PathBuf {
-        let own = processes::rancher_config(program).filter(|path| path.exists());
+        let own = programs::rancher_config(program).filter(|path| path.exists());
         own.unwrap_or(Path::new(self.data).join(RANCHER_CONFIG))
     }
 
