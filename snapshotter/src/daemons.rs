@@ -85,18 +85,24 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(5);
 const SHARED: &str = "shared";
 
 /// How images are assigned to daemons.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Mode {
     /// One daemon for all images.
+    #[default]
     Shared,
     /// One daemon per image.
+    #[serde(alias = "multiple")]
     Dedicated,
 }
 
 /// The policy for a daemon that dies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Recovery {
     /// A successor takes over while reads wait. If that fails, the daemon is restarted and its images are remounted.
+    #[default]
+    #[serde(alias = "failover")]
     Restart,
     /// The daemon is restarted only when one of its images is requested.
     None,

@@ -1,7 +1,7 @@
 //! Optional use of the Kubernetes API: pull Secrets in, Events out. Nothing waits for it.
 
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
@@ -15,15 +15,6 @@ use nydus_host::text;
 const API_TIMEOUT: Duration = Duration::from_secs(10);
 /// Characters of a message; the API accepts 1 KiB.
 const MAX_MESSAGE: usize = 900;
-
-/// What the snapshotter does with the API.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Settings {
-    pub(crate) kubeconfig: PathBuf,
-    pub(crate) watches_secrets: bool,
-    /// The Node that gets Events; `None` creates none.
-    pub(crate) event_node: Option<String>,
-}
 
 /// Reads the kubeconfig anew, so that a replaced token applies. Opens no connection.
 pub(crate) async fn client(kubeconfig: &Path) -> anyhow::Result<Client> {

@@ -1,6 +1,7 @@
 //! `containerd-nydus-grpc`, the snapshotter's executable.
 #![forbid(unsafe_code)]
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
@@ -9,7 +10,7 @@ use clap::{CommandFactory as _, Parser as _};
 use nydus_host::private;
 use nydus_host::text::{self, OneLine};
 use nydus_snapshotter::cli::{self, Cli};
-use nydus_snapshotter::config::{Config, LogTo};
+use nydus_snapshotter::config::Config;
 use nydus_snapshotter::run;
 use tracing_subscriber::Layer as _;
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -51,8 +52,8 @@ fn start(cli: &Cli, mut warnings: Vec<String>) -> Result<()> {
         None => "reading the flags".to_owned(),
     })?;
     warnings.extend(more);
-    open_log(&config.log_to, config.log_level)?;
-    let to_file = matches!(config.log_to, LogTo::Directory(_));
+    let log_directory = config.log_directory();
+    open_log(log_directory.as_deref(), config.log.level.into())?;
     for warning in warnings {
         tracing::warn!("{warning}");
     }
@@ -66,27 +67,29 @@ fn start(cli: &Cli, mut warnings: Vec<String>) -> Result<()> {
     // A blocked file system must not prevent the exit.
     runtime.shutdown_background();
     // Only for a log file: standard output shares the journal with standard error, where `main` prints the error.
-    if to_file && let Err(error) = &result {
+    if log_directory.is_some()
+        && let Err(error) = &result
+    {
         tracing::error!("{}", text::report(&**error));
     }
     result
 }
 
-fn open_log(to: &LogTo, level: tracing::Level) -> Result<()> {
+fn open_log(directory: Option<&Path>, level: tracing::Level) -> Result<()> {
     let filter = log_filter(level);
     let log = tracing_subscriber::fmt::layer().with_ansi(false);
     let registry = tracing_subscriber::registry();
-    match to {
-        LogTo::Stdout => registry
+    match directory {
+        None => registry
             .with(log.with_writer(|| OneLine::new(std::io::stdout())).with_filter(filter))
             .init(),
-        LogTo::Directory(directory) => {
+        Some(directory) => {
             let path = directory.join("nydus-snapshotter.log");
             let opened =
                 private::create_dir(directory).and_then(|()| private::options().create(true).append(true).open(&path));
             // Only a running snapshotter can free space.
             if opened.as_ref().is_err_and(private::is_full) {
-                open_log(&LogTo::Stdout, level)?;
+                open_log(None, level)?;
                 tracing::warn!(path = %path.display(), "disk is full: logging to standard output instead");
                 return Ok(());
             }

@@ -25,21 +25,21 @@ use crate::api::server::{self, BindError, SocketOwner};
 use crate::api::system_api::{self, Sources};
 use crate::auth::keychain::Keychain;
 use crate::auth::providers::Providers;
-use crate::config::{self, Config, find_program};
+use crate::config::{self, Config};
 use crate::daemons::{self, Daemons, template};
-use crate::hosts::Watcher;
+use crate::hosts::{self, Watcher};
 use crate::jobs;
-use crate::kubernetes;
 use crate::layout::Layout;
 use crate::log_link;
 use crate::meta::Meta;
+use crate::programs;
 use crate::repositories::Address;
 use crate::snapshots::cache::Cache;
 use crate::snapshots::estargz::Indexer;
+use crate::snapshots::plain::PlainImages;
 use crate::snapshots::plain::mirror::Mirror;
 use crate::snapshots::plain::registries;
 use crate::snapshots::plain::sharing::Sharing;
-use crate::snapshots::plain::{self, PlainImages};
 use crate::snapshots::{self, Snapshots, overlay};
 use crate::status::full_text;
 
@@ -70,7 +70,16 @@ pub async fn serve(config: Config) -> Result<()> {
     let owned = activated.is_none();
     let listener = match activated {
         Some(listener) => listener,
-        None => server::bind(&config.address, config.owner).await?,
+        None => {
+            server::bind(
+                &config.address,
+                SocketOwner {
+                    user: config.uid,
+                    group: config.gid,
+                },
+            )
+            .await?
+        }
     };
     // Recovery continues in the background: containerd drops images from CRI's list if the snapshotter is unreachable,
     // and plain images need no nydusd.
@@ -117,7 +126,7 @@ pub async fn serve(config: Config) -> Result<()> {
 
     // Each nydusd keeps running, unless it has no image or `end_on_close` is set.
     daemons.close().await;
-    if config.end_on_close {
+    if config.cleanup_on_close {
         // This unmounts the ID-mapped layers of user namespaces.
         snapshots.hide_all().await;
     }
@@ -158,39 +167,30 @@ async fn start_components(mut config: Config) -> Result<Components> {
 
     // Bind these first, so that a conflict is reported before any nydusd is started or adopted.
     let metrics_listener = bind_metrics(&config).await?;
-    let system_listener = match &config.system {
-        Some((address, owner)) => Some(server::bind(address, *owner).await.context("serving system.address")?),
-        None => None,
-    };
+    let system_listener = bind_system(&config).await?;
 
-    let mirror = &config.mirror;
-    let hosts = Watcher::start(
-        config.hosts.clone(),
-        layout.hosts(),
-        mirror.clone(),
-        daemons.repositories().caller(),
-    );
+    let mirror = &config.mirror.data_dir;
+    let options = hosts::Options {
+        directories: config.remote.mirrors_config.dir.clone(),
+        lends: config.mirror.lend_hosts,
+        // A snapshotter at another address may belong to another containerd.
+        containerd: (config.address == Path::new(config::ADDRESS)).then(|| config::sections::CONTAINERD.into()),
+    };
+    let hosts = Watcher::start(options, layout.hosts(), mirror.clone(), daemons.repositories().caller());
     tokio::spawn(trim_heap_periodically());
     if let Some(providers) = lent {
         lend_providers(providers, mirror.clone());
     }
     tokio::spawn(daemons::failures::keep_reporting(daemons.clone(), mirror.clone()));
 
-    let plain = start_plain_images(
-        config.plain.clone(),
-        config.shares_content,
-        mirror,
-        &indexer,
-        &layout,
-        &meta,
-        &daemons,
-    );
+    let plain = start_plain_images(&config, &indexer, &layout, &meta, &daemons);
+    let containerd = config.containerd.address.as_deref();
     jobs::spawn(daemons.repositories().clone().follow(Address {
-        configured: config.containerd.clone(),
-        fallback: config.image_service.clone(),
+        configured: containerd.map(|address| address.trim_start_matches("unix://").into()),
+        fallback: config.image_service().map(Path::to_owned),
     }));
 
-    let event_target = start_kubernetes_tasks(config.kubernetes.clone(), &keychain, &daemons, &meta);
+    let event_target = start_kubernetes_tasks(&config, &keychain, &daemons, &meta);
 
     let cache = Arc::new(Cache::new(work_dir, exclusive));
     let metrics = Arc::new(Metrics::default());
@@ -198,16 +198,16 @@ async fn start_components(mut config: Config) -> Result<Components> {
         meta.clone(),
         layout.clone(),
         overlay::probe(),
-        config.volatile,
+        config.snapshot.enable_overlayfs_volatile,
         daemons.clone(),
         cache.clone(),
         snapshots::Options {
-            indexer: config.estargz.then_some(indexer),
+            indexer: config.experimental.enable_stargz.then_some(indexer),
             plain: Some(plain),
             watcher: Some(hosts),
-            helper: config.helper.clone(),
-            lazy_docker_pulls: config.lazy_docker_pulls,
-            sync_remove: config.sync_remove,
+            helper: config.mount_helper().map(str::to_owned),
+            lazy_docker_pulls: config.image.lazy_docker_pulls,
+            sync_remove: config.snapshot.sync_remove,
         },
     );
 
@@ -237,7 +237,7 @@ async fn start_components(mut config: Config) -> Result<Components> {
 
 /// Returns the proxy of one version of CRI's image service, if the proxy is enabled.
 fn image_service<const ALPHA: bool>(components: &Components) -> Option<ImageService<ALPHA>> {
-    let socket = components.config.image_service.clone()?;
+    let socket = components.config.image_service()?.to_owned();
     let service = ImageService::<ALPHA>::new(socket, components.keychain.clone());
     Some(
         service
@@ -249,19 +249,16 @@ fn image_service<const ALPHA: bool>(components: &Components) -> Option<ImageServ
 
 /// Starts the lazy loading of plain images, and the tasks that tell the mirror of this node's registries and content.
 fn start_plain_images(
-    options: plain::Options,
-    shares_content: bool,
-    mirror_dir: &Path,
+    config: &Config,
     indexer: &Indexer,
     layout: &Layout,
     meta: &Arc<Meta>,
     daemons: &Daemons,
 ) -> Arc<PlainImages> {
     let repositories = daemons.repositories();
-    let mirror = Mirror::at(mirror_dir);
-    let is_indexing = options.cluster_index;
+    let mirror = Mirror::at(&config.mirror.data_dir);
     let plain = PlainImages::start(
-        options,
+        config.plain.clone(),
         indexer.clone(),
         mirror.clone(),
         layout.clone(),
@@ -269,9 +266,9 @@ fn start_plain_images(
         daemons.clone(),
     );
     jobs::spawn(registries::keep_reporting(mirror.clone(), repositories.changes()));
-    if shares_content || is_indexing {
+    if config.mirror.share_content || config.experimental.enable_cluster_index {
         // The mirror reads blobs from this process under that name. Without one, they are only indexed.
-        let name = shares_content.then(|| Name::of(layout.root()));
+        let name = config.mirror.share_content.then(|| Name::of(layout.root()));
         let sharing = Sharing {
             mirror,
             meta: meta.clone(),
@@ -285,15 +282,17 @@ fn start_plain_images(
 
 /// Starts to watch secrets and to report events, where enabled. Returns the kubeconfig and the node for events.
 fn start_kubernetes_tasks(
-    settings: kubernetes::Settings,
+    config: &Config,
     keychain: &Keychain,
     daemons: &Daemons,
     meta: &Arc<Meta>,
 ) -> Option<(PathBuf, String)> {
-    if settings.watches_secrets {
-        tokio::spawn(keychain.secrets().clone().watch(settings.kubeconfig.clone()));
+    let kubeconfig = &config.remote.auth.kubeconfig_path;
+    if config.remote.auth.enable_kubeconfig_keychain {
+        tokio::spawn(keychain.secrets().clone().watch(kubeconfig.clone()));
     }
-    let event_target = settings.event_node.map(|node| (settings.kubeconfig, node));
+    let node = config.kubernetes.node_name.clone();
+    let event_target = config.kubernetes.events.then(|| (kubeconfig.clone(), node));
     if let Some((kubeconfig, node)) = event_target.clone() {
         tokio::spawn(events::report(daemons.clone(), meta.clone(), kubeconfig, node));
     }
@@ -309,7 +308,7 @@ async fn serve_http_apis(
 ) -> Result<()> {
     // This socket opens before any nydusd starts, because its first read may need a new credential.
     serve_own_socket(sources.clone()).await?;
-    if let Some((listener, address)) = metrics_listener.zip(config.metrics.clone()) {
+    if let Some((listener, address)) = metrics_listener.zip(config.metrics.address.clone()) {
         tokio::spawn(server::serve_metrics(
             listener,
             address,
@@ -379,8 +378,24 @@ fn lend_providers(providers: Arc<Providers>, mirror: PathBuf) {
     }));
 }
 
+async fn bind_system(config: &Config) -> Result<Option<tokio::net::UnixListener>> {
+    let system = &config.system;
+    if !system.enable {
+        return Ok(None);
+    }
+    let owner = SocketOwner {
+        user: system.uid,
+        group: system.gid,
+    };
+    Ok(Some(
+        server::bind(&system.address, owner)
+            .await
+            .context("serving system.address")?,
+    ))
+}
+
 async fn bind_metrics(config: &Config) -> Result<Option<tokio::net::TcpListener>> {
-    let Some(address) = &config.metrics else {
+    let Some(address) = &config.metrics.address else {
         return Ok(None);
     };
     let listener = server::bind_tcp(address)
@@ -392,34 +407,34 @@ async fn bind_metrics(config: &Config) -> Result<Option<tokio::net::TcpListener>
 fn daemon_settings(config: &Config, nydusd: PathBuf, work_dir: &Path, keychain: &Keychain) -> daemons::Settings {
     daemons::Settings {
         nydusd,
-        mode: config.mode,
-        recovery: config.recovery,
-        threads: config.threads,
-        log_level: config.log_level.to_string().to_lowercase(),
-        log_rotation: config.log_rotation,
-        end_on_close: config.end_on_close,
+        mode: config.daemon_mode,
+        recovery: config.daemon.recover_policy,
+        threads: config.daemon.threads_number,
+        log_level: tracing::Level::from(config.log.level).to_string().to_lowercase(),
+        log_rotation: config.daemon.log_rotation_size,
+        end_on_close: config.cleanup_on_close,
         work_dir: work_dir.to_owned(),
-        skip_verify: config.skip_verify,
+        skip_verify: config.remote.skip_ssl_verify,
         keychain: keychain.clone(),
     }
 }
 
 /// Loads nydusd's configuration template, and warns of its likely mistakes.
 fn load_template(config: &Config) -> Result<Template> {
-    let mut template = Template::load(&config.template).with_context(|| {
+    let mut template = Template::load(&config.daemon.nydusd_config).with_context(|| {
         format!(
             "loading the nydusd template {} (set by --nydusd-config)",
-            config.template.display()
+            config.daemon.nydusd_config.display()
         )
     })?;
     if template::has_unscoped_credential(&template) {
         tracing::warn!(
-            file = %config.template.display(),
+            file = %config.daemon.nydusd_config.display(),
             "the nydusd template has a credential but no `host`, so it may be sent to every registry: add its `host`"
         );
     }
     for key in template.resolve().context("reading the nydusd template")?.ignored {
-        tracing::warn!(key, file = %config.template.display(), "unknown key in the nydusd template");
+        tracing::warn!(key, file = %config.daemon.nydusd_config.display(), "unknown key in the nydusd template");
     }
     // Upstream's templates lack the key, and their images would depend on the registry for ever.
     if template.backend_type().is_some_and(BackendKind::is_remote) {
@@ -508,10 +523,8 @@ fn refuse_foreign_root(root: &Path) -> Result<()> {
 }
 
 fn nydusd(config: &Config) -> Result<PathBuf> {
-    let name = config.nydusd.clone().unwrap_or_else(|| PathBuf::from("nydusd"));
-    let own = std::env::current_exe().ok();
-    let search = std::env::var_os("PATH");
-    find_program(&name, own.as_deref(), search.as_deref()).with_context(|| {
+    let name = &config.daemon.nydusd_path;
+    programs::companion(name).with_context(|| {
         format!(
             "{} not found next to the snapshotter or on PATH: set --nydusd",
             name.display()
@@ -533,20 +546,16 @@ fn indexer(
     {
         return Err(error).with_context(|| format!("clearing {}", scratch.display()));
     }
-    let name = config
-        .nydus_image
-        .clone()
-        .unwrap_or_else(|| PathBuf::from("nydus-image"));
-    let own = std::env::current_exe().ok();
-    let builder = find_program(&name, own.as_deref(), std::env::var_os("PATH").as_deref());
-    if builder.is_none() && config.nydus_image.is_some() {
+    let name = &config.daemon.nydusimage_path;
+    let builder = programs::companion(name);
+    if builder.is_none() && *name != Config::default().daemon.nydusimage_path {
         tracing::warn!(program = %name.display(), "nydus-image not found: eStargz layers will be unpacked");
     }
     Ok(Indexer {
         builder,
         template: template.clone(),
         work_dir: work_dir.to_owned(),
-        skip_verify: config.skip_verify,
+        skip_verify: config.remote.skip_ssl_verify,
         keychain: keychain.clone(),
         scratch,
     })
@@ -554,7 +563,7 @@ fn indexer(
 
 /// Returns the blob cache directory, and whether it is private to this snapshotter.
 fn work_dir(config: &Config, template: &Template, layout: &Layout) -> (PathBuf, bool) {
-    let named = config.cache.clone().or_else(|| {
+    let named = config.cache_manager.cache_dir.clone().or_else(|| {
         let named = template.work_dir().filter(|dir| !dir.is_empty() && *dir != ".");
         named.map(PathBuf::from)
     });

@@ -165,13 +165,8 @@ fn nydusd_keys_have_entries() -> Result<()> {
 
 #[test]
 fn snapshotter_keys_have_entries() -> Result<()> {
-    let table = read("snapshotter/src/config/keys.rs")?;
-    let supported = table.lines().filter(|line| line.ends_with("Supported),"));
-    let keys = supported
-        .filter_map(|line| line.split('"').nth(1))
-        .map(str::to_owned)
-        .collect();
-    ensure_entries(&keys, 40, &quoted(&section("Snapshotter")?))
+    let modules = ["snapshotter/src/config.rs", "snapshotter/src/config"];
+    ensure_entries(&serde_keys(&modules)?, 40, &key_parts(&section("Snapshotter")?))
 }
 
 #[test]

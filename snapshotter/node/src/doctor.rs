@@ -180,7 +180,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
 
     let directories = [
         Some(config.root.clone()),
-        config.cache.clone(),
+        config.cache_manager.cache_dir.clone(),
         mirror.map(|mirror| mirror.data_dir),
     ];
     host::disk(found, directories.iter().flatten());

@@ -468,13 +468,10 @@ fn flag_advice(kubelet: Option<&Kubelet>, socket: &Path) -> String {
 
 /// Makes the snapshotter serve kubelet's image service from `containerd`, or stop that.
 fn set_image_service(file: &mut Document, snapshotter: &Config, containerd: Option<&Path>) -> Result<()> {
-    if containerd.is_some() != snapshotter.image_service.is_some() {
+    if containerd.is_some() != snapshotter.image_service().is_some() {
         file.set(&["remote", "auth", "enable_cri_keychain"], containerd.is_some().into())?;
     }
-    let current = snapshotter
-        .image_service
-        .as_deref()
-        .unwrap_or(Path::new(containerd::SOCKET));
+    let current = snapshotter.image_service().unwrap_or(Path::new(containerd::SOCKET));
     if let Some(socket) = containerd.filter(|socket| current.canonicalize().ok() != socket.canonicalize().ok()) {
         file.set(IMAGE_SERVICE, (&*socket.to_string_lossy()).into())?;
     }

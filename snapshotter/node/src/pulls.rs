@@ -152,7 +152,9 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
 /// Fails if the mirror would not start with this file.
 fn check_mirror_config(path: &Path) -> Result<()> {
     // The chart's file is only an extract, for a mirror in a pod.
-    if let Some(program) = service::program(None, "nydus-p2p").filter(|_| path.exists() && !has_chart()) {
+    if let Some(program) =
+        nydus_snapshotter::programs::companion("nydus-p2p".as_ref()).filter(|_| path.exists() && !has_chart())
+    {
         let checked = service::output(Command::new(program).arg("--check-config").arg("--config").arg(path));
         checked.context("the mirror would not start with its configuration")?;
     }

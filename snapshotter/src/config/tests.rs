@@ -2,8 +2,10 @@ use std::ffi::OsStr;
 use std::fs;
 
 use super::*;
+use crate::daemons::Recovery;
+use crate::programs::find_program;
 
-fn resolved(text: &str, cli: &Cli) -> Result<(Config, Vec<String>), ConfigError> {
+fn resolved(text: &str, cli: &Cli) -> Result<(Config, Vec<String>)> {
     Config::resolve(cli, text.parse().expect("valid TOML"))
 }
 
@@ -12,9 +14,12 @@ fn defaults_match_upstream() {
     let (config, warnings) = resolved("", &Cli::default()).expect("valid");
     assert_eq!(config.root, Path::new(ROOT));
     assert_eq!(config.address, Path::new(ADDRESS));
-    assert_eq!(config.template, Path::new(NYDUSD_CONFIG));
-    assert_eq!(config.log_to, LogTo::Directory(Path::new(ROOT).join("logs")));
-    assert_eq!((config.mode, config.recovery), (Mode::Shared, Recovery::Restart));
+    assert_eq!(config.daemon.nydusd_config, Path::new("/etc/nydus/nydusd-config.json"));
+    assert_eq!(config.log_directory(), Some(Path::new(ROOT).join("logs")));
+    assert_eq!(
+        (config.daemon_mode, config.daemon.recover_policy),
+        (Mode::Shared, Recovery::Restart)
+    );
     assert!(warnings.is_empty());
 }
 
@@ -23,14 +28,14 @@ fn flags_override_file_and_defaults() {
     let file = "root = \"/file\"\naddress = \"/file.sock\"\ndaemon_mode = \"dedicated\"\n[log]\nlevel = \"debug\"";
     let cli = Cli {
         root: Some("/flag".into()),
-        log_level: Some("warn".into()),
+        log_level: Some("Warning".into()),
         ..Cli::default()
     };
     let (config, _) = resolved(file, &cli).expect("valid");
     assert_eq!(config.root, Path::new("/flag"));
     assert_eq!(config.address, Path::new("/file.sock"));
-    assert_eq!(config.log_level, tracing::Level::WARN);
-    assert_eq!(config.mode, Mode::Dedicated);
+    assert_eq!(config.log.level, sections::Level::Warn);
+    assert_eq!(config.daemon_mode, Mode::Dedicated);
 }
 
 #[test]
@@ -58,8 +63,13 @@ fn unknown_and_ignored_keys_warn() {
 
 #[test]
 fn unset_values_do_not_warn() {
-    let file = "[experimental]\nenable_stargz = false\n[image]\npublic_key_file = \"\"\nvalidate_signature = false\n[experimental.tarfs]\nenable_tarfs = false";
-    assert_eq!(resolved(file, &Cli::default()).expect("valid").1, Vec::<String>::new());
+    let file = "[experimental]\nenable_stargz = false\n[image]\npublic_key_file = \"\"\nvalidate_signature = false\n[experimental.tarfs]\nenable_tarfs = false\n[cgroup]\nenable = false\n[daemon]\nnydusd_path = \"\"\nlog_rotation_size = 0";
+    let (config, warnings) = resolved(file, &Cli::default()).expect("valid");
+    assert_eq!(warnings, Vec::<String>::new());
+    assert_eq!(
+        (config.daemon.nydusd_path, config.daemon.log_rotation_size),
+        ("nydusd".into(), 100)
+    );
 }
 
 #[test]
@@ -68,8 +78,17 @@ fn invalid_value_error_names_key() {
         ("root = 1", "root"),
         ("log = 1", "log"),
         ("[log]\nlevel = true", "log.level"),
-        ("[log]\nlevel = \"loud\"", "log level"),
+        ("[log]\nlevel = \"loud\"", "log.level"),
         ("uid = -1", "uid"),
+        ("[image]\nindex_keys = \"a.pub\"", "image.index_keys"),
+        (
+            "[remote.auth]\nenable_cri_keychain = \"true\"",
+            "remote.auth.enable_cri_keychain",
+        ),
+        (
+            "[remote.auth]\nenable_kubelet_credential_providers = true",
+            "remote.auth.credential_provider_config",
+        ),
         ("root = \"relative\"", "root"),
         ("root = \"/with:colon\"", "root"),
         ("daemon_mode = \"none\"", "daemon_mode"),
@@ -107,9 +126,9 @@ fn long_root_and_sync_remove_parse() {
     assert_eq!(root.len(), 90);
     let text = format!("version = 1\nroot = \"{root}\"\n[snapshot]\nsync_remove = true\n");
     let (settings, warnings) = Config::parse(&text, Path::new("c.toml"), &Cli::default()).expect("good");
-    assert!(settings.sync_remove && warnings.is_empty(), "{warnings:?}");
+    assert!(settings.snapshot.sync_remove && warnings.is_empty(), "{warnings:?}");
     assert_eq!(settings.root, Path::new(&root));
-    assert!(!Config::load(&Cli::default()).expect("good").0.sync_remove);
+    assert!(!Config::load(&Cli::default()).expect("good").0.snapshot.sync_remove);
 }
 
 #[test]

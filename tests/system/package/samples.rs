@@ -33,7 +33,7 @@ fn snapshotter_loads_sample() -> Result<()> {
     let (config, warnings) = nydus_snapshotter::config::Config::load(&cli).context("config/config.toml")?;
     ensure!(warnings.is_empty(), "{warnings:?}");
     ensure!(
-        config.template == Path::new("/etc/nydus/config.json") && !config.estargz,
+        config.daemon.nydusd_config == Path::new("/etc/nydus/config.json") && !config.experimental.enable_stargz,
         "{config:?}"
     );
     Ok(())

@@ -78,7 +78,7 @@ fn docker(found: &mut Findings, engine: &Engine, info: Option<&Info>, settings: 
         return Some(DockerPulls::Unpacked);
     }
 
-    if !settings.lazy_docker_pulls {
+    if !settings.image.lazy_docker_pulls {
         found.note("it runs Nydus images, and downloads every image whole");
         return Some(DockerPulls::Whole);
     }

@@ -50,7 +50,7 @@ pub(super) fn selinux(found: &mut Findings) {
 
 /// Lists the node's sources of registry credentials, and reports those that are exposed or broken.
 pub(super) fn credentials(found: &mut Findings, settings: &Config, template: Option<&Template>) {
-    let path = settings.template.display();
+    let path = settings.daemon.nydusd_config.display();
     if template.is_some_and(template::has_unscoped_credential) {
         let what = format!("the credential in {path} is sent to every registry");
         found.problem(
@@ -58,14 +58,14 @@ pub(super) fn credentials(found: &mut Findings, settings: &Config, template: Opt
             "add the `host` that it is for beside it, or use `docker login` instead",
         );
     }
-    let is_public = fs::metadata(&settings.template).is_ok_and(|file| file.mode() & 0o004 != 0);
+    let is_public = fs::metadata(&settings.daemon.nydusd_config).is_ok_and(|file| file.mode() & 0o004 != 0);
     if is_public && template.and_then(template::credential).is_some() {
         found.problem(
             format!("every user can read the credential in {path}"),
             format!("chmod 600 {path}"),
         );
     }
-    if let Some([config, programs]) = &settings.providers {
+    if let Some((config, programs)) = settings.provider_paths() {
         let fix = "correct that, or give remote.auth.credential_provider_config and credential_provider_bin_dir the \
                    values of kubelet's flags";
         for provider in Providers::new(config, programs).check() {
@@ -76,7 +76,7 @@ pub(super) fn credentials(found: &mut Findings, settings: &Config, template: Opt
         }
     }
     docker_logins(found);
-    if settings.image_service.is_some() {
+    if settings.image_service().is_some() {
         found.note("pull secrets");
     }
     if found.notes.is_empty() {

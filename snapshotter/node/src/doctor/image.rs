@@ -22,7 +22,6 @@ use super::{Findings, setting};
 use crate::containerd::Containerd;
 use crate::images::SNAPSHOT_REF;
 use crate::node::Node;
-use crate::service;
 use crate::settings::NYDUS;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
@@ -37,7 +36,7 @@ pub(super) async fn check(
     settings: &Config,
 ) -> Option<&'static str> {
     let image: Reference = found.check(name.parse().map_err(Into::into), "name an image as a pod does")?;
-    let path = settings.template.display();
+    let path = settings.daemon.nydusd_config.display();
     if template.has_store() {
         found.note("its blobs in the object store were not read");
     }
@@ -52,7 +51,7 @@ pub(super) async fn check(
 
     // This command has no pull secret, but nydusd gets kubelet's through the image service. A denial is then no fault,
     // and the manifest is taken from containerd.
-    let has_secrets = settings.image_service.is_some();
+    let has_secrets = settings.image_service().is_some();
     let is_private = has_secrets && fetched.as_ref().is_err_and(is_denied);
     if is_private && let Ok(manifest) = from_node(node, &image).await {
         found.note("it needs a pull secret, so reading it was not tried");
@@ -114,8 +113,8 @@ pub(super) async fn check(
 
 /// Returns what the operator can do about a failed request to the registry.
 fn fix_for_read(error: &anyhow::Error, image: &Reference, settings: &Config) -> String {
-    let has_secrets = settings.image_service.is_some();
-    let path = settings.template.display();
+    let has_secrets = settings.image_service().is_some();
+    let path = settings.daemon.nydusd_config.display();
     match status(error) {
         Some(401 | 403) if has_secrets => format!(
             "check the name, and the snapshotter's log for a credential provider that fails; to check a private \
@@ -171,7 +170,7 @@ async fn format(
     };
 
     // `detects` says whether the snapshotter looks for a Nydus image beside the plain one in an image index.
-    let (_, detects) = settings.lazy_plain_images();
+    let detects = settings.experimental.enable_index_detect;
     let was_pulled = saved.is_some();
     let (verdict, reason) = match saved {
         Some(NotLazy::Stored) => ("was unpacked", NotLazy::Stored),
@@ -229,8 +228,8 @@ async fn estargz_format(
     settings: &Config,
 ) -> Result<Result<&'static str, Option<EstargzFailure>>> {
     let Selected { manifest, digest, .. } = selected;
-    let builder = service::program(settings.nydus_image.as_deref(), "nydus-image");
-    if !manifest.layers.first().is_some_and(has_toc) || !settings.estargz || builder.is_none() {
+    let builder = nydus_snapshotter::programs::companion(&settings.daemon.nydusimage_path);
+    if !manifest.layers.first().is_some_and(has_toc) || !settings.experimental.enable_stargz || builder.is_none() {
         return Ok(Err(None));
     }
 
@@ -262,9 +261,9 @@ async fn estargz_format(
     let scratch = tempfile::tempdir().context("creating a temporary directory")?;
     let indexer = Indexer {
         builder,
-        template: Template::load(&settings.template)?,
+        template: Template::load(&settings.daemon.nydusd_config)?,
         work_dir: settings.root.clone(),
-        skip_verify: settings.skip_verify,
+        skip_verify: settings.remote.skip_ssl_verify,
         keychain: keychain(image, settings),
         scratch: scratch.path().to_owned(),
     };
@@ -378,7 +377,7 @@ fn report_not_lazy(
             "containerd takes the original from an image index that has both",
             &*detect,
         ),
-        NotLazy::Off if is_estargz && settings.estargz => (
+        NotLazy::Off if is_estargz && settings.experimental.enable_stargz => (
             "eStargz needs nydus-image, which is missing",
             "install Shoal again, or correct daemon.nydusimage_path",
         ),
@@ -457,7 +456,7 @@ fn route(image: &Reference, template: Template, settings: &Config) -> Result<Rou
         0,
         &labels,
         &settings.root,
-        settings.skip_verify,
+        settings.remote.skip_ssl_verify,
         &keychain,
         None,
     )?;

@@ -202,7 +202,7 @@ pub(super) async fn kubelet(found: &mut Findings, kubelet: Option<&Kubelet>, nod
         );
     }
     let Some(kubelet) = kubelet else {
-        return found.note(match config.image_service {
+        return found.note(match config.image_service() {
             Some(_) => format!(
                 "none on this node; one within another program needs {}",
                 kubelet::flag(&config.address)
@@ -222,7 +222,7 @@ pub(super) async fn kubelet(found: &mut Findings, kubelet: Option<&Kubelet>, nod
     } else {
         install.to_owned()
     };
-    match (uses, &config.image_service) {
+    match (uses, config.image_service()) {
         (true, None) => found.problem(
             "its image endpoint is the snapshotter, whose image service is off",
             install,

@@ -46,7 +46,7 @@ pub(super) async fn snapshotter(found: &mut Findings, config: &Config) {
             "run `systemctl enable nydus-snapshotter`",
         );
     }
-    if config.end_on_close {
+    if config.cleanup_on_close {
         found.problem(
             "its restart takes the files of running containers away",
             format!(
@@ -99,12 +99,16 @@ async fn incomplete_images(found: &mut Findings, daemon: &Daemon) {
 
 /// Checks nydusd's program, its running daemons and its template. Returns the template, if it is valid.
 pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Template> {
-    let runs = service::program(config.nydusd.as_deref(), "nydusd").context("its program is missing");
+    let runs = nydus_snapshotter::programs::companion(&config.daemon.nydusd_path).context("its program is missing");
     let runs = runs.and_then(|program| service::output(Command::new(program).arg("--version")));
     found.check(runs, "install Shoal again, or correct daemon.nydusd_path");
     // An earlier release lists its daemons only on the system API, which is optional.
     let own_socket = Layout::new(&config.root).own_socket();
-    let socket = config.system.as_ref().map_or(&own_socket, |(socket, _)| socket);
+    let socket = if config.system.enable {
+        &config.system.address
+    } else {
+        &own_socket
+    };
     // A snapshotter that is down has its own finding.
     if let Ok(list) = http::get_unix(socket, "/api/v1/daemons").await {
         let daemons: Vec<Daemon> = found.check(text::from_json(list).map_err(Into::into), "restart the snapshotter")?;
@@ -119,11 +123,11 @@ pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Temp
         found.note("failed reads were not checked, because the snapshotter did not list its daemons");
     }
     let load = || {
-        let template = Template::load(&config.template)?;
+        let template = Template::load(&config.daemon.nydusd_config)?;
         template.resolve()?;
         anyhow::Ok(template)
     };
-    let path = config.template.display();
+    let path = config.daemon.nydusd_config.display();
     found.check(
         load().context("its template is invalid"),
         format!("correct {path}, and restart the snapshotter"),
@@ -186,7 +190,10 @@ pub(super) async fn mirror(found: &mut Findings, template: Option<&Template>, co
                 format!("nydusd bypasses it: {}", text::report(&*error)),
                 format!(
                     "{RESTART_MIRROR}; or remove it from `mirrors` in {}",
-                    setting(&config.template.display().to_string(), "snapshotter.nydusdConfig")
+                    setting(
+                        &config.daemon.nydusd_config.display().to_string(),
+                        "snapshotter.nydusdConfig"
+                    )
                 ),
             ),
             _ => found.note(url),

@@ -34,7 +34,7 @@ pub(super) async fn send(node: &Node, have_changed: bool) -> Result<()> {
     let mut survey = Survey::take("", &cri, &Hosts::default());
     survey.follow_docker(&mut Docker::default());
     survey.follow_podman();
-    let lends = settings.is_some_and(|settings| settings.lends_hosts());
+    let lends = settings.is_some_and(|settings| settings.mirror.lend_hosts);
     if !mirror.data_dir.join(nydus_control::socket::SOCKET).exists() {
         say!(
             "the mirror is not running: start it, and run this command again, so that it learns the \
