@@ -1,355 +1,207 @@
 //! Accepts gRPC clients that send an invalid `:authority`.
 //!
-//! gRPC's C core, which C++ and Python programs use, sends the path of a Unix socket with `%2F` for each slash. The
-//! HTTP library below tonic resets such a call as malformed. The server ignores the authority, so its percent signs are
-//! replaced by dots on input. All lengths and other bytes are unchanged.
+//! kubelet and crictl before 1.31, and gRPC's C core, send the path of the Unix socket. The HTTP library below tonic
+//! resets such a call as malformed. The server ignores the authority, so each is replaced on input.
 
-use std::collections::VecDeque;
-use std::io::{self, Read as _};
+use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
+use bytes::{Buf as _, BufMut as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::UnixStream;
-use tonic::transport::server::{Connected, UdsConnectInfo};
+use tokio_util::codec::{Decoder, FramedRead};
+use tokio_util::io::StreamReader;
+use tonic::transport::server::Connected;
 
 /// The connection preface, which precedes a client's first frame.
 const PREFACE_LEN: usize = 24;
-
 /// A frame header: length (3 bytes), type, flags, stream (4 bytes).
 const FRAME_HEADER_LEN: usize = 9;
-
 /// HTTP/2's default limit for a frame's payload, which this server never raises.
-const MAX_FRAME_SIZE: usize = 1 << 14;
-
-/// The frame type HEADERS, and its flags that add bytes before the header block.
+const MAX_FRAME_SIZE: u64 = 1 << 14;
+/// The frame type HEADERS, and its flags.
 const HEADERS: u8 = 1;
+const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 
-/// Index of `:authority` in the static table (RFC 7541, appendix A).
-const AUTHORITY_INDEX: usize = 1;
-
-/// A client connection whose `:authority` headers are sanitized.
-#[derive(Debug)]
-pub(crate) struct Connection {
-    inner: UnixStream,
-    frames: FrameParser,
-    output: VecDeque<u8>,
-}
+/// A client connection whose `:authority` headers are valid.
+pub(crate) struct Connection(StreamReader<FramedRead<UnixStream, Frames>, BytesMut>);
 
 impl Connection {
-    /// Wraps an accepted connection.
-    pub(crate) fn new(inner: UnixStream) -> Self {
-        Self {
-            inner,
-            frames: FrameParser::default(),
-            output: VecDeque::new(),
-        }
+    pub(crate) fn new(accepted: UnixStream) -> Self {
+        Self(StreamReader::new(FramedRead::new(accepted, Frames::default())))
+    }
+
+    fn socket(self: Pin<&mut Self>) -> Pin<&mut UnixStream> {
+        Pin::new(self.get_mut().0.get_mut().get_mut())
     }
 }
 
 impl Connected for Connection {
-    type ConnectInfo = UdsConnectInfo;
+    type ConnectInfo = ();
 
-    fn connect_info(&self) -> UdsConnectInfo {
-        self.inner.connect_info()
-    }
+    fn connect_info(&self) {}
 }
 
 impl AsyncRead for Connection {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let this = self.get_mut();
-        while this.output.is_empty() {
-            let mut scratch = [0; 4096];
-            let mut scratch = ReadBuf::new(&mut scratch);
-            ready!(Pin::new(&mut this.inner).poll_read(cx, &mut scratch))?;
-            if scratch.filled().is_empty() {
-                return Poll::Ready(Ok(()));
-            }
-            this.frames.sanitize(scratch.filled(), &mut this.output);
-        }
-        let read = this.output.read(buf.initialize_unfilled())?;
-        buf.advance(read);
-        Poll::Ready(Ok(()))
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(cx, buf)
     }
 }
 
 impl AsyncWrite for Connection {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().inner).poll_write(cx, buf)
+        self.socket().poll_write(cx, buf)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().inner).poll_flush(cx)
+        self.socket().poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().inner).poll_shutdown(cx)
+        self.socket().poll_shutdown(cx)
     }
 }
 
-/// Parser state for a client's frames.
-#[derive(Debug)]
-struct FrameParser {
-    /// Bytes to forward without parsing.
-    passthrough: usize,
-    /// An incomplete frame header or HEADERS frame.
-    buffered: Vec<u8>,
+/// Splits a client's bytes into frames. Headers are compressed against earlier ones, so all are encoded anew.
+#[derive(Default)]
+struct Frames {
+    has_preface: bool,
+    decoder: loona_hpack::Decoder<'static>,
+    encoder: loona_hpack::Encoder<'static>,
 }
 
-impl Default for FrameParser {
-    fn default() -> Self {
-        Self {
-            passthrough: PREFACE_LEN,
-            buffered: Vec::new(),
+impl Decoder for Frames {
+    type Item = BytesMut;
+    type Error = io::Error;
+
+    fn decode(&mut self, read: &mut BytesMut) -> io::Result<Option<BytesMut>> {
+        if !self.has_preface {
+            self.has_preface = read.len() >= PREFACE_LEN;
+            return Ok(self.has_preface.then(|| read.split_to(PREFACE_LEN)));
         }
-    }
-}
-
-impl FrameParser {
-    /// Appends `read` to `output`, but buffers an incomplete frame header or HEADERS frame.
-    fn sanitize(&mut self, mut read: &[u8], output: &mut VecDeque<u8>) {
-        while !read.is_empty() {
-            if self.passthrough > 0 {
-                output.extend(take(&mut read, &mut self.passthrough));
-                continue;
-            }
-            let mut missing = self.needed_len() - self.buffered.len();
-            self.buffered.extend(take(&mut read, &mut missing));
-            if self.buffered.len() < self.needed_len() {
-                continue;
-            }
-            if self.buffered[3] == HEADERS {
-                let flags = self.buffered[4];
-                sanitize_headers(flags, &mut self.buffered[FRAME_HEADER_LEN..]);
-            }
-            self.passthrough = FRAME_HEADER_LEN + self.payload() - self.buffered.len();
-            output.extend(self.buffered.drain(..));
-        }
-    }
-
-    /// Requires a complete frame header.
-    fn payload(&self) -> usize {
-        self.buffered[..3]
-            .iter()
-            .fold(0, |length, &byte| length << 8 | usize::from(byte))
-    }
-
-    /// Returns how many bytes must be buffered before they can be forwarded.
-    fn needed_len(&self) -> usize {
-        // A longer frame ends the connection anyway.
-        let headers =
-            self.buffered.len() >= FRAME_HEADER_LEN && self.buffered[3] == HEADERS && self.payload() <= MAX_FRAME_SIZE;
-        if headers {
-            FRAME_HEADER_LEN + self.payload()
-        } else {
-            FRAME_HEADER_LEN
-        }
-    }
-}
-
-/// Takes up to `wanted` bytes, and subtracts them from it.
-fn take<'a>(read: &mut &'a [u8], wanted: &mut usize) -> &'a [u8] {
-    let (taken, rest) = read.split_at(read.len().min(*wanted));
-    *read = rest;
-    *wanted -= taken.len();
-    taken
-}
-
-/// Sanitizes a HEADERS payload. Malformed input is left to the HTTP library.
-fn sanitize_headers(flags: u8, payload: &mut [u8]) {
-    let before = usize::from(flags & PADDED != 0) + if flags & PRIORITY != 0 { 5 } else { 0 };
-    let mut at = before;
-    while let Some(header) = Header::find(payload, at) {
-        if let Some(value) = header.authority {
-            for byte in &mut payload[value] {
-                if *byte == b'%' {
-                    *byte = b'.';
-                }
-            }
-        }
-        at = header.end;
-    }
-}
-
-/// One entry of a header block (RFC 7541, section 6).
-struct Header {
-    /// The range of the value, if this is a literal `:authority` without Huffman coding.
-    authority: Option<std::ops::Range<usize>>,
-    end: usize,
-}
-
-impl Header {
-    /// Parses the HPACK field at offset `at` of a header block. Returns `None` if it is malformed or incomplete.
-    fn find(block: &[u8], at: usize) -> Option<Self> {
-        let first = *block.get(at)?;
-        // The leading bits select the field's representation, and with it the width of its index (RFC 7541, section 6).
-        let prefix = match first {
-            0x80.. => 7,
-            0x40.. => 6,
-            0x20.. => 5,
-            _ => 4,
+        let Some(mut header) = read.get(..FRAME_HEADER_LEN) else {
+            return Ok(None);
         };
-        let (index, at) = integer(block, at, prefix)?;
-
-        // An indexed field (7) and a table size update (5) carry no strings.
-        if prefix == 7 || prefix == 5 {
-            return Some(Self {
-                authority: None,
-                end: at,
-            });
+        let length = header.get_uint(3);
+        let kind = header.get_u8();
+        let flags = header.get_u8();
+        let stream = header.get_u32();
+        if length > MAX_FRAME_SIZE || (kind == HEADERS && flags & END_HEADERS == 0) {
+            return Err(io::Error::other("a frame or the headers of a call exceed 16 KiB"));
         }
-
-        // Index 0 means that the name follows as a string.
-        let (named, at) = match index {
-            0 => {
-                let name = StringLiteral::find(block, at)?;
-                (
-                    !name.huffman && block[name.range.clone()] == *b":authority",
-                    name.range.end,
-                )
-            }
-            index => (index == AUTHORITY_INDEX, at),
-        };
-        let value = StringLiteral::find(block, at)?;
-        let end = value.range.end;
-        Some(Self {
-            authority: (named && !value.huffman).then_some(value.range),
-            end,
-        })
-    }
-}
-
-/// A string of a header block (RFC 7541, section 5.2).
-struct StringLiteral {
-    huffman: bool,
-    range: std::ops::Range<usize>,
-}
-
-impl StringLiteral {
-    fn find(block: &[u8], at: usize) -> Option<Self> {
-        let huffman = block.get(at)? & 0x80 != 0;
-        let (length, start) = integer(block, at, 7)?;
-        let end = start.checked_add(length).filter(|&end| end <= block.len())?;
-        Some(Self {
-            huffman,
-            range: start..end,
-        })
-    }
-}
-
-/// Decodes the integer with a `prefix`-bit prefix at `at`, and returns it with its end (RFC 7541, section 5.1).
-fn integer(block: &[u8], mut at: usize, prefix: u32) -> Option<(usize, usize)> {
-    let max = (1 << prefix) - 1;
-    let mut value = usize::from(*block.get(at)?) & max;
-    at += 1;
-    if value < max {
-        return Some((value, at));
-    }
-    // Three continuation bytes cover any length within a frame.
-    for shift in [0, 7, 14] {
-        let byte = usize::from(*block.get(at)?);
-        at += 1;
-        value += (byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return Some((value, at));
+        let end = FRAME_HEADER_LEN + length as usize;
+        if read.len() < end {
+            return Ok(None);
         }
+        let mut frame = read.split_to(end);
+        if kind == HEADERS {
+            let block = header_block(flags, &frame[FRAME_HEADER_LEN..]).ok_or(io::ErrorKind::InvalidData)?;
+            let block = self.with_valid_authority(block)?;
+            frame.clear();
+            frame.put_uint(block.len() as u64, 3);
+            frame.put_slice(&[HEADERS, flags & !(PADDED | PRIORITY)]);
+            frame.put_u32(stream);
+            frame.put_slice(&block);
+        }
+        Ok(Some(frame))
     }
-    None
+}
+
+impl Frames {
+    fn with_valid_authority(&mut self, block: &[u8]) -> io::Result<Vec<u8>> {
+        let headers = self.decoder.decode(block).map_err(io::Error::other)?;
+        let valid = headers.iter().map(|(name, value)| match &name[..] {
+            b":authority" => (&name[..], &b"localhost"[..]),
+            _ => (&name[..], &value[..]),
+        });
+        Ok(self.encoder.encode(valid))
+    }
+}
+
+/// Returns the payload of a HEADERS frame without its padding and priority (RFC 9113, section 6.2).
+fn header_block(flags: u8, mut payload: &[u8]) -> Option<&[u8]> {
+    let padding = if flags & PADDED == 0 {
+        0
+    } else {
+        payload.try_get_u8().ok()?
+    };
+    let start = if flags & PRIORITY == 0 { 0 } else { 5 };
+    payload.get(start..payload.len().checked_sub(padding.into())?)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::VecDeque;
-
     use proptest::prelude::*;
 
-    use super::{FrameParser, HEADERS, MAX_FRAME_SIZE, PADDED, PREFACE_LEN, PRIORITY};
+    use super::*;
+
+    /// Two requests of RFC 7541, appendix C.4. The first has a Huffman-coded authority, as Go sends it, and the second
+    /// refers to that.
+    const BLOCKS: [&[u8]; 2] = [
+        b"\x82\x86\x84\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff",
+        b"\x82\x86\x84\xbe\x58\x86\xa8\xeb\x10\x64\x9c\xbf",
+    ];
 
     fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
         let length = u32::try_from(payload.len()).expect("a short payload");
         [&length.to_be_bytes()[1..], &[kind, flags, 0, 0, 0, 1], payload].concat()
     }
 
-    fn sanitize(parts: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
-        let mut frames = FrameParser::default();
-        let mut output = VecDeque::new();
-        for part in parts {
-            frames.sanitize(&part, &mut output);
+    /// Returns the frames that the server gets if `sent` arrives in parts of this size.
+    fn received(sent: &[u8], part: usize) -> io::Result<Vec<BytesMut>> {
+        let mut frames = Frames::default();
+        let mut read = BytesMut::new();
+        let mut all = Vec::new();
+        for part in [&[b'%'; PREFACE_LEN], sent].concat().chunks(part) {
+            read.extend_from_slice(part);
+            while let Some(frame) = frames.decode(&mut read)? {
+                all.push(frame);
+            }
         }
-        output.into()
-    }
-
-    fn with_preface(frames: &[u8]) -> Vec<u8> {
-        [&[b'%'; PREFACE_LEN], frames].concat()
-    }
-
-    /// A header block: a literal `:path`, `:authority` with its name encoded as `start`, an indexed `:method POST`, and
-    /// a header with a percent sign.
-    fn block(start: &[u8], authority: &[u8]) -> Vec<u8> {
-        [
-            &b"\x40\x05:path\x02/%"[..],
-            start,
-            &[u8::try_from(authority.len()).expect("short")],
-            authority,
-            b"\x83\x00\x01x\x01%",
-        ]
-        .concat()
+        Ok(all.split_off(1))
     }
 
     #[test]
-    fn only_authority_is_sanitized() {
-        for start in [&b"\x40\x0a:authority"[..], b"\x41", b"\x01", b"\x11"] {
-            for (flags, before) in [(4, &b""[..]), (4 | PADDED, b"\x00"), (4 | PRIORITY, b"%%%%\x10")] {
-                let sent = [before, &block(start, b"run%2Fs.sock")].concat();
-                let got = [before, &block(start, b"run.2Fs.sock")].concat();
-                let sent = with_preface(&frame(HEADERS, flags, &sent));
-                let got = with_preface(&frame(HEADERS, flags, &got));
-                assert_eq!(sanitize([sent]), got, "{start:?} with flags {flags}");
-            }
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn split_input_gives_same_output(cuts in proptest::collection::vec(1_usize..40, 1..60)) {
-            let sent: Vec<u8> = [
-                with_preface(&frame(4, 0, &[b'%'; 12])),
-                frame(HEADERS, 4, &block(b"\x41", b"a%2Fb")),
-                frame(0, 1, &[b'%'; 300]),
-                frame(HEADERS, 4, &block(b"\x41", b"c%2Fd")),
-            ]
-            .concat();
-            let mut rest = &sent[..];
-            let parts: Vec<Vec<u8>> = cuts
-                .iter()
-                .map(|&cut| {
-                    let (part, after) = rest.split_at(cut.min(rest.len()));
-                    rest = after;
-                    part.to_vec()
-                })
-                .collect();
-            let tail = rest.to_vec();
-            prop_assert_eq!(sanitize(parts.into_iter().chain([tail])), sanitize([sent]));
-        }
-
-        #[test]
-        fn any_frame_keeps_its_length(
-            kind in 0_u8..10, flags: u8, payload in proptest::collection::vec(any::<u8>(), 0..200)
-        ) {
-            let sent = with_preface(&frame(kind, flags, &payload));
-            let got = sanitize([sent.clone()]);
-            prop_assert_eq!(got.len(), sent.len());
-            if kind != HEADERS {
-                prop_assert_eq!(got, sent);
-            }
+    fn only_authority_is_replaced() {
+        let data = frame(0, 1, &[b'%'; 300]);
+        let padded = [b"\x02%%%%\x10", BLOCKS[1], b"\0\0"].concat();
+        let first = frame(HEADERS, END_HEADERS, BLOCKS[0]);
+        let sent = [
+            first,
+            data.clone(),
+            frame(HEADERS, END_HEADERS | PADDED | PRIORITY, &padded),
+        ]
+        .concat();
+        for part in 1..40 {
+            let got = received(&sent, part).unwrap();
+            let mut server = loona_hpack::Decoder::new();
+            let mut values = |frame: &[u8]| {
+                let headers = server.decode(&frame[FRAME_HEADER_LEN..]).unwrap();
+                assert_eq!(frame, self::frame(HEADERS, END_HEADERS, &frame[FRAME_HEADER_LEN..]));
+                Vec::from_iter(headers.into_iter().map(|(_, value)| String::from_utf8(value).unwrap()))
+            };
+            assert_eq!(values(&got[0]), ["GET", "http", "/", "localhost"]);
+            assert_eq!(got[1], data);
+            assert_eq!(values(&got[2]), ["GET", "http", "/", "localhost", "no-cache"]);
         }
     }
 
     #[test]
     fn oversized_frame_is_not_buffered() {
-        let sent = with_preface(&frame(HEADERS, 4, &vec![0; MAX_FRAME_SIZE + 1]));
-        assert_eq!(sanitize([sent[..PREFACE_LEN + 100].to_vec()]).len(), PREFACE_LEN + 100);
+        assert!(received(&frame(0, 0, &[0; (1 << 14) + 1])[..100], 100).is_err());
+    }
+
+    proptest! {
+        #[test]
+        fn any_frame_is_passed_or_refused(kind in 0_u8..4, flags: u8, payload: Vec<u8>) {
+            let sent = frame(kind, flags, &payload);
+            match received(&sent, 50) {
+                Ok(got) => prop_assert!(got.len() == 1 && (kind == HEADERS || got[0] == sent)),
+                Err(_) => prop_assert_eq!(kind, HEADERS),
+            }
+        }
     }
 }

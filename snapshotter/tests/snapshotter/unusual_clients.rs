@@ -354,7 +354,7 @@ fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
 #[tokio::test]
 async fn socket_path_authority_is_accepted() {
     const PATH: &[u8] = b"/containerd.services.snapshots.v1.Snapshots/Stat";
-    const AUTHORITY: &[u8] = b"run%2Fcontainerd-nydus%2Fs.sock";
+    const AUTHORITY: &[u8] = b"/run%2Fcontainerd-nydus%2Fs.sock";
     let fixture = Fixture::plain().await;
     let mut connection = UnixStream::connect(fixture.root().with_file_name("s.sock"))
         .await
