@@ -314,31 +314,7 @@ fn parse_body<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, ApiError
 
 /// Parses and percent-decodes a URL's query string.
 fn query(text: &str) -> BTreeMap<String, String> {
-    let decode = |text: &str| {
-        let bytes = text.as_bytes();
-        let mut out = Vec::with_capacity(bytes.len());
-        let mut at = 0;
-        while let Some(&byte) = bytes.get(at) {
-            let digits = bytes
-                .get(at + 1..at + 3)
-                .and_then(|digits| std::str::from_utf8(digits).ok());
-            let (decoded, length) = match (byte, digits.and_then(|digits| u8::from_str_radix(digits, 16).ok())) {
-                (b'%', Some(value)) => (value, 3),
-                (b'+', _) => (b' ', 1),
-                _ => (byte, 1),
-            };
-            out.push(decoded);
-            at += length;
-        }
-        String::from_utf8_lossy(&out).into_owned()
-    };
-    text.split('&')
-        .filter(|pair| !pair.is_empty())
-        .map(|pair| {
-            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (decode(key), decode(value))
-        })
-        .collect()
+    url::form_urlencoded::parse(text.as_bytes()).into_owned().collect()
 }
 
 /// Parses and executes an API request, and turns its result into the HTTP response.

@@ -5,7 +5,7 @@ pub(crate) mod kinds;
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -281,12 +281,13 @@ impl Containerd {
     fn expand(&self, pattern: &Path) -> Vec<PathBuf> {
         let mut found = expand(pattern);
         found.retain(|path| !self.planned.contains_key(path));
+        let within_folder = glob::MatchOptions {
+            require_literal_separator: true,
+            ..glob::MatchOptions::new()
+        };
         for (path, text) in &self.planned {
-            let is_match = path.iter().count() == pattern.iter().count()
-                && pattern
-                    .iter()
-                    .zip(path)
-                    .all(|(part, name)| matches(part.as_encoded_bytes(), name.as_encoded_bytes()));
+            let is_match =
+                glob::Pattern::new(&as_glob(pattern)).is_ok_and(|glob| glob.matches_path_with(path, within_folder));
             if is_match && text.is_some() {
                 found.push(path.clone());
             }
@@ -467,37 +468,13 @@ pub(crate) fn command(service: &Service) -> Command {
 }
 
 /// Returns the existing files that match an absolute pattern, sorted.
-fn expand(pattern: &Path) -> Vec<PathBuf> {
-    let mut found = vec![PathBuf::new()];
-    for part in pattern.components() {
-        found = match part {
-            Component::Normal(name) if name.as_encoded_bytes().iter().any(|byte| b"*?[".contains(byte)) => {
-                // As in containerd, a directory that cannot be read has no matches.
-                let entries = found.iter().flat_map(fs::read_dir).flatten().flatten();
-                let entries =
-                    entries.filter(|entry| matches(name.as_encoded_bytes(), entry.file_name().as_encoded_bytes()));
-                entries.map(|entry| entry.path()).collect()
-            }
-            _ => found.iter().map(|path| path.join(part)).collect(),
-        };
-    }
-    found.retain(|path| path.is_file());
-    found.sort();
-    found
+pub(crate) fn expand(pattern: &Path) -> Vec<PathBuf> {
+    // As in containerd, a directory that cannot be read has no matches.
+    let found = glob::glob(&as_glob(pattern)).into_iter().flatten().flatten();
+    found.filter(|path| path.is_file()).collect()
 }
 
-/// Matches `*`, `?` and `[a-z]`.
-pub(crate) fn matches(pattern: &[u8], name: &[u8]) -> bool {
-    match (pattern, name) {
-        ([b'*', rest @ ..], _) => (0..=name.len()).any(|skipped| matches(rest, &name[skipped..])),
-        ([b'[', rest @ ..], [byte, name @ ..]) => rest.iter().position(|byte| *byte == b']').is_some_and(|end| {
-            let class = &rest[..end];
-            let in_range = class
-                .windows(3)
-                .any(|range| range[1] == b'-' && (range[0]..=range[2]).contains(byte));
-            (in_range || class.contains(byte)) != class.starts_with(b"^") && matches(&rest[end + 1..], name)
-        }),
-        ([first, rest @ ..], [byte, name @ ..]) => (*first == b'?' || first == byte) && matches(rest, name),
-        _ => pattern.is_empty() && name.is_empty(),
-    }
+/// Go negates a class with `^`, and knows no `**`.
+fn as_glob(pattern: &Path) -> String {
+    pattern.to_string_lossy().replace("[^", "[!").replace("**", "*")
 }

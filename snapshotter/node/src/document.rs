@@ -1,4 +1,6 @@
 //! Edits a TOML file, and keeps the bytes of every line that the edit does not concern.
+//!
+//! `toml_edit` alone would delete the comment above a key that goes, and respell the names of tables.
 
 use anyhow::{Context, Result, bail};
 use nydus_host::text;

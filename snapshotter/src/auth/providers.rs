@@ -357,15 +357,8 @@ pub(crate) fn matches_image(pattern: &str, image: &str) -> bool {
 }
 
 fn glob(pattern: &str, word: &str) -> bool {
-    let Some((before, after)) = pattern.split_once('*') else {
-        return pattern == word;
-    };
-    let Some(rest) = word.strip_prefix(before) else {
-        return false;
-    };
-    (0..=rest.len())
-        .filter(|at| rest.is_char_boundary(*at))
-        .any(|at| glob(after, &rest[at..]))
+    // The brackets of an IPv6 address are no class.
+    pattern == word || glob::Pattern::new(pattern).is_ok_and(|glob| pattern.contains('*') && glob.matches(word))
 }
 
 /// Parses the value of `key`, a duration in Go's format.

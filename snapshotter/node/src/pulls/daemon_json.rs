@@ -1,13 +1,12 @@
 //! The mirror in `registry-mirrors` of Docker's `daemon.json`. JSON has no comments, so the journal says what is ours.
 
-use std::collections::BTreeMap;
-use std::ops::Range;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use indexmap::IndexMap;
 use nydus_host::text;
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
+use serde_json::value::{RawValue, to_raw_value};
 
 use crate::files::Change;
 
@@ -21,13 +20,15 @@ pub(crate) struct Addition {
 }
 
 impl Addition {
-    /// Makes `url` the first mirror of a file, and changes no other byte. `None` if the file has it already.
+    /// Makes `url` the first mirror of a file. `None` if the file has it already.
     pub(super) fn new(path: &Path, before: Option<String>, url: &str) -> Result<Option<Self>> {
-        let text = before
-            .as_deref()
-            .filter(|text| !text::without_bom(text).trim().is_empty());
-        let after =
-            with_mirror(text.unwrap_or("{\n}\n"), url).with_context(|| format!("{} is invalid", path.display()))?;
+        let add = |mirrors: &mut Vec<String>| {
+            if !mirrors.iter().any(|mirror| is_same(mirror, url)) {
+                mirrors.insert(0, url.to_owned());
+            }
+        };
+        let after = edit(before.as_deref().unwrap_or_default(), add);
+        let after = after.with_context(|| format!("{} is invalid", path.display()))?;
         Ok(Change::new(path, before, Some(after)).map(|change| Self {
             change,
             url: url.to_owned(),
@@ -44,73 +45,35 @@ impl Addition {
 
     /// Does the same, but leaves an empty list. A reload of dockerd keeps the mirrors of a key that is gone.
     pub(super) fn without_entry(&self, current: Option<&str>) -> Result<Option<String>> {
-        let edited = current.map(|text| without_mirror(text, &self.url)).transpose();
+        let remove = |mirrors: &mut Vec<String>| mirrors.retain(|mirror| !is_same(mirror, &self.url));
+        let edited = current.map(|text| edit(text, remove)).transpose();
         edited.with_context(|| format!("{} is invalid", self.change.path.display()))
     }
 }
 
-/// Returns the offsets of `part`, which is borrowed from `text`.
-fn span(text: &str, part: &RawValue) -> Range<usize> {
-    let start = part.get().as_ptr().addr() - text.as_ptr().addr();
-    start..start + part.get().len()
+fn is_same(mirror: &str, url: &str) -> bool {
+    mirror.trim_end_matches('/') == url
 }
 
-fn keys(text: &str) -> Result<BTreeMap<String, &RawValue>> {
-    // The message of this parser quotes no value, such as a proxy's password.
-    text::from_json::<BTreeMap<String, serde::de::IgnoredAny>>(text)?;
-    Ok(serde_json::from_str(text::without_bom(text))?)
-}
-
-fn entries(list: &RawValue) -> Result<Vec<&RawValue>> {
-    let entries: Option<Vec<&RawValue>> = serde_json::from_str(list.get())
-        .ok()
-        .context("`registry-mirrors` is no list")?;
-    Ok(entries.unwrap_or_default())
-}
-
-fn is_mirror(entry: &RawValue, url: &str) -> bool {
-    serde_json::from_str::<String>(entry.get()).is_ok_and(|entry| entry.trim_end_matches('/') == url)
-}
-
-fn with_mirror(text: &str, url: &str) -> Result<String> {
-    let keys = keys(text)?;
-    let mut edited = text.to_owned();
-    let Some(list) = keys.get(KEY) else {
-        let start = text.find('{').context("it is no object")? + 1;
-        let comma = if keys.is_empty() { "" } else { "," };
-        edited.insert_str(start, &format!("\n  \"{KEY}\": [\"{url}\"]{comma}"));
-        return Ok(edited);
+/// Changes the list of mirrors. The other keys keep their order, and their values their text.
+fn edit(file: &str, change: impl FnOnce(&mut Vec<String>)) -> Result<String> {
+    // dockerd takes an empty file for an empty object.
+    let object = if text::without_bom(file).trim().is_empty() {
+        "{}"
+    } else {
+        file
     };
-    let entries = entries(list)?;
-    match entries.first() {
-        _ if entries.iter().any(|entry| is_mirror(entry, url)) => {}
-        Some(first) => edited.insert_str(span(text, first).start, &format!("\"{url}\", ")),
-        None => edited.replace_range(span(text, list), &format!("[\"{url}\"]")),
+    let mut keys: IndexMap<String, Box<RawValue>> = text::from_json(object)?;
+    let list = keys.get(KEY).map_or("null", |list| list.get());
+    let before: Option<Vec<String>> = text::from_json(list).context("`registry-mirrors` is no list of URLs")?;
+    let before = before.unwrap_or_default();
+    let mut after = before.clone();
+    change(&mut after);
+    if after == before {
+        return Ok(file.to_owned());
     }
-    Ok(edited)
-}
-
-fn without_mirror(text: &str, url: &str) -> Result<String> {
-    let mut edited = text.to_owned();
-    if text::without_bom(text).trim().is_empty() {
-        return Ok(edited);
-    }
-    let entries = keys(text)?
-        .get(KEY)
-        .map(|list| entries(list))
-        .transpose()?
-        .unwrap_or_default();
-    if let Some(at) = entries.iter().position(|entry| is_mirror(entry, url)) {
-        let own = span(text, entries[at]);
-        // One comma goes with it.
-        let with_comma = match (entries.get(at + 1), entries[..at].last()) {
-            (Some(next), _) => own.start..span(text, next).start,
-            (None, Some(previous)) => span(text, previous).end..own.end,
-            (None, None) => own,
-        };
-        edited.replace_range(with_comma, "");
-    }
-    Ok(edited)
+    keys.insert(KEY.to_owned(), to_raw_value(&after)?);
+    Ok(serde_json::to_string_pretty(&keys)? + "\n")
 }
 
 #[cfg(test)]
@@ -160,7 +123,8 @@ mod tests {
             (r#"["a"]"#.to_owned(), r#"["a"]"#),
         ] {
             let file = |list: &str| format!(r#"{{"debug": true, "{KEY}": {list}}}"#);
-            assert_eq!(addition.undone(Some(&file(&list))).unwrap(), Some(file(expected)));
+            let undone = addition.undone(Some(&file(&list))).unwrap().unwrap();
+            assert_eq!(undone.replace([' ', '\n'], ""), file(expected).replace(' ', ""));
         }
         assert_eq!(addition.undone(None).unwrap(), None);
     }

@@ -615,11 +615,14 @@ fn patterns_match_as_in_go() {
         ("*.toml", "a.toml.bak", false),
         ("[0-9]?-*", "10-x", true),
         ("[^0-9]*", "1", false),
+        ("[^0-9]**", ".a", true),
     ];
     for (pattern, name, expected) in table {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(name), "").unwrap();
         assert_eq!(
-            matches(pattern.as_bytes(), name.as_bytes()),
-            expected,
+            expand(&dir.path().join(pattern)).len(),
+            usize::from(expected),
             "{pattern} {name}"
         );
     }
