@@ -4,15 +4,20 @@ use nydus_rafs::codec::Search;
 use nydus_rafs::{Algorithm, Bootstrap, Compressor, Version};
 
 /// The settings for chunking, hashing and compression.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, smart_default::SmartDefault)]
+// The defaults are upstream's.
 pub struct Recipe {
     /// The version of the format.
+    #[default(Version::V6)]
     pub version: Version,
     /// The compressor.
+    #[default(Compressor::Zstd)]
     pub compressor: Compressor,
     /// The digest algorithm.
+    #[default(Algorithm::Blake3)]
     pub algorithm: Algorithm,
     /// The size of all chunks of a file but the last: a power of two from 4 KiB to 16 MiB.
+    #[default(1 << 20)]
     pub chunk_size: u32,
     /// Aligns plain offsets to 4 KiB; RAFS v6 always does.
     pub aligned: bool,
@@ -21,23 +26,8 @@ pub struct Recipe {
     /// Whether chunks are encrypted; version 6 only.
     pub encrypt: bool,
     /// The match finder settings of zstd.
+    #[default(Search::Level)]
     pub search: Search,
-}
-
-impl Default for Recipe {
-    /// Returns upstream's defaults.
-    fn default() -> Self {
-        Self {
-            version: Version::V6,
-            compressor: Compressor::Zstd,
-            algorithm: Algorithm::Blake3,
-            chunk_size: 1 << 20,
-            aligned: false,
-            batch_size: None,
-            encrypt: false,
-            search: Search::Level,
-        }
-    }
 }
 
 impl Recipe {

@@ -96,7 +96,8 @@ pub(crate) enum Listener {
 }
 
 /// What an origin is shown on behalf of a caller. The default is anonymous.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("Credential(..)")]
 pub(crate) struct Credential {
     pub(crate) authorization: Option<HeaderValue>,
     /// The query of a presigned URL.
@@ -109,12 +110,6 @@ pub(crate) struct Credential {
     pub(crate) spelling: Option<Arc<str>>,
     /// The file is public, so the account is used only if an anonymous read is limited or refused.
     pub(crate) is_reserve: bool,
-}
-
-impl fmt::Debug for Credential {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credential").finish_non_exhaustive()
-    }
 }
 
 /// Whether a name is `host[:port]`, and not known without DNS to have an address that is not public.

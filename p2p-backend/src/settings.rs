@@ -46,16 +46,21 @@ const ABANDON_AFTER: Duration = Duration::from_secs(30);
 const MIN_OUTAGE: Duration = Duration::from_secs(20);
 
 /// Every key of the file.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, smart_default::SmartDefault)]
 #[serde(default, deny_unknown_fields)]
 pub struct Settings {
     /// The address for registry requests.
+    // Dragonfly's ports, on loopback: reads are authorized, but any caller can cause load.
+    #[default(mirror_config::LISTEN)]
     pub listen: SocketAddr,
     /// The address for `/healthy`.
+    #[default(SocketAddr::from(([127, 0, 0, 1], 4003)))]
     pub health_listen: SocketAddr,
     /// The address for `/metrics`.
+    #[default(mirror_config::METRICS_LISTEN)]
     pub metrics_listen: SocketAddr,
     /// The directory of the piece cache; one daemon at a time.
+    #[default(mirror_config::DATA_DIR.into())]
     pub data_dir: PathBuf,
     /// Allocated bytes of `data_dir` before pieces are evicted; 0 caches nothing. None: it follows the disk.
     #[serde(deserialize_with = "bytes")]
@@ -67,6 +72,7 @@ pub struct Settings {
     /// Whether a ranged request starts a background fetch of the whole blob.
     pub(crate) prefetch: bool,
     /// A `tracing` filter: `error`, `warn`, `info`, `debug`, `trace`.
+    #[default("info")]
     pub log_level: String,
     /// The `[timeouts]` section.
     pub(crate) timeouts: Timeouts,
@@ -104,50 +110,15 @@ pub struct Settings {
     pub(crate) limits: Limits,
     /// How long a transfer goes on without a caller or peer. It has no key; tests shorten it.
     #[serde(skip)]
+    #[default(ABANDON_AFTER)]
     pub(crate) abandon_after: Duration,
     /// How long an outage lasts before a tag is answered from its record. It has no key; tests shorten it.
     #[serde(skip)]
+    #[default(MIN_OUTAGE)]
     pub(crate) min_outage: Duration,
     /// The windows that the file names in `[swarm]`.
     #[serde(skip)]
     pub(crate) fixed_limits: FixedLimits,
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        Self {
-            // Dragonfly's ports, on loopback: reads are authorized, but any caller can cause load.
-            listen: mirror_config::LISTEN,
-            health_listen: SocketAddr::from(([127, 0, 0, 1], 4003)),
-            metrics_listen: mirror_config::METRICS_LISTEN,
-            data_dir: mirror_config::DATA_DIR.into(),
-            quota: None,
-            default_registry: String::new(),
-            prefetch: false,
-            log_level: "info".into(),
-            timeouts: Timeouts::default(),
-            rights: AuthTtl::default(),
-            mirrors: Vec::new(),
-            registries: Vec::new(),
-            swarm: None,
-            keep_free: None,
-            min_free: None,
-            trust_peer_sums: false,
-            relay_challenges: false,
-            stale_tags: false,
-            pod_listen: None,
-            pod_registries: false,
-            show_private_names: false,
-            allowed_hosts: Vec::new(),
-            proxy: ProxyConfig::default(),
-            handoff: None,
-            sources: Vec::new(),
-            limits: Limits::default(),
-            abandon_after: ABANDON_AFTER,
-            min_outage: MIN_OUTAGE,
-            fixed_limits: FixedLimits::default(),
-        }
-    }
 }
 
 impl Settings {

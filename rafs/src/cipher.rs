@@ -13,19 +13,14 @@ use crate::error::DecodeError;
 const PADDING_MARKER: [u8; 2] = [0x78, 0x90];
 
 /// The key of an encrypted blob.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+// Keeps the key out of logs.
+#[debug("Cipher(..)")]
 pub struct Cipher {
     /// Two keys of 16 bytes each.
     pub key: [u8; 32],
     /// The tweak, which is the same for every input.
     pub iv: [u8; 16],
-}
-
-impl std::fmt::Debug for Cipher {
-    /// Keeps the key out of logs.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Cipher(..)")
-    }
 }
 
 impl Cipher {

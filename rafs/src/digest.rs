@@ -1,6 +1,5 @@
 //! Chunk digests and blob IDs.
 
-use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -47,7 +46,9 @@ impl Algorithm {
 }
 
 /// A 32-byte digest.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Display, derive_more::Debug)]
+#[display("{}", hex::encode(self.0))]
+#[debug("{self}")]
 pub struct Digest(pub [u8; 32]);
 
 /// Text that is not a digest of 64 hexadecimal digits.
@@ -67,22 +68,12 @@ impl FromStr for Digest {
     }
 }
 
-impl fmt::Display for Digest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex::encode(self.0))
-    }
-}
-
-impl fmt::Debug for Digest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
 /// The ID of a blob: its hexadecimal SHA-256, or a custom name given to the builder.
 ///
 /// It is safe to use as a file name: 1 to 255 bytes, no `/`, no NUL, neither `.` nor `..`.
-#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Display, derive_more::Debug)]
+#[display("{}", self.0)]
+#[debug("{}", self.0)]
 pub struct BlobId(Arc<str>);
 
 /// An invalid blob ID.
@@ -121,31 +112,14 @@ impl From<Digest> for BlobId {
     }
 }
 
-impl fmt::Display for BlobId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl fmt::Debug for BlobId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
 /// A SHA-256 hasher. It uses `ring`, whose assembly is twice as fast as `sha2` on CPUs without SHA instructions.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Sha256")]
 pub struct Sha256(Context);
 
 impl Default for Sha256 {
     fn default() -> Self {
         Self(Context::new(&SHA256))
-    }
-}
-
-impl fmt::Debug for Sha256 {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Sha256")
     }
 }
 

@@ -144,6 +144,9 @@ pub(crate) struct Daemons {
     inner: Arc<Inner>,
 }
 
+#[derive(derive_more::Debug)]
+// The template may hold credentials.
+#[debug("Daemons(settings: {settings:?})")]
 struct Inner {
     layout: Layout,
     settings: Settings,
@@ -163,15 +166,6 @@ struct Inner {
     erofs: Arc<ErofsMounts>,
     tls_probe: TlsProbe,
     closing: CancellationToken,
-}
-
-impl std::fmt::Debug for Inner {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The template may hold credentials.
-        f.debug_struct("Daemons")
-            .field("settings", &self.settings)
-            .finish_non_exhaustive()
-    }
 }
 
 /// The status of a daemon, for the system API and metrics.

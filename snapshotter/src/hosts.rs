@@ -83,6 +83,8 @@ pub(crate) fn saved_runtime(file: &Path) -> Runtime {
 }
 
 /// Keeps the file and the mirror up to date.
+#[derive(derive_more::Debug)]
+#[debug("Watcher(file: {file:?})")]
 pub(crate) struct Watcher {
     options: Options,
     file: PathBuf,
@@ -110,14 +112,6 @@ struct State {
     survey: Survey,
 
     is_saved: bool,
-}
-
-impl std::fmt::Debug for Watcher {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Watcher")
-            .field("file", &self.file)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Watcher {

@@ -111,7 +111,8 @@ pub struct IdMap {
 }
 
 /// The credential of a pull.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("PullSecret {{ user: {:?}, .. }}", self.user)]
 pub struct PullSecret {
     /// Empty if the secret is a bearer token.
     pub user: String,
@@ -125,12 +126,6 @@ impl PullSecret {
         user: String::new(),
         secret: String::new(),
     };
-}
-
-impl std::fmt::Debug for PullSecret {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "PullSecret {{ user: {:?}, .. }}", self.user)
-    }
 }
 
 /// The parsed labels of a snapshot.

@@ -13,12 +13,15 @@ pub const LISTEN: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALH
 pub const METRICS_LISTEN: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 4002));
 pub const DATA_DIR: &str = "/var/lib/nydus-p2p";
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, smart_default::SmartDefault)]
 #[serde(default)]
 pub struct MirrorConfig {
+    #[default(LISTEN)]
     pub listen: SocketAddr,
     pub pod_listen: Option<SocketAddr>,
+    #[default(METRICS_LISTEN)]
     pub metrics_listen: SocketAddr,
+    #[default(DATA_DIR.into())]
     pub data_dir: PathBuf,
     pub swarm: Option<IgnoredAny>,
     pub default_registry: String,
@@ -35,21 +38,6 @@ pub struct Registry {
 pub struct Source {
     pub name: String,
     pub kind: String,
-}
-
-impl Default for MirrorConfig {
-    fn default() -> Self {
-        Self {
-            listen: LISTEN,
-            pod_listen: None,
-            metrics_listen: METRICS_LISTEN,
-            data_dir: DATA_DIR.into(),
-            swarm: None,
-            default_registry: String::new(),
-            registry: Vec::new(),
-            source: Vec::new(),
-        }
-    }
 }
 
 impl MirrorConfig {

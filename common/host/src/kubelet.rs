@@ -100,32 +100,25 @@ impl Signal {
 }
 
 /// What a kubelet demands of the node's file systems.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, smart_default::SmartDefault)]
 #[serde(default)]
 pub struct Kubelet {
     /// Where this was read, for an operator.
+    #[default("kubelet's defaults")]
     pub(crate) source: String,
+    #[default(Signal::with_hard_threshold(10))]
     nodefs: Signal,
+    #[default(Signal::with_hard_threshold(15))]
     imagefs: Signal,
     /// `imageGCHighThresholdPercent`.
+    #[default(85)]
     collection_begin: u8,
     /// `imageGCLowThresholdPercent`.
+    #[default(80)]
     collection_end: u8,
 }
 
 /// The defaults of kubelet's `pkg/kubelet/eviction/defaults_linux.go` and `apis/config/v1beta1/defaults.go`.
-impl Default for Kubelet {
-    fn default() -> Self {
-        Self {
-            source: "kubelet's defaults".to_owned(),
-            nodefs: Signal::with_hard_threshold(10),
-            imagefs: Signal::with_hard_threshold(15),
-            collection_begin: 85,
-            collection_end: 80,
-        }
-    }
-}
-
 impl Kubelet {
     fn assumed(why: &str) -> Self {
         Self {

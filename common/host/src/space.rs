@@ -44,14 +44,16 @@ const COLLECTION_MARGIN: Share = Share::new(25);
 const RECORDS_FRACTION: u64 = 16;
 
 /// The limits of one cache.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, smart_default::SmartDefault)]
 #[serde(from = "WrittenLimits", into = "WrittenLimits")]
 pub struct Limits {
     /// Allocated bytes.
     pub quota: Option<u64>,
     /// Below this, data that is not in use is evicted, unless the limits [follow kubelet](Self::follows_kubelet).
+    #[default(DEFAULT_KEEP_FREE)]
     pub keep_free: Share,
     /// Below this, data in use is evicted too, with the same exception.
+    #[default(AUTOMATIC)]
     pub min_free: Share,
 }
 
@@ -197,16 +199,6 @@ pub struct Account {
     pub space: Space,
     /// What this cache holds and needs.
     pub own: Balance,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self {
-            quota: None,
-            keep_free: DEFAULT_KEEP_FREE,
-            min_free: AUTOMATIC,
-        }
-    }
 }
 
 impl Limits {

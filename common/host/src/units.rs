@@ -7,7 +7,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use serde_json::Value;
 
 /// A share of a file system, in hundredths of a percent. Written as `20%` or `12.5%`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{}%", f64::from(self.hundredths) / 100.0)]
 pub struct Share {
     pub(crate) hundredths: u16,
     /// Tells the `min_free` of the default limits from the same share in a configuration.
@@ -47,12 +48,6 @@ impl FromStr for Share {
         share
             .map(|share| Self::new(share as u16))
             .ok_or_else(|| format!("{text:?} is not a share from \"0%\" to \"100%\""))
-    }
-}
-
-impl fmt::Display for Share {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}%", f64::from(self.hundredths) / 100.0)
     }
 }
 

@@ -210,38 +210,27 @@ impl fmt::Debug for Registry {
 }
 
 /// A blob-aware proxy (Dragonfly or Shoal) in front of the registry. Times are in seconds.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize, smart_default::SmartDefault)]
 #[serde(default)]
+// The defaults are upstream's.
 pub struct Proxy {
     /// Its URL; empty: no proxy.
     pub url: String,
     /// The health check URL; 200 to 399 is healthy. If empty, the source counts as healthy until it fails.
     pub ping_url: String,
     /// Whether reads fall back to the registry when the proxy fails.
+    #[default(true)]
     pub fallback: bool,
     /// Interval of health checks while the proxy is unhealthy.
+    #[default(5)]
     pub check_interval: u64,
     /// Health checks pause after this long without requests.
+    #[default(300)]
     pub check_pause_elapsed: u64,
     /// Requests `http` URLs from the proxy even for a TLS registry, so that the proxy can see the requests.
     pub use_http: bool,
     /// Accepted but unused: it configures a Dragonfly library.
     pub dragonfly_scheduler_endpoint: String,
-}
-
-impl Default for Proxy {
-    fn default() -> Self {
-        // Upstream's defaults.
-        Self {
-            url: String::new(),
-            ping_url: String::new(),
-            fallback: true,
-            check_interval: 5,
-            check_pause_elapsed: 300,
-            use_http: false,
-            dragonfly_scheduler_endpoint: String::new(),
-        }
-    }
 }
 
 impl fmt::Debug for Proxy {
@@ -258,8 +247,12 @@ impl fmt::Debug for Proxy {
 }
 
 /// A mirror of the registry. Times are in seconds.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize, derive_more::Debug)]
 #[serde(default)]
+// Header values may be secrets.
+#[derive(smart_default::SmartDefault)]
+#[debug("Mirror(host: {host:?}, ping_url: {ping_url:?}, headers: {:?})", self.headers.keys())]
+// The defaults are upstream's.
 pub struct Mirror {
     /// `http://host:port` or `https://host:port`; the default scheme is `http`. For a registry, `/v2` follows a path
     /// that lacks it.
@@ -271,11 +264,14 @@ pub struct Mirror {
     /// Accepted but unused: token requests always go directly, and blob requests always go through the mirror.
     pub auth_through: bool,
     /// Interval of health checks while the mirror is unhealthy.
+    #[default(5)]
     pub health_check_interval: u64,
     /// Consecutive connection failures after which the mirror is unhealthy. A single timeout suffices, since it costs
     /// readers seconds.
+    #[default(5)]
     pub failure_limit: u32,
     /// Health checks pause after this long without requests.
+    #[default(300)]
     pub health_check_pause_elapsed: u64,
 }
 
@@ -311,32 +307,6 @@ pub(crate) fn parse_url(text: &str) -> Result<url::Url, String> {
             without_userinfo(text)
         )
     })
-}
-
-impl Default for Mirror {
-    fn default() -> Self {
-        // Upstream's defaults.
-        Self {
-            host: String::new(),
-            ping_url: String::new(),
-            headers: BTreeMap::new(),
-            auth_through: false,
-            health_check_interval: 5,
-            failure_limit: 5,
-            health_check_pause_elapsed: 300,
-        }
-    }
-}
-
-impl fmt::Debug for Mirror {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Header values may be secrets.
-        f.debug_struct("Mirror")
-            .field("host", &self.host)
-            .field("ping_url", &self.ping_url)
-            .field("headers", &self.headers.keys())
-            .finish_non_exhaustive()
-    }
 }
 
 #[cfg(test)]

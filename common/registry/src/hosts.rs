@@ -46,14 +46,17 @@ pub struct Hosts {
 }
 
 /// One place that serves a registry's content.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug, smart_default::SmartDefault)]
 #[serde(default)]
+#[debug("Host(root: {root:?})")]
 pub struct Host {
     /// What stands for `https://REGISTRY/v2`; none for the registry itself.
     pub root: Option<String>,
     /// Without this capability it is the last resort: containerd 1.6 to 2.1 fetch by digest from every host.
+    #[default(true)]
     pub pulls: bool,
     /// It is trusted to say what a tag names.
+    #[default(true)]
     pub resolves: bool,
     /// It is spoken to with TLS if it answers to that, and else without.
     pub has_either_scheme: bool,
@@ -69,24 +72,6 @@ pub struct Host {
     /// That of the table, which [`Hosts::of`] fills in.
     #[serde(skip)]
     pub proxy: ProxyVariables,
-}
-
-impl Default for Host {
-    fn default() -> Self {
-        Self {
-            root: None,
-            pulls: true,
-            resolves: true,
-            has_either_scheme: false,
-            skip_verify: false,
-            certificates: Certificates::default(),
-            headers: Vec::new(),
-            is_stripped: false,
-            is_ignored_by_cri: false,
-            rewrites: false,
-            proxy: ProxyVariables::default(),
-        }
-    }
 }
 
 impl Hosts {
@@ -196,12 +181,6 @@ impl Host {
 impl fmt::Debug for Hosts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(&self.registries).finish()
-    }
-}
-
-impl fmt::Debug for Host {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Host").field("root", &self.root).finish_non_exhaustive()
     }
 }
 

@@ -33,7 +33,6 @@ mod steps;
 mod tunnel;
 
 use std::collections::HashMap;
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -189,7 +188,8 @@ fn agent() -> String {
 }
 
 /// A pool of connections with one set of options. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Http(options: {:?})", self.0.options)]
 pub struct Http(Arc<Inner>);
 
 struct Inner {
@@ -207,14 +207,6 @@ struct Inner {
     socket: Option<PathBuf>,
     /// Whether each configured host is on loopback.
     local_hosts: Mutex<HashMap<String, bool>>,
-}
-
-impl fmt::Debug for Http {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Http")
-            .field("options", &self.0.options)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Http {

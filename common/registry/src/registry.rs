@@ -22,7 +22,6 @@ mod reference;
 mod token;
 
 use std::collections::HashSet;
-use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -128,7 +127,8 @@ impl Traffic {
 }
 
 /// A client for one registry or mirror. Cheap to clone; opens no connection until it is used.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Client(host: {:?}, scheme: {:?})", self.0.host, self.0.scheme)]
 pub struct Client(Arc<Inner>);
 
 struct Inner {
@@ -155,15 +155,6 @@ struct Inner {
     warned: Mutex<HashSet<Vec<u8>>>,
     /// Set if the host is an object store. Its blobs are read like a registry's, and the repository is ignored.
     objects: Option<Objects>,
-}
-
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client")
-            .field("host", &self.0.host)
-            .field("scheme", &self.0.scheme)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Client {

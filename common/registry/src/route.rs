@@ -30,7 +30,6 @@ mod warm_up;
 mod whole;
 
 use std::collections::{HashMap, HashSet};
-use std::fmt;
 use std::mem::Discriminant;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -102,15 +101,19 @@ pub struct Served {
 }
 
 /// Route options beyond the backend's configuration.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, smart_default::SmartDefault)]
 pub struct RouteOptions {
     /// The deadline of a read with [`Urgency::Demand`].
+    #[default(Duration::from_secs(60))]
     pub deadline: Duration,
     /// The deadline of a read with [`Urgency::Prefetch`], excluding its wait at a mirror while its [`Priority`] is low.
+    #[default(Duration::from_secs(15))]
     pub prefetch_deadline: Duration,
     /// After all sources have been down for this long, reads use a shorter deadline.
+    #[default(Duration::from_secs(60))]
     pub outage: Duration,
     /// That shorter deadline.
+    #[default(Duration::from_secs(5))]
     pub outage_wait: Duration,
     /// The route's counters.
     pub counters: Arc<Counters>,
@@ -119,32 +122,18 @@ pub struct RouteOptions {
     /// Provides the current credential when the registry rejects the one in use, and alternatives when a read fails.
     pub renewal: Option<CredentialSource>,
     /// The timeouts for mirrors and proxies; the configuration may lower them.
+    #[default(Timeouts::MIRROR)]
     pub mirror_limits: Timeouts,
     /// The timeouts for the registry; the configuration may lower them.
+    #[default(Timeouts::REGISTRY)]
     pub registry_limits: Timeouts,
     /// The connection pools, which all routes of a process should share.
     pub pools: Pools,
 }
 
-impl Default for RouteOptions {
-    fn default() -> Self {
-        Self {
-            deadline: Duration::from_secs(60),
-            prefetch_deadline: Duration::from_secs(15),
-            outage: Duration::from_secs(60),
-            outage_wait: Duration::from_secs(5),
-            counters: Arc::default(),
-            credential: None,
-            renewal: None,
-            mirror_limits: Timeouts::MIRROR,
-            registry_limits: Timeouts::REGISTRY,
-            pools: Pools::default(),
-        }
-    }
-}
-
 /// Reads the blobs of one repository. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Route({:?})", self.place())]
 pub struct Route(Arc<Inner>);
 
 struct Inner {
@@ -168,12 +157,6 @@ enum Backend {
     LocalFs(LocalFs),
     Memory(Memory),
     Remote(Arc<Sources>),
-}
-
-impl fmt::Debug for Route {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Route").field(&self.place()).finish()
-    }
 }
 
 impl From<Memory> for Route {
@@ -413,9 +396,7 @@ impl Route {
     /// the whole blob. Opening is retried like a read; a broken stream is not.
     pub async fn stream(&self, blob: &BlobId, urgency: Urgency) -> Result<WholeBlob, SourceError> {
         let Reply {
-            response,
-            source,
-            from_mirror,
+            response, from_mirror, ..
         } = self
             .request_any(blob, &SourceRequest::Whole { urgency }, urgency, &|_| true)
             .await?;
@@ -424,7 +405,6 @@ impl Route {
                 self.clone(),
                 blob.clone(),
                 stream,
-                source,
                 from_mirror,
             )),
             SourceResponse::Size(size) => Ok(WholeBlob::in_pieces(self.clone(), blob.clone(), size, urgency)),

@@ -34,27 +34,18 @@ const IMMUTABLE: u32 = features::BATCH
     | features::CHUNKDICT_GENERATED;
 
 /// The thresholds of compaction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct Limits {
     /// Blobs with a lower percentage in use are rewritten; 0 disables this.
     pub min_used_ratio: u64,
     /// Blobs below this many bytes are merged.
+    #[default(10 << 20)]
     pub compact_blob_size: u64,
     /// The maximum size of a merged blob, in bytes.
+    #[default(100 << 20)]
     pub max_compact_size: u64,
     /// Images with fewer blobs are skipped.
     pub layers_to_compact: usize,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self {
-            min_used_ratio: 0,
-            compact_blob_size: 10 << 20,
-            max_compact_size: 100 << 20,
-            layers_to_compact: 0,
-        }
-    }
 }
 
 /// The properties of a blob that [`plan`] needs.

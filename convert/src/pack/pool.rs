@@ -34,20 +34,12 @@ struct Queue {
 }
 
 /// Jobs ordered by descending weight, then by arrival.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("Waiting(jobs: {:?}, closed: {closed:?})", self.jobs.len())]
 struct QueueState {
     jobs: BTreeMap<(Reverse<u64>, u64), Work>,
     next_number: u64,
     closed: bool,
-}
-
-impl std::fmt::Debug for QueueState {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Waiting")
-            .field("jobs", &self.jobs.len())
-            .field("closed", &self.closed)
-            .finish()
-    }
 }
 
 impl Queue {

@@ -8,10 +8,11 @@ use serde_json::Value;
 use super::ConfigError;
 
 /// Shoal-specific settings of one mounted image.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, smart_default::SmartDefault)]
 #[serde(default)]
 pub struct Extensions {
     /// Whether startup profiles are recorded and prefetched. Without it only `fs_prefetch.enable` prefetches.
+    #[default(true)]
     pub startup_prefetch: bool,
     /// Whether inode numbers fit 32 bits, for programs without large-file support. Containers then run without `xino`.
     pub small_inode_numbers: bool,
@@ -24,19 +25,6 @@ pub struct Extensions {
     /// The limits of the cache directory; `None` if the document names none.
     #[serde(skip)]
     pub cache_limits: Option<Limits>,
-}
-
-impl Default for Extensions {
-    fn default() -> Self {
-        Self {
-            startup_prefetch: true,
-            small_inode_numbers: false,
-            complete_after: None,
-            erofs: false,
-            local_first: false,
-            cache_limits: None,
-        }
-    }
 }
 
 impl Extensions {

@@ -91,24 +91,16 @@ impl FetchQueues {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(crate) struct FetchQueue {
     state: Mutex<State>,
+    #[default(Mutex::new(Window::new(READERS)))]
     window: Mutex<Window>,
+    #[default(Instant::now())]
     created: Instant,
     /// Signals that the link has just collapsed.
+    #[default(Notify::new())]
     pub(super) collapse: Notify,
-}
-
-impl Default for FetchQueue {
-    fn default() -> Self {
-        Self {
-            state: Mutex::default(),
-            window: Mutex::new(Window::new(READERS)),
-            created: Instant::now(),
-            collapse: Notify::new(),
-        }
-    }
 }
 
 /// Priority and arrival number.

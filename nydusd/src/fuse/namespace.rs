@@ -296,15 +296,11 @@ struct Tree {
 }
 
 /// Saves each table before it is published.
+#[derive(derive_more::Debug)]
+#[debug("Recorder")]
 struct Recorder(Box<Record>);
 
 type Record = dyn Fn(&Table, &[Changed]) + Send + Sync;
-
-impl std::fmt::Debug for Recorder {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Recorder")
-    }
-}
 
 impl Default for Namespace {
     fn default() -> Self {

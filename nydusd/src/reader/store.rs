@@ -18,24 +18,17 @@ const UNVERIFIED: &str =
     "chunks are NOT verified: a registry or mirror can alter file contents; unset skip_verification";
 
 /// Read settings of one image.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, smart_default::SmartDefault)]
 pub(crate) struct Options {
     /// Timeout of a read. A grace of 2 %, at most 0.5 s, lets a route with the same deadline report its error.
+    #[default(Duration::from_secs(60))]
     pub deadline: Duration,
     /// Chunks to fetch ahead of a sequential reader.
+    #[default(8)]
     pub readahead: u32,
     /// Stored bytes of a request for adjacent chunks, and of the read-ahead after a miss (`batch_size`, `amplify_io`).
+    #[default(1 << 20)]
     pub amplify: u64,
-}
-
-impl Default for Options {
-    fn default() -> Self {
-        Self {
-            deadline: Duration::from_secs(60),
-            readahead: 8,
-            amplify: 1 << 20,
-        }
-    }
 }
 
 /// A cache directory, with the settings, counters and prefetcher of one image. Cheap to clone.

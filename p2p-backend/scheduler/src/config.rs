@@ -16,73 +16,105 @@ pub enum Trust {
 }
 
 /// The scheduler's settings.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, smart_default::SmartDefault)]
 pub struct Config {
     /// Pieces of a blob that are requested at once.
+    #[default(5)]
     pub window: usize,
     /// Requests for local readers at once, over all blobs.
+    #[default(12)]
     pub node_window: usize,
     /// Pieces in one request to a holder.
+    #[default(4)]
     pub run: u32,
     /// A holder with this many pieces to send is not asked.
+    #[default(4)]
     pub backlog: u32,
     /// Concurrent uploads of one piece.
+    #[default(3)]
     pub uploads_per_piece: usize,
     /// Peers that may wait for one download in a large cluster; further ones are referred.
+    #[default(6)]
     pub waiters_per_piece: usize,
     /// Concurrent uploads, not counting slow ones.
+    #[default(4)]
     pub uploads: usize,
     /// Concurrent uploads, slow ones included.
+    #[default(64)]
     pub most_uploads: usize,
     /// Open requests of peers; further ones get a busy reply.
+    #[default(256)]
     pub queue: usize,
     /// An older upload is slow.
+    #[default(Duration::from_millis(100))]
     pub slow_upload: Duration,
     /// The minimum time without a response after which a second holder is asked.
+    #[default(Duration::from_millis(30))]
     pub hedge: Duration,
     /// A peer is unreachable after twice this silence, or after this silence if other peers have given up on it.
+    #[default(Duration::from_millis(250))]
     pub peer_timeout: Duration,
     /// The interval of keepalives to waiting peers, and of lease renewals.
+    #[default(Duration::from_millis(100))]
     pub keepalive_interval: Duration,
     /// Holder updates within this time share a report.
+    #[default(Duration::from_millis(25))]
     pub report: Duration,
     /// The minimum time between two summaries.
+    #[default(Duration::from_secs(10))]
     pub summary: Duration,
     /// A download without progress for this long reads the registry.
+    #[default(Duration::from_secs(2))]
     pub registry_fallback_after: Duration,
     /// Spreads those reads of different nodes.
+    #[default(Duration::from_secs(2))]
     pub registry_fallback_jitter: Duration,
     /// How long downloads wait for the first view.
+    #[default(Duration::from_secs(1))]
     pub no_view: Duration,
     /// For a home node that sends only keepalives; a holder gets twice as long.
+    #[default(Duration::from_secs(3))]
     pub deadline: Duration,
     /// A lease expires twice as long after its last renewal.
+    #[default(Duration::from_millis(250))]
     pub lease: Duration,
     /// How long an unreachable peer is not asked.
+    #[default(Duration::from_secs(20))]
     pub peer_retry_after: Duration,
     /// Spreads the reports to new home nodes after a change of the view.
+    #[default(Duration::from_millis(500))]
     pub rereport: Duration,
     /// For this long after its start a home node looks for unreported replicas.
+    #[default(Duration::from_secs(60))]
     pub newcomer: Duration,
     /// How long a withdrawn blob is still served.
+    #[default(Duration::from_secs(10))]
     pub eviction_notice: Duration,
     /// How long a misbehaving peer is neither asked nor served.
+    #[default(Duration::from_secs(3600))]
     pub quarantine: Duration,
     /// How long a caller's grant is fresh.
+    #[default(Duration::from_secs(300))]
     pub grant: Duration,
     /// How long a public grant lasts before its grace. It is fresh for `grant` at most.
+    #[default(Duration::from_secs(3600))]
     pub public: Duration,
     /// How long either is stale afterwards.
+    #[default(Duration::from_secs(3600))]
     pub grace: Duration,
     /// Bytes per second that prefetch reads from registries on this node; zero is no limit.
     pub prefetch_rate: u64,
     /// As `node_window`, for prefetch.
+    #[default(6)]
     pub prefetch_window: usize,
     /// Concurrent registry reads of prefetch in the whole cluster.
+    #[default(4)]
     pub prefetch_reads: usize,
     /// For readers that do not verify.
+    #[default(Trust::Members)]
     pub trust: Trust,
     /// Holders that are remembered per blob.
+    #[default(32)]
     pub neighbours: usize,
     /// The registries that may be read. `*` stands for all whose name does not begin with `@`, as that of a source
     /// does.
@@ -103,48 +135,5 @@ impl Config {
 
     pub(crate) fn lends(&self, origin: &str) -> bool {
         self.lent.iter().any(|name| name == registry_name(origin))
-    }
-}
-
-impl Default for Config {
-    fn default() -> Self {
-        Self {
-            window: 5,
-            node_window: 12,
-            run: 4,
-            backlog: 4,
-            uploads_per_piece: 3,
-            waiters_per_piece: 6,
-            uploads: 4,
-            most_uploads: 64,
-            queue: 256,
-            slow_upload: Duration::from_millis(100),
-            hedge: Duration::from_millis(30),
-            peer_timeout: Duration::from_millis(250),
-            keepalive_interval: Duration::from_millis(100),
-            report: Duration::from_millis(25),
-            summary: Duration::from_secs(10),
-            registry_fallback_after: Duration::from_secs(2),
-            registry_fallback_jitter: Duration::from_secs(2),
-            no_view: Duration::from_secs(1),
-            deadline: Duration::from_secs(3),
-            lease: Duration::from_millis(250),
-            peer_retry_after: Duration::from_secs(20),
-            rereport: Duration::from_millis(500),
-            newcomer: Duration::from_secs(60),
-            eviction_notice: Duration::from_secs(10),
-            quarantine: Duration::from_secs(3600),
-            grant: Duration::from_secs(300),
-            public: Duration::from_secs(3600),
-            grace: Duration::from_secs(3600),
-            prefetch_rate: 0,
-            prefetch_window: 6,
-            prefetch_reads: 4,
-            trust: Trust::Members,
-            neighbours: 32,
-            registries: Vec::new(),
-            lent: Vec::new(),
-            mirrors: Vec::new(),
-        }
     }
 }

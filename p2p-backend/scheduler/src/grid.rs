@@ -128,7 +128,8 @@ pub fn group_of(piece: u32) -> u32 {
 }
 
 /// A set of pieces within one group: bit `n` is its `n`th piece.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, derive_more::Debug)]
+#[debug("{:04b}", self.0)]
 pub struct Mask(u8);
 
 impl Mask {
@@ -190,12 +191,6 @@ impl Mask {
         (0..GROUP)
             .filter(move |bit| self.0 & (1 << bit) != 0)
             .map(move |bit| group.saturating_mul(GROUP) + bit)
-    }
-}
-
-impl fmt::Debug for Mask {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:04b}", self.0)
     }
 }
 

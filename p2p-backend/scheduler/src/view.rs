@@ -12,14 +12,9 @@ use super::grid::Object;
 use super::time::Time;
 
 /// A peer id: the node's Ed25519 public key, authenticated on every connection.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("{}", hex::encode(&self.0[..4]))]
 pub struct Peer(pub [u8; 32]);
-
-impl fmt::Debug for Peer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", hex::encode(&self.0[..4]))
-    }
-}
 
 /// As libp2p writes it (`12D3KooW…`): an identity multihash of the key's protobuf encoding, in base58.
 impl fmt::Display for Peer {

@@ -1,14 +1,13 @@
 //! The hash of a whole object, which its name states.
 
-use std::fmt;
-
 use nydus_rafs::Digest;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 
 /// Hashes an object from its first byte on.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("WholeHash(digest: {digest:?}, left: {left:?})")]
 pub(crate) struct WholeHash {
     context: Context,
     digest: Digest,
@@ -58,15 +57,6 @@ impl WholeHash {
     /// Returns the hash of the bytes up to here.
     pub(crate) fn so_far(&self) -> Vec<u8> {
         self.context.clone().finish().as_ref().to_vec()
-    }
-}
-
-impl fmt::Debug for WholeHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WholeHash")
-            .field("digest", &self.digest)
-            .field("left", &self.left)
-            .finish_non_exhaustive()
     }
 }
 

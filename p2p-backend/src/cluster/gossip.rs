@@ -111,18 +111,12 @@ type Mesh = libp2p::Swarm<MeshBehaviour>;
 pub struct GossipError(String);
 
 /// A mesh with a bound listener.
+#[derive(derive_more::Debug)]
+#[debug("Bound(port: {port:?})")]
 pub(super) struct Bound {
     mesh: Mesh,
     topics: Topics,
     pub(super) port: u16,
-}
-
-impl std::fmt::Debug for Bound {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Bound")
-            .field("port", &self.port)
-            .finish_non_exhaustive()
-    }
 }
 
 /// A handle for publishing.

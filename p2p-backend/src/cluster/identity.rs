@@ -79,6 +79,8 @@ struct Storage {
 }
 
 /// The identity of a running node.
+#[derive(derive_more::Debug)]
+#[debug("Identity(peer: {peer:?}, boot: {boot:?})")]
 pub struct Identity {
     seed: [u8; 32],
     pair: Ed25519KeyPair,
@@ -276,15 +278,6 @@ impl Identity {
     /// Returns the seed, for libraries that manage their own connections.
     pub(super) fn seed(&self) -> &[u8; 32] {
         &self.seed
-    }
-}
-
-impl std::fmt::Debug for Identity {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Identity")
-            .field("peer", &self.peer)
-            .field("boot", &self.boot)
-            .finish_non_exhaustive()
     }
 }
 

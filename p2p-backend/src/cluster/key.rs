@@ -4,7 +4,6 @@
 //! never splits the cluster: add the new key below the old one on every node, move it first, then remove the old one,
 //! restarting the nodes after each step. Logs show a key's fingerprint, never the key.
 
-use std::fmt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -53,23 +52,14 @@ pub enum KeyError {
 }
 
 /// Identifies a key without revealing it.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Display, derive_more::Debug)]
+#[display("{}", hex::encode(self.0))]
+#[debug("{self}")]
 pub(crate) struct Fingerprint(pub [u8; 4]);
 
-impl fmt::Display for Fingerprint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex::encode(self.0))
-    }
-}
-
-impl fmt::Debug for Fingerprint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
 /// One cluster key.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("ClusterKey({})", self.fingerprint)]
 pub(crate) struct ClusterKey {
     secret: [u8; 32],
     fingerprint: Fingerprint,
@@ -93,12 +83,6 @@ impl ClusterKey {
     /// Derives a subkey; `purpose` must be unique to its use.
     pub(super) fn derive(&self, purpose: &str) -> [u8; 32] {
         blake3::derive_key(purpose, &self.secret)
-    }
-}
-
-impl fmt::Debug for ClusterKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ClusterKey({})", self.fingerprint)
     }
 }
 

@@ -21,6 +21,8 @@ const KEY: &str = "key";
 const MAX_PEERS: usize = 256;
 
 /// Announces this node and browses for peers until dropped.
+#[derive(derive_more::Debug)]
+#[debug("Mdns(name: {name:?}, heard: {peers:?})")]
 pub(super) struct Mdns {
     daemon: ServiceDaemon,
     name: String,
@@ -119,15 +121,6 @@ async fn listen_to(events: Receiver<ServiceEvent>, peers: Arc<DiscoveredPeers>, 
     // It ends with the daemon.
     while let Ok(event) = events.recv_async().await {
         peers.handle(event, &keys, &own);
-    }
-}
-
-impl std::fmt::Debug for Mdns {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Mdns")
-            .field("name", &self.name)
-            .field("heard", &self.peers)
-            .finish_non_exhaustive()
     }
 }
 

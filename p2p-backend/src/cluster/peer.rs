@@ -1,20 +1,13 @@
 //! Peer ids (public keys) and signatures.
 
-use std::fmt;
-
 use libp2p::identity::{PeerId, PublicKey, ed25519};
 
 pub use nydus_scheduler::Peer;
 
 /// An Ed25519 signature.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, derive_more::Debug)]
+#[debug("Signature({}..)", hex::encode(&self.0[..4]))]
 pub struct Signature(pub [u8; 64]);
-
-impl fmt::Debug for Signature {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Signature({}..)", hex::encode(&self.0[..4]))
-    }
-}
 
 impl Signature {
     /// Whether this is `peer`'s signature of `text`.

@@ -50,33 +50,25 @@ pub(crate) enum RequestError {
 
 type Sender = SendRequest<Full<Bytes>>;
 
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 struct Slot {
     idle: Vec<(Sender, Instant)>,
+    #[default(Arc::new(Semaphore::new(PEER_CONNECTIONS)))]
     requests: Arc<Semaphore>,
     /// Reports are short and must not queue behind waiting piece requests.
+    #[default(Arc::new(Semaphore::new(1)))]
     reports: Arc<Semaphore>,
     /// Apart from `documents`, because the answer to an offer waits for one of those.
+    #[default(Arc::new(Semaphore::new(1)))]
     offers: Arc<Semaphore>,
+    #[default(Arc::new(Semaphore::new(2)))]
     documents: Arc<Semaphore>,
     /// These wait for downloads.
+    #[default(Arc::new(Semaphore::new(3)))]
     preheats: Arc<Semaphore>,
     /// These wait for a change.
+    #[default(Arc::new(Semaphore::new(1)))]
     demands: Arc<Semaphore>,
-}
-
-impl Default for Slot {
-    fn default() -> Self {
-        Self {
-            idle: Vec::new(),
-            requests: Arc::new(Semaphore::new(PEER_CONNECTIONS)),
-            reports: Arc::new(Semaphore::new(1)),
-            offers: Arc::new(Semaphore::new(1)),
-            documents: Arc::new(Semaphore::new(2)),
-            preheats: Arc::new(Semaphore::new(3)),
-            demands: Arc::new(Semaphore::new(1)),
-        }
-    }
 }
 
 /// Connections to all members.

@@ -64,19 +64,13 @@ pub(super) enum Dropped {
 }
 
 /// Encrypts outgoing packets.
+#[derive(derive_more::Debug)]
+#[debug("Sealer(number: {number:?})")]
 pub(super) struct Sealer {
     cluster_key: ClusterKey,
     prefix: [u8; 49],
     key: LessSafeKey,
     number: u64,
-}
-
-impl std::fmt::Debug for Sealer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Sealer")
-            .field("number", &self.number)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Sealer {
@@ -165,20 +159,14 @@ impl Sender {
 }
 
 /// Authenticates and decrypts incoming packets.
+#[derive(derive_more::Debug)]
+#[debug("Opener(senders: {:?})", self.senders.len())]
 pub(super) struct Opener {
     me: Peer,
     /// The prefix of this node's packets; their boot may rise.
     own: Option<[u8; 49]>,
     keys: ClusterKeys,
     senders: HashMap<Peer, Sender>,
-}
-
-impl std::fmt::Debug for Opener {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Opener")
-            .field("senders", &self.senders.len())
-            .finish_non_exhaustive()
-    }
 }
 
 impl Opener {

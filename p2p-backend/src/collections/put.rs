@@ -4,7 +4,6 @@
 //! which holds each file's sums: a reader with the name can verify every chunk, and needs no attestation.
 
 use std::collections::{BTreeMap, HashMap};
-use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
@@ -22,18 +21,13 @@ use crate::origin::{Origin, PUT_SOURCE};
 /// Bytes of an index: the sums of 1 TiB, and the most files.
 pub(crate) const MAX_INDEX: u32 = 128 << 20;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, derive_more::Display)]
+#[display("{}{:08x}{:08x}", hex::encode(self.hash), self.size, self.expires)]
 pub(crate) struct PutId {
     pub(crate) hash: [u8; 20],
     pub(crate) size: u32,
     /// Seconds since 1970.
     pub(crate) expires: u32,
-}
-
-impl fmt::Display for PutId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{:08x}{:08x}", hex::encode(self.hash), self.size, self.expires)
-    }
 }
 
 impl FromStr for PutId {

@@ -48,13 +48,9 @@ pub(super) struct Front {
 }
 
 /// The hash of `USER:PASSWORD`, which compares in constant time.
+#[derive(derive_more::Debug)]
+#[debug("Password")]
 pub(super) struct Password(blake3::Hash);
-
-impl std::fmt::Debug for Password {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Password")
-    }
-}
 
 impl Password {
     /// Blocks.

@@ -39,7 +39,7 @@ pub enum ReloadError {
 pub fn check(pid: i32, settings: &Settings) -> Result<(), ReloadError> {
     let running = listeners_of(pid)?;
     for (key, address) in settings.listeners() {
-        let will_be_free = running.iter().any(|own| ports::overlap(own.address, address));
+        let will_be_free = running.iter().any(|own| ports::overlap(own.local_address, address));
         let port = if will_be_free { 0 } else { address.port() };
         TcpListener::bind((address.ip(), port)).map_err(|source| ReloadError::Listen { key, address, source })?;
     }
@@ -53,12 +53,13 @@ pub fn check(pid: i32, settings: &Settings) -> Result<(), ReloadError> {
 
 /// Makes process `pid` start anew, and waits until it listens again. Blocks.
 pub fn restart(pid: i32, settings: &Settings) -> Result<(), ReloadError> {
-    let before = listeners_of(pid)?;
+    let before = Vec::from_iter(listeners_of(pid)?.iter().map(|listener| listener.inode));
     kill(Pid::from_raw(pid), SIGNAL).map_err(|errno| ReloadError::Process(pid, errno.into()))?;
 
     // It is the last to be bound.
     let wanted = settings.metrics_listen.port();
-    let is_new = |listener: &Listener| !before.contains(listener) && [0, listener.address.port()].contains(&wanted);
+    let is_new =
+        |listener: &Listener| !before.contains(&listener.inode) && [0, listener.local_address.port()].contains(&wanted);
     let began = Instant::now();
     while !listeners_of(pid)?.iter().any(is_new) && began.elapsed() < MAX_WAIT {
         std::thread::sleep(POLL);

@@ -10,44 +10,37 @@ use super::error::{ConfigError, invalid_value};
 use crate::quantity::duration;
 
 /// The `[timeouts]` section.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, smart_default::SmartDefault)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Timeouts {
     /// For establishing a connection.
     #[serde(deserialize_with = "duration")]
+    #[default(Duration::from_secs(3))]
     pub(crate) connect: Duration,
     /// For an upstream mirror's response headers.
     #[serde(deserialize_with = "duration")]
+    #[default(Duration::from_secs(5))]
     pub(crate) first_byte_mirror: Duration,
     /// For a registry's response headers.
     #[serde(deserialize_with = "duration")]
+    #[default(Duration::from_secs(10))]
     pub(crate) first_byte_registry: Duration,
     /// Between two bytes of a body.
     #[serde(deserialize_with = "duration")]
+    #[default(Duration::from_secs(10))]
     pub(crate) stall: Duration,
     /// Until headers are sent to a caller even though the first bytes have not arrived.
     #[serde(deserialize_with = "duration")]
+    #[default(Duration::from_secs(4))]
     pub(crate) headers: Duration,
     /// For open requests at shutdown.
     #[serde(deserialize_with = "duration")]
+    #[default(Duration::from_secs(10))]
     pub(crate) drain: Duration,
     /// For the first byte of a request for a whole blob.
     #[serde(deserialize_with = "duration")]
+    #[default(WHOLE_BLOB)]
     pub(crate) whole_blob: Duration,
-}
-
-impl Default for Timeouts {
-    fn default() -> Self {
-        Self {
-            connect: Duration::from_secs(3),
-            first_byte_mirror: Duration::from_secs(5),
-            first_byte_registry: Duration::from_secs(10),
-            stall: Duration::from_secs(10),
-            headers: Duration::from_secs(4),
-            drain: Duration::from_secs(10),
-            whole_blob: WHOLE_BLOB,
-        }
-    }
 }
 
 /// Lifetimes in the authorization cache.

@@ -56,8 +56,9 @@ pub struct Registry {
 }
 
 /// A user of a registry.
-#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Deserialize, derive_more::Debug)]
 #[serde(deny_unknown_fields)]
+#[debug("Account(username: {username:?})")]
 pub struct Account {
     /// The user's name.
     pub username: String,
@@ -73,14 +74,6 @@ impl Account {
             user: self.username.clone(),
             password,
         })
-    }
-}
-
-impl std::fmt::Debug for Account {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Account")
-            .field("username", &self.username)
-            .finish_non_exhaustive()
     }
 }
 

@@ -19,19 +19,11 @@ use crate::cache::store::Pin;
 use crate::origin::error::UpstreamError;
 
 /// The blobs that are being fetched whole in the background, two at a time.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(super) struct Fills {
     blobs: Mutex<HashSet<Digest>>,
+    #[default(Semaphore::new(2))]
     turns: Semaphore,
-}
-
-impl Default for Fills {
-    fn default() -> Self {
-        Self {
-            blobs: Mutex::default(),
-            turns: Semaphore::new(2),
-        }
-    }
 }
 
 /// Whether a caller or a peer waits for a fill. If none does, a slow one is given up.

@@ -11,7 +11,6 @@ pub(crate) mod question;
 pub(super) mod reading;
 mod s3;
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -57,6 +56,8 @@ const MAX_PROBES: usize = 32;
 /// that have left.
 const OUTLIVING: Share = Share { one_in: 32, most: 256 };
 
+#[derive(derive_more::Debug)]
+#[debug("Source(name: {:?})", self.client.name)]
 pub(crate) struct Source {
     pub(crate) kind: Kind,
     pub(crate) client: SourceClient,
@@ -90,14 +91,6 @@ pub(crate) struct Resolved {
     pub(crate) url: Url,
     /// Another locator of the file, whose content never changes.
     pub(crate) permanent: Option<String>,
-}
-
-impl fmt::Debug for Source {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Source")
-            .field("name", &self.client.name)
-            .finish_non_exhaustive()
-    }
 }
 
 pub(crate) fn file_name(locator: &str) -> String {

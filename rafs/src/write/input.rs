@@ -99,17 +99,23 @@ pub enum WriteError {
 }
 
 /// The settings of a bootstrap.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, smart_default::SmartDefault)]
+// The defaults are upstream's: version 6, 1 MiB, zstd and BLAKE3.
 pub struct Options {
     /// The RAFS version.
+    #[default(Version::V6)]
     pub version: Version,
     /// The chunk size in bytes: a power of two from 4,096 to 16 MiB.
+    #[default(1 << 20)]
     pub chunk_size: u32,
     /// The builder's compressor; in version 6 each blob names its own.
+    #[default(Compressor::Zstd)]
     pub compressor: Compressor,
     /// The builder's digest algorithm; in version 6 each blob names its own.
+    #[default(Algorithm::Blake3)]
     pub algorithm: Algorithm,
     /// Whether inodes carry owners; otherwise readers report their own.
+    #[default(true)]
     pub explicit_ids: bool,
     /// Sets the xattr flag even without extended attributes, as merged images do.
     pub claim_xattrs: bool,
@@ -117,22 +123,6 @@ pub struct Options {
     pub tarfs: bool,
     /// The prefetch table, from [`crate::Tree::prefetch`]. The root as the only entry means everything.
     pub prefetch: Vec<NodeId>,
-}
-
-impl Default for Options {
-    /// Returns upstream's defaults: version 6, 1 MiB, zstd and BLAKE3.
-    fn default() -> Self {
-        Self {
-            version: Version::V6,
-            chunk_size: 1 << 20,
-            compressor: Compressor::Zstd,
-            algorithm: Algorithm::Blake3,
-            explicit_ids: true,
-            claim_xattrs: false,
-            tarfs: false,
-            prefetch: Vec::new(),
-        }
-    }
 }
 
 /// The chunks of all blobs by their index.

@@ -87,26 +87,16 @@ pub(crate) enum PullMode {
 }
 
 /// The pulls that go through the mirror. The default is none.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, smart_default::SmartDefault)]
 pub(crate) struct Selection {
     pub(crate) all: bool,
     /// Each with the URL that containerd gets for it, if it has no `hosts.toml` yet.
     pub(crate) named: BTreeMap<String, Option<String>>,
+    #[default(LISTEN)]
     pub(crate) mirror: SocketAddr,
     /// Those that get a `hosts.toml` for Docker. All else is for containerd.
     #[serde(default)]
     pub(crate) docker: BTreeMap<String, Security>,
-}
-
-impl Default for Selection {
-    fn default() -> Self {
-        Self {
-            all: false,
-            named: BTreeMap::new(),
-            mirror: LISTEN,
-            docker: BTreeMap::new(),
-        }
-    }
 }
 
 impl Selection {

@@ -93,6 +93,8 @@ impl Unrenewable {
 }
 
 /// The providers of this node.
+#[derive(derive_more::Debug)]
+#[debug("Providers(config: {config:?}, programs: {programs:?})")]
 pub struct Providers {
     config: PathBuf,
     programs: PathBuf,
@@ -100,15 +102,6 @@ pub struct Providers {
     cache: Mutex<HashMap<(String, String), CacheEntry>>,
     logged_problems: Mutex<Vec<String>>,
     environment: Environment,
-}
-
-impl std::fmt::Debug for Providers {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Providers")
-            .field("config", &self.config)
-            .field("programs", &self.programs)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Providers {

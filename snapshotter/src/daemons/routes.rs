@@ -30,6 +30,9 @@ const IDENTITY_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a missing blob waits for fresh credentials. It asks only once, so that a pull is refused in time.
 const CANDIDATES_TIMEOUT: Duration = Duration::from_secs(20);
 
+#[derive(derive_more::Debug)]
+// The template may hold credentials.
+#[debug("Routes(..)")]
 pub(crate) struct Routes {
     pub(super) layout: Layout,
     pub(super) settings: Settings,
@@ -37,13 +40,6 @@ pub(crate) struct Routes {
     pub(super) meta: Arc<Meta>,
     pub(super) locations: Arc<Locations>,
     pub(super) credentials: Arc<Credentials>,
-}
-
-impl std::fmt::Debug for Routes {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The template may hold credentials.
-        f.debug_struct("Routes").finish_non_exhaustive()
-    }
 }
 
 impl Routes {

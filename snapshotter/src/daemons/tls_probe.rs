@@ -5,7 +5,6 @@
 //! registry by plain HTTP, so the container is refused only if every mirror of the template rejects that registry.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -33,6 +32,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 type ProbeResult = Shared<BoxFuture<'static, bool>>;
 
 /// Probes registries for TLS, and caches the results.
+#[derive(derive_more::Debug)]
+#[debug("TlsProbe(enabled: {enabled:?})")]
 pub(crate) struct TlsProbe {
     /// False if the template allows plain HTTP or uses a proxy.
     enabled: bool,
@@ -40,14 +41,6 @@ pub(crate) struct TlsProbe {
     results: Mutex<HashMap<String, ProbeResult>>,
     pools: Pools,
     timeout: Duration,
-}
-
-impl fmt::Debug for TlsProbe {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TlsProbe")
-            .field("enabled", &self.enabled)
-            .finish_non_exhaustive()
-    }
 }
 
 impl TlsProbe {

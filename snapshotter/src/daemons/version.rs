@@ -9,7 +9,8 @@ use nydusd::api::types::BuildInfo;
 
 use crate::blocking;
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
+#[display("{} ({}, {})", self.release, self.commit, self.built)]
 pub(super) struct Version {
     release: String,
     commit: String,
@@ -37,12 +38,6 @@ impl Version {
             commit: field("Git Commit:")?,
             built: field("Build Time:")?,
         })
-    }
-}
-
-impl std::fmt::Display for Version {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} ({}, {})", self.release, self.commit, self.built)
     }
 }
 

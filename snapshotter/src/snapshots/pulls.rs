@@ -18,16 +18,12 @@ use crate::status::SnapshotError;
 /// The manifests that are remembered for the further layers of their pulls.
 const RECENT: usize = 16;
 
+#[derive(derive_more::Debug)]
+#[debug("Pulls(..)")]
 pub(super) struct Pulls {
     repositories: Arc<Repositories>,
     /// With their namespaces, the latest first.
     recent: Mutex<VecDeque<(String, Origin)>>,
-}
-
-impl std::fmt::Debug for Pulls {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Pulls").finish_non_exhaustive()
-    }
 }
 
 impl Pulls {

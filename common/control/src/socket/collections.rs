@@ -18,7 +18,6 @@
 //! A credential is the header `Authorization`. Times are seconds since 1970.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -30,7 +29,8 @@ pub const MAX_FILES: usize = 65_535;
 pub const HUB_AUTHORIZATION: &str = "x-shoal-hub-authorization";
 
 /// Ends the text of an error that a rate limit has caused. A [`Line`] has no other place for the time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[display("{}{} s", Self::LEAD, self.0.as_secs())]
 pub struct RetryAfter(pub Duration);
 
 impl RetryAfter {
@@ -40,12 +40,6 @@ impl RetryAfter {
     pub fn find(text: &str) -> Option<Self> {
         let (seconds, _) = text.rsplit_once(Self::LEAD)?.1.split_once(" s")?;
         Some(Self(Duration::from_secs(seconds.parse::<u32>().ok()?.into())))
-    }
-}
-
-impl fmt::Display for RetryAfter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{} s", Self::LEAD, self.0.as_secs())
     }
 }
 

@@ -1,6 +1,5 @@
 //! Response bodies with a stall timeout.
 
-use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +13,8 @@ use super::lanes::Lane;
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A response body with a stall timeout.
+#[derive(derive_more::Debug)]
+#[debug("Body(host: {host:?})")]
 pub struct Body {
     pub(super) host: String,
     pub(crate) stall: Duration,
@@ -22,12 +23,6 @@ pub struct Body {
     pub(super) lane: Option<Lane>,
     /// What [`Body::peek`] has read.
     pub(super) peeked: Vec<u8>,
-}
-
-impl fmt::Debug for Body {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Body").field("host", &self.host).finish_non_exhaustive()
-    }
 }
 
 impl Body {

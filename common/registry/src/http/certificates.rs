@@ -1,8 +1,8 @@
 //! CAs and client certificates that are given by their contents.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fmt, io};
 
 use nydus_host::input;
 use rustls::SignatureScheme;
@@ -15,8 +15,9 @@ use serde::{Deserialize, Serialize};
 use super::HttpError;
 
 /// What the TLS of one host needs besides the system's CAs.
-#[derive(Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize, derive_more::Debug)]
 #[serde(default)]
+#[debug("{} CAs, {} client certificates", self.authorities.len(), self.clients.len())]
 pub struct Certificates {
     /// Each as hex of DER. A file of CAs may also hold a key, which is thus left behind.
     pub authorities: Vec<String>,
@@ -110,17 +111,6 @@ impl Certificates {
         Ok(Arc::new(Clients(
             self.clients.iter().map(|pem| client(pem)).collect::<Result<_, _>>()?,
         )))
-    }
-}
-
-impl fmt::Debug for Certificates {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} CAs, {} client certificates",
-            self.authorities.len(),
-            self.clients.len()
-        )
     }
 }
 

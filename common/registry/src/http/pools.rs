@@ -1,7 +1,6 @@
 //! Connection pools shared between clients.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
 
 use nydus_host::input;
@@ -11,7 +10,8 @@ use reqwest::Url;
 use super::{Certificates, Http, HttpError, HttpOptions, Inner, MirrorPort, ProxyVariables};
 
 /// A process's connection pools, one for each set of options in use. Cheap to clone.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("Pools(..)")]
 pub struct Pools {
     all: Arc<Mutex<HashMap<PoolKey, Weak<Inner>>>>,
     is_public_only: bool,
@@ -28,12 +28,6 @@ type PoolKey = (
     Arc<ProxyVariables>,
     MirrorPort,
 );
-
-impl fmt::Debug for Pools {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pools").finish_non_exhaustive()
-    }
-}
 
 impl Pools {
     /// Returns pools that refuse all but HTTPS to public addresses, and so whatever would go through a proxy.

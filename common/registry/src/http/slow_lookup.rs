@@ -4,10 +4,10 @@
 //! So a slow lookup fails its connection, but goes on. The request waits for it, and then begins again.
 
 use std::error::Error;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
-use std::{fmt, io};
 
 use futures::future::{BoxFuture, FutureExt as _, Shared};
 use nydus_host::lru::Lru;
@@ -28,7 +28,9 @@ type Found = Result<Vec<SocketAddr>, Arc<io::Error>>;
 static SLOW_LOOKUPS: LazyLock<Mutex<Lru<String, SlowLookup, MAX_NAMES>>> = LazyLock::new(Mutex::default);
 
 /// A lookup that is running, or has taken long. It is also the error of the connection that did not wait for it.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Display, derive_more::Debug)]
+#[display("DNS has not answered yet")]
+#[debug("{self}")]
 pub(super) struct SlowLookup {
     began: Instant,
     found: Shared<BoxFuture<'static, Found>>,
@@ -78,18 +80,6 @@ impl SlowLookup {
             Some(Err(_)) => false,
             None => self.began.elapsed() < PATIENCE,
         }
-    }
-}
-
-impl fmt::Display for SlowLookup {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("DNS has not answered yet")
-    }
-}
-
-impl fmt::Debug for SlowLookup {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
     }
 }
 

@@ -65,7 +65,8 @@ impl Equivalent {
 }
 
 /// An [`Equivalent`] at one location.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("EquivalentSource(layer: {layer:?})")]
 pub struct EquivalentSource {
     /// What to read.
     pub layer: Equivalent,
@@ -73,14 +74,6 @@ pub struct EquivalentSource {
     pub is_elsewhere: bool,
     location: Arc<Other>,
     listed_by: Route,
-}
-
-impl std::fmt::Debug for EquivalentSource {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("EquivalentSource")
-            .field("layer", &self.layer)
-            .finish_non_exhaustive()
-    }
 }
 
 impl EquivalentSource {

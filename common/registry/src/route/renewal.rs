@@ -4,7 +4,6 @@
 //! provider; concurrent readers share the result, and lookups are at least a second apart. If the credential has
 //! changed, it replaces the old one and the read is retried; otherwise the refusal stands.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -25,17 +24,12 @@ type CredentialResult = Result<Credential, String>;
 type ListCandidates = Arc<dyn Fn() -> BoxFuture<'static, Result<Candidates, String>> + Send + Sync>;
 
 /// Provides the current credential of one repository, and optionally other locations of its blobs. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("CredentialSource(..)")]
 pub struct CredentialSource {
     get: Arc<dyn Fn() -> BoxFuture<'static, CredentialResult> + Send + Sync>,
     lookup: Option<Lookup>,
     candidates: Option<ListCandidates>,
-}
-
-impl fmt::Debug for CredentialSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("CredentialSource(..)")
-    }
 }
 
 impl CredentialSource {

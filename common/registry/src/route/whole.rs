@@ -1,8 +1,5 @@
 //! The result of `Route::stream`.
 
-use std::fmt;
-use std::sync::Arc;
-
 use bytes::Bytes;
 use nydus_rafs::BlobId;
 
@@ -14,10 +11,11 @@ use crate::registry::BlobStream;
 const READ_SIZE: u64 = 1 << 20;
 
 /// Streams a whole blob from one source.
+#[derive(derive_more::Debug)]
+#[debug("WholeBlob(blob: {blob:?})")]
 pub struct WholeBlob {
     route: Route,
     blob: BlobId,
-    source: Arc<str>,
     from_mirror: bool,
     from: From,
 }
@@ -27,38 +25,20 @@ enum From {
     Pieces { at: u64, size: u64, urgency: Urgency },
 }
 
-impl fmt::Debug for WholeBlob {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WholeBlob")
-            .field("blob", &self.blob)
-            .field("source", &self.source)
-            .finish_non_exhaustive()
-    }
-}
-
 impl WholeBlob {
-    pub(super) fn from_registry(
-        route: Route,
-        blob: BlobId,
-        stream: Box<BlobStream>,
-        source: Arc<str>,
-        from_mirror: bool,
-    ) -> Self {
+    pub(super) fn from_registry(route: Route, blob: BlobId, stream: Box<BlobStream>, from_mirror: bool) -> Self {
         Self {
             route,
             blob,
-            source,
             from_mirror,
             from: From::Stream(stream),
         }
     }
 
     pub(super) fn in_pieces(route: Route, blob: BlobId, size: u64, urgency: Urgency) -> Self {
-        let source = route.place().into();
         Self {
             route,
             blob,
-            source,
             from_mirror: false,
             from: From::Pieces { at: 0, size, urgency },
         }

@@ -1,12 +1,12 @@
 //! Reads and writes whole objects, for the programs that make images.
 
 use std::fs::File;
+use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use std::{fmt, io};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
@@ -68,7 +68,8 @@ fn advice(error: &RegistryError) -> &'static str {
 }
 
 /// A bucket of S3 or OSS, or a directory. Objects are named without `object_prefix`. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Bucket({:?})", self.place())]
 pub struct Bucket {
     backend: Backend,
     place: Place,
@@ -85,12 +86,6 @@ pub(super) struct Remote {
     pub(super) client: Client,
     pub(super) objects: Objects,
     retries: u64,
-}
-
-impl fmt::Debug for Bucket {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Bucket").field(&self.place()).finish()
-    }
 }
 
 impl Bucket {

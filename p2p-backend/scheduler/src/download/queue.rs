@@ -22,19 +22,11 @@ const LOOKAHEAD: usize = 48;
 /// Busy replies after which the delay stops growing.
 const MAX_DELAY_STEPS: u32 = 4;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, smart_default::SmartDefault)]
 pub(super) struct Priority {
+    #[default(Reverse(Urgency::Prefetch))]
     pub(super) urgency: Reverse<Urgency>,
     rank: u32,
-}
-
-impl Default for Priority {
-    fn default() -> Self {
-        Self {
-            urgency: Reverse(Urgency::Prefetch),
-            rank: 0,
-        }
-    }
 }
 
 #[derive(Debug, Default)]

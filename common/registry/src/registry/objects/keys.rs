@@ -32,14 +32,9 @@ pub(super) enum Keys {
 }
 
 /// The identity of this process at S3, by the credential chain. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Role(..)")]
 pub struct Role(Keys);
-
-impl std::fmt::Debug for Role {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Role").finish_non_exhaustive()
-    }
-}
 
 impl Role {
     /// Looks nothing up yet. STS is asked in `region`, unless the environment names another.

@@ -14,7 +14,8 @@ use url::Url;
 use crate::http::HttpError;
 
 /// An access key, permanent or temporary.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("AccessKey(expires: {expires:?})")]
 pub struct AccessKey {
     pub(super) id: String,
     pub(super) secret: String,
@@ -53,14 +54,6 @@ impl AccessKey {
     /// Whether the end that its provider has stated has come.
     pub fn has_expired(&self) -> bool {
         self.expires.is_some_and(|end| end <= SystemTime::now())
-    }
-}
-
-impl fmt::Debug for AccessKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AccessKey")
-            .field("expires", &self.expires)
-            .finish_non_exhaustive()
     }
 }
 
