@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
 use nydus_control::timeouts::RUNTIME_REQUEST;
+use nydus_host::backoff::doubling;
 use nydus_host::sync::lock;
 use nydus_registry::registry::Reference;
 use tokio::net::UnixStream;
@@ -180,7 +181,7 @@ impl Repositories {
         self.address.get_or_init(|| address);
         async move {
             let mut callers = self.caller.subscribe();
-            let mut delay = RETRY_DELAYS.0;
+            let mut backoff = doubling(RETRY_DELAYS);
             loop {
                 let session = async {
                     let Err(error) = self.follow_events().await;
@@ -188,11 +189,11 @@ impl Repositories {
                     if matches!(*error, ScanError::NoSocket) && self.caller.borrow().is_none() {
                         jobs::idle(std::future::pending::<()>()).await;
                     }
-                    jobs::idle(tokio::time::sleep(delay)).await;
+                    jobs::idle(tokio::time::sleep(backoff.delay())).await;
                 };
                 tokio::select! {
-                    () = session => delay = (delay * 2).min(RETRY_DELAYS.1),
-                    _ = callers.changed() => delay = RETRY_DELAYS.0,
+                    () = session => {}
+                    _ = callers.changed() => backoff = doubling(RETRY_DELAYS),
                 }
             }
         }

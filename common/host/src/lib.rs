@@ -1,6 +1,7 @@
 //! Helpers that Shoal's programs share, mostly for the machine's memory, disks and mounts.
 #![deny(unsafe_code)]
 
+pub mod backoff;
 pub mod buffer;
 pub mod heap;
 pub mod input;

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
+use nydus_host::backoff::doubling;
 use nydus_host::input;
 use nydus_host::sync::{ignore_poison, lock};
 
@@ -125,10 +126,9 @@ impl Daemon {
         }
         let daemon = self.clone();
         let retry = move || {
-            let mut pause = BACKOFF.0;
+            let mut backoff = doubling(BACKOFF);
             while !images.is_empty() {
-                std::thread::sleep(pause);
-                pause = (pause * 2).min(BACKOFF.1);
+                std::thread::sleep(backoff.delay());
                 images.retain_mut(|image| {
                     let retried = daemon.retry(image);
                     retried

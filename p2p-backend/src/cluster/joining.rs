@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use http::StatusCode;
+use nydus_host::backoff::doubling;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
@@ -114,7 +115,8 @@ impl Joining {
 
     async fn repeat_rounds(mut self) {
         let mut contact = self.members.watch_contact();
-        let mut backoff = RETRY;
+        let retries = || doubling((2 * RETRY, MAX_RETRY));
+        let mut backoff = retries();
         loop {
             contact.mark_unchanged();
             let has_joined = self.discover().await;
@@ -124,8 +126,10 @@ impl Joining {
             }
             let settled = has_joined && self.check_gossip().await;
             self.save_identity().await;
-            backoff = if settled { RETRY } else { (backoff * 2).min(MAX_RETRY) };
-            let wait = if settled { DISCOVERY_INTERVAL } else { backoff };
+            if settled {
+                backoff = retries();
+            }
+            let wait = if settled { DISCOVERY_INTERVAL } else { backoff.delay() };
             // Jitter.
             let part = self.rng.random_range(0.5..1.0);
             tokio::select! {

@@ -8,6 +8,7 @@
 
 use std::time::{Duration, Instant};
 
+use nydus_host::backoff::{self, doubling};
 use nydus_registry::registry::Reference;
 
 use super::credentials::ResolvedCredential;
@@ -166,7 +167,7 @@ pub(crate) fn latest(
 /// Paces the repetitions of one step, each on a copy of the same [`Search`].
 pub(crate) struct Backoff {
     began: Instant,
-    pause: Duration,
+    pauses: backoff::Backoff,
     /// The longest so far: a program may lag after it has failed.
     patience: Duration,
 }
@@ -175,7 +176,7 @@ impl Backoff {
     pub(crate) fn new() -> Self {
         Self {
             began: Instant::now(),
-            pause: MIN_PAUSE,
+            pauses: doubling((MIN_PAUSE, MAX_PAUSE)),
             patience: Duration::ZERO,
         }
     }
@@ -187,8 +188,7 @@ impl Backoff {
         if left.is_zero() || search.patience.is_zero() {
             return false;
         }
-        tokio::time::sleep(self.pause.min(left)).await;
-        self.pause = MAX_PAUSE.min(self.pause * 2);
+        tokio::time::sleep(self.pauses.delay().min(left)).await;
         true
     }
 }

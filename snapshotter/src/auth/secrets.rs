@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, ListParams, WatchEvent, WatchParams};
+use nydus_host::backoff::doubling;
 use nydus_host::sync::lock;
 use nydus_host::text;
 use nydus_registry::Credential;
@@ -114,14 +115,14 @@ impl Secrets {
     /// Watches the Secrets of one type, and retries with backoff. Never returns.
     async fn watch_type(&self, kubeconfig: &Path, kind: &'static str) {
         let mut version = None;
-        let mut delay = RETRY_DELAYS.0;
+        let mut backoff = doubling(RETRY_DELAYS);
 
         // Each type has its own watch. Only the first warns, so that an outage is logged once.
         let mut warned = kind != TYPES[0];
         loop {
             match self.follow(kubeconfig, kind, &mut version).await {
                 Ok(()) => {
-                    delay = RETRY_DELAYS.0;
+                    backoff = doubling(RETRY_DELAYS);
                     warned = kind != TYPES[0];
                 }
                 Err(error) => {
@@ -133,10 +134,9 @@ impl Secrets {
                         );
                     }
                     version = None;
-                    delay = (delay * 2).min(RETRY_DELAYS.1);
                 }
             }
-            tokio::time::sleep(delay).await;
+            tokio::time::sleep(backoff.delay()).await;
         }
     }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use axum::body::Bytes;
 use axum::http::Method;
+use nydus_host::backoff::doubling;
 use nydus_host::space::Limits;
 use nydusd::api::cache::{CacheChange, CacheReport};
 use nydusd::api::client::{Client, ClientError};
@@ -149,13 +150,13 @@ impl CacheReports {
     pub(super) async fn keep_reporting(self: &Arc<Self>, daemon: &Daemon) {
         let mut unreported = self.unreported.subscribe();
         let mut images = self.repositories.changes();
-        let mut delay = RETRY_DELAYS.0;
+        let mut backoff = doubling(RETRY_DELAYS);
         let mut warned = false;
         let mut have_images_changed = true;
         loop {
             match self.report_changes(daemon, have_images_changed).await {
                 Ok(()) => {
-                    delay = RETRY_DELAYS.0;
+                    backoff = doubling(RETRY_DELAYS);
                     warned = false;
                     let change = async {
                         tokio::select! {
@@ -168,6 +169,7 @@ impl CacheReports {
                 Err(error) => {
                     // It is unknown what has arrived, so the next attempt sends everything.
                     daemon.lock().reported = Reported::default();
+                    let delay = backoff.delay();
                     // Shorter failures are part of every failover.
                     if delay == RETRY_DELAYS.1 && daemon.alive() && !std::mem::replace(&mut warned, true) {
                         tracing::warn!(
@@ -177,7 +179,7 @@ impl CacheReports {
                         );
                     }
                     tokio::select! {
-                        () = tokio::time::sleep(delay) => delay = (delay * 2).min(RETRY_DELAYS.1),
+                        () = tokio::time::sleep(delay) => {}
                         _ = unreported.changed() => {}
                     }
                 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
+use nydus_host::backoff::doubling;
 use nydus_host::text;
 use nydus_registry::{Route, RouteOptions};
 use tokio::sync::watch;
@@ -92,7 +93,7 @@ impl Backfill {
     /// Runs until the snapshotter stops. `changes` has containerd after each of its starts, and each change of its
     /// images.
     pub(crate) async fn run(self: Arc<Self>, mut changes: watch::Receiver<Option<Containerd>>) {
-        let mut delay = RETRY_DELAYS.0;
+        let mut backoff = doubling(RETRY_DELAYS);
         loop {
             let containerd = changes.borrow_and_update().clone();
             if let Some(containerd) = containerd
@@ -105,10 +106,10 @@ impl Backfill {
                 );
                 tokio::select! {
                     Ok(()) = changes.changed() => {}
-                    () = tokio::time::sleep(delay) => delay = (delay * 2).min(RETRY_DELAYS.1),
+                    () = tokio::time::sleep(backoff.delay()) => {}
                 }
             } else if jobs::idle(changes.changed()).await.is_ok() {
-                delay = RETRY_DELAYS.0;
+                backoff = doubling(RETRY_DELAYS);
             } else {
                 return;
             }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use anyhow::Result;
+use nydus_host::backoff::doubling;
 use nydus_host::{private, text};
 use nydus_registry::registry::Reference;
 use nydus_registry::{Route, RouteOptions, SourceError};
@@ -178,15 +179,15 @@ impl Bases {
     }
 
     async fn fetch_until_done(self: Arc<Self>, containerd: Containerd, base: Base) {
-        let mut delay = RETRY_DELAYS.0;
-        while let Err(error) = self.fetch(&containerd, &base, delay == RETRY_DELAYS.0).await {
+        let mut backoff = doubling(RETRY_DELAYS);
+        let mut is_first = true;
+        while let Err(error) = self.fetch(&containerd, &base, std::mem::take(&mut is_first)).await {
             tracing::warn!(
                 image = %base.image,
                 error = text::report(&*error),
                 "cannot download the lazy base of an image, which needs its registry until then; retrying"
             );
-            jobs::idle(tokio::time::sleep(delay)).await;
-            delay = (delay * 2).min(RETRY_DELAYS.1);
+            jobs::idle(tokio::time::sleep(backoff.delay())).await;
         }
     }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, StatusCode};
+use nydus_host::backoff::doubling;
 use nydus_host::sync::lock;
 use nydus_rafs::BlobId;
 use tokio::time::{Instant, sleep, timeout};
@@ -25,7 +26,7 @@ use crate::registry::head::{MAX_RANGES, SEED, SEED_PENDING, format_ranges};
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The mirror is polled until it has fetched the ranges to seed. The pause between two polls doubles from the start of
 /// this range to its end.
-const SEED_PAUSE: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(60);
+const SEED_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 /// Ranges to seed that are less than this many bytes apart are merged. A mirror fetches whole pieces of this size, so
 /// it would fetch the gap anyway.
 const MIN_GAP: u64 = 1 << 20;
@@ -81,7 +82,7 @@ impl Route {
     pub async fn seed(&self, blob: &BlobId, stored: Vec<Range<u64>>) {
         let Some(sources) = self.registry() else { return };
         for ranges in coarsen(stored).chunks(MAX_RANGES) {
-            let mut pause = SEED_PAUSE.start;
+            let mut backoff = doubling(SEED_PAUSE);
             loop {
                 let credentials = sources.credentials_seen();
                 // The request is repeated as a poll, which also gives the mirror a current token for a long fetch.
@@ -102,8 +103,7 @@ impl Route {
                         }
                     }
                 }
-                sleep(pause).await;
-                pause = SEED_PAUSE.end.min(pause * 2);
+                sleep(backoff.delay()).await;
             }
         }
     }

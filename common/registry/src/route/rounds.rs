@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use nydus_host::backoff::doubling;
 use nydus_rafs::BlobId;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
@@ -179,7 +180,7 @@ impl Route {
             last_error: None,
             may_drop_token: true,
         };
-        let mut backoff = BACKOFF.0;
+        let mut backoff = doubling(BACKOFF);
         let mut malformed = 0;
         for number in 1_u32.. {
             // Sources that are down are probed only while there are reads.
@@ -232,12 +233,12 @@ impl Route {
                 return Err(Failure::Unavailable(error));
             }
 
-            let wait = Self::wait_between_rounds(sources, request, backoff, retry.deadline, &mut retry.last_error)?;
+            let wait =
+                Self::wait_between_rounds(sources, request, backoff.delay(), retry.deadline, &mut retry.last_error)?;
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 () = sources.revived() => {}
             }
-            backoff = (backoff * 2).min(BACKOFF.1);
         }
         unreachable!("the rounds end by a return")
     }

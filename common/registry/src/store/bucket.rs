@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use http::StatusCode;
+use nydus_host::backoff::doubling;
 use nydus_host::{input, text};
 
 use crate::config::Backend;
@@ -253,16 +254,15 @@ impl Remote {
         attempt: impl Fn() -> F,
     ) -> Result<T, RegistryError> {
         let mut left = self.retries;
-        let mut backoff = BACKOFF.0;
+        let mut backoff = doubling(BACKOFF);
         loop {
             match attempt().await {
                 // S3 gives up on a slow upload with status 400.
                 Err(error) if left > 0 && (error.is_transient() || refusal::has_code(&error, "RequestTimeout")) => {
-                    let wait = error.retry_after().unwrap_or(backoff).min(BACKOFF.1);
+                    let wait = error.retry_after().unwrap_or(backoff.delay()).min(BACKOFF.1);
                     tracing::warn!(%error, "{} failed, retrying in {:.1} s", self.objects.place, wait.as_secs_f32());
                     tokio::time::sleep(wait).await;
                     left -= 1;
-                    backoff = (backoff * 2).min(BACKOFF.1);
                 }
                 outcome => return outcome,
             }
