@@ -494,8 +494,8 @@ mod tests {
     fn route(own: &Backend, listed: &Arc<Mutex<Vec<Alternative>>>, lookups: &Arc<Mutex<u32>>) -> Route {
         let listed = listed.clone();
         let lookups = lookups.clone();
-        let source =
-            CredentialSource::new(|| async { Ok(crate::Credential::Anonymous) }).with_alternatives(move || {
+        let source = CredentialSource::new(|| async { Ok(crate::credentials::Credential::Anonymous) })
+            .with_alternatives(move || {
                 *lock(&lookups) += 1;
                 std::future::ready(Ok(lock(&listed).clone()))
             });

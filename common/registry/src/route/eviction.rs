@@ -167,8 +167,9 @@ impl Sources {
 mod tests {
     use super::*;
     use crate::config::{self, LocalFs};
+    use crate::credentials::Credential;
     use crate::route::Alternative;
-    use crate::{Credential, CredentialSource, RouteOptions};
+    use crate::route::{CredentialSource, RouteOptions};
 
     #[tokio::test]
     async fn confirm_asks_the_alternatives_too() {

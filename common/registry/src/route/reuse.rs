@@ -153,7 +153,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::RouteOptions;
+    use crate::route::RouteOptions;
 
     #[tokio::test]
     async fn only_commits_of_one_model_share_a_repository() {
