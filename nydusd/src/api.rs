@@ -1,7 +1,6 @@
 //! The types and the client of the HTTP API on a daemon's unix socket, shared by nydusd, the snapshotter and
 //! `nydusctl`.
 
-pub mod address;
 pub mod cache;
 pub mod client;
 pub mod erofs;

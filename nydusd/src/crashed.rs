@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 
-use crate::api::address::Address;
 use crate::sys::mount;
+use nydus_control::address::Address;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 

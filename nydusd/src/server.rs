@@ -23,13 +23,13 @@ use tokio::net::UnixListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::address::Address;
 use crate::api::cache::{CacheChange, Prune, Verify};
 use crate::api::erofs::ErofsRequest;
 use crate::api::types::{DaemonChange, ErrorBody, MountRequest, TraceChange};
 use crate::daemon::{Daemon, DaemonError, Ending};
 use crate::fuse::namespace::TreeError;
 use crate::trace::TRACE;
+use nydus_control::address::Address;
 
 mod connections;
 mod metrics;

@@ -38,9 +38,9 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use nydus_control::address::LIMIT as SOCKET_PATH_LIMIT;
 use nydus_host::mounts::is_mounted;
 use nydus_host::{input, private};
-use nydusd::api::address::LIMIT as SOCKET_PATH_LIMIT;
 use nydusd::fuse::owners::{DIRECTORY, Owners};
 
 use crate::labels::IdMap;
@@ -248,7 +248,7 @@ impl Layout {
     }
 
     /// Returns the maximum length of a root, in bytes. The snapshotter's socket below it has clients that support only
-    /// short paths; those of daemons may be longer ([`nydusd::api::address`]).
+    /// short paths; those of daemons may be longer ([`nydus_control::address`]).
     pub(crate) fn longest_root() -> usize {
         SOCKET_PATH_LIMIT - Layout::new(Path::new("/")).own_socket().as_os_str().len()
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use hyper::Method;
+pub use nydus_control::socket::{Pruned, Verify};
 use nydus_host::space::{Disk, Limits, ThresholdReport};
 use serde::{Deserialize, Serialize};
 
@@ -99,24 +100,6 @@ pub struct Prune {
     pub to: u64,
 }
 
-/// The response to `POST /api/v1/cache/prune`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Pruned {
-    /// The bytes that were freed.
-    pub freed: u64,
-    /// The blobs that could not be pruned, each with the reason.
-    pub kept: BTreeMap<String, String>,
-}
-
-/// The body of `POST /api/v1/cache/verify`. The daemon checks its own files, and those that no daemon has open.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Verify {
-    /// Only these blobs.
-    pub blobs: Option<Vec<String>>,
-}
-
 /// The result for one cache file. `POST /api/v1/cache/verify` returns them by path.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -149,7 +132,8 @@ impl Client {
         self.post("/api/v1/cache/prune", json(prune)).await
     }
 
-    /// Checks cached chunks against their digests. The daemon sets no time limit.
+    /// Checks cached chunks against their digests: the daemon's own, and those that no daemon has open. It sets no time
+    /// limit.
     pub async fn verify_cache(&self, verify: &Verify) -> Result<BTreeMap<String, Verification>, ClientError> {
         self.post("/api/v1/cache/verify", json(verify)).await
     }

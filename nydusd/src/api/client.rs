@@ -319,20 +319,14 @@ pub(crate) fn with_id(path: &str, id: Option<&str>) -> String {
 
 /// Appends a percent-encoded query.
 pub fn with_query(path: &str, pairs: &[(&str, &str)]) -> String {
-    let mut out = path.to_owned();
-    for (index, (key, value)) in pairs.iter().enumerate() {
-        out.push(if index == 0 { '?' } else { '&' });
-        out.push_str(key);
-        out.push('=');
-        for byte in value.bytes() {
-            if byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte) {
-                out.push(char::from(byte));
-            } else {
-                out.push_str(&format!("%{byte:02X}"));
-            }
-        }
+    let query = url::form_urlencoded::Serializer::new(String::new())
+        .extend_pairs(pairs)
+        .finish();
+    if query.is_empty() {
+        path.to_owned()
+    } else {
+        format!("{path}?{query}")
     }
-    out
 }
 
 #[cfg(test)]
@@ -340,10 +334,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn query_encoding_keeps_slashes() {
+    fn query_is_encoded() {
         assert_eq!(
             with_query("/a", &[("mountpoint", "/x y&z")]),
-            "/a?mountpoint=/x%20y%26z"
+            "/a?mountpoint=%2Fx+y%26z"
         );
     }
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::message::{Inheritance, send, socket_pair};
 use super::{holder_socket, protocol_error, runs};
-use crate::api::address::Address;
+use nydus_control::address::Address;
 
 /// A holder responds at once, unless it probes a new program, which takes at most 5 s.
 const TIMEOUT: Duration = Duration::from_secs(8);

@@ -23,10 +23,10 @@ use super::client::{HolderStatus, Request, Takeover};
 use super::message::{Connection, FromHolder, ToHolder, receive, send, socket_pair};
 use super::program::Program;
 use super::{SUCCESSOR, VARIABLE, protocol_error};
-use crate::api::address::Address;
 use crate::crashed::restore_parent_dir;
 use crate::fuse::requests::Observer;
 use crate::sys::shared;
+use nydus_control::address::Address;
 
 /// For how long successors are started. When the last has failed, readers get errors.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);

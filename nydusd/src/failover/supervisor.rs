@@ -16,8 +16,8 @@ use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, s
 use serde::{Deserialize, Serialize};
 
 use super::{layout, layouts, protocol_error};
-use crate::api::address::Address;
 use crate::sys::shared;
+use nydus_control::address::Address;
 
 const TIMEOUT: Duration = Duration::from_secs(4);
 

@@ -1,7 +1,6 @@
 //! Prometheus metrics, with upstream's names where the meaning is the same.
 
 use std::collections::BTreeMap;
-use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
 
 use nydus_host::processes::Process;
@@ -55,8 +54,7 @@ impl Operation {
 #[derive(Debug)]
 pub(crate) struct Metrics {
     started: Instant,
-    /// The wrapper keeps this public type unwind-safe: the library's locks do not poison.
-    durations: AssertUnwindSafe<Family<Label, Histogram>>,
+    durations: Family<Label, Histogram>,
 }
 
 impl Default for Metrics {
@@ -73,7 +71,7 @@ impl Default for Metrics {
         }
         Self {
             started: Instant::now(),
-            durations: AssertUnwindSafe(durations),
+            durations,
         }
     }
 }
