@@ -25,20 +25,25 @@ use crate::meta::{Record, Repository};
 use crate::names::record_name;
 use crate::turns::Turns;
 
-/// For this long after a pod has asked for an image or pulled it, that image is present for the pod.
+/// For this long after a pod was sent to pull an image, or has pulled it, that image is present for the pod.
 const POD_PAUSE: Duration = Duration::from_secs(60);
-/// For this long the registry's answer holds, so that the pods of one rollout share it.
-const ANSWER_TTL: Duration = Duration::from_secs(3);
-/// For this long no further pod waits for a registry that has not answered.
-const OUTAGE_TTL: Duration = Duration::from_secs(30);
+/// The wait for a registry that has not answered the last question, if that was within [`POD_PAUSE`].
+const OUTAGE_WAIT: Duration = Duration::from_secs(1);
+
+/// The last question to the registry about a snapshot's data.
+#[derive(Debug, Clone, Copy)]
+struct Question {
+    began: Instant,
+    is_answered: bool,
+    is_refused: bool,
+}
 
 #[derive(Debug)]
 pub(crate) struct Refusals {
     sources: Sources,
-    /// When each pod last asked for each image.
-    asked: Mutex<HashMap<(String, String), Instant>>,
-    /// Whether the registry refuses each snapshot's data, and until when that holds.
-    answers: Mutex<HashMap<u64, (bool, Instant)>>,
+    /// When each pod was last sent to pull each image, or has pulled it.
+    pulls: Mutex<HashMap<(String, String), Instant>>,
+    questions: Mutex<HashMap<u64, Question>>,
     turns: Turns<u64>,
 }
 
@@ -46,30 +51,25 @@ impl Refusals {
     pub(crate) fn new(sources: Sources) -> Self {
         Self {
             sources,
-            asked: Mutex::default(),
-            answers: Mutex::default(),
+            pulls: Mutex::default(),
+            questions: Mutex::default(),
             turns: Turns::default(),
         }
     }
 
     /// Notes that a pull has brought a secret which the registry accepts.
     pub(super) fn note_pull(&self, pod: Option<&str>, image: &Reference) {
-        lock(&self.answers).retain(|_, (is_refused, _)| !*is_refused);
         if let Some(pod) = pod {
-            lock(&self.asked).insert((pod.to_owned(), record_name(image)), Instant::now());
+            lock(&self.pulls).insert((pod.to_owned(), record_name(image)), Instant::now());
         }
     }
 
     /// Whether `pod` must pull `image`, although containerd has it.
     pub(super) async fn must_pull(self: &Arc<Self>, pod: &str, image: &Reference) -> bool {
         let key = (pod.to_owned(), record_name(image));
-        {
-            let mut asked = lock(&self.asked);
-            asked.retain(|_, at| at.elapsed() < POD_PAUSE);
-            if asked.contains_key(&key) {
-                return false;
-            }
-            asked.insert(key, Instant::now());
+        lock(&self.pulls).retain(|_, at| at.elapsed() < POD_PAUSE);
+        if lock(&self.pulls).contains_key(&key) {
+            return false;
         }
         let Some(top) = self.sources.daemons.repositories().snapshot_of(image) else {
             return false;
@@ -80,6 +80,7 @@ impl Refusals {
             false
         });
         if is_refused {
+            lock(&self.pulls).insert(key, Instant::now());
             tracing::warn!(%image, "the registry refuses reads of an image, so a new pod pulls it again");
         }
         is_refused
@@ -87,10 +88,14 @@ impl Refusals {
 
     /// Whether the image in the snapshot `top` needs its registry, and is refused there.
     async fn is_refused(self: &Arc<Self>, top: u64) -> Result<bool> {
+        let arrived = Instant::now();
         let _turn = self.turns.take(top).await;
-        lock(&self.answers).retain(|_, (_, until)| *until > Instant::now());
-        if let Some((is_refused, _)) = lock(&self.answers).get(&top) {
-            return Ok(*is_refused);
+        let began = Instant::now();
+        lock(&self.questions).retain(|_, last| last.began.elapsed() < POD_PAUSE);
+        let last = lock(&self.questions).get(&top).copied();
+        // The pods of a rollout share a question, but none that began before they came.
+        if let Some(last) = last.filter(|last| last.began >= arrived) {
+            return Ok(last.is_refused);
         }
         let Some(record) = self.at_risk(top).await? else {
             return Ok(false);
@@ -104,13 +109,30 @@ impl Refusals {
         // The route tries the same credentials and sources as nydusd. Some registries refuse with 404.
         let routes = self.sources.daemons.routes();
         let route = routes.route(&record, RouteOptions::default()).await?;
-        let (is_refused, ttl) = match route.confirm(&blob.parse()?).await {
-            Ok(()) => (false, ANSWER_TTL),
-            Err(error) if error.is_denied() || error.is_missing() => (true, ANSWER_TTL),
-            Err(_) => (false, OUTAGE_TTL),
+        let is_out = last.is_some_and(|last| !last.is_answered);
+        let wait = if is_out { OUTAGE_WAIT } else { Duration::MAX };
+        let answer = match tokio::time::timeout(wait, route.confirm(&blob.parse()?)).await {
+            Ok(Ok(())) => Some(false),
+            Ok(Err(error)) if error.is_denied() || error.is_missing() => Some(true),
+            _ => None,
         };
-        lock(&self.answers).insert(top, (is_refused, Instant::now() + ttl));
-        Ok(is_refused)
+        let question = Question {
+            began,
+            is_answered: answer.is_some(),
+            is_refused: match answer {
+                Some(is_refused) => is_refused,
+                None => self.has_denied_reads(top).await,
+            },
+        };
+        lock(&self.questions).insert(top, question);
+        Ok(question.is_refused)
+    }
+
+    async fn has_denied_reads(&self, top: u64) -> bool {
+        let failed = failed_reads(&self.sources.daemons).await;
+        failed
+            .iter()
+            .any(|failed| failed.cause == "denied" && failed.snapshots.contains(&top))
     }
 
     /// Returns the snapshot's record if its image is incomplete and needs a secret. Other pods wait for no registry.
@@ -126,11 +148,7 @@ impl Refusals {
 
         // A repository that has turned private shows only in failed reads.
         let mut secrets = repositories.into_iter().flat_map(Repository::into_secrets);
-        let is_private = secrets.any(|secret| secret != PullSecret::ANONYMOUS)
-            || failed_reads(daemons)
-                .await
-                .iter()
-                .any(|failed| failed.cause == "denied" && failed.snapshots.contains(&top));
+        let is_private = secrets.any(|secret| secret != PullSecret::ANONYMOUS) || self.has_denied_reads(top).await;
         if !is_private || !daemons.routes().reads_registries() {
             return Ok(None);
         }

@@ -409,9 +409,16 @@ async fn new_pod_brings_its_secret_after_a_rotation() -> Result<()> {
     let container = Container::start(&node, &image, "rotation")?;
     node.settle()?;
 
-    // No read has failed yet.
+    // No read has failed yet. Neither an earlier answer nor the lack of one hides the rotation.
+    ensure!(kubelet.has_image_for("valid", &image).await?);
     private.set_valid("old", false);
     private.set_valid("new", true);
+    private.fail(Some(Fault::Status(503)));
+    ensure!(
+        kubelet.has_image_for("valid", &image).await?,
+        "an outage keeps a pod from starting"
+    );
+    private.fail(None);
     ensure!(!kubelet.has_image_for("stale", &image).await?);
     ensure!(kubelet.has_image(&image).await?, "its containers would run as root");
     ensure!(kubelet.pull_as(&image, USER, "old").await.is_err());
