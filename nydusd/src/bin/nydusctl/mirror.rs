@@ -306,10 +306,26 @@ impl Mirror {
         } else if let Some(token) = variable("HF_TOKEN").filter(|token| !token.contains(char::is_control)) {
             request = request.header(HUB_AUTHORIZATION, format!("Bearer {token}"));
         }
+        let client = Client::unix(&self.socket);
+        let response = async { client.send(request, body).await.map_err(|error| self.describe(error)) };
+        self.unless_hung(response).await
+    }
+
+    /// Fails once the mirror answers nothing at all. A request itself may take any time, for a slow source or a large
+    /// upload.
+    async fn unless_hung<T>(&self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
         let client = Client::unix(&self.socket).with_timeout(PATIENCE);
+        let hang = async {
+            loop {
+                tokio::time::sleep(PROBE_INTERVAL).await;
+                if let Err(error @ Error::Timeout(_)) = client.get("/").await {
+                    return Err(broken(error));
+                }
+            }
+        };
         tokio::select! {
-            response = client.send(request, body) => response.map_err(|error| self.describe(error)),
-            error = hang_of(&client) => Err(broken(error)),
+            done = work => done,
+            hung = hang => hung,
         }
     }
 
@@ -394,7 +410,7 @@ impl Mirror {
 
     pub(super) async fn call<T: DeserializeOwned>(&self, path: &str, request: &impl Serialize) -> Result<T, Failure> {
         let response = self.patiently(async || self.post(path, request).await).await?;
-        serde_json::from_slice(&whole(response).await?).map_err(broken)
+        serde_json::from_slice(&self.unless_hung(whole(response)).await?).map_err(broken)
     }
 
     /// Makes a long request, and shows its progress.
@@ -420,8 +436,11 @@ impl Mirror {
         request: &impl Serialize,
         mut show: impl FnMut(Line<T>),
     ) -> Result<T, Failure> {
-        self.patiently(async || Self::read_lines(self.post(path, request).await?.into_body(), &mut show).await)
-            .await
+        self.patiently(async || {
+            let body = self.post(path, request).await?.into_body();
+            self.unless_hung(Self::read_lines(body, &mut show)).await
+        })
+        .await
     }
 
     async fn read_lines<T: DeserializeOwned>(mut body: Incoming, mut show: impl FnMut(Line<T>)) -> Result<T, Failure> {
@@ -440,17 +459,6 @@ impl Mirror {
                 }
             }
             buffer.extend_from_slice(&next(&mut body).await?.ok_or_else(|| broken("no result"))?);
-        }
-    }
-}
-
-/// Returns once the mirror answers nothing at all. A request itself may take any time, for a slow source or a large
-/// upload.
-async fn hang_of(client: &Client) -> Error {
-    loop {
-        tokio::time::sleep(PROBE_INTERVAL).await;
-        if let Err(error @ Error::Timeout(_)) = client.get("/").await {
-            return error;
         }
     }
 }
@@ -483,6 +491,30 @@ mod tests {
             .unwrap()
             .unwrap_err();
         assert!(error.to_string().contains("no answer within 30s"), "{error}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn mirror_that_hangs_in_its_answer_fails_request() {
+        use std::io::{Read as _, Write as _};
+
+        let dir = tempfile::tempdir().unwrap();
+        let listener = std::os::unix::net::UnixListener::bind(dir.path().join(SOCKET)).unwrap();
+        // The paused clock waits for a blocking task.
+        let server = tokio::task::spawn_blocking(move || {
+            let (mut caller, _) = listener.accept().unwrap();
+            caller.read_exact(&mut [0]).unwrap();
+            caller
+                .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n")
+                .unwrap();
+            (listener, caller)
+        });
+        let began = tokio::time::Instant::now();
+        let error = Mirror::at(dir.path())
+            .follow::<()>("/any", &(), "pinned")
+            .await
+            .unwrap_err();
+        assert!(began.elapsed() < 2 * PATIENCE, "{error}");
+        drop(server.await.unwrap());
     }
 
     #[test]
