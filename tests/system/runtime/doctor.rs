@@ -237,6 +237,12 @@ async fn images(node: &Node, registry: &Registry, scratch: &Scratch) -> Result<(
     ] {
         ensure_found(&broken_for(node, Some(image), &[edit])?, "image", problem, fix)?;
     }
+    run(node
+        .containerd
+        .ctr()
+        .args(["content", "fetch", "--plain-http", &estargz]))?;
+    let report = doctor(node, Some(&estargz))?;
+    ensure!(report.contains("is unpacked: its layers are in"), "{report}");
     open.fail(Some(Fault::Status(403)));
     ensure_found(
         &doctor(node, Some(&behind(&open)))?,

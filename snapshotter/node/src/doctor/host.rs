@@ -121,8 +121,8 @@ pub(super) fn disk<'a>(found: &mut Findings, directories: impl Iterator<Item = &
             continue;
         };
         let state = format!("{path} has {} of {} free", Size(disk.available), Size(disk.size));
-        let fix =
-            "run `nydusctl cache prune`, remove images that `nydusctl cache ls` shows to be large, or enlarge the disk";
+        let fix = "run `nydusctl cache prune --unused`, remove images that `nydusctl cache ls` shows to be large, or enlarge \
+             the disk";
         if disk.is_full() {
             found.problem(format!("{state}: pulls and starts fail"), fix);
         } else if disk.available < report.thresholds.eviction {

@@ -165,7 +165,7 @@ async fn format(
     )?;
     let estargz = estargz_format(image, selected, saved.as_ref(), route.is_some(), node, settings).await;
     let estargz_failure = match found.check(estargz, "check the snapshotter's root and containerd")? {
-        Ok(format) => return Some(format),
+        Ok(format) => return unless_stored(found, image, node, manifest, format).await,
         Err(failure) => failure,
     };
 
@@ -177,7 +177,7 @@ async fn format(
         Some(reason) => ("was downloaded whole when this node pulled it", reason),
         None if *hides_nydus && detects => return Some("by the Nydus image in its image index"),
         None => match settings.forecaster().forecast(route, image, digest, manifest).await {
-            Ok(format) => return Some(format),
+            Ok(format) => return unless_stored(found, image, node, manifest, format).await,
             Err(reason) => ("does not load lazily, and is downloaded whole", reason),
         },
     };
@@ -212,6 +212,39 @@ async fn format(
     }
     report_not_lazy(found, image, selected, settings, verdict, reason);
     None
+}
+
+/// Returns `format`, unless containerd has all layers already: the snapshotter then unpacks them.
+async fn unless_stored(
+    found: &mut Findings,
+    image: &Reference,
+    node: &Node,
+    manifest: &Manifest,
+    format: &'static str,
+) -> Option<&'static str> {
+    let is_stored = async {
+        let mut missing = Vec::from_iter(&manifest.layers);
+        for client in Containerd::find(node).await?.client().impatient().namespaces().await? {
+            let blobs = client.blobs().await?;
+            missing.retain(|layer| !blobs.contains_key(&layer.digest));
+        }
+        anyhow::Ok(missing.is_empty() && !has_lazy_layers(node, manifest).await?)
+    };
+    match is_stored.await {
+        Ok(true) => {
+            found
+                .notes
+                .insert(0, format!("{image} is unpacked: {}", NotLazy::Stored));
+            return None;
+        }
+        Ok(false) => {}
+        // containerd has its own finding.
+        Err(error) => found.note(format!(
+            "its layers on this node were not checked: {}",
+            text::report(&*error)
+        )),
+    }
+    Some(format)
 }
 
 /// Why the snapshotter unpacks an eStargz image that its settings would let be lazy, and the fix.
