@@ -45,16 +45,9 @@ pub fn layout() -> String {
     format!("{:#x}", crate::fuse::requests::LAYOUT)
 }
 
-/// Returns the output of [`LAYOUT_FLAG`]. Holders of layout 1 pass no argument and expect exactly their layout; later
-/// ones pass `all`.
-pub fn layouts(all: bool) -> String {
-    let first = format!("{:#x}", crate::fuse::requests::LAYOUT_1);
-    let last = crate::fuse::requests::LAYOUT_3;
-    if all {
-        format!("{first} {} {last:#x}", layout())
-    } else {
-        first
-    }
+/// Returns the versions of the failover state that this program can take over.
+pub fn layouts() -> String {
+    format!("{} {:#x}", layout(), crate::fuse::requests::LAYOUT_3)
 }
 
 /// The role of this process.

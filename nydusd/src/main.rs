@@ -31,7 +31,7 @@ fn main() -> ExitCode {
         .nth(1)
         .is_some_and(|argument| argument == failover::LAYOUT_FLAG)
     {
-        print(&failover::layouts(std::env::args_os().len() > 2));
+        print(&failover::layouts());
         return ExitCode::SUCCESS;
     }
 

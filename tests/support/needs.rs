@@ -84,3 +84,12 @@ pub fn program(name: &str) -> Option<PathBuf> {
         .map(|dir| dir.join(name))
         .find(|file| file.is_file())
 }
+
+/// Returns a program of the last release, from the directory in `SHOAL_RELEASED`. Skips the test without that.
+pub fn released(program: &str) -> Option<PathBuf> {
+    let Some(directory) = std::env::var_os("SHOAL_RELEASED") else {
+        skip("SHOAL_RELEASED");
+        return None;
+    };
+    Some(Path::new(&directory).join(program))
+}

@@ -10,7 +10,6 @@ use nydus_host::sync::lock;
 use super::{Daemon, DaemonError, Ending, Inheritance, Instance, Link, Saved, Session};
 use crate::api::types::DaemonState;
 use crate::failover::{Connection, HolderClient, Inherited, holder_socket, supervisor};
-use crate::fuse::namespace::Changed;
 use crate::fuse::requests::Requests;
 use crate::fuse::session::Resumed;
 use crate::sys::mount;
@@ -78,10 +77,6 @@ impl Daemon {
             self.apply_runtime_settings(instance);
         }
 
-        // More request slots may be used if every program that could succeed this one reads them.
-        if inherited.extended {
-            requests.extend();
-        }
         let images = mounts.len();
         let left = main.unanswered.len() + noxattr.as_ref().map_or(0, |it| it.unanswered.len());
         // The saved mode overrides the command line, which need not match the mounts.
@@ -115,13 +110,7 @@ impl Daemon {
         }
 
         // The previous daemon may have died before it told the kernel of changed mounts, so that is repeated.
-        let mut changed = self.0.namespace.stale_names();
-        // The kernel caches the root's mode, which an earlier release reported as 0755. With a supervisor it must stay
-        // cached, because the supervisor stats the mount of a dead nydusd.
-        if starts {
-            changed.push(Changed::root());
-        }
-        self.invalidate(&changed);
+        self.invalidate(&self.0.namespace.stale_names());
         Ok(())
     }
 

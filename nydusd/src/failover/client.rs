@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long an upgrade tolerates a missing holder: nydusd replaces one that died or is outdated.
+/// How long an upgrade tolerates a missing holder: nydusd replaces one that died.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request to the holder.
@@ -46,8 +46,7 @@ pub struct HolderStatus {
     pub serving: bool,
     /// The error of this request.
     pub error: Option<String>,
-    /// Why the last successor was started. Holders outlive upgrades, and older ones do not send this.
-    #[serde(default)]
+    /// Why the last successor was started.
     pub takeover: Takeover,
 }
 
@@ -107,15 +106,9 @@ impl HolderClient {
 
     /// As [`Self::replace`], but blocks until the new program serves. Also fails if the upgrade was rolled back.
     pub fn upgrade(&self, program: &Path) -> io::Result<()> {
-        // A holder of layout 1 rolls back at once if the request arrives while a successor starts, so try twice.
-        for _ in 0..2 {
-            let status = self.replace(program)?;
-            if self.wait_for_successor(status.pid, program)? {
-                return Ok(());
-            }
-            if status.serving || status.takeover == Takeover::Upgrade {
-                break;
-            }
+        let status = self.replace(program)?;
+        if self.wait_for_successor(status.pid, program)? {
+            return Ok(());
         }
         let program = program.display();
         Err(io::Error::other(format!(

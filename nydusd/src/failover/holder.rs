@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
+use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
@@ -21,8 +22,7 @@ use nydus_host::private;
 
 use super::client::{HolderStatus, Request, Takeover};
 use super::message::{Connection, FromHolder, ToHolder, receive, send, socket_pair};
-use super::program::Program;
-use super::{SUCCESSOR, VARIABLE, protocol_error};
+use super::{SUCCESSOR, VARIABLE, program, protocol_error};
 use crate::crashed::restore_parent_dir;
 use crate::fuse::requests::Observer;
 use crate::sys::shared;
@@ -125,9 +125,9 @@ struct Holder {
     main: Held,
     noxattr: Option<Held>,
     arguments: Vec<OsString>,
-    program: Program,
+    program: File,
     /// The program to roll back to during an upgrade.
-    fallback: Option<Program>,
+    fallback: Option<File>,
     takeover: Takeover,
     path: Option<PathBuf>,
     listener: Option<UnixListener>,
@@ -152,7 +152,7 @@ enum Next {
 }
 
 impl Holder {
-    /// Receives the FUSE connection from the nydusd that started this holder, and replaces an outdated holder if asked.
+    /// Receives the FUSE connection from the nydusd that started this holder.
     fn begin() -> io::Result<Self> {
         let socket = shared::standard_input()?;
         let (message, descriptors) = receive(&socket)?;
@@ -161,7 +161,6 @@ impl Holder {
             socket: path,
             pid,
             starts,
-            replaces,
         }) = message
         else {
             return Err(protocol_error(
@@ -178,10 +177,7 @@ impl Holder {
             main: Held::new(main)?,
             noxattr: Connection::take(&mut descriptors).map(Held::new).transpose()?,
             arguments: arguments.into_iter().map(OsString::from_vec).collect(),
-            program: Program {
-                file: program.into(),
-                extended: true,
-            },
+            program: program.into(),
             fallback: None,
             takeover: Takeover::default(),
             path: path.map(|path| OsString::from_vec(path).into()),
@@ -197,26 +193,7 @@ impl Holder {
             backoff: BACKOFF.0,
         };
 
-        let outdated = replaces.map(Pid::from_raw);
-        if let Some(outdated) = outdated {
-            // Two holders would start two successors. If the old one is stopped while nydusd is alive, it has started
-            // none.
-            kill(outdated, Signal::SIGSTOP)?;
-            let has_exited = poll(
-                &mut [PollFd::new(process.as_fd(), PollFlags::POLLIN)],
-                PollTimeout::ZERO,
-            ) != Ok(0);
-            if has_exited {
-                kill(outdated, Signal::SIGCONT)?;
-                return Err(protocol_error(
-                    "nydusd exited while its holder was replaced; keeping the previous holder",
-                ));
-            }
-        }
         holder.listen();
-        if let Some(outdated) = outdated {
-            kill(outdated, Signal::SIGKILL)?;
-        }
 
         // If nydusd has died meanwhile, the main loop handles that.
         if let Err(error) = send(&socket, &FromHolder::Held, &[]) {
@@ -427,11 +404,17 @@ impl Holder {
         std::iter::once(&self.main).chain(&self.noxattr)
     }
 
-    /// Returns what a successor needs.
-    fn descriptors(&self) -> Vec<&dyn AsFd> {
-        self.held()
+    /// Sends a successor the FUSE device and the request memory of each connection.
+    fn hand_over(&self, socket: &OwnedFd) -> io::Result<()> {
+        let descriptors: Vec<&dyn AsFd> = self
+            .held()
             .flat_map(|Held { connection, .. }| [&connection.device as &dyn AsFd, &connection.memory])
-            .collect()
+            .collect();
+        let message = FromHolder::Take {
+            by_fault: self.by_fault,
+            extended: true,
+        };
+        send(socket, &message, &descriptors)
     }
 
     /// Returns to the previous program if an upgrade is in progress.
@@ -463,11 +446,7 @@ impl Holder {
     /// Hands the connection to the first waiting successor that is alive.
     fn admit(&mut self) {
         while let Some(successor) = self.waiting.pop_front() {
-            let handed = FromHolder::Take {
-                by_fault: self.by_fault,
-                extended: false,
-            };
-            match send(&successor.socket, &handed, &self.descriptors()) {
+            match self.hand_over(&successor.socket) {
                 Ok(()) => {
                     self.server = Some(Server {
                         since: Instant::now(),
@@ -483,36 +462,15 @@ impl Holder {
 
     /// Starts a successor with nydusd's command line, and passes it the FUSE device and the pending requests.
     fn start(&self) -> io::Result<Server> {
-        // An older program reads fewer request slots, so the pending requests are moved to where it finds them.
-        if !self.program.extended {
-            self.main
-                .observer
-                .narrow(&self.main.connection.device)
-                .map_err(|error| {
-                    protocol_error(format!(
-                        "too many reads wait for the older program to take them over ({error}): try again later"
-                    ))
-                })?;
-        }
-
-        // The successor may use the additional slots only if the program of a rollback reads them too.
-        let extended = self.program.extended && self.fallback.as_ref().is_none_or(|fallback| fallback.extended);
         let (local, remote) = socket_pair()?;
-        send(
-            &local,
-            &FromHolder::Take {
-                by_fault: self.by_fault,
-                extended,
-            },
-            &self.descriptors(),
-        )?;
+        self.hand_over(&local)?;
         let (name, rest) = self
             .arguments
             .split_first()
             .ok_or_else(|| protocol_error("nydusd's command line is empty"))?;
 
         // The descriptor works even if the executable has been deleted.
-        let program = format!("/proc/self/fd/{}", self.program.file.as_raw_fd());
+        let program = format!("/proc/self/fd/{}", self.program.as_raw_fd());
         let mut command = Command::new(program);
         command
             .arg0(name)
@@ -624,7 +582,7 @@ impl Holder {
     /// Starts an upgrade, provided that `program` can take over.
     fn replace(&mut self, program: &Path) -> io::Result<()> {
         // nydusd is not monitored while the program is probed.
-        let new = Program::open(program, self.main.observer.layout())?;
+        let new = program::open(program, self.main.observer.layout())?;
         let previous = std::mem::replace(&mut self.program, new);
         // The fallback stays the last program that served.
         self.fallback.get_or_insert(previous);

@@ -8,11 +8,10 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::socket::{getsockopt, sockopt};
 use nydus_host::sync::lock;
 
 use super::message::{FromHolder, Inheritance, ToHolder, receive, send, socket_pair};
@@ -27,9 +26,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Milliseconds between heartbeats.
 const HEARTBEAT_MS: u16 = 1000;
 
-/// How long an outdated holder is kept after a takeover: the client that requested the upgrade still polls it.
-const HANDOVER_DELAY: Duration = Duration::from_millis(200);
-
 /// How long [`Link::wait_for_holder`] waits.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -39,9 +35,6 @@ pub(crate) struct Link {
     path: Option<PathBuf>,
     layout: u64,
     ending: AtomicBool,
-    /// The holder may be of layout 1, which knows only the base slots and exits on SIGTERM. It will be replaced.
-    outdated: AtomicBool,
-    serving_since: OnceLock<Instant>,
 }
 
 /// The state that is passed to each new holder.
@@ -60,8 +53,8 @@ impl Link {
     /// Starts a holder for the connections of a session.
     pub(crate) fn start(session: &Session, socket: Option<PathBuf>, starts: bool) -> io::Result<Arc<Self>> {
         let spec = HolderSpec::new(session, socket, starts)?;
-        let socket = spec.start(None)?;
-        Self::watch(spec, socket, false)
+        let socket = spec.start()?;
+        Self::watch(spec, socket)
     }
 
     /// Continues with the holder that handed over the connection.
@@ -71,21 +64,15 @@ impl Link {
         socket: Option<PathBuf>,
         starts: bool,
     ) -> io::Result<Arc<Self>> {
-        Self::watch(
-            HolderSpec::new(session, socket, starts)?,
-            inherited.socket,
-            starts && !inherited.extended,
-        )
+        Self::watch(HolderSpec::new(session, socket, starts)?, inherited.socket)
     }
 
-    fn watch(spec: HolderSpec, socket: OwnedFd, outdated: bool) -> io::Result<Arc<Self>> {
+    fn watch(spec: HolderSpec, socket: OwnedFd) -> io::Result<Arc<Self>> {
         let link = Arc::new(Self {
             socket: Mutex::new(Arc::new(socket)),
             path: spec.socket.clone(),
             layout: spec.requests.layout(),
             ending: AtomicBool::new(false),
-            outdated: AtomicBool::new(outdated),
-            serving_since: OnceLock::new(),
         });
         let watching = link.clone();
         std::thread::Builder::new()
@@ -97,7 +84,6 @@ impl Link {
     /// Reports that this process serves.
     pub(crate) fn serving(&self) {
         self.send_message(&ToHolder::Serving);
-        self.serving_since.get_or_init(Instant::now);
     }
 
     /// Returns the layout of the connection.
@@ -105,10 +91,10 @@ impl Link {
         self.layout
     }
 
-    /// Waits for a holder that survives SIGTERM; returns false if none can be started.
+    /// Waits until there is a holder; returns false if none can be started.
     pub(crate) fn wait_for_holder(&self) -> bool {
         let started = Instant::now();
-        while self.outdated.load(Ordering::Acquire) || self.poll_holder(0) {
+        while self.poll_holder(0) {
             if started.elapsed() > RESTART_TIMEOUT {
                 return false;
             }
@@ -152,55 +138,26 @@ impl Link {
         lock(&self.socket).clone()
     }
 
-    /// Sends heartbeats, and replaces a dead or outdated holder.
+    /// Sends heartbeats, and replaces a dead holder.
     fn supervise(&self, spec: &HolderSpec) {
         loop {
             spec.requests.heartbeat();
-            let outdated = self.outdated.load(Ordering::Acquire);
-            // `replaces` is the process ID of an outdated holder, or `None` if the holder is gone.
-            let replaces = if self.poll_holder(if outdated { HEARTBEAT_MS / 20 } else { HEARTBEAT_MS }) {
-                match receive::<FromHolder>(&self.socket()) {
-                    Ok((Some(_), _)) => continue,
-                    Ok((None, _)) => {}
-                    Err(error) => tracing::warn!(%error, "invalid message from nydus-holder"),
-                }
-                None
-            } else if outdated
-                && self
-                    .serving_since
-                    .get()
-                    .is_some_and(|since| since.elapsed() >= HANDOVER_DELAY)
-            {
-                // The holder created the socket pair, so it is the peer.
-                match getsockopt(&*self.socket(), sockopt::PeerCredentials) {
-                    Ok(holder) if holder.pid() > 1 => Some(holder.pid()),
-                    found => {
-                        tracing::warn!(?found, "cannot find the outdated nydus-holder; it stays");
-                        self.outdated.store(false, Ordering::Release);
-                        continue;
-                    }
-                }
-            } else {
+            if !self.poll_holder(HEARTBEAT_MS) {
                 continue;
-            };
+            }
+            match receive::<FromHolder>(&self.socket()) {
+                Ok((Some(_), _)) => continue,
+                Ok((None, _)) => {}
+                Err(error) => tracing::warn!(%error, "invalid message from nydus-holder"),
+            }
 
             if self.ending.load(Ordering::Acquire) {
                 return;
             }
-            match spec.start(replaces) {
+            match spec.start() {
                 Ok(socket) => {
                     *lock(&self.socket) = Arc::new(socket);
-                    self.outdated.store(false, Ordering::Release);
-
-                    // The additional request slots are safe only if the holder starts the successors. A supervisor may
-                    // at any time start an older release, which does not read them.
-                    if spec.starts {
-                        spec.requests.extend();
-                    }
-                    match replaces {
-                        Some(pid) => tracing::info!(pid, "outdated nydus-holder replaced"),
-                        None => tracing::warn!("nydus-holder died and was restarted"),
-                    }
+                    tracing::warn!("nydus-holder died and was restarted");
                 }
                 Err(error) => {
                     tracing::error!(%error, "cannot restart nydus-holder; retrying");
@@ -225,7 +182,7 @@ impl HolderSpec {
     }
 
     /// Starts a holder and waits for its acknowledgement.
-    fn start(&self, replaces: Option<i32>) -> io::Result<OwnedFd> {
+    fn start(&self) -> io::Result<OwnedFd> {
         let (local, remote) = socket_pair()?;
         let program = File::open("/proc/self/exe")?;
         // A separate process group keeps terminal signals away.
@@ -249,7 +206,6 @@ impl HolderSpec {
             socket: self.socket.as_ref().map(|path| path.as_os_str().as_bytes().to_vec()),
             pid,
             starts: self.starts,
-            replaces,
         };
         let process = shared::pidfd_open(pid)?;
         let mut given: Vec<&dyn AsFd> = vec![&self.device, self.requests.file(), &process, &program];

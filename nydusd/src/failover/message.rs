@@ -32,8 +32,6 @@ pub(super) enum ToHolder {
         pid: i32,
         /// Whether the holder starts successors. Otherwise a supervisor does, and they register with the holder.
         starts: bool,
-        /// The process of an outdated holder to replace.
-        replaces: Option<i32>,
     },
     /// A successor serves.
     Serving,
@@ -51,12 +49,9 @@ pub(super) enum FromHolder {
     Take {
         /// The previous nydusd crashed, as opposed to being killed.
         by_fault: bool,
-        /// Slots beyond those of layout 1 may be used: every program that the holder may start next supports them.
-        #[serde(default)]
+        /// Always true. Without it, a successor of 0.1.4 would replace the holder.
         extended: bool,
     },
-    /// A holder of layout 1 exits on SIGTERM.
-    Leaving,
 }
 
 /// A FUSE device with its request memory.
@@ -82,7 +77,6 @@ pub(crate) struct Inheritance {
     pub(crate) main: Connection,
     pub(crate) noxattr: Option<Connection>,
     pub(crate) by_fault: bool,
-    pub(crate) extended: bool,
     pub(super) socket: OwnedFd,
 }
 
@@ -97,11 +91,10 @@ impl Inheritance {
         let (message, descriptors) = receive(&socket)?;
         let mut descriptors = descriptors.into_iter();
         match (message, Connection::take(&mut descriptors)) {
-            (Some(FromHolder::Take { by_fault, extended }), Some(main)) => Ok(Self {
+            (Some(FromHolder::Take { by_fault, .. }), Some(main)) => Ok(Self {
                 main,
                 noxattr: Connection::take(&mut descriptors),
                 by_fault,
-                extended,
                 socket,
             }),
             _ => Err(protocol_error("the holder did not hand over the connection")),

@@ -10,41 +10,28 @@ use std::time::Duration;
 use nydus_host::input;
 
 use super::{LAYOUT_FLAG, VARIABLE};
-use crate::fuse::requests::LAYOUT;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An open nydusd executable, which can be started even after its file is removed.
-#[derive(Debug)]
-pub(super) struct Program {
-    pub(super) file: File,
-    /// Whether it reads all slots, or only those of layout 1.
-    pub(super) extended: bool,
-}
-
-impl Program {
-    /// Opens a program if it can take over a connection of `layout`. Blocks while it runs the program.
-    pub(super) fn open(path: &Path, layout: u64) -> io::Result<Self> {
-        let named = |error: io::Error| io::Error::other(format!("{}: {error}", path.display()));
-        let output = input::run(
-            Command::new(path).args([LAYOUT_FLAG, "all"]).env_remove(VARIABLE),
-            &[],
-            PROBE_TIMEOUT,
-        )
-        .map_err(named)?;
-        let stdout = String::from_utf8_lossy(&output.stdout);
-        let supports = |layout: u64| stdout.split_whitespace().any(|known| known == format!("{layout:#x}"));
-        if !output.status.success() || !supports(layout) {
-            return Err(io::Error::other(format!(
-                "{} cannot take over from the running nydusd: stop its containers and nydusd first, as by a reboot",
-                path.display()
-            )));
-        }
-        Ok(Self {
-            file: File::open(path).map_err(named)?,
-            extended: supports(LAYOUT),
-        })
+/// Opens a nydusd if it can take over a connection of `layout`. It can then be started even after its file is removed.
+/// Blocks while it runs the program.
+pub(super) fn open(path: &Path, layout: u64) -> io::Result<File> {
+    let named = |error: io::Error| io::Error::other(format!("{}: {error}", path.display()));
+    let output = input::run(
+        Command::new(path).args([LAYOUT_FLAG, "all"]).env_remove(VARIABLE),
+        &[],
+        PROBE_TIMEOUT,
+    )
+    .map_err(named)?;
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let is_supported = stdout.split_whitespace().any(|known| known == format!("{layout:#x}"));
+    if !output.status.success() || !is_supported {
+        return Err(io::Error::other(format!(
+            "{} cannot take over from the running nydusd: stop its containers and nydusd first, as by a reboot",
+            path.display()
+        )));
     }
+    File::open(path).map_err(named)
 }
 
 /// Returns whether a process runs the program at `path`, or a copy of it. It compares the files, because two builds of

@@ -76,8 +76,7 @@ pub(crate) fn receive(supervisor: &Path) -> io::Result<PathBuf> {
     stream.take(MAX_SIZE).read_to_end(&mut bytes)?;
     let state: State = serde_json::from_slice(&bytes)
         .map_err(|error| protocol_error(format!("the supervisor's saved state is incompatible: {error}")))?;
-    // `true` lists all versions of the failover state that this program can read.
-    if !layouts(true).split(' ').any(|known| known == state.layout) {
+    if !layouts().split(' ').any(|known| known == state.layout) {
         return Err(protocol_error(format!(
             "incompatible failover state: layout {}, expected {}",
             state.layout,
@@ -106,7 +105,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("supervisor.sock");
         let listener = UnixListener::bind(&path).unwrap();
-        send(&path, Path::new("/run/holder.sock"), crate::fuse::requests::LAYOUT_1).unwrap();
+        send(&path, Path::new("/run/holder.sock"), crate::fuse::requests::LAYOUT_3).unwrap();
         let mut state = Vec::new();
         listener.accept().unwrap().0.read_to_end(&mut state).unwrap();
         for (kept, taken) in [(state, true), (vec![0; 40_000], false), (Vec::new(), false)] {

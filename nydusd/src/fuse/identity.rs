@@ -16,7 +16,7 @@ const SPACING_BITS: u32 = 11;
 /// Bits for an inode of an image. Inodes take 32 bytes or more of a bootstrap, which has at most 2 GiB.
 const INO_BITS: u32 = 34;
 
-/// An unlisted, empty directory in the root of a shared mount, if the connection has file handles.
+/// An unlisted, empty directory in the root of a shared mount.
 ///
 /// overlayfs resolves no handle of a lower file system if one before it in `lowerdir` has the same UUID. FUSE has the
 /// null UUID, and so may the disk with local layers. This directory at the head of the list makes the image's file
@@ -31,7 +31,7 @@ pub fn fits_xino(root: u64) -> bool {
 /// The inode numbering scheme of a mount.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Numbers {
-    /// The node ids. Only for inherited mounts that already use them.
+    /// The node ids. For the directories above the images.
     #[default]
     NodeIds,
     /// Unique among all images of the daemon, and still distinct as doubles.
@@ -50,16 +50,11 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// Creates the identity of a new mount. Without `handles` the generation is 0, as layout 1 requires.
-    pub(crate) fn new(small: bool, handles: bool) -> Self {
-        let generation = if handles {
-            (RandomState::new().hash_one(0) as u32).max(1)
-        } else {
-            0
-        };
+    /// Creates the identity of a new mount.
+    pub(crate) fn new(small: bool) -> Self {
         Self {
             numbers: if small { Numbers::Small } else { Numbers::Spaced },
-            generation,
+            generation: (RandomState::new().hash_one(0) as u32).max(1),
         }
     }
 
@@ -87,7 +82,7 @@ mod tests {
     proptest! {
         #[test]
         fn spaced_numbers_fit_xino_and_doubles(mount in 1..u16::MAX, ino in 0..1_u64 << 26, layer in 0..8_u64) {
-            let number = |mount, ino| Identity::new(false, true).number(NodeId::new(MountIndex(mount), Ino(ino)));
+            let number = |mount, ino| Identity::new(false).number(NodeId::new(MountIndex(mount), Ino(ino)));
             let double = |mount, ino| (number(mount, ino) | layer << 61) as f64;
             prop_assert!(number(u16::MAX, ino).leading_zeros() >= 3 && fits_xino(number(mount, ino)));
             prop_assert!(double(mount, ino) < double(mount, ino + 1) && double(mount, ino + 1) < double(mount + 1, 0));
@@ -95,7 +90,7 @@ mod tests {
 
         #[test]
         fn small_numbers_fit_32_bits(mount: u16, ino in 0..1_u64 << 26) {
-            let number = Identity::new(true, true).number(NodeId::new(MountIndex(mount), Ino(ino)));
+            let number = Identity::new(true).number(NodeId::new(MountIndex(mount), Ino(ino)));
             prop_assert!(i32::try_from(number).is_ok() && !fits_xino(number));
         }
     }

@@ -84,10 +84,8 @@ pub(crate) struct Table {
     /// The images that could not be reopened after failover.
     lost: HashMap<MountIndex, saved::Image>,
     views: HashMap<MountIndex, View>,
-    /// For mounts and views. An inherited one may have none.
+    /// For mounts and views.
     identities: HashMap<MountIndex, Identity>,
-    /// Whether the kernel resolves file handles on this connection.
-    handles: bool,
     next_node: u64,
     next_mount: u16,
 }
@@ -145,7 +143,6 @@ impl Table {
             lost: HashMap::new(),
             views: HashMap::new(),
             identities: HashMap::new(),
-            handles: true,
             next_node: ROOT.0 + 1,
             next_mount: 1,
         }
@@ -275,7 +272,7 @@ impl Table {
                 self.mounts.contains_key(&index) || self.lost.contains_key(&index) || self.views.contains_key(&index);
             if index != MountIndex::PSEUDO && !taken {
                 self.identities
-                    .insert(index, Identity::new(instance.has_small_inode_numbers(), self.handles));
+                    .insert(index, Identity::new(instance.has_small_inode_numbers()));
                 return Some(index);
             }
         }

@@ -4,14 +4,12 @@
 //! thread reads into a slot of shared memory and marks the slot after the reply. A successor receives the connection
 //! and the memory through [`failover`](crate::failover), and answers the unmarked slots.
 //!
-//! | layout | slots | connection |
-//! | --- | --- | --- |
-//! | 1 | 1,024 | no file handles |
-//! | 2 | up to 131,071 | file handles and generations, which a server of layout 1 would get wrong |
-//! | 3 | the same | the same, and [a second one](super::noxattr) with its own memory of layout 2 |
+//! | layout | state |
+//! | --- | --- |
+//! | 2 | one connection |
+//! | 3 | the same, and [a second one](super::noxattr) with its own memory of layout 2 |
 //!
-//! A connection keeps the layout of the server that mounted it. A server of layout 2 adds slots to layout 1, and its
-//! holder vacates them before it starts a server of layout 1.
+//! A connection keeps the layout of the server that mounted it.
 //!
 //! The kernel cannot fault in a page for a process that is being killed, and the request would be lost. So a slot's
 //! page is touched before the read, and a reply is written from resident memory. A request is never modified in its
@@ -20,12 +18,12 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::fs::File;
-use std::io::{self, Write as _};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
-use fuse_backend_rs::abi::fuse_abi::{InHeader, Opcode, OutHeader};
+use fuse_backend_rs::abi::fuse_abi::{InHeader, Opcode};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::time::{ClockId, clock_gettime};
@@ -33,8 +31,8 @@ use nydus_host::sync::{ignore_poison, lock};
 
 use crate::sys::shared::{BLOCK, REQUEST, Shared};
 
-/// The slots of every layout. Block 0 is the header.
-const BASE_SLOTS: usize = 1024;
+/// The slots in which the holder looks for overdue requests. Block 0 is the header.
+const WATCHED_SLOTS: usize = 1024;
 
 /// Enough for the kernel's 65,535 read-ahead requests and as many readers. Only slots in use take memory.
 const MAX_SLOTS: usize = (1 << 17) - 1;
@@ -42,11 +40,9 @@ const MAX_SLOTS: usize = (1 << 17) - 1;
 /// The slots that keep their memory when they are free: threads come and go under a light load too.
 const RESIDENT_SLOTS: usize = 32;
 
-/// The versions of the failover state: the slots and the documents.
-pub(crate) const LAYOUT_1: u64 = 0x5348_4f41_4c00_0001;
-/// See [`LAYOUT_1`].
+/// The version of the failover state: the slots and the documents.
 pub(crate) const LAYOUT: u64 = 0x5348_4f41_4c00_0002;
-/// See [`LAYOUT_1`].
+/// The version with a second connection.
 pub(crate) const LAYOUT_3: u64 = 0x5348_4f41_4c00_0003;
 
 /// A request fails once its servers' deaths add up to this. A crash counts [`CRASH_WEIGHT`], a kill counts 1.
@@ -63,7 +59,7 @@ mod header {
     pub(super) const LENGTHS: [usize; 2] = [3, 4];
     /// The time of the server's last heartbeat.
     pub(super) const HEARTBEAT: usize = 5;
-    /// The highest block that may hold a request; 0 in layout 1.
+    /// The highest block that may hold a request.
     pub(super) const HIGHEST: usize = 6;
 }
 
@@ -98,8 +94,6 @@ struct Free {
     recycled: BinaryHeap<Reverse<usize>>,
     /// The first block that was never used.
     next: usize,
-    /// The last block that every possible successor reads.
-    limit: usize,
 }
 
 /// A slot of shared memory, owned by a thread or a parked read. Freed when dropped.
@@ -129,7 +123,6 @@ impl Requests {
             Free {
                 recycled: BinaryHeap::new(),
                 next: 1,
-                limit: MAX_SLOTS,
             },
         ))
     }
@@ -149,15 +142,9 @@ impl Requests {
         let mut open = scan_pending(&memory);
         let highest = open.last().copied().unwrap_or(0);
         let unused = (1..highest).filter(|block| open.binary_search(block).is_err());
-        let limit = if memory.word(0, header::LAYOUT).load(Acquire) == LAYOUT_1 {
-            BASE_SLOTS
-        } else {
-            MAX_SLOTS
-        };
         let free = Free {
             recycled: unused.map(Reverse).collect(),
             next: highest + 1,
-            limit,
         };
         memory.word(0, header::HIGHEST).store(highest as u64, Release);
 
@@ -196,10 +183,9 @@ impl Requests {
     }
 
     fn open(file: File) -> io::Result<Shared> {
-        // A file of layout 1 is long enough too: its documents come after all slots.
         let memory = Shared::map(file, MAX_SLOTS + 1)?;
         match memory.word(0, header::LAYOUT).load(Acquire) {
-            LAYOUT_1 | LAYOUT | LAYOUT_3 => Ok(memory),
+            LAYOUT | LAYOUT_3 => Ok(memory),
             other => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("incompatible request memory: layout {other:#x}, expected {LAYOUT:#x}"),
@@ -216,12 +202,6 @@ impl Requests {
         self.memory.word(0, header::LAYOUT).store(LAYOUT_3, Release);
     }
 
-    /// Enables all slots on a connection of layout 1. The holder must support them.
-    pub(crate) fn extend(&self) {
-        self.free().limit = MAX_SLOTS;
-        self.freed.notify_all();
-    }
-
     fn free(&self) -> MutexGuard<'_, Free> {
         lock(&self.free)
     }
@@ -234,18 +214,15 @@ impl Requests {
     pub(crate) fn take(self: &Arc<Self>) -> SharedSlot {
         let mut free = self.free();
         let block = loop {
-            match free.recycled.peek() {
-                Some(&Reverse(block)) if block <= free.limit => {
-                    free.recycled.pop();
-                    break block;
-                }
-                _ if free.next <= free.limit => {
+            match free.recycled.pop() {
+                Some(Reverse(block)) => break block,
+                None if free.next <= MAX_SLOTS => {
                     // A successor scans for unanswered requests up to this block.
                     self.memory.word(0, header::HIGHEST).store(free.next as u64, Release);
                     free.next += 1;
                     break free.next - 1;
                 }
-                _ => free = ignore_poison(self.freed.wait(free)),
+                None => free = ignore_poison(self.freed.wait(free)),
             }
         };
         drop(free);
@@ -330,27 +307,6 @@ impl Observer {
         self.0.word(0, header::LAYOUT).load(Acquire)
     }
 
-    /// Moves a dead server's requests to where a successor of layout 1 finds them: into the base slots or, if they do
-    /// not fit, back into the kernel's queue. The latter fails before Linux 6.9, without losing a request.
-    pub(crate) fn narrow(&self, mut device: &File) -> io::Result<()> {
-        const RESEND: i32 = 7;
-        let memory = &self.0;
-        let open = scan_pending(&self.0);
-        if open.len() <= BASE_SLOTS {
-            let unused = (1..=BASE_SLOTS).filter(|block| open.binary_search(block).is_err());
-            for (from, to) in open.iter().filter(|block| **block > BASE_SLOTS).zip(unused) {
-                let mut block = [0; BLOCK];
-                memory.file().read_exact_at(&mut block, (from * BLOCK) as u64)?;
-                memory.file().write_all_at(&block, (to * BLOCK) as u64)?;
-            }
-        } else {
-            let length = size_of::<OutHeader>() as u32;
-            device.write_all(&[&length.to_ne_bytes()[..], &RESEND.to_ne_bytes(), &[0; 8]].concat())?;
-            discard(memory, 1..BASE_SLOTS + 1)?;
-        }
-        discard(memory, BASE_SLOTS + 1..MAX_SLOTS + 1)
-    }
-
     pub(crate) fn last_heartbeat(&self) -> u64 {
         self.0.word(0, header::HEARTBEAT).load(Acquire)
     }
@@ -373,7 +329,7 @@ impl Observer {
             0
         } else {
             self.0
-                .allocated(1..BASE_SLOTS + 1)
+                .allocated(1..WATCHED_SLOTS + 1)
                 .into_iter()
                 .map(late)
                 .max()
@@ -446,7 +402,7 @@ fn scan_pending(memory: &Shared) -> Vec<usize> {
     let mut open = Vec::new();
     let mut unreplied = Vec::new();
     let mut request = [0; REQUEST];
-    for block in memory.allocated(1..highest.clamp(BASE_SLOTS, MAX_SLOTS) + 1) {
+    for block in memory.allocated(1..highest.min(MAX_SLOTS) + 1) {
         if is_pending(memory, block) {
             let unique = memory.unique(block).load(Acquire);
             memory.copy(block, &mut request);
@@ -553,20 +509,26 @@ mod tests {
     }
 
     #[test]
-    fn extended_slots_are_inherited_and_narrowed() {
+    fn pending_slots_are_inherited() {
         let requests = Arc::new(Requests::new().unwrap());
         let slots = fill(&requests, 3000);
         slots[2999].interrupted(6000);
-        let observer = Observer::new(requests.file().try_clone().unwrap()).unwrap();
-        // Simulates a kernel that cannot resend requests.
-        let device = File::options().write(true).open("/dev/full").unwrap();
-        assert!(observer.narrow(&device).is_err());
         assert_eq!(inherited(&requests).len(), 3000);
         slots[1..2998]
             .iter()
             .for_each(|shared_slot| shared_slot.answered(2 * shared_slot.block as u64));
-        observer.narrow(&device).unwrap();
-        assert_eq!(inherited(&requests), [(1, 2, false), (2, 5998, false), (3, 6000, true)]);
+        assert_eq!(
+            inherited(&requests),
+            [(1, 2, false), (2999, 5998, false), (3000, 6000, true)]
+        );
+    }
+
+    #[test]
+    fn memory_of_layout_1_is_refused() {
+        let requests = Requests::new().unwrap();
+        requests.memory.word(0, header::LAYOUT).store(LAYOUT - 1, Release);
+        let error = Requests::inherit(requests.file().try_clone().unwrap(), false).unwrap_err();
+        assert!(error.to_string().contains("incompatible request memory"), "{error}");
     }
 
     #[test]
@@ -590,6 +552,7 @@ mod tests {
     fn request_fails_after_repeated_deaths() {
         for (by_fault, limit) in [(true, 5), (false, 20)] {
             let first = Requests::new().unwrap();
+            first.memory.word(0, header::HIGHEST).store(1, Release);
             first.memory.unique(1).store(2, Release);
             for death in 1..=limit {
                 let (_successor, open) = Requests::inherit(first.file().try_clone().unwrap(), by_fault).unwrap();

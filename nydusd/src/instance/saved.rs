@@ -19,12 +19,12 @@ pub(crate) struct SavedSpec {
     prefetch_files: Option<Vec<String>>,
     #[serde(default)]
     extensions: Extensions,
-    /// Without it, as from an earlier release, the successor reads the bootstrap at once.
+    /// Without it, the successor reads the bootstrap at once.
     #[serde(default)]
     pub(crate) summary: Option<Summary>,
 }
 
-/// The part of a mount's state that changes. The default is right for a mount of an earlier release.
+/// The part of a mount's state that changes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Progress {

@@ -188,12 +188,11 @@ fn crash_during_eviction_leaves_no_recorded_hole() {
 }
 
 #[test]
-#[ignore = "tool: SHOAL_RELEASED, a nydusd of d2a6b1c"]
+#[ignore = "tool: the programs of the last release"]
 fn released_cache_is_evicted_and_rolled_back() {
-    let released = std::env::var("SHOAL_RELEASED").unwrap_or_else(|_| "SHOAL_RELEASED".to_owned());
-    if !can_mount() || !has_programs(&[&released]) {
+    let Some(released) = nydus_test_support::needs::released("nydusd").filter(|_| can_mount()) else {
         return;
-    }
+    };
     let (sandbox, mut registry, config) = setup();
     let bootstrap = file("v6-none", "bootstrap");
     // A kill leaves a second record of each chunk.
@@ -210,11 +209,16 @@ fn released_cache_is_evicted_and_rolled_back() {
     stop(daemon);
     // Its prefetch may begin before the start returns.
     let before = registry.lengths().len();
-    let _daemon = sandbox.start_as(Command::new(&released), &bootstrap, &config);
+    let daemon = sandbox.start_as(Command::new(&released), &bootstrap, &config);
     check(&sandbox.mnt());
     let fetched: usize = registry.lengths()[before..].iter().sum();
     assert!(
         (4 << 20..8 << 20).contains(&fetched),
         "what was kept is used: {fetched}"
     );
+    stop(daemon);
+    // The second upgrade finds what the rollback has added.
+    registry.stop();
+    let _daemon = sandbox.start_with(&bootstrap, &config);
+    check(&sandbox.mnt());
 }

@@ -1,17 +1,17 @@
 //! More blocked reads than threads: other requests are still answered, and a successor loses none.
 
 use std::fs::File;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Command;
 
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nydus_test_support::needs::released;
 use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
 use nydusd::failover::{HolderClient, ON, VARIABLE};
 
-use super::daemon::{Daemon, Sandbox, can_mount, has_programs};
+use super::daemon::{Daemon, Sandbox, can_mount};
 use super::failover::{end, kill_and_wait, mount, start_with_holder};
 use super::fixture::file;
 use super::registry::{backend_of, registry_of};
@@ -22,7 +22,6 @@ const FILES: [&str; 3] = ["sizes/m3_5", "sizes/m1", "sizes/m1plus1"];
 /// Triggers read-ahead with one request per page; returns the number of requests.
 fn preload(image: &Path) -> usize {
     let mut requests = 0;
-    // Open all files first: a nydusd of layout 1 answers no lookup afterwards.
     for file in FILES.map(|name| File::open(image.join(name)).unwrap()) {
         for at in (0..file.metadata().unwrap().len().cast_signed()).step_by(4096) {
             posix_fadvise(&file, at, 4096, PosixFadviseAdvice::POSIX_FADV_WILLNEED).unwrap();
@@ -77,56 +76,41 @@ fn parked_reads_block_nothing_and_survive_failover() {
 }
 
 #[test]
-#[ignore = "tool: SHOAL_RELEASED, a nydusd of layout 1"]
-fn layout_1_upgrade_and_rollback_lose_no_request() {
-    let released = std::env::var("SHOAL_RELEASED").unwrap_or_else(|_| "SHOAL_RELEASED".to_owned());
-    if !can_mount() || !has_programs(&[&released]) {
+#[ignore = "tool: the programs of the last release"]
+fn released_upgrade_and_rollback_lose_no_request() {
+    let Some(released) = released("nydusd").filter(|_| can_mount()) else {
         return;
-    }
-    let registry = registry_of("v6-none", Mode::Stall);
-    let sandbox = Sandbox::new();
-    let mut command = Command::new(&released);
-    command.env(VARIABLE, ON);
-    let mut first = sandbox.spawn_as(command, &[]);
-    let holder = HolderClient::of(&sandbox.path("api.sock"));
-    wait::until("the API", || block_on(first.client().info()).is_ok()).unwrap();
-    ["/1", "/2"]
-        .iter()
-        .for_each(|name| mount(&first, name, &sandbox.config(backend_of(&registry))));
-    let number = || std::os::unix::fs::MetadataExt::ino(&std::fs::metadata(sandbox.mnt().join("1/sizes/m1")).unwrap());
-    let before = number();
+    };
     let current = Path::new(env!("CARGO_BIN_EXE_nydusd"));
-    let waiting = preload(&sandbox.mnt().join("1"));
-    wait_for_reads(&first, 1024);
-    holder.upgrade(current).unwrap();
-    wait_for_reads(&first, waiting);
-    std::fs::write("/proc/sys/vm/drop_caches", "2").unwrap();
-    assert_eq!(number(), before);
+    // The holder stays that of the first program.
+    for [first, second] in [[&*released, current], [current, &*released]] {
+        let registry = registry_of("v6-none", Mode::Stall);
+        let sandbox = Sandbox::new();
+        let mut command = Command::new(first);
+        command.env(VARIABLE, ON);
+        let mut daemon = sandbox.spawn_as(command, &[]);
+        let holder = HolderClient::of(&sandbox.path("api.sock"));
+        sandbox.wait_for_api();
 
-    let waiting = waiting + preload(&sandbox.mnt().join("2"));
-    wait_for_reads(&first, waiting);
-    holder.upgrade(Path::new(&released)).unwrap();
-    wait_for_reads(&first, 1024);
-    holder.upgrade(current).unwrap();
-    wait_for_reads(&first, waiting);
-    registry.set(Mode::Plain);
-    ["1", "2"]
-        .iter()
-        .for_each(|name| assert_tree(&sandbox.mnt().join(name)));
-    first.wait();
-    end(&sandbox, &holder);
-
-    // The released nydusd cannot handle the file handles of a new connection.
-    let mut second = start_with_holder(&sandbox, &[]);
-    assert!(
-        holder
-            .upgrade(Path::new(&released))
-            .unwrap_err()
-            .to_string()
-            .contains("cannot take over")
-    );
-    kill(Pid::from_raw(holder.status().unwrap().pid.unwrap()), Signal::SIGTERM).unwrap();
-    second.wait();
+        let number = |image: &str| sandbox.mnt().join(image).join(FILES[0]).metadata().unwrap().ino();
+        let mut numbers = Vec::new();
+        let mut waiting = 0;
+        for (image, next) in [("1", second), ("2", first), ("3", second)] {
+            mount(&daemon, &format!("/{image}"), &sandbox.config(backend_of(&registry)));
+            numbers.push((image, number(image)));
+            waiting += preload(&sandbox.mnt().join(image));
+            wait_for_reads(&daemon, waiting);
+            holder.upgrade(next).unwrap();
+            wait_for_reads(&daemon, waiting);
+        }
+        registry.set(Mode::Plain);
+        for (image, before) in numbers {
+            assert_tree(&sandbox.mnt().join(image));
+            assert_eq!(number(image), before);
+        }
+        daemon.wait();
+        end(&sandbox, &holder);
+    }
 }
 
 #[test]

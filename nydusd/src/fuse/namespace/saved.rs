@@ -29,22 +29,19 @@ pub(crate) struct Saved {
     directories: Vec<Directory>,
     pub(crate) images: Vec<Image>,
     views: Vec<SavedView>,
-    #[serde(default)]
     identities: BTreeMap<u16, Identity>,
-    #[serde(default)]
+    /// Always true. Without it, a successor of 0.1.4 would give its mounts no generation.
     handles: bool,
     /// Pending invalidations, as parent and name.
     #[serde(rename = "revoking")]
     pending_invalidations: Vec<(u64, String)>,
     pub(crate) values: RuntimeSettings,
     /// The contents of CA files, by path.
-    #[serde(default)]
     pub(crate) certificates: BTreeMap<String, String>,
     /// The snapshotter's responses, by mountpoint.
-    #[serde(default, rename = "answers")]
+    #[serde(rename = "answers")]
     pub(crate) responses: BTreeMap<String, Responses>,
     /// By cache directory.
-    #[serde(default)]
     pub(crate) cache_limits: BTreeMap<String, Limits>,
 }
 
@@ -61,7 +58,6 @@ pub(crate) struct Image {
     mount: u16,
     #[serde(rename = "recipe")]
     saved_spec: Arc<RawValue>,
-    #[serde(default)]
     pub(crate) progress: Progress,
 }
 
@@ -135,7 +131,7 @@ impl Saved {
                 .iter()
                 .map(|(mount, identity)| (mount.0, *identity))
                 .collect(),
-            handles: table.handles,
+            handles: true,
             pending_invalidations: pending
                 .iter()
                 .map(|changed| (changed.parent.0, text(&changed.name)))
@@ -196,7 +192,6 @@ impl Saved {
                 .into_iter()
                 .map(|(mount, identity)| (MountIndex(mount), identity))
                 .collect(),
-            handles: self.handles,
             next_node: self.next_node,
             next_mount: self.next_mount,
         };
