@@ -59,9 +59,7 @@ pub(crate) struct Order {
     /// Bytes of the whole preheat, for which the cache must have room.
     pub(crate) total: u64,
     pub(crate) parts: Vec<Part>,
-    /// Pieces that a peer is known to hold are left out, and the others are in no hurry. An earlier release fetches
-    /// all.
-    #[serde(default)]
+    /// Pieces that a peer is known to hold are left out, and the others are in no hurry.
     pub(crate) unless_held: bool,
     /// The model that the further orders bring.
     #[serde(default, skip_serializing_if = "Option::is_none")]

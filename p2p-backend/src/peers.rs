@@ -20,8 +20,6 @@ const WHOLE: u32 = u32::MAX;
 /// Why a member has not answered; completes "it".
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unanswered {
-    #[error("runs an older release")]
-    Older,
     #[error("has left the cluster, or is down")]
     Gone,
     #[error("cannot be reached: {0}")]
@@ -167,10 +165,7 @@ impl Peers {
         tokio::select! {
             biased;
             _ = gone => Err(Unanswered::Gone),
-            answer = node.ask(member, route, body, limit) => answer.map_err(|error| match error {
-                RequestError::Status { status: http::StatusCode::NOT_FOUND, .. } => Unanswered::Older,
-                error => Unanswered::Failed(error),
-            }),
+            answer = node.ask(member, route, body, limit) => answer.map_err(Unanswered::Failed),
         }
     }
 

@@ -31,7 +31,7 @@ use crate::collections::reading::Reader;
 use crate::collections::{Caller, Collections, Error};
 use crate::orders::{Answer, DEMAND, MAX_ANSWER, MAX_BYTES, MAX_PARTS, ORDER, Order, Part, Worker};
 use crate::origin::Origin;
-use crate::peers::{Peers, Unanswered, host_name};
+use crate::peers::{Peers, host_name};
 use crate::proxy::Proxy;
 use crate::proxy::naming::Naming;
 use crate::services::Services;
@@ -528,7 +528,6 @@ impl Run<'_> {
         let asked = self.preheater.peers.ask_member(member, ORDER, order.into(), MAX_ANSWER);
         let answer = match tokio::time::timeout(TIMEOUT, asked).await {
             Ok(Ok(answer)) => serde_json::from_slice(&answer).map_err(|_| failed("its answer is malformed"))?,
-            Ok(Err(Unanswered::Older)) => return Err(State::Unsupported),
             Ok(Err(error)) => return Err(failed(&format!("it {error}"))),
             Err(_) => return Err(failed("it does not finish a request")),
         };

@@ -223,13 +223,6 @@ impl Status {
                 Some(summary) => Reported { node, summary },
                 None => down(member, "sends a malformed summary; check its release".into()),
             },
-            Ok(Err(Unanswered::Older)) => Reported {
-                node: Node {
-                    state: NodeState::Older,
-                    ..node
-                },
-                summary: Summary::default(),
-            },
             Ok(Err(error @ Unanswered::Failed(_))) => down(member, error.to_string()),
             Ok(Err(error)) => down(member, format!("{error}; check its nydus-p2p and the network")),
             Err(_) => down(

@@ -494,7 +494,7 @@ impl Daemons {
                     continue;
                 }
             }
-            if let Err(error) = daemon.replace(&program, &self.inner.layout).await {
+            if let Err(error) = daemon.replace(&program).await {
                 self.inner.set_program(previous);
                 return Err(format!("daemon {}: {error}", daemon.name));
             }
@@ -585,11 +585,9 @@ impl Inner {
     }
 
     fn lowers(&self) -> Lowers<'_> {
-        let has_small_inode_numbers = self.template.extensions().small_inode_numbers;
         Lowers {
             layout: &self.layout,
             mode: self.mode(),
-            has_small_inode_numbers,
         }
     }
 
@@ -1114,7 +1112,7 @@ impl Inner {
             daemon.lock().outdated = true;
             return;
         }
-        match daemon.replace(&program, &self.layout).await {
+        match daemon.replace(&program).await {
             Ok(()) => tracing::info!(
                 daemon = daemon.name,
                 from,

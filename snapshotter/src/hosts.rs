@@ -356,13 +356,13 @@ impl Handover {
         }
     }
 
-    /// Does nothing if the mirror has them, does not answer, or is of an earlier release.
+    /// Does nothing if the mirror has them, or does not answer.
     pub async fn send(&self, data_dir: &Path) -> Result<(), Error> {
         let client = Client::mirror(data_dir).with_timeout(MIRROR_TIMEOUT);
         match client.get("/hosts").await {
             Ok(theirs) if theirs == self.sha256 => Ok(()),
             Ok(_) => client.call(Method::PUT, "/hosts", self.body.clone()).await.map(drop),
-            Err(error @ Error::Refused { status, .. }) if status != 404 => Err(error),
+            Err(error @ Error::Refused { .. }) => Err(error),
             // The next round asks again.
             Err(_) => Ok(()),
         }

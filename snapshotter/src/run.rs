@@ -133,7 +133,6 @@ pub async fn serve(config: Config) -> Result<()> {
     if owned && let Err(error) = fs::remove_file(&config.address) {
         tracing::debug!(%error, "cannot delete socket");
     }
-    unlink_logs(config);
     tracing::info!("stopped");
     Ok(())
 }
@@ -327,15 +326,6 @@ fn link_logs(config: &Config) {
         && let Err(error) = log_link::create(Path::new(log_link::DIRECTORY), &Layout::new(&config.root).logs())
     {
         tracing::warn!(directory = log_link::DIRECTORY, %error, "cannot link to the logs");
-    }
-}
-
-/// After a rollback nothing else would remove the link, because earlier releases do not know it.
-fn unlink_logs(config: &Config) {
-    if config.address == Path::new(config::ADDRESS)
-        && let Err(error) = log_link::remove(Path::new(log_link::DIRECTORY))
-    {
-        tracing::warn!(directory = log_link::DIRECTORY, %error, "cannot remove the link to the logs");
     }
 }
 

@@ -53,8 +53,7 @@ pub enum Request {
     Read { blob: String, piece: u64, sum: [u8; 32] },
 }
 
-/// Asks about pieces that the mirror has yet to write. It is answered by a list of [`Presence`] as JSON. Releases up to
-/// 0.1.2 answer nothing.
+/// Asks about pieces that the mirror has yet to write. It is answered by a list of [`Presence`] as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inquiry {
     pub blob: String,

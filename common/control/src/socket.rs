@@ -36,9 +36,7 @@ pub struct Cache {
     pub used: u64,
     pub blobs: BTreeMap<String, CachedBlob>,
     /// The blobs that are files of each source.
-    #[serde(default)]
     pub sources: BTreeMap<String, BTreeSet<String>>,
-    #[serde(default)]
     pub items: Vec<collections::Item>,
     pub thresholds: Option<ThresholdReport>,
 }

@@ -10,7 +10,7 @@
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -73,7 +73,6 @@ pub(super) struct History {
     gossip_unreachable: u32,
     /// Where a member last reached the gossip port.
     gossip_confirmed: Option<SocketAddr>,
-    boot_from_clock: bool,
     /// The addresses of the seeds in the last round, and how many names had none.
     seeds: Vec<SocketAddr>,
     unresolved: usize,
@@ -341,15 +340,6 @@ impl Joining {
     async fn note_unreachable(&mut self, error: &JoinError) {
         self.problems.clear(Subject::Seeds);
         self.history.unreachable += 1;
-        let restarted = self.identity.boot() > 1;
-        if matches!(error, JoinError::NoUdp { .. }) && restarted && !self.history.boot_from_clock {
-            // A restored disk has an old boot counter, so members drop this node's packets as replays. Those of the
-            // first release do not say which counter they know, but the Unix time is ahead of any.
-            self.history.boot_from_clock = true;
-            let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-            self.raise_boot(u32::try_from(now).unwrap_or(0).max(self.identity.boot()))
-                .await;
-        }
 
         // The first node of a cluster has an open port if it receives a newcomer's packets; the newcomer reports its
         // own problem.
@@ -445,14 +435,10 @@ impl Joining {
                 known,
                 "members know a later boot of this node, as after a restore; raising the counter"
             );
-            self.raise_boot(known).await;
+            self.identity.raise_boot(known.saturating_add(1));
+            self.save_identity().await;
+            self.members.raise_boot(self.identity.boot()).await;
         }
-    }
-
-    async fn raise_boot(&mut self, above: u32) {
-        self.identity.raise_boot(above.saturating_add(1));
-        self.save_identity().await;
-        self.members.raise_boot(self.identity.boot()).await;
     }
 
     /// Saves the identity if its file is out of date.
@@ -541,8 +527,7 @@ impl Joining {
             }
             Err(error) => {
                 tracing::debug!(%by, %error, "gossip port not checked");
-                // Members of the first release refuse the request as unknown, which needs no retry.
-                matches!(error, RequestError::Status { .. })
+                false
             }
         }
     }

@@ -18,7 +18,7 @@ pub(super) const DEMAND: &str = "/swarm/1/demand";
 pub(super) const LOCATE: &str = "/swarm/1/locate";
 pub(super) const SUMMARY: &str = "/swarm/1/summary";
 
-/// The path of such a request. A release that does not know it answers 404.
+/// The path of such a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PeerRoute(pub(crate) &'static str);
 

@@ -61,12 +61,12 @@ enum Request {
         id: String,
         /// None: drop it.
         replica: Option<Replica>,
-        /// It is dropped for good. Release a148f01 ignores this, and answers [`Answer::Done`].
-        #[serde(default)]
+        /// It is dropped for good.
         is_removal: bool,
     },
-    /// It has no `id`, so that release a148f01 refuses it.
-    Inquiry { which_removed: Vec<String> },
+    Inquiry {
+        which_removed: Vec<String>,
+    },
 }
 
 impl Request {
@@ -383,7 +383,7 @@ impl Replicas {
                 *silences = if answer.is_some() { 0 } else { *silences + 1 };
                 let why = match answer {
                     Some(Answer::Failed(why)) => why,
-                    None if *silences >= MAX_SILENCES => "it does not answer, or is of an older release".into(),
+                    None if *silences >= MAX_SILENCES => "it does not answer".into(),
                     answer => {
                         held += usize::from(matches!(answer, Some(Answer::Done)));
                         bytes += match answer {

@@ -142,7 +142,7 @@ fn slow_nodes(all: &[Reported]) -> Vec<Problem> {
         let text = format!(
             "is slow or does not deliver, so {peers} it over; check its link, load, disk and route to the registry"
         );
-        matches!(all[node].node.state, NodeState::Ready | NodeState::Older).then_some(Problem { node, text })
+        (all[node].node.state == NodeState::Ready).then_some(Problem { node, text })
     };
     reporters.iter().enumerate().filter_map(problem).collect()
 }

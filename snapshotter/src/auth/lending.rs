@@ -46,7 +46,7 @@ where
             }
             Ok(None) => {}
             Err(error) => {
-                // A node need not have a mirror, and one of an earlier release has no such route.
+                // A node need not have a mirror.
                 tracing::trace!(error = text::report(&*error), "the mirror asks for no credentials");
                 tokio::time::sleep(RETRY_PAUSE).await;
             }

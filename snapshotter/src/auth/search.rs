@@ -17,7 +17,7 @@ use super::lookups::Outlook;
 use super::providers::RUN_TIMEOUT;
 use crate::labels::PullSecret;
 
-/// How long a stored credential waits for a fresh one. A nydusd of an earlier release gives up after 8 s.
+/// How long a stored credential waits for a fresh one.
 pub(crate) const HEAD_START: Duration = Duration::from_secs(5);
 /// A credential that is rejected this soon has probably never worked.
 const AT_ONCE: Duration = Duration::from_secs(5);

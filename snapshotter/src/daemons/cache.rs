@@ -222,7 +222,7 @@ impl CacheReports {
             .collect();
         for request in requests(limits.then(|| self.limits), &changed) {
             match daemon.client().change_cache(&request).await {
-                // Upstream's nydusd and earlier releases do not evict.
+                // Upstream's nydusd does not evict.
                 Err(ClientError::Refused { status, .. }) if status == 404 => break,
                 result => result?,
             }

@@ -398,11 +398,7 @@ impl Daemon {
     }
 
     /// Replaces a daemon's program. Reads of containers wait meanwhile.
-    pub(super) async fn replace(&self, program: &Path, layout: &Layout) -> Result<(), String> {
-        // A rollback needs the directory, and older releases do not recreate it.
-        if let Err(error) = nydusd::crashed::restore_parent_dir(&layout.daemon_log(&self.name)) {
-            tracing::warn!(daemon = self.name, %error, "cannot create the directory of nydusd's log");
-        }
+    pub(super) async fn replace(&self, program: &Path) -> Result<(), String> {
         let holder = HolderClient::of(&self.socket);
         let program = program.to_path_buf();
         let replaced = blocking::spawn(move || holder.upgrade(&program)).await;

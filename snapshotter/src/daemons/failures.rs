@@ -50,13 +50,13 @@ pub(crate) async fn keep_reporting(daemons: Daemons, data_dir: PathBuf) {
         }
         let body = serde_json::json!(recent).to_string();
         if let Err(error) = mirror.call(Method::POST, "/status/failures", body.into()).await {
-            // A node need not have a mirror, and one of an earlier release has no such route.
+            // A node need not have a mirror.
             tracing::debug!(%error, "cannot report failed reads to the mirror");
         }
     }
 }
 
-/// Collects the failed reads of all daemons. Omits daemons that do not respond, or are of an earlier release.
+/// Collects the failed reads of all daemons. Omits daemons that do not respond.
 pub(crate) async fn failed_reads(daemons: &Daemons) -> Vec<FailedReads> {
     let calls = daemons
         .report()

@@ -28,7 +28,6 @@ pub(crate) struct Lower {
 pub(super) struct Lowers<'l> {
     pub(super) layout: &'l Layout,
     pub(super) mode: Mode,
-    pub(super) has_small_inode_numbers: bool,
 }
 
 impl Lowers<'_> {
@@ -47,7 +46,9 @@ impl Lowers<'_> {
                 root = root.join(noxattr::LINK);
                 lower.directory = root.join(within);
             }
-            Err(error) => tracing::debug!(image, %error, "the image has extended attributes, or nydusd is outdated"),
+            Err(error) => {
+                tracing::debug!(image, %error, "the image has extended attributes, or nydusd has one connection");
+            }
         }
 
         if covered && lower.xino {
@@ -55,7 +56,7 @@ impl Lowers<'_> {
             match stat(empty.clone()).await {
                 Ok(_) => lower.empty = Some(empty),
                 Err(error) => {
-                    tracing::debug!(image, %error, "nydusd is outdated; copied-up files may change their numbers");
+                    tracing::debug!(image, %error, "no empty directory; copied-up files may change their numbers");
                 }
             }
         }
@@ -65,42 +66,18 @@ impl Lowers<'_> {
     /// Returns the directory of a mounted image, ID-mapped if there is a user namespace.
     async fn directory(&self, image: u64, map: Option<&IdMap>) -> Result<Lower, SnapshotError> {
         let layout = self.layout;
-        let inspect = async |directory: PathBuf| {
-            let root = stat(directory.clone()).await.map_err(|error| error.status(image))?;
-            Ok::<_, SnapshotError>(Lower {
-                directory,
-                xino: fits_xino(root.ino()),
-                empty: None,
-            })
-        };
+        let mut directory = layout.rafs(image);
         if let Some(map) = map {
             self.ensure_id_mapped(image, map).await?;
-            return inspect(layout.mapped(image, map).unwrap_or_else(|| layout.rafs(image))).await;
+            directory = layout.mapped(image, map).unwrap_or(directory);
         }
-
-        // overlayfs's `xino` option needs inode numbers whose high bits are free.
-        let plain = inspect(layout.rafs(image)).await?;
-        if plain.xino || self.mode == Mode::Dedicated || self.has_small_inode_numbers {
-            return Ok(plain);
-        }
-        // An earlier release mounted the image, and running containers rely on its inode numbers. An identity mapping
-        // exposes it again with new ones.
-        let all = format!("0:0:{}", u32::MAX);
-        let unchanged = IdMap {
-            users: all.clone(),
-            groups: all,
-            root_user: 0,
-            root_group: 0,
-        };
-        let Some(directory) = layout.mapped(image, &unchanged) else {
-            return Ok(plain);
-        };
-        match inspect(directory).await {
-            Ok(renumbered) if renumbered.xino => return Ok(renumbered),
-            Ok(_) => tracing::debug!(image, "nydusd is outdated; the container runs without xino"),
-            Err(error) => tracing::debug!(image, error = error.full_text(), "the container runs without xino"),
-        }
-        Ok(plain)
+        let root = stat(directory.clone()).await.map_err(|error| error.status(image))?;
+        Ok(Lower {
+            directory,
+            // overlayfs's `xino` option needs inode numbers whose high bits are free.
+            xino: fits_xino(root.ino()),
+            empty: None,
+        })
     }
 
     /// Checks that a mounted image is available with the ID mapping of a user namespace.
@@ -119,8 +96,7 @@ impl Lowers<'_> {
         };
         root_owner(place).await.map(drop).map_err(|error| match error {
             ServeError::Dead { path, why } => SnapshotError::Unavailable(format!(
-                "ID mapping failed at {} ({why}): if nydusd is outdated, stop its containers and restart the \
-                 snapshotter, or {other}",
+                "ID mapping failed at {} ({why}): see the log of nydusd, or {other}",
                 path.display()
             )),
             error => error.status(image),

@@ -40,7 +40,7 @@ pub async fn serve(data_dir: PathBuf, view: impl Fn() -> View) {
             }
             Ok(None) => {}
             Err(error) => {
-                // A node need not have a mirror, and one of an earlier release has no such route.
+                // A node need not have a mirror.
                 tracing::trace!(error = text::report(&*error), "the mirror asks about no registry");
                 tokio::time::sleep(RETRY_PAUSE).await;
             }

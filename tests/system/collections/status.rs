@@ -267,32 +267,6 @@ fn preheat_ends_when_its_origin_stays_down() -> Result<()> {
     first.run(&["preheat", url]).map(drop)
 }
 
-#[test]
-#[ignore = "tool: SHOAL_RELEASED_MIRROR, a nydus-p2p of d2a6b1c"]
-fn released_node_is_named_as_unsupported() -> Result<()> {
-    let Some(released) = std::env::var_os("SHOAL_RELEASED_MIRROR") else {
-        skip_optional("SHOAL_RELEASED_MIRROR");
-        return Ok(());
-    };
-    let mut site = Site::new("preheat-released")?;
-    let [first, _second] = site.cluster(["", ""])?;
-    let dir = site.scratch.dir("released")?;
-    let swarm = SwarmSettings::new(site.scratch.path(), &site.seeds)?;
-    let config = Config::any_ports().unset("keep_free").text(&swarm.section());
-    let _old = Mirror::start(Command::new(released), &dir, &config)?;
-    first.await_members(3)?;
-    site.files.put("/public/a", &Content::noise(1, 24 * MIB));
-    let url = format!("{}/public/a", site.files.server.url());
-    first.refuses(
-        &["preheat", &url],
-        &format!("only 2 of 3 nodes hold {url}: {}: unsupported", swarm.listen),
-    )?;
-    let is_older = |node: &Value| node["state"] == "older" && node["address"] == swarm.listen;
-    first
-        .await_status(|it| it["nodes"].as_array().into_iter().flatten().any(is_older) && it["problems"][0].is_null())
-        .map(drop)
-}
-
 /// Returns the page as a browser has it after its script has run.
 fn rendered(member: &Member) -> Result<String> {
     let mut browser = Command::new("chromium");

@@ -69,8 +69,6 @@ pub struct NodeReport {
 pub enum State {
     Running,
     Complete,
-    /// It runs a release without preheating.
-    Unsupported,
     Failed(String),
 }
 

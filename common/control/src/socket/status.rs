@@ -46,8 +46,6 @@ pub enum NodeState {
     Ready,
     Joining,
     Leaving,
-    /// It runs a release without this report.
-    Older,
     /// It does not answer, or has vanished.
     Down,
 }

@@ -33,7 +33,6 @@ pub struct Question {
     pub wants_attempt: bool,
     /// The mirror's own `host:port`, which is among containerd's hosts.
     pub mirror: String,
-    /// The caller's values of [`HEADERS`]. Releases up to 0.1.3 send none.
-    #[serde(default)]
+    /// The caller's values of [`HEADERS`].
     pub headers: Vec<(String, String)>,
 }

@@ -153,7 +153,7 @@ fn check_names(listing: &Listing) -> anyhow::Result<()> {
     check_paths(listing.files.iter().map(|file| &*file.path))
         .and(check_paths([&*listing.name]))
         .map_err(anyhow::Error::msg)?;
-    // A mirror of an earlier release passes any title on.
+    // The title comes from the image, and becomes the name of a file.
     if listing.url.starts_with("oci://") {
         listing
             .files

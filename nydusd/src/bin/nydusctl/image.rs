@@ -55,13 +55,9 @@ pub(super) async fn make(mirror: &Mirror, url: String, filter: &Filter) -> anyho
     // A Nydus image has no such list, and the next request reports any other failure.
     if let Ok(WithOmissions::<Listing> { value, omissions }) = mirror.call("/files/list", &named).await
         && let Some(room) = omissions.lacking_room
+        && let Some(remedy) = omissions.room_remedy
     {
         fits_twice = false;
-        // An earlier mirror names no remedy.
-        let remedy = omissions
-            .room_remedy
-            .as_deref()
-            .unwrap_or("raise its `quota`, or free some space");
         progress::say(&format!(
             "warning: the files have {}, and the mirror has room for {}, beside its pins and nydusd's copy. \
              They may be downloaded again for each mount; {remedy}",

@@ -375,9 +375,6 @@ impl Mirror {
             Error::Refused { status, body } => {
                 let text = match serde_json::from_slice::<Line<()>>(&body) {
                     Ok(Line::Error(text)) => text,
-                    _ if status == StatusCode::NOT_FOUND => {
-                        "the mirror is of an older release; upgrade nydus-p2p".into()
-                    }
                     _ => format!("the mirror returned {status}: {}", String::from_utf8_lossy(&body)),
                 };
                 Failure::Refused { status, text }

@@ -171,7 +171,6 @@ fn state(state: &State) -> &str {
     match state {
         State::Running => "running",
         State::Complete => "complete",
-        State::Unsupported => "unsupported: it runs an older release",
         State::Failed(why) => why,
     }
 }

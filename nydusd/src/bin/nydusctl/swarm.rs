@@ -103,17 +103,15 @@ async fn forget(digest: &str, socket: &Path) -> anyhow::Result<String> {
             socket.display()
         )
     })?;
-    // The first release of nydus-p2p returns an empty body.
-    let delivery = if body.is_empty() { None } else { Some(parse(&body)?) };
-    Ok(forget_summary(digest, delivery))
+    Ok(forget_summary(digest, parse(&body)?))
 }
 
-fn forget_summary(digest: &str, delivery: Option<Delivery>) -> String {
-    let nodes = delivery.map_or_else(|| "all".into(), |to| format!("{} of {}", to.reachable, to.members));
+fn forget_summary(digest: &str, Delivery { reachable, members }: Delivery) -> String {
     let mut out = format!(
-        "deleting {digest} on {nodes} nodes: peers serve it for up to 10 s more, and do not cache it again for 24 h"
+        "deleting {digest} on {reachable} of {members} nodes: peers serve it for up to 10 s more, and do not cache it \
+         again for 24 h"
     );
-    if delivery.is_some_and(|to| to.reachable < to.members) {
+    if reachable < members {
         out += "\ngossip may not reach the others: run `nydusctl swarm status` there, and repeat this command on them";
     }
     out
@@ -209,9 +207,8 @@ mod tests {
 
     #[test]
     fn forget_reports_reached_nodes() {
-        let printed = |reachable| forget_summary("d", Some(Delivery { reachable, members: 3 }));
+        let printed = |reachable| forget_summary("d", Delivery { reachable, members: 3 });
         assert!(printed(3).contains("on 3 of 3 nodes") && !printed(3).contains("others"));
         assert!(printed(1).contains("on 1 of 3 nodes") && printed(1).contains("others"));
-        assert!(forget_summary("d", None).contains("on all nodes"));
     }
 }

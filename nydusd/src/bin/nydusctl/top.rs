@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use hyper::StatusCode;
 use nydus_control::socket::status::{Cluster, Node, NodeState, Traffic};
 use nydus_control::socket::unshared::{Unshared, has_chart};
 use nydus_host::space::Size;
@@ -51,22 +50,7 @@ async fn ask(mirror: &Mirror) -> anyhow::Result<(Cluster, Unshared)> {
         // A mirror without a cluster has no peers to share with.
         return Ok((cluster, Unshared::default()));
     }
-    let unshared = match get(mirror, "/status/unshared").await {
-        Err(error) if is_unknown_route(&error) => Unshared::default(),
-        unshared => unshared?,
-    };
-    Ok((cluster, unshared))
-}
-
-/// Whether the mirror is of an earlier release.
-fn is_unknown_route(error: &anyhow::Error) -> bool {
-    matches!(
-        error.downcast_ref(),
-        Some(mirror::Failure::Refused {
-            status: StatusCode::NOT_FOUND,
-            ..
-        })
-    )
+    Ok((cluster, get(mirror, "/status/unshared").await?))
 }
 
 async fn get<T: DeserializeOwned>(mirror: &Mirror, path: &str) -> anyhow::Result<T> {
@@ -250,10 +234,7 @@ fn node_name(cluster: &Cluster, node: usize) -> String {
 /// Says whether the cluster is healthy, how much it has served, and from where.
 fn draw_headline(cluster: &Cluster, reads_fail: bool) -> String {
     let Cluster { nodes, problems, .. } = cluster;
-    let up = nodes
-        .iter()
-        .filter(|node| matches!(node.state, NodeState::Ready | NodeState::Older))
-        .count();
+    let up = nodes.iter().filter(|node| node.state == NodeState::Ready).count();
     let verdict = match problems.len() {
         0 if reads_fail => "Reads fail".into(),
         0 => "Healthy".into(),

@@ -72,7 +72,7 @@ fn table(totals: &Value) -> anyhow::Result<String> {
     Ok(out)
 }
 
-/// Appends the bytes that each source has fetched, the largest first. An older nydusd reports none.
+/// Appends the bytes that each source has fetched, the largest first.
 fn write_sources(out: &mut String, totals: &Value) -> std::fmt::Result {
     let Some(sources) = totals["sources"].as_object().filter(|sources| !sources.is_empty()) else {
         return Ok(());

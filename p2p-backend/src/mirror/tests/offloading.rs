@@ -96,7 +96,7 @@ async fn stop_writes_the_pieces_that_wait_for_nydusd() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pieces_of_an_older_nydusd_are_written() {
+async fn pieces_of_a_silent_nydusd_are_written() {
     let fixture = Fixture::new(None).await;
     fixture.read("").await.settle().await;
     assert_eq!(fixture.written_pieces(), READ);

@@ -75,7 +75,7 @@ function rate(cluster, nodes, of) {
 
 /** @type {(cluster: Cluster) => void} */
 function drawHealth({ nodes, problems, unasked }) {
-  const up = nodes.filter((node) => node.state === "ready" || node.state === "older").length;
+  const up = nodes.filter((node) => node.state === "ready").length;
   const ready = up === nodes.length ? count(up, "node") : `${up} of ${nodes.length} nodes up`;
   const verdict = problems.length ? count(problems.length, "problem") : "Healthy";
   show("health", make("span", problems.length ? "bad" : "good", `${verdict} · ${ready}${unasked ? `, ${unasked} more not asked` : ""}`));
@@ -144,7 +144,7 @@ function drawNodes(cluster) {
     const { peers, origin, sent } = node.traffic;
     const cache = make("span", "", gauge("span", "bar", percent(node.stored, node.room)), size(node.stored), make("span", "faint wide", ` of ${size(node.room)}`));
     const figures = [cache, rate(cluster, [node], (it) => it.peers + it.origin), size(peers), size(origin), size(sent)];
-    const state = make("span", node.state, node.state === "older" ? "older release" : node.state);
+    const state = make("span", node.state, node.state);
     return [title(node.name), state, title(node.zone), ...figures.map((figure) => (node.state === "ready" || node.room ? figure : ""))];
   });
   /** @type {[string, string][]} */

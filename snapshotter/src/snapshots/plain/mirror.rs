@@ -45,12 +45,9 @@ impl Mirror {
         }
     }
 
-    /// Whether an error only says that no mirror runs, or one of an earlier release.
+    /// Whether an error only says that no mirror runs.
     pub(crate) fn is_absent(error: &anyhow::Error) -> bool {
-        match error.downcast_ref() {
-            Some(Error::Refused { status, .. }) => *status == 404,
-            other => matches!(other, Some(Error::Connect(_))),
-        }
+        matches!(error.downcast_ref(), Some(Error::Connect(_)))
     }
 
     async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes> {

@@ -130,9 +130,9 @@ pub(super) async fn remove(survey: &Survey, mirror: Option<Mirror>, typed: &str)
 
     let mut outcome = prune::run_after(survey, &Goal::Image(selection), released.freed).await;
     let removed = released.urls.iter().map(|url| format!("removed {url}"));
-    let missed = unreached.iter().map(|node| {
-        format!("not reached: {node}; it deletes its copy when it is back, unless it runs an older release")
-    });
+    let missed = unreached
+        .iter()
+        .map(|node| format!("not reached: {node}; it deletes its copy when it is back"));
     outcome.text = removed
         .chain(missed)
         .map(|line| escape(&line) + "\n")

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use hyper::{Method, StatusCode};
+use hyper::Method;
 use nydus_control::socket;
 use nydus_host::space::{Disk, Limits, Meter, Role, ThresholdReport};
 use nydusd::api::Client;
@@ -94,7 +94,7 @@ pub(super) struct Cache {
     pub(super) path: PathBuf,
     pub(super) limits: Option<Limits>,
     pub(super) disk: Disk,
-    /// `None` for a program of an earlier release.
+    /// `None` if the disk cannot be measured.
     pub(super) thresholds: Option<ThresholdReport>,
     pub(super) used: u64,
     pub(super) blobs: BTreeMap<String, BlobReport>,
@@ -153,7 +153,6 @@ struct PulledImage {
 /// Why a program did not answer.
 enum Silence {
     Stopped,
-    Old,
     Failed(String),
 }
 
@@ -165,10 +164,6 @@ impl From<ClientError> for Silence {
                 ErrorKind::PermissionDenied => Self::Failed(format!("{error}; run this command as root")),
                 _ => Self::Failed(error.to_string()),
             },
-            ClientError::Refused {
-                status: StatusCode::NOT_FOUND,
-                ..
-            } => Self::Old,
             _ => Self::Failed(error.to_string()),
         }
     }
@@ -254,7 +249,7 @@ impl Survey {
                             .filter(|failure| failure.age < socket::status::RECENT_FAILURE),
                     );
                 }
-                Err(Silence::Stopped | Silence::Old) => {}
+                Err(Silence::Stopped) => {}
                 Err(Silence::Failed(why)) => self.note(Severity::Failed, format!("cannot query nydusd: {why}")),
             }
         }
@@ -337,10 +332,6 @@ impl Survey {
                         Severity::Remark,
                         format!("the snapshotter of {at} is not running: {effect}"),
                     ),
-                    Silence::Old => (
-                        Severity::Remark,
-                        format!("the snapshotter is an older release: {effect}"),
-                    ),
                     Silence::Failed(why) => (Severity::Failed, format!("cannot query the snapshotter: {why}")),
                 };
                 self.note(severity, text);
@@ -419,10 +410,6 @@ impl Survey {
                 Err(Silence::Stopped) if single => (Severity::Failed, format!("no nydusd listens on {at}")),
                 // Its holder may be starting a successor.
                 Err(Silence::Stopped) => (Severity::Remark, format!("the nydusd of {at} is not running")),
-                Err(Silence::Old) => (
-                    Severity::Unchecked,
-                    format!("the nydusd of {at} cannot report, verify or prune its cache: upgrade it"),
-                ),
                 Err(Silence::Failed(why)) => (Severity::Failed, format!("cannot query nydusd: {why}")),
             };
 
@@ -602,13 +589,9 @@ impl Survey {
             }
             Err(Silence::Stopped) if std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) => (
                 Severity::Unchecked,
-                format!("the mirror of {at} is not running, or is an older release: its cache is left out"),
+                format!("the mirror of {at} is not running: its cache is left out"),
             ),
             Err(Silence::Stopped) => (Severity::Remark, format!("no mirror at {at} (--mirror-dir)")),
-            Err(Silence::Old) => (
-                Severity::Unchecked,
-                format!("the mirror of {at} is an older release: its cache is left out"),
-            ),
             Err(Silence::Failed(why)) => (Severity::Failed, format!("cannot query the mirror: {why}")),
         };
         self.note(severity, text);
