@@ -47,6 +47,7 @@ link_program() { [ -n "$links" ] && [ "${1%%/*}" = bin ] && ln -f "$1" "$prefix/
 install_files() {
   [ -d $prefix/lib/shoal ] || refuse_other_nydus
   bin/nydusd --version >/dev/null || fail "the programs do not run on this machine"
+  lib/shoal/check-upgrade
   mkdir -p $prefix/lib/shoal
   files=$(find bin lib share -type f)
   for file in $files; do

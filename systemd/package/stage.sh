@@ -15,7 +15,7 @@ install -t "$stage/bin" "$programs/nydus-overlayfs"
 install -m 644 -t "$stage/share/man/man1" systemd/package/nydus-overlayfs.1
 gzip -9n "$stage"/share/man/man1/*.1
 
-install -D -t "$stage/lib/shoal" systemd/package/lifecycle
+install -D -t "$stage/lib/shoal" systemd/package/{lifecycle,check-upgrade}
 install -D -m 644 -t "$stage/lib/systemd/system" systemd/*.{service,socket,slice}
 install -D -m 644 -t "$stage/lib/tmpfiles.d" systemd/nydus.conf
 sed -i "s|/usr/local|$prefix|g" "$stage"/lib/systemd/system/* "$stage/lib/shoal/lifecycle"

@@ -17,3 +17,4 @@ mod samples;
 mod settings;
 mod setup;
 mod testbed;
+mod too_old;

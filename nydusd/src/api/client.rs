@@ -122,6 +122,16 @@ impl Client {
         self.get("/api/v1/daemon").await
     }
 
+    /// Fails if the daemon is too old for a live upgrade. One that does not answer may be replaced, to repair it.
+    pub async fn check_upgrade(&self) -> Result<(), String> {
+        match self.info().await.map(|info| info.version.package_ver) {
+            Ok(version) if matches!(&*version, "v0.1.0" | "v0.1.1" | "v0.1.2" | "v0.1.3") => Err(format!(
+                "the running nydusd is {version}: upgrade to 0.1.4 first, or stop its containers and nydusd"
+            )),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
     /// Changes the log level: `off`, `error`, `warn`, `info`, `debug`, `trace`.
     pub async fn set_log_level(&self, level: &str) -> Result<(), ClientError> {
         let body = DaemonChange {

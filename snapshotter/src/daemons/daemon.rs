@@ -399,6 +399,7 @@ impl Daemon {
 
     /// Replaces a daemon's program. Reads of containers wait meanwhile.
     pub(super) async fn replace(&self, program: &Path) -> Result<(), String> {
+        self.client().check_upgrade().await?;
         let holder = HolderClient::of(&self.socket);
         let program = program.to_path_buf();
         let replaced = blocking::spawn(move || holder.upgrade(&program)).await;

@@ -65,8 +65,10 @@ async fn lifecycle(format: Format) -> Result<()> {
     };
     resets_switches_once(node, reinstall)?;
 
-    // A configuration error stops the upgrade before it restarts anything.
     deliver(format, Release::Next, &testbed.nodes)?;
+    refuses_old_nydusd(node, prefix, install)?;
+
+    // A configuration error stops the upgrade before it restarts anything.
     let invocations = || node.sh(&format!("systemctl show --value -p InvocationID {UNITS}"));
     let old = invocations()?;
     let last_reload = || node.sh("systemctl show --value -p UnitsLoadTimestampMonotonic");
@@ -205,4 +207,21 @@ pub(super) fn ensure_fails(node: &Machine, script: &str, message: &str) -> Resul
         "{outcome:?}"
     );
     Ok(())
+}
+
+/// The installed nydusctl reports 0.1.3 for a while.
+fn refuses_old_nydusd(node: &Machine, prefix: &str, install: &str) -> Result<()> {
+    let program = format!("{prefix}/bin/nydusctl");
+    node.sh(&format!(
+        "mv {program} nydusctl.real; printf '#!/bin/sh\\necho Version: v0.1.3\\n' >{program}; chmod +x {program}"
+    ))?;
+    let files = || {
+        node.sh(&format!(
+            "stat -c '%n %i %Y' {prefix}/bin/nydus* {prefix}/lib/shoal/* /etc/nydus/*"
+        ))
+    };
+    let before = files()?;
+    ensure_fails(node, install, "upgrade to 0.1.4 first")?;
+    ensure!(files()? == before, "the refused upgrade has changed files");
+    node.sh(&format!("mv nydusctl.real {program}")).map(drop)
 }

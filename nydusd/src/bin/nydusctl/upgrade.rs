@@ -18,6 +18,7 @@ pub(super) async fn run(client: &Client, Options { program }: Options) -> anyhow
     let program = program
         .canonicalize()
         .with_context(|| format!("could not use {}", program.display()))?;
+    client.check_upgrade().await.map_err(anyhow::Error::msg)?;
     let holder = HolderClient::of(client.socket());
     holder
         .status()
