@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! root/ metadata.redb                          the snapshot database
+//!       version                                of the format; see `snapshots/migrate.rs`
 //!       snapshots/<id>/{fs,work}               upper and work directories
 //!       snapshots/<id>/blobs/                  a loaded image's hard links into containerd's content store
 //!       snapshots/<id>/downloads/              the blobs of a lazy layer that was downloaded after all
@@ -62,11 +63,11 @@ impl Layout {
         &self.root
     }
 
-    /// Makes the directories below the root private, including those that an earlier release left accessible.
+    /// Makes the directories below the root private, also if they exist.
     pub(crate) fn make_private(&self) -> io::Result<()> {
         for directory in [self.snapshots(), self.ids(), self.root.join("socket")] {
             match private::own_dir(&directory) {
-                // An earlier release did not create it, and only a running snapshotter can free space.
+                // Only user namespaces need it, and only a running snapshotter can free space.
                 Err(error) if directory == self.ids() && private::is_full(&error) => {}
                 result => result?,
             }
@@ -86,14 +87,9 @@ impl Layout {
         self.root.join("metadata.redb")
     }
 
-    /// Deletes the file by which 0.1.4 kept Docker's pulls lazy without a setting.
-    pub(crate) fn remove_lazy_mark(&self) {
-        let path = self.root.join("docker-pulls");
-        // Any other text stays, because 0.1.4 would take a missing file for that mark after a rollback.
-        let is_mark = fs::read(&path).is_ok_and(|text| text == b"lazy\n");
-        if is_mark && let Err(error) = fs::remove_file(&path) {
-            tracing::debug!(path = %path.display(), %error, "cannot delete unused file");
-        }
+    /// The version of the root's format.
+    pub(crate) fn version(&self) -> PathBuf {
+        self.root.join("version")
     }
 
     /// Lists the repositories of removed layers, until their traces in the cache are gone.

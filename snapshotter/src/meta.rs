@@ -246,6 +246,9 @@ impl Meta {
             let is_pulled = record.kind == Kind::Committed && record.labels.contains_key(labels::TARGET);
             let fixed: &[&str] = if is_pulled || record.labels.contains_key(labels::STARGZ_LAYER) {
                 &labels::PROVENANCE
+            } else if record.kind == Kind::Committed && chain_id(key, &record).starts_with("sha256:") {
+                // The files of an imported layer have decided whether it is a bootstrap.
+                &[labels::STARGZ_LAYER, labels::NYDUS_BOOTSTRAP]
             } else {
                 &[labels::STARGZ_LAYER]
             };

@@ -153,8 +153,8 @@ async fn start_components(mut config: Config) -> Result<Components> {
     let layout = prepare_root(&mut config)?;
     let template = load_template(&config)?;
     let nydusd = nydusd(&config)?;
-    layout.remove_lazy_mark();
     let meta = Arc::new(Meta::open(&layout.records()).context("opening the snapshot database")?);
+    snapshots::migrate::run(&meta, &layout, &config.plain);
 
     let (work_dir, exclusive) = work_dir(&config, &template, &layout);
     // The mirror gets credentials from the providers alone, and never a pod's pull secret from the keychain.

@@ -16,6 +16,7 @@ mod helper;
 mod imports;
 mod lineage;
 mod lower;
+pub(crate) mod migrate;
 pub(crate) mod mounts;
 pub(crate) mod overlay;
 mod placeholders;

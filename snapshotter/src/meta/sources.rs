@@ -210,24 +210,33 @@ impl Meta {
             Ok(())
         })
     }
+
+    /// Drops the rows whose snapshots do not exist.
+    pub(crate) fn forget_sources_of_removed(&self) -> Result<()> {
+        self.db.write_reserved(|txn| {
+            let names = txn.open_table(NAMES)?;
+            for table in [REPOSITORIES, SHARERS] {
+                let mut table = txn.open_table(table)?;
+                let ids = table
+                    .iter()?
+                    .map(|row| Ok(row?.0.value()))
+                    .collect::<Result<Vec<u64>>>()?;
+                for id in ids {
+                    if names.get(id)?.is_none() {
+                        table.remove(id)?;
+                    }
+                }
+            }
+            Ok(())
+        })
+    }
 }
 
-/// Creates the tables, and drops the rows of snapshots that were removed by a release without them.
+/// Creates the tables.
 pub(super) fn open(txn: &WriteTransaction) -> Result<()> {
     txn.open_table(CONTAINERD)?;
-    let names = txn.open_table(NAMES)?;
-    for table in [REPOSITORIES, SHARERS] {
-        let mut table = txn.open_table(table)?;
-        let ids = table
-            .iter()?
-            .map(|row| Ok(row?.0.value()))
-            .collect::<Result<Vec<u64>>>()?;
-        for id in ids {
-            if names.get(id)?.is_none() {
-                table.remove(id)?;
-            }
-        }
-    }
+    txn.open_table(REPOSITORIES)?;
+    txn.open_table(SHARERS)?;
     Ok(())
 }
 

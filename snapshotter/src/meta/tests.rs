@@ -316,3 +316,16 @@ fn deletion_of_a_blob_holds_up_no_snapshot() {
     let created = meta.unless_used("unused", create).expect("read");
     assert!(created.expect("it is unused").is_ok());
 }
+
+#[test]
+fn update_does_not_change_the_kind_of_an_imported_layer() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let meta = Meta::open(&dir.path().join("db")).expect("a new database");
+    let announced = Labels::from([(labels::NYDUS_BOOTSTRAP.to_owned(), "true".to_owned())]);
+    let none = Labels::new();
+    for (name, own, wanted) in [("n/1/sha256:a", &announced, &none), ("n/2/sha256:b", &none, &announced)] {
+        meta.create("key", "", Kind::Active, own, |_| Ok(())).expect("created");
+        meta.commit(name, "key", own).expect("committed");
+        assert_eq!(meta.update(name, wanted, &[]).expect("updated").labels, *own);
+    }
+}

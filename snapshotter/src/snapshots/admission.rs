@@ -336,10 +336,9 @@ impl Admission {
         };
         let own = name_of(&labelled);
         let id = link.record.id;
-        // The last release has marked each bootstrap until it was confirmed. For older ones, the confirming image may
-        // be gone.
+        // Without a mark the layer gets the benefit of the doubt, because the confirming image may be gone.
         let is_marked = blocking::on(self, move |this| {
-            Ok(this.layout.snapshot(id).join("unconfirmed").exists())
+            Ok(super::migrate::is_marked_unconfirmed(&this.layout, id))
         })
         .await?;
         let holders = holders(images, &link.chain_id);

@@ -37,29 +37,9 @@ impl Link {
 impl Lineage {
     /// Reads `parent` and its ancestors, without the bootstraps that their raw tars have replaced. Blocks.
     pub(super) fn read(meta: &Meta, layout: &Layout, parent: &str) -> Result<Self> {
-        let mut links = Vec::new();
-        let mut key = parent.to_owned();
-        for (_, record) in meta.ancestors(parent)? {
-            let key = std::mem::replace(&mut key, record.parent.clone());
-            links.push(Link {
-                chain_id: chain_id(&key, &record).to_owned(),
-                key,
-                record,
-            });
-        }
+        let mut links = links(meta, parent)?;
         let mut at = 0;
-        while let Some((link, below)) = links[at..].split_first_mut() {
-            // An earlier release may have labelled a layer by false annotations.
-            if let Some(content) = corrected(layout, link, below)? {
-                tracing::info!(
-                    key = link.key,
-                    ?content,
-                    "the files of a layer contradict its annotations, which are ignored"
-                );
-                labels::set_unpacked(&mut link.record.labels, content);
-                link.record = meta.relabel(&link.key, link.record.labels.clone())?;
-            }
-
+        while let Some(link) = links.get(at) {
             // A bootstrap hides all layers below it, so the walk ends there, unless those were unpacked to serve in its
             // place.
             if link.content() == Content::Bootstrap && replaced_mark(layout, link.record.id).exists() {
@@ -99,6 +79,21 @@ impl Lineage {
     }
 }
 
+/// Returns `parent` and all its ancestors, the topmost first. Blocks.
+pub(super) fn links(meta: &Meta, parent: &str) -> Result<Vec<Link>> {
+    let mut links = Vec::new();
+    let mut key = parent.to_owned();
+    for (_, record) in meta.ancestors(parent)? {
+        let key = std::mem::replace(&mut key, record.parent.clone());
+        links.push(Link {
+            chain_id: chain_id(&key, &record).to_owned(),
+            key,
+            record,
+        });
+    }
+    Ok(links)
+}
+
 /// Returns what the unpacked layer in `upper` is. A layer with further files is a bootstrap only if it names one of the
 /// layers `below` as its blob, because an ordinary image may ship a bootstrap among its files. Blocks.
 pub(super) fn content_of(upper: &Path, below: &[Link]) -> Result<Content> {
@@ -113,37 +108,12 @@ pub(super) fn content_of(upper: &Path, below: &[Link]) -> Result<Content> {
     })
 }
 
-/// Returns the true kind of a layer that an earlier release has labelled by false annotations.
-fn corrected(layout: &Layout, link: &Link, below: &[Link]) -> Result<Option<Content>> {
-    if !is_chain_id(&link.chain_id) {
-        return Ok(None);
-    }
-    let upper = layout.upper(link.record.id);
-    let is_false = match link.content() {
-        // An ordinary image with the bootstrap of some other image has worked in that release, and goes on working.
-        Content::Files => {
-            content_of(&upper, below)? == Content::Bootstrap && (below.is_empty() || names_any_layer(&upper, below))
-        }
-        // Without other files, a power cut may have damaged the bootstrap. Its mount says so.
-        Content::Bootstrap => {
-            bootstrap::has_other_files(&upper).map_err(SnapshotError::io("listing", &upper))?
-                && content_of(&upper, below)? == Content::Files
-        }
-        Content::Data | Content::Indexed => false,
-    };
-    Ok(is_false.then_some(if link.content() == Content::Files {
-        Content::Bootstrap
-    } else {
-        Content::Files
-    }))
-}
-
 /// Tells the layer of an image from a snapshot that a client has named, and labelled, as it likes.
 pub(super) fn is_chain_id(name: &str) -> bool {
     name.starts_with("sha256:")
 }
 
-fn names_any_layer(upper: &Path, below: &[Link]) -> bool {
+pub(super) fn names_any_layer(upper: &Path, below: &[Link]) -> bool {
     let log = |error: &anyhow::Error| tracing::debug!(error = format!("{error:#}"), "a file is no valid bootstrap");
     Outline::read(upper)
         .inspect_err(log)
@@ -171,80 +141,4 @@ pub(super) fn replace_bootstrap(layout: &Layout, id: u64) -> Result<()> {
 
 fn replaced_mark(layout: &Layout, id: u64) -> PathBuf {
     layout.snapshot(id).join("replaced")
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-
-    use super::*;
-    use crate::labels::Labels;
-    use crate::meta::Kind;
-
-    /// Commits a layer as an earlier release has, and returns what it is taken for.
-    fn taken_for(label: Option<&str>, files: &[(&str, &[u8])], parent: &str) -> Content {
-        let dir = tempfile::tempdir().expect("a directory");
-        let layout = Layout::new(dir.path());
-        let meta = Meta::open(&layout.records()).expect("a new database");
-        let commit = |name: &str, parent: &str, labels: &Labels| {
-            let make = |id| fs::create_dir_all(layout.upper(id)).map_err(SnapshotError::io("creating", "upper"));
-            meta.create("key", parent, Kind::Active, labels, make).expect("created");
-            meta.commit(name, "key", labels).expect("committed").id
-        };
-        commit("n/1/sha256:base", "", &Labels::new());
-        let id = commit(
-            "n/2/sha256:top",
-            parent,
-            &label.iter().map(|key| ((*key).to_owned(), "true".to_owned())).collect(),
-        );
-        for (name, bytes) in files {
-            fs::write(layout.upper(id).join(name), bytes).expect("written");
-        }
-        let content = Lineage::read(&meta, &layout, "n/2/sha256:top").expect("read").0[0].content();
-        assert_eq!(
-            labels::content(&meta.stat("n/2/sha256:top").expect("there").labels),
-            content
-        );
-        content
-    }
-
-    #[test]
-    fn false_annotations_of_earlier_releases_are_corrected() {
-        let boot = ("image.boot", &bootstrap::V5_MAGIC[..]);
-        let other = ("data", &b"text"[..]);
-        let announced = Some(labels::NYDUS_BOOTSTRAP);
-        for (name, label, files, parent, expected) in [
-            (
-                "ordinary layer announced as a bootstrap",
-                announced,
-                &[other][..],
-                "",
-                Content::Files,
-            ),
-            (
-                "the same with a bootstrap among its files",
-                announced,
-                &[boot, other],
-                "",
-                Content::Files,
-            ),
-            ("bootstrap after a power cut", announced, &[], "", Content::Bootstrap),
-            (
-                "bootstrap without its annotation",
-                None,
-                &[boot],
-                "",
-                Content::Bootstrap,
-            ),
-            (
-                "ordinary image that ships a bootstrap",
-                None,
-                &[boot],
-                "n/1/sha256:base",
-                Content::Files,
-            ),
-        ] {
-            assert_eq!(taken_for(label, files, parent), expected, "{name}");
-        }
-    }
 }

@@ -69,6 +69,7 @@ use mirror::Mirror;
 pub(crate) use reason::Forecaster;
 pub use reason::NotLazy;
 use signed::Lookup;
+pub(super) use signers::assume as assume_signers;
 pub(super) use stack::{Detected, Staged, detected};
 
 /// With fewer bytes left to download, unpacking is as fast.
@@ -163,19 +164,6 @@ impl PlainImages {
         });
         jobs::spawn(own.clone().keep_indexing(layers));
         jobs::spawn(own.clone().keep_proving());
-
-        // An earlier release has not recorded which keys signed its lazy layers, so they get the node's current keys.
-        let adopter = own.clone();
-        jobs::spawn(async move {
-            if let Err(error) =
-                blocking::run(move || signers::adopt(&adopter.meta, &adopter.layout, &adopter.options)).await
-            {
-                tracing::warn!(
-                    error = text::report(&*error),
-                    "cannot record the keys of layers that an earlier release has skipped"
-                );
-            }
-        });
         own
     }
 

@@ -15,12 +15,12 @@ use super::stack::{Layer, layers_of};
 use crate::blocking;
 use crate::labels;
 use crate::layout::Layout;
-use crate::meta::{Meta, Record};
+use crate::meta::Record;
 use crate::status::SnapshotError;
 
 /// Has one key's ID on each line, and none if the layer is not skipped by a signature.
 pub(super) const SIGNED_BY: &str = "signed-by";
-/// Stands for a key that was removed before any release recorded it.
+/// Stands for keys that are not recorded, and so count as removed.
 const UNKNOWN: &str = "of an earlier configuration";
 
 /// The IDs of keys.
@@ -50,8 +50,7 @@ fn write(path: &Path, signers: &Signers) -> Result<()> {
 pub(super) fn removed(layout: &Layout, id: u64, keys: &[PublicKey]) -> Result<Vec<String>, SnapshotError> {
     let path = path(layout, id);
     let text = match input::read_text(&path, input::MAX_STATE) {
-        // `adopt` has not come to it yet.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => UNKNOWN.to_owned(),
         read => read.map_err(SnapshotError::io("reading", &path))?,
     };
     Ok(text
@@ -61,8 +60,12 @@ pub(super) fn removed(layout: &Layout, id: u64, keys: &[PublicKey]) -> Result<Ve
         .collect())
 }
 
-/// Lets the layers of an earlier release, which has recorded no key, rest on all keys that the node has now. Blocks.
-pub(super) fn adopt(meta: &Meta, layout: &Layout, options: &Options) -> Result<()> {
+/// Lets a skipped layer without recorded keys rest on all that the node has now. Blocks.
+pub(crate) fn assume(layout: &Layout, record: &Record, options: &Options) -> Result<()> {
+    let path = path(layout, record.id);
+    if path.exists() {
+        return Ok(());
+    }
     let mut keys: Signers = options.index_keys.iter().map(PublicKey::id).collect();
     // An index without a signer can also be one that this node has built for the cluster.
     if keys.is_empty() && !options.cluster_index {
@@ -74,16 +77,10 @@ pub(super) fn adopt(meta: &Meta, layout: &Layout, options: &Options) -> Result<(
             .as_ref()
             .is_some_and(|claim| claim.signer.is_none() && !claim.is_held)
     };
-    let mut outcome = Ok(());
-    for (_, record) in meta.list()? {
-        let path = path(layout, record.id);
-        if labels::is_skipped(&record.labels) && !path.exists() {
-            let is_signed = layers_of(layout, &record).map(|layers| layers.iter().all(may_be_signed));
-            let none = Signers::new();
-            outcome = outcome.and(is_signed.and_then(|is_signed| write(&path, if is_signed { &keys } else { &none })));
-        }
+    if !layers_of(layout, record)?.iter().all(may_be_signed) {
+        keys.clear();
     }
-    outcome
+    write(&path, &keys)
 }
 
 /// Records the current keys as the signers of a lazy snapshot, as after a key rotation. Fails unless they have signed

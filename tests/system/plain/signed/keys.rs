@@ -79,6 +79,7 @@ async fn false_files_of_removed_key_serve_no_new_container() -> Result<()> {
     // An earlier release has recorded no keys. Its layers rest on those that the node has at the upgrade.
     let recorded = in_snapshots(&node, "signed-by")?;
     recorded.iter().try_for_each(std::fs::remove_file)?;
+    std::fs::remove_file(node.dir.join("snap/version"))?;
     replace_key(&mut node, &stolen, &stolen)?;
     node.settle()?;
     ensure!(in_snapshots(&node, "signed-by")?.len() == recorded.len());
