@@ -29,6 +29,7 @@ mod history;
 mod identity;
 mod layout;
 mod memory;
+mod migrate;
 mod pin;
 mod provenance;
 pub(crate) mod ranges;

@@ -386,9 +386,12 @@ impl CacheDir {
     }
 
     /// Returns the table of `size` bytes that [`Self::save_table`] wrote; `None` if it is missing or damaged.
-    /// Without a `scope` it is that of an earlier release, which may stem from any repository.
-    pub(crate) fn load_table(&self, blob: &BlobId, scope: Option<Scope>, size: u64) -> Option<Vec<u8>> {
-        let bytes = input::read(&self.path()?.join(table_name(blob, scope)), 32 + size).ok()?;
+    pub(crate) fn load_table(&self, blob: &BlobId, scope: Scope, size: u64) -> Option<Vec<u8>> {
+        self.read_table(&table_name(blob, scope), size)
+    }
+
+    pub(super) fn read_table(&self, name: &str, size: u64) -> Option<Vec<u8>> {
+        let bytes = input::read(&self.path()?.join(name), 32 + size).ok()?;
         let (checksum, table) = bytes.split_first_chunk::<32>()?;
         (Algorithm::Blake3.digest(table).0 == *checksum).then(|| table.to_vec())
     }
@@ -404,7 +407,7 @@ impl CacheDir {
             .tempfile_in(dir)?;
         file.write_all(&Algorithm::Blake3.digest(table).0)?;
         file.write_all(table)?;
-        file.persist(dir.join(table_name(blob, Some(scope))))
+        file.persist(dir.join(table_name(blob, scope)))
             .map(drop)
             .map_err(|error| error.error)
     }
@@ -418,11 +421,8 @@ impl CacheDir {
     }
 }
 
-fn table_name(blob: &BlobId, scope: Option<Scope>) -> String {
-    match scope {
-        Some(scope) => format!("{blob}.table.{scope}"),
-        None => format!("{blob}.table"),
-    }
+fn table_name(blob: &BlobId, scope: Scope) -> String {
+    format!("{blob}.table.{scope}")
 }
 
 /// Distinguishes a faulty disk from a wrong path.

@@ -552,7 +552,7 @@ impl Fetcher {
         }
     }
 
-    /// Whether a chunk is cached. It may be from another image, from a donor, or from an earlier release.
+    /// Whether a chunk is cached. It may be from another image, or from a donor.
     pub(crate) fn has_chunks(&self) -> bool {
         let is_cached = |state| matches!(state, ChunkState::Ready | ChunkState::Unverified);
         self.try_cached()

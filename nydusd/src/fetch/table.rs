@@ -140,12 +140,8 @@ impl Loader {
 
     /// Ignores damaged files: some converters write empty ones.
     fn read_files(&self) -> Option<ChunkTable> {
-        let saved = |scope| {
-            let stored = self
-                .dir
-                .load_table(&self.info.id, scope, self.stored.end - self.stored.start)?;
-            self.with_digests(BlobTable::read(&self.info, &stored)).ok()
-        };
+        let size = self.stored.end - self.stored.start;
+        let parse = |stored: Vec<u8>| self.with_digests(BlobTable::read(&self.info, &stored)).ok();
         let beside_bootstrap = || {
             // A symbolic link in the image's layer would lead to the node's files.
             self.beside_bootstrap
@@ -156,10 +152,13 @@ impl Loader {
             let bytes = input::read(&self.beside_bootstrap, MAX_FILE_SIZE.min(stated)).ok()?;
             self.with_digests(BlobTable::of_file(&self.info, &bytes)).ok()
         };
-        let of_earlier_release = || if self.has_digests() { saved(None) } else { None };
-        saved(Some(self.scope))
-            .or_else(beside_bootstrap)
-            .or_else(of_earlier_release)
+        let unscoped = || {
+            self.dir
+                .load_unscoped_table(&self.info.id, size)
+                .filter(|_| self.has_digests())
+        };
+        let saved = self.dir.load_table(&self.info.id, self.scope, size).and_then(parse);
+        saved.or_else(beside_bootstrap).or_else(|| unscoped().and_then(parse))
     }
 
     fn has_digests(&self) -> bool {
