@@ -11,6 +11,7 @@ mod collections;
 mod counters;
 mod documents;
 mod handoffs;
+mod migrate;
 pub mod mirror;
 mod models;
 mod names;

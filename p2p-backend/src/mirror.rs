@@ -37,7 +37,6 @@ use tokio_util::sync::CancellationToken;
 
 use self::ports::{PortList, listen, listen_for_pods};
 use crate::cache::auth_file::AuthCacheFile;
-use crate::cache::data_dir::DELIVERIES;
 use crate::cache::store::Store;
 use crate::cluster::{Bound, Node, NodeError};
 use crate::counters::Metrics;
@@ -58,7 +57,7 @@ use crate::transfer::context::CLUSTER_HOP;
 use crate::upstream::hub::deliveries;
 use crate::upstream::links::Links;
 use crate::upstream::source::client::Account;
-use crate::{collections, status};
+use crate::{collections, migrate, status};
 use control::Control;
 use features::Features;
 use front::{Front, Password};
@@ -175,20 +174,22 @@ impl Mirror {
 
         let auth_file = AuthCacheFile::new(&settings.data_dir);
         let saved = auth_file.clone();
-        let saved = tokio::task::spawn_blocking(move || saved.read(SystemTime::now()))
-            .await
-            .unwrap_or_default();
-        let has_run_before = saved.is_some();
+        let dir = settings.data_dir.clone();
+        let read = move || {
+            saved
+                .read(SystemTime::now())
+                .or_else(|| Some((migrate::unscoped_key(&dir)?, Vec::new())))
+        };
+        let saved = tokio::task::spawn_blocking(read).await.unwrap_or_default();
 
         // Saved grants identify callers by keyed hashes, so they are valid only with the saved secret.
         let (secret, grants) = saved.unwrap_or((secret, Vec::new()));
         let services = Services::open(&settings, store, links, identity, metrics, AuthKeys(secret)).await?;
 
         // Data of an earlier release is migrated before any request could lay claim to it.
-        if has_run_before {
-            migrate(&services, auth_file.clone(), secret).await;
-        }
-        let inferred = infer_deliveries(&services, &settings.data_dir).await;
+        let own = services.clone();
+        let dir = settings.data_dir.clone();
+        let inferred = services.tasks.blocking(move || migrate::run(&own, &dir)).await;
         services
             .driver
             .auth_cache(|cache, now| cache.restore(services.keys, &grants, now));
@@ -455,38 +456,6 @@ fn request_parser(settings: &Settings, id: String) -> RequestParser {
 fn is_state_directory(dir: &Path) -> bool {
     std::env::var_os("STATE_DIRECTORY")
         .is_some_and(|dirs| std::env::split_paths(&dirs).any(|state| dir.starts_with(state)))
-}
-
-/// Takes over the data directory of a release without scopes. The file changes first, so that no later document can
-/// claim a blob.
-async fn migrate(services: &Services, file: AuthCacheFile, secret: [u8; 32]) {
-    let own = services.clone();
-    let migrate = move || match file.upgrade(&secret) {
-        Ok(true) => crate::sources::migration::move_packages(&own),
-        Ok(false) => {}
-        Err(error) => {
-            tracing::warn!(%error, "could not upgrade data_dir, so cached packages are fetched again; check its disk");
-        }
-    };
-    services.tasks.blocking(migrate).await;
-}
-
-/// Takes over the models of a release that has recorded no deliveries. Here too the mark comes first.
-async fn infer_deliveries(services: &Services, data_dir: &Path) -> Vec<Digest> {
-    let own = services.clone();
-    let mark = data_dir.join(DELIVERIES);
-    let infer = move || match nydus_host::private::options().write(true).create_new(true).open(mark) {
-        Ok(_) => crate::sources::migration::infer_deliveries(&own),
-        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Vec::new(),
-        Err(error) => {
-            tracing::warn!(
-                %error,
-                "could not upgrade data_dir, so cached models may not open in an outage; check its disk"
-            );
-            Vec::new()
-        }
-    };
-    services.tasks.blocking(infer).await
 }
 
 /// Writes the authorization cache to its file if it has changed.

@@ -4,12 +4,11 @@
 //! that names. `endpoint` serves the files of all three, and `catalog` gives the same files to collections.
 
 pub(crate) mod catalog;
-mod endpoint;
+pub(crate) mod endpoint;
 mod failure;
 mod files;
-mod hub;
+pub(crate) mod hub;
 mod index;
-pub(crate) mod migration;
 mod request;
 mod resume;
 mod slow_resume;

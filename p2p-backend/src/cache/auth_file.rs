@@ -18,9 +18,6 @@ use nydus_host::{input, private};
 use nydus_scheduler::SavedGrant;
 
 const MAGIC: &[u8; 8] = b"shoalrt2";
-/// The same layout. Its grants may rest on a redirect, so only its key is taken, under which private documents are
-/// stored.
-const MAGIC_1: &[u8; 8] = b"shoalrt1";
 const HEAD: usize = 8 + 32 + 8;
 const ENTRY: usize = 32 + 8 + 4;
 const SUM: usize = 32;
@@ -39,8 +36,16 @@ impl AuthCacheFile {
 
     /// Returns the key and the unexpired grants, or `None` if the file is missing or corrupt. Blocks.
     pub(crate) fn read(&self, now: SystemTime) -> Option<([u8; 32], Vec<SavedGrant>)> {
+        decode(&self.body()?, now)
+    }
+
+    /// Returns what the checksum covers, or `None` if the file is missing or corrupt. Blocks.
+    pub(crate) fn body(&self) -> Option<Vec<u8>> {
         match input::read(&self.path, input::MAX_STATE) {
-            Ok(bytes) => decode(&bytes, now),
+            Ok(bytes) => {
+                let (body, sum) = bytes.split_last_chunk::<SUM>()?;
+                (blake3::hash(body).as_bytes() == sum).then(|| body.to_vec())
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
                 tracing::warn!(
@@ -51,16 +56,6 @@ impl AuthCacheFile {
                 None
             }
         }
-    }
-
-    /// Replaces a file of version 1, and returns whether there was one: the data directory is then that of a release
-    /// without scopes. Blocks.
-    pub(crate) fn upgrade(&self, secret: &[u8; 32]) -> io::Result<bool> {
-        let is_old = input::read(&self.path, input::MAX_STATE)?.starts_with(MAGIC_1);
-        if is_old {
-            self.write(secret, &[], SystemTime::now())?;
-        }
-        Ok(is_old)
     }
 
     /// Replaces the file. Blocks.
@@ -92,18 +87,9 @@ fn encode(secret: &[u8; 32], entries: &[SavedGrant], now: SystemTime) -> Vec<u8>
     bytes
 }
 
-/// Parses the saved authorization cache into its hash key and the grants that have not expired. Returns `None` if the
-/// file is corrupt.
-fn decode(bytes: &[u8], now: SystemTime) -> Option<([u8; 32], Vec<SavedGrant>)> {
-    let (body, sum) = bytes.split_at_checked(bytes.len().checked_sub(SUM)?)?;
-    if blake3::hash(body).as_bytes() != sum {
-        return None;
-    }
-    // The grants of version 1 may rest on a mere redirect, so only its key is taken.
-    if let Some(rest) = body.strip_prefix(MAGIC_1) {
-        return Some((*rest.first_chunk()?, Vec::new()));
-    }
-
+/// Parses the saved authorization cache into its hash key and the grants that have not expired. Returns `None` for
+/// another format.
+fn decode(body: &[u8], now: SystemTime) -> Option<([u8; 32], Vec<SavedGrant>)> {
     let rest = body.strip_prefix(MAGIC)?;
     let (secret, rest) = rest.split_first_chunk::<32>()?;
     let (written, rest) = rest.split_first_chunk::<8>()?;
@@ -124,33 +110,7 @@ fn decode(bytes: &[u8], now: SystemTime) -> Option<([u8; 32], Vec<SavedGrant>)> 
 
 #[cfg(test)]
 mod tests {
-    use nydus_scheduler::{Access, AuthKeys, Object};
-
     use super::*;
-
-    #[test]
-    fn first_release_file_keeps_its_key_and_grants_nothing() {
-        // Written by commit 53f1dc7 after two reads of the blob "hello".
-        let file = "73686f616c7274310d93817c21bef57e9b8af1f4fc3ee423b58a2b875fe6c33628fb6115875795c164da2d6b00000000\
-            965793ce8f1cbf4f73661e8f9a91e32ab65a4d6fa884fd9c3bd03699985d252905000000000000003b0f0000c452fe41\
-            8afa8126f122549ce05df44f8129cd3b26246d3899bfd7a696903d9b05000000000000001f1c00009e4ca8f1b0eff657\
-            60f3465052ea546a6755c6f5053db76326b030a36f6c812d";
-        let (secret, grants) = decode(&hex::decode(file).unwrap(), SystemTime::UNIX_EPOCH).unwrap();
-        let keys = AuthKeys(secret);
-        let object = Object(nydus_rafs::Algorithm::Sha256.digest(b"hello"));
-        for (caller, origin) in [
-            (None, "r.example/a/open"),
-            (Some(keys.caller(b"Bearer t")), "r.example/a/private"),
-        ] {
-            let key = keys.key(&Access {
-                caller,
-                object,
-                origin: origin.into(),
-            });
-            assert!(file.contains(&hex::encode(key)), "{origin}");
-        }
-        assert_eq!(grants, []);
-    }
 
     #[test]
     fn saved_grants_age_and_expire() {
@@ -193,13 +153,19 @@ mod tests {
             left: Duration::from_secs(60),
         };
         let good = encode(&[9; 32], &[entry], now);
+        let dir = tempfile::tempdir().unwrap();
+        let read = |bytes: &[u8]| {
+            std::fs::write(dir.path().join("rights"), bytes).unwrap();
+            AuthCacheFile::new(dir.path()).read(now)
+        };
+        assert!(read(&good).is_some());
         for length in 0..good.len() {
-            assert_eq!(decode(&good[..length], now), None);
+            assert_eq!(read(&good[..length]), None);
         }
         for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 1;
-            assert_eq!(decode(&bad, now), None);
+            assert_eq!(read(&bad), None);
         }
     }
 }

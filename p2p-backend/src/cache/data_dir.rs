@@ -13,10 +13,11 @@ use nydus_host::sync::lock;
 use super::files::allocated;
 use super::store::StoreError;
 
-/// An empty file that says that the deliveries of what earlier releases have cached are recorded.
+/// Two files of [`crate::migrate`].
+pub(crate) const VERSION_FILE: &str = "version";
 pub(crate) const DELIVERIES: &str = "deliveries";
 /// The files beside the blobs. The directory may be shared, so others do not count.
-const STATE_FILES: [&str; 13] = [
+const STATE_FILES: [&str; 14] = [
     "lock",
     "members",
     "forgotten",
@@ -28,6 +29,7 @@ const STATE_FILES: [&str; 13] = [
     "resumes",
     "collections",
     "removed",
+    VERSION_FILE,
     DELIVERIES,
     nydus_registry::hosts::FILE,
 ];
@@ -41,10 +43,6 @@ pub(super) struct DataDir {
 
 impl DataDir {
     pub(super) fn new(path: &Path) -> Self {
-        // Earlier releases created these with the umask's mode.
-        for name in STATE_FILES[..4].iter() {
-            private::tighten(&path.join(name));
-        }
         Self {
             path: path.to_owned(),
             lock: Mutex::default(),

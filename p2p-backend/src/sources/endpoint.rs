@@ -50,7 +50,7 @@ use crate::upstream::source::{Source, file_name, path};
 use crate::upstream::{files, index};
 
 /// Begins the name of the files of an index.
-pub(super) const PACKAGES: &str = "packages of source ";
+pub(crate) const PACKAGES: &str = "packages of source ";
 const REQUEST_HEADERS: [HeaderName; 6] = [
     header::ACCEPT,
     RANGE,

@@ -27,8 +27,8 @@ use crate::upstream::hub::tree;
 use crate::upstream::source::Source;
 use lookup::Lookup;
 
-pub(crate) use listing::Snapshot;
-pub(super) use listing::{describe, list, split};
+pub(crate) use listing::{Snapshot, split};
+pub(super) use listing::{describe, list};
 
 /// Bytes of a request for `paths-info`.
 const MAX_FORM: usize = 4 << 20;

@@ -395,6 +395,7 @@ fn data_dir_entries_are_made_private() {
                 open_up(&path);
             }
         }
+        std::fs::remove_file(data.join("version")).unwrap();
     }
 }
 

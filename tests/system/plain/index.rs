@@ -320,9 +320,11 @@ async fn private_image_is_lazy_only_where_nydusd_may_read_it() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "tool: SHOAL_RELEASED_MIRROR"]
+#[ignore = "tool: the programs of the last release"]
 async fn released_nodes_do_no_harm() -> Result<()> {
-    let released = std::env::var_os("SHOAL_RELEASED_MIRROR").context("SHOAL_RELEASED_MIRROR is not set")?;
+    let Some(released) = nydus_test_support::needs::released("nydus-p2p") else {
+        return Ok(());
+    };
     let Some(mut site) = Site::new("plain-released")? else {
         return Ok(());
     };

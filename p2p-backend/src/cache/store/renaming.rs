@@ -1,6 +1,7 @@
 //! Gives cached blobs other names, before anything reads them.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -22,12 +23,14 @@ pub(crate) fn rename(store: &Store, digest: &Digest, names: &[Digest]) -> io::Re
     };
     let data = store.dir.file(digest, "data");
     for name in others {
-        std::fs::copy(&data, store.dir.file(name, "data"))?;
-        take_in(store, *name, summary, &sums)?;
+        // After a kill, the next start deletes this file as a stray one.
+        let copy = store.dir.file(name, "copy");
+        std::fs::copy(&data, &copy)?;
+        take_in(store, &copy, *name, summary, &sums)?;
     }
-    std::fs::rename(&data, store.dir.file(last, "data"))?;
+    take_in(store, &data, *last, summary, &sums)?;
     store.unlink(digest);
-    take_in(store, *last, summary, &sums).map(|()| true)
+    Ok(true)
 }
 
 /// A sleeping blob has no sums: it is checked when it wakes.
@@ -44,10 +47,12 @@ fn whole(store: &Store, digest: &Digest) -> Option<(Summary, Vec<Option<Sum>>)> 
     ))
 }
 
-/// Enters a data file into the index.
-fn take_in(store: &Store, name: Digest, mut summary: Summary, sums: &[Option<Sum>]) -> io::Result<()> {
-    summary.allocated = allocated(&store.dir.file(&name, "data"));
+/// Makes `data` the file of the blob `name`. It moves after its map is written, so a kill leaves the blob whole under
+/// one of its names.
+fn take_in(store: &Store, data: &Path, name: Digest, mut summary: Summary, sums: &[Option<Sum>]) -> io::Result<()> {
+    summary.allocated = allocated(data);
     if sums.is_empty() {
+        std::fs::rename(data, store.dir.file(&name, "data"))?;
         store.dir.cached.fetch_add(summary.size, Ordering::Relaxed);
         store.dir.allocated.fetch_add(summary.allocated, Ordering::Relaxed);
         store.index().asleep.insert(name, summary);
@@ -60,6 +65,7 @@ fn take_in(store: &Store, name: Digest, mut summary: Summary, sums: &[Option<Sum
         .zip(sums)
         .try_for_each(|(piece, sum)| Map::record(&map, piece, sum.as_ref()))?;
     Map::seal(&map, sums)?;
+    std::fs::rename(data, store.dir.file(&name, "data"))?;
     summary.allocated += allocated(&path);
     let blob = Blob::reopen(&store.dir, name, summary).ok_or_else(|| io::Error::other("its map is unreadable"))?;
     store.index().awake.insert(name, Arc::new(blob));

@@ -299,7 +299,7 @@ pub(in crate::sources) async fn describe(
 }
 
 /// Splits a locator into `[datasets/]ORG/NAME`, revision and path, which are decoded.
-pub(in crate::sources) fn split(locator: &str) -> Option<[String; 3]> {
+pub(crate) fn split(locator: &str) -> Option<[String; 3]> {
     let Route::File(place) = Route::of(locator) else {
         return None;
     };

@@ -1,11 +1,11 @@
-//! Several nodes: cold crowds, outages, older releases and liars.
+//! Several nodes: cold crowds, outages, the last release and liars.
 
 use std::collections::HashMap;
 use std::process::Command;
 use std::sync::atomic::Ordering;
 
 use nix::sys::signal::Signal;
-use nydus_test_support::needs::{Need, met, skip};
+use nydus_test_support::needs::{Need, met};
 use nydus_test_support::sources::clients::installed;
 use nydus_test_support::sources::hub::TOKEN;
 
@@ -211,10 +211,10 @@ fn nodes_without_the_source_do_no_harm() {
 }
 
 #[test]
-#[ignore = "tool: SHOAL_RELEASED_MIRROR, a nydus-p2p of d2a6b1c"]
+#[ignore = "tool: the programs of the last release"]
 fn released_nodes_do_no_harm() {
-    let Some(released) = std::env::var_os("SHOAL_RELEASED_MIRROR") else {
-        return skip("SHOAL_RELEASED_MIRROR");
+    let Some(released) = nydus_test_support::needs::released("nydus-p2p") else {
+        return;
     };
     assert_others_do_no_harm(|| Command::new(&released));
 }

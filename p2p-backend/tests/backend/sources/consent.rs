@@ -1,7 +1,6 @@
 //! What a hub's answers open, and what its refusals end.
 
 use nix::sys::signal::Signal;
-use nydus_test_support::needs::skip;
 
 use super::*;
 
@@ -105,72 +104,65 @@ fn peer_asks_about_one_file_for_the_ranges_of_a_delivered_commit() {
     }
 }
 
-#[test]
-#[ignore = "tool: the mirror of commit 6626c7d"]
-fn released_node_keeps_its_models_and_loses_its_guesses() {
-    let Some(earlier) = std::env::var_os("SHOAL_LISTING_MIRROR") else {
-        return skip("SHOAL_LISTING_MIRROR");
-    };
-    let origins = Origins::start();
-    let hub = &origins.hub;
-    let mut node = prepare(&origins.sources(), None);
-    node.run_as(std::process::Command::new(earlier));
-    let secret = Content::noise(1, 200_000);
-    let files = with_secret(&secret);
-    hub.push("org/private", &files);
-    let commit = hub.push("org/open", &files);
-    hub.lose("org/open", "lost.bin");
-    let at = |path| file("org/open", &commit, path);
-    assert_whole(
-        &get(&node, &file("org/private", "main", "lost.bin"), &[&bearer()]),
-        &secret,
-    );
-    assert_status(&get(&node, &tree("org/open", &commit), &[]), &[200]);
-    files[..2]
-        .iter()
-        .for_each(|(path, content)| assert_whole(&get(&node, &at(path), &[]), content));
-    assert_whole(&get(&node, &at("lost.bin"), &[]), &secret);
-    let mut peer = prepare(&origins.sources(), Some(&node));
-    peer.run();
-    peer.wait_for_members(2);
-    assert_status(&get(&peer, &tree("org/open", &commit), &[]), &[200]);
-    files[..2]
-        .iter()
-        .for_each(|(path, content)| assert_whole(&get(&peer, &at(path), &[]), content));
-    assert_status(&get(&peer, &at("lost.bin"), &[]), &[404]);
-    drop(peer);
-    origins.set(Some(Fault::Down));
-    restart(&mut node);
-    let mut newcomer = prepare(&origins.sources(), Some(&node));
-    newcomer.run();
-    newcomer.wait_for_members(2);
-    for node in [&node, &newcomer] {
-        files[..2]
-            .iter()
-            .for_each(|(path, content)| assert_whole(&get(node, &at(path), &[]), content));
-        assert_status(&get(node, &at("lost.bin"), &[]), &[404, 429]);
+/// The head of a stored document, as 0.1.1 (commit 6626c7d) defines it.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Head {
+    fetched: u64,
+    source: String,
+    is_public: bool,
+    is_immutable: bool,
+    is_refusal: bool,
+    status: u16,
+    headers: Vec<(String, String)>,
+    object: Option<[u8; 32]>,
+    size: Option<u64>,
+}
+
+/// Stops a node, and rewrites its directory as 0.1.1 leaves it: no delivery is recorded, and the documents about the
+/// files of `org/open` are made from their tree. Documents expire and their keys have the hub's port, so no such
+/// directory can be saved.
+fn stop_as_0_1_1(node: &mut Node) {
+    node.settle();
+    node.kill(Signal::SIGTERM);
+    let data = node.dir.path().join("data");
+    for name in ["version", "deliveries"] {
+        std::fs::remove_file(data.join(name)).unwrap();
     }
-    origins.set(None);
-    assert_status(&get(&node, &at("lost.bin"), &[]), &[404]);
+    let (mut deliveries, mut files) = (0, 0);
+    for path in data.join("documents").read_dir().unwrap().map(|it| it.unwrap().path()) {
+        let stored = std::fs::read(&path).unwrap();
+        let Some(document) = stored[32..].strip_prefix(b"shoaldc1") else {
+            continue;
+        };
+        let ((mut head, length), rest) = postcard::take_from_bytes::<(Head, usize)>(document).unwrap();
+        let header = |name: &str| head.headers.iter().find(|(own, _)| own == name).cloned();
+        if head.source.is_empty() && length == 10 && rest.iter().all(u8::is_ascii_digit) {
+            // The body of a delivery is its time.
+            std::fs::remove_file(path).unwrap();
+            deliveries += 1;
+        } else if let Some(locator) = header("locator").filter(|(_, place)| place.contains("org/open")) {
+            let kind = ("content-type".to_owned(), "application/octet-stream".to_owned());
+            head.headers = vec![header("x-repo-commit").unwrap(), header("etag").unwrap(), kind, locator];
+            let document = [b"shoaldc1", &postcard::to_allocvec(&(head, length)).unwrap()[..], rest].concat();
+            std::fs::write(path, [blake3::hash(&document).as_bytes(), &document[..]].concat()).unwrap();
+            files += 1;
+        }
+    }
+    assert!(deliveries > 0 && files > 1, "{deliveries} deliveries, {files} files");
 }
 
 #[test]
-#[ignore = "tool: the mirror of commit 6626c7d"]
-fn tree_of_released_node_opens_no_private_file_in_outage() {
-    let Some(earlier) = std::env::var_os("SHOAL_LISTING_MIRROR") else {
-        return skip("SHOAL_LISTING_MIRROR");
-    };
-    // Whether the released node has been asked about the pointer, and whether it has cached the private file.
+fn old_directory_keeps_its_models_and_its_tree_opens_no_private_file() {
+    // Whether the old node has been asked about the pointer, and whether it has cached the private file.
     for (was_asked, was_cached) in [(false, true), (true, true), (true, false)] {
         let origins = Origins::start();
         let hub = &origins.hub;
         let mut node = prepare(&origins.sources(), None);
-        node.run_as(std::process::Command::new(&earlier));
+        node.run();
         let secret = Content::noise(1, 200_000);
         let files = with_secret(&secret);
         hub.push("org/private", &files);
         let commit = hub.push("org/open", &files);
-        hub.lose("org/open", "lost.bin");
         let at = |path| file("org/open", &commit, path);
         let cache_secret = |node: &Node| {
             assert_whole(
@@ -188,14 +180,22 @@ fn tree_of_released_node_opens_no_private_file_in_outage() {
         if was_asked {
             assert_status(&head(&node, &at("lost.bin"), &[]), &[200]);
         }
-        restart(&mut node);
+        // Only now, because that release has answered from the tree, and this one asks the hub.
+        hub.lose("org/open", "lost.bin");
+        stop_as_0_1_1(&mut node);
+        node.run();
         if !was_cached {
             cache_secret(&node);
         }
+
         origins.set(Some(Fault::Down));
         restart(&mut node);
         assert_status(&get(&node, &at("lost.bin"), &[]), &[429]);
-        assert_whole(&get(&node, &at("kept.bin"), &[]), &files[1].1);
+        files[..2]
+            .iter()
+            .for_each(|(path, content)| assert_whole(&get(&node, &at(path), &[]), content));
+        origins.set(None);
+        assert_status(&get(&node, &at("lost.bin"), &[]), &[404]);
     }
 }
 

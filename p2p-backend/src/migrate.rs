@@ -1,27 +1,84 @@
-//! Takes over the packages and models that earlier releases have cached.
+//! Brings the `data_dir` of an earlier release to this release's format, before the first request is served.
 //!
-//! They did not record which origin delivered a blob, and a page or a tree can state any hash. So a blob is taken over
-//! only if this node knows it as nothing else, or all that name it are public. The source is asked about any other once
-//! more.
+//! | without the file `version` | sign | step |
+//! | --- | --- | --- |
+//! | state files may have the umask's mode | | they become private |
+//! | packages are cached under their sha256 | `rights` begins with `shoalrt1` | they move into their scopes |
+//! | no deliveries of a hub are recorded | there is no file `deliveries` | they are inferred |
+//!
+//! Each step can be repeated, and ends by removing its sign, so a kill only postpones the rest. 0.1.4 ignores the
+//! version but follows the signs, so it neither repeats a step nor leaves work for one.
+//!
+//! Those releases did not record which origin delivered a blob, and a page or a tree can state any hash. So a blob is
+//! taken over only if this node knows it as nothing else, or all that name it are public. The source is asked about any
+//! other once more.
+//!
+//! Grants and a hub's answers are stored under hashes of what was asked, so they cannot get other keys, and peers of
+//! 0.1.4 pass old answers on. The rules that read those therefore decide what they prove.
 
 use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::path::Path;
+use std::time::SystemTime;
 
+use nydus_host::{input, private};
 use nydus_rafs::Digest;
 use nydus_scheduler::Object;
 
-use super::endpoint::PACKAGES;
-use super::hub;
+use crate::cache::auth_file::AuthCacheFile;
+use crate::cache::data_dir::{DELIVERIES, VERSION_FILE};
 use crate::cache::document::{Document, LOCATOR};
 use crate::cache::store::renaming::rename;
 use crate::names::{Key, Name, key};
 use crate::services::Services;
+use crate::sources::endpoint::PACKAGES;
+use crate::sources::hub;
 use crate::upstream::hub::route::Route;
 use crate::upstream::hub::{deliveries, listed};
 
-/// Renames the packages that an earlier release has cached under their sha256 to names that are scoped to their links.
+const VERSION: &str = "1\n";
+/// Begins the `rights` of a release without scopes.
+const UNSCOPED_RIGHTS: &[u8] = b"shoalrt1";
+
+/// Returns the key in the `rights` of a release without scopes, under which its private documents are stored. Its
+/// grants may rest on a mere redirect, and are dropped. Blocks.
+pub(crate) fn unscoped_key(data_dir: &Path) -> Option<[u8; 32]> {
+    let body = AuthCacheFile::new(data_dir).body()?;
+    body.strip_prefix(UNSCOPED_RIGHTS)?.first_chunk().copied()
+}
+
+/// Migrates the directory unless it has this version. Returns the keys of new documents for the cluster.
 ///
-/// Call it once, after the documents and the names are loaded, and before any caller could add a document. Blocks.
-pub(crate) fn move_packages(services: &Services) {
+/// Call it after the documents and the names are loaded, and before any caller could add a document, which might lay
+/// claim to another's blob. Blocks.
+pub(crate) fn run(services: &Services, data_dir: &Path) -> Vec<Digest> {
+    let mut inferred = Vec::new();
+    let version = input::read_text(&data_dir.join(VERSION_FILE), input::MAX_CONFIG);
+    if !version.is_ok_and(|text| text == VERSION)
+        && let Err(error) = migrate(services, data_dir, &mut inferred)
+    {
+        tracing::warn!(%error, "could not migrate data_dir, so cached files may not open in an outage; check its disk");
+    }
+    inferred
+}
+
+fn migrate(services: &Services, data_dir: &Path, inferred: &mut Vec<Digest>) -> io::Result<()> {
+    for name in ["lock", "members", "forgotten", "healthy"] {
+        private::tighten(&data_dir.join(name));
+    }
+    if let Some(secret) = unscoped_key(data_dir) {
+        move_packages(services);
+        AuthCacheFile::new(data_dir).write(&secret, &[], SystemTime::now())?;
+    }
+    if !data_dir.join(DELIVERIES).try_exists()? {
+        *inferred = infer_deliveries(services);
+        private::write(&data_dir.join(DELIVERIES), "")?;
+    }
+    private::write(&data_dir.join(VERSION_FILE), VERSION)
+}
+
+/// Renames the packages that an earlier release has cached under their sha256 to names that are scoped to their links.
+fn move_packages(services: &Services) {
     let Services {
         store,
         documents,
@@ -66,9 +123,7 @@ pub(crate) fn move_packages(services: &Services) {
 
 /// Records that the LFS files which an earlier release has cached came from the repositories that list them. Without
 /// such a record a file is not served during an outage of the hub. Returns the keys of the new records.
-///
-/// Call it once, as [`move_packages`]. A blob that arrives later may be another caller's.
-pub(crate) fn infer_deliveries(services: &Services) -> Vec<Digest> {
+fn infer_deliveries(services: &Services) -> Vec<Digest> {
     let Services {
         store,
         documents,
@@ -127,4 +182,36 @@ fn has_one_audience(files: &[Document], names: &[&Name]) -> bool {
             && names.iter().all(|name| name.text.to_lowercase().starts_with(&first.1))
     });
     has_one_owner || (files.iter().all(|file| file.head.is_public) && names.iter().all(|name| name.is_public))
+}
+
+#[cfg(test)]
+mod tests {
+    use nydus_scheduler::{Access, AuthKeys};
+
+    use super::*;
+
+    #[test]
+    fn first_release_file_keeps_its_key_and_grants_nothing() {
+        // Written by commit 53f1dc7 after two reads of the blob "hello".
+        let file = "73686f616c7274310d93817c21bef57e9b8af1f4fc3ee423b58a2b875fe6c33628fb6115875795c164da2d6b00000000\
+            965793ce8f1cbf4f73661e8f9a91e32ab65a4d6fa884fd9c3bd03699985d252905000000000000003b0f0000c452fe41\
+            8afa8126f122549ce05df44f8129cd3b26246d3899bfd7a696903d9b05000000000000001f1c00009e4ca8f1b0eff657\
+            60f3465052ea546a6755c6f5053db76326b030a36f6c812d";
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("rights"), hex::decode(file).unwrap()).unwrap();
+        let keys = AuthKeys(unscoped_key(dir.path()).unwrap());
+        let object = Object(nydus_rafs::Algorithm::Sha256.digest(b"hello"));
+        for (caller, origin) in [
+            (None, "r.example/a/open"),
+            (Some(keys.caller(b"Bearer t")), "r.example/a/private"),
+        ] {
+            let key = keys.key(&Access {
+                caller,
+                object,
+                origin: origin.into(),
+            });
+            assert!(file.contains(&hex::encode(key)), "{origin}");
+        }
+        assert_eq!(AuthCacheFile::new(dir.path()).read(SystemTime::UNIX_EPOCH), None);
+    }
 }
