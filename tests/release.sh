@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# release.sh COMMIT PROGRAM...: builds these programs of an earlier release, unless they are there, and prints their directory.
+# release.sh COMMIT PROGRAM...: builds these programs of a release, unless they are there, and prints their directory.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 # Releases share their dependencies.

@@ -167,21 +167,24 @@ scene_dns_down() {
   [ "$(metric n1 served_bytes_total)" -ge $((before + (4 << 20))) ]
 }
 
-# From the chart and the programs of an earlier release, and back to them.
+# From the chart and the programs of the last release, back to them, and forth again.
 scene_released() {
   local before
-  uninstalled; namespace
-  release a148f01 "${SHOAL_RELEASED_PROGRAMS:-}"
-  # That chart has no quota for its class.
-  helm install shoal released/config/kubernetes -n shoal --set "image=$registry/shoal:a148f01,maxUnavailable=100%,priorityClassName=" >/dev/null
+  uninstalled; namespace; release "$last_release"
+  helm install shoal released/config/kubernetes -n shoal --set "image=$registry/shoal:$last_release,maxUnavailable=100%" >/dev/null
   rolled_out; readers
   state() { containers_of reader; pids containerd kubelet; }
+  upgraded() {
+    helm upgrade shoal config/kubernetes -n shoal --reuse-values --set "image=$registry/shoal:1" >/dev/null
+    rolled_out; await is_one_cluster
+  }
   before=$(state)
-  helm upgrade shoal config/kubernetes -n shoal --reuse-values --set "image=$registry/shoal:1" >/dev/null
-  rolled_out; await is_one_cluster
+  upgraded
   on_all 'systemctl cat containerd | grep -c reapply'
   helm rollback shoal -n shoal
   rolled_out; await is_one_cluster
+  intact deployment/reader
+  upgraded
   intact deployment/reader
   same "$before" "$(state)"
   uninstalled

@@ -158,10 +158,10 @@ has_one_copy() {
 stripped() { local name; for name in "${packaged[@]}"; do strip "$1/$name" -o "$2/$name"; done; }
 # sources_of COMMIT: puts that release's files into `released`.
 sources_of() { rm -rf released; mkdir released; git -C "$repository" archive "$1" | tar -xC released; }
-# release COMMIT [PROGRAMS]: also pushes its image as shoal:COMMIT.
+# release COMMIT: also pushes its image as shoal:COMMIT.
 release() {
-  local programs=${2:-}
-  [ -n "$programs" ] || programs=$(cd "$repository"; tests/release.sh "$1" "${packaged[@]}")
+  local programs
+  programs=$(cd "$repository"; tests/release.sh "$1" "${packaged[@]}")
   sources_of "$1"; mkdir released/programs
   stripped "$programs" released/programs
   GZIP_LEVEL=1 lab exec cp released/systemd/package/image.sh released/programs dist "$registry/shoal:$1"

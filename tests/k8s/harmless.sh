@@ -95,26 +95,6 @@ scene_verifier() {
   cleaned
 }
 
-# From a release whose settings switch verifiers off, and back to it. Pods and the cluster key stay.
-scene_verifier_upgrade() {
-  local key before
-  uninstalled; namespace; release 6626c7d
-  app forbidden:before 1; app forbidden:after 1
-  helm install shoal released/config/kubernetes -n shoal --set "image=$registry/shoal:6626c7d,mirror.plainImages=true" >/dev/null
-  rolled_out; readers
-  key=$(key_in shoal-mirror); before=$(containers_of reader)
-  once n1 "$registry/forbidden:before"
-  helm upgrade shoal config/kubernetes -n shoal --reuse-values --set "image=$registry/shoal:1" >/dev/null
-  rolled_out
-  same "$key" "$(key_in shoal-mirror)"
-  is_refused "$registry/forbidden:after"; is_mirrored
-  await is_healthy n1
-  helm rollback shoal -n shoal; rolled_out
-  same "$key" "$(key_in shoal-mirror)"
-  await has_containers reader "$before"; intact deployment/reader
-  uninstalled
-}
-
 # The refusal changes nothing, also when it is repeated. Both ways past it work.
 scene_other_snapshotter() {
   local before

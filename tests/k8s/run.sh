@@ -5,7 +5,6 @@
 # `run.sh --check` only checks that each scene has a lab, and each of the manual's blocks a scene.
 # Each scene installs the chart if it needs it. Variables, besides those of lab.sh:
 #   SHOAL_PROGRAMS=DIR  these binaries instead of a debug build
-#   SHOAL_RELEASED_PROGRAMS=DIR  those of a148f01, which the scene `released` otherwise builds
 #   SHOAL_KEEP=1        leave the lab up. The next such run uses it as it is, unless a scene has failed, and `lab.sh down` ends it
 set -euo pipefail
 cd "$(dirname "$0")/../.."

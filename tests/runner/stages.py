@@ -31,20 +31,14 @@ COMPARISON = "tests/swarm/compare.py --nodes 10 --seeds 20 --scenario ''"
 CONTAINERDS = exported("PATH", "$K8S_TOOLS/kube/bin:$PATH") + exported("SHOAL_CONTAINERD", "$(tests/setup.sh containerds)")
 WITH_ENGINES = exported("SHOAL_ENGINES", "$(tests/setup.sh engines)")
 SEAWEEDFS = exported("PATH", "$PATH:$(tests/setup.sh s3)")
-# d2a6b1c is the last release with failover layout 1, and its mirror knows no sources. That of a148f01 has no scopes.
-# That of 6626c7d takes a hub's tree for consent.
-RELEASES = (
-    exported("SHOAL_RELEASED", "$(tests/release.sh d2a6b1c nydusd nydus-p2p)/nydusd")
-    + exported("SHOAL_RELEASED_MIRROR", "$(tests/release.sh d2a6b1c nydus-p2p)/nydus-p2p")
-    + exported("SHOAL_UNSCOPED_MIRROR", "$(tests/release.sh a148f01 nydus-p2p)/nydus-p2p")
-    + exported("SHOAL_LISTING_MIRROR", "$(tests/release.sh 6626c7d nydus-p2p)/nydus-p2p")
-)
+LAST_RELEASE = "$(sed -n 's/^RELEASED := //p' Makefile)"
+RELEASES = exported("SHOAL_RELEASED", f"$(tests/release.sh {LAST_RELEASE} containerd-nydus-grpc nydusd nydus-p2p)")
 
 # The test programs that are built from `Part.SYSTEM_TESTS`.
 SYSTEM_PROGRAMS = "system|nydus_tests|shoal-campaign|shoal-bench|shoal-demo"
 # Groups of tests that one stage names and another one skips.
 PACKAGE = ["package::"]
-OF_RELEASES = ["released_", "layout_1_"]
+OF_RELEASES = ["released_"]
 BY_CONTAINERD = [
     "package::settings",
     "package::installer",
@@ -81,7 +75,7 @@ def kubernetes() -> list[Stage]:
     lines = (ROOT / "tests/k8s/labs.txt").read_text().splitlines()
     stages: list[Stage] = []
     for name in dict.fromkeys(line.split()[0] for line in lines if line.strip() and not line.startswith("#")):
-        releases = ["a148f01", "6626c7d", "$(sed -n 's/^RELEASED := //p' Makefile)"] if name == "k8s-upgrade" else []
+        releases = [LAST_RELEASE] if name == "k8s-upgrade" else []
         preparation = [RELEASE_BUILD, LAB_TOOLS, *(f"tests/release.sh {commit} {PACKAGED}" for commit in releases)]
         stages.append(Stage(name, Part.CODE | Part.LAB | Part.COMMANDS, [f"{SHIPPED} tests/k8s/run.sh {name}"], preparation))
     return stages

@@ -13,6 +13,7 @@ mod hosts;
 mod many_layers;
 mod ownership;
 mod programs;
+mod releases;
 mod sources;
 mod startup_prefetch;
 mod stores;

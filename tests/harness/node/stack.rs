@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use crate::node::containerd::{Containerd, Options, container_output};
 use crate::node::cri::Cri;
 use crate::node::start_mirror;
-use crate::process::{Process, bin, kill_all_below, run};
+use crate::process::{Process, kill_all_below, run};
 
 /// The namespace that CRI keeps its images in.
 const NAMESPACE: &str = "k8s.io";
@@ -169,11 +169,16 @@ impl Stack {
         let mut template: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
         (template["erofs"], template["fs_prefetch"]) = (json!(true), json!({"enable": true, "prefetch_all": true}));
         std::fs::write(path, template.to_string())?;
+        self.switch_to(&crate::process::programs()?)
+    }
+
+    /// Restarts the snapshotter with the programs in this directory. It upgrades a running nydusd.
+    pub fn switch_to(&mut self, programs: &Path) -> Result<()> {
         self.snapshotter
             .take()
             .map(|mut snapshotter| snapshotter.stop(wait::PATIENCE))
             .transpose()?;
-        let mut snapshotter = start_snapshotter(&self.dir)?;
+        let mut snapshotter = start_snapshotter_from(programs, &self.dir)?;
         // containerd reconnects after a pause.
         let call = |verb| run(self.ctr().args(["snapshots", "--snapshotter", "nydus", verb, "probe"]));
         snapshotter.wait_until(|| call("prepare").is_ok())?;
@@ -273,7 +278,11 @@ fn unique(container: &str) -> String {
 }
 
 fn start_snapshotter(dir: &Path) -> Result<Process> {
-    let mut command = Command::new(bin("containerd-nydus-grpc")?);
+    start_snapshotter_from(&crate::process::programs()?, dir)
+}
+
+fn start_snapshotter_from(programs: &Path, dir: &Path) -> Result<Process> {
+    let mut command = Command::new(programs.join("containerd-nydus-grpc"));
     command
         .arg("--root")
         .arg(dir.join("snap"))
@@ -281,7 +290,7 @@ fn start_snapshotter(dir: &Path) -> Result<Process> {
         .arg(dir.join("snap.sock"));
     command
         .arg("--nydusd")
-        .arg(bin("nydusd")?)
+        .arg(programs.join("nydusd"))
         .arg("--nydusd-config")
         .arg(dir.join("template.json"));
     command
