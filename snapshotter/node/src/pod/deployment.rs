@@ -53,7 +53,6 @@ pub(super) fn request(configuration: &Configuration) -> Result<()> {
     }
     let next = staged("next");
     files::remove(&next)?;
-    drop_earlier_copies()?;
 
     let image = Path::new(IMAGE_TREE);
     if files::holds(Path::new(INSTALLED), &wanted)
@@ -68,26 +67,6 @@ pub(super) fn request(configuration: &Configuration) -> Result<()> {
     // After an interrupted installation, the next attempt may still have to go back.
     let is_settled = Path::new(INSTALLED).exists() || !staged("before").exists();
     outcome.and(files::remove(if is_settled { Path::new(STAGE) } else { &next }))
-}
-
-/// Frees the copies of the programs that releases up to 0.1.3 keep in the chart's directory.
-fn drop_earlier_copies() -> Result<()> {
-    files::remove(&host::state("next"))?;
-    files::remove(&host::state("before"))?;
-    let tree = host::state("package");
-    if !tree.exists() {
-        return Ok(());
-    }
-    for name in files::list(&tree)?.keys() {
-        let copy = tree.join(name);
-        if let Some(program) = installed_program(name)
-            && !copy.is_symlink()
-            && files::are_equal(&copy, &program)?
-        {
-            files::link_symbolically(&program, &copy)?;
-        }
-    }
-    Ok(())
 }
 
 /// Returns the installed program that equals this file of `tree`, if there is one.
@@ -173,7 +152,7 @@ pub(super) fn run() -> Result<()> {
 }
 
 /// Puts the units of `tree` back with a time that systemd takes for unchanged. It has not read the newer ones, and the
-/// script of a release up to 0.1.4 would reload it without regard for GPUs.
+/// script of 0.1.4 would reload it without regard for GPUs.
 fn restore_units(tree: &Path) -> Result<()> {
     let units = tree.join(UNITS);
     for name in files::list(&units)?.keys() {
@@ -199,8 +178,7 @@ fn save(tree: &Path, configuration: &[u8], directory: &Path) -> Result<()> {
     files::write(&directory.join("chart.json"), configuration, 0o600)
 }
 
-/// Records in the chart's directory which tree is installed. For its programs that has symbolic links, which earlier
-/// releases follow.
+/// Records in the chart's directory which tree is installed. For its programs that has symbolic links.
 fn record(tree: &Path) -> Result<()> {
     let record = host::state("package");
     files::remove(&record)?;

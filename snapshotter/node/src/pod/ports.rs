@@ -25,7 +25,7 @@ pub(super) fn install(data_dir: &Path) -> Result<()> {
     let command = format!("ExecStart={program_name} hold-ports --while-exists {program_name} --data-dir {data_dir:?}");
     let adapt = |line: &'static str| match line.split_once('=') {
         Some(("ExecStart", _)) => Some(command.clone()),
-        // An earlier chart removes the program, but does not know the unit.
+        // The packaged condition names a file that only the package has.
         Some(("ConditionPathExists", _)) => Some(format!("ConditionPathExists={program_name}")),
         Some(("Documentation", _)) => None,
         _ => Some(line.to_owned()),
