@@ -32,6 +32,7 @@ pub(super) const CONFIGURATION: &str = "/etc/nydus";
 
 /// The snapshotter's root below containerd's.
 const ROOT: &str = "/io.containerd.snapshotter.v1.nydus";
+const CHECK_UPGRADE: &str = include_str!("../../../../systemd/package/check-upgrade");
 const CACHES: Directories = Directories("nydusd-directories");
 
 fn socket_of(snapshotter: &Snapshotter) -> &Path {
@@ -39,9 +40,18 @@ fn socket_of(snapshotter: &Snapshotter) -> &Path {
     Path::new(config.and_then(|file| file["address"].as_str()).unwrap_or(ADDRESS))
 }
 
-/// Refuses a node as `install` would, but before the package is on it.
+/// Refuses a node as `install` would, or for a nydusd that is too old, before anything there is changed.
 pub(super) fn check_node(snapshotter: &Snapshotter, containerd: &Containerd) -> Result<()> {
     if is_ours() {
+        let checked = host::command("sh")
+            .args(["-c", CHECK_UPGRADE])
+            .output()
+            .context("running sh")?;
+        ensure!(
+            checked.status.success(),
+            "{}",
+            String::from_utf8_lossy(&checked.stderr).trim()
+        );
         return Ok(());
     }
     let socket = socket_of(snapshotter);
