@@ -1,6 +1,8 @@
 //! What the main journal knows of an installation beside its files. It is stored, so earlier and later releases read
 //! it too.
 
+mod migrate;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -16,12 +18,17 @@ use crate::service::Service;
 pub(crate) type Journal = journal::Journal<Records>;
 
 pub(crate) fn open() -> Result<Journal> {
-    Journal::open(Path::new(journal::DIRECTORY))
+    let mut journal = Journal::open(Path::new(journal::DIRECTORY))?;
+    migrate::run(&mut journal);
+    Ok(journal)
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Records {
+    /// Of the format; see [`migrate`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<u32>,
     pub(crate) retirement: Retirement,
     pub(crate) pulls: Pulls,
     pub(crate) kept: Kept,
