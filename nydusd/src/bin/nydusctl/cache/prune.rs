@@ -273,7 +273,7 @@ async fn send(kind: Kind, client: &Client, request: &Prune) -> Result<Pruned, Cl
         blobs: request.blobs.clone(),
         to: request.to,
     };
-    let socket::Pruned { freed, kept } = call(client, "/cache/prune", Some(json!(request))).await?;
+    let Pruned { freed, kept } = call(client, "/cache/prune", Some(json!(request))).await?;
     Ok(Pruned { freed, kept })
 }
 

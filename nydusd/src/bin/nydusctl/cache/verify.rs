@@ -144,7 +144,7 @@ async fn request(kind: Kind, client: &Client, blobs: Vec<String>) -> Result<File
     if kind == Kind::Nydusd {
         return client.verify_cache(&Verify { blobs }).await;
     }
-    let results: socket::Verified = call(client, "/cache/verify", Some(json!(socket::Verify { blobs }))).await?;
+    let results: socket::Verified = call(client, "/cache/verify", Some(json!(Verify { blobs }))).await?;
     let convert = |(
         blob,
         VerifiedBlob {
