@@ -14,8 +14,7 @@ pub use procfs::net::TcpNetEntry as Listener;
 
 use crate::processes::{Process, io_error};
 
-/// The list in the mirror's `data_dir`, one address a line. Mirrors up to 0.1.3 cannot share a port. They delete this
-/// file as a stray one when they start, which releases the ports for them.
+/// The list in the mirror's `data_dir`, one address a line.
 pub const LIST: &str = "blobs/ports";
 /// The line of that list, from 0, which has `pod_listen` if the mirror has that.
 pub const POD_LISTEN: usize = 3;

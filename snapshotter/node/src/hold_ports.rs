@@ -32,7 +32,7 @@ const MAX_PORTS: usize = 4;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// End when this file is gone, as after a rollback to a release without this service
+    /// End when this file is gone, as after a removal
     #[arg(long, value_name = "FILE")]
     while_exists: PathBuf,
     /// The mirror's directory [default: that of its configuration]

@@ -24,12 +24,8 @@ impl PullMode {
         if !operators_causes(containerd, dump, journal)?.is_empty() {
             return Ok(Self::Local);
         }
-        // A boot or a fallback may have taken Shoal's settings out. Releases that recorded no mode always pulled
-        // locally from a list.
-        let was_local = match journal.kept.pull_mode {
-            Some(mode) => mode == Self::LocalForHosts,
-            None => journal.kept.has_snapshotter || !journal.pulls.config.is_empty(),
-        };
+        // A boot or a fallback may have taken Shoal's settings out.
+        let was_local = journal.kept.pull_mode == Some(Self::LocalForHosts);
         let reads_lists = dump.is_local() || (was_local && dump.stage() < Stage::Selected);
         if reads_lists && config_path::has_hosts_beyond_transfer(containerd, dump, journal.kept.pulls.is_some())? {
             return Ok(Self::LocalForHosts);

@@ -75,7 +75,7 @@ struct MountedImage {
 
 /// Reports the images in use whose completion has failed.
 async fn incomplete_images(found: &mut Findings, daemon: &Daemon) {
-    // An earlier release has no such route, and a daemon that is down has its own finding.
+    // A daemon that is down has its own finding.
     let Ok(report) = http::get_unix(&daemon.api_socket, "/api/v1/cache?contents=false").await else {
         return;
     };
@@ -102,13 +102,7 @@ pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Temp
     let runs = nydus_snapshotter::programs::companion(&config.daemon.nydusd_path).context("its program is missing");
     let runs = runs.and_then(|program| service::output(Command::new(program).arg("--version")));
     found.check(runs, "install Shoal again, or correct daemon.nydusd_path");
-    // An earlier release lists its daemons only on the system API, which is optional.
-    let own_socket = Layout::new(&config.root).own_socket();
-    let socket = if config.system.enable {
-        &config.system.address
-    } else {
-        &own_socket
-    };
+    let socket = &Layout::new(&config.root).own_socket();
     // A snapshotter that is down has its own finding.
     if let Ok(list) = http::get_unix(socket, "/api/v1/daemons").await {
         let daemons: Vec<Daemon> = found.check(text::from_json(list).map_err(Into::into), "restart the snapshotter")?;
@@ -144,7 +138,7 @@ async fn check_daemon(found: &mut Findings, daemon: &Daemon, config: &Config) {
         fix,
     );
     incomplete_images(found, daemon).await;
-    // An earlier release has no such route.
+    // A daemon that is down has its own finding.
     let failures = http::get_unix(&daemon.api_socket, "/api/v1/metrics/failures")
         .await
         .ok();

@@ -44,7 +44,7 @@ impl Fixture {
             self.journal.apply(Reader::Containerd, &changes).expect("written");
         }
         self.journal.kept.has_snapshotter = has_snapshotter;
-        self.journal.kept.pull_mode = None;
+        self.journal.kept.pull_mode = Some(PullMode::LocalForHosts);
         assert!(self.dump().is_local());
     }
 
