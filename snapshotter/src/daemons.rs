@@ -20,6 +20,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt as _, StreamExt as _};
 use nydus_control::timeouts::RUNTIME_REQUEST;
+use nydus_host::input::if_exists;
 use nydus_host::mounts::is_mounted;
 use nydus_host::sync::lock;
 use nydus_registry::BackendKind;
@@ -1156,9 +1157,7 @@ async fn request_mount(daemon: &Daemon, image: u64, bootstrap: &Path, config: St
 }
 
 fn log_removal_error(result: std::io::Result<()>, path: &Path) {
-    if let Err(error) = result
-        && error.kind() != std::io::ErrorKind::NotFound
-    {
+    if let Err(error) = if_exists(result) {
         tracing::debug!(path = %path.display(), %error, "cannot delete unused file");
     }
 }

@@ -1,12 +1,12 @@
 //! The settings of the host's dockerd, from its flags, its environment and `daemon.json`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
 use std::{fs, io};
 
 use anyhow::{Context as _, Result};
+use nydus_host::input::if_exists;
 use nydus_host::processes::{Process, flag_values};
 use nydus_host::{input, text};
 use nydus_registry::hosts::is_in_network;
@@ -110,10 +110,9 @@ impl Docker {
     /// Reads the settings of a dockerd that is started so. Blocks.
     pub fn of(launch: Launch) -> Result<Self> {
         let path = launch.config();
-        let text = match input::read_text(&path, input::MAX_CONFIG) {
-            Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-            other => other.with_context(|| format!("reading {}", path.display()))?,
-        };
+        let text = if_exists(input::read_text(&path, input::MAX_CONFIG))
+            .with_context(|| format!("reading {}", path.display()))?
+            .unwrap_or_default();
         Self::parse(launch, &text).with_context(|| format!("{} is invalid", path.display()))
     }
 

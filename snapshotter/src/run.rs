@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use nydus_control::offload::Name;
+use nydus_host::input::if_exists;
 use nydus_host::private::is_full;
 use nydus_registry::BackendKind;
 use nydusd::config::Template;
@@ -531,9 +532,7 @@ fn indexer(
     keychain: &Keychain,
 ) -> Result<Indexer> {
     let scratch = layout.index();
-    if let Err(error) = fs::remove_dir_all(&scratch)
-        && error.kind() != std::io::ErrorKind::NotFound
-    {
+    if let Err(error) = if_exists(fs::remove_dir_all(&scratch)) {
         return Err(error).with_context(|| format!("clearing {}", scratch.display()));
     }
     let name = &config.daemon.nydusimage_path;

@@ -28,6 +28,14 @@ const POLL: Duration = Duration::from_millis(2);
 /// The device number of `/dev/null`.
 const NULL_DEVICE: u64 = nix::sys::stat::makedev(1, 3);
 
+/// Turns the error of a missing file into `None`.
+pub fn if_exists<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
+    match outcome {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
 /// Opens a regular file, and returns its length.
 pub fn open(path: &Path) -> io::Result<(File, u64)> {
     let regular = |found: fs::Metadata| {

@@ -76,6 +76,21 @@ pub fn write(path: &Path, bytes: impl AsRef<[u8]>) -> io::Result<()> {
         .write_all(bytes.as_ref())
 }
 
+/// Does the same in one step, so that a kill or a reader finds the old content or the new. One writer at a time.
+pub fn replace(path: &Path, bytes: impl AsRef<[u8]>) -> io::Result<()> {
+    let draft = path.with_extension("new");
+    write(&draft, bytes)?;
+    fs::rename(draft, path)
+}
+
+/// Like [`replace`], and a power cut too leaves one of the two.
+pub fn replace_synced(path: &Path, bytes: impl AsRef<[u8]>) -> io::Result<()> {
+    let draft = path.with_extension("new");
+    write(&draft, bytes)?;
+    File::open(&draft)?.sync_all()?;
+    fs::rename(draft, path)
+}
+
 /// Whether an error means that the disk, or the user's quota on it, is full.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)

@@ -26,6 +26,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
 use nix::unistd::{Whence, lseek};
+use nydus_host::input::if_exists;
 use nydus_host::sync;
 use nydus_host::{private, uncached};
 use nydus_rafs::{Algorithm, BlobId, Chunk};
@@ -533,9 +534,7 @@ impl CacheFile {
             return;
         }
         for path in [map_path(&self.path), self.path.clone()] {
-            if let Err(error) = std::fs::remove_file(&path)
-                && error.kind() != io::ErrorKind::NotFound
-            {
+            if let Err(error) = if_exists(std::fs::remove_file(&path)) {
                 tracing::warn!(path = %path.display(), %error, "cannot delete cache file");
             }
         }

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use nydus_host::input::if_exists;
 use nydus_host::{input, private};
 use nydus_rafs::profile::{ChunkKey, key};
 use nydus_rafs::{BlobId, Chunk};
@@ -50,10 +51,7 @@ impl Provenance {
 
     /// Returns the chunks that the images of `repository` may take, by plain offset.
     pub(super) fn offered(&self, repository: Scope) -> io::Result<BTreeMap<u64, ChunkKey>> {
-        let bytes = match input::read(&self.donor_path(repository), MAX_SIZE) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            read => read?,
-        };
+        let bytes = if_exists(input::read(&self.donor_path(repository), MAX_SIZE))?.unwrap_or_default();
         let entries = bytes.as_chunks().0.as_chunks().0.iter();
         Ok(entries
             .map(|[offset, key]| (u64::from_le_bytes(*offset), *key))
@@ -103,9 +101,8 @@ impl Provenance {
 /// [`Template::repository`](crate::config::Template::repository). Blocks.
 pub fn withdraw_offers(dir: &Path, repositories: impl Iterator<Item = String>) -> io::Result<()> {
     let scopes: HashSet<String> = repositories.map(|name| Scope::of(&name).to_string()).collect();
-    let entries = match std::fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries?,
+    let Some(entries) = if_exists(std::fs::read_dir(dir))? else {
+        return Ok(());
     };
     for entry in entries {
         let name = entry?.file_name();
@@ -121,8 +118,5 @@ pub fn withdraw_offers(dir: &Path, repositories: impl Iterator<Item = String>) -
 }
 
 fn remove_if_present(path: &Path) -> io::Result<()> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+    if_exists(std::fs::remove_file(path)).map(drop)
 }

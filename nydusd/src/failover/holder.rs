@@ -18,6 +18,7 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use nydus_control::timeouts::RUNTIME_REQUEST;
+use nydus_host::input::if_exists;
 use nydus_host::private;
 
 use super::client::{HolderStatus, Request, Takeover};
@@ -608,9 +609,6 @@ fn send_message(stream: &mut UnixStream, status: &HolderStatus) -> io::Result<()
 
 fn listen(path: &Path) -> io::Result<UnixListener> {
     restore_parent_dir(path)?;
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    if_exists(std::fs::remove_file(path))?;
     private::listen(Address::of(path)?.path())
 }

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::{Mutex, MutexGuard};
 
+use nydus_host::input::if_exists;
 use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_rafs::Digest;
@@ -122,9 +123,7 @@ impl Attestations {
 
     pub(crate) fn forget_all(&self, digest: &Digest) {
         self.forget_blob(digest);
-        if let Err(error) = std::fs::remove_file(self.path(digest))
-            && error.kind() != io::ErrorKind::NotFound
-        {
+        if let Err(error) = if_exists(std::fs::remove_file(self.path(digest))) {
             tracing::debug!(blob = %digest, %error, "could not remove the attestations of a blob");
         }
     }

@@ -60,9 +60,7 @@ impl AuthCacheFile {
 
     /// Replaces the file. Blocks.
     pub(crate) fn write(&self, secret: &[u8; 32], entries: &[SavedGrant], now: SystemTime) -> io::Result<()> {
-        let new = self.path.with_extension("new");
-        private::write(&new, encode(secret, entries, now))?;
-        std::fs::rename(&new, &self.path)
+        private::replace(&self.path, encode(secret, entries, now))
     }
 }
 

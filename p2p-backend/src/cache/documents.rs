@@ -8,12 +8,13 @@
 //! use.
 
 use std::collections::HashMap;
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use nydus_host::input::if_exists;
 use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_rafs::Digest;
@@ -202,8 +203,7 @@ impl DocumentStore {
 
     fn remove(&self, key: &Digest) {
         if self.has(key)
-            && let Err(error) = std::fs::remove_file(self.path(key))
-            && error.kind() != io::ErrorKind::NotFound
+            && let Err(error) = if_exists(std::fs::remove_file(self.path(key)))
         {
             tracing::warn!(
                 path = %self.path(key).display(),

@@ -24,6 +24,7 @@ use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::{Whence, lseek};
+use nydus_host::input::if_exists;
 use nydus_host::private;
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
@@ -126,9 +127,7 @@ impl BlobDir {
     /// Removes the files of a blob.
     pub(super) fn remove(&self, digest: &Digest) {
         for path in EXTENSIONS.map(|extension| self.file(digest, extension)) {
-            if let Err(error) = std::fs::remove_file(&path)
-                && error.kind() != io::ErrorKind::NotFound
-            {
+            if let Err(error) = if_exists(std::fs::remove_file(&path)) {
                 tracing::warn!(
                     path = %path.display(),
                     %error,

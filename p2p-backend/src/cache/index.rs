@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use nydus_host::input::if_exists;
 use nydus_host::private;
 use nydus_rafs::Digest;
 
@@ -150,9 +151,7 @@ impl Index {
 
 fn remove_stray(path: &Path) {
     tracing::debug!(path = %path.display(), "removing a stray file from the cache");
-    if let Err(error) = std::fs::remove_file(path)
-        && error.kind() != io::ErrorKind::NotFound
-    {
+    if let Err(error) = if_exists(std::fs::remove_file(path)) {
         tracing::warn!(path = %path.display(), %error, "could not remove a stray file");
     }
 }

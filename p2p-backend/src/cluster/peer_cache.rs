@@ -64,12 +64,8 @@ impl PeerCache {
             return;
         }
         let text: String = self.addresses.iter().map(|address| format!("{address}\n")).collect();
-        let new = self.path.with_extension("new");
-        let write = async {
-            let written = new.clone();
-            tokio::task::spawn_blocking(move || private::write(&written, text)).await??;
-            tokio::fs::rename(&new, &self.path).await
-        };
+        let path = self.path.clone();
+        let write = async { tokio::task::spawn_blocking(move || private::replace(&path, text)).await? };
         if let Err(error) = write.await {
             tracing::debug!(path = %self.path.display(), %error, "could not write the peer cache");
         }

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
 use nydus_control::socket::collections::Item;
+use nydus_host::input::if_exists;
 use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_rafs::Digest;
@@ -260,13 +261,7 @@ impl Ledger {
         private::own_dir(&self.dir)?;
 
         match record {
-            None => std::fs::remove_file(path).or_else(|error| {
-                if error.kind() == io::ErrorKind::NotFound {
-                    Ok(())
-                } else {
-                    Err(error)
-                }
-            })?,
+            None => if_exists(std::fs::remove_file(path)).map(drop)?,
             Some(record) => {
                 let mut file = private::options().write(true).create(true).truncate(true).open(&new)?;
                 file.write_all(&serde_json::to_vec(record)?)?;

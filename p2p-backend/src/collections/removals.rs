@@ -6,7 +6,7 @@
 //!
 //! A blob's tombstone would not do: it lasts a day, and puts share blobs.
 
-use std::io::{self, Write as _};
+use std::io::{self};
 use std::path::PathBuf;
 use std::sync::Mutex;
 
@@ -70,10 +70,6 @@ impl Removals {
     pub(crate) fn save(&self) -> io::Result<()> {
         let _alone = lock(&self.writing);
         let text: String = lock(&self.ids).iter().map(|id| format!("{id}\n")).collect();
-        let new = self.path.with_extension("new");
-        let mut file = private::options().write(true).create(true).truncate(true).open(&new)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(new, &self.path)
+        private::replace_synced(&self.path, text)
     }
 }

@@ -33,6 +33,7 @@ use axum::{Json, Router};
 use bytes::Bytes;
 use http::StatusCode;
 use nydus_control::socket::{Cache, Prune, Pruned, Refute, SOCKET, Verify};
+use nydus_host::input::if_exists;
 use nydus_host::private;
 use nydus_rafs::Digest;
 use serde::Serialize;
@@ -349,10 +350,7 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
     let new = path.with_extension("new");
     // Remove stale sockets of an earlier process.
     for left in [path, &new] {
-        match std::fs::remove_file(left) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        if_exists(std::fs::remove_file(left))?;
     }
     let listener = UnixListener::from_std(private::listen(&new)?)?;
     std::fs::rename(&new, path)?;

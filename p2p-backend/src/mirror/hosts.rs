@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use nydus_host::input::if_exists;
 use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_rafs::Algorithm;
@@ -35,9 +36,7 @@ impl HostsFile {
             registries,
             sha256: Mutex::default(),
         };
-        if let Err(error) = input::read(&file.path, input::MAX_STATE).and_then(|saved| file.apply(&saved))
-            && error.kind() != io::ErrorKind::NotFound
-        {
+        if let Err(error) = if_exists(input::read(&file.path, input::MAX_STATE).and_then(|saved| file.apply(&saved))) {
             tracing::warn!(
                 path = %file.path.display(),
                 %error,

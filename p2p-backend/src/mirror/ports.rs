@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use nydus_host::{input, ports, private};
@@ -71,15 +71,9 @@ impl PortList {
         if input::read(&self.path, input::MAX_CONFIG).unwrap_or_default() == self.text.as_bytes() {
             return;
         }
-        if let Err(error) = replace(&self.path, &self.text) {
+        // A reader never sees half a list, which would release a port.
+        if let Err(error) = private::replace(&self.path, &self.text) {
             tracing::debug!(path = %self.path.display(), %error, "could not list the ports; it is tried again");
         }
     }
-}
-
-/// A reader never sees half a list, which would release a port.
-fn replace(path: &Path, text: &str) -> io::Result<()> {
-    let draft = path.with_extension("new");
-    private::write(&draft, text)?;
-    std::fs::rename(draft, path)
 }

@@ -150,9 +150,8 @@ impl SentPrefixes {
             records.remove(&oldest);
         }
 
-        let new = self.path.with_extension("new");
         let bytes = postcard::to_allocvec(&*records).expect("numbers can be encoded");
-        if let Err(error) = private::write(&new, bytes).and_then(|()| fs::rename(&new, &self.path)) {
+        if let Err(error) = private::replace(&self.path, bytes) {
             tracing::warn!(
                 path = %self.path.display(),
                 %error,

@@ -97,9 +97,8 @@ impl Tombstones {
         let _alone = lock(&self.writing);
         let forgotten = self.kept().clone();
         let line = |(object, left): &(Object, u32)| format!("{} {}\n", object.0, seconds(now) + u64::from(*left));
-        let new = self.path.with_extension("new");
         let text: String = forgotten.iter().map(line).collect();
-        if let Err(error) = private::write(&new, text).and_then(|()| std::fs::rename(&new, &self.path)) {
+        if let Err(error) = private::replace(&self.path, text) {
             tracing::warn!(
                 path = %self.path.display(),
                 %error,

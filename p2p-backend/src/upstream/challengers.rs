@@ -142,9 +142,7 @@ impl Challengers {
     fn save(&self) -> io::Result<()> {
         let _saving = lock(&self.saving);
         let content = serde_json::to_vec(&*read_lock(&self.registries))?;
-        let new = self.path.with_extension("new");
-        private::write(&new, content)?;
-        std::fs::rename(new, &self.path)
+        private::replace(&self.path, content)
     }
 }
 

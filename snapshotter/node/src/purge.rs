@@ -11,6 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nydus_host::input::if_exists;
 use nydus_host::mounts::{self, Mount};
 use nydus_host::processes::{self, Process};
 use nydus_snapshotter::log_link;
@@ -187,10 +188,9 @@ pub(crate) fn delete(extra: &[PathBuf], journal: Option<PathBuf>) -> Result<()> 
 }
 
 fn remove_file(path: &Path) -> Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other.with_context(|| format!("deleting {}", path.display())),
-    }
+    if_exists(fs::remove_file(path))
+        .map(drop)
+        .with_context(|| format!("deleting {}", path.display()))
 }
 
 /// Follows no link, so the layers of overlayfs stay. A directory that is a mountpoint stays, empty.

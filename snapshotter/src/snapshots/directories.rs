@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nydus_host::input::if_exists;
 use nydus_host::private::{self, is_full};
 use nydusd::fuse::owners::Owners;
 
@@ -282,10 +283,9 @@ fn unmount(path: &Path) -> Result<()> {
         Ok(()) | Err(Errno::ENOENT | Errno::EINVAL) => {}
         Err(error) => return Err(SnapshotError::io("unmounting", path)(error.into())),
     }
-    match fs::remove_dir(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(SnapshotError::io("removing", path)(error)),
-        _ => Ok(()),
-    }
+    if_exists(fs::remove_dir(path))
+        .map(drop)
+        .map_err(SnapshotError::io("removing", path))
 }
 
 /// Creates a directory with exactly this mode, regardless of the umask.
@@ -301,8 +301,7 @@ fn remove_or_warn(path: &Path) {
 }
 
 fn remove_tree(path: &Path) -> Result<()> {
-    match fs::remove_dir_all(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(SnapshotError::io("removing", path)(error)),
-        _ => Ok(()),
-    }
+    if_exists(fs::remove_dir_all(path))
+        .map(drop)
+        .map_err(SnapshotError::io("removing", path))
 }

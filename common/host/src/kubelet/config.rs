@@ -2,9 +2,9 @@
 //! flags.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use crate::input::if_exists;
 use serde_json::{Map, Value, json};
 
 use super::{Amount, Kubelet, Signal, read_text};
@@ -206,10 +206,9 @@ pub(super) fn effective(command: &CommandLine) -> Result<Kubelet, String> {
 
 /// Lists the files with one of these endings in a directory and below it, in lexical order.
 pub(super) fn drop_ins(directory: &Path, endings: &[&str]) -> Result<Vec<PathBuf>, String> {
-    let mut entries = match fs::read_dir(directory).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-        listed => listed.map_err(|error| format!("{}: {error}", directory.display()))?,
-    };
+    let mut entries = if_exists(fs::read_dir(directory).and_then(Iterator::collect::<Result<Vec<_>, _>>))
+        .map_err(|error| format!("{}: {error}", directory.display()))?
+        .unwrap_or_default();
     entries.sort_by_key(fs::DirEntry::file_name);
     let mut files = Vec::new();
     for entry in entries {

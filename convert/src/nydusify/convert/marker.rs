@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use nydus_host::input::if_exists;
 use nydus_host::private;
 use nydus_rafs::Algorithm;
 
@@ -32,11 +33,8 @@ impl UploadMarker {
 
     /// Removes the marker. A stale one only delays the uploads of the next conversion.
     pub(super) fn remove(&self) {
-        match fs::remove_file(&self.0) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::debug!(%error, note = %self.0.display(), "cannot delete marker file in the work directory");
-            }
-            _ => {}
+        if let Err(error) = if_exists(fs::remove_file(&self.0)) {
+            tracing::debug!(%error, note = %self.0.display(), "cannot delete marker file in the work directory");
         }
     }
 }

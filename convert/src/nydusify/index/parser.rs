@@ -18,6 +18,7 @@ use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
+use nydus_host::input::if_exists;
 use nydus_host::text;
 use nydus_rafs::Digest;
 
@@ -58,10 +59,9 @@ pub fn serve(sockets: &Path, work_dir: &Path, job: &mut Command) -> Result<()> {
 }
 
 fn remove(scratch: &Path) -> Result<()> {
-    match fs::remove_dir_all(scratch) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.with_context(|| format!("removing {}", scratch.display())),
-    }
+    if_exists(fs::remove_dir_all(scratch))
+        .map(drop)
+        .with_context(|| format!("removing {}", scratch.display()))
 }
 
 /// Runs one job. Returns how its process has ended, unless it has succeeded.

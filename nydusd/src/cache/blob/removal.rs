@@ -17,6 +17,7 @@ use crate::cache::file::CacheFile;
 use crate::cache::layout::{BLOCK, ChunkLayout};
 use crate::cache::ranges;
 use crate::cache::state::ChunkState;
+use nydus_host::input::if_exists;
 
 /// The result of [`BlobCache::verify`].
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -176,10 +177,7 @@ impl BlobCache {
         // The data file goes last: its lock protects the others.
         let (data, others): (Vec<_>, Vec<_>) = files.iter().partition(|path| Some(*path) == data.as_ref());
         for path in others.into_iter().chain(data) {
-            match std::fs::remove_file(path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
+            if_exists(std::fs::remove_file(path))?;
         }
         self.release_if_deleted();
         Ok(())

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
-use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use nydus_host::input::if_exists;
 use nydus_host::private;
 
 use crate::selinux;
@@ -58,12 +59,9 @@ pub(super) fn remove(path: &Path) -> Result<()> {
             fs::remove_file(path)
         }
     });
-    match removed {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("removing {}", path.display()))
-        }
-        _ => Ok(()),
-    }
+    if_exists(removed)
+        .map(drop)
+        .with_context(|| format!("removing {}", path.display()))
 }
 
 /// Whether `copy` has exactly the files of `tree`.

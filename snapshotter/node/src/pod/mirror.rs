@@ -4,7 +4,6 @@
 //! mirror's.
 
 use std::fs::{self, File, Permissions};
-use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv6Addr};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
@@ -13,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Args;
 use nydus_control::client::Client;
+use nydus_host::input::if_exists;
 use nydus_host::{kubelet, private};
 use nydus_snapshotter::auth::lending;
 use serde_json::Value;
@@ -62,10 +62,9 @@ pub(super) fn prepare(directory: &Path) -> Result<()> {
         &bundle.transpose()?.unwrap_or_default(),
         0o644,
     )?;
-    let servers = match fs::read(RESOLV_CONF) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-        other => other.with_context(|| format!("reading {RESOLV_CONF}"))?,
-    };
+    let servers = if_exists(fs::read(RESOLV_CONF))
+        .with_context(|| format!("reading {RESOLV_CONF}"))?
+        .unwrap_or_default();
     files::write(&directory.join("node-resolv.conf"), &servers, 0o644)?;
     if let Some(kubelet) = kubelet::current() {
         files::write(

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nydus_host::input::if_exists;
 use nydus_host::private;
 use nydus_rafs::Algorithm;
 use nydus_registry::registry::Reference;
@@ -103,10 +104,9 @@ impl Unfinished {
 
     pub(super) async fn release_containers(&self, top: u64) -> Result<()> {
         let mark = self.layout.download_mark(top);
-        match tokio::fs::remove_file(&mark).await {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.map_err(SnapshotError::io("removing", &mark)),
-        }
+        if_exists(tokio::fs::remove_file(&mark).await)
+            .map(drop)
+            .map_err(SnapshotError::io("removing", &mark))
     }
 
     /// Refuses a container on a marked snapshot, unless its password has become renewable.

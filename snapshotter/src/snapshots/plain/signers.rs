@@ -37,13 +37,7 @@ pub(super) fn text(signers: &Signers) -> String {
 /// Blocks.
 fn write(path: &Path, signers: &Signers) -> Result<()> {
     // A kill must not leave an empty file, which would say that the layer rests on no key.
-    let draft = path.with_extension("new");
-    let write = || {
-        private::write(&draft, text(signers))?;
-        std::fs::File::open(&draft)?.sync_data()?;
-        std::fs::rename(&draft, path)
-    };
-    write().with_context(|| format!("writing {}", path.display()))
+    private::replace_synced(path, text(signers)).with_context(|| format!("writing {}", path.display()))
 }
 
 /// Returns the keys on which a snapshot rests and which are not among `keys`. Blocks.

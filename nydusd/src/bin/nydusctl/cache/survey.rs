@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use hyper::Method;
 use nydus_control::socket;
+use nydus_host::input::if_exists;
 use nydus_host::space::{Disk, Limits, Meter, Role, ThresholdReport};
 use nydusd::api::Client;
 use nydusd::api::cache::{BlobReport, DirectoryReport};
@@ -505,9 +506,8 @@ impl Survey {
     /// Adds a cache directory that no daemon has reported.
     fn read_directory(&mut self, path: &Path, limits: Option<Limits>) {
         let read = || -> anyhow::Result<Option<Cache>> {
-            let path = match path.canonicalize() {
-                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-                resolved => resolved?,
+            let Some(path) = if_exists(path.canonicalize())? else {
+                return Ok(None);
             };
             let is_same = |cache: &Cache| cache.path.canonicalize().is_ok_and(|known| known == path);
             if self.caches.iter().any(is_same) {

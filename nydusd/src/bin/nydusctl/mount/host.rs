@@ -16,6 +16,7 @@ use nix::errno::Errno;
 use nydus_control::launch::{Launch, Service};
 use nydus_control::offload;
 use nydus_control::socket::collections::Image;
+use nydus_host::input::if_exists;
 use nydus_host::private;
 use nydus_registry::registry::Reference;
 use nydus_registry::{BackendKind, Credential};
@@ -304,13 +305,7 @@ pub(crate) async fn umount(dir: &Path, work_dir: &Path) -> anyhow::Result<()> {
         ),
         Err(error) => return Err(error).with_context(|| format!("could not unmount {}", dir.display())),
     }
-    fs::remove_file(state.join("mountpoint")).or_else(|error| {
-        if error.kind() == ErrorKind::NotFound {
-            Ok(())
-        } else {
-            Err(error)
-        }
-    })?;
+    if_exists(fs::remove_file(state.join("mountpoint")))?;
     let begun = Instant::now();
     while is_running() || is_served(&state).await {
         if begun.elapsed() > STOP_TIMEOUT {
