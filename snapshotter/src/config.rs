@@ -93,8 +93,7 @@ impl Config {
         let table = keys::in_effect("", table, &mut warnings)?;
         let unknown =
             |key: serde_ignored::Path<'_>| warnings.push(format!("key {key} is unknown and ignored: is it misspelt?"));
-        let mut config: Self = serde_ignored::deserialize(table, unknown)
-            .map_err(|error| anyhow!(text::without_value(error.to_string().trim_end()).replace('\n', " ")))?;
+        let mut config: Self = serde_ignored::deserialize(table, unknown).map_err(explain)?;
         config.check()?;
 
         if config.daemon.fs_driver == sections::Driver::Fscache {
@@ -203,6 +202,23 @@ impl Config {
             keychain: Keychain::with_providers(self.credential_providers()),
         }
     }
+}
+
+/// Names the wanted type as an operator knows it, and leaves out the value, which may be a secret.
+fn explain(error: toml::de::Error) -> anyhow::Error {
+    let mut message = text::without_value(error.to_string().trim_end()).replace('\n', " ");
+    for (rust, plain) in [
+        ("expected u32", "expected a number from 0"),
+        ("expected u64", "expected a number from 0"),
+        ("expected a boolean", "expected true or false"),
+        ("expected a string", "expected a quoted string"),
+        ("expected path string", "expected a quoted path"),
+        ("expected a sequence", "expected a list in brackets"),
+        ("unknown variant", "unknown value"),
+    ] {
+        message = message.replace(rust, plain);
+    }
+    anyhow!(message)
 }
 
 /// Writes each flag that is given over its key.

@@ -91,7 +91,7 @@ fn invalid_config_fails_without_side_effects() {
             &["--daemon-mode", "many"],
             &["daemon_mode", "many", "shared"],
         ),
-        ("version = 1", &["--log-level", "loud"], &["log level", "loud", "debug"]),
+        ("version = 1", &["--log-level", "loud"], &["log.level", "loud", "debug"]),
         (
             "version = 1",
             &["--log-to-stdout=perhaps"],
