@@ -371,7 +371,12 @@ mod tests {
         let bytes = |size: u64, [start, end]: [u64; 2], parts| {
             let part =
                 json!({"digest": vec![0; 32], "size": size, "origin": "r/a", "pieces": {"start": start, "end": end}});
-            Order::decode(json!({"total": 1, "parts": vec![part; parts]}).to_string().as_bytes()).map(|it| it.bytes())
+            Order::decode(
+                json!({"total": 1, "unless_held": false, "parts": vec![part; parts]})
+                    .to_string()
+                    .as_bytes(),
+            )
+            .map(|it| it.bytes())
         };
         assert_eq!(bytes(PIECE + 5, [1, 2], 2), Some(10));
         for (size, pieces, parts) in [

@@ -21,8 +21,8 @@ const LAYERS: &[&[&str]] = &[
         "units",
         "window",
     ],
-    &["buffer", "input", "ports", "sockets"],
-    &["kubelet", "uncached"],
+    &["buffer", "input", "ports"],
+    &["kubelet", "sockets", "uncached"],
     &["space"],
 ];
 

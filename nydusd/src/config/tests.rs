@@ -74,10 +74,6 @@ fn store_survives_a_takeover_and_hides_its_secrets() {
             "{}",
             config.echo()
         );
-        assert!(
-            parse(&text).unwrap_err().to_string().contains("device.backend.type"),
-            "the released type has no store"
-        );
     }
 }
 

@@ -15,7 +15,7 @@ const LAYERS: &[&[&str]] = &[
         "labels",
         "log_link",
         "names",
-        "processes",
+        "programs",
         "status",
         "turns",
         "usage",

@@ -15,7 +15,7 @@ const LAYERS: &[&[&str]] = &[
     &["transfer"],
     &["serve", "services"],
     &["sources"],
-    &["orders"],
+    &["migrate", "orders"],
     &["proxy"],
     &["collections", "status"],
     &["models", "plain", "preheat", "puts"],
