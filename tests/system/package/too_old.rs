@@ -47,7 +47,13 @@ fn upgrade_under_an_old_nydusd_is_refused() -> Result<()> {
     ] {
         let scratch = Scratch::new("too-old")?;
         let config = scratch.path().join("config.toml");
-        fs::write(&config, format!("root = \"{}\"\n", scratch.path().display()))?;
+        fs::write(
+            &config,
+            format!(
+                "\u{feff}'root' = \"{}\"\r\n# root = '/other'\r\n",
+                scratch.path().display()
+            ),
+        )?;
         // The first daemon is dead.
         let [dead, socket] = ["image-1", "image-2"].map(|name| scratch.path().join("socket").join(name));
         [&dead, &socket].into_iter().try_for_each(fs::create_dir_all)?;
