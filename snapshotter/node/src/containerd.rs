@@ -474,7 +474,11 @@ pub(crate) fn expand(pattern: &Path) -> Vec<PathBuf> {
     found.filter(|path| path.is_file()).collect()
 }
 
-/// Go negates a class with `^`, and knows no `**`.
+/// For containerd, a name without `*` is no pattern. Go negates a class with `^` and not `!`, and knows no `**`.
 fn as_glob(pattern: &Path) -> String {
-    pattern.to_string_lossy().replace("[^", "[!").replace("**", "*")
+    let pattern = pattern.to_string_lossy();
+    if !pattern.contains('*') {
+        return glob::Pattern::escape(&pattern);
+    }
+    pattern.replace("[!", "[\0!").replace("[^", "[!").replace("**", "*")
 }

@@ -615,6 +615,10 @@ fn patterns_match_as_in_go() {
         ("*.toml", "a.toml.bak", false),
         ("[0-9]?-*", "10-x", true),
         ("[^0-9]*", "1", false),
+        ("[!a]*", "a1", true),
+        ("[!a]*", "b1", false),
+        ("a?", "a1", false),
+        ("a[1]", "a[1]", true),
         ("[^0-9]**", ".a", true),
     ];
     for (pattern, name, expected) in table {
