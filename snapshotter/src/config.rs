@@ -30,7 +30,7 @@ const ROOT: &str = "/var/lib/containerd/io.containerd.snapshotter.v1.nydus";
 pub const ADDRESS: &str = "/run/containerd-nydus/containerd-nydus-grpc.sock";
 
 /// The keys of config.toml, which are also the settings in use.
-#[derive(Debug, Clone, SmartDefault, Deserialize)]
+#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Config {
     /// Directory of all state.
@@ -90,7 +90,7 @@ impl Config {
     fn resolve(cli: &Cli, mut table: Table) -> Result<(Self, Vec<String>)> {
         apply_flags(cli, &mut table)?;
         let mut warnings = Vec::new();
-        let table = keys::in_effect("", table, &mut warnings)?;
+        let table = keys::in_effect("", table, &Table::try_from(Self::default())?, &mut warnings)?;
         let unknown =
             |key: serde_ignored::Path<'_>| warnings.push(format!("key {key} is unknown and ignored: is it misspelt?"));
         let mut config: Self = serde_ignored::deserialize(table, unknown).map_err(explain)?;
@@ -204,21 +204,13 @@ impl Config {
     }
 }
 
-/// Names the wanted type as an operator knows it, and leaves out the value, which may be a secret.
+/// Leaves out the value, which may be a secret, and the names of Rust's types.
 fn explain(error: toml::de::Error) -> anyhow::Error {
-    let mut message = text::without_value(error.to_string().trim_end()).replace('\n', " ");
-    for (rust, plain) in [
-        ("expected u32", "expected a number from 0"),
-        ("expected u64", "expected a number from 0"),
-        ("expected a boolean", "expected true or false"),
-        ("expected a string", "expected a quoted string"),
-        ("expected path string", "expected a quoted path"),
-        ("expected a sequence", "expected a list in brackets"),
-        ("unknown variant", "unknown value"),
-    ] {
-        message = message.replace(rust, plain);
-    }
-    anyhow!(message)
+    let message = text::without_value(error.to_string().trim_end()).replace('\n', " ");
+    let message = message
+        .replace("u32", "a number from 0")
+        .replace("u64", "a number from 0");
+    anyhow!(message.replace("unknown variant", "unsupported value"))
 }
 
 /// Writes each flag that is given over its key.

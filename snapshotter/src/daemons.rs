@@ -86,7 +86,7 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(5);
 const SHARED: &str = "shared";
 
 /// How images are assigned to daemons.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
     /// One daemon for all images.
@@ -98,7 +98,7 @@ pub enum Mode {
 }
 
 /// The policy for a daemon that dies.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Recovery {
     /// A successor takes over while reads wait. If that fails, the daemon is restarted and its images are remounted.

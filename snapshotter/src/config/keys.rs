@@ -47,16 +47,25 @@ const REJECTED: &[(&str, &str)] = &[
 ];
 
 /// Returns `table` without those keys, and without the empty strings and zeros that upstream treats as unset. `prefix`
-/// is its dotted path.
-pub(super) fn in_effect(prefix: &str, table: Table, warnings: &mut Vec<String>) -> Result<Table> {
+/// is its dotted path. A value must have the type of its default: serde would also fill a table from a list.
+pub(super) fn in_effect(prefix: &str, table: Table, defaults: &Table, warnings: &mut Vec<String>) -> Result<Table> {
     let mut kept = Table::new();
     for (key, value) in table {
         let path = format!("{prefix}{key}");
         let reason = |list: &[(&str, &'static str)]| list.iter().find(|(name, _)| *name == path).map(|(_, why)| *why);
-        let value = match value {
-            Value::Table(inner) => Value::Table(in_effect(&format!("{path}."), inner, warnings)?),
-            other => other,
-        };
+        let default = defaults.get(&key);
+        if let Some(default) = default.filter(|default| !default.same_type(&value)) {
+            bail!("key {path} must be {}, found {}", type_name(default), value.type_str());
+        }
+        if let Value::Table(inner) = value {
+            let defaults = default.and_then(Value::as_table).cloned().unwrap_or_default();
+            let prefix = format!("{path}.");
+            let inner = in_effect(&prefix, inner, &defaults, warnings)?;
+            if !inner.is_empty() || !IGNORED.iter().any(|(name, _)| name.starts_with(&prefix)) {
+                kept.insert(key, inner.into());
+            }
+            continue;
+        }
         match (value, reason(IGNORED), reason(REJECTED)) {
             (value, ..) if is_unset(&value) => {}
             (Value::Boolean(false), Some(_), _) | (Value::Boolean(false), _, Some(_)) => {}
@@ -69,5 +78,15 @@ pub(super) fn in_effect(prefix: &str, table: Table, warnings: &mut Vec<String>) 
 }
 
 fn is_unset(value: &Value) -> bool {
-    value.as_str() == Some("") || value.as_integer() == Some(0) || value.as_table().is_some_and(Table::is_empty)
+    value.as_str() == Some("") || value.as_integer() == Some(0)
+}
+
+fn type_name(value: &Value) -> &'static str {
+    match value {
+        Value::Boolean(_) => "true or false",
+        Value::String(_) => "a quoted string",
+        Value::Array(_) => "a list of quoted strings in brackets",
+        Value::Table(_) => "a table",
+        _ => "a number",
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 
 use crate::daemons::Recovery;
@@ -10,23 +10,23 @@ use crate::daemons::Recovery;
 /// containerd's default socket.
 pub(crate) const CONTAINERD: &str = "/run/containerd/containerd.sock";
 
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, expecting = "a table")]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Containerd {
     /// `None` finds the socket from the calling process.
     pub address: Option<String>,
 }
 
-#[derive(Debug, Clone, SmartDefault, Deserialize)]
-#[serde(default, expecting = "a table")]
+#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Kubernetes {
     pub events: bool,
     #[default(host_name())]
     pub node_name: String,
 }
 
-#[derive(Debug, Clone, SmartDefault, Deserialize)]
-#[serde(default, expecting = "a table")]
+#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Mirror {
     #[default(nydus_control::mirror_config::DATA_DIR.into())]
     pub data_dir: PathBuf,
@@ -35,8 +35,8 @@ pub struct Mirror {
     pub share_content: bool,
 }
 
-#[derive(Debug, Clone, SmartDefault, Deserialize)]
-#[serde(default, expecting = "a table")]
+#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize)]
+#[serde(default)]
 pub struct System {
     pub enable: bool,
     #[default("/run/containerd-nydus/system.sock".into())]
@@ -45,8 +45,8 @@ pub struct System {
     pub gid: Option<u32>,
 }
 
-#[derive(Debug, Clone, SmartDefault, Deserialize)]
-#[serde(default, expecting = "a table")]
+#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Daemon {
     #[default("/etc/nydus/nydusd-config.json".into())]
     pub nydusd_config: PathBuf,
@@ -62,7 +62,7 @@ pub struct Daemon {
     pub log_rotation_size: u64,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Driver {
     #[default]
@@ -71,8 +71,8 @@ pub enum Driver {
     Fscache,
 }
 
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, expecting = "a table")]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Log {
     pub log_to_stdout: bool,
     pub level: Level,
@@ -80,7 +80,7 @@ pub struct Log {
 }
 
 /// The aliases are levels of upstream's logger that `tracing` lacks.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
     Trace,
@@ -99,28 +99,28 @@ impl From<Level> for tracing::Level {
     }
 }
 
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, expecting = "a table")]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Metrics {
     pub address: Option<String>,
 }
 
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, expecting = "a table")]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Remote {
     pub skip_ssl_verify: bool,
     pub mirrors_config: MirrorsConfig,
     pub auth: Auth,
 }
 
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, expecting = "a table")]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct MirrorsConfig {
     pub dir: String,
 }
 
-#[derive(Debug, Clone, SmartDefault, Deserialize)]
-#[serde(default, expecting = "a table")]
+#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Auth {
     pub enable_kubeconfig_keychain: bool,
     #[default("/etc/nydus/kubeconfig".into())]
@@ -133,8 +133,8 @@ pub struct Auth {
     pub credential_provider_bin_dir: Option<PathBuf>,
 }
 
-#[derive(Debug, Clone, SmartDefault, Deserialize)]
-#[serde(default, expecting = "a table")]
+#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Snapshot {
     pub enable_nydus_overlayfs: bool,
     #[default("nydus-overlayfs".into())]
@@ -143,15 +143,15 @@ pub struct Snapshot {
     pub enable_overlayfs_volatile: bool,
 }
 
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, expecting = "a table")]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct CacheManager {
     /// `None` uses the template's.
     pub cache_dir: Option<PathBuf>,
 }
 
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, expecting = "a table")]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Image {
     pub index_keys: Vec<PathBuf>,
     pub index_repository: Option<String>,
@@ -160,8 +160,8 @@ pub struct Image {
     pub lazy_docker_pulls: bool,
 }
 
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, expecting = "a table")]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Experimental {
     pub enable_stargz: bool,
     pub enable_referrer_detect: bool,

@@ -40,7 +40,7 @@ fn flags_override_file_and_defaults() {
 
 #[test]
 fn unknown_and_ignored_keys_warn() {
-    let file = "rot = \"/x\"\n[daemon]\nnydus_path = \"x\"\nfailover_policy = \"resend\"\n[remote]\nconvert_vpc_registry = true\n[new]\nx = 1";
+    let file = "rot = \"/x\"\n[daemon]\nnydus_path = \"x\"\nfailover_policy = \"resend\"\n[remote]\nconvert_vpc_registry = true\n[new]";
     let (_, warnings) = resolved(file, &Cli::default()).expect("valid");
     for name in [
         "rot",
@@ -80,6 +80,8 @@ fn invalid_value_error_names_key() {
         ("[log]\nlevel = true", "log.level"),
         ("[log]\nlevel = \"loud\"", "log.level"),
         ("uid = -1", "uid"),
+        ("metrics = [\":9110\"]", "metrics must be a table"),
+        ("daemon_mode = {dedicated = {}}", "daemon_mode must be a quoted string"),
         ("[image]\nindex_keys = \"a.pub\"", "image.index_keys"),
         (
             "[remote.auth]\nenable_cri_keychain = \"true\"",
