@@ -11,10 +11,12 @@ use nydus_containerd::{Message, service};
 
 use crate::client::{self, Client, EXPIRY, LEASE};
 
-/// A download that has been silent for this long is that of a killed pull, or will not end in time.
+/// A pull that has been silent for this long has ended without its lease, or will not end in time.
 const STALLED: Duration = Duration::from_secs(30);
-/// An older lease without a download is that of a killed pull, or of other work.
+/// An older lease with a layer that is not unpacked yet is that of a killed pull.
 const MAX_AGE: Duration = Duration::from_secs(900);
+/// Begins the key of a snapshot into which a layer is unpacked.
+const UNPACKING: &str = "extract-";
 
 #[derive(Message)]
 struct Leases {
@@ -83,8 +85,10 @@ async fn is_alive(namespace: &Client, lease: &Lease) -> Result<bool> {
     let own = downloads
         .iter()
         .filter(|download| held.all.iter().any(|resource| resource.id == download.reference));
+    let is_unpacking = held.all.iter().any(|resource| resource.id.starts_with(UNPACKING));
     Ok(match own.map(|download| age(download.updated_at.as_ref())).min() {
         Some(silence) => silence < STALLED,
-        None => age(lease.created_at.as_ref()) < MAX_AGE,
+        None if is_unpacking => age(lease.created_at.as_ref()) < MAX_AGE,
+        None => age(lease.created_at.as_ref()) < STALLED,
     })
 }
