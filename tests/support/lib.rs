@@ -9,6 +9,7 @@ pub mod mirror;
 pub mod needs;
 pub mod process;
 pub mod registry;
+pub mod saved;
 pub mod sources;
 pub mod stores;
 pub mod wait;

@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, kill};
 use nydus_test_support::mirror::{Config, Mirror};
 use nydus_test_support::process::suspend;
 use nydus_test_support::registry::{MockRegistry, Mode, blob_path};
-use nydus_test_support::wait;
+use nydus_test_support::{saved, wait};
 
 use crate::node::{Node, ask, config, program, settle, standalone};
 use crate::server::random_bytes;
@@ -41,6 +41,23 @@ fn check(config: &Path, flags: &[&str]) -> Output {
         .args(flags)
         .output()
         .unwrap()
+}
+
+#[test]
+fn saved_caches_serve_their_blob() {
+    let blob = Vec::from_iter((0..5 << 19).map(|at| (at % 251) as u8));
+    for release in saved::RELEASES {
+        let registry = MockRegistry::start();
+        let path = registry.blob("app", &blob);
+        let dir = tempfile::tempdir().unwrap();
+        saved::unpack(release, "mirror", &dir.path().join("data"));
+        for _start in 0..2 {
+            let mut mirror = standalone(dir.path(), &registry);
+            assert!(whole(&mirror, &path) == blob, "{release}");
+            mirror.stop().unwrap();
+        }
+        assert_eq!(registry.gets(), [], "{release}");
+    }
 }
 
 #[test]

@@ -16,5 +16,6 @@ mod procfs;
 mod providers;
 mod readability;
 mod renewal;
+mod saved;
 mod slow_daemon;
 mod unusual_clients;

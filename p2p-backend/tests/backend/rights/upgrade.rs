@@ -1,6 +1,6 @@
 //! The data directory of 0.1.0, which took a redirect for consent and had no scopes, and the nodes of the last release.
 //!
-//! Documents expire and name the ports of their origins, so that directory is not saved, but made from a current one.
+//! Documents expire and name the ports of their origins, so this directory is not saved, but made from a current one.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::Command;
