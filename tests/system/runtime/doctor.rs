@@ -304,27 +304,24 @@ async fn answers(node: &Node) -> Result<()> {
     };
     for (name, list, problem, fix) in [
         (
-            "denied.sock",
+            "denied",
             failing("a", "denied")?,
             "3 I/O errors, the last 2 s ago: just now",
             "imagePullPolicy",
         ),
-        (
-            "missing.sock",
-            failing("b", "missing")?,
-            "3 I/O errors",
-            "logs/b/nydusd.log",
-        ),
-        ("dead.sock", dead, "daemon dead does not answer", "logs/dead/nydusd.log"),
-        ("odd.sock", json!([{}]), "missing field", "restart the snapshotter"),
+        ("missing", failing("b", "missing")?, "3 I/O errors", "logs/b/nydusd.log"),
+        ("dead", dead, "daemon dead does not answer", "logs/dead/nydusd.log"),
+        ("odd", json!([{}]), "missing field", "restart the snapshotter"),
     ] {
+        // The edit makes a comment of the true root.
+        let root = node.dir.join(name);
+        fs::create_dir_all(root.join("socket"))?;
         answer(
-            UnixListener::bind(node.dir.join(name))?,
+            UnixListener::bind(root.join("socket/own.sock"))?,
             StatusCode::OK,
             list.to_string(),
         );
-        let system = format!("[system]\nenable = true\naddress = {:?}", node.dir.join(name));
-        let report = broken(node, &[("snapshotter.toml", "", &system)])?;
+        let report = broken(node, &[("snapshotter.toml", "root =", &format!("root = {root:?} #"))])?;
         ensure_found(&report, "nydusd", problem, fix)?;
         ensure!(!report.contains("long ago"), "{report}");
     }

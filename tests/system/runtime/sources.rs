@@ -413,7 +413,7 @@ async fn new_pod_brings_its_secret_after_a_rotation() -> Result<()> {
     ensure!(kubelet.has_image_for("valid", &image).await?);
     private.set_valid("old", false);
     private.set_valid("new", true);
-    private.fail(Some(Fault::Status(503)));
+    private.fail(Some(Fault::Down));
     ensure!(
         kubelet.has_image_for("valid", &image).await?,
         "an outage keeps a pod from starting"
