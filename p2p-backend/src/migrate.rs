@@ -4,6 +4,7 @@
 //! | --- | --- | --- |
 //! | state files may have the umask's mode | | they become private |
 //! | packages are cached under their sha256 | `rights` begins with `shoalrt1` | they move into their scopes |
+//! | a hub's grant may rest on a guess by a file's name | it lacks the header `proved` | it becomes stale |
 //! | no deliveries of a hub are recorded | there is no file `deliveries` | they are inferred |
 //!
 //! Each step can be repeated, and ends by removing its sign, so a kill only postpones the rest. 0.1.4 ignores the
@@ -13,8 +14,9 @@
 //! taken over only if this node knows it as nothing else, or all that name it are public. The source is asked about any
 //! other once more.
 //!
-//! Grants and a hub's answers are stored under hashes of what was asked, so they cannot get other keys, and peers of
-//! 0.1.4 pass old answers on. The rules that read those therefore decide what they prove.
+//! Two kinds of old keys cannot be rewritten, because they are hashes of a caller's token: a registry's grant without
+//! its slot, and a hub's answer under a branch. Lookups try those keys after today's. And peers of 0.1.4 pass on
+//! what older releases have derived from a tree, so [`listed::is_guessed`] also checks each copy.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -27,7 +29,7 @@ use nydus_scheduler::Object;
 
 use crate::cache::auth_file::AuthCacheFile;
 use crate::cache::data_dir::{DELIVERIES, VERSION_FILE};
-use crate::cache::document::{Document, LOCATOR};
+use crate::cache::document::{Document, LOCATOR, seconds_since_1970};
 use crate::cache::store::renaming::rename;
 use crate::names::{Key, Name, key};
 use crate::services::Services;
@@ -70,6 +72,7 @@ fn migrate(services: &Services, data_dir: &Path, inferred: &mut Vec<Digest>) -> 
         move_packages(services);
         AuthCacheFile::new(data_dir).write(&secret, &[], SystemTime::now())?;
     }
+    expire_guesses(services);
     if !data_dir.join(DELIVERIES).try_exists()? {
         *inferred = infer_deliveries(services);
         private::write(&data_dir.join(DELIVERIES), "")?;
@@ -119,6 +122,24 @@ fn move_packages(services: &Services) {
         }
     }
     tracing::debug!(moved, "cached packages moved into their scopes");
+}
+
+/// Makes the hub's fresh grants stale unless they are proved: such a grant has no header at all.
+fn expire_guesses(services: &Services) {
+    let disk = services.documents.disk();
+    for (key, mut document) in disk.small() {
+        let is_grant = document.head.headers.is_empty() && document.body.is_empty() && !document.head.is_refusal;
+        let source = services
+            .sources
+            .iter()
+            .find(|source| source.client.name == document.head.source);
+        if let Some(source) = source.filter(|source| source.is_fresh(&document))
+            && is_grant
+        {
+            document.head.fetched = seconds_since_1970().saturating_sub(source.grant(&document).as_secs());
+            disk.put(&key, &document.encode());
+        }
+    }
 }
 
 /// Records that the LFS files which an earlier release has cached came from the repositories that list them. Without

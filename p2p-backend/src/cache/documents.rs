@@ -125,12 +125,21 @@ impl DocumentStore {
         self.store.retained().contains_key(key)
     }
 
-    /// Returns the documents that describe a file. Blocks.
-    pub(crate) fn files(&self) -> impl Iterator<Item = Document> {
+    /// Returns the documents of sources that are no large listings, with their keys. Blocks.
+    pub(crate) fn small(&self) -> impl Iterator<Item = (Digest, Document)> {
         let small = |(key, entry): (&Digest, &Entry)| (entry.allocated <= LARGE).then_some(*key);
         let keys: Vec<Digest> = lock(&self.index).entries.iter().filter_map(small).collect();
-        let documents = keys.into_iter().filter_map(|key| Document::decode(&self.peek(&key)?));
-        documents.filter(|document| document.head.object.is_some() && !document.head.source.is_empty())
+        let documents = keys
+            .into_iter()
+            .filter_map(|key| Some((key, Document::decode(&self.peek(&key)?)?)));
+        documents.filter(|(_, document)| !document.head.source.is_empty())
+    }
+
+    /// Returns the documents that describe a file. Blocks.
+    pub(crate) fn files(&self) -> impl Iterator<Item = Document> {
+        self.small()
+            .map(|(_, document)| document)
+            .filter(|document| document.head.object.is_some())
     }
 
     /// Reads a document, which counts as a use. Blocks.

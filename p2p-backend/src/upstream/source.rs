@@ -245,7 +245,7 @@ impl Source {
     }
 
     /// How long the source's word about a caller's rights holds.
-    fn grant(&self, document: &Document) -> Duration {
+    pub(crate) fn grant(&self, document: &Document) -> Duration {
         if document.head.is_public {
             self.rights.public.min(self.rights.grant)
         } else {

@@ -168,11 +168,7 @@ impl<'l> Lookup<'l> {
             return None;
         }
 
-        // An entry that an earlier release has derived from a tree does not prove the caller's right, and is ignored.
-        match (
-            source.reuse(&question, stored.as_ref().filter(|it| !listed::is_guessed(it))),
-            subject,
-        ) {
+        match (source.reuse(&question, stored.as_ref()), subject) {
             // The commit's tree has the file's hash and size, which saves a request.
             (None, Subject::File) => listed::describe(source, place, credential, stored.as_ref()).await,
             (fresh, _) => fresh,

@@ -15,8 +15,7 @@ use crate::upstream::source::{Source, file_name};
 
 /// The header of a revision's document that says whether its repository has a gate: `true` or `false`.
 pub(crate) const HAS_GATE: &str = "gated";
-/// The header of a grant, and of what follows from it, that the grants of an earlier release lack. That has guessed by
-/// a file's name.
+/// The header of a grant, and of what follows from it. 0.1.4 and the migration take one without it for a guess.
 pub(super) const PROVED: &str = "proved";
 
 pub(crate) fn name(root: Place<'_>) -> String {
@@ -25,8 +24,10 @@ pub(crate) fn name(root: Place<'_>) -> String {
 
 /// Returns the hub's word about a caller while it is fresh.
 pub(crate) async fn verdict(source: &Source, root: Place<'_>, credential: &Credential) -> Option<Document> {
-    let counts = |it: &Document| source.is_fresh(it) && (it.head.is_refusal || it.header(PROVED).is_some());
-    let verdict = source.stored(&name(root), credential).await.filter(counts)?;
+    let verdict = source
+        .stored(&name(root), credential)
+        .await
+        .filter(|it| source.is_fresh(it))?;
     Refusals::of(source, root, credential)
         .await
         .leave_valid(About::File(""), &verdict)
@@ -117,7 +118,6 @@ pub(super) async fn note(source: &Source, asked: Place<'_>, credential: &Credent
             status: answer.head.status,
             ..Head::default()
         };
-        // This tells the grant from those of an earlier release, which guessed by the file's name.
         verdict.set_header(PROVED, Some(String::new()));
         refusals::lift(source, place, credential, &verdict).await;
     }

@@ -118,7 +118,7 @@ struct Head {
     size: Option<u64>,
 }
 
-/// Stops a node, and rewrites its directory as 0.1.1 leaves it: no delivery is recorded, and the documents about the
+/// Stops a node, and rewrites its directory as 0.1.1 leaves it: no delivery or proof is recorded, and the documents about the
 /// files of `org/open` are made from their tree. Documents expire and their keys have the hub's port, so no such
 /// directory can be saved.
 fn stop_as_0_1_1(node: &mut Node) {
@@ -136,15 +136,21 @@ fn stop_as_0_1_1(node: &mut Node) {
         };
         let ((mut head, length), rest) = postcard::take_from_bytes::<(Head, usize)>(document).unwrap();
         let header = |name: &str| head.headers.iter().find(|(own, _)| own == name).cloned();
+        let rewrite = |head: Head| {
+            let document = [b"shoaldc1", &postcard::to_allocvec(&(head, length)).unwrap()[..], rest].concat();
+            std::fs::write(&path, [blake3::hash(&document).as_bytes(), &document[..]].concat()).unwrap();
+        };
         if head.source.is_empty() && length == 10 && rest.iter().all(u8::is_ascii_digit) {
             // The body of a delivery is its time.
-            std::fs::remove_file(path).unwrap();
+            std::fs::remove_file(&path).unwrap();
             deliveries += 1;
+        } else if head.headers.len() == 1 && header("proved").is_some() {
+            head.headers.clear();
+            rewrite(head);
         } else if let Some(locator) = header("locator").filter(|(_, place)| place.contains("org/open")) {
             let kind = ("content-type".to_owned(), "application/octet-stream".to_owned());
             head.headers = vec![header("x-repo-commit").unwrap(), header("etag").unwrap(), kind, locator];
-            let document = [b"shoaldc1", &postcard::to_allocvec(&(head, length)).unwrap()[..], rest].concat();
-            std::fs::write(path, [blake3::hash(&document).as_bytes(), &document[..]].concat()).unwrap();
+            rewrite(head);
             files += 1;
         }
     }
@@ -197,6 +203,25 @@ fn old_directory_keeps_its_models_and_its_tree_opens_no_private_file() {
         origins.set(None);
         assert_status(&get(&node, &at("lost.bin"), &[]), &[404]);
     }
+}
+
+#[test]
+fn old_guess_about_a_file_is_asked_again() {
+    let origins = Origins::start();
+    let mut node = prepare(&origins.sources(), None);
+    node.run();
+    let files = with_secret(&Content::noise(1, 200_000));
+    let commit = origins.hub.push("org/open", &files);
+    let at = |path| file("org/open", &commit, path);
+    assert_status(&get(&node, &tree("org/open", &commit), &[]), &[200]);
+    for (path, content) in &files {
+        assert_whole(&get(&node, &at(path), &[]), content);
+    }
+    stop_as_0_1_1(&mut node);
+    node.run();
+    origins.hub.server.take_requests();
+    assert_status(&head(&node, &at(files[0].0), &[]), &[200]);
+    assert!(!origins.hub.server.take_requests().is_empty());
 }
 
 #[test]
