@@ -120,36 +120,7 @@ impl Fixture {
     /// Starts the snapshotter and waits until it serves.
     pub(crate) async fn start(&mut self) {
         assert!(self.child.is_none(), "it runs already");
-        let log = std::fs::OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(self.dir.path().join("log"))
-            .expect("opened");
-        let mut command = Command::new(env!("CARGO_BIN_EXE_containerd-nydus-grpc"));
-        command
-            .arg("--root")
-            .arg(self.root())
-            .arg("--address")
-            .arg(self.dir.path().join("s.sock"));
-        command
-            .arg("--nydusd-config")
-            .arg(self.dir.path().join("template.json"))
-            .arg("--nydusd")
-            .arg(&self.nydusd);
-        command
-            .args(["--log-to-stdout", "--log-level", "debug"])
-            .arg("--config")
-            .arg(self.config())
-            .args(&self.flags);
-        // Isolates the test from the user's own credentials.
-        command
-            .env("DOCKER_CONFIG", self.dir.path().join("docker"))
-            .envs(self.environment.iter().cloned());
-        command
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("cloned"))
-            .stderr(log);
-        self.child = Some(command.spawn().expect("the program was built for this test"));
+        self.child = Some(self.command(&[]).spawn().expect("the program was built for this test"));
         let serves = async || {
             let ended = self
                 .child
@@ -183,6 +154,42 @@ impl Fixture {
 
     pub(crate) fn reconnect(&mut self) {
         self.client = connect(&self.dir.path().join("s.sock"));
+    }
+
+    /// Returns the snapshotter's command line after the words of `wrapper`.
+    pub(crate) fn command(&self, wrapper: &[&str]) -> Command {
+        let log = std::fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(self.dir.path().join("log"))
+            .expect("opened");
+        let words = [wrapper, &[env!("CARGO_BIN_EXE_containerd-nydus-grpc")]].concat();
+        let mut command = Command::new(words[0]);
+        command.args(&words[1..]);
+        command
+            .arg("--root")
+            .arg(self.root())
+            .arg("--address")
+            .arg(self.dir.path().join("s.sock"));
+        command
+            .arg("--nydusd-config")
+            .arg(self.dir.path().join("template.json"))
+            .arg("--nydusd")
+            .arg(&self.nydusd);
+        command
+            .args(["--log-to-stdout", "--log-level", "debug"])
+            .arg("--config")
+            .arg(self.config())
+            .args(&self.flags);
+        // Isolates the test from the user's own credentials.
+        command
+            .env("DOCKER_CONFIG", self.dir.path().join("docker"))
+            .envs(self.environment.iter().cloned());
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().expect("cloned"))
+            .stderr(log);
+        command
     }
 
     pub(crate) fn log(&self) -> String {
