@@ -81,6 +81,26 @@ fn upgrade_under_an_old_nydusd_is_refused() -> Result<()> {
 }
 
 #[test]
+fn root_of_the_unit_wins_over_the_configuration() -> Result<()> {
+    let scratch = Scratch::new("too-old")?;
+    let root = scratch.path();
+    fs::create_dir_all(root.join("socket/shared"))?;
+    serve(&root.join("socket/shared/api.sock"), "v0.1.3")?;
+    fs::write(root.join("config.toml"), "root = '/other'")?;
+    // As systemd prints it.
+    let line = format!(
+        "ExecStart={{ path=/bin/grpc ; argv[]=/bin/grpc --root {} ; ignore_errors=no }}",
+        root.display()
+    );
+    let checked = Command::new("sh")
+        .args(["-c", &format!("systemctl() {{ echo '{line}'; }}\n{SCRIPT}"), "sh"])
+        .args([bin("nydusctl")?, root.join("config.toml")])
+        .output()?;
+    ensure!(String::from_utf8_lossy(&checked.stderr).contains(ADVICE), "{checked:?}");
+    Ok(())
+}
+
+#[test]
 fn debian_package_has_the_same_check() -> Result<()> {
     let function = SCRIPT.split("\n\n").find(|part| part.contains("refuse_old_nydusd() {"));
     ensure!(PREINST.contains(function.context("the function")?));
