@@ -266,6 +266,8 @@ pub(crate) fn fold(algorithm: Algorithm, before: BodyDigest, chunk: Digest) -> B
 }
 
 /// Packs the bodies of one layer into one blob.
+#[derive(derive_more::Debug)]
+#[debug("Packer({:?})", shared.recipe)]
 pub(crate) struct Packer<'p, W> {
     pool: &'p Pool,
     shared: Arc<Shared>,
@@ -283,15 +285,6 @@ pub(crate) struct Packer<'p, W> {
     placed: Vec<(BodyId, ChunkRef)>,
     /// Whether the current body has only one chunk.
     single: bool,
-}
-
-impl<W: std::fmt::Debug> std::fmt::Debug for Packer<'_, W> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Packer")
-            .field("recipe", &self.shared.recipe)
-            .field("blob", &self.blob)
-            .finish_non_exhaustive()
-    }
 }
 
 impl<'p, W: Write> Packer<'p, W> {

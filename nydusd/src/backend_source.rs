@@ -17,7 +17,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use hyper::{Method, StatusCode};
 use nydus_host::sync::lock;
 use nydus_registry::route::{Alternative, Candidates, Equivalent};
 use nydus_registry::{Backend, Credential, CredentialSource, hosts};
@@ -135,11 +134,11 @@ impl ImageClient {
         let path = with_query(&format!("{}{route}", self.source.path), &query);
         let response = Client::new(&self.source.socket)
             .with_timeout(RESPONSE_TIMEOUT)
-            .raw(Method::GET, &path, bytes::Bytes::new())
+            .get(&path)
             .await;
         let inherited = lock(&self.inherited).remove(&key);
         match response {
-            Err(error @ (ClientError::Connect { .. } | ClientError::Broken { .. })) => inherited.ok_or(error),
+            Err(error) if error.is_lost() => inherited.ok_or(error),
             response => response.inspect(|response| (self.on_response)(&key, response)),
         }
     }
@@ -155,7 +154,7 @@ impl ImageClient {
         let deadline = Instant::now() + downtime;
         loop {
             match self.get(route, query).await {
-                Err(ClientError::Connect { .. } | ClientError::Broken { .. }) if Instant::now() < deadline => {
+                Err(error) if error.is_lost() && Instant::now() < deadline => {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
                 response => return response,
@@ -167,10 +166,7 @@ impl ImageClient {
         match self.get_with_retry("/alternatives", &[], RESTART_TIMEOUT).await {
             Ok(list) => alternatives(list, |repository| self.clone().credentials_of(repository)),
             // Other snapshotters have no such route.
-            Err(ClientError::Refused {
-                status: StatusCode::NOT_FOUND,
-                ..
-            }) => Ok(Vec::new()),
+            Err(error) if error.is_not_found() => Ok(Vec::new()),
             Err(error) => Err(error.to_string()),
         }
     }
@@ -183,10 +179,7 @@ impl ImageClient {
         {
             Ok(list) => candidates(&list),
             // Other snapshotters have no such route.
-            Err(ClientError::Refused {
-                status: StatusCode::NOT_FOUND,
-                ..
-            }) => Ok(Candidates::default()),
+            Err(error) if error.is_not_found() => Ok(Candidates::default()),
             Err(error) => Err(error.to_string()),
         }
     }

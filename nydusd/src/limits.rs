@@ -3,6 +3,8 @@
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
+pub use crate::sys::allocator::limit_malloc_arenas;
+
 const MAX_FILES: u64 = 1_000_000;
 
 /// Left to the rest of the machine.
@@ -58,11 +60,6 @@ pub fn raise_open_files(wanted: u64) {
     {
         tracing::warn!(wanted, soft, "open file limit is lower than --rlimit-nofile");
     }
-}
-
-/// Limits the number of malloc arenas. Call before other threads exist.
-pub fn limit_malloc_arenas() {
-    crate::sys::allocator::limit_arenas();
 }
 
 fn target(wanted: u64, soft: u64, machine: Option<u64>) -> u64 {

@@ -8,17 +8,17 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::SystemTime;
 
 use nydus_host::private;
-use nydus_host::sync::lock;
 use nydus_host::text::OneLine;
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::FmtContext;
 use tracing_subscriber::fmt::format::{FormatEvent, FormatFields, Writer};
-use tracing_subscriber::fmt::{FmtContext, MakeWriter};
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -52,15 +52,8 @@ impl LevelControl {
 }
 
 fn parse(level: &str) -> Option<LevelFilter> {
-    match level.to_ascii_lowercase().as_str() {
-        "off" => Some(LevelFilter::OFF),
-        "error" => Some(LevelFilter::ERROR),
-        "warn" => Some(LevelFilter::WARN),
-        "info" => Some(LevelFilter::INFO),
-        "debug" => Some(LevelFilter::DEBUG),
-        "trace" => Some(LevelFilter::TRACE),
-        _ => None,
-    }
+    // The parser also takes digits and an empty text.
+    level.parse().ok().filter(|_| level.starts_with(char::is_alphabetic))
 }
 
 fn targets(level: LevelFilter) -> Targets {
@@ -83,11 +76,11 @@ pub fn with_extension(path: &Path) -> PathBuf {
 /// Starts logging to `file`, or to stderr. `rotation` is the size in MB at which the file is rotated; 0 disables that.
 pub fn init(level: &str, file: Option<&Path>, rotation: u64) -> io::Result<LevelControl> {
     let sink = match file {
-        Some(path) => Sink::File(Arc::new(Mutex::new(LogFile::open(
+        Some(path) => BoxMakeWriter::new(Mutex::new(OneLine::new(LogFile::open(
             with_extension(path),
             rotation << 20,
         )?))),
-        None => Sink::Stderr,
+        None => BoxMakeWriter::new(|| OneLine::new(io::stderr())),
     };
     let level = parse(level).unwrap_or(LevelFilter::INFO);
     let (filter, handle) = reload::Layer::new(targets(level));
@@ -141,33 +134,6 @@ where
     }
 }
 
-#[derive(Clone)]
-enum Sink {
-    Stderr,
-    File(Arc<Mutex<LogFile>>),
-}
-
-impl<'a> MakeWriter<'a> for Sink {
-    type Writer = OneLine<Self>;
-
-    fn make_writer(&'a self) -> Self::Writer {
-        OneLine::new(self.clone())
-    }
-}
-
-impl Write for Sink {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        match self {
-            Self::Stderr => io::stderr().write(line),
-            Self::File(file) => lock(file).write(line),
-        }
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 /// A log file that is rotated by size.
 struct LogFile {
     path: PathBuf,
@@ -188,6 +154,20 @@ impl LogFile {
         })
     }
 
+    fn rotate(&mut self) -> io::Result<()> {
+        let mut old = self.path.clone().into_os_string();
+        old.push(format!(".{}", clock::for_file(SystemTime::now())));
+        std::fs::rename(&self.path, &old)?;
+        self.file = private::options().create(true).append(true).open(&self.path)?;
+        self.written = 0;
+        for path in rotated(&self.path)?.iter().rev().skip(MAX_ROTATED) {
+            std::fs::remove_file(path)?;
+        }
+        Ok(())
+    }
+}
+
+impl Write for LogFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         // The file was deleted. If it cannot be recreated, logging continues in the deleted file.
         if self.file.metadata().is_ok_and(|file| file.nlink() == 0)
@@ -204,15 +184,7 @@ impl LogFile {
         Ok(len)
     }
 
-    fn rotate(&mut self) -> io::Result<()> {
-        let mut old = self.path.clone().into_os_string();
-        old.push(format!(".{}", clock::for_file(SystemTime::now())));
-        std::fs::rename(&self.path, &old)?;
-        self.file = private::options().create(true).append(true).open(&self.path)?;
-        self.written = 0;
-        for path in rotated(&self.path)?.iter().rev().skip(MAX_ROTATED) {
-            std::fs::remove_file(path)?;
-        }
+    fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
 }
@@ -261,8 +233,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("nydusd.log");
         let mut log = LogFile::open(path.clone(), 20).unwrap();
-        log.write(b"first line of it\n").unwrap();
-        log.write(b"second line\n").unwrap();
+        log.write_all(b"first line of it\n").unwrap();
+        log.write_all(b"second line\n").unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"second line\n");
         let files: Vec<_> = std::fs::read_dir(dir.path())
             .unwrap()

@@ -1,10 +1,9 @@
 //! The mirror's metrics. Every name begins with `nydus_p2p_`.
 
-use std::fmt::Write;
-
 use nydus_scheduler::ReadCause;
 use nydus_scheduler::port::Incident;
 use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -84,7 +83,7 @@ pub(crate) struct IncidentLabel {
 
 /// Label: why the registry was read.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct CauseLabel {
+pub(crate) struct CauseLabel {
     cause: &'static str,
 }
 
@@ -105,190 +104,110 @@ impl Default for Waits {
     }
 }
 
-/// The counters, and the registry that prints them.
-#[derive(Debug, Default)]
-pub(crate) struct Metrics {
-    registry: Registry,
-    pub(crate) requests: Family<ResponseLabels, Counter>,
-    pub(crate) served: Counter,
-    pub(crate) bytes: Family<SourceLabel, Counter>,
-    pub(crate) upstream_requests: Family<SourceLabel, Counter>,
-    pub(crate) upstream_errors: Family<SourceLabel, Counter>,
-    pub(crate) joins: Counter,
-    pub(crate) evictions: Counter,
-    pub(crate) evicted: Counter,
-    pub(crate) refetched: Counter,
-    pub(crate) allocated: Gauge,
-    pub(crate) blobs: Gauge,
-    pub(crate) finished: Counter,
-    pub(crate) digest_mismatches: Counter,
-    pub(crate) uncached: Counter,
-    pub(crate) unreadable: Gauge,
-    pub(crate) incomplete: Gauge,
-    pub(crate) disk_usage: Gauge,
-    pub(crate) offloaded: Gauge,
-    pub(crate) checks: Family<CheckLabel, Counter>,
-    pub(crate) members: Gauge,
-    pub(crate) slow_peers: Gauge,
-    pub(crate) waits: Waits,
-    pub(crate) decisions: Family<IncidentLabel, Counter>,
-    registry_pieces: Family<CauseLabel, Counter>,
-    pub(crate) quarantines: Counter,
-    pub(crate) to_peers: Counter,
-    pub(crate) bypasses: Counter,
-    /// Tags that were answered with their last known digest.
-    pub(crate) stale_tags: Counter,
-    pub(crate) fetched: Family<NameLabel, Counter>,
-    pub(crate) served_by_source: Family<NameLabel, Counter>,
-    pub(crate) documents: Family<DocumentLabels, Counter>,
-    pub(crate) uncached_downloads: Family<ReasonLabels, Counter>,
+/// Declares the metrics, each with its help text, field, name and unit.
+macro_rules! metrics {
+    ($(#[doc = $help:literal] $field:ident: $type:ty = $name:literal $(in $unit:ident)?,)*) => {
+        /// The counters, and the registry that prints them.
+        #[derive(Debug, Default)]
+        pub(crate) struct Metrics {
+            registry: Registry,
+            pub(crate) waits: Waits,
+            $(pub(crate) $field: $type,)*
+        }
+
+        impl Metrics {
+            fn register(&self, registry: &mut Registry) {
+                $(match None$(.or(Some(Unit::$unit)))? {
+                    Some(unit) => registry.register_with_unit($name, $help.trim(), unit, self.$field.clone()),
+                    None => registry.register($name, $help.trim(), self.$field.clone()),
+                })*
+            }
+        }
+    };
+}
+
+metrics! {
+    /// Requests answered, by kind and status
+    requests: Family<ResponseLabels, Counter> = "requests",
+    /// Bytes of bodies sent to callers
+    served: Counter = "served" in Bytes,
+    /// Bytes by where they came from: cache (read from our disk), peer, mirror and registry (received)
+    bytes: Family<SourceLabel, Counter> = "source" in Bytes,
+    /// Requests sent upstream
+    upstream_requests: Family<SourceLabel, Counter> = "upstream_requests",
+    /// Requests upstream that failed or broke
+    upstream_errors: Family<SourceLabel, Counter> = "upstream_errors",
+    /// Times a caller joined a piece in flight
+    joins: Counter = "joins",
+    /// Blobs whose last piece was evicted
+    evictions: Counter = "evictions",
+    /// Bytes of evicted pieces
+    evicted: Counter = "evicted" in Bytes,
+    /// Bytes of pieces that were fetched again after their eviction
+    refetched: Counter = "refetched" in Bytes,
+    /// Bytes that data_dir takes on the disk, which the limits apply to
+    allocated: Gauge = "disk_allocated" in Bytes,
+    /// Blobs of which something is cached
+    blobs: Gauge = "blobs",
+    /// Blobs that are complete and matched their sha256
+    finished: Counter = "finished_blobs",
+    /// Complete blobs dropped after a digest mismatch
+    digest_mismatches: Counter = "digest_mismatch_blobs",
+    /// Pieces served but not cached: no space, or a disk error
+    uncached: Counter = "uncached_pieces",
+    /// Images that recently gave a container of this node an I/O error
+    unreadable: Gauge = "unreadable_images",
+    /// Pieces in memory of which only ranges were read so far
+    incomplete: Gauge = "incomplete_pieces",
+    /// Bytes of cached pieces
+    disk_usage: Gauge = "disk_usage" in Bytes,
+    /// Bytes of cached pieces that are read from nydusd's cache, and take no space here
+    offloaded: Gauge = "offloaded" in Bytes,
+    /// Authorization checks, by result
+    checks: Family<CheckLabel, Counter> = "auth_checks",
+    /// Ready members, this node included
+    members: Gauge = "swarm_members",
+    /// Members that this node passes over
+    slow_peers: Gauge = "swarm_slow_peers",
+    /// Scheduler incidents, by event
+    decisions: Family<IncidentLabel, Counter> = "swarm_decisions",
+    /// Pieces that registries began to send, by cause
+    registry_pieces: Family<CauseLabel, Counter> = "registry_pieces",
+    /// Peers put in quarantine
+    quarantines: Counter = "swarm_quarantines",
+    /// Bytes sent to peers
+    to_peers: Counter = "swarm_sent" in Bytes,
+    /// Repositories whose callers were told to bring a token and did not come back: they read past the mirror
+    bypasses: Counter = "bypassed_repositories",
+    /// Tags that were answered with their last known digest, because their registry was down
+    stale_tags: Counter = "stale_tags",
+    /// Bytes received from each source
+    fetched: Family<NameLabel, Counter> = "sources_fetched" in Bytes,
+    /// Bytes of each source's files sent to callers
+    served_by_source: Family<NameLabel, Counter> = "sources_served" in Bytes,
+    /// Documents of each source by where they came from: source, cache, stale, peer; or failed
+    documents: Family<DocumentLabels, Counter> = "sources_documents",
+    /// Downloads from each source that were passed through uncached, by the reason
+    uncached_downloads: Family<ReasonLabels, Counter> = "sources_uncached",
 }
 
 impl Metrics {
     pub(crate) fn new() -> Self {
         let mut registry = Registry::with_prefix("nydus_p2p");
         let mut made = Self::default();
-        made.register_traffic(&mut registry);
-        made.register_cache(&mut registry);
-        made.register_decisions(&mut registry);
-        made.register_sources(&mut registry);
+        made.register(&mut registry);
+        let help = "How long callers waited for the check of their access, and for each piece that was not cached";
+        registry.register_with_unit("reader_wait", help, Unit::Seconds, made.waits.family.clone());
+        // The manual has two names for each of these.
+        registry.register(
+            "refuted_blobs",
+            "As digest_mismatch_blobs",
+            made.digest_mismatches.clone(),
+        );
+        registry.register("unkept_pieces", "As uncached_pieces", made.uncached.clone());
         made.registry = registry;
         made.start_at_zero();
         made
-    }
-
-    fn register_traffic(&self, registry: &mut Registry) {
-        registry.register(
-            "requests",
-            "Requests answered, by kind and status",
-            self.requests.clone(),
-        );
-        registry.register_with_unit(
-            "served",
-            "Bytes of bodies sent to callers",
-            Unit::Bytes,
-            self.served.clone(),
-        );
-        registry.register_with_unit(
-            "source",
-            "Bytes by where they came from: cache (read from our disk), peer, mirror and registry (received)",
-            Unit::Bytes,
-            self.bytes.clone(),
-        );
-        registry.register(
-            "upstream_requests",
-            "Requests sent upstream",
-            self.upstream_requests.clone(),
-        );
-        registry.register(
-            "upstream_errors",
-            "Requests upstream that failed or broke",
-            self.upstream_errors.clone(),
-        );
-        registry.register("joins", "Times a caller joined a piece in flight", self.joins.clone());
-    }
-
-    fn register_cache(&self, registry: &mut Registry) {
-        registry.register(
-            "evictions",
-            "Blobs whose last piece was evicted",
-            self.evictions.clone(),
-        );
-        registry.register_with_unit("evicted", "Bytes of evicted pieces", Unit::Bytes, self.evicted.clone());
-        let help = "Bytes of pieces that were fetched again after their eviction";
-        registry.register_with_unit("refetched", help, Unit::Bytes, self.refetched.clone());
-        let help = "Bytes that data_dir takes on the disk, which the limits apply to";
-        registry.register_with_unit("disk_allocated", help, Unit::Bytes, self.allocated.clone());
-        registry.register("blobs", "Blobs of which something is cached", self.blobs.clone());
-        registry.register(
-            "finished_blobs",
-            "Blobs that are complete and matched their sha256",
-            self.finished.clone(),
-        );
-
-        // In both pairs the second name is that of an earlier release, which stays exported.
-        for name in ["digest_mismatch_blobs", "refuted_blobs"] {
-            registry.register(
-                name,
-                "Complete blobs dropped after a digest mismatch",
-                self.digest_mismatches.clone(),
-            );
-        }
-        for name in ["uncached_pieces", "unkept_pieces"] {
-            registry.register(
-                name,
-                "Pieces served but not cached: no space, or a disk error",
-                self.uncached.clone(),
-            );
-        }
-        registry.register(
-            "unreadable_images",
-            "Images that recently gave a container of this node an I/O error",
-            self.unreadable.clone(),
-        );
-        registry.register(
-            "incomplete_pieces",
-            "Pieces in memory of which only ranges were read so far",
-            self.incomplete.clone(),
-        );
-        registry.register_with_unit(
-            "disk_usage",
-            "Bytes of cached pieces",
-            Unit::Bytes,
-            self.disk_usage.clone(),
-        );
-        let help = "Bytes of cached pieces that are read from nydusd's cache, and take no space here";
-        registry.register_with_unit("offloaded", help, Unit::Bytes, self.offloaded.clone());
-    }
-
-    fn register_decisions(&self, registry: &mut Registry) {
-        registry.register("auth_checks", "Authorization checks, by result", self.checks.clone());
-        registry.register(
-            "swarm_members",
-            "Ready members, this node included",
-            self.members.clone(),
-        );
-        registry.register(
-            "swarm_slow_peers",
-            "Members that this node passes over",
-            self.slow_peers.clone(),
-        );
-        let help = "How long callers waited for the check of their access, and for each piece that was not cached";
-        registry.register_with_unit("reader_wait", help, Unit::Seconds, self.waits.family.clone());
-        registry.register(
-            "swarm_decisions",
-            "Scheduler incidents, by event",
-            self.decisions.clone(),
-        );
-        registry.register(
-            "registry_pieces",
-            "Pieces that registries began to send, by cause",
-            self.registry_pieces.clone(),
-        );
-        registry.register("swarm_quarantines", "Peers put in quarantine", self.quarantines.clone());
-        registry.register_with_unit("swarm_sent", "Bytes sent to peers", Unit::Bytes, self.to_peers.clone());
-        registry.register(
-            "bypassed_repositories",
-            "Repositories whose callers were told to bring a token and did not come back: they read past the mirror",
-            self.bypasses.clone(),
-        );
-        let help = "Tags that were answered with their last known digest, because their registry was down";
-        registry.register("stale_tags", help, self.stale_tags.clone());
-    }
-
-    fn register_sources(&self, registry: &mut Registry) {
-        registry.register_with_unit(
-            "sources_fetched",
-            "Bytes received from each source",
-            Unit::Bytes,
-            self.fetched.clone(),
-        );
-        let help = "Bytes of each source's files sent to callers";
-        registry.register_with_unit("sources_served", help, Unit::Bytes, self.served_by_source.clone());
-        let help = "Documents of each source by where they came from: source, cache, stale, peer; or failed";
-        registry.register("sources_documents", help, self.documents.clone());
-        let help = "Downloads from each source that were passed through uncached, by the reason";
-        registry.register("sources_uncached", help, self.uncached_downloads.clone());
     }
 
     /// Prometheus sees no increase in the first sample of a series.
@@ -350,10 +269,7 @@ impl Metrics {
     /// Encodes all metrics as OpenMetrics text.
     pub(crate) fn text(&self) -> String {
         let mut text = String::new();
-        if prometheus_client::encoding::text::encode(&mut text, &self.registry).is_err() {
-            // Writing into a String does not fail; a metric that cannot be encoded would be a bug.
-            let _ = writeln!(text, "# could not encode");
-        }
+        encode(&mut text, &self.registry).expect("writing to a string cannot fail");
         text
     }
 }

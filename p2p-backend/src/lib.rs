@@ -24,7 +24,6 @@ mod plain;
 mod preheat;
 mod proxy;
 mod puts;
-mod quantity;
 mod questions;
 mod scope;
 mod serve;

@@ -10,7 +10,6 @@
 pub(crate) mod error;
 
 use std::borrow::Cow;
-use std::fmt;
 use std::sync::Arc;
 
 use http::HeaderValue;
@@ -24,17 +23,13 @@ pub(crate) const PUT_SOURCE: &str = "+put";
 pub(crate) const SHORTENED: &str = "%%";
 
 /// It never holds a token or a signature.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum Origin<'a> {
-    Registry {
-        registry: &'a str,
-        repo: &'a str,
-    },
+    #[display("{registry}/{repo}")]
+    Registry { registry: &'a str, repo: &'a str },
     /// The locator is a path that only the source's front end understands.
-    Source {
-        name: &'a str,
-        locator: &'a str,
-    },
+    #[display("@{name}/{locator}")]
+    Source { name: &'a str, locator: &'a str },
 }
 
 impl<'a> Origin<'a> {
@@ -59,15 +54,6 @@ impl<'a> Origin<'a> {
         match self {
             Self::Registry { repo, .. } => is_repo(repo).then(|| format!("/v2/{repo}/blobs/sha256:{digest}")),
             Self::Source { locator, .. } => Some((*locator).to_owned()),
-        }
-    }
-}
-
-impl fmt::Display for Origin<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Registry { registry, repo } => write!(f, "{registry}/{repo}"),
-            Self::Source { name, locator } => write!(f, "@{name}/{locator}"),
         }
     }
 }

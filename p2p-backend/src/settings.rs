@@ -160,16 +160,10 @@ impl Settings {
         source::check(&file.sources)?;
         file.proxy.check()?;
         file.handoff.iter().try_for_each(HandoffConfig::check)?;
-
-        // Defaults hide which keys of `[swarm]` the file has set.
-        let table: toml::Table = from_toml(text).map_err(malformed)?;
-        let has = |key: &str| table.get("swarm").is_some_and(|swarm| swarm.get(key).is_some());
-        file.fixed_limits = FixedLimits {
-            window: has("window"),
-            node_window: has("node_window"),
-            prefetch_window: has("prefetch_window"),
-            prefetch_reads: has("prefetch_reads"),
-        };
+        if let Some(swarm) = &mut file.swarm {
+            let fixed = swarm.read_decisions();
+            file.fixed_limits = fixed.map_err(|(key, reason)| ConfigError::Value { key, reason })?;
+        }
         Ok(file)
     }
 
@@ -277,7 +271,8 @@ impl Settings {
             grace: self.rights.grace,
             lent: lent.map(|registry| registry.name.clone()).collect(),
             mirrors: self.mirrors.iter().map(|mirror| mirror.trusted).collect(),
-            ..section.decisions(registries.chain(sources).collect())
+            registries: registries.chain(sources).collect(),
+            ..section.decisions
         }
     }
 }

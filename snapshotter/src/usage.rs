@@ -6,22 +6,16 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use nydus_host::input::if_exists;
 use serde::{Deserialize, Serialize};
 
 /// Disk space and inodes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::AddAssign)]
 pub(crate) struct Usage {
     /// Bytes allocated.
     pub size: u64,
     /// Distinct inodes, the directory itself included.
     pub inodes: u64,
-}
-
-impl std::ops::AddAssign for Usage {
-    fn add_assign(&mut self, other: Self) {
-        self.size += other.size;
-        self.inodes += other.inodes;
-    }
 }
 
 /// Returns the disk usage of `root`. Files that vanish during the walk are skipped.
@@ -30,7 +24,7 @@ pub(crate) fn of(root: &Path) -> io::Result<Usage> {
     let mut seen = HashSet::new();
     let mut waiting: Vec<PathBuf> = vec![root.to_path_buf()];
     while let Some(path) = waiting.pop() {
-        let Some(found) = present(fs::symlink_metadata(&path))? else {
+        let Some(found) = if_exists(fs::symlink_metadata(&path))? else {
             continue;
         };
         if seen.insert((found.dev(), found.ino())) {
@@ -38,7 +32,7 @@ pub(crate) fn of(root: &Path) -> io::Result<Usage> {
             usage.size += found.blocks() * 512;
         }
         if found.is_dir() {
-            let Some(entries) = present(fs::read_dir(&path))? else {
+            let Some(entries) = if_exists(fs::read_dir(&path))? else {
                 continue;
             };
             for entry in entries {
@@ -47,14 +41,6 @@ pub(crate) fn of(root: &Path) -> io::Result<Usage> {
         }
     }
     Ok(usage)
-}
-
-fn present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Ok(value) => Ok(Some(value)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
 }
 
 #[cfg(test)]

@@ -91,7 +91,7 @@ fn chart_lints_and_configures_the_mirror() -> Result<()> {
             "{text}"
         );
         ensure!(
-            (config.swarm.context("no swarm")?.window == 7) == (values == EVERYTHING),
+            (config.swarm.context("no swarm")?.decisions.window == 7) == (values == EVERYTHING),
             "{text}"
         );
     }

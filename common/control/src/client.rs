@@ -41,6 +41,8 @@ pub enum Error {
     Malformed(http::Error),
     #[error(transparent)]
     Broken(Box<dyn std::error::Error + Send + Sync>),
+    #[error("invalid response: {0}")]
+    Answer(serde_json::Error),
     #[error("status {}: {}", status.as_u16(), quote(body).lines().next().unwrap_or_default())]
     Refused { status: StatusCode, body: Bytes },
 }

@@ -122,8 +122,9 @@ fn shrink(free: &mut Vec<Memory>, limit: usize) {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 enum Memory {
+    #[default]
     Heap(Vec<u8>),
     Mapped(MmapMut),
 }
@@ -141,12 +142,6 @@ impl Memory {
             tracing::trace!(%error, "the kernel has no transparent huge pages");
         }
         Self::Mapped(mapped)
-    }
-}
-
-impl Default for Memory {
-    fn default() -> Self {
-        Self::Heap(Vec::new())
     }
 }
 

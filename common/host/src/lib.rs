@@ -18,7 +18,7 @@ pub mod space;
 pub mod sync;
 pub mod text;
 pub mod uncached;
-mod units;
+pub mod units;
 pub mod window;
 
 #[cfg(test)]

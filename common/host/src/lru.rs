@@ -2,30 +2,15 @@
 //! Its keys may come from clients or peers, which could make a map without a limit grow forever.
 
 use std::hash::{Hash, RandomState};
-use std::ops::{Deref, DerefMut};
 
 use hashlink::LruCache;
 
 /// This map keeps the `CAPACITY` most recently used entries, and drops the least recently used one to make room.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref, derive_more::DerefMut)]
 pub struct Lru<K, V, const CAPACITY: usize>(LruCache<K, V, RandomState>);
 
 impl<K: Eq + Hash, V, const CAPACITY: usize> Default for Lru<K, V, CAPACITY> {
     fn default() -> Self {
         Self(LruCache::with_hasher(CAPACITY, RandomState::new()))
-    }
-}
-
-impl<K, V, const CAPACITY: usize> Deref for Lru<K, V, CAPACITY> {
-    type Target = LruCache<K, V, RandomState>;
-
-    fn deref(&self) -> &Self::Target {
-        &self.0
-    }
-}
-
-impl<K, V, const CAPACITY: usize> DerefMut for Lru<K, V, CAPACITY> {
-    fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.0
     }
 }

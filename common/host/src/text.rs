@@ -7,6 +7,7 @@ use std::io::{self, Write};
 
 use encoding_rs::{Encoding, UTF_8};
 use serde::de::{DeserializeOwned, Error as _};
+use serde_json::Value;
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark as PowerShell writes it. The mark is dropped.
 pub fn decode(bytes: &[u8]) -> io::Result<Cow<'_, str>> {
@@ -85,6 +86,29 @@ pub fn without_value(message: &str) -> String {
         ))
     };
     cut().unwrap_or_else(|| message.to_owned())
+}
+
+/// Returns the paths of the keys in `given` that are not in `known`, below the path `at`. Empty keys do not count.
+pub fn unknown_keys(at: &str, given: &Value, known: &Value) -> Vec<String> {
+    let mut found = Vec::new();
+    for (key, value) in given.as_object().filter(|_| known.is_object()).into_iter().flatten() {
+        let path = if at.is_empty() {
+            key.clone()
+        } else {
+            format!("{at}.{key}")
+        };
+        match known.get(key) {
+            Some(known) => found.extend(unknown_keys(&path, value, known)),
+            None if value.is_null() => {}
+            None => found.push(path),
+        }
+    }
+    if let (Value::Array(given), Value::Array(known)) = (given, known) {
+        for (index, (value, known)) in given.iter().zip(known).enumerate() {
+            found.extend(unknown_keys(&format!("{at}[{index}]"), value, known));
+        }
+    }
+    found
 }
 
 /// Masks user and password in a URL or host that did not parse, so that an error can quote it.

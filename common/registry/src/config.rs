@@ -7,7 +7,6 @@
 mod backend;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::time::Duration;
 
 use nydus_host::text::{without_userinfo, without_value};
@@ -107,30 +106,6 @@ fn read<T: DeserializeOwned>(kind: &str, table: Value) -> Result<T, ConfigError>
     })
 }
 
-fn compare(at: &str, given: &Value, known: &Value, found: &mut Vec<String>) {
-    match (given, known) {
-        (Value::Object(given), Value::Object(known)) => {
-            for (key, value) in given {
-                let path = if at.is_empty() {
-                    key.clone()
-                } else {
-                    format!("{at}.{key}")
-                };
-                match known.get(key) {
-                    Some(known) => compare(&path, value, known, found),
-                    None => found.push(path),
-                }
-            }
-        }
-        (Value::Array(given), Value::Array(known)) => {
-            for (index, (value, known)) in given.iter().zip(known).enumerate() {
-                compare(&format!("{at}[{index}]"), value, known, found);
-            }
-        }
-        _ => {}
-    }
-}
-
 /// Files in a directory, named by blob id.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -144,7 +119,7 @@ pub struct LocalFs {
 }
 
 /// A repository of a registry. Times are in seconds.
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, derive_more::Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Registry {
     /// `http`; any other value, including the empty one, means `https`.
@@ -154,8 +129,10 @@ pub struct Registry {
     /// `namespace/name`. Empty in a template.
     pub repo: String,
     /// Base64 of `user:password`.
+    #[debug(skip)]
     pub auth: Option<String>,
     /// An access token, used until the registry rejects it.
+    #[debug(skip)]
     pub registry_token: Option<String>,
     /// Overrides the scheme of blob redirects.
     pub blob_url_scheme: String,
@@ -194,23 +171,9 @@ impl Registry {
     }
 }
 
-impl fmt::Debug for Registry {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Registry")
-            .field("scheme", &self.scheme)
-            .field("host", &self.host)
-            .field("repo", &self.repo)
-            .field("auth", &self.auth.as_ref().map(|_| ".."))
-            .field("registry_token", &self.registry_token.as_ref().map(|_| ".."))
-            .field("skip_verify", &self.skip_verify)
-            .field("proxy", &self.proxy)
-            .field("mirrors", &self.mirrors)
-            .finish_non_exhaustive()
-    }
-}
-
 /// A blob-aware proxy (Dragonfly or Shoal) in front of the registry. Times are in seconds.
-#[derive(Clone, PartialEq, Serialize, Deserialize, smart_default::SmartDefault)]
+#[derive(Clone, derive_more::Debug, PartialEq, Serialize, Deserialize, smart_default::SmartDefault)]
+#[debug("Proxy(url: {:?}, fallback: {fallback})", without_userinfo(url))]
 #[serde(default)]
 // The defaults are upstream's.
 pub struct Proxy {
@@ -233,24 +196,10 @@ pub struct Proxy {
     pub dragonfly_scheduler_endpoint: String,
 }
 
-impl fmt::Debug for Proxy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The URL may hold a password.
-        let url = url::Url::parse(&self.url)
-            .map(|url| crate::http::loggable(&url))
-            .unwrap_or_default();
-        f.debug_struct("Proxy")
-            .field("url", &url)
-            .field("fallback", &self.fallback)
-            .finish_non_exhaustive()
-    }
-}
-
 /// A mirror of the registry. Times are in seconds.
-#[derive(Clone, PartialEq, Serialize, Deserialize, derive_more::Debug)]
+#[derive(Clone, PartialEq, Serialize, Deserialize, derive_more::Debug, smart_default::SmartDefault)]
 #[serde(default)]
 // Header values may be secrets.
-#[derive(smart_default::SmartDefault)]
 #[debug("Mirror(host: {host:?}, ping_url: {ping_url:?}, headers: {:?})", self.headers.keys())]
 // The defaults are upstream's.
 pub struct Mirror {

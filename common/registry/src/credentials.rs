@@ -3,7 +3,6 @@
 //! They come from nydusd's configuration (`auth`, `registry_token`), from Docker's `config.json` and its credential
 //! helpers, from podman's `auth.json`, or from the caller at run time. They never appear in `Debug` output.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -20,12 +19,13 @@ const HELPER_TIMEOUT: Duration = Duration::from_secs(60);
 pub const IDENTITY: &str = "<token>";
 
 /// A credential for one registry.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq, derive_more::Debug)]
 pub enum Credential {
     /// No credential.
     #[default]
     Anonymous,
     /// A user and a password, sent to the registry or to its token service.
+    #[debug("Basic(..)")]
     Basic {
         /// The user.
         user: String,
@@ -33,20 +33,11 @@ pub enum Credential {
         password: String,
     },
     /// A refresh token, for the token service only.
+    #[debug("Identity(..)")]
     Identity(String),
     /// An access token, sent to the registry until it is rejected.
+    #[debug("Bearer(..)")]
     Bearer(String),
-}
-
-impl fmt::Debug for Credential {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Anonymous => "Anonymous",
-            Self::Basic { .. } => "Basic(..)",
-            Self::Identity(_) => "Identity(..)",
-            Self::Bearer(_) => "Bearer(..)",
-        })
-    }
 }
 
 /// Why credentials could not be used.

@@ -6,7 +6,6 @@
 mod followed;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -26,8 +25,9 @@ pub const OUTAGE_ROUTE: &str = "/v2/_outage";
 const DOCKER_HUB: &str = "docker.io";
 
 /// The hosts of all registries.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[serde(default)]
+#[debug("{registries:?}")]
 pub struct Hosts {
     /// By `host[:port]` in lower case.
     pub registries: BTreeMap<String, Vec<Host>>,
@@ -175,12 +175,6 @@ impl Host {
         self.resolves &= self.headers.is_empty();
         self.headers.clear();
         self.certificates.clients.clear();
-    }
-}
-
-impl fmt::Debug for Hosts {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_map().entries(&self.registries).finish()
     }
 }
 

@@ -36,7 +36,7 @@ pub use blob::{BlobRequest, BlobStream, Progress};
 pub use error::{Refusal, RegistryError};
 pub use manifest::{MAX_MANIFEST, Manifest};
 pub use push::{Mounted, Upload};
-pub use reference::Reference;
+pub use reference::{Reference, is_tag};
 
 use crate::credentials::Credential;
 use crate::hosts::host_of;

@@ -16,10 +16,8 @@ use nydus_registry::Backend;
 
 use super::contents::Contents;
 use super::copy::Copy;
-use super::output::BootstrapFile;
 use super::report::{Report, Trace};
 use super::rewrite::Rewriter;
-use crate::bootstrap::Blob;
 
 /// The alignment of plain offsets.
 const PAGE: u64 = 4096;
@@ -159,15 +157,7 @@ pub fn compact(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Resu
     let Compacted { blobs, moves } = write_blobs(&mut contents, &infos, &chunks, &actions, version, request.blob_dir)?;
 
     rewriter.remap(|from| moves.get(&from).copied())?;
-    let entries: Vec<Blob<'_>> = blobs
-        .iter()
-        .map(|(info, chunks)| Blob {
-            info: info.clone(),
-            chunks,
-        })
-        .collect();
-    let output = BootstrapFile::Named(request.output);
-    let path = output.persist(&mut rewriter.write(&output.spool_dir(), &entries)?)?;
+    let path = rewriter.write(request.output, &blobs)?;
     trace.took("compact", writing.elapsed());
 
     let ids: Vec<BlobId> = blobs.into_iter().map(|(info, _)| info.id).collect();

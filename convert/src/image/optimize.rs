@@ -18,10 +18,8 @@ use nydus_registry::Backend;
 
 use super::contents::Contents;
 use super::copy::Copy;
-use super::output::BootstrapFile;
 use super::report::{Report, Trace};
 use super::rewrite::Rewriter;
-use crate::bootstrap::Blob;
 use crate::prefetch::file_list::PrefetchFile;
 use crate::recipe::Recipe;
 
@@ -100,16 +98,7 @@ pub fn optimize(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Res
 
     // The files that were listed without ranges go to the front of the bootstrap's prefetch table.
     rewriter.prepend_to_prefetch_table(whole);
-    let entries: Vec<Blob<'_>> = blobs
-        .iter()
-        .map(|(info, chunks)| Blob {
-            info: info.clone(),
-            chunks,
-        })
-        .collect();
-
-    let output = BootstrapFile::Named(request.output);
-    let path = output.persist(&mut rewriter.write(&output.spool_dir(), &entries)?)?;
+    let path = rewriter.write(request.output, &blobs)?;
     trace.took("optimize", writing.elapsed());
     let ids: Vec<BlobId> = blobs.into_iter().map(|(info, _)| info.id).collect();
     Ok(Report::new(

@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use nydus_rafs::tree::{ChunkRef, Reading};
+use nydus_rafs::{BlobInfo, Chunk};
 use nydus_rafs::{Bootstrap, ChunkIndex, Flags, NodeId, NodeKind, Tree};
 
-use crate::bootstrap::{self, Blob, SpooledBootstrap, Style};
+use super::output::BootstrapFile;
+use crate::bootstrap::{self, Blob, Style};
 use crate::recipe::Recipe;
 use crate::tree::nodes;
 
@@ -100,15 +102,22 @@ impl Rewriter {
     }
 
     /// Writes the bootstrap. A large one is spooled in `dir`.
-    pub(super) fn write(&self, dir: &Path, blobs: &[Blob<'_>]) -> anyhow::Result<SpooledBootstrap> {
-        Ok(bootstrap::write(
-            dir,
+    pub(super) fn write(&self, output: &Path, blobs: &[(BlobInfo, Vec<Chunk>)]) -> anyhow::Result<PathBuf> {
+        let entries = blobs.iter().map(|(info, chunks)| Blob {
+            info: info.clone(),
+            chunks,
+        });
+        let entries = Vec::from_iter(entries);
+        let output = BootstrapFile::Named(output);
+        let mut spooled = bootstrap::write(
+            &output.spool_dir(),
             &self.tree,
-            blobs,
+            &entries,
             self.recipe,
             &self.prefetch,
             self.style,
-        )?)
+        )?;
+        output.persist(&mut spooled)
     }
 }
 

@@ -4,7 +4,6 @@
 //! single page whose digest is the root hash. The levels follow the device, topmost first. As in upstream, unused slots
 //! hold the digest of a zero page.
 
-use std::fmt;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -19,28 +18,16 @@ const DIGESTS_PER_PAGE: u64 = PAGE / 32;
 const READ_SIZE: u64 = 512 << 10;
 
 /// The parameters of a hash tree. Displays as `veritysetup` options, in the wording that callers match.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[display(
+    "dm-verity options: --no-superblock --format=1 -s \"\" --hash=sha256 --data-block-size={block} \
+     --hash-block-size={PAGE} --data-blocks {blocks} --hash-offset {at} {root}"
+)]
 pub struct Verity {
     block: u64,
     blocks: u64,
     at: u64,
     root: Digest,
-}
-
-impl fmt::Display for Verity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            block,
-            blocks,
-            at,
-            root,
-        } = self;
-        write!(
-            f,
-            "dm-verity options: --no-superblock --format=1 -s \"\" --hash=sha256 --data-block-size={block} \
-             --hash-block-size={PAGE} --data-blocks {blocks} --hash-offset {at} {root}"
-        )
-    }
 }
 
 /// A run of consecutive blocks.

@@ -129,12 +129,12 @@ impl Client {
 
     /// Frees space. The daemon sets no time limit.
     pub async fn prune_cache(&self, prune: &Prune) -> Result<Pruned, ClientError> {
-        self.post("/api/v1/cache/prune", json(prune)).await
+        self.call(Method::POST, "/api/v1/cache/prune", json(prune)).await
     }
 
     /// Checks cached chunks against their digests: the daemon's own, and those that no daemon has open. It sets no time
     /// limit.
     pub async fn verify_cache(&self, verify: &Verify) -> Result<BTreeMap<String, Verification>, ClientError> {
-        self.post("/api/v1/cache/verify", json(verify)).await
+        self.call(Method::POST, "/api/v1/cache/verify", json(verify)).await
     }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
-use nydus_control::client;
-use serde::de::DeserializeOwned;
+use nydus_control::client::{self, Error as Cause};
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 use super::types::{
@@ -20,73 +20,61 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A failed call.
 #[derive(Debug, thiserror::Error)]
-pub enum ClientError {
-    /// The socket has no listener.
-    #[error("cannot connect to {socket}: {source}")]
-    Connect {
-        /// The socket.
-        socket: PathBuf,
-        /// The cause.
-        source: std::io::Error,
-    },
-    /// The call timed out.
-    #[error("{method} {path} on {socket} timed out after {} s", after.as_secs())]
-    Timeout {
-        /// The socket.
-        socket: PathBuf,
-        /// The HTTP method.
-        method: Method,
-        /// Path and query.
-        path: String,
-        /// The timeout.
-        after: Duration,
-    },
-    /// The daemon returned an error.
-    #[error("{method} {path} returned {status}: {}", body.message)]
-    Refused {
-        /// The HTTP method.
-        method: Method,
-        /// Path and query.
-        path: String,
-        /// The status.
-        status: StatusCode,
-        /// The response body.
-        body: ErrorBody,
-    },
-    /// The connection broke.
-    #[error("connection to {socket} lost: {source}")]
-    Broken {
-        /// The socket.
-        socket: PathBuf,
-        /// The cause.
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
-    /// The response cannot be parsed.
-    #[error("invalid response to {method} {path}: {source}")]
-    Answer {
-        /// The HTTP method.
-        method: Method,
-        /// Path and query.
-        path: String,
-        /// The cause.
-        source: serde_json::Error,
-    },
+#[error("{}", self.describe())]
+pub struct ClientError {
+    socket: PathBuf,
+    /// Method, path and query.
+    request: String,
+    /// What went wrong.
+    pub cause: Cause,
 }
 
 impl ClientError {
+    /// Returns the daemon's message, if it has refused the call.
+    pub fn refusal(&self) -> Option<String> {
+        let Cause::Refused { body, .. } = &self.cause else {
+            return None;
+        };
+        Some(serde_json::from_slice(body).map_or_else(|_| client::quote(body), |body: ErrorBody| body.message))
+    }
+
     /// Returns whether a mount failed because the mountpoint is in use.
     pub fn already_mounted(&self) -> bool {
-        matches!(self, Self::Refused { body, .. } if body.message.contains("already exists"))
+        self.refusal().is_some_and(|message| message.contains("already exists"))
     }
 
     /// Returns whether an unmount failed because nothing is mounted there.
     pub fn not_mounted(&self) -> bool {
-        matches!(self, Self::Refused { body, .. } if body.message.contains("doesn't exist"))
+        self.refusal().is_some_and(|message| message.contains("doesn't exist"))
+    }
+
+    /// Returns whether the service lacks the route.
+    pub fn is_not_found(&self) -> bool {
+        self.cause.status() == Some(StatusCode::NOT_FOUND)
     }
 
     /// Returns whether connecting to the socket failed.
     pub fn is_unreachable(&self) -> bool {
-        matches!(self, Self::Connect { .. })
+        matches!(self.cause, Cause::Connect(_))
+    }
+
+    /// Returns whether the service is unreachable, or has gone during the call.
+    pub fn is_lost(&self) -> bool {
+        matches!(self.cause, Cause::Connect(_) | Cause::Broken(_))
+    }
+
+    fn describe(&self) -> String {
+        let request = &self.request;
+        let socket = self.socket.display();
+        match &self.cause {
+            Cause::Connect(error) => format!("cannot connect to {socket}: {error}"),
+            Cause::Timeout(after) => format!("{request} on {socket} timed out after {} s", after.as_secs()),
+            Cause::Refused { status, .. } => {
+                format!("{request} returned {status}: {}", self.refusal().unwrap_or_default())
+            }
+            Cause::Answer(error) => format!("invalid response to {request}: {error}"),
+            error => format!("connection to {socket} lost: {error}"),
+        }
     }
 }
 
@@ -201,13 +189,8 @@ impl Client {
 
     /// Returns the FUSE requests in progress.
     pub async fn inflight(&self) -> Result<Vec<Inflight>, ClientError> {
-        let path = "/api/v1/metrics/inflight";
-        let (_, body) = self.call(Method::GET, path, Bytes::new()).await?;
-        if body.is_empty() {
-            Ok(Vec::new())
-        } else {
-            self.parse(Method::GET, path, &body)
-        }
+        let requests: Option<_> = self.get("/api/v1/metrics/inflight").await?;
+        Ok(requests.unwrap_or_default())
     }
 
     /// Returns the recent errors.
@@ -237,80 +220,26 @@ impl Client {
         self.get("/api/v1/trace").await
     }
 
-    /// Sends any request and returns the JSON response, or `Null` for an empty one.
-    pub async fn raw(&self, method: Method, path: &str, body: Bytes) -> Result<Value, ClientError> {
-        let (_, body) = self.call(method.clone(), path, body).await?;
-        if body.is_empty() {
-            Ok(Value::Null)
-        } else {
-            self.parse(method, path, &body)
-        }
-    }
-
-    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
-        let (_, body) = self.call(Method::GET, path, Bytes::new()).await?;
-        self.parse(Method::GET, path, &body)
-    }
-
-    pub(super) async fn post<T: DeserializeOwned>(&self, path: &str, body: Bytes) -> Result<T, ClientError> {
-        let (_, body) = self.call(Method::POST, path, body).await?;
-        self.parse(Method::POST, path, &body)
-    }
-
-    pub(super) async fn send(&self, method: Method, path: &str, body: Bytes) -> Result<(), ClientError> {
-        self.call(method, path, body).await.map(drop)
-    }
-
-    fn parse<T: DeserializeOwned>(&self, method: Method, path: &str, body: &[u8]) -> Result<T, ClientError> {
-        serde_json::from_slice(body).map_err(|source| ClientError::Answer {
-            method,
-            path: path.to_owned(),
-            source,
+    /// Sends any request and returns the JSON response. An empty one is `null`.
+    pub async fn call<T: DeserializeOwned>(&self, method: Method, path: &str, body: Bytes) -> Result<T, ClientError> {
+        let client = client::Client::unix(&self.socket).with_timeout(self.timeout);
+        let response = client.call(method.clone(), path, body).await;
+        let parse = |body: &[u8]| serde_json::from_slice(if body.is_empty() { b"null" } else { body });
+        let parsed = response.and_then(|(_, body)| parse(&body).map_err(Cause::Answer));
+        parsed.map_err(|cause| ClientError {
+            socket: self.socket.clone(),
+            request: format!("{method} {path}"),
+            cause,
         })
     }
 
-    /// Returns status and body of a successful response.
-    pub(crate) async fn call(
-        &self,
-        method: Method,
-        path: &str,
-        body: Bytes,
-    ) -> Result<(StatusCode, Bytes), ClientError> {
-        let client = client::Client::unix(&self.socket).with_timeout(self.timeout);
-        client
-            .call(method.clone(), path, body)
-            .await
-            .map_err(|error| self.describe(method, path.to_owned(), error))
+    /// The same for a `GET`.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
+        self.call(Method::GET, path, Bytes::new()).await
     }
 
-    fn describe(&self, method: Method, path: String, error: client::Error) -> ClientError {
-        let socket = self.socket.clone();
-        match error {
-            client::Error::Connect(source) => ClientError::Connect { socket, source },
-            client::Error::Timeout(after) => ClientError::Timeout {
-                socket,
-                method,
-                path,
-                after,
-            },
-            client::Error::Malformed(error) => ClientError::Broken {
-                socket,
-                source: error.into(),
-            },
-            client::Error::Broken(source) => ClientError::Broken { socket, source },
-            client::Error::Refused { status, body } => {
-                let plain = |_| ErrorBody {
-                    code: String::new(),
-                    message: client::quote(&body),
-                };
-                ClientError::Refused {
-                    method,
-                    path,
-                    status,
-                    body: serde_json::from_slice(&body).unwrap_or_else(plain),
-                }
-            }
-        }
+    pub(super) async fn send(&self, method: Method, path: &str, body: Bytes) -> Result<(), ClientError> {
+        self.call::<IgnoredAny>(method, path, body).await.map(drop)
     }
 }
 

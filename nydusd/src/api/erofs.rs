@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use hyper::Method;
 use serde::{Deserialize, Serialize};
 
 use super::client::{Client, ClientError, json};
@@ -33,6 +34,6 @@ pub enum ErofsState {
 impl Client {
     /// Mounts a complete image as EROFS, unless it is there already.
     pub async fn mount_erofs(&self, request: &ErofsRequest) -> Result<ErofsState, ClientError> {
-        self.post("/api/v1/erofs", json(request)).await
+        self.call(Method::POST, "/api/v1/erofs", json(request)).await
     }
 }

@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 pub use crate::prefetch::PrefetchMetrics;
 
 /// The state of a daemon.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, derive_more::Display)]
 #[serde(rename_all = "UPPERCASE")]
+#[display(rename_all = "UPPERCASE")]
 pub enum DaemonState {
     /// Serves the API but has no mount; waits for a takeover or a start.
     Init,
@@ -21,18 +22,6 @@ pub enum DaemonState {
     /// Any other state.
     #[serde(other)]
     Unknown,
-}
-
-impl std::fmt::Display for DaemonState {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Init => "INIT",
-            Self::Ready => "READY",
-            Self::Running => "RUNNING",
-            Self::Stopped => "STOPPED",
-            Self::Unknown => "UNKNOWN",
-        })
-    }
 }
 
 /// The body of `PUT /api/v1/trace`.

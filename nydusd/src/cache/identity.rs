@@ -1,22 +1,14 @@
 //! What an image must present to use a cached chunk. A blob's id is not enough, because any image can name any id.
 
-use std::fmt;
-
 use nydus_rafs::{Algorithm, Chunk, Digest};
 
 /// The hash of the repository, bucket or directory that an image is mounted from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, derive_more::Display)]
 pub(crate) struct Scope(pub(super) Digest);
 
 impl Scope {
     pub(crate) fn of(place: &str) -> Self {
         Self(Algorithm::Blake3.digest(place.as_bytes()))
-    }
-}
-
-impl fmt::Display for Scope {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use nydus_host::text::without_value;
+use nydus_host::text::{unknown_keys, without_value};
 use nydus_registry::Backend;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -66,16 +66,15 @@ pub(super) fn resolve(document: &Value) -> Result<Parsed, ConfigError> {
     };
     let extensions = Extensions::of(document);
     super::extensions::cache_limits(document)?;
-    let mut ignored = Vec::new();
     match (map.get("version"), map.get("device")) {
         (Some(_), _) => {
             let v2: V2 = deserialize_at(document, "")?;
-            collect_unknown("", document, &round_trip(&v2), &mut ignored);
+            let ignored = unknown_keys("", document, &round_trip(&v2));
             validate(v2, Dialect::V2, extensions, ignored)
         }
         (None, Some(_)) => {
             let v1: V1 = deserialize_at(document, "")?;
-            collect_unknown("", document, &round_trip(&v1), &mut ignored);
+            let ignored = unknown_keys("", document, &round_trip(&v1));
             validate(v1.into(), Dialect::V1, extensions, ignored)
         }
         (None, None) if map.contains_key("type") && map.contains_key("config") => Err(ConfigError::key(
@@ -228,27 +227,6 @@ fn join(parent: &str, child: &str) -> String {
 
 fn round_trip<T: Serialize>(typed: &T) -> Value {
     serde_json::to_value(typed).unwrap_or_default()
-}
-
-/// Collects the paths of keys in `given` that are not in `known`.
-fn collect_unknown(at: &str, given: &Value, known: &Value, found: &mut Vec<String>) {
-    match (given, known) {
-        (Value::Object(given), Value::Object(known)) => {
-            for (key, value) in given {
-                match known.get(key) {
-                    Some(known) => collect_unknown(&join(at, key), value, known, found),
-                    None if value.is_null() => {}
-                    None => found.push(join(at, key)),
-                }
-            }
-        }
-        (Value::Array(given), Value::Array(known)) => {
-            for (index, (value, known)) in given.iter().zip(known).enumerate() {
-                collect_unknown(&format!("{at}[{index}]"), value, known, found);
-            }
-        }
-        _ => {}
-    }
 }
 
 /// Parses the backend's table.

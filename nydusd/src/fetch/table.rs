@@ -7,7 +7,6 @@
 //!
 //! A saved table serves only its repository: a wrong one fails reads, and that of a gzip stream holds plain bytes.
 
-use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -32,10 +31,13 @@ const PADDING: u64 = 8192;
 pub(crate) type FetchTable = dyn Fn() -> BoxFuture<'static, Result<ChunkTable, ReadError>> + Send + Sync;
 
 /// The chunk table of a blob.
+#[derive(derive_more::Debug)]
 pub(crate) enum Table {
     /// From the bootstrap.
+    #[debug("Known({} chunks)", _0.all().len())]
     Known(ChunkTable),
     /// Fetched by the first read, and again by the next if that fails.
+    #[debug("Lazy")]
     Lazy(Box<FetchTable>),
 }
 
@@ -62,15 +64,6 @@ impl Table {
             route: route.clone(),
         });
         Self::Lazy(Box::new(move || Box::pin(loader.clone().load())))
-    }
-}
-
-impl fmt::Debug for Table {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Known(table) => write!(f, "Known({} chunks)", table.all().len()),
-            Self::Lazy(_) => f.write_str("Lazy"),
-        }
     }
 }
 

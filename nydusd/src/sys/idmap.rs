@@ -1,30 +1,27 @@
 //! ID-mapped mounts (Linux 5.12).
 
-use std::ffi::{CStr, CString};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
+use std::os::fd::AsRawFd;
 use std::path::Path;
 
 use libc::{c_long, mount_attr, syscall};
+use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
+use rustix::fs::CWD;
+use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 
 /// Creates a read-only ID-mapped mount of `source` at `at`. `users` and `groups` have the format of
 /// `/proc/PID/uid_map`.
 pub(crate) fn attach(source: &Path, at: &Path, users: &str, groups: &str) -> io::Result<()> {
     let namespace = namespace(users, groups)?;
-    let source = c_path(source)?;
-    let at = c_path(at)?;
-
-    // SAFETY: the call reads the path, which outlives it, and returns a new descriptor.
-    let tree = unsafe {
-        let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
-        let tree = check(syscall(libc::SYS_open_tree, libc::AT_FDCWD, source.as_ptr(), flags))?;
-        OwnedFd::from_raw_fd(i32::try_from(tree).map_err(io::Error::other)?)
-    };
+    let tree = open_tree(
+        CWD,
+        source,
+        OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC,
+    )?;
 
     // The clone gets its ID mapping while it is detached, and is then moved into place.
     let attributes = mount_attr {
@@ -33,30 +30,24 @@ pub(crate) fn attach(source: &Path, at: &Path, users: &str, groups: &str) -> io:
         propagation: 0,
         userns_fd: u64::try_from(namespace.as_raw_fd()).map_err(io::Error::other)?,
     };
-    let empty: &CStr = c"";
-    // SAFETY: the calls read the paths and the structure, whose size is passed; all outlive the calls.
-    unsafe {
-        let from = tree.as_raw_fd();
-        let size = size_of::<mount_attr>();
-        check(syscall(
+    // SAFETY: the call reads the path and the structure, whose size is passed; both outlive it.
+    Errno::result(unsafe {
+        syscall(
             libc::SYS_mount_setattr,
-            from,
-            empty.as_ptr(),
+            tree.as_raw_fd(),
+            c"".as_ptr(),
             libc::AT_EMPTY_PATH,
             &raw const attributes,
-            size,
-        ))?;
-        let flags = libc::MOVE_MOUNT_F_EMPTY_PATH;
-        check(syscall(
-            libc::SYS_move_mount,
-            from,
-            empty.as_ptr(),
-            libc::AT_FDCWD,
-            at.as_ptr(),
-            flags,
-        ))?;
-    }
-    Ok(())
+            size_of::<mount_attr>(),
+        )
+    })?;
+    Ok(move_mount(
+        &tree,
+        c"",
+        CWD,
+        at,
+        MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+    )?)
 }
 
 /// Returns a user namespace with these mappings and no processes.
@@ -78,7 +69,7 @@ impl NamespaceProcess {
         // SAFETY: without a new stack, `clone` behaves like `fork` and copies only this thread. Locks of other threads
         // stay locked in the child, so it makes only system calls.
         unsafe {
-            let pid = check(syscall(libc::SYS_clone, flags, none, none, none, none))?;
+            let pid = Errno::result(syscall(libc::SYS_clone, flags, none, none, none, none))?;
             if pid == 0 {
                 syscall(
                     libc::SYS_prctl,
@@ -103,16 +94,4 @@ impl Drop for NamespaceProcess {
             tracing::warn!(%error, pid = self.0.as_raw(), "cannot reap the ID mapping process");
         }
     }
-}
-
-fn check(returned: c_long) -> io::Result<c_long> {
-    if returned < 0 {
-        Err(io::Error::last_os_error())
-    } else {
-        Ok(returned)
-    }
-}
-
-fn c_path(path: &Path) -> io::Result<CString> {
-    CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other)
 }

@@ -5,17 +5,15 @@
 
 use std::fs::File;
 use std::io;
-use std::mem::ManuallyDrop;
-use std::num::NonZeroUsize;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
-use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use memmap2::{MmapOptions, MmapRaw};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, SealFlag, fcntl};
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use nix::sys::mman::{MapFlags, ProtFlags, mlock, mmap, munmap};
 use nix::unistd::{Whence, lseek};
+use rustix::process::{Pid, PidfdFlags};
 
 pub(crate) const BLOCK: usize = 4096;
 
@@ -28,19 +26,12 @@ const WORDS: usize = (BLOCK - REQUEST) / size_of::<u64>();
 /// The offset of the request id in a FUSE header.
 const UNIQUE: usize = 8;
 
-/// The mapped blocks.
+/// The mapped blocks. Threads share only atomics; the bytes of a request are written by the thread that owns its block.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    start: NonNull<u8>,
-    blocks: usize,
+    memory: MmapRaw,
     file: File,
 }
-
-// SAFETY: the value owns the mapping. Threads share only atomics; the bytes of a request are written by the thread that
-// owns its block.
-unsafe impl Send for Shared {}
-// SAFETY: as above.
-unsafe impl Sync for Shared {}
 
 impl Shared {
     /// Creates a memfd and maps its first `blocks`.
@@ -57,27 +48,14 @@ impl Shared {
 
     /// Maps the first `blocks` of a memfd.
     pub(crate) fn map(file: File, blocks: usize) -> io::Result<Self> {
-        let wrong = || io::Error::new(io::ErrorKind::InvalidData, "shared request memory is truncated");
-        let length = NonZeroUsize::new(blocks * BLOCK).ok_or_else(wrong)?;
-        if file.metadata()?.len() < length.get() as u64 {
-            return Err(wrong());
+        if file.metadata()?.len() < (blocks * BLOCK) as u64 {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "shared request memory is truncated",
+            ));
         }
-        // SAFETY: the kernel picks the address, so nothing is mapped over. The file is sealed against shrinking.
-        let start = unsafe {
-            mmap(
-                None,
-                length,
-                ProtFlags::PROT_READ | ProtFlags::PROT_WRITE,
-                MapFlags::MAP_SHARED,
-                file.as_fd(),
-                0,
-            )?
-        };
-        Ok(Self {
-            start: start.cast(),
-            blocks,
-            file,
-        })
+        let memory = MmapOptions::new().len(blocks * BLOCK).map_raw(&file)?;
+        Ok(Self { memory, file })
     }
 
     pub(crate) fn file(&self) -> &File {
@@ -115,20 +93,18 @@ impl Shared {
     }
 
     fn at(&self, block: usize, offset: usize) -> &AtomicU64 {
-        assert!(block < self.blocks && offset.is_multiple_of(8) && offset + 8 <= BLOCK);
+        assert!(offset.is_multiple_of(8) && offset + 8 <= BLOCK);
         // SAFETY: the word is inside the mapping (checked), which outlives the borrow, and is aligned because mappings
         // start on a page. It is accessed only atomically, except by the kernel, which writes while the block's owner
         // waits in `readv`.
-        unsafe { AtomicU64::from_ptr(self.start.add(block * BLOCK + offset).cast().as_ptr()) }
+        unsafe { AtomicU64::from_ptr(self.start(block).add(offset).cast()) }
     }
 
     /// Locks a block in memory: a request is lost if the process is killed while the kernel copies it to a page that is
     /// swapped out.
     pub(crate) fn pin(&self, block: usize) -> io::Result<()> {
-        assert!(block < self.blocks);
         // SAFETY: the block is inside the mapping.
-        unsafe { mlock(self.start.add(block * BLOCK).cast(), BLOCK)? };
-        Ok(())
+        Ok(unsafe { rustix::mm::mlock(self.start(block).cast(), BLOCK) }?)
     }
 
     /// Reads a FUSE request into a block, and its overflow into `rest`. Returns its length.
@@ -137,7 +113,7 @@ impl Shared {
         self.unique(block).store(0, Ordering::Release);
         let parts = [
             libc::iovec {
-                iov_base: self.start(block).cast().as_ptr(),
+                iov_base: self.start(block).cast(),
                 iov_len: REQUEST,
             },
             libc::iovec {
@@ -153,37 +129,19 @@ impl Shared {
     /// Copies the bytes of a request out of its block.
     pub(crate) fn copy(&self, block: usize, into: &mut [u8; REQUEST]) {
         // SAFETY: the bytes are inside the mapping, and the calling thread owns the block.
-        unsafe { std::ptr::copy_nonoverlapping(self.start(block).as_ptr(), into.as_mut_ptr(), REQUEST) }
+        unsafe { std::ptr::copy_nonoverlapping(self.start(block), into.as_mut_ptr(), REQUEST) }
     }
 
-    fn start(&self, block: usize) -> NonNull<u8> {
-        assert!(block < self.blocks);
-        // SAFETY: the block is inside the mapping.
-        unsafe { self.start.add(block * BLOCK) }
-    }
-}
-
-impl Drop for Shared {
-    fn drop(&mut self) {
-        // SAFETY: nothing borrows the mapping any more.
-        if let Err(error) = unsafe { munmap(self.start.cast(), self.blocks * BLOCK) } {
-            tracing::debug!(%error, "cannot unmap shared request memory");
-        }
+    fn start(&self, block: usize) -> *mut u8 {
+        assert!(block < self.memory.len() / BLOCK);
+        self.memory.as_mut_ptr().wrapping_add(block * BLOCK)
     }
 }
 
 /// Returns a pidfd, which becomes readable when the process exits.
 pub(crate) fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
-    // SAFETY: the call takes two integers and returns a new descriptor.
-    unsafe {
-        let descriptor = libc::syscall(libc::SYS_pidfd_open, pid, 0);
-        if descriptor < 0 {
-            return Err(io::Error::last_os_error());
-        }
-        Ok(OwnedFd::from_raw_fd(
-            i32::try_from(descriptor).map_err(io::Error::other)?,
-        ))
-    }
+    let pid = Pid::from_raw(pid.max(0)).ok_or(io::ErrorKind::InvalidInput)?;
+    Ok(rustix::process::pidfd_open(pid, PidfdFlags::empty())?)
 }
 
 /// Takes ownership of descriptors that were just passed to this process.
@@ -197,6 +155,5 @@ pub(crate) fn received(descriptors: &[RawFd]) -> Vec<OwnedFd> {
 
 /// Returns a duplicate of stdin, which carries the handover socket.
 pub(crate) fn standard_input() -> io::Result<OwnedFd> {
-    // SAFETY: the descriptor is open as long as the process lives, and the borrowed value does not close it.
-    ManuallyDrop::new(unsafe { OwnedFd::from_raw_fd(libc::STDIN_FILENO) }).try_clone()
+    io::stdin().as_fd().try_clone_to_owned()
 }

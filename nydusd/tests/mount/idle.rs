@@ -61,7 +61,8 @@ fn polled_image_is_unloaded_and_keeps_counters() {
     let poll = || {
         nix::sys::statvfs::statvfs(&root).unwrap();
         std::fs::metadata(&root).unwrap();
-        let superblock = block_on(client.raw(Method::GET, "/api/v1/daemon/backend?mountpoint=/1", "".into())).unwrap();
+        let superblock =
+            block_on(client.call::<Value>(Method::GET, "/api/v1/daemon/backend?mountpoint=/1", "".into())).unwrap();
         (
             superblock,
             block_on(client.cache_metrics(None)).unwrap().underlying_files,

@@ -127,7 +127,14 @@ fn images_mount_from_every_store() {
             &sandbox.config(json!({"type": kind, "config": table})),
         );
         assert_tree(&sandbox.mnt().join("image"));
-        let get = |path| block_on(daemon.client().raw(hyper::Method::GET, path, Default::default())).unwrap();
+        let get = |path| {
+            block_on(
+                daemon
+                    .client()
+                    .call::<Value>(hyper::Method::GET, path, Default::default()),
+            )
+            .unwrap()
+        };
         assert_eq!(get("/api/v1/metrics/backend?id=/image")["backend_type"], kind);
         let info = get("/api/v1/daemon").to_string();
         let log = sandbox.log();

@@ -16,7 +16,7 @@ mod offload;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::ops::{Deref, Range};
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, RwLock};
@@ -56,9 +56,10 @@ pub(crate) enum Access {
 }
 
 /// A blob in the cache.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub(crate) struct Blob {
     digest: Digest,
+    #[deref]
     table: Arc<Table>,
     files: BlobFiles,
     /// Writers of pieces share this lock, and an eviction takes it exclusively, so that it punches no hole into a newly
@@ -110,14 +111,6 @@ pub(crate) enum Verdict {
     Proved(Vec<(PieceSource, u64)>),
     /// The digest does not match: the caller drops all pieces. The list says how many bytes came from each source.
     Mismatch(Vec<(PieceSource, u64)>),
-}
-
-impl Deref for Blob {
-    type Target = Arc<Table>;
-
-    fn deref(&self) -> &Arc<Table> {
-        &self.table
-    }
 }
 
 impl Blob {

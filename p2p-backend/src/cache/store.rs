@@ -10,7 +10,7 @@ mod upkeep;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
-use std::ops::{Deref, Range};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -751,7 +751,8 @@ impl Store {
 }
 
 /// Marks a blob as being read until dropped: it stays awake, and its pieces are evicted last.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
+#[deref(forward)]
 pub(crate) struct Pin {
     blob: Arc<Blob>,
 }
@@ -778,14 +779,6 @@ impl Pin {
             .await
             .ok()
             .flatten()
-    }
-}
-
-impl Deref for Pin {
-    type Target = Blob;
-
-    fn deref(&self) -> &Blob {
-        &self.blob
     }
 }
 

@@ -10,6 +10,7 @@ use nydus_control::offload;
 use nydus_rafs::Digest;
 use nydus_registry::registry::MARK;
 use nydus_registry::registry::head::PRIORITY;
+use nydus_registry::registry::is_tag;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
 use nydus_scheduler::protocol::Urgency;
@@ -351,13 +352,6 @@ fn is_foreign_digest(text: &str) -> bool {
             && (32..=256).contains(&hex.len())
             && hex.bytes().all(|byte| byte.is_ascii_hexdigit())
     })
-}
-
-pub(crate) fn is_tag(text: &str) -> bool {
-    let word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
-    text.len() <= 128
-        && text.bytes().next().is_some_and(word)
-        && text.bytes().all(|byte| word(byte) || byte == b'.' || byte == b'-')
 }
 
 #[cfg(test)]

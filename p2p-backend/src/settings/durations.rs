@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use super::Settings;
 use super::error::{ConfigError, invalid_value};
-use crate::quantity::duration;
+use nydus_host::units::duration;
 
 /// The `[timeouts]` section.
 #[derive(Debug, Clone, Deserialize, smart_default::SmartDefault)]
@@ -44,29 +44,21 @@ pub(crate) struct Timeouts {
 }
 
 /// Lifetimes in the authorization cache.
-#[derive(Debug, Clone, Copy, Deserialize)]
+#[derive(Debug, Clone, Copy, Deserialize, smart_default::SmartDefault)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct AuthTtl {
     /// Of one caller's grant for a blob.
     #[serde(deserialize_with = "duration")]
+    #[default(Duration::from_secs(300))]
     pub(crate) grant: Duration,
     /// Of a public grant.
     #[serde(deserialize_with = "duration")]
+    #[default(Duration::from_secs(3600))]
     pub(crate) public: Duration,
     /// Extension of both while the registry is unreachable.
     #[serde(deserialize_with = "duration")]
+    #[default(Duration::from_secs(3600))]
     pub(crate) grace: Duration,
-}
-
-impl Default for AuthTtl {
-    fn default() -> Self {
-        let hour = Duration::from_secs(3600);
-        Self {
-            grant: Duration::from_secs(300),
-            public: hour,
-            grace: hour,
-        }
-    }
 }
 
 impl Settings {

@@ -8,7 +8,7 @@ use nydus_host::input;
 use serde::Deserialize;
 
 use super::{ConfigError, PrepareError};
-use crate::quantity::duration;
+use nydus_host::units::duration;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Characters of a token. Any pod can try tokens as fast as the mirror answers.

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use url::Url;
 
 use super::ConfigError;
-use crate::quantity::duration;
+use nydus_host::units::duration;
 
 /// A name is part of every origin, whose length is limited.
 const MAX_NAME: usize = 40;

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, TryLockError};
 use std::io;
-use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -83,7 +82,7 @@ fn is_configured(text: Option<&str>) -> bool {
 }
 
 /// The edited files, and the `Notes` that their editor keeps in the same file.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, derive_more::Deref, derive_more::DerefMut)]
 #[serde(default)]
 pub(crate) struct Journal<Notes> {
     #[serde(skip)]
@@ -91,23 +90,11 @@ pub(crate) struct Journal<Notes> {
     files: BTreeMap<Reader, BTreeMap<PathBuf, History>>,
     pending: BTreeMap<Reader, Vec<Change>>,
     #[serde(flatten)]
+    #[deref]
+    #[deref_mut]
     notes: Notes,
     /// Those that were made for a file. Even an empty one hides the hosts of `_default`.
     pub(crate) directories: BTreeSet<PathBuf>,
-}
-
-impl<Notes> Deref for Journal<Notes> {
-    type Target = Notes;
-
-    fn deref(&self) -> &Notes {
-        &self.notes
-    }
-}
-
-impl<Notes> DerefMut for Journal<Notes> {
-    fn deref_mut(&mut self) -> &mut Notes {
-        &mut self.notes
-    }
 }
 
 impl<Notes: Default + Serialize + DeserializeOwned> Journal<Notes> {

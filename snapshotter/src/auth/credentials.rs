@@ -21,9 +21,10 @@ use crate::programs::find_program;
 pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A credential in one of the two forms that nydusd accepts.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
 pub enum ResolvedCredential {
     /// Basic authentication.
+    #[debug("Basic(..)")]
     Basic {
         /// The user name.
         user: String,
@@ -31,16 +32,8 @@ pub enum ResolvedCredential {
         password: String,
     },
     /// A bearer token.
+    #[debug("Token(..)")]
     Token(String),
-}
-
-impl std::fmt::Debug for ResolvedCredential {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Basic { .. } => "Basic(..)",
-            Self::Token(_) => "Token(..)",
-        })
-    }
 }
 
 impl From<&PullSecret> for ResolvedCredential {

@@ -8,8 +8,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Bytes;
-use axum::http::Method;
 use nydus_host::backoff::doubling;
 use nydus_host::space::Limits;
 use nydusd::api::cache::{CacheChange, CacheReport};
@@ -223,7 +221,7 @@ impl CacheReports {
         for request in requests(limits.then(|| self.limits), &changed) {
             match daemon.client().change_cache(&request).await {
                 // Upstream's nydusd does not evict.
-                Err(ClientError::Refused { status, .. }) if status == 404 => break,
+                Err(error) if error.is_not_found() => break,
                 result => result?,
             }
         }
@@ -246,14 +244,7 @@ pub(crate) async fn all_counters(daemons: Vec<Report>) -> Vec<(String, CacheRepo
 
 /// Asks for a report without the files: in dedicated mode, every daemon would list the same directory.
 async fn counters(client: &Client) -> Result<CacheReport, ClientError> {
-    let method = Method::GET;
-    let path = "/api/v1/cache?contents=false";
-    let report = client.raw(method.clone(), path, Bytes::new()).await?;
-    serde_json::from_value(report).map_err(|source| ClientError::Answer {
-        method,
-        path: path.to_owned(),
-        source,
-    })
+    client.get("/api/v1/cache?contents=false").await
 }
 
 /// The limits come last, so that a lower quota evicts by the current numbers.

@@ -292,7 +292,7 @@ impl Daemon {
     pub(super) async fn adopt(&self) -> Option<Process> {
         let pid = self.server().await?;
         let state = self.client().info().await.map(|info| info.state);
-        if matches!(state, Err(ClientError::Connect { .. } | ClientError::Broken { .. })) {
+        if state.as_ref().is_err_and(ClientError::is_lost) {
             // It died during the request, and may have a successor.
             return None;
         }
@@ -388,7 +388,7 @@ impl Daemon {
     ) -> Result<(), ClientError> {
         let mut result = call(self.client()).await;
         for _ in 0..MAX_RETRIES {
-            let died = matches!(&result, Err(ClientError::Connect { .. } | ClientError::Broken { .. }));
+            let died = result.as_ref().is_err_and(ClientError::is_lost);
             if !died || !self.adopt_successor().await {
                 break;
             }

@@ -14,7 +14,6 @@ use nix::mount::{MntFlags, umount2};
 use nydus_host::mounts::{self, is_mounted};
 use nydus_host::private;
 use nydus_host::sync::lock;
-use nydusd::api::client::ClientError;
 use nydusd::api::erofs::{ErofsRequest, ErofsState};
 use nydusd::config::Template;
 use nydusd::fuse::owners::Owners;
@@ -138,7 +137,7 @@ impl ErofsMounts {
             Ok(ErofsState::Mounted) => return Ok(true),
             Ok(ErofsState::Incomplete | ErofsState::Verifying) => return Ok(false),
             Ok(ErofsState::Refused(reason)) => reason,
-            Err(ClientError::Refused { status, .. }) if status == 404 => "nydusd is outdated".to_owned(),
+            Err(error) if error.is_not_found() => "nydusd is outdated".to_owned(),
             Err(error) => {
                 tracing::debug!(image, %error, "nydusd did not answer about EROFS");
                 return Ok(was_mounted);

@@ -61,7 +61,7 @@ impl ServeError {
         let text = format!("image of snapshot {image}: {self}");
         match self {
             Self::Start { .. } | Self::Dead { .. } => SnapshotError::Unavailable(text),
-            Self::Mount(error) if !matches!(error, ClientError::Refused { .. }) => SnapshotError::Unavailable(text),
+            Self::Mount(error) if error.refusal().is_none() => SnapshotError::Unavailable(text),
             _ => SnapshotError::Image(text),
         }
     }

@@ -4,7 +4,6 @@
 //! require a restart, so the next call reopens it. Committed transactions survive, and unfinished ones are lost.
 
 use std::cell::RefCell;
-use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, RwLock};
 use std::time::{Duration, Instant};
@@ -71,7 +70,9 @@ impl Open {
 }
 
 /// A write transaction.
+#[derive(derive_more::Deref)]
 pub(super) struct Transaction<'d> {
+    #[deref]
     txn: WriteTransaction,
     open: &'d Open,
     changed: RefCell<Vec<u64>>,
@@ -86,14 +87,6 @@ impl Transaction<'_> {
     /// Looks at the catalog, as it was before this transaction.
     pub(super) fn catalog<T>(&self, look: impl FnOnce(&Catalog) -> T) -> Result<T> {
         self.open.catalog(look)
-    }
-}
-
-impl Deref for Transaction<'_> {
-    type Target = WriteTransaction;
-
-    fn deref(&self) -> &WriteTransaction {
-        &self.txn
     }
 }
 

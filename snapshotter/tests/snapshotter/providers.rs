@@ -206,7 +206,7 @@ async fn abandoned_request_uses_up_no_credential() {
         nydusd::api::Client::new(node.fixture.root().join("socket/own.sock")).with_timeout(Duration::from_secs(1));
     let path = "/api/v1/daemons/shared/backend?mountpoint=/3";
     client
-        .raw(axum::http::Method::GET, path, Default::default())
+        .call::<serde_json::Value>(axum::http::Method::GET, path, Default::default())
         .await
         .expect_err("it is late");
     tokio::time::sleep(Duration::from_secs(2)).await;

@@ -1,13 +1,12 @@
 //! The backends of all types.
 
-use std::fmt;
-
 use nydus_control::offload::LocalMirrors;
+use nydus_host::text::unknown_keys;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-use super::{BackendKind, ConfigError, LocalFs, Mirror, Proxy, Registry, compare, read};
+use super::{BackendKind, ConfigError, LocalFs, Mirror, Proxy, Registry, read};
 use crate::http::is_loopback;
 
 /// A blob backend and its settings.
@@ -54,9 +53,7 @@ impl Backend {
     /// Returns the paths of the keys in `table`, the source of this configuration, that are unknown.
     pub fn unknown_keys(&self, table: &Value) -> Vec<String> {
         let known = serde_json::to_value(self).unwrap_or_default();
-        let mut found = Vec::new();
-        compare("", table, &known["config"], &mut found);
-        found
+        unknown_keys("", table, &known["config"])
     }
 
     /// Returns the settings of an object store.
@@ -103,7 +100,8 @@ impl<'de> Deserialize<'de> for Backend {
 }
 
 /// An object store: a bucket, or the server of `http-proxy`. Times are in seconds.
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, derive_more::Debug, Default, PartialEq, Serialize, Deserialize)]
+#[debug("Store({bucket_name:?}, {object_prefix:?}, {proxy:?}, {mirrors:?})")]
 #[serde(default)]
 pub struct Store {
     /// `http` or `https`, the default. A scheme in `endpoint` wins.
@@ -163,17 +161,6 @@ impl Store {
             mirrors,
             ..Registry::default()
         }
-    }
-}
-
-impl fmt::Debug for Store {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Store")
-            .field("bucket_name", &self.bucket_name)
-            .field("object_prefix", &self.object_prefix)
-            .field("proxy", &self.proxy)
-            .field("mirrors", &self.mirrors)
-            .finish_non_exhaustive()
     }
 }
 

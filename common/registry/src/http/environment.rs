@@ -4,7 +4,6 @@
 //! Unlike in Go, `ALL_PROXY` replaces a missing variable, and names under `localhost` are loopback.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -14,7 +13,8 @@ use url::{Host, Url};
 use super::is_loopback;
 
 /// The proxy variables of another process: containerd's.
-#[derive(Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize, derive_more::Debug)]
+#[debug("{:?}", _0.keys())]
 pub struct ProxyVariables(BTreeMap<String, String>);
 
 impl ProxyVariables {
@@ -41,12 +41,6 @@ impl ProxyVariables {
 }
 
 /// The values may hold a password.
-impl fmt::Debug for ProxyVariables {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.0.keys()).finish()
-    }
-}
-
 #[derive(Clone, Default)]
 pub(super) struct Environment {
     http: Option<Url>,

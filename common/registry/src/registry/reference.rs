@@ -167,7 +167,8 @@ fn is_component(text: &str) -> bool {
     text.starts_with(is_word) && text.ends_with(is_word) && separators.all(apart)
 }
 
-fn is_tag(text: &str) -> bool {
+/// Whether a text is a valid tag.
+pub fn is_tag(text: &str) -> bool {
     let inner = |c: u8| c.is_ascii_alphanumeric() || b"_.-".contains(&c);
     (1..=128).contains(&text.len()) && text.bytes().all(inner) && !text.starts_with(['.', '-'])
 }

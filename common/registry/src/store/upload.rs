@@ -16,7 +16,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use super::bucket::{PARALLEL, Remote, StoreError, read_range};
 use crate::http::loggable;
 use crate::registry::objects::{elements, refusal};
-use crate::registry::{Access, Call, Refusal, RegistryError};
+use crate::registry::{Access, Call, RegistryError};
 
 /// The size of a part, unless that would give more than [`MAX_PARTS`].
 const PART: u64 = 16 << 20;
@@ -153,19 +153,12 @@ impl Remote {
 
         // Such a failure is reported as a 500, so that it is retried like one.
         if text.contains("<Error>") {
-            let method = call.method;
-            let status = StatusCode::INTERNAL_SERVER_ERROR;
-            let mut refusal = Refusal {
-                method,
+            return Err(refusal::refused(
+                call.method,
                 url,
-                status,
-                retry_after: None,
-                challenges: Vec::new(),
-                by_mirror: false,
+                StatusCode::INTERNAL_SERVER_ERROR,
                 body,
-            };
-            refusal::summarize(&mut refusal);
-            return Err(RegistryError::Refused(Box::new(refusal)));
+            ));
         }
         if !is_whole {
             return Err(RegistryError::Form {

@@ -9,9 +9,10 @@ use nydus_registry::registry::{BlobRequest, BlobStream, Client, Manifest, Regist
 use super::layout::{Layout, LayoutError, Span};
 
 /// A repository or layout that holds images.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, derive_more::Display)]
 pub enum Location {
     /// A repository.
+    #[display("{}/{name}", client.host())]
     Repository {
         /// The registry client.
         client: Client,
@@ -19,6 +20,7 @@ pub enum Location {
         name: String,
     },
     /// An OCI layout, in a directory or an archive.
+    #[display("{}", _0.path().display())]
     Layout(Arc<Layout>),
 }
 
@@ -48,15 +50,6 @@ impl LocationError {
     /// Returns the registry's `Retry-After`, if any.
     pub(crate) fn retry_after(&self) -> Option<std::time::Duration> {
         self.registry().and_then(RegistryError::retry_after)
-    }
-}
-
-impl std::fmt::Display for Location {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Repository { client, name } => write!(f, "{}/{name}", client.host()),
-            Self::Layout(layout) => write!(f, "{}", layout.path().display()),
-        }
     }
 }
 

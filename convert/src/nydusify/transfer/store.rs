@@ -92,10 +92,11 @@ impl Store {
 }
 
 /// The place of an image's data blobs.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, derive_more::Display)]
 pub(crate) enum Blobs {
     /// With its manifest.
     Beside(Location),
+    #[display("{}", _0.place())]
     Store(Bucket),
 }
 
@@ -148,15 +149,6 @@ impl Blobs {
             "digest mismatch: {url} is corrupt; convert again with --backend-force-push"
         );
         Ok(())
-    }
-}
-
-impl std::fmt::Display for Blobs {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Beside(location) => location.fmt(f),
-            Self::Store(bucket) => f.write_str(&bucket.place()),
-        }
     }
 }
 

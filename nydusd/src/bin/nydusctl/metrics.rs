@@ -66,7 +66,7 @@ fn render<T: Serialize>(metrics: &T, raw: bool, table: fn(&T) -> String) -> serd
 /// Upstream identifies a cache only by the configuration's id; Shoal also accepts the mountpoint.
 async fn cache_metrics(client: &Client, mountpoint: &str) -> Result<CacheMetrics, ClientError> {
     match client.cache_metrics(Some(mountpoint)).await {
-        Err(ClientError::Refused { .. }) => {
+        Err(error) if error.refusal().is_some() => {
             let mounts = client.info().await?.backend_collection.unwrap_or_default();
             let id = mounts
                 .get(mountpoint)

@@ -371,7 +371,7 @@ impl Mirror {
                 status: StatusCode::BAD_REQUEST,
                 text: error.to_string(),
             },
-            Error::Timeout(_) | Error::Broken(_) => broken(error),
+            Error::Timeout(_) | Error::Broken(_) | Error::Answer(_) => broken(error),
             Error::Refused { status, body } => {
                 let text = match serde_json::from_slice::<Line<()>>(&body) {
                     Ok(Line::Error(text)) => text,

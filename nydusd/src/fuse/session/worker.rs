@@ -15,6 +15,7 @@ use std::time::Instant;
 use fuse_backend_rs::abi::fuse_abi::{InHeader, Opcode, OutHeader};
 use fuse_backend_rs::api::server::Server;
 use fuse_backend_rs::transport::{FuseBuf, FuseDevWriter, Reader, Writer};
+use memmap2::MmapMut;
 use nix::errno::Errno;
 use nix::sys::uio::writev;
 use nix::unistd::read;
@@ -27,7 +28,7 @@ use crate::fuse::filesystem::Filesystem;
 use crate::fuse::requests::{Requests, Unanswered, interrupted_by, takes_no_reply};
 use crate::fuse::slot::Slot;
 use crate::fuse::waiting::{Admission, Read, Waiter};
-use crate::sys::allocator::Buffer;
+use crate::sys::allocator;
 use crate::sys::shared::REQUEST;
 
 const MAX_THREADS: usize = 1024;
@@ -70,8 +71,8 @@ struct Worker {
     shared: Arc<Shared>,
     server: Server<Filesystem>,
     /// Receives the part of a request that does not fit its slot.
-    rest: Buffer,
-    reply: Buffer,
+    rest: MmapMut,
+    reply: MmapMut,
 }
 
 impl Shared {
@@ -116,9 +117,9 @@ impl Shared {
 
 impl Worker {
     fn new(shared: Arc<Shared>) -> io::Result<Self> {
-        let rest = Buffer::new(shared.buffer)?;
-        let reply = Buffer::new(shared.buffer)?;
-        if let Err(error) = reply.pin_written() {
+        let rest = allocator::buffer(shared.buffer)?;
+        let reply = allocator::buffer(shared.buffer)?;
+        if let Err(error) = allocator::pin_written(&reply) {
             tracing::debug!(%error, "cannot lock the reply buffer in memory");
         }
         Ok(Self {

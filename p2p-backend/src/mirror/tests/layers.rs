@@ -6,7 +6,7 @@ use nydus_test_support::layers::assert_layers;
 
 /// The lowest first. The modules of one layer do not import each other.
 const LAYERS: &[&[&str]] = &[
-    &["counters", "newest", "origin", "quantity", "questions", "tasks"],
+    &["counters", "newest", "origin", "questions", "tasks"],
     &["cluster"],
     &["cache"],
     &["peers", "settings"],

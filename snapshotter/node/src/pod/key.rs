@@ -1,8 +1,5 @@
 //! The cluster key of a chart that was rendered without sight of the cluster, and so has an empty Secret.
 
-use std::fs::File;
-use std::io::Read as _;
-
 use anyhow::{Context, Result};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
@@ -66,10 +63,6 @@ fn key_of(secret: Secret) -> Option<ByteString> {
 
 fn random() -> Result<ByteString> {
     let mut bytes = [0_u8; 32];
-    File::open("/dev/urandom")
-        .and_then(|mut file| file.read_exact(&mut bytes))
-        .context("reading /dev/urandom")?;
-    Ok(ByteString(
-        bytes.map(|byte| format!("{byte:02x}")).concat().into_bytes(),
-    ))
+    getrandom::fill(&mut bytes).context("making a random key")?;
+    Ok(ByteString(hex::encode(bytes).into_bytes()))
 }

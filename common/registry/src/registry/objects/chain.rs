@@ -15,7 +15,7 @@ use reqwest::{Request, Url};
 use super::{AccessKey, elements, refusal};
 use crate::config::parse_url;
 use crate::http::{HttpError, HttpOptions, Pools, Proxy, Timeouts, is_loopback, loggable};
-use crate::registry::{Refusal, RegistryError};
+use crate::registry::RegistryError;
 
 const INSTANCE: &str = "http://169.254.169.254";
 const CONTAINER: &str = "http://169.254.170.2";
@@ -358,18 +358,7 @@ async fn ask(request: Request, options: HttpOptions) -> Result<String, RegistryE
     let status = response.status();
     let (body, is_whole) = http.body(response).beginning(MAX_ANSWER).await;
     if !status.is_success() {
-        let mut refusal = Refusal {
-            method,
-            url,
-            status,
-            retry_after: None,
-            challenges: Vec::new(),
-            by_mirror: false,
-            body,
-        };
-        // An XML error is cut to its code and message, because the rest may repeat secrets of the request.
-        refusal::summarize(&mut refusal);
-        return Err(RegistryError::Refused(Box::new(refusal)));
+        return Err(refusal::refused(method, url, status, body));
     }
     let text = String::from_utf8(body.into()).ok().filter(|_| is_whole);
     text.ok_or_else(|| RegistryError::Form {

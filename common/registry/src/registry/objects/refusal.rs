@@ -1,5 +1,8 @@
 //! The errors of object stores.
 
+use bytes::Bytes;
+use http::{Method, StatusCode};
+
 use crate::registry::{Refusal, RegistryError};
 
 use super::elements;
@@ -22,6 +25,21 @@ pub(crate) fn summarize(refusal: &mut Refusal) {
             .collect();
         refusal.body = parts.join(": ").into();
     }
+}
+
+/// Returns the error for a response with this `body`, summarized.
+pub(crate) fn refused(method: Method, url: String, status: StatusCode, body: Bytes) -> RegistryError {
+    let mut refusal = Refusal {
+        method,
+        url,
+        status,
+        retry_after: None,
+        challenges: Vec::new(),
+        by_mirror: false,
+        body,
+    };
+    summarize(&mut refusal);
+    RegistryError::Refused(Box::new(refusal))
 }
 
 /// Puts `note` before the summary, of which a message shows only the beginning.

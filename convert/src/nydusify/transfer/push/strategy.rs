@@ -1,7 +1,5 @@
 //! In which requests a blob is uploaded. No registry announces what it takes, so that is learned from its refusals.
 
-use std::fmt;
-
 use nydus_registry::http::HttpError;
 use nydus_registry::registry::RegistryError;
 
@@ -12,14 +10,17 @@ const STORE_MINIMUM: u64 = 5 << 20;
 /// GHCR refuses a larger part with 416.
 const GHCR_MAXIMUM: u64 = 4 << 20;
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum Strategy {
     /// One PATCH, and one for the rest after each interruption.
     #[default]
+    #[display("as a stream")]
     Stream,
     /// A PATCH for each part of this size.
+    #[display("in parts of {_0} bytes")]
     Parts(u64),
     /// One PUT, which cannot be resumed. Artifact Registry takes no parts.
+    #[display("in one request")]
     Monolithic,
 }
 
@@ -68,16 +69,6 @@ impl Strategy {
             Obstacle::BrokenAgain => below(self.limit())
                 .filter(|size| *size >= STORE_MINIMUM)
                 .map(Self::Parts),
-        }
-    }
-}
-
-impl fmt::Display for Strategy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Stream => f.write_str("as a stream"),
-            Self::Parts(size) => write!(f, "in parts of {size} bytes"),
-            Self::Monolithic => f.write_str("in one request"),
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Asks the snapshotter, its daemons and the mirror what the caches hold. What one of them cannot tell becomes a note.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -75,17 +74,12 @@ impl Image {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, derive_more::Display)]
 #[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
 pub(super) enum Kind {
     Nydusd,
     Mirror,
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(if *self == Self::Nydusd { "nydusd" } else { "mirror" })
-    }
 }
 
 /// One cache directory.
@@ -159,8 +153,8 @@ enum Silence {
 
 impl From<ClientError> for Silence {
     fn from(error: ClientError) -> Self {
-        match &error {
-            ClientError::Connect { source, .. } => match source.kind() {
+        match &error.cause {
+            nydus_control::client::Error::Connect(source) => match source.kind() {
                 ErrorKind::NotFound | ErrorKind::ConnectionRefused => Self::Stopped,
                 ErrorKind::PermissionDenied => Self::Failed(format!("{error}; run this command as root")),
                 _ => Self::Failed(error.to_string()),
@@ -178,12 +172,7 @@ pub(super) async fn call<T: DeserializeOwned>(
 ) -> Result<T, ClientError> {
     let method = if body.is_some() { Method::POST } else { Method::GET };
     let body = body.map_or_else(Bytes::new, |body| body.to_string().into());
-    let response = client.raw(method.clone(), path, body).await?;
-    serde_json::from_value(response).map_err(|source| ClientError::Answer {
-        method,
-        path: path.to_owned(),
-        source,
-    })
+    client.call(method, path, body).await
 }
 
 /// Turns nydusd's description of a repository into a name that can be typed.
