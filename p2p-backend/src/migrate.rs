@@ -124,7 +124,7 @@ fn move_packages(services: &Services) {
     tracing::debug!(moved, "cached packages moved into their scopes");
 }
 
-/// Makes the hub's fresh grants stale unless they are proved: such a grant has no header at all.
+/// Makes a hub's unproved grants stale, which have no header at all, and the documents that were derived from them.
 fn expire_guesses(services: &Services) {
     let disk = services.documents.disk();
     for (key, mut document) in disk.small() {
@@ -134,7 +134,7 @@ fn expire_guesses(services: &Services) {
             .iter()
             .find(|source| source.client.name == document.head.source);
         if let Some(source) = source.filter(|source| source.is_fresh(&document))
-            && is_grant
+            && (is_grant || listed::is_guessed(&document))
         {
             document.head.fetched = seconds_since_1970().saturating_sub(source.grant(&document).as_secs());
             disk.put(&key, &document.encode());
