@@ -91,8 +91,12 @@ fn serde_keys(modules: &[&str]) -> Result<BTreeSet<String>> {
     for file in files(modules, 1, "rs")? {
         let source = read(&file)?;
         for item in source.split("#[derive(").skip(1) {
-            let (head, body) = item.split_once(['{', ';']).unwrap_or_default();
-            if !head.contains("Deserialize") || !head.contains("struct ") || head.contains("serde(from") {
+            let (head, body) = item.split_once(" {\n").unwrap_or_default();
+            if !head.contains("Deserialize")
+                || !head.contains("struct ")
+                || head.contains(";\n")
+                || head.contains("serde(from")
+            {
                 continue;
             }
             let mut attribute = "";
@@ -148,6 +152,7 @@ fn mirror_keys_have_entries() -> Result<()> {
         "p2p-backend/src/settings.rs",
         "p2p-backend/src/settings",
         "p2p-backend/src/cluster/config.rs",
+        "p2p-backend/scheduler/src/config.rs",
     ];
     ensure_entries(&serde_keys(&modules)?, 80, &key_parts(&section("Mirror")?))
 }
