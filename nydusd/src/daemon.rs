@@ -36,6 +36,7 @@ mod cache;
 mod mounts;
 mod offload;
 mod reopen;
+mod sharing;
 mod sweeper;
 mod takeover;
 
@@ -118,6 +119,8 @@ pub struct Settings {
     pub supervisor: Option<PathBuf>,
     /// `--backend-source`.
     pub backend_source: Option<BackendSource>,
+    /// The directory for the lists of files that images have in common. Without it they share none.
+    pub borrowed_files: Option<PathBuf>,
     /// Options of the FUSE session.
     pub session: crate::fuse::session::Options,
     /// Changes the log level.

@@ -5,6 +5,7 @@
 //! so they never delay cache hits. [`filesystem`] serves requests from the images in the [`Namespace`], and [`errno`]
 //! maps errors to error numbers.
 
+pub(crate) mod borrowed;
 pub(crate) mod errno;
 pub mod filesystem;
 mod handles;

@@ -37,6 +37,7 @@ pub(crate) use summary::Summary;
 mod attributes;
 mod bootstrap;
 mod completion;
+pub(crate) mod equal_files;
 mod erofs;
 mod error;
 mod loaded;
@@ -80,6 +81,8 @@ pub(crate) struct Instance {
     records: AtomicBool,
     use_timer: Mutex<UseTimer>,
     erofs_lock: tokio::sync::Mutex<()>,
+    /// When a read has last failed.
+    failed_at: Mutex<Option<Instant>>,
     /// These two are computed on first use.
     any_xattrs: OnceLock<bool>,
     saved_spec: OnceLock<Arc<RawValue>>,
@@ -142,6 +145,10 @@ impl Instance {
         let repository = route.repository().filter(|_| store.context.dir.path().is_some());
         store.context.reuse = repository.map(|name| Arc::new(Reuse::new(cache::Scope::of(&name), has_snapshotter)));
 
+        if spec.source.with_file_name(nydus_rafs::profile::PARTIAL_MARK).exists() {
+            store.prefetcher.recorder.set_partial();
+        }
+
         let stop = CancellationToken::new();
         let load = |bootstrap| Loaded::open(bootstrap, &spec.source, &store, &route, stop.child_token());
         let residency = Residency::new(file, bootstrap.map(load).transpose()?);
@@ -161,6 +168,7 @@ impl Instance {
             records: AtomicBool::new(false),
             use_timer: Mutex::default(),
             erofs_lock: tokio::sync::Mutex::default(),
+            failed_at: Mutex::default(),
             any_xattrs: OnceLock::new(),
             saved_spec: OnceLock::new(),
             spec,
@@ -255,6 +263,11 @@ impl Instance {
             ?blobs,
             "mounted"
         );
+    }
+
+    /// Notes that a start may read files past this image, so that its recording lacks them.
+    pub(crate) fn misses_reads(&self) {
+        self.store.prefetcher.recorder.set_partial();
     }
 
     /// Has the first start of a newly mounted image recorded, however late it comes.
@@ -467,6 +480,20 @@ impl Instance {
     pub(crate) fn succeed(&self, old: &Self) {
         let containers = old.containers();
         lock(&self.progress).containers = containers;
+    }
+
+    /// Returns when a read has last failed.
+    pub(crate) fn failed_at(&self) -> Option<Instant> {
+        *lock(&self.failed_at)
+    }
+
+    pub(crate) fn note_failed_read(&self) {
+        *lock(&self.failed_at) = Some(Instant::now());
+    }
+
+    /// Returns whether both images have the same bootstrap.
+    pub(crate) fn has_files_of(&self, other: &Self) -> bool {
+        self.summary.fingerprint == other.summary.fingerprint
     }
 
     /// Returns the backend.

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
+use nydus_host::input::if_exists;
 use nydus_host::{input, text};
 use nydus_registry::BackendKind;
 use nydusd::backend_source::{BACKEND_SOURCE, BackendSource};
@@ -128,11 +129,23 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
     };
 
     let single = fuse.bootstrap.is_some() && fuse.virtual_mountpoint == "/";
+    let backend_source = backend_source(global)?;
+    // Only a snapshotter's images are apart in their containers, and never replaced by others.
+    let borrowed_files = global.apisock.as_ref().filter(|_| backend_source.is_some());
+    let borrowed_files = borrowed_files.map(|socket| socket.with_extension("shared"));
+    if let Some(leftovers) = borrowed_files
+        .as_ref()
+        .filter(|_| inherited.is_none() && !wait_for_takeover)
+        && let Err(error) = if_exists(std::fs::remove_dir_all(leftovers))
+    {
+        tracing::warn!(path = %leftovers.display(), %error, "cannot delete the lists of an earlier nydusd");
+    }
     let daemon = Daemon::new(
         Settings {
             id: global.id.clone(),
             supervisor: global.supervisor.clone(),
-            backend_source: backend_source(global)?,
+            backend_source,
+            borrowed_files,
             session: session::Options {
                 mountpoint,
                 threads: fuse.fuse_threads as usize,

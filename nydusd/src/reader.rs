@@ -100,6 +100,33 @@ impl BlobReader {
         self.within_deadline(&plain, read).await
     }
 
+    /// The same with an earlier deadline, if there is one.
+    pub(crate) async fn read_until(
+        &self,
+        buf: &mut [u8],
+        offset: u64,
+        until: Option<Instant>,
+    ) -> Result<usize, ReadError> {
+        let Some(until) = until else {
+            return self.read(buf, offset).await;
+        };
+        let expired = ReadError::Deadline {
+            blob: self.id().clone(),
+            plain: offset..offset.saturating_add(buf.len() as u64),
+            after: self.fetcher.context.deadline,
+        };
+        tokio::time::timeout_at(until.into(), self.read(buf, offset))
+            .await
+            .unwrap_or(Err(expired))
+    }
+
+    /// Adds bytes that were read through another image to this one's profile.
+    pub(crate) fn record_read(&self, plain: &Range<u64>) {
+        if let Some(cached) = self.fetcher.try_cached() {
+            self.prefetcher.on_read(cached, cached.layout.covering(plain));
+        }
+    }
+
     fn note_read(&self, cached: &CachedBlob, chunks: Range<usize>, plain: &Range<u64>) {
         TRACE.record_read(self.id(), cached.chunks(chunks.clone()), plain);
         for at in chunks.clone() {

@@ -17,6 +17,8 @@ use crate::{Bootstrap, Chunk, FormatError, Kind};
 
 /// The name of the profile that an image brings along, beside its bootstrap.
 pub const FILE_NAME: &str = "startup.profile";
+/// A file with this name beside a bootstrap says that a container has further layers below it.
+pub const PARTIAL_MARK: &str = "on-base";
 /// Runs of one profile.
 pub const MAX_RUNS: usize = 3;
 /// Chunks of one run: 256 KiB.
@@ -51,6 +53,17 @@ pub fn ranks(runs: impl IntoIterator<Item = Run>) -> Ranks {
             .or_insert(rank);
     }
     ranks
+}
+
+/// Completes a run that lacks the files which were in memory already, or which are in layers below the image, with the
+/// latest of `runs`. Three such runs would otherwise displace all that a new node needs.
+pub fn completed(runs: &[Run], run: Run) -> Run {
+    let mut whole = runs.first().cloned().unwrap_or_default();
+    let known: HashSet<ChunkKey> = whole.iter().copied().collect();
+    let new = Vec::from_iter(run.into_iter().filter(|key| !known.contains(key)));
+    whole.truncate(MAX_CHUNKS.saturating_sub(new.len()));
+    whole.extend(new);
+    whole
 }
 
 /// Returns the latest runs with a new one; none for a subset of one of them, so that running `true` does not displace a
@@ -191,6 +204,20 @@ mod tests {
 
     fn run(keys: Range<u64>) -> Run {
         keys.map(u64::to_le_bytes).collect()
+    }
+
+    #[test]
+    fn partial_runs_displace_no_whole_start() {
+        let mut runs = vec![run(0..100)];
+        for release in 1..=5 {
+            let partial = run(100 * release..100 * release + 2);
+            runs = with_run(runs.clone(), completed(&runs, partial)).unwrap();
+        }
+        assert_eq!(runs.len(), 1);
+        assert!(runs[0].starts_with(&run(0..102)) && runs[0].ends_with(&run(500..502)));
+
+        let full = completed(&[run(0..MAX_CHUNKS as u64)], run(1 << 20..(1 << 20) + 1));
+        assert!(full.len() == MAX_CHUNKS && full.ends_with(&run(1 << 20..(1 << 20) + 1)));
     }
 
     #[test]

@@ -28,7 +28,7 @@ pub(crate) struct ChunkLayout {
 }
 
 /// Removes empty and duplicate chunks, and rejects overlapping and oversized ones.
-pub(super) fn validate(table: &ChunkTable) -> Result<Vec<Chunk>, String> {
+pub(crate) fn validate(table: &ChunkTable) -> Result<Vec<Chunk>, String> {
     let mut chunks: Vec<Chunk> = Vec::with_capacity(table.all().len());
     for chunk in table.all() {
         let plain = &chunk.plain;

@@ -29,7 +29,15 @@ impl Daemon {
     /// Mounts an image. Blocks.
     pub fn mount(&self, spec: Spec) -> Result<(), DaemonError> {
         let instance = self.open(spec)?;
-        let changed = self.0.namespace.mount(instance.clone())?;
+        let borrowed = self.borrow_files(&instance).map(Arc::new);
+        let mounted = self.0.namespace.mount(instance.clone(), borrowed.clone());
+        match borrowed {
+            // No table has taken the list.
+            Some(borrowed) if Arc::strong_count(&borrowed) == 1 => borrowed.delete(),
+            Some(_) => instance.misses_reads(),
+            None => {}
+        }
+        let changed = mounted?;
         self.enforce_cache_limits();
         self.serve_mirror();
         instance.announce();

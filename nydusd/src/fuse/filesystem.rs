@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use super::errno::{FsError, UNKNOWN_IOCTL, unsupported_if_unknown_namespace};
 use super::handles::Handles;
 use super::identity::EMPTY_DIRECTORY;
-use super::inodes::{EMPTY, MountIndex, NOXATTR, NodeId, ROOT, USERNS};
+use super::inodes::{EMPTY, NOXATTR, NodeId, ROOT, USERNS};
 pub use super::namespace::Mode;
 use super::namespace::{ImageRef, Namespace, Node, Table};
 use super::noxattr::{self, Connection};
@@ -53,14 +53,14 @@ impl Filesystem {
         &self,
         op: Op,
         node: u64,
-        on_image: impl FnOnce(ImageRef<'_>, MountIndex, Ino) -> Result<T, FsError>,
+        on_image: impl FnOnce(ImageRef<'_>, Ino) -> Result<T, FsError>,
         on_pseudo: impl FnOnce(&Table, u64) -> Result<T, FsError>,
     ) -> io::Result<T> {
         let table = self.namespace.table();
         match table.node(NodeId(node)) {
-            Some(Node::Image(mount, instance, ino)) => {
+            Some(Node::Image(instance, ino)) => {
                 let began = Instant::now();
-                let result = on_image(instance, mount, ino);
+                let result = on_image(instance, ino);
                 instance.counters().call(op, ino, result.is_ok(), began.elapsed());
                 Ok(result?)
             }
@@ -70,12 +70,13 @@ impl Filesystem {
         }
     }
 
-    fn entry(&self, instance: ImageRef<'_>, mount: MountIndex, ino: Ino) -> Result<Entry, FsError> {
+    fn entry(&self, instance: ImageRef<'_>, ino: Ino) -> Result<Entry, FsError> {
         let attr = attr(&instance, ino)?;
+        let (node, identity) = instance.node(ino);
         Ok(Entry {
-            inode: NodeId::new(mount, ino).0,
-            generation: instance.identity.generation.into(),
-            attr: stat_of(instance, NodeId::new(mount, ino), &attr),
+            inode: node.0,
+            generation: identity.generation.into(),
+            attr: stat_of(instance, ino, &attr),
             attr_flags: 0,
             attr_timeout: FOREVER,
             entry_timeout: FOREVER,
@@ -85,7 +86,7 @@ impl Filesystem {
     /// Returns the entry of any node.
     fn pseudo_entry(&self, table: &Table, node: NodeId) -> Result<Entry, FsError> {
         match table.node(node) {
-            Some(Node::Image(mount, instance, ino)) => self.entry(instance, mount, ino),
+            Some(Node::Image(instance, ino)) => self.entry(instance, ino),
             Some(Node::Pseudo(..)) if table.is_lost(node) => Err(FsError::lost()),
             Some(Node::Pseudo(..)) => Ok(Entry {
                 inode: node.0,
@@ -101,7 +102,7 @@ impl Filesystem {
     /// Returns the entry of a node that was found in a pseudo directory, if this connection may serve it.
     fn child_entry(&self, table: &Table, node: NodeId) -> Result<Entry, FsError> {
         if self.connection == Connection::NoXattr
-            && let Some(Node::Image(_, instance, _)) = table.node(node)
+            && let Some(Node::Image(instance, _)) = table.node(node)
             && instance.xattrs()
         {
             // Only a loaded image is searched.
@@ -125,7 +126,7 @@ impl Filesystem {
 
     /// Returns whether a request for `node` may have to wait for its image to be loaded.
     pub(super) fn is_unloaded(&self, node: NodeId) -> bool {
-        matches!(self.namespace.table().node(node), Some(Node::Image(_, instance, _)) if instance.loaded().is_none())
+        matches!(self.namespace.table().node(node), Some(Node::Image(instance, _)) if instance.loaded().is_none())
     }
 
     /// Fails if the image serves no extended attributes. For a single image ENOSYS stops further requests, which saves
@@ -215,8 +216,8 @@ impl FileSystem for Filesystem {
         self.image(
             Op::Lookup,
             parent,
-            |instance, mount, dir| match load(&instance)?.bootstrap.lookup(dir, name)? {
-                Some(ino) => self.entry(instance, mount, ino),
+            |instance, dir| match load(&instance)?.bootstrap.lookup(dir, name)? {
+                Some(ino) => self.entry(instance, ino),
                 // Node 0 is a negative entry.
                 None => Ok(Entry {
                     entry_timeout: FOREVER,
@@ -255,7 +256,7 @@ impl FileSystem for Filesystem {
         self.image(
             Op::Getattr,
             node,
-            |instance, mount, ino| {
+            |instance, ino| {
                 let attr = attr(&instance, ino)?;
                 // An image at `/` appears as node 1, and may be replaced.
                 let timeout = if node == ROOT.0 && self.mode == Mode::Shared {
@@ -263,7 +264,7 @@ impl FileSystem for Filesystem {
                 } else {
                     FOREVER
                 };
-                Ok((stat_of(instance, NodeId::new(mount, ino), &attr), timeout))
+                Ok((stat_of(instance, ino, &attr), timeout))
             },
             |_, number| {
                 // A supervisor stats the mount of a dead daemon before it starts the successor, so the root must stay
@@ -281,7 +282,7 @@ impl FileSystem for Filesystem {
         self.image(
             Op::Readlink,
             node,
-            |instance, _, ino| Ok(load(&instance)?.bootstrap.readlink(ino)?.as_encoded_bytes().to_vec()),
+            |instance, ino| Ok(load(&instance)?.bootstrap.readlink(ino)?.as_encoded_bytes().to_vec()),
             |_, _| Err(FsError::NoEntry),
         )
     }
@@ -305,7 +306,7 @@ impl FileSystem for Filesystem {
         self.image(
             Op::Opendir,
             node,
-            |_, _, _| Ok((None, OpenOptions::KEEP_CACHE | OpenOptions::CACHE_DIR)),
+            |_, _| Ok((None, OpenOptions::KEEP_CACHE | OpenOptions::CACHE_DIR)),
             // The listing of a pseudo directory changes with each mount.
             |_, _| Ok((None, OpenOptions::empty())),
         )
@@ -319,7 +320,7 @@ impl FileSystem for Filesystem {
         self.image(
             Op::Statfs,
             node,
-            |instance, _, _| {
+            |instance, _| {
                 stats.f_files = instance.summary().inodes;
                 Ok(())
             },
@@ -335,7 +336,7 @@ impl FileSystem for Filesystem {
         self.image(
             Op::Getxattr,
             node,
-            |instance, _, ino| {
+            |instance, ino| {
                 self.require_xattrs(&instance, FsError::NoAttribute)?;
                 let attributes = xattrs(&instance, ino)?;
                 let found = attributes
@@ -362,7 +363,7 @@ impl FileSystem for Filesystem {
         let names = self.image(
             Op::Listxattr,
             node,
-            |instance, _, ino| {
+            |instance, ino| {
                 if self.mode == Mode::Shared && !instance.xattrs() {
                     return Ok(Vec::new());
                 }

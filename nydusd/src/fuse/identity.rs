@@ -36,6 +36,9 @@ pub(crate) enum Numbers {
     NodeIds,
     /// Unique among all images of the daemon, and still distinct as doubles.
     Spaced,
+    /// The same for an image with [borrowed](super::borrowed) files. 0.1.4 does not know this name, and so fails to take
+    /// over a connection that it could not serve.
+    Borrowing,
     /// Below 2^32, and unique only within the image.
     Small,
 }
@@ -58,11 +61,19 @@ impl Identity {
         }
     }
 
+    /// Returns the same for an image with borrowed files.
+    pub(crate) fn borrowing(self) -> Self {
+        Self {
+            numbers: Numbers::Borrowing,
+            ..self
+        }
+    }
+
     /// Returns the inode number of a node.
     pub(crate) fn number(self, node: NodeId) -> u64 {
         match self.numbers {
             Numbers::NodeIds => node.0,
-            Numbers::Spaced => {
+            Numbers::Spaced | Numbers::Borrowing => {
                 (u64::from(node.mount().0) << INO_BITS | node.ino().0 & ((1 << INO_BITS) - 1)) << SPACING_BITS
             }
             // Odd: never 0, which readdir treats as a deleted entry, and never accepted by `fits_xino`.

@@ -14,6 +14,7 @@ use nydus_host::sync::{lock, read_lock, write_lock};
 use nydus_rafs::Ino;
 use serde::{Deserialize, Serialize};
 
+use super::borrowed::Borrowed;
 use super::identity::{EMPTY_DIRECTORY, Identity};
 use super::inodes::{EMPTY, MountIndex, NOXATTR, NodeId, ROOT, USERNS};
 use super::noxattr;
@@ -43,6 +44,9 @@ pub enum TreeError {
     /// The path is invalid.
     #[error("mountpoint `{0}` is not an absolute path without `.` and `..`")]
     Path(String),
+    /// A remount would change files that other images use too.
+    #[error("the image shares files with another, and cannot be replaced: unmount it, and mount the new one")]
+    Shared,
     /// All mount indices are in use.
     #[error("{} filesystems are mounted already", u16::MAX)]
     Full,
@@ -86,6 +90,8 @@ pub(crate) struct Table {
     views: HashMap<MountIndex, View>,
     /// For mounts and views.
     identities: HashMap<MountIndex, Identity>,
+    /// By the mount that has borrowed them.
+    borrowed: HashMap<MountIndex, Arc<Borrowed>>,
     next_node: u64,
     next_mount: u16,
 }
@@ -105,7 +111,23 @@ pub(crate) struct ImageRef<'a> {
     pub(crate) instance: &'a Arc<Instance>,
     /// The ID mapping of a view.
     pub(crate) owners: Option<&'a Owners>,
-    pub(crate) identity: Identity,
+    mount: MountIndex,
+    identity: Identity,
+    borrowed: Option<&'a Borrowed>,
+}
+
+impl ImageRef<'_> {
+    /// Returns the node id of an inode, and the identity of the mount that the id belongs to.
+    pub(crate) fn node(&self, ino: Ino) -> (NodeId, Identity) {
+        let borrowed = self.borrowed.and_then(|borrowed| borrowed.node(ino));
+        borrowed.unwrap_or((NodeId::new(self.mount, ino), self.identity))
+    }
+
+    /// Returns the `st_ino` of an inode.
+    pub(crate) fn number(&self, ino: Ino) -> u64 {
+        let (node, identity) = self.node(ino);
+        identity.number(node)
+    }
 }
 
 impl Deref for ImageRef<'_> {
@@ -120,7 +142,7 @@ impl Deref for ImageRef<'_> {
 #[derive(Debug)]
 pub(crate) enum Node<'a> {
     Pseudo(u64, &'a Pseudo),
-    Image(MountIndex, ImageRef<'a>, Ino),
+    Image(ImageRef<'a>, Ino),
 }
 
 impl Table {
@@ -143,28 +165,49 @@ impl Table {
             lost: HashMap::new(),
             views: HashMap::new(),
             identities: HashMap::new(),
+            borrowed: HashMap::new(),
             next_node: ROOT.0 + 1,
             next_mount: 1,
         }
     }
 
-    /// Resolves a node id; `None` if its image was unmounted.
+    /// Resolves a node id; `None` if no mounted image has it. A shared file is resolved to an image that is loaded, if
+    /// there is one.
     pub(crate) fn node(&self, node: NodeId) -> Option<Node<'_>> {
-        let mount = node.mount();
-        if mount != MountIndex::PSEUDO {
-            return self
-                .image_ref(mount)
-                .map(|image_ref| Node::Image(mount, image_ref, node.ino()));
+        if node.mount() != MountIndex::PSEUDO {
+            let loaded = self.images_with(node).find(|(image, _)| image.loaded().is_some());
+            let (image, ino) = loaded.or_else(|| self.images_with(node).next())?;
+            return Some(Node::Image(image, ino));
         }
         let pseudo = self.nodes.get(&node.0)?;
         match pseudo.mount {
             // The root is the only covered directory that the kernel addresses by its pseudo node id.
             Some(index) if node == ROOT => {
                 let image_ref = self.image_ref(index)?;
-                Some(Node::Image(index, image_ref, image_ref.root()))
+                Some(Node::Image(image_ref, image_ref.root()))
             }
             _ => Some(Node::Pseudo(node.0, pseudo)),
         }
+    }
+
+    /// Returns the images that have a node, each with its own inode. The one that has lent the id comes first.
+    pub(crate) fn images_with(&self, node: NodeId) -> impl Iterator<Item = (ImageRef<'_>, Ino)> {
+        let lender = self.image_ref(node.mount()).map(|image| (image, node.ino()));
+        let borrower = move |(mount, borrowed): (&MountIndex, &Arc<Borrowed>)| {
+            let ino = borrowed.inode(node)?;
+            Some((self.image_ref(*mount)?, ino))
+        };
+        lender.into_iter().chain(self.borrowed.iter().filter_map(borrower))
+    }
+
+    /// Returns the mounted images, without their views.
+    pub(crate) fn image_refs(&self) -> impl Iterator<Item = ImageRef<'_>> {
+        self.mounts.keys().filter_map(|mount| self.image_ref(*mount))
+    }
+
+    /// Returns whether an image uses node ids of this mount, which may be gone.
+    fn has_lent(&self, mount: MountIndex) -> bool {
+        self.borrowed.values().any(|borrowed| borrowed.uses(mount))
     }
 
     fn image_ref(&self, mount: MountIndex) -> Option<ImageRef<'_>> {
@@ -174,24 +217,28 @@ impl Table {
         Some(ImageRef {
             instance,
             owners: view.map(|view| &*view.owners),
+            mount,
             identity,
+            borrowed: self.borrowed.get(&mount).map(Arc::as_ref),
         })
     }
 
     /// Returns the inode number of a node.
     pub(crate) fn number(&self, node: NodeId) -> u64 {
-        self.image_ref(node.mount())
-            .map_or(node.0, |image_ref| image_ref.identity.number(node))
+        let image = self.images_with(node).next();
+        image.map_or(node.0, |(image, ino)| image.number(ino))
     }
 
     /// Returns a path of an image's node, from the root of the tree.
     pub(crate) fn path(&self, node: NodeId) -> Option<PathBuf> {
-        let image_ref = self.image_ref(node.mount())?;
-        let image = match self.views.get(&node.mount()) {
-            Some(view) => Path::new(owners::DIRECTORY).join(&view.name),
-            None => image_ref.mountpoint().trim_start_matches('/').into(),
-        };
-        Some(image.join(image_ref.path_of(node.ino())?))
+        self.images_with(node).find_map(|(image, ino)| {
+            let root = match self.views.get(&image.mount) {
+                Some(view) => Path::new(owners::DIRECTORY).join(&view.name),
+                None => image.mountpoint().trim_start_matches('/').into(),
+            };
+            // A handle from an earlier mount may name a file that has another id now.
+            Some(root.join(image.path_of(ino)?)).filter(|_| image.node(ino).0 == node)
+        })
     }
 
     pub(crate) fn images(&self) -> impl Iterator<Item = &Arc<Instance>> {
@@ -204,7 +251,8 @@ impl Table {
             MountIndex::PSEUDO => self.nodes.get(&node.0).and_then(|pseudo| pseudo.mount),
             mount => Some(self.views.get(&mount).map_or(mount, |view| view.of)),
         };
-        mount.is_some_and(|mount| self.lost.contains_key(&mount))
+        let has_borrowed = |mount| self.borrowed.get(mount).is_some_and(|it| it.inode(node).is_some());
+        mount.is_some_and(|mount| self.lost.contains_key(&mount)) || self.lost.keys().any(has_borrowed)
     }
 
     /// Returns whether `instance` still serves a mount or, for `None`, whether the mount is still lost.
@@ -270,7 +318,7 @@ impl Table {
             self.next_mount = self.next_mount.checked_add(1).unwrap_or(1);
             let taken =
                 self.mounts.contains_key(&index) || self.lost.contains_key(&index) || self.views.contains_key(&index);
-            if index != MountIndex::PSEUDO && !taken {
+            if index != MountIndex::PSEUDO && !taken && !self.has_lent(index) {
                 self.identities
                     .insert(index, Identity::new(instance.has_small_inode_numbers()));
                 return Some(index);
@@ -361,7 +409,11 @@ impl Namespace {
     }
 
     /// Mounts `instance` at its mountpoint, creating the parent directories. Returns the entries to invalidate.
-    pub(crate) fn mount(&self, instance: Arc<Instance>) -> Result<Vec<Changed>, TreeError> {
+    pub(crate) fn mount(
+        &self,
+        instance: Arc<Instance>,
+        borrowed: Option<Arc<Borrowed>>,
+    ) -> Result<Vec<Changed>, TreeError> {
         let path = instance.mountpoint().to_owned();
         let path = components(&path)?;
         self.change(|table| {
@@ -382,6 +434,15 @@ impl Namespace {
                 Some(index) => index,
                 None => table.allocate(&instance).ok_or(TreeError::Full)?,
             };
+            // Its files keep their node ids too.
+            let is_new = !table.lost.contains_key(&index);
+            if let Some(borrowed) = borrowed.filter(|_| is_new) {
+                table.borrowed.insert(index, borrowed);
+                table
+                    .identities
+                    .entry(index)
+                    .and_modify(|identity| *identity = identity.borrowing());
+            }
             table.lost.remove(&index);
             table.mounts.insert(index, instance);
             if let Some(pseudo) = table.nodes.get_mut(&node) {
@@ -448,7 +509,11 @@ impl Namespace {
                 .get(&node)
                 .and_then(|pseudo| pseudo.mount)
                 .ok_or(TreeError::Missing)?;
-            instance.succeed(table.mounts.get(&index).ok_or(TreeError::Missing)?);
+            let old = table.mounts.get(&index).ok_or(TreeError::Missing)?;
+            if (table.has_lent(index) || table.borrowed.contains_key(&index)) && !instance.has_files_of(old) {
+                return Err(TreeError::Shared);
+            }
+            instance.succeed(old);
             Ok((
                 table.mounts.insert(index, instance).ok_or(TreeError::Missing)?,
                 Vec::new(),
@@ -479,7 +544,8 @@ impl Namespace {
     /// Unmounts the image at `path`, even a lost one. Returns its instance, if any, and the entries to invalidate.
     pub(crate) fn remove(&self, path: &str) -> Result<(Option<Arc<Instance>>, Vec<Changed>), TreeError> {
         let path = components(path)?;
-        self.change(|table| {
+        let mut borrowed = None;
+        let removed = self.change(|table| {
             let mut node = table.find(&path).ok_or(TreeError::Missing)?;
             let index = table
                 .nodes
@@ -488,6 +554,7 @@ impl Namespace {
                 .ok_or(TreeError::Missing)?;
             let instance = table.mounts.remove(&index);
             table.lost.remove(&index);
+            borrowed = table.borrowed.remove(&index);
 
             // The image's views for user namespaces go with it.
             let gone = |view: &View| view.of == index;
@@ -526,7 +593,12 @@ impl Namespace {
             }
             // The first list goes to the caller. The second is saved, so that a successor can repeat the invalidations.
             Ok(((instance, changed.clone()), changed))
-        })
+        });
+        // Only now does no saved table name the list.
+        if let Some(borrowed) = borrowed {
+            borrowed.delete();
+        }
+        removed
     }
 
     /// Applies `change` to a copy of the table and publishes it. `change` also returns the names to invalidate.

@@ -28,6 +28,8 @@ pub(super) const MAX_DURATION: Duration = Duration::from_secs(900);
 #[derive(Debug, Default)]
 pub(crate) struct Recorder {
     on: AtomicBool,
+    /// A start reads files past the image.
+    is_partial: AtomicBool,
     /// Signals each new chunk.
     noted: Notify,
     log: Mutex<Log>,
@@ -77,6 +79,10 @@ impl Recorder {
         }
     }
 
+    pub(crate) fn set_partial(&self) {
+        self.is_partial.store(true, Ordering::Relaxed);
+    }
+
     pub(crate) fn set_unused(&self, is_unused: bool) {
         self.log().is_unused = is_unused;
     }
@@ -103,6 +109,10 @@ impl Recorder {
                 saved = run.len();
                 let profiles = profiles.clone();
                 let name = repository.clone();
+                let mut run = run;
+                if self.is_partial.load(Ordering::Relaxed) {
+                    run = completed(&profiles, &name, run).await;
+                }
                 let own = run.clone();
                 match blocking(move || profiles.add(&name, own)).await {
                     Some(Err(error)) => tracing::debug!(%error, "cannot save startup profile"),
@@ -150,6 +160,14 @@ impl Recorder {
             }
         }
     }
+}
+
+/// Adds what earlier starts have read to a partial run.
+async fn completed(profiles: &Profiles, repository: &str, run: Run) -> Run {
+    let profiles = profiles.clone();
+    let repository = repository.to_owned();
+    let earlier = blocking(move || profiles.runs(&repository)).await;
+    nydus_rafs::profile::completed(&earlier.unwrap_or_default(), run)
 }
 
 impl Log {

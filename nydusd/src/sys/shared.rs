@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use memmap2::{MmapOptions, MmapRaw};
+use memmap2::{Mmap, MmapOptions, MmapRaw};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, SealFlag, fcntl};
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -136,6 +136,12 @@ impl Shared {
         assert!(block < self.memory.len() / BLOCK);
         self.memory.as_mut_ptr().wrapping_add(block * BLOCK)
     }
+}
+
+/// Maps a private file of this program, which is written once.
+pub(crate) fn map_unchanging(file: &File) -> io::Result<Mmap> {
+    // SAFETY: nothing changes or shortens such a file.
+    unsafe { Mmap::map(file) }
 }
 
 /// Returns a pidfd, which becomes readable when the process exits.

@@ -14,6 +14,7 @@ mod outages;
 mod prefetch;
 mod readers;
 mod registry;
+mod sharing;
 mod signals;
 mod stalls;
 mod stores;

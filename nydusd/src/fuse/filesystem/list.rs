@@ -28,13 +28,13 @@ impl Filesystem {
         self.image(
             op,
             node,
-            |instance, mount, ino| {
+            |instance, ino| {
                 let loaded = load(&instance)?;
                 for (position, entry) in (from..).zip(loaded.bootstrap.entries(ino, from)?) {
                     let entry = entry?;
-                    let id = NodeId::new(mount, entry.ino);
+                    let (id, identity) = instance.node(entry.ino);
                     let listed = DirEntry {
-                        ino: instance.identity.number(id),
+                        ino: identity.number(id),
                         offset: position + 1,
                         type_: directory_type(entry.kind),
                         name: entry.name.as_bytes(),

@@ -2,7 +2,11 @@
 //!
 //! The thread that took the request copies cached bytes into the reply, and fetches missing ones if it is allowed to
 //! wait. A fetch completes even if its reader is gone.
+//!
+//! The kernel does not say through which image a [shared file](crate::fuse::borrowed) is read, so any of them may serve
+//! it, and a failed read is tried through the others.
 
+use std::cmp::Reverse;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -10,7 +14,7 @@ use nydus_rafs::Ino;
 
 use super::{Filesystem, load};
 use crate::fuse::errno::FsError;
-use crate::fuse::namespace::Node;
+use crate::fuse::namespace::{ImageRef, Table};
 use crate::fuse::waiting::Read;
 use crate::instance::{Instance, Loaded};
 use crate::metrics::Op;
@@ -18,6 +22,9 @@ use crate::reader::BlobReader;
 
 /// A contiguous range of one blob, which can be fetched together.
 type Run<'a> = (&'a BlobReader, Range<u64>);
+
+/// How long a read may go on through further images after its deadline. The holder takes it for hung after 5 s.
+const OVERTIME: Duration = Duration::from_secs(3);
 
 impl Filesystem {
     /// Fills `buffer` and returns the number of bytes. Before it blocks, it calls `may_wait` with the image's deadline
@@ -30,56 +37,72 @@ impl Filesystem {
     ) -> Option<Result<usize, FsError>> {
         let table = self.namespace.table();
         let began = Instant::now();
-        let Some(Node::Image(_, instance, ino)) = table.node(read.node) else {
-            return Some(Err(if table.is_lost(read.node) {
-                FsError::lost()
-            } else {
-                FsError::Unmounted
-            }));
-        };
-        let result = self.copy(&instance, ino, read.range(), buffer, may_wait).transpose()?;
-        instance.counters().call(Op::Read, ino, result.is_ok(), began.elapsed());
-        match &result {
-            Ok(0) => {}
-            Ok(bytes) => instance.counters().read(ino, *bytes as u64, began.elapsed()),
-            Err(error) => report_failure(&instance, ino, read, error),
+        let images = sources(&table, read);
+        let mut may_wait = Some(may_wait);
+        let mut may_wait = |deadline, is_local| may_wait.take().is_none_or(|may_wait| may_wait(deadline, is_local));
+        let mut failures = Vec::new();
+        let mut until = None;
+        for (image, ino) in &images {
+            let result = self
+                .copy(image, *ino, read.range(), buffer, &mut may_wait, until)
+                .transpose()?;
+            match result {
+                Ok(bytes) => {
+                    count_success(image, *ino, bytes, began);
+                    record_elsewhere(&images, image, read);
+                    return Some(Ok(bytes));
+                }
+                Err(error) => failures.push((image, *ino, error)),
+            }
+            image.note_failed_read();
+            let end = *until.get_or_insert(began + image.description().config.request_deadline() + OVERTIME);
+            if Instant::now() >= end {
+                break;
+            }
         }
-        Some(result)
+
+        for (image, ino, error) in &failures {
+            image.counters().call(Op::Read, *ino, false, began.elapsed());
+            report_failure(image, *ino, read, error);
+        }
+        Some(Err(match failures.pop() {
+            Some((_, _, error)) => error,
+            None if table.is_lost(read.node) => FsError::lost(),
+            None => FsError::Unmounted,
+        }))
     }
 
     /// Returns whether a read can complete, or fail, without the backend. Never blocks.
     pub(in crate::fuse) fn is_local(&self, read: &Read) -> bool {
         let table = self.namespace.table();
-        let Some(Node::Image(_, instance, ino)) = table.node(read.node) else {
-            return true;
-        };
-        instance
-            .loaded()
-            .is_some_and(|loaded| runs(&loaded, ino, read.range()).map_or(true, |runs| are_local(&runs)))
+        let first = sources(&table, read).into_iter().next();
+        first.is_none_or(|(image, ino)| is_local(&image, ino, read))
     }
 
     /// Returns when the recovery of a lost blob that a read needs last advanced. Never blocks.
     pub(in crate::fuse) fn recovery_progress(&self, read: &Read) -> Option<Instant> {
         let table = self.namespace.table();
-        let Some(Node::Image(_, instance, ino)) = table.node(read.node) else {
-            return None;
+        let progress = |(image, ino): (ImageRef<'_>, Ino)| {
+            let loaded = image.loaded()?;
+            // The read itself reports a failure.
+            let runs = runs(&loaded, ino, read.range()).ok()?;
+            runs.iter()
+                .filter_map(|(blob, _)| blob.fetcher.recovery_progress())
+                .max()
         };
-        let loaded = instance.loaded()?;
-        // The read itself reports a failure.
-        let runs = runs(&loaded, ino, read.range()).ok()?;
-        runs.iter()
-            .filter_map(|(blob, _)| blob.fetcher.recovery_progress())
-            .max()
+        table.images_with(read.node).filter_map(progress).max()
     }
 
-    /// Copies a range of a file into `buffer`. Asks `may_wait` at the first miss, and returns `None` if it refuses.
+    /// Copies a range of a file into `buffer`. Asks `may_wait` at each miss, and returns `None` if it refuses. Fails at
+    /// `until`, or else at the image's deadline.
     fn copy(
         &self,
         instance: &Instance,
         ino: Ino,
         range: Range<u64>,
         buffer: &mut [u8],
-        may_wait: impl FnOnce(Duration, bool) -> bool,
+        mut may_wait: impl FnMut(Duration, bool) -> bool,
+        until: Option<Instant>,
     ) -> Result<Option<usize>, FsError> {
         let loaded = load(instance)?;
         // The prefetcher takes a read of the first byte for the opening of the file.
@@ -87,27 +110,77 @@ impl Filesystem {
             loaded.prefetcher.on_open(ino);
         }
         let runs = runs(&loaded, ino, range.clone())?;
-        let mut may_wait = Some(may_wait);
         let mut filled = 0_usize;
         for (blob, plain) in &runs {
             let end = filled.saturating_add(usize::try_from(plain.end - plain.start).unwrap_or(usize::MAX));
             let part = buffer.get_mut(filled..end).ok_or(FsError::Range)?;
             if !blob.try_read(part, plain.start) {
                 let deadline = instance.description().config.request_deadline();
-                if let Some(may_wait) = may_wait.take()
-                    && !may_wait(deadline, are_local(&runs))
-                {
+                if !may_wait(deadline, are_local(&runs)) {
                     return Ok(None);
                 }
                 if !blob.is_local(plain) {
                     // The prefetcher may fetch the whole file after several misses at scattered offsets.
                     loaded.prefetcher.record_file_miss(ino, range.start + filled as u64);
                 }
-                self.runtime.block_on(blob.read(part, plain.start))?;
+                self.runtime.block_on(blob.read_until(part, plain.start, until))?;
             }
             filled = end;
         }
         Ok(Some(filled))
+    }
+}
+
+/// Returns the images through which a file can be read, in the order in which they are tried.
+fn sources<'t>(table: &'t Table, read: &Read) -> Vec<(ImageRef<'t>, Ino)> {
+    let mut images = Vec::from_iter(table.images_with(read.node));
+    if images.len() > 1 {
+        // The newest image is most likely the one that is starting, and whose prefetch should see the read.
+        images.sort_by_cached_key(|(image, ino)| {
+            let is_remote = !is_cached(image, *ino, read);
+            let is_unused = image.containers().unwrap_or(0) == 0;
+            (
+                is_remote,
+                image.failed_at(),
+                is_unused,
+                image.loaded().is_none(),
+                Reverse(image.mounted_at()),
+            )
+        });
+    }
+    images
+}
+
+/// Returns whether an image has the bytes of a read on the disk.
+fn is_cached(image: &Instance, ino: Ino, read: &Read) -> bool {
+    image
+        .loaded()
+        .is_some_and(|loaded| runs(&loaded, ino, read.range()).is_ok_and(|runs| are_local(&runs)))
+}
+
+/// The same, or the read fails without the backend.
+fn is_local(image: &Instance, ino: Ino, read: &Read) -> bool {
+    image
+        .loaded()
+        .is_some_and(|loaded| runs(&loaded, ino, read.range()).map_or(true, |runs| are_local(&runs)))
+}
+
+fn count_success(image: &Instance, ino: Ino, bytes: usize, began: Instant) {
+    image.counters().call(Op::Read, ino, true, began.elapsed());
+    if bytes > 0 {
+        image.counters().read(ino, bytes as u64, began.elapsed());
+    }
+}
+
+/// Adds a read to the profiles of the images that have not served it, because their containers may be the readers.
+fn record_elsewhere(images: &[(ImageRef<'_>, Ino)], server: &Instance, read: &Read) {
+    for (image, ino) in images.iter().filter(|(image, _)| !std::ptr::eq(&**image, server)) {
+        let Some(loaded) = image.loaded().filter(|_| image.containers().unwrap_or(0) > 0) else {
+            continue;
+        };
+        for (blob, plain) in runs(&loaded, *ino, read.range()).into_iter().flatten() {
+            blob.record_read(&plain);
+        }
     }
 }
 

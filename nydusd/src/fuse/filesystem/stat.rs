@@ -1,14 +1,14 @@
 //! Inode attributes for the kernel.
 
 use fuse_backend_rs::abi::fuse_abi::{self as abi, stat64};
-use nydus_rafs::{Attr, Kind};
+use nydus_rafs::{Attr, Ino, Kind};
 
 use crate::backend_source::BACKEND_SOURCE;
 use crate::fuse::inodes::{NodeId, ROOT, USERNS};
 use crate::fuse::namespace::ImageRef;
 use crate::fuse::noxattr;
 
-pub(super) fn stat_of(instance: ImageRef<'_>, node: NodeId, attr: &Attr) -> stat64 {
+pub(super) fn stat_of(instance: ImageRef<'_>, ino: Ino, attr: &Attr) -> stat64 {
     let uid = attr.uid.unwrap_or(instance.owner().0);
     let gid = attr.gid.unwrap_or(instance.owner().1);
     let (uid, gid) = instance
@@ -17,7 +17,7 @@ pub(super) fn stat_of(instance: ImageRef<'_>, node: NodeId, attr: &Attr) -> stat
     // An image stores only mtime. It also stands for atime and ctime, much as in an unpacked layer.
     let seconds = attr.mtime.cast_unsigned();
     abi::Attr {
-        ino: instance.identity.number(node),
+        ino: instance.number(ino),
         size: attr.size,
         blocks: blocks(attr),
         atime: seconds,

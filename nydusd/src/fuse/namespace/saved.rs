@@ -13,6 +13,7 @@ use serde_json::value::RawValue;
 use super::{Changed, Mode, MountIndex, Namespace, Pseudo, Table, View};
 use crate::backend_source::Responses;
 use crate::fuse::NodeId;
+use crate::fuse::borrowed::{Borrowed, Description};
 use crate::fuse::identity::Identity;
 use crate::fuse::owners::Owners;
 use crate::instance::{Instance, Progress, SavedSpec};
@@ -30,6 +31,9 @@ pub(crate) struct Saved {
     pub(crate) images: Vec<Image>,
     views: Vec<SavedView>,
     identities: BTreeMap<u16, Identity>,
+    /// By the mount that has borrowed them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    borrowed: BTreeMap<u16, Description>,
     /// Always true. Without it, a successor of 0.1.4 would give its mounts no generation.
     handles: bool,
     /// Pending invalidations, as parent and name.
@@ -131,6 +135,11 @@ impl Saved {
                 .iter()
                 .map(|(mount, identity)| (mount.0, *identity))
                 .collect(),
+            borrowed: table
+                .borrowed
+                .iter()
+                .map(|(mount, borrowed)| (mount.0, borrowed.description.clone()))
+                .collect(),
             handles: true,
             pending_invalidations: pending
                 .iter()
@@ -177,6 +186,14 @@ impl Saved {
             Some((MountIndex(saved.mount), view))
         };
 
+        let borrowed = |(mount, description): (u16, Description)| {
+            let log = |error: &std::io::Error| {
+                tracing::error!(mount, ?description, %error, "cannot open the list of an image's shared files; restart its containers");
+            };
+            let borrowed = Borrowed::open(description.clone()).inspect_err(log).ok()?;
+            Some((MountIndex(mount), Arc::new(borrowed)))
+        };
+
         // An image that was not reopened stays in the table as lost, and keeps its mount index.
         let lost = self
             .images
@@ -192,6 +209,7 @@ impl Saved {
                 .into_iter()
                 .map(|(mount, identity)| (MountIndex(mount), identity))
                 .collect(),
+            borrowed: self.borrowed.into_iter().filter_map(borrowed).collect(),
             next_node: self.next_node,
             next_mount: self.next_mount,
         };
