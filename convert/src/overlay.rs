@@ -19,6 +19,7 @@ use crate::pack::BodyDigest;
 use crate::path::{OPAQUE, PathError, WHITEOUT};
 use crate::tree::{count_names, nodes};
 
+mod changes;
 mod implied;
 
 /// The content digest of each regular file, indexed by node.
@@ -70,7 +71,12 @@ pub(crate) struct MergeError {
 ///
 /// If the path of an implied directory crosses a non-directory in a lower layer. containerd fails there too. Listing
 /// the directory in its layer avoids the error.
-pub(crate) fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
+pub(crate) fn merge(layers: Vec<Layer>) -> Result<Merged, MergeError> {
+    merge_above(layers, 0)
+}
+
+/// The same, but the tree has only what overlayfs needs above the lowest `base` layers.
+pub(crate) fn merge_above(mut layers: Vec<Layer>, base: usize) -> Result<Merged, MergeError> {
     if let Some(lowest) = layers.first_mut() {
         drop_whiteouts(lowest);
     }
@@ -94,7 +100,11 @@ pub(crate) fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
             bodies: Vec::new(),
         },
     };
+    let mut below = None;
     for (index, layer) in (1..).zip(layers) {
+        if index == base {
+            below = Some(merged.tree.clone());
+        }
         let Layer {
             mut tree,
             whiteouts,
@@ -139,6 +149,9 @@ pub(crate) fn merge(mut layers: Vec<Layer>) -> Result<Merged, MergeError> {
         // A merged image, as the lowest layer, may have hidden some already.
         let hidden = &mut merged.tree.node_mut(id).stat.hidden_links;
         *hidden = hidden.saturating_add(links.saturating_sub(names[id.0]));
+    }
+    if let Some(below) = below {
+        changes::keep(&mut merged.tree, &below);
     }
     Ok(merged)
 }

@@ -178,6 +178,7 @@ impl Snapshots {
             plain: plain.clone(),
             runtime: runtime.clone(),
             backfill: Arc::new(backfill),
+            needs_whole_images: helper.is_some(),
         };
         let placeholders = Arc::new(Placeholders::new(directories.clone(), images.clone()));
         let admission = plain.clone().map(|plain| Admission {
@@ -195,7 +196,16 @@ impl Snapshots {
         ));
         let bases = plain
             .clone()
-            .map(|plain| Bases::new(layout.clone(), meta.clone(), daemons.clone(), plain, downloads.clone()))
+            .map(|plain| {
+                Bases::new(
+                    layout.clone(),
+                    meta.clone(),
+                    daemons.clone(),
+                    plain,
+                    downloads.clone(),
+                    runtime.clone(),
+                )
+            })
             .map(Arc::new);
         let removals = Removals {
             daemons: daemons.clone(),
@@ -313,7 +323,7 @@ impl Snapshots {
         // The probe tests whether nydusd can read a Nydus image's blobs, so that the pull fails instead of a container.
         let probe = self.inner.probes.probe(&labels, &lineage.records());
         for skip in skips {
-            if let Some((target, skipped)) = skipper.skip(skip, &key, &labels, top).await {
+            if let Some((target, skipped)) = skipper.skip(skip, &key, &labels, &lineage).await {
                 // The error `AlreadyExists` tells containerd not to download the layer.
                 return Err(skipper.supply(target, key, parent, labels, skipped, is_confirmed).await);
             }
@@ -337,9 +347,12 @@ impl Snapshots {
         // child, so it is enough to do that for containers and views.
         if kind == Kind::View || layer.target.is_none() {
             lineage = self.admit(&key, &parent, lineage).await?;
+            if let Some(bases) = self.bases() {
+                bases.yield_to_start();
+            }
         }
 
-        let chain = plan::lower_layers(kind, &lineage.ancestors()).map_err(refused)?;
+        let chain = lineage.lower_layers(kind)?;
         let served = match chain.image {
             Some(image) => {
                 let map = layer.id_map.as_ref();
@@ -435,7 +448,7 @@ impl Snapshots {
 
         let requested = self.layer_of(&record.parent, &record.labels).await?;
         let lineage = self.lineage(&record.parent).await?;
-        let chain = plan::lower_layers(record.kind, &lineage.ancestors()).map_err(refused)?;
+        let chain = lineage.lower_layers(record.kind)?;
         let mut layer = requested.clone();
         let Inner {
             daemons,
@@ -883,13 +896,18 @@ impl Inner {
             volatile: layer.volatile || self.always_volatile,
             id_map: layer.id_map.as_ref(),
         };
-        let mut mounts = mounts::on(subject, &chain.local, image, &self.layout, self.overlay);
+        let mut mounts = mounts::on(subject, chain, image, &self.layout, self.overlay);
         mounts::add_options(
             &mut mounts,
             self.runtime.current().overlayfs.mount_options,
             image.is_some(),
         );
         if let Some((kind, id)) = self.helper.as_deref().zip(chain.image.filter(|_| image.is_some())) {
+            if !chain.base.is_empty() {
+                return Err(SnapshotError::Image(
+                    "the image was pulled without enable_nydus_overlayfs, and rests on unpacked layers: remove it, and pull it again".to_owned(),
+                ));
+            }
             for mount in &mut mounts {
                 helper::through_helper(&self.meta, &self.layout, mount, kind, record.id, id)?;
             }
@@ -956,8 +974,4 @@ fn check_not_empty(what: &str, name: &str) -> Result<()> {
 
 fn cancelled(key: &str) -> SnapshotError {
     SnapshotError::Unavailable(format!("request for snapshot {key:?} was cancelled by the caller"))
-}
-
-fn refused(refusal: plan::Refusal) -> SnapshotError {
-    SnapshotError::Image(refusal.to_string())
 }

@@ -400,6 +400,14 @@ impl Node {
         Ok(())
     }
 
+    /// Kills the snapshotter, and starts `program` in its place.
+    pub fn replace_snapshotter(&mut self, program: PathBuf) -> Result<()> {
+        self.snapshotter.crash()?;
+        self.program = program;
+        self.restart_snapshotter()?;
+        self.wait_for_reconnection()
+    }
+
     /// Waits until containerd, which connects with a backoff, reaches a restarted snapshotter.
     pub fn wait_for_reconnection(&self) -> Result<()> {
         let call = |verb| {
@@ -436,19 +444,31 @@ impl Node {
     /// Returns how many FUSE requests the node's nydusd daemons have counted for their images.
     pub fn fuse_requests(&self) -> Result<u64> {
         let mut requests = 0;
+        for metrics in self.fuse_metrics()? {
+            let calls = metrics["fop_hits"].as_array().context("the calls are counted")?;
+            requests += calls.iter().filter_map(Value::as_u64).sum::<u64>();
+        }
+        Ok(requests)
+    }
+
+    /// Returns how many bytes the kernel has read from those images.
+    pub fn fuse_bytes(&self) -> Result<u64> {
+        let bytes = |metrics: &Value| metrics["data_read"].as_u64().context("the bytes are counted");
+        self.fuse_metrics()?.iter().map(bytes).sum()
+    }
+
+    fn fuse_metrics(&self) -> Result<Vec<Value>> {
+        let mut all = Vec::new();
         for daemon in self.nydusd("/api/v1/daemon")? {
             for mountpoint in daemon["backend_collection"]
                 .as_object()
                 .into_iter()
                 .flat_map(|all| all.keys())
             {
-                for metrics in self.nydusd(&format!("/api/v1/metrics?id={mountpoint}"))? {
-                    let calls = metrics["fop_hits"].as_array().context("the calls are counted")?;
-                    requests += calls.iter().filter_map(Value::as_u64).sum::<u64>();
-                }
+                all.extend(self.nydusd(&format!("/api/v1/metrics?id={mountpoint}"))?);
             }
         }
-        Ok(requests)
+        Ok(all)
     }
 
     /// Returns the API sockets of the node's nydusd daemons.

@@ -95,9 +95,9 @@ fn read(path: &Path) -> anyhow::Result<Index> {
 }
 
 /// Writes the bootstrap of layers, lowest first, and their chunk tables into the directory `output`. The files of
-/// `prefetch` become its prefetch table.
-pub fn merge(sources: &[Source], prefetch: &[PathBuf], output: &Path) -> anyhow::Result<()> {
-    Merged::of(sources, output)?.write(prefetch, output)
+/// `prefetch` become its prefetch table. With a `base`, it has only what overlayfs needs above so many unpacked layers.
+pub fn merge(sources: &[Source], base: usize, prefetch: &[PathBuf], output: &Path) -> anyhow::Result<()> {
+    Merged::of(sources, base, output)?.write(prefetch, output)
 }
 
 /// Writes the files of the bootstrap layer `digest` into the directory `output`.

@@ -294,3 +294,57 @@ fn implied_directory_under_lower_file_fails() {
     );
     assert!(merge(layers(&[item("a", b'5'), item("a/b", b'5'), item("a/b/c", b'0')])).is_ok());
 }
+
+fn merged_above(layers: &[Vec<Item>], base: usize) -> Option<Tree> {
+    Some(merge_above(built(layers)?, base).ok()?.tree)
+}
+
+fn built(layers: &[Vec<Item>]) -> Option<Vec<Layer>> {
+    let rules = |index| if index == 0 { Rules::Lowest } else { Rules::Upper };
+    layers
+        .iter()
+        .enumerate()
+        .map(|(index, items)| layer(rules(index), items.clone()).ok())
+        .collect()
+}
+
+#[test]
+fn tree_above_a_base_has_only_changes() {
+    let lower = ["same/f", "d/old", "d/kept", "gone/f", "opaque/old"].map(|name| item(name, b'0'));
+    let upper = ["d/.wh.old", ".wh.gone", "opaque/.wh..wh..opq", "new"].map(|name| item(name, b'0'));
+    assert_eq!(
+        listing(&merged_above(&[lower.to_vec(), upper.to_vec()], 1).unwrap()),
+        [
+            "d755 /d",
+            "c0 /d/old",
+            "c0 /gone",
+            "-644 /new",
+            "d755 /opaque",
+            "c0 /opaque/old"
+        ]
+    );
+}
+
+proptest::proptest! {
+    #[test]
+    fn changes_on_their_base_give_the_merged_tree(
+        layers in proptest::collection::vec(
+            proptest::collection::vec(("([ab]/){0,2}([ab]|[ab]/|\\.wh\\.[ab]|\\.wh\\.\\.wh\\.\\.opq)", 0o700..0o710_u32), 0..5),
+            2..5,
+        ),
+        base in 1..4_usize,
+    ) {
+        let entry = |(name, mode): &(String, u32)| item(name, if name.ends_with('/') { b'5' } else { b'0' }).mode(*mode);
+        let layers = Vec::from_iter(layers.iter().map(|items| Vec::from_iter(items.iter().map(entry))));
+        let base = base.min(layers.len() - 1);
+        // containerd refuses some of these layers too.
+        if let Some(whole) = merged_above(&layers, 0) {
+            let mut changes = layer(Rules::Upper, Vec::new()).unwrap();
+            changes.tree = merged_above(&layers, base).unwrap();
+            changes.whiteouts = Whiteouts::Overlayfs;
+            let mut stack = built(&layers[..base]).unwrap();
+            stack.push(changes);
+            proptest::prop_assert_eq!(listing(&merge(stack).unwrap().tree), listing(&whole));
+        }
+    }
+}

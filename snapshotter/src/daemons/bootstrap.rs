@@ -10,7 +10,9 @@ use nydus_rafs::bootstrap::{BlobInfo, Head, MAX_SIZE};
 /// The usual path of a bootstrap in its layer.
 pub const PATH: &str = "image/image.boot";
 
-const PATHS: [&str; 2] = [PATH, "image.boot"];
+pub(crate) const FILE_NAME: &str = "image.boot";
+
+const PATHS: [&str; 2] = [PATH, FILE_NAME];
 
 /// Offset and magic number of a RAFS v6 superblock.
 const V6_MAGIC_OFFSET: usize = 1024;

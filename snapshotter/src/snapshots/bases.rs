@@ -1,4 +1,5 @@
-//! Downloads the lazy layers below an ordinary image, which must not depend on its registry.
+//! Downloads the lazy layers below an ordinary image, which must not depend on its registry. A version without an index
+//! on the signed base of its own repository counts as a lazy image, whose index may yet come.
 //!
 //! containerd reuses those layers without a call, so the work starts from its image records. The layers go into the
 //! content store, for exports. The blobs that nydusd reads go into the snapshots, where no limit of the cache applies.
@@ -6,11 +7,14 @@
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use anyhow::Result;
 use nydus_host::backoff::doubling;
+use nydus_host::sync::lock;
 use nydus_host::{private, text};
 use nydus_registry::registry::Reference;
 use nydus_registry::{Route, RouteOptions, SourceError};
@@ -20,6 +24,7 @@ use super::backfill::{RETRY_DELAYS, is_missed, store_layer};
 use super::downloads::Downloads;
 use super::lineage::is_chain_id;
 use super::plain::{self, NotLazy, PlainImages};
+use super::runtime_settings::RuntimeSettings;
 use crate::blocking;
 use crate::containerd::{Containerd, Target};
 use crate::daemons::Daemons;
@@ -38,6 +43,9 @@ use crate::turns::Turns;
 const LAZY: &str = "lazy-";
 const ORDINARY: &str = "ordinary-";
 
+/// A download pauses for so long when a container starts, and then runs for as long, however many others start.
+const START: Duration = Duration::from_secs(5);
+
 /// What the last look at the images has found.
 #[derive(Default)]
 struct Known {
@@ -54,7 +62,10 @@ pub(crate) struct Bases {
     daemons: Daemons,
     plain: Arc<PlainImages>,
     downloads: Arc<Downloads>,
+    runtime: RuntimeSettings,
     outdated: Notify,
+    started: Notify,
+    last_start: Mutex<Option<Instant>>,
     /// By registry and lowest chain ID, so that images download their common layers once, and a slow registry holds up
     /// no other.
     turns: Turns<(String, String)>,
@@ -83,6 +94,7 @@ impl Bases {
         daemons: Daemons,
         plain: Arc<PlainImages>,
         downloads: Arc<Downloads>,
+        runtime: RuntimeSettings,
     ) -> Self {
         Self {
             layout,
@@ -90,7 +102,10 @@ impl Bases {
             daemons,
             plain,
             downloads,
+            runtime,
             outdated: Notify::new(),
+            started: Notify::new(),
+            last_start: Mutex::default(),
             turns: Turns::default(),
         }
     }
@@ -98,6 +113,31 @@ impl Bases {
     /// Looks at the images again: one may have been removed, and some clients unpack one after they have recorded it.
     pub(super) fn look_again(&self) {
         self.outdated.notify_one();
+    }
+
+    /// Leaves the processors, the disk and the link to a container that is about to start.
+    pub(super) fn yield_to_start(&self) {
+        *lock(&self.last_start) = Some(Instant::now());
+        self.started.notify_waiters();
+    }
+
+    /// Runs a download, and lets it wait for starts.
+    async fn yielding<T>(&self, download: impl Future<Output = T>) -> T {
+        let mut download = pin!(download);
+        loop {
+            let last_start = *lock(&self.last_start);
+            if let Some(pause) = last_start.and_then(|last| START.checked_sub(last.elapsed())) {
+                tokio::time::sleep(pause).await;
+                if let Ok(outcome) = tokio::time::timeout(START, &mut download).await {
+                    return outcome;
+                }
+                continue;
+            }
+            tokio::select! {
+                outcome = &mut download => return outcome,
+                () = self.started.notified() => {}
+            }
+        }
     }
 
     /// Runs until the snapshotter stops.
@@ -221,6 +261,9 @@ impl Bases {
         }
         let labels = self.pull_labels(base).await?;
         if !tokio::fs::try_exists(mark(ORDINARY)).await? {
+            if self.is_version_of_base(base).await? {
+                return write_mark(mark(LAZY)).await;
+            }
             match self.plain.check_lazy_alone(&labels, &base.image, top).await {
                 Ok(()) => return write_mark(mark(LAZY)).await,
                 // The secret of kubelet's pull is stored only after containerd has recorded the image.
@@ -238,8 +281,8 @@ impl Bases {
 
         // The content store gets the layers for exports, and the snapshots get the blobs for containers. The second
         // must happen even if the first fails.
-        let stored = self.store_layers(containerd, base, &own, &shared).await;
-        self.keep_blobs(containerd, base, &own, &shared).await?;
+        let stored = self.yielding(self.store_layers(containerd, base, &own, &shared)).await;
+        self.yielding(self.keep_blobs(containerd, base, &own, &shared)).await?;
 
         // A nydusd that has the base mounted is told to read the downloaded blobs before it asks a registry.
         self.daemons.prefer_local(top.id).await;
@@ -247,6 +290,16 @@ impl Bases {
         write_mark(mark(ORDINARY)).await?;
         tracing::info!(image = %base.image, "the base of an ordinary image is on the node");
         Ok(())
+    }
+
+    /// Whether the image is on the signed base of its own repository. Docker must be able to export all its images.
+    async fn is_version_of_base(&self, base: &Base) -> Result<bool> {
+        if self.runtime.is_docker_namespace(&base.target.namespace) {
+            return Ok(false);
+        }
+        let image = base.image.clone();
+        let top = base.top().1.clone();
+        Ok(blocking::on(&self.plain, move |plain| plain.is_signed_base_of(&image, &top)).await?)
     }
 
     /// Returns the labels that the image's pull would have given the topmost layer of its base.

@@ -123,7 +123,8 @@ impl Directories {
 
     /// Mounts the layers below a snapshot with the ID mapping of its user namespace, if it has one.
     pub(super) fn mount_idmapped(&self, id: u64, layer: &Layer, chain: &Chain) -> Result<()> {
-        let (Some(map), Some(first)) = (&layer.id_map, chain.local.first()) else {
+        let local = || chain.local.iter().chain(&chain.base);
+        let (Some(map), Some(first)) = (&layer.id_map, local().next()) else {
             return Ok(());
         };
         let path = self.layout.ids_of(id);
@@ -145,7 +146,7 @@ impl Directories {
             map_ids(&self.layout.snapshots(), &path)?;
         }
         // An adopted layer is a link to a directory of overlayfs, which needs a mount of its own.
-        for layer in &chain.local {
+        for layer in local() {
             let Ok(adopted) = fs::read_link(self.layout.upper_for(id, *layer)) else {
                 continue;
             };

@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 
 use nydus_host::private;
 
-use super::Result;
+use super::mounts::Chain;
+use super::{Result, plain, plan};
 use crate::daemons::bootstrap::{self, Outline};
 use crate::labels::{self, Content};
 use crate::layout::Layout;
-use crate::meta::{Ancestor, Meta, Record};
+use crate::meta::{Ancestor, Kind, Meta, Record};
 use crate::names::chain;
 use crate::repositories::chain_id;
 use crate::status::SnapshotError;
@@ -22,6 +23,8 @@ pub(super) struct Link {
     pub(super) key: String,
     pub(super) chain_id: String,
     pub(super) record: Record,
+    /// Whether it is an unpacked layer on which the nearest image rests.
+    pub(super) is_base: bool,
 }
 
 /// The layers below a snapshot, the topmost first.
@@ -45,6 +48,10 @@ impl Lineage {
             if link.content() == Content::Bootstrap && replaced_mark(layout, link.record.id).exists() {
                 links.remove(at);
             } else if link.content().is_image() {
+                let base = plain::unpacked_below(layout, link.record.id)?;
+                for link in links[at + 1..].iter_mut().rev().take(base) {
+                    link.is_base = true;
+                }
                 break;
             } else {
                 at += 1;
@@ -62,6 +69,23 @@ impl Lineage {
     /// Whether the files of a visible layer are missing.
     pub(super) fn has_placeholders(&self) -> bool {
         self.visible().iter().any(|link| link.content() == Content::Data)
+    }
+
+    /// Returns the chain IDs of the unpacked layers below all others, the lowest first.
+    pub(super) fn unpacked_base(&self) -> Vec<String> {
+        let unpacked = self.0.iter().rev().take_while(|link| link.content() == Content::Files);
+        unpacked.map(|link| link.chain_id.clone()).collect()
+    }
+
+    /// Returns the layers that a snapshot of `kind` mounts.
+    pub(super) fn lower_layers(&self, kind: Kind) -> Result<Chain> {
+        let chain = plan::lower_layers(kind, &self.ancestors());
+        let chain = chain.map_err(|refusal| SnapshotError::Image(refusal.to_string()))?;
+        let base = self.0.iter().filter(|link| link.is_base).map(|link| link.record.id);
+        Ok(Chain {
+            base: base.collect(),
+            ..chain
+        })
     }
 
     pub(super) fn ancestors(&self) -> Vec<Ancestor> {
@@ -89,6 +113,7 @@ pub(super) fn links(meta: &Meta, parent: &str) -> Result<Vec<Link>> {
             chain_id: chain_id(&key, &record).to_owned(),
             key,
             record,
+            is_base: false,
         });
     }
     Ok(links)

@@ -1,7 +1,7 @@
 //! Computes the mounts that containerd receives for a snapshot, without I/O.
 //!
 //! Plain images get the same mounts as from containerd's overlayfs snapshotter. Lazy images get the same overlay with
-//! the RAFS mount as the lowest directory. `index=off` allows an overlay to be mounted again after its RAFS was
+//! the RAFS mount in place of their lazy layers. `index=off` allows an overlay to be mounted again after its RAFS was
 //! remounted. With `xino=on`, files have the same device as their directories and keep their inode numbers. For a user
 //! namespace the lower directories are already ID-mapped ([`Layout::upper_for`], [`Layout::mapped`]), so any containerd
 //! can mount them.
@@ -31,6 +31,8 @@ pub(crate) struct Chain {
     pub local: Vec<u64>,
     /// The bootstrap snapshot whose RAFS mount is below them all.
     pub image: Option<u64>,
+    /// The snapshots with local files on which that mount rests, the topmost first.
+    pub base: Vec<u64>,
 }
 
 /// The overlayfs options that this machine needs.
@@ -55,10 +57,10 @@ pub(crate) struct Subject<'a> {
     pub id_map: Option<&'a IdMap>,
 }
 
-/// Returns the mounts of `subject` on the `local` snapshots, the topmost first, and an image below them.
+/// Returns the mounts of `subject` on a chain of snapshots, whose image is mounted at `image`.
 pub(crate) fn on(
     subject: Subject<'_>,
-    local: &[u64],
+    chain: &Chain,
     image: Option<&Lower>,
     layout: &Layout,
     overlay: Overlay,
@@ -73,8 +75,9 @@ pub(crate) fn on(
     // An empty directory of nydusd's mount goes above local layers, so that copied-up files keep their inode numbers.
     let empty = image.and_then(|image| image.empty.as_deref()).filter(|_| active);
     let mut lowers = Vec::from_iter(empty.map(text));
-    lowers.extend(local.iter().map(|id| text(&upper(*id))));
+    lowers.extend(chain.local.iter().map(|id| text(&upper(*id))));
     lowers.extend(image.map(|image| text(&image.directory)));
+    lowers.extend(chain.base.iter().map(|id| text(&upper(*id))));
 
     match (&lowers[..], active) {
         ([], _) => return vec![bind(text(&layout.upper(subject.id)), active, options)],
@@ -162,11 +165,12 @@ mod tests {
             xino: true,
             empty: None,
         });
-        on(subject, &chain.local, image.as_ref(), layout, overlay)
+        on(subject, chain, image.as_ref(), layout, overlay)
     }
 
     fn mounts(id: u64, kind: Kind, local: &[u64], image: Option<u64>) -> String {
         let chain = Chain {
+            base: Vec::new(),
             local: local.to_vec(),
             image,
         };
@@ -250,6 +254,7 @@ mod tests {
             let mounts = of(
                 subject,
                 &Chain {
+                    base: Vec::new(),
                     local: local.clone(),
                     image,
                 },
@@ -284,6 +289,7 @@ mod tests {
         let on_parent = of(
             subject,
             &Chain {
+                base: Vec::new(),
                 local: vec![1],
                 image: None,
             },
@@ -299,6 +305,7 @@ mod tests {
                 ..subject
             },
             &Chain {
+                base: Vec::new(),
                 local: vec![1, 3],
                 image: None,
             },
@@ -353,6 +360,7 @@ mod tests {
         };
         let lower = |subject, local: &[u64], image| {
             let chain = Chain {
+                base: Vec::new(),
                 local: local.to_vec(),
                 image,
             };
@@ -375,6 +383,7 @@ mod tests {
         let got = of(
             view,
             &Chain {
+                base: Vec::new(),
                 local: vec![1],
                 image: None,
             },

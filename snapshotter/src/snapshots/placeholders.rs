@@ -319,6 +319,7 @@ impl Placeholders {
             for (key, record) in blocking::on(&self.meta, move |meta| meta.starting_with(&prefix)).await? {
                 if labels::content(&record.labels) == Content::Data && chain_id(&key, &record) == top {
                     let top = Link {
+                        is_base: false,
                         key,
                         chain_id: top.clone(),
                         record,

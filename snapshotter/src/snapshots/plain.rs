@@ -60,6 +60,7 @@ use crate::jobs;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
+use crate::names::name_of;
 use crate::status::SnapshotError;
 use crate::turns::Turns;
 use apart::Apart;
@@ -70,7 +71,7 @@ pub(crate) use reason::Forecaster;
 pub use reason::NotLazy;
 use signed::Lookup;
 pub(super) use signers::assume as assume_signers;
-pub(super) use stack::{Detected, Staged, detected};
+pub(super) use stack::{Detected, Staged, detected, unpacked_below};
 
 /// With fewer bytes left to download, unpacking is as fast.
 const MIN_REMAINING: u64 = 8 << 20;
@@ -169,11 +170,12 @@ impl PlainImages {
 
     /// Returns the staged indexes and bootstrap of an image and the position of the layer with these labels, if its
     /// download is to be skipped. `parent` is the layer below. A `veto` is a reason to unpack, and does not end a pull
-    /// that is staged already.
+    /// that is staged already. `base` has the chain IDs of the unpacked layers on which it may rest, the lowest first.
     pub(super) async fn stage(
         &self,
         labels: &Labels,
         parent: Option<&Record>,
+        base: &[String],
         veto: Option<NotLazy>,
     ) -> Option<(Arc<Staged>, usize)> {
         // Only eStargz can be lazy without the manifest, and it reports its own failures.
@@ -194,7 +196,7 @@ impl PlainImages {
             return None;
         }
 
-        let reason = match self.stage_layer(&mut pull, labels, &image, parent, veto).await {
+        let reason = match self.stage_layer(&mut pull, labels, &image, parent, base, veto).await {
             Ok(staged) => return Some(staged),
             Err(reason) => reason,
         };
@@ -214,6 +216,7 @@ impl PlainImages {
         labels: &Labels,
         image: &Reference,
         parent: Option<&Record>,
+        base: &[String],
         veto: Option<NotLazy>,
     ) -> Result<(Arc<Staged>, usize), NotLazy> {
         if self.options == Options::default() {
@@ -225,7 +228,8 @@ impl PlainImages {
         if let Some(reason) = veto.filter(|_| pull.staged.is_none()) {
             return Err(reason);
         }
-        let pulled = self.pulled(labels).await?;
+        let mut pulled = self.pulled(labels).await?;
+        pulled.rest_on(base);
 
         // The first Prepare of a pull stages all its lazy layers. The result is kept until the last of them.
         let staged = match pull.staged.take().filter(|staged| pulled.position < staged.count) {
@@ -272,6 +276,12 @@ impl PlainImages {
             );
         };
         Box::pin(renew).await.inspect_err(log).is_ok()
+    }
+
+    /// Whether the lazy `base` was skipped by a signature, for an image of this repository. Blocks.
+    pub(super) fn is_signed_base_of(&self, image: &Reference, base: &Record) -> Result<bool, SnapshotError> {
+        let is_own = labels::reference(&base.labels).is_some_and(|own| name_of(&own) == name_of(image));
+        Ok(is_own && labels::is_skipped(&base.labels) && !signers::removed(&self.layout, base.id, &[])?.is_empty())
     }
 
     /// Fails unless the image with these labels would be lazy on a node without its `base`, which was skipped for

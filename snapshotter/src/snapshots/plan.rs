@@ -150,6 +150,7 @@ mod tests {
 
     fn unpack(local: &[u64]) -> Result<Plan, Refusal> {
         Ok(Plan::Mount(Chain {
+            base: Vec::new(),
             local: local.to_vec(),
             image: None,
         }))
@@ -157,6 +158,7 @@ mod tests {
 
     fn serve(local: &[u64], image: u64) -> Result<Plan, Refusal> {
         Ok(Plan::Mount(Chain {
+            base: Vec::new(),
             local: local.to_vec(),
             image: Some(image),
         }))

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::backfill::Backfill;
 use super::directories::{Directories, OverlayWorkDir, make_directory};
 use super::estargz::{Indexer, TempBootstrap};
+use super::lineage::Lineage;
 use super::plain::{NotLazy, PlainImages, Staged};
 use super::plan::Skip;
 use super::{Result, RuntimeSettings, pulls};
@@ -12,7 +13,7 @@ use crate::blocking;
 use crate::daemons::{Daemons, bootstrap};
 use crate::labels::{self, Labels};
 use crate::layout::Layout;
-use crate::meta::{Meta, Record};
+use crate::meta::Meta;
 use crate::status::{SnapshotError, full_text};
 
 /// What takes the place of a layer's files.
@@ -35,6 +36,8 @@ pub(super) struct Skipper {
     pub(super) plain: Option<Arc<PlainImages>>,
     pub(super) runtime: RuntimeSettings,
     pub(super) backfill: Arc<Backfill>,
+    /// Whether each bootstrap must have all files of its image, because a virtual machine may mount it alone.
+    pub(super) needs_whole_images: bool,
 }
 
 impl Skipper {
@@ -62,7 +65,7 @@ impl Skipper {
         skip: Skip,
         key: &str,
         labels: &Labels,
-        parent: Option<&Record>,
+        lineage: &Lineage,
     ) -> Option<(String, Skipped)> {
         match skip {
             Skip::Data { target } => {
@@ -80,7 +83,13 @@ impl Skipper {
             Skip::Plain { target } => {
                 let plain = self.plain.as_ref()?;
                 let veto = self.veto(labels).await;
-                let (staged, position) = plain.stage(labels, parent, veto).await?;
+                let parent = lineage.0.first().map(|link| &link.record);
+                let base = if self.needs_whole_images {
+                    Vec::new()
+                } else {
+                    lineage.unpacked_base()
+                };
+                let (staged, position) = plain.stage(labels, parent, &base, veto).await?;
                 Some((target, Skipped::Plain(staged, position)))
             }
         }

@@ -11,6 +11,7 @@ mod privacy;
 mod profile;
 mod publishing;
 mod registries;
+mod releases;
 mod startup;
 mod updates;
 

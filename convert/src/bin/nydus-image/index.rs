@@ -32,6 +32,9 @@ pub(crate) enum Index {
         /// File with the paths for the prefetch table, one a line
         #[arg(long, value_name = "FILE")]
         prefetch_files: Option<PathBuf>,
+        /// Leave the files of so many of the lowest layers to overlayfs
+        #[arg(long, default_value_t = 0)]
+        base: usize,
         /// The sha256 of each layer and of its tar, and its index
         #[arg(value_name = "LAYER:TAR:FILE", required = true, value_parser = source)]
         sources: Vec<Source>,
@@ -95,10 +98,11 @@ pub(crate) fn run(command: Index, out: &mut impl Write) -> anyhow::Result<()> {
         Index::Merge {
             output,
             prefetch_files,
+            base,
             sources,
         } => {
             let prefetch = prefetch_files.as_deref().map(read_paths).transpose()?;
-            index::merge(&sources, &prefetch.unwrap_or_default(), &output)
+            index::merge(&sources, base, &prefetch.unwrap_or_default(), &output)
         }
         Index::Extract { output, digest } => index::extract(io::stdin().lock(), digest, &output),
         Index::Check {

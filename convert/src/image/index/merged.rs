@@ -28,12 +28,14 @@ pub(crate) struct Merged {
 }
 
 impl Merged {
-    /// Merges layers, lowest first, and writes their chunk tables into the directory `output`.
-    pub(crate) fn of(sources: &[Source], output: &Path) -> anyhow::Result<Self> {
+    /// Merges layers, lowest first, and writes their chunk tables into the directory `output`. The files of the lowest
+    /// `base` layers are left to overlayfs.
+    pub(crate) fn of(sources: &[Source], base: usize, output: &Path) -> anyhow::Result<Self> {
         ensure!(
             u16::try_from(sources.len()).is_ok(),
             "at most 65,535 layers can be merged"
         );
+        ensure!(base == 0 || base < sources.len(), "no layer is above the base");
         let mut layers = Vec::new();
         let mut blobs = Vec::new();
         let mut canonical = Vec::new();
@@ -49,7 +51,7 @@ impl Merged {
         }
 
         // The image lists only the blobs that the merged tree still refers to.
-        let mut tree = overlay::merge(layers)?.tree;
+        let mut tree = overlay::merge_above(layers, base)?.tree;
         let numbers = bootstrap::number_blobs(&mut tree, &canonical, &[]);
         let used: Option<_> = numbers
             .into_iter()

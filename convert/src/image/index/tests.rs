@@ -75,12 +75,12 @@ fn merge_refuses_index_of_other_layer_and_inconsistent_one() {
     let dir = tempfile::tempdir().unwrap();
     let source = indexed(dir.path(), "a", &tar());
     let empty = indexed(dir.path(), "b", &TarBuilder::of([]));
-    merge(&[empty.clone(), source.clone(), source.clone()], &[], dir.path()).unwrap();
+    merge(&[empty.clone(), source.clone(), source.clone()], 0, &[], dir.path()).unwrap();
     assert_eq!(
         crate::image::open(&dir.path().join(BOOTSTRAP)).unwrap().blobs().len(),
         1
     );
-    let error = |source: Source| format!("{:#}", merge(&[source], &[], dir.path()).unwrap_err());
+    let error = |source: Source| format!("{:#}", merge(&[source], 0, &[], dir.path()).unwrap_err());
     assert!(
         error(Source {
             path: empty.path,
@@ -173,6 +173,7 @@ fn check_finds_each_difference_from_tar() {
     ] {
         merge(
             &[indexed(dir.path(), "index", &TarBuilder::of(entries))],
+            0,
             &[],
             dir.path(),
         )
@@ -182,7 +183,7 @@ fn check_finds_each_difference_from_tar() {
             .expect(expected);
         assert!(difference.contains(expected), "{difference}");
     }
-    merge(&[indexed(dir.path(), "index", &honest)], &[], dir.path()).unwrap();
+    merge(&[indexed(dir.path(), "index", &honest)], 0, &[], dir.path()).unwrap();
     assert_eq!(check(&stored[..], &layers, diff_id, &bootstrap).unwrap(), None);
     assert!(
         check(&stored[..], &layers, Digest([1; 32]), &bootstrap)

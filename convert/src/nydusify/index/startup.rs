@@ -55,7 +55,7 @@ pub(super) fn merge_and_predict(
     scratch: &Path,
     read: ReadBlob<'_>,
 ) -> anyhow::Result<Vec<u8>> {
-    let merged = Merged::of(sources, scratch)?;
+    let merged = Merged::of(sources, 0, scratch)?;
     merged.write(&[], scratch)?;
     let Some(command) = command else { return Ok(Vec::new()) };
 

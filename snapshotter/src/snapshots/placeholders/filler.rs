@@ -18,6 +18,7 @@ use crate::blocking;
 use crate::containerd::Containerd;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
+use crate::meta::Kind;
 use crate::meta::Meta;
 use crate::names::name_of;
 use crate::repositories::Description;
@@ -26,7 +27,7 @@ use crate::snapshots::directories::{Directories, OverlayWorkDir, make_directory}
 use crate::snapshots::estargz::TempBootstrap;
 use crate::snapshots::lineage::{self, Lineage, Link};
 use crate::snapshots::lower::{LazyImages, Use};
-use crate::snapshots::{plan, pulls, whole_blob};
+use crate::snapshots::{pulls, whole_blob};
 use crate::status::SnapshotError;
 use crate::turns::Turns;
 
@@ -242,7 +243,7 @@ impl Filler {
 
     /// Creates the directory `files`, and returns the mount that a Prepare on the layers `below` would give it.
     async fn mount(self: &Arc<Self>, files: &Path, below: &Lineage) -> Result<Mount> {
-        let chain = plan::chain(&below.ancestors());
+        let chain = below.lower_layers(Kind::Active)?;
         let mut lowers = Vec::from_iter(chain.local.iter().map(|id| self.layout.upper(*id)));
         let mut served = None;
         if let Some(image) = chain.image {
@@ -252,6 +253,7 @@ impl Filler {
                 .await?;
             served = Some(owner);
             lowers.push(lower.directory);
+            lowers.extend(chain.base.iter().map(|id| self.layout.upper(*id)));
         }
         let upper = files.to_owned();
         let work = files.with_file_name("work");

@@ -77,6 +77,7 @@ mod tests {
                 key: String::new(),
                 chain_id: (first + at).to_string(),
                 record,
+                is_base: false,
             }
         };
         layers.char_indices().rev().map(link).collect()

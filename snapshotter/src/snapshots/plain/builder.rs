@@ -14,7 +14,7 @@ use tokio::process::{ChildStdin, Command};
 
 use super::PlainImages;
 use super::copies::LayerCopy;
-use super::stack::{Layer, index_in, startup_files_in};
+use super::stack::{Layer, base_of, index_in, startup_files_in};
 use crate::snapshots::estargz::{IndexError, error_summary};
 
 /// Bytes of a read of a layer, and reads in flight.
@@ -75,6 +75,7 @@ impl PlainImages {
     pub(super) async fn merge(&self, layers: &[Layer], directory: &Path, output: &Path) -> Result<()> {
         let mut command = self.command("merge")?;
         command.arg("--output").arg(output);
+        command.args(["--base", &base_of(layers).to_string()]);
         let startup_files = startup_files_in(directory);
         if tokio::fs::try_exists(&startup_files).await? {
             command.arg("--prefetch-files").arg(startup_files);

@@ -2,7 +2,7 @@
 //! all layers up to it.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
@@ -64,9 +64,14 @@ impl PlainImages {
     async fn check_in_turn(self: Arc<Self>, record: Record, why: String) -> Result<Verdict> {
         let id = record.id;
         // A skipped layer in the middle of its image has no bootstrap yet.
+        let mut whole = None;
         if labels::is_skipped(&record.labels) {
             self.complete(&record, None).await?;
+            whole = self.whole_image(&record).await?;
         }
+        let directory = whole
+            .as_ref()
+            .map_or_else(|| self.layout.upper(id), |whole| whole.path().to_owned());
 
         // Concurrent callers take turns, and the later ones find the saved verdict.
         let _turn = self.merges.take(id).await;
@@ -80,7 +85,9 @@ impl PlainImages {
         let route = self.daemons.routes().route(&record, within(READ_TIMEOUT)).await?;
         let own = self.clone();
         let blobs = blocking::run(move || blobs_of(&own.meta, &own.layout, record)).await?;
-        let difference = self.compare_any_copies(&route, &blobs, id, &chain_id).await?;
+        let difference = self
+            .compare_any_copies(&route, &blobs, &directory.join(bootstrap::PATH), &chain_id)
+            .await?;
         let verdict = difference.map_or(Verdict::Matches, Verdict::Differs);
         let path = Verdict::path(&self.layout, id);
         let json = serde_json::to_vec(&verdict)?;
@@ -89,18 +96,21 @@ impl PlainImages {
         Ok(verdict)
     }
 
-    /// Returns the first difference between the layers `blobs` and the snapshot `id`.
+    /// Returns the first difference between the layers `blobs` and a bootstrap.
     async fn compare_any_copies(
         &self,
         route: &Route,
         blobs: &[String],
-        id: u64,
+        bootstrap: &Path,
         chain_id: &str,
     ) -> Result<Option<String>> {
         let brief = Finder::brief();
-        match self.compare_found_copies(route, blobs, id, chain_id, &brief).await {
+        match self
+            .compare_found_copies(route, blobs, bootstrap, chain_id, &brief)
+            .await
+        {
             Err(_) if brief.has_timed_out() => {
-                self.compare_found_copies(route, blobs, id, chain_id, &Finder::patient())
+                self.compare_found_copies(route, blobs, bootstrap, chain_id, &Finder::patient())
                     .await
             }
             outcome => outcome,
@@ -112,11 +122,10 @@ impl PlainImages {
         &self,
         route: &Route,
         blobs: &[String],
-        id: u64,
+        bootstrap: &Path,
         chain_id: &str,
         finder: &Finder,
     ) -> Result<Option<String>> {
-        let bootstrap = &self.layout.upper(id).join(bootstrap::PATH);
         let compare = |copies: Vec<LayerCopy>| async move {
             let layers = Vec::from_iter(
                 copies

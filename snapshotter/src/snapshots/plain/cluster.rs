@@ -1,6 +1,6 @@
 //! Stages the lowest layers of an image for which the cluster has indexes.
 //!
-//! A lazy image lies below all unpacked layers. So those that are unpacked already are merged too, from their indexes.
+//! The layers that are unpacked already need indexes too, which tell what the others hide of them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -13,7 +13,7 @@ use nydus_registry::registry::Reference;
 use nydus_registry::signed_index::{REVISION, revision};
 
 use super::manifest::{Pulled, hex};
-use super::stack::Staged;
+use super::stack::{Layer, Staged};
 use super::{MIN_REMAINING, Options, PlainImages, READ_TIMEOUT, check_readable};
 use crate::blocking;
 use crate::daemons::bootstrap;
@@ -56,7 +56,12 @@ impl PlainImages {
 
         // nydusd starts while the bootstrap arrives.
         self.daemons.start_ahead();
-        let mut staged = Staged::new(&self.tools.scratch, &pulled.layers).await?;
+        // Its bootstrap has the files of all layers.
+        let layers = Vec::from_iter(pulled.layers.iter().map(|layer| Layer {
+            is_unpacked: false,
+            ..layer.clone()
+        }));
+        let mut staged = Staged::new(&self.tools.scratch, &layers).await?;
         staged.found_in = index;
         let slow = self.route(labels, BOOTSTRAP_TIMEOUT).await?;
         let digest = hex(&layer.digest)?;

@@ -102,6 +102,7 @@ impl Pulled {
                 claim: None,
                 chunks: None,
                 is_apart: false,
+                is_unpacked: false,
             })
         };
         let layers = manifest.layers.iter().map(layer).collect::<Result<_>>()?;
@@ -113,6 +114,21 @@ impl Pulled {
             position: 0,
             is_shoal: false,
         })
+    }
+
+    /// Marks the lowest layers as the unpacked base, if they have these chain IDs.
+    pub(super) fn rest_on(&mut self, base: &[String]) {
+        let ids = chain(
+            self.layers
+                .iter()
+                .map(|layer| format!("sha256:{}", layer.diff_id))
+                .collect(),
+        );
+        if ids[..self.position].starts_with(base) {
+            for layer in &mut self.layers[..base.len()] {
+                layer.is_unpacked = true;
+            }
+        }
     }
 
     /// Returns the bytes that containerd would download of the lowest `count` layers.

@@ -22,7 +22,7 @@ use super::apart::Apart;
 use super::cluster::claims_of;
 use super::manifest::Pulled;
 use super::signers::Signers;
-use super::stack::{Layer, Staged, blobs_of, index_in, layers_of, startup_files_in};
+use super::stack::{Layer, Staged, base_of, blobs_of, index_in, layers_of, startup_files_in};
 use super::{MIN_REMAINING, NotLazy, PlainImages, READ_TIMEOUT, check_readable};
 use crate::blocking;
 use crate::labels::{self, Content, Labels};
@@ -109,8 +109,8 @@ pub(super) async fn stage(
         profile,
     } = found;
 
-    // nydusd cannot read unpacked layers below. Those whose blobs containerd has discarded must be fetched again, which
-    // pays only if they are small.
+    // nydusd cannot read unpacked layers that are not of the base, such as those on another lazy layer. If containerd
+    // has discarded their blobs they must be fetched again, which pays only if they are small.
     if parent.is_some_and(|parent| labels::content(&parent.labels) == Content::Files) {
         ensure!(
             discarded_bytes(images, pulled).await? <= remaining / DISCARDED_FRACTION,
@@ -173,11 +173,10 @@ pub(super) async fn stage(
     staged.sync().await
 }
 
-/// Returns the size of the layers below this one that containerd's content store lacks. nydusd cannot read their
-/// unpacked files.
+/// Returns the size of the layers below this one that nydusd has to read, and containerd's content store lacks.
 async fn discarded_bytes(images: &PlainImages, pulled: &Pulled) -> Result<u64> {
     let store = images.daemons.repositories().blob_directory().await?;
-    let base = pulled.layers[..pulled.position].to_vec();
+    let base = pulled.layers[base_of(&pulled.layers)..pulled.position].to_vec();
     blocking::run(move || {
         let is_stored = |layer: &Layer| store.as_ref().is_some_and(|store| store.join(&layer.digest).is_file());
         Ok(base

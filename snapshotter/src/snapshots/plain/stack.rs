@@ -4,10 +4,14 @@
 //! layers.json    the layers of the image that it was skipped for; its chain ID says how many are its own
 //! indexes/       hard links to the indexes of those, by the layer's digest
 //! fs/image/      bootstrap and chunk tables. Only the topmost layer has them at first
+//! on-base        the number of unpacked layers below, if overlayfs stacks the bootstrap on them. That is then in `fs/`
 //! found-in       beside the bootstrap of a detected image: the digest of the image index that lists it, if one does
 //! signed-by      the keys on which it rests
 //! verdict        `proved` or `refuted`, once the indexes of other nodes were checked
 //! ```
+//!
+//! 0.1.4 would mount a layer without its base. It refuses one, because it finds no bootstrap in `fs/image/`, and cannot
+//! make one from a list in which the base has no diff IDs.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -19,6 +23,7 @@ use anyhow::{Context as _, Result};
 use futures::future::try_join_all;
 use nydus_control::socket::plain::Claim;
 use nydus_host::{input, private};
+use nydus_rafs::profile::PARTIAL_MARK as ON_BASE;
 use nydus_registry::Urgency;
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +44,8 @@ const LAYERS: &str = "layers.json";
 const INDEXES: &str = "indexes";
 const FOUND_IN: &str = "found-in";
 const IMAGE: &str = "image";
+/// Precedes the diff ID of a layer of the base in [`LAYERS`].
+const UNPACKED: &str = "unpacked ";
 /// For each read of a layer that is indexed.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -56,6 +63,32 @@ pub(super) struct Layer {
     /// Whether its artifact is in the index repository, and not beside its image.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_apart: bool,
+    /// Whether it is of the unpacked base, which the bootstrap leaves out.
+    #[serde(skip)]
+    pub(super) is_unpacked: bool,
+}
+
+/// Returns the number of layers in the unpacked base.
+pub(super) fn base_of(layers: &[Layer]) -> usize {
+    layers.iter().take_while(|layer| layer.is_unpacked).count()
+}
+
+/// Returns the same for the skipped snapshot `id`. Blocks.
+pub(crate) fn unpacked_below(layout: &Layout, id: u64) -> Result<usize, SnapshotError> {
+    let path = layout.snapshot(id).join(ON_BASE);
+    let read = || match input::if_exists(fs::read_to_string(&path))? {
+        Some(count) => count.parse().map_err(io::Error::other),
+        None => Ok(0),
+    };
+    read().map_err(SnapshotError::io("reading", &path))
+}
+
+/// Returns the directory of a skipped layer's bootstrap. Blocks.
+fn image_directory(layout: &Layout, id: u64) -> Result<PathBuf, SnapshotError> {
+    Ok(match unpacked_below(layout, id)? {
+        0 => layout.upper(id).join(IMAGE),
+        _ => layout.upper(id),
+    })
 }
 
 /// Returns the blobs that nydusd reads for these layers, each once.
@@ -90,7 +123,14 @@ pub(super) fn layers_of(layout: &Layout, record: &Record) -> Result<Vec<Layer>> 
 fn image_of(layout: &Layout, record: &Record) -> Result<(Vec<Layer>, usize)> {
     let path = layout.skipped_layers(record.id);
     let bytes = input::read(&path, input::MAX_STATE).with_context(|| format!("reading {}", path.display()))?;
-    let layers: Vec<Layer> = serde_json::from_slice(&bytes).with_context(|| format!("reading {}", path.display()))?;
+    let mut layers: Vec<Layer> =
+        serde_json::from_slice(&bytes).with_context(|| format!("reading {}", path.display()))?;
+    for layer in &mut layers {
+        if let Some(diff_id) = layer.diff_id.strip_prefix(UNPACKED) {
+            layer.diff_id = diff_id.to_owned();
+            layer.is_unpacked = true;
+        }
+    }
     let ids = chain(layers.iter().map(|layer| format!("sha256:{}", layer.diff_id)).collect());
     let own = ids.iter().position(|id| Some(id) == record.labels.get(labels::TARGET));
     Ok((
@@ -139,7 +179,12 @@ impl Staged {
     pub(super) async fn signed(scratch: &Path, layers: &[Layer], signers: &Signers) -> Result<Self> {
         let signers = signers::text(signers);
         let scratch = scratch.to_owned();
-        let text = serde_json::to_vec(layers)?;
+        let base = base_of(layers);
+        let mut saved = layers.to_vec();
+        for layer in &mut saved[..base] {
+            layer.diff_id.insert_str(0, UNPACKED);
+        }
+        let text = serde_json::to_vec(&saved)?;
         let digests = layers.iter().map(|layer| layer.digest.clone()).collect();
         let directory = blocking::run(move || {
             let directory = TempBootstrap::new(&scratch)?;
@@ -148,6 +193,9 @@ impl Staged {
                 .try_for_each(|name| private::create_dir(&directory.path().join(name)))?;
             private::write(&directory.path().join(LAYERS), text)?;
             private::write(&directory.path().join(SIGNED_BY), signers)?;
+            if base > 0 {
+                private::write(&directory.path().join(IMAGE).join(ON_BASE), base.to_string())?;
+            }
             Ok(directory)
         });
         Ok(Self {
@@ -194,6 +242,7 @@ impl Staged {
         let snapshot = layout.snapshot(id);
         fs::hard_link(self.path().join(LAYERS), layout.skipped_layers(id))?;
         fs::hard_link(self.path().join(SIGNED_BY), snapshot.join(SIGNED_BY))?;
+        let is_on_base = input::if_exists(fs::hard_link(self.image().join(ON_BASE), snapshot.join(ON_BASE)))?.is_some();
         private::create_dir(&snapshot.join(INDEXES))?;
         for layer in &self.digests[..=position] {
             if self.index(layer).exists() && !index_in(&snapshot, layer).exists() {
@@ -204,7 +253,11 @@ impl Staged {
             if let Some(index) = &self.found_in {
                 private::write(&snapshot.join(FOUND_IN), index)?;
             }
-            let image = layout.upper(id).join(IMAGE);
+            let image = if is_on_base {
+                layout.upper(id)
+            } else {
+                layout.upper(id).join(IMAGE)
+            };
             private::create_dir(&image)?;
             for entry in fs::read_dir(self.image())? {
                 entry.and_then(|entry| fs::hard_link(entry.path(), image.join(entry.file_name())))?;
@@ -218,7 +271,9 @@ impl PlainImages {
     /// Makes the bootstrap of a skipped layer, unless it has one. The work goes on if the caller leaves, and its next
     /// call joins it. `above` are the labels of a new snapshot on it.
     pub(crate) async fn complete(self: &Arc<Self>, record: &Record, above: Option<&Labels>) -> Result<()> {
-        let path = self.layout.upper(record.id).join(bootstrap::PATH);
+        let id = record.id;
+        let directory = blocking::on(self, move |this| image_directory(&this.layout, id)).await?;
+        let path = directory.join(bootstrap::FILE_NAME);
         if tokio::fs::try_exists(&path).await.unwrap_or(false) {
             return Ok(());
         }
@@ -232,10 +287,27 @@ impl PlainImages {
             if tokio::fs::try_exists(&path).await? {
                 Ok(())
             } else {
-                own.make_bootstrap(record, pull).await
+                own.make_bootstrap(record, pull, &directory).await
             }
         });
         task.await?
+    }
+
+    /// Returns a bootstrap with all files of the skipped layer `record`, if its own lacks those of the base.
+    pub(super) async fn whole_image(&self, record: &Record) -> Result<Option<Staged>> {
+        let layout = self.layout.clone();
+        let own = record.clone();
+        let mut layers = blocking::run(move || layers_of(&layout, &own)).await?;
+        if base_of(&layers) == 0 {
+            return Ok(None);
+        }
+        for layer in &mut layers {
+            layer.is_unpacked = false;
+        }
+        let staged = Staged::new(&self.tools.scratch, &layers).await?;
+        self.merge(&layers, &self.layout.snapshot(record.id), &staged.image())
+            .await?;
+        Ok(Some(staged))
     }
 
     /// Returns a layer of the image that is being pulled with these labels. containerd lists that only afterwards.
@@ -256,7 +328,7 @@ impl PlainImages {
 
     /// Gives a plain layer whose download was skipped its own bootstrap, so that another image can stand on it. Missing
     /// layer indexes are built first, which reads those layers whole.
-    async fn make_bootstrap(&self, record: Record, pull: Option<Labels>) -> Result<()> {
+    async fn make_bootstrap(&self, record: Record, pull: Option<Labels>, directory: &Path) -> Result<()> {
         let layout = self.layout.clone();
         let own = record.clone();
         let snapshot = self.layout.snapshot(record.id);
@@ -304,6 +376,6 @@ impl PlainImages {
 
         self.merge(&layers, &snapshot, &staged.image()).await?;
         let staged = staged.sync().await?;
-        Ok(tokio::fs::rename(staged.image(), self.layout.upper(record.id).join(IMAGE)).await?)
+        Ok(tokio::fs::rename(staged.image(), directory).await?)
     }
 }

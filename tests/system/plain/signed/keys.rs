@@ -5,10 +5,10 @@ use nydus_test_support::process::suspend;
 
 use super::*;
 
-const CHECKING: &str = "checking a skipped layer against its diff ID";
+pub(super) const CHECKING: &str = "checking a skipped layer against its diff ID";
 
 /// Restarts the snapshotter with `new` in place of the key `old`.
-fn replace_key(node: &mut Node, old: &Key, new: &Key) -> Result<()> {
+pub(super) fn replace_key(node: &mut Node, old: &Key, new: &Key) -> Result<()> {
     let config = node.dir.join("snapshotter.toml");
     let text = std::fs::read_to_string(&config)?.replace(&*old.public.to_string_lossy(), &new.public.to_string_lossy());
     std::fs::write(&config, text)?;

@@ -85,11 +85,7 @@ async fn discarded_base_is_not_downloaded_again() -> Result<()> {
         .await?;
     key.index(&update)?;
     node.cri().await?.pull(&update).await?;
-    ensure!(
-        node.snapshotter.log().contains("without its compressed layers"),
-        "{}",
-        node.snapshotter.log()
-    );
+    ensure!(node.snapshotter.log().contains(LAZY), "{}", node.snapshotter.log());
     let before = site.link.traffic();
     ensure!(read(&node, &start(&node, &update)?)? == content.bytes());
     node.settle()?;
