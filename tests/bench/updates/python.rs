@@ -10,15 +10,16 @@ use nydus_tests::image::{self, Layer};
 use nydus_tests::node::runner::Runner;
 use nydus_tests::node::{Alternative, Node, Setup};
 use nydus_tests::process::{bin, run as run_command};
+use nydus_tests::scratch::Scratch;
 use serde_json::json;
 
 use super::{programs, settled};
 use crate::fixture::Fixture;
 use crate::series::Series;
 
-const FLASKS: [&str; 2] = ["3.0.3", "3.1.0"];
+pub(crate) const FLASKS: [&str; 2] = ["3.0.3", "3.1.0"];
 const PACKAGES: &str = "usr/local/lib/python3.11/dist-packages";
-const COMMAND: [&str; 2] = ["python3", "/app/web.py"];
+pub(crate) const COMMAND: [&str; 2] = ["python3", "/app/web.py"];
 const SCRIPT: &str = "import numpy, flask, requests\nprint(flask.Flask('web').name, numpy.arange(100).sum())\n";
 
 #[derive(Default)]
@@ -34,11 +35,6 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
         println!("\n`rebuilt` is skipped: it cannot rebuild `IMAGE`");
         return Ok(());
     }
-    run_command(
-        Command::new("/usr/bin/python3")
-            .args(["-m", "venv"])
-            .arg(fixture.dir("pip")?),
-    )?;
     for flask in FLASKS {
         push(fixture, flask).await?;
     }
@@ -90,10 +86,14 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
     Ok(())
 }
 
-async fn push(fixture: &Fixture, flask: &str) -> Result<()> {
+/// Returns a layer with Python packages and the script of [`COMMAND`].
+pub(crate) fn packages(fixture: &Fixture, flask: &str) -> Result<Layer> {
     println!("==> installing numpy, requests and flask {flask}");
-    let root = fixture.dir(flask)?;
-    let python = fixture.dir("pip")?.join("bin/python");
+    let scratch = Scratch::new("packages")?;
+    let root = scratch.dir("root")?;
+    let pip = fixture.dir("pip")?;
+    run_command(Command::new("/usr/bin/python3").args(["-m", "venv"]).arg(&pip))?;
+    let python = pip.join("bin/python");
     let mut install = Command::new(&python);
     install.args([
         "-m",
@@ -132,7 +132,11 @@ async fn push(fixture: &Fixture, flask: &str) -> Result<()> {
             .args(["app", "usr"])
             .current_dir(&root),
     )?;
-    let layers = [&fixture.layers[..], &[Layer::new(&fs::read(tar)?)?]].concat();
+    Layer::new(&fs::read(tar)?)
+}
+
+async fn push(fixture: &Fixture, flask: &str) -> Result<()> {
+    let layers = [&fixture.layers[..], &[packages(fixture, flask)?]].concat();
     let host = &fixture.registry.host;
     image::push(
         &image::client(host)?,

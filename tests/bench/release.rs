@@ -1,0 +1,237 @@
+//! A release on a node that runs the version before: from the pull to the answer, beside a tuned containerd, with the
+//! origin of [`inference`](crate::inference).
+
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use nydus_test_support::sources::content::Content;
+use nydus_test_support::wait;
+use nydus_tests::image::signed::Key;
+use nydus_tests::image::{self, Layer, rawtar};
+use nydus_tests::node::containerd::{Containerd, Options, container_output, custom_binaries};
+use nydus_tests::node::{Node, Setup, SwarmSettings};
+use nydus_tests::process::run as output;
+use nydus_tests::scratch::Scratch;
+use serde_json::json;
+
+use crate::cloud::paced::{PacedServer, Storage};
+use crate::fixture::Fixture;
+use crate::series::Series;
+use crate::updates::python::{COMMAND, FLASKS, packages};
+use crate::updates::settled;
+use crate::variables::env_amount;
+
+const OLD: &str = "old";
+/// What each release changes.
+const RELEASES: [&str; 2] = ["top", "packages"];
+const FORMS: [Form; 4] = [Form::Tuned, Form::Converted, Form::Signed, Form::Unindexed];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Form {
+    /// containerd alone.
+    Tuned,
+    Converted,
+    Signed,
+    /// Only the old version has a signed index.
+    Unindexed,
+}
+
+impl Form {
+    fn tag(self, version: &str) -> String {
+        match self {
+            Self::Converted => format!("{version}-nydus"),
+            Self::Unindexed if version != OLD => format!("{version}-unindexed"),
+            _ => version.to_owned(),
+        }
+    }
+}
+
+#[derive(Default)]
+struct Figures {
+    seconds: Series,
+    /// The bytes that both starts have read through FUSE, as a multiple of the first one's.
+    page_cache: Series,
+    /// The MB that the release has added.
+    disk: Series,
+}
+
+struct Bench {
+    origin: PacedServer,
+    key: Key,
+}
+
+pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
+    ensure!(!fixture.layers.is_empty(), "`release` cannot rebuild `IMAGE`");
+    ensure!(
+        !custom_binaries().is_empty(),
+        "set `SHOAL_CONTAINERD` to containerd 2.2 or newer, which pulls in parallel"
+    );
+    let key = Key::generate(&fixture.dir("key")?)?;
+    push_versions(fixture, &key).await?;
+    let storage = Storage::Registry(fixture.dir("registry")?.join("data/docker/registry/v2"));
+    let first_byte = Duration::from_millis(env_amount("FIRST_BYTE_MS", 60)?);
+    let origin = PacedServer::start(storage, first_byte, env_amount("MBPS", 80)? as f64 * 1e6)?;
+    let bench = Bench { origin, key };
+
+    println!("\n## A release on a node that runs the version before\n");
+    println!("| changed | form | seconds | of tuned | page cache of both, of one | disk added, MB |");
+    println!("| --- | --- | ---: | ---: | ---: | ---: |");
+    for release in RELEASES {
+        let mut all = FORMS.map(|_| Figures::default());
+        for _ in 0..fixture.rounds {
+            for (form, figures) in FORMS.into_iter().zip(&mut all) {
+                ensure!(!fixture.interrupted.load(Ordering::Relaxed), "interrupted");
+                let scratch = Scratch::new("release-node")?;
+                bench
+                    .measure(form, release, scratch.path(), figures)
+                    .with_context(|| format!("{release}, {form:?}"))?;
+            }
+        }
+        for (
+            form,
+            Figures {
+                seconds,
+                page_cache,
+                disk,
+            },
+        ) in FORMS.iter().zip(&all)
+        {
+            let ratio = seconds.ratio(&all[0].seconds);
+            let page_cache = match form {
+                Form::Tuned => String::new(),
+                _ => format!("{:.2}", page_cache.median()),
+            };
+            println!(
+                "| {release} | {form:?} | {seconds} | {ratio:.2} | {page_cache} | {:.0} |",
+                disk.median()
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Pushes each version in all forms.
+async fn push_versions(fixture: &Fixture, key: &Key) -> Result<()> {
+    let top = |seed| Layer::of(&[rawtar::file("assets", Content::noise(seed, 2 << 20).bytes())]);
+    let old_packages = packages(fixture, FLASKS[0])?;
+    let own_layers = [
+        (OLD, [old_packages.clone(), top(1)?]),
+        (RELEASES[0], [old_packages, top(2)?]),
+        (RELEASES[1], [packages(fixture, FLASKS[1])?, top(3)?]),
+    ];
+    let client = image::client(&fixture.registry.host)?;
+    for (version, own) in own_layers {
+        let layers = [&fixture.layers[..], &own].concat();
+        // The label gives the copy a digest for which there is no index.
+        let unindexed = json!({"Cmd": COMMAND, "Labels": {"copy": "1"}});
+        image::push(&client, "image", &Form::Unindexed.tag(version), &layers, unindexed).await?;
+        image::push(&client, "image", version, &layers, json!({"Cmd": COMMAND})).await?;
+        let image = format!("{}/image:{version}", fixture.registry.host);
+        fixture.convert(&image, &Form::Converted.tag(version), &[])?;
+        key.index(&image)?;
+    }
+    Ok(())
+}
+
+impl Bench {
+    fn measure(&self, form: Form, release: &str, dir: &Path, figures: &mut Figures) -> Result<()> {
+        let host = self.origin.address.to_string();
+        let [old, new] = [OLD, release].map(|version| format!("{host}/image:{}", form.tag(version)));
+        if form == Form::Tuned {
+            let options = Options {
+                binary: custom_binaries().pop(),
+                is_tuned: true,
+                ..Options::plain(&host)
+            };
+            let containerd = Containerd::start(dir, &options)?;
+            deploy(&containerd, "overlayfs", &old)?;
+            return self.release(&containerd, "overlayfs", &new, dir, figures);
+        }
+
+        let setup = Setup {
+            containerd: custom_binaries().pop(),
+            index_keys: vec![self.key.public.clone()],
+            member: Some(SwarmSettings::new(dir, &[])?),
+            shares_content: true,
+            // The old version is complete, as it is after some minutes with the shipped setting.
+            complete_after: 3,
+            log_level: "info",
+            ..Setup::new(&host, "")
+        };
+        let node = Node::start(&dir.join("node"), &setup)?;
+        deploy(&node.containerd, "nydus", &old)?;
+        let first = node.fuse_bytes()?;
+        keep_running(&node.containerd, &old)?;
+        wait::until("the old version's completion", || {
+            node.nydusd_log().contains("image complete")
+        })?;
+        let before = node.fuse_bytes()?;
+        self.release(&node.containerd, "nydus", &new, dir, figures)?;
+        figures
+            .page_cache
+            .push(1.0 + (node.fuse_bytes()? - before) as f64 / first as f64);
+        Ok(())
+    }
+
+    fn release(
+        &self,
+        containerd: &Containerd,
+        snapshotter: &str,
+        new: &str,
+        dir: &Path,
+        figures: &mut Figures,
+    ) -> Result<()> {
+        let settle = || settled(|| Ok(self.origin.counts().bytes));
+        self.origin.load(new)?;
+        settle()?;
+        let before = disk_megabytes(dir)?;
+        let begin = Instant::now();
+        deploy(containerd, snapshotter, new)?;
+        figures.seconds.push(begin.elapsed().as_secs_f64());
+        settle()?;
+        figures.disk.push(disk_megabytes(dir)? - before);
+        Ok(())
+    }
+}
+
+/// Pulls an image and runs its command.
+fn deploy(containerd: &Containerd, snapshotter: &str, image: &str) -> Result<()> {
+    let mut pull = containerd.ctr();
+    pull.args(["images", "pull", "--snapshotter", snapshotter, "--hosts-dir"])
+        .arg(containerd.dir.join("certs.d"));
+    output(pull.arg(image))?;
+    let name = format!("release-{}", std::process::id());
+    container_output(
+        containerd.ctr(),
+        &["--net-host", "--snapshotter", snapshotter, image, &name],
+    )
+    .map(drop)
+}
+
+fn keep_running(containerd: &Containerd, image: &str) -> Result<()> {
+    let mut run = containerd.ctr();
+    run.args([
+        "run",
+        "--detach",
+        "--null-io",
+        "--net-host",
+        "--snapshotter",
+        "nydus",
+        image,
+    ]);
+    output(run.arg(format!("old-{}", std::process::id())).args(["sleep", "900"])).map(drop)
+}
+
+fn disk_megabytes(dir: &Path) -> Result<f64> {
+    nix::unistd::sync();
+    let listing = output(
+        Command::new("du")
+            .args(["--summarize", "--one-file-system", "--block-size=1"])
+            .arg(dir),
+    )?;
+    let bytes = listing.split('\t').next().context("du has printed nothing")?;
+    Ok(bytes.parse::<f64>()? / 1e6)
+}
