@@ -30,7 +30,16 @@ async fn released_root_is_upgraded_rolled_back_and_upgraded_again() -> Result<()
 
     let current = programs()?;
     let mut images = Vec::new();
-    for (round, programs) in [released, &current, released, &current].into_iter().enumerate() {
+    // The programs, the nydusd that then serves, and the compressor of the round's image. Images with the same blobs share
+    // files, which the last release cannot take over.
+    let rounds = [
+        (released, released, "zstd"),
+        (&current, &current, "lz4_block"),
+        (released, released, "zstd"),
+        (&current, &current, "zstd"),
+        (released, &current, "zstd"),
+    ];
+    for (round, (programs, serving, compressor)) in rounds.into_iter().enumerate() {
         stack.switch_to(programs)?;
         ensure!(version.exists() == (round > 0));
 
@@ -40,12 +49,7 @@ async fn released_root_is_upgraded_rolled_back_and_upgraded_again() -> Result<()
         layers.push(image::Layer::of(&[image::rawtar::file("round", &name)])?);
         image::push(&client, &name, "oci", &layers, json!({"Env": ["PATH=/bin"]})).await?;
         let [source, target] = ["oci", "nydus"].map(|tag| format!("{}/{name}:{tag}", registry.host));
-        run(&mut nydusify(
-            "convert",
-            &source,
-            &target,
-            &scratch.path().join("work"),
-        )?)?;
+        run(nydusify("convert", &source, &target, &scratch.path().join("work"))?.args(["--compressor", compressor]))?;
         stack.cri().await?.pull(&target).await?;
         images.push((name, target));
         for (name, image) in &images {
@@ -53,14 +57,17 @@ async fn released_root_is_upgraded_rolled_back_and_upgraded_again() -> Result<()
             let output = stack.output(image, &format!("{name}-{round}"), &["/bin/sh", "-c", &script])?;
             ensure!(output.ends_with(&format!("checked\n{name}")), "round {round}: {output}");
         }
+        wait::until("the outcome of the upgrade", || {
+            stack.log().contains("upgrade failed") == (programs != serving)
+        })?;
         wait::until("the nydusd of this round", || {
-            let runs = |pid: &nix::unistd::Pid| nydusd::failover::runs(pid.as_raw(), &programs.join("nydusd"));
+            let runs = |pid: &nix::unistd::Pid| nydusd::failover::runs(pid.as_raw(), &serving.join("nydusd"));
             stack.processes("nydusd").iter().any(|pid| runs(pid).unwrap_or(false))
         })?;
     }
     let log = stack.log();
     ensure!(
-        log.contains("nydusd upgraded") && !log.contains("upgrade failed") && !log.contains("cannot migrate"),
+        log.contains("nydusd upgraded") && !log.contains("cannot migrate"),
         "{log}"
     );
     Ok(())
