@@ -60,6 +60,9 @@ impl LazyImages {
             if let Err(error) = plain.complete(record, new).await {
                 return Err(unreadable_base(daemons.repositories(), record, error).await);
             }
+            if ancestors[0].id == image && new.is_some_and(|labels| !labels.contains_key(labels::TARGET)) {
+                plain.expect_release(record.clone());
+            }
         }
         if may_use_erofs && let Some(lower) = daemons.erofs_lower(record, map).await? {
             return Ok(lower);

@@ -31,6 +31,7 @@ mod detect;
 mod indexing;
 mod manifest;
 pub(crate) mod mirror;
+mod next_release;
 mod proof;
 mod reason;
 pub mod registries;

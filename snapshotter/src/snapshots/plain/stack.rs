@@ -83,6 +83,10 @@ pub(crate) fn unpacked_below(layout: &Layout, id: u64) -> Result<usize, Snapshot
     read().map_err(SnapshotError::io("reading", &path))
 }
 
+pub(super) fn chain_ids(layers: &[Layer]) -> Vec<String> {
+    chain(layers.iter().map(|layer| format!("sha256:{}", layer.diff_id)).collect())
+}
+
 /// Returns the directory of a skipped layer's bootstrap. Blocks.
 fn image_directory(layout: &Layout, id: u64) -> Result<PathBuf, SnapshotError> {
     Ok(match unpacked_below(layout, id)? {
@@ -131,7 +135,7 @@ fn image_of(layout: &Layout, record: &Record) -> Result<(Vec<Layer>, usize)> {
             layer.is_unpacked = true;
         }
     }
-    let ids = chain(layers.iter().map(|layer| format!("sha256:{}", layer.diff_id)).collect());
+    let ids = chain_ids(&layers);
     let own = ids.iter().position(|id| Some(id) == record.labels.get(labels::TARGET));
     Ok((
         layers,
@@ -328,7 +332,7 @@ impl PlainImages {
 
     /// Gives a plain layer whose download was skipped its own bootstrap, so that another image can stand on it. Missing
     /// layer indexes are built first, which reads those layers whole.
-    async fn make_bootstrap(&self, record: Record, pull: Option<Labels>, directory: &Path) -> Result<()> {
+    async fn make_bootstrap(self: &Arc<Self>, record: Record, pull: Option<Labels>, directory: &Path) -> Result<()> {
         let layout = self.layout.clone();
         let own = record.clone();
         let snapshot = self.layout.snapshot(record.id);
@@ -375,7 +379,33 @@ impl PlainImages {
         }
 
         self.merge(&layers, &snapshot, &staged.image()).await?;
+        let image = staged.image();
+        let this = self.clone();
+        blocking::run(move || this.link_tables(&record, &image)).await?;
         let staged = staged.sync().await?;
         Ok(tokio::fs::rename(staged.image(), directory).await?)
+    }
+
+    /// Replaces the chunk tables in `directory` by hard links to those of the image that `record` was skipped for, which
+    /// are several times as large as the bootstrap. Blocks.
+    fn link_tables(&self, record: &Record, directory: &Path) -> Result<()> {
+        let ids = chain_ids(&image_of(&self.layout, record)?.0);
+        for (_, other) in self.meta.select(|it| it.is_lazy() && ids.contains(&it.chain_id))? {
+            let theirs = image_directory(&self.layout, other.id)?;
+            for entry in fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()? {
+                let link = directory.with_file_name("link");
+                if input::if_exists(fs::hard_link(theirs.join(entry.file_name()), &link))?.is_none() {
+                    continue;
+                }
+                // The names in an attached image prove nothing.
+                let has_size = fs::symlink_metadata(&link)?.len() == entry.metadata()?.len();
+                if has_size && fs::read(&link)? == fs::read(entry.path())? {
+                    fs::remove_file(entry.path())?;
+                    fs::hard_link(&link, entry.path())?;
+                }
+                fs::remove_file(link)?;
+            }
+        }
+        Ok(())
     }
 }

@@ -4,6 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use nydus_test_support::needs::released;
+use nydus_test_support::wait;
 use nydus_tests::image::rawtar::hardlink;
 use nydus_tests::node::cache::data_files;
 use nydus_tests::process::nydusify;
@@ -205,6 +206,19 @@ async fn version_without_an_index_keeps_the_lazy_base_of_its_repository() -> Res
     let old = version("1").await?;
     key.index(&old)?;
     pull_lazily(&node, &old, &base()?[1]).await?;
+    start(&node, &old)?;
+    // The release will find the bootstrap of its base, which has its chunk tables in common with the old version's.
+    let links_of_tables = || {
+        let mut find = std::process::Command::new("find");
+        run(find
+            .arg(node.dir.join("snap/snapshots"))
+            .args(["-name", "*.blob.meta", "-printf", "%n"]))
+    };
+    wait::until_ok("the bootstrap of the base", || {
+        let links = links_of_tables()?;
+        ensure!(links == "2222", "{links}");
+        Ok(())
+    })?;
     node.settle()?;
 
     let new = version("2").await?;
