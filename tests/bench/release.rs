@@ -25,6 +25,8 @@ use crate::updates::settled;
 use crate::variables::env_amount;
 
 const OLD: &str = "old";
+/// For so long the old version has run at least.
+const RUNNING: Duration = Duration::from_secs(11);
 /// What each release changes.
 const RELEASES: [&str; 2] = ["top", "packages"];
 const FORMS: [Form; 4] = [Form::Tuned, Form::Converted, Form::Signed, Form::Unindexed];
@@ -165,6 +167,7 @@ impl Bench {
         deploy(&node.containerd, "nydus", &old)?;
         let first = node.fuse_bytes()?;
         keep_running(&node.containerd, &old)?;
+        std::thread::sleep(RUNNING);
         wait::until("the old version's completion", || {
             node.nydusd_log().contains("image complete")
         })?;
