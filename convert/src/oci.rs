@@ -302,13 +302,8 @@ impl fmt::Display for Platform {
 impl Platform {
     /// Returns the platform of this machine.
     pub fn host() -> Self {
-        let architecture = match std::env::consts::ARCH {
-            "x86_64" => "amd64",
-            "aarch64" => "arm64",
-            other => other,
-        };
         Self {
-            architecture: architecture.to_owned(),
+            architecture: nydus_registry::image::host_architecture().to_owned(),
             os: "linux".to_owned(),
             variant: None,
             os_version: None,

@@ -3,6 +3,7 @@
 //! No failure is cached: the next read of the same bytes asks the sources again.
 
 mod counters;
+mod delays;
 mod error;
 mod fetcher;
 mod intake;
@@ -20,6 +21,7 @@ mod transfer;
 
 pub(crate) use crate::trace::cause::Cause;
 pub(crate) use counters::Counters;
+pub(crate) use delays::SLOW_ANSWER;
 pub(crate) use error::ReadError;
 pub(crate) use fetcher::{Fetcher, MIN_WORTH};
 pub(crate) use queue::{FetchPriority, MAX_REQUESTS, Permit, Waiting};

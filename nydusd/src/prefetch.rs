@@ -8,6 +8,7 @@
 //! | [`neighbours`] | a miss, if a round trip is worth many chunks | the chunks on both sides |
 //! | [`large_files`] | a long sequential read | as much of the file as fills the link |
 //! | [`reuse`] | the mount | what other versions of the image have cached, from the disk |
+//! | [`slow_registry`] | a registry that takes seconds for each answer | all that is missing, at once |
 //! | [`completion`] | long use | all that is missing |
 //!
 //! They coordinate through the [`Forecast`]. The [`Recorder`] writes the profile for the next start.
@@ -26,6 +27,7 @@ pub(crate) mod readahead;
 mod recorder;
 pub(crate) mod related;
 pub(crate) mod reuse;
+mod slow_registry;
 mod stages;
 pub(crate) mod startup;
 mod window;
@@ -104,12 +106,17 @@ impl Prefetcher {
         stages::run(Arc::new(image), self.forecast.clone(), scope)
     }
 
-    /// Allows [`neighbours`], and starts the read-ahead of [`related`] files, once. It runs until the image's `stop` is
-    /// cancelled at the latest.
+    /// Allows [`neighbours`], and starts the read-ahead of [`related`] files and the watch for a [`slow_registry`], once.
+    /// They run until the image's `stop` is cancelled at the latest.
     pub(crate) fn start_related_prefetch(&self, image: Image, runtime: &Handle) {
+        self.recorder.set_bootstrap(&image.bootstrap);
         let (sender, opened) = mpsc::channel(related::MAX_FILES);
         if image.prefetches_startup() && self.amplify > 0 && self.opened.set(sender).is_ok() {
             self.forecast.allow_guesses();
+            let watching = image
+                .jobs
+                .track(slow_registry::watch(image.blobs.clone(), image.route.clone()));
+            runtime.spawn(image.stop.clone().run_until_cancelled_owned(watching));
             let image = Arc::new(image);
             let following = image
                 .jobs

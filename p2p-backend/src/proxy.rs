@@ -5,8 +5,10 @@ pub(crate) mod blob;
 mod challenged;
 pub(crate) mod containerd;
 pub(crate) mod failure;
+pub(crate) mod hints;
 pub(crate) mod listener;
 pub(crate) mod logins;
+mod lookahead;
 mod manifest;
 mod manifest_cache;
 pub(crate) mod naming;
@@ -14,7 +16,6 @@ mod outage;
 pub(crate) mod own_realm;
 pub(crate) mod pods;
 pub(crate) mod prefixed;
-pub(crate) mod profile;
 mod public;
 pub(crate) mod pulls;
 mod reachability;
@@ -51,6 +52,7 @@ use crate::serve::conditional::{self, Precondition};
 use crate::serve::{prefetch, range};
 use crate::services::Services;
 use crate::settings::{Settings, canonical};
+use crate::tasks::Tasks;
 use crate::transfer::context::FetchContext;
 use crate::upstream::{Call, Upstreams};
 use admission::{Admission, ContentRequest};
@@ -58,10 +60,10 @@ use blob::Blobs;
 use challenged::Challenged;
 use containerd::Containerd;
 use failure::{Failure, Resource};
+use hints::Hints;
 use manifest::Manifests;
 use naming::Naming;
 use outage::Outages;
-use profile::Profiles;
 use public::PublicRecords;
 use pulls::Pulls;
 use reachability::Reachability;
@@ -96,12 +98,13 @@ pub(crate) struct Proxy {
     pub(crate) pulls: Pulls,
     manifests: Arc<Manifests>,
     outages: Arc<Outages>,
-    profiles: Arc<Profiles>,
+    hints: Arc<Hints>,
     tunnels: Arc<Tunnels>,
 
     upstreams: Arc<Upstreams>,
     scopes: Arc<Scopes>,
     metrics: Arc<Metrics>,
+    tasks: Tasks,
     keys: AuthKeys,
     challenged: Mutex<Challenged>,
     requests: Arc<Semaphore>,
@@ -130,7 +133,7 @@ impl Proxy {
         Arc::new(Self {
             blobs: Blobs::new(services, settings, &admission, &requests),
             naming: Naming::new(services, &parser, &manifests),
-            profiles: Profiles::new(services, settings, &admission),
+            hints: Hints::new(services, settings, &admission),
             realms: Realms::new(services, &parser),
             tunnels: Tunnels::new(services, &parser),
             parser,
@@ -142,6 +145,7 @@ impl Proxy {
             upstreams: services.upstreams.clone(),
             scopes: services.scopes.clone(),
             metrics: services.metrics.clone(),
+            tasks: services.tasks.clone(),
             keys: services.keys,
             challenged: Mutex::default(),
             requests,
@@ -287,7 +291,7 @@ impl Proxy {
             Target::Ping => "ping",
             Target::Blob { .. } => "blob",
             Target::Manifest { .. } | Target::Tag { .. } => "manifest",
-            Target::Other { .. } | Target::Profile { .. } => "other",
+            Target::Other { .. } | Target::Hint { .. } => "other",
         };
         let requests = match request.extensions.get() {
             Some(Listener::Pods) => &self.pod_requests,
@@ -312,6 +316,7 @@ impl Proxy {
         self.note_pull(&parsed, &outcome);
         if let Ok(answer) = &outcome {
             self.naming.note_names(&parsed, answer.headers());
+            self.look_ahead(&parsed, answer.headers());
         }
         let is_challenge = outcome
             .as_ref()
@@ -468,10 +473,9 @@ impl Proxy {
                     .manifest(&content(repo, digest, "manifests"), headers)
                     .await
             }
-            // A caller that may read a blob of the repository may read and replace its startup profile.
-            Target::Profile { repo, digest } => match body {
-                Some(body) => self.profiles.put_profile(&content(repo, digest, "blobs"), body).await,
-                None => self.profiles.profile(&content(repo, digest, "blobs")).await,
+            Target::Hint { repo, digest, hint } => match body {
+                Some(body) => self.hints.put(*hint, &content(repo, digest, "blobs"), body).await,
+                None => self.hints.get(*hint, &content(repo, digest, "blobs")).await,
             },
             Target::Tag { repo, tag } => {
                 self.manifests

@@ -1,13 +1,16 @@
 //! The format of startup profiles: the order in which starts have read their chunks.
 //!
 //! Chunks are identified by a prefix of their digest, so a profile also applies to the chunks that a new image shares
-//! with the old one.
+//! with the old one. A recorded run has two more kinds of key, which are no chunk's: it begins with that of its
+//! platform, and has those of the [`paths`] at which it has read its chunks.
 //!
 //! ```text
 //!   "shoalprf"  u32 version (1)  u32 runs, the latest first: { u32 chunks, 8 bytes for each }  u32 CRC-32C of all that
 //! ```
 //!
 //! Integers are little-endian.
+
+pub mod paths;
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -28,6 +31,8 @@ pub const MAX_SIZE: u64 = 24 + MAX_RUNS as u64 * (4 + 8 * MAX_CHUNKS as u64);
 
 const MAGIC: &[u8; 8] = b"shoalprf";
 const VERSION: u32 = 1;
+/// The beginning of a platform's key.
+const PLATFORM: &[u8] = b"arch";
 
 /// The first bytes of a chunk's digest.
 pub type ChunkKey = [u8; 8];
@@ -43,6 +48,24 @@ pub fn key(chunk: &Chunk) -> Option<ChunkKey> {
     chunk.digest?.0.first_chunk().copied()
 }
 
+/// Returns the key with which the runs of an architecture such as `amd64` begin.
+pub fn platform_key(architecture: &str) -> ChunkKey {
+    let mut key = [0; 8];
+    let (mark, name) = key.split_at_mut(PLATFORM.len());
+    mark.copy_from_slice(PLATFORM);
+    name.copy_from_slice(&crc32c::crc32c(architecture.as_bytes()).to_le_bytes());
+    key
+}
+
+fn platform_of(run: &Run) -> Option<&ChunkKey> {
+    run.first().filter(|key| key.starts_with(PLATFORM))
+}
+
+/// Returns whether a run is of this architecture, or names none.
+pub fn suits(run: &Run, architecture: &str) -> bool {
+    platform_of(run).is_none_or(|key| *key == platform_key(architecture))
+}
+
 /// Returns the lowest rank of each chunk in any of the runs.
 pub fn ranks(runs: impl IntoIterator<Item = Run>) -> Ranks {
     let mut ranks = Ranks::new();
@@ -56,9 +79,14 @@ pub fn ranks(runs: impl IntoIterator<Item = Run>) -> Ranks {
 }
 
 /// Completes a run that lacks the files which were in memory already, or which are in layers below the image, with the
-/// latest of `runs`. Three such runs would otherwise displace all that a new node needs.
+/// latest of `runs` that is not of another platform. Three such runs would otherwise displace all that a new node needs.
 pub fn completed(runs: &[Run], run: Run) -> Run {
-    let mut whole = runs.first().cloned().unwrap_or_default();
+    let platform = platform_of(&run).copied();
+    let latest = runs
+        .iter()
+        .find(|other| platform_of(other).is_none_or(|key| Some(*key) == platform));
+    let others = latest.into_iter().flatten().filter(|key| Some(**key) != platform);
+    let mut whole = Vec::from_iter(platform.into_iter().chain(others.copied()));
     let known: HashSet<ChunkKey> = whole.iter().copied().collect();
     let new = Vec::from_iter(run.into_iter().filter(|key| !known.contains(key)));
     whole.truncate(MAX_CHUNKS.saturating_sub(new.len()));
@@ -79,7 +107,16 @@ pub fn with_run(mut runs: Vec<Run>, run: Run) -> Option<Vec<Run>> {
     // A start is saved at each of its pauses.
     runs.retain(|earlier| !run.starts_with(earlier));
     runs.insert(0, run);
-    runs.truncate(MAX_RUNS);
+    while runs.len() > MAX_RUNS {
+        // The oldest run goes whose platform has a later one.
+        let is_spare = |at: &usize| {
+            runs[..*at]
+                .iter()
+                .any(|later| platform_of(later) == platform_of(&runs[*at]))
+        };
+        let spare = (0..runs.len()).rfind(is_spare);
+        runs.remove(spare.unwrap_or(MAX_RUNS));
+    }
     Some(runs)
 }
 
@@ -218,6 +255,19 @@ mod tests {
 
         let full = completed(&[run(0..MAX_CHUNKS as u64)], run(1 << 20..(1 << 20) + 1));
         assert!(full.len() == MAX_CHUNKS && full.ends_with(&run(1 << 20..(1 << 20) + 1)));
+    }
+
+    #[test]
+    fn starts_displace_no_other_platform() {
+        let on = |architecture, keys| [vec![platform_key(architecture)], run(keys)].concat();
+        let mut runs = vec![on("arm64", 0..2)];
+        for start in 1..=4 {
+            runs = with_run(runs, on("amd64", 10 * start..10 * start + 2)).unwrap();
+        }
+        assert_eq!(runs, [on("amd64", 40..42), on("amd64", 30..32), on("arm64", 0..2)]);
+        assert_eq!(completed(&runs, on("arm64", 2..3)), on("arm64", 0..3));
+        assert_eq!(completed(&[run(0..2)], on("arm64", 2..3)), on("arm64", 0..3));
+        assert!(suits(&runs[2], "arm64") && !suits(&runs[2], "amd64") && suits(&run(0..2), "amd64"));
     }
 
     #[test]

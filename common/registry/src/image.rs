@@ -16,6 +16,9 @@ pub struct Manifest {
     pub config: Option<Descriptor>,
     #[serde(deserialize_with = "or_default")]
     pub layers: Vec<Descriptor>,
+    pub subject: Option<Descriptor>,
+    #[serde(deserialize_with = "annotations")]
+    pub annotations: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -82,6 +85,15 @@ impl Descriptor {
             .iter()
             .flat_map(|platform| &platform.features)
             .map(String::as_str)
+    }
+}
+
+/// Returns the name that images have for this machine's architecture.
+pub fn host_architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
     }
 }
 

@@ -15,12 +15,12 @@ mod damage;
 mod eviction;
 mod health;
 mod hidden;
+mod hints;
 mod host;
 mod lineup;
 mod manifests;
 mod priority;
 mod probe;
-mod profile;
 mod renewal;
 mod reuse;
 mod rounds;
@@ -45,6 +45,7 @@ use alternatives::Alternatives;
 pub use alternatives::{Alternative, Equivalent, EquivalentSource};
 pub use damage::is_damaged;
 pub use hidden::Candidates;
+pub use hints::Hint;
 pub use priority::Priority;
 pub use probe::Readability;
 pub use renewal::CredentialSource;
@@ -478,7 +479,7 @@ impl Route {
         })
     }
 
-    /// Returns the sources of a registry: only those have manifests and shared profiles.
+    /// Returns the sources of a registry: only those have manifests and hints.
     fn registry(&self) -> Option<&Sources> {
         let Backend::Remote(sources) = &self.0.backend else {
             return None;

@@ -1,13 +1,14 @@
 //! The artifact with the signed layer indexes of an image. It refers to the image's manifest.
 //!
 //! It has a layer for each index, whose annotations say what the index describes and carry its signature, and one for
-//! each blob of recompressed chunks. A signature states a fact about one layer, which holds in any image. Two last
-//! layers may have the files that the image is predicted to read at its start, and its startup profile, each with a
-//! signature of its own. Nothing else in the artifact is trusted.
+//! each blob of recompressed chunks. A signature states a fact about one layer, which holds in any image. The last
+//! layers may have the files that the image is predicted to read at its start, the notes of that prediction, and its
+//! startup profile, each with a signature of its own. Nothing else in the artifact is trusted.
 
 mod keys;
+pub mod related;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use nydus_rafs::{Algorithm, Digest};
 use serde_json::{Value, json};
@@ -17,16 +18,18 @@ pub use keys::{KeyError, PublicKey, SigningKey};
 
 /// Also the type of its configuration, from which older registries take it.
 pub const ARTIFACT_TYPE: &str = "application/vnd.shoal.layer-indexes.v1+json";
-pub const CONFIG: &[u8] = b"{}";
 pub(crate) const INDEX_TYPE: &str = "application/vnd.shoal.layer-index.v1+zstd";
 pub(crate) const CHUNKS_TYPE: &str = "application/vnd.shoal.layer-chunks.v1";
 const STARTUP_TYPE: &str = "application/vnd.shoal.startup-files.v1";
+const NOTES_TYPE: &str = "application/vnd.shoal.prediction-notes.v1+zstd";
 const PROFILE_TYPE: &str = "application/vnd.shoal.startup-profile.v1";
 /// The annotation of a referrer that replaces earlier ones, which stay listed. It counts the replacements.
 pub const REVISION: &str = "vnd.shoal.revision";
 /// The annotation of the artifact with [`PublicKey::id`].
 pub const KEY: &str = "vnd.shoal.index.key";
 const IMAGE: &str = "vnd.shoal.index.image";
+/// The [tags of its layers](related::layer_tag), with commas between them.
+const TAGS: &str = "vnd.shoal.index.tags";
 const LAYER: &str = "vnd.shoal.index.layer";
 const DIFF_ID: &str = "vnd.shoal.index.diff-id";
 const CHUNKS: &str = "vnd.shoal.index.chunks";
@@ -52,6 +55,13 @@ pub struct Statement {
 }
 
 impl Blob {
+    pub fn of_bytes(bytes: &[u8]) -> Self {
+        Self {
+            digest: Algorithm::Sha256.digest(bytes),
+            size: bytes.len() as u64,
+        }
+    }
+
     fn of(descriptor: &Descriptor) -> Option<Self> {
         Some(Self {
             digest: descriptor.sha256()?,
@@ -150,21 +160,33 @@ pub struct StartupFiles<'i> {
     pub image: &'i str,
     /// Their paths, one a line.
     pub list: Blob,
+    /// What the prediction has found in each file, so that the next version's need not read it.
+    pub notes: Option<Blob>,
 }
 
 impl<'i> StartupFiles<'i> {
-    fn message(&self) -> String {
-        let Self {
-            image,
-            list: Blob { digest, size },
-        } = self;
-        format!("shoal startup files 1\nimage {image}\nlist sha256:{digest} {size}\n")
+    fn message(image: &str, part: &str, Blob { digest, size }: Blob) -> String {
+        format!("shoal startup files 1\nimage {image}\n{part} sha256:{digest} {size}\n")
+    }
+
+    fn descriptors(self, key: &SigningKey) -> impl Iterator<Item = Value> {
+        let parts = [
+            (STARTUP_TYPE, "list", Some(self.list)),
+            (NOTES_TYPE, "notes", self.notes),
+        ];
+        parts.into_iter().filter_map(move |(kind, part, blob)| {
+            Some(blob?.signed(kind, key, &Self::message(self.image, part, blob?)))
+        })
     }
 
     /// Returns those of an artifact, if one of `keys` has signed them for this image.
     pub fn verified(artifact: &Manifest, image: &'i str, keys: &[PublicKey]) -> Option<Self> {
-        let list = Blob::verified(artifact, STARTUP_TYPE, keys, |list| Self { image, list }.message())?;
-        Some(Self { image, list })
+        let verified = |kind, part| Blob::verified(artifact, kind, keys, |blob| Self::message(image, part, blob));
+        Some(Self {
+            image,
+            list: verified(STARTUP_TYPE, "list")?,
+            notes: verified(NOTES_TYPE, "notes"),
+        })
     }
 }
 
@@ -197,6 +219,11 @@ pub fn revision(annotation: Option<&str>) -> u64 {
     annotation.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
+/// Returns the configuration of a key's artifacts. One request for this blob tells whether a repository has any.
+pub fn config(key: &PublicKey) -> Vec<u8> {
+    json!({KEY: key.id()}).to_string().into()
+}
+
 /// Returns the OCI manifest that attaches signed layers and a startup profile to `subject`. It has no time, so a
 /// repetition gives the same bytes.
 pub fn manifest(
@@ -206,12 +233,9 @@ pub fn manifest(
     profile: Option<StartupProfile<'_>>,
     key: &SigningKey,
 ) -> Vec<u8> {
-    let config = Blob {
-        digest: Algorithm::Sha256.digest(CONFIG),
-        size: CONFIG.len() as u64,
-    };
+    let config = Blob::of_bytes(&config(&key.public()));
     let mut layers = Vec::from_iter(statements.iter().flat_map(|statement| statement.descriptors(key)));
-    layers.extend(startup.map(|files| files.list.signed(STARTUP_TYPE, key, &files.message())));
+    layers.extend(startup.into_iter().flat_map(|files| files.descriptors(key)));
     let mut annotations = json!({KEY: key.public().id()});
     if let Some(StartupProfile { image, blob, revision }) = profile {
         // Replaced referrers stay listed, so the revision tells readers which one is the newest.
@@ -235,11 +259,31 @@ pub fn manifest(
 
 /// Rewrites a [`manifest`] for another repository than its image's, since registries collect an artifact whose subject
 /// they lack. An annotation names the image, or two images with the same layers would lose their artifacts together.
-pub fn without_subject(manifest: &[u8]) -> serde_json::Result<Vec<u8>> {
+pub fn without_subject(manifest: &[u8], layer_tags: &BTreeSet<String>) -> serde_json::Result<Vec<u8>> {
     let mut manifest: Value = serde_json::from_slice(manifest)?;
     let subject = manifest.as_object_mut().and_then(|fields| fields.remove("subject"));
     manifest["annotations"][IMAGE] = subject.unwrap_or_default()["digest"].take();
+    manifest["annotations"][TAGS] = Vec::from_iter(layer_tags.iter().cloned()).join(",").into();
     serde_json::to_vec(&manifest)
+}
+
+/// Returns the digest of the image that an artifact claims to be of, in either form.
+pub fn image_of(artifact: &Manifest) -> &str {
+    let subject = artifact.subject.as_ref().map(|subject| &subject.digest);
+    subject.or(artifact.annotations.get(IMAGE)).map_or("", String::as_str)
+}
+
+/// Returns the tags that [`without_subject`] has listed.
+pub fn layer_tags(artifact: &Manifest) -> BTreeSet<String> {
+    let listed = artifact
+        .annotations
+        .get(TAGS)
+        .into_iter()
+        .flat_map(|tags| tags.split(','));
+    listed
+        .filter(|tag| tag.starts_with(related::LAYER_TAG))
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Returns the tag that keeps the artifact from the garbage collection of a registry without the referrers API.
@@ -313,10 +357,11 @@ mod tests {
         let files = StartupFiles {
             image: "sha256:ab",
             list: STATEMENT.index,
+            notes: STATEMENT.chunks,
         };
         let digest = "3".repeat(64);
         assert_eq!(
-            files.message(),
+            StartupFiles::message(files.image, "list", files.list),
             format!("shoal startup files 1\nimage sha256:ab\nlist sha256:{digest} 5001\n")
         );
         let honest = String::from_utf8(manifest(&json!({}), &[], Some(files), None, &key(1))).unwrap();

@@ -30,11 +30,11 @@ apiVersion: v1
 kind: ServiceAccount
 metadata: {{- include "shoal.metadata" (list . "indexer") | nindent 2 }}
 ---
-# The indexer fills these three. No manifest has their fields, so no later apply removes them.
+# The indexer fills these, and pipelines the last one. No manifest has their fields, so no later apply removes them.
 apiVersion: v1
 kind: Secret
 metadata: {{- include "shoal.metadata" (list . "indexer-key") | nindent 2 }}
-{{- range list "indexer-public" "indexer-records" }}
+{{- range list "indexer-public" "indexer-records" "indexer-requests" }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -47,6 +47,13 @@ metadata: {{- include "shoal.metadata" (list . "indexer") | nindent 2 }}
 data:
   indexer.json: | {{- toPrettyJson $config | nindent 4 }}
   registry-ca.crt: {{ include "shoal.authorities" . | toJson }}
+---
+# For `nydusify indexer request`. The operator binds it to the accounts of pipelines.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{- include "shoal.metadata" (list . "indexer-requester") | nindent 2 }}
+rules:
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-requests], verbs: [get, patch]}
 ---
 apiVersion: apps/v1
 kind: Deployment

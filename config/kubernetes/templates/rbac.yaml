@@ -44,7 +44,7 @@ indexer:
   namespace: {{ quote .Release.Namespace }}
   rules:
     - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-indexer-key], verbs: [get, patch]}
-    - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-indexer-public, {{ $name }}-indexer-records], verbs: [get, patch]}
+    - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-indexer-public, {{ $name }}-indexer-records, {{ $name }}-indexer-requests], verbs: [get, patch]}
 workloads:
   account: indexer
   rules:

@@ -5,19 +5,21 @@
 mod artifact;
 pub mod parser;
 pub(super) mod privacy;
+mod profiles;
+mod related;
 mod run;
 pub(super) mod sandbox;
 mod startup;
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, ensure};
 use nydus_rafs::{Digest, profile};
 use nydus_registry::image::Manifest;
 use nydus_registry::registry::Reference;
-use nydus_registry::signed_index::{self, Blob, SigningKey, StartupFiles, StartupProfile, Statement};
-use serde_json::{Value, json};
+use nydus_registry::signed_index::{Blob, SigningKey, StartupProfile, Statement};
+use serde_json::Value;
 
 pub use self::artifact::Tagging;
 use self::artifact::{Artifact, Earlier};
@@ -25,14 +27,13 @@ use self::run::Run;
 use self::sandbox::Sandbox;
 use super::transfer::fetch::{self, FetchedManifest, NydusImages, PlatformFilter};
 use super::transfer::location::Location;
+use super::transfer::mirror::Mirror;
 use super::transfer::progress::Progress;
 use super::transfer::push::Destination;
 use super::transfer::referrers::Repository;
+use super::transfer::store::Blobs;
 use crate::oci::{Descriptor, Index, Platform, names};
 use crate::prefetch::predict::Command;
-
-/// A start is recorded at each of its pauses. After so many revisions, the artifact stays as it is.
-const MAX_REVISION: u64 = 12;
 
 /// The image of one platform, with its artifact.
 #[derive(Debug)]
@@ -106,8 +107,11 @@ fn sha256(digest: &str) -> anyhow::Result<Digest> {
 /// Reads and writes the artifacts that one key signs for the images of one repository.
 #[derive(Debug)]
 pub struct Publisher<'p> {
-    /// Has the images.
+    /// An image of the repository that `source` is. Versions near its tag may have indexes that can be reused.
+    image: Reference,
     source: &'p Location,
+    /// The `data_dir` of a mirror through which blobs are read.
+    mirror: Option<&'p Path>,
     /// These two have the artifacts.
     repository: Repository<'p>,
     destination: Destination,
@@ -120,8 +124,8 @@ pub struct Publisher<'p> {
     progress: &'p Progress,
     /// Parses the layers in place of this process.
     sandbox: Option<Arc<Sandbox>>,
-    /// The artifact of another image, whose indexes serve for the layers that are the same.
-    related: Manifest,
+    /// The artifacts of other images, whose indexes serve for the layers that are the same.
+    related: Mutex<Vec<Arc<Manifest>>>,
 }
 
 impl<'p> Publisher<'p> {
@@ -137,7 +141,9 @@ impl<'p> Publisher<'p> {
         progress: &'p Progress,
     ) -> anyhow::Result<Self> {
         Ok(Self {
+            image: image.clone(),
             source: location,
+            mirror: None,
             repository: Repository::of(location)?,
             destination: Destination::new(location.clone(), image.clone(), location),
             is_apart: false,
@@ -146,15 +152,16 @@ impl<'p> Publisher<'p> {
             tagging: Tagging::IfNeeded,
             progress,
             sandbox: None,
-            related: Manifest::default(),
+            related: Mutex::default(),
         })
     }
 
-    /// Leaves the artifacts in the repository of [`Self::new`], and only reads the images from `source`. Unless that
-    /// repository refuses anonymous readers, it takes only images that are public in its own registry.
+    /// Leaves the artifacts in the repository of [`Self::new`], and only reads the images from `source`, which is
+    /// the repository of `image`. Unless the first refuses anonymous readers, it takes only images that are public in its own registry.
     #[must_use]
-    pub fn for_images_of(self, source: &'p Location) -> Self {
+    pub fn for_images_of(self, image: &Reference, source: &'p Location) -> Self {
         Self {
+            image: image.clone(),
             source,
             is_apart: true,
             ..self
@@ -180,11 +187,23 @@ impl<'p> Publisher<'p> {
         }
     }
 
-    /// Takes the indexes of shared layers from the artifact of the image with this manifest, if there is one.
-    pub(super) async fn reuse(&mut self, image: &str) -> anyhow::Result<()> {
-        let artifact = manifest_of(self.artifact(image).earlier().await?.as_ref());
-        self.related.layers.extend(artifact.layers);
-        Ok(())
+    pub(super) fn with_mirror(self, data_dir: &'p Path) -> Self {
+        Self {
+            mirror: Some(data_dir),
+            ..self
+        }
+    }
+
+    /// Returns the place of the images' layers.
+    fn layers(&self) -> Blobs {
+        let mirror = self.mirror.map(|data_dir| Mirror::to(&self.image, data_dir));
+        Blobs::through(mirror.as_ref(), self.source)
+    }
+
+    /// Returns the place of what earlier runs have pushed.
+    fn pushed(&self) -> Blobs {
+        let mirror = self.mirror.map(|data_dir| Mirror::to(&self.destination.name, data_dir));
+        Blobs::through(mirror.as_ref(), &self.destination.location)
     }
 
     /// Indexes each wanted Linux platform of the image with this tag or digest. `work_dir` must exist.
@@ -279,41 +298,6 @@ impl<'p> Publisher<'p> {
         privacy::admit(&self.destination, self.source, image, blobs).await
     }
 
-    /// Adds a recorded start to the profile of an indexed image, and returns whether that has changed it. No start
-    /// displaces another, because a recording may be of another tag.
-    pub(super) async fn add_start(&self, image: &str, start: profile::Run, scratch: &Path) -> anyhow::Result<bool> {
-        let artifact = self.artifact(image);
-        let before = artifact.earlier().await?.context("its index is gone")?;
-        let earlier = manifest_of(Some(&before));
-        let keys = [self.key.public()];
-        let mut runs = Vec::new();
-        if let Some(known) = StartupProfile::verified(&earlier, image, &keys) {
-            if known.revision >= MAX_REVISION {
-                return Ok(false);
-            }
-            let bytes = fetch::blob(&self.destination.location, &descriptor(known.blob), known.blob.size).await?;
-            runs = profile::decode(&bytes).unwrap_or_default();
-        }
-        let has_room = runs.len() < profile::MAX_RUNS || runs.iter().any(|run| start.starts_with(run));
-        let Some(runs) = profile::with_run(runs, start).filter(|_| has_room) else {
-            return Ok(false);
-        };
-
-        let statements = Statement::all_verified(&earlier, &keys);
-        let layers = statements.iter().map(|statement| format!("sha256:{}", statement.layer));
-        self.admit(image, &Vec::from_iter(layers)).await?;
-
-        let run = Run::new(self, scratch, None);
-        let profile = run.profile(image, Some(profile::encode(&runs)), &earlier).await?;
-        let startup = StartupFiles::verified(&earlier, image, &keys);
-        let subject = json!({"digest": image});
-        let bytes = signed_index::manifest(&subject, &statements, startup, profile, self.key);
-        artifact
-            .publish(&artifact.finish(bytes)?, Some(&before), self.tagging)
-            .await?;
-        Ok(true)
-    }
-
     fn artifact<'a>(&'a self, subject: &'a str) -> Artifact<'a> {
         Artifact {
             repository: self.repository,
@@ -338,7 +322,7 @@ impl<'p> Publisher<'p> {
         let blobs = Vec::from_iter(blobs.map(|blob| blob.digest.clone()));
         self.admit(&Descriptor::of("", &found.bytes).digest, &blobs).await?;
         Run::new(self, scratch, Command::of(config))
-            .image(found, &diff_ids, platform(config), profile)
+            .image(found, &diff_ids, config, profile)
             .await
     }
 
@@ -361,25 +345,6 @@ impl<'p> Publisher<'p> {
         Ok(platforms)
     }
 
-    /// Returns the profile that any key has attached to an image. Its signature cannot be checked here, but a valid
-    /// profile only orders the downloads of the image's own chunks.
-    async fn profile_of_any_key(&self, image: &str) -> anyhow::Result<Option<Vec<u8>>> {
-        let Some(blob) = self.repository.startup_profile(image).await? else {
-            return Ok(None);
-        };
-        let bytes = fetch::blob(&self.destination.location, &blob, profile::MAX_SIZE).await?;
-        ensure!(
-            profile::decode(&bytes).is_some(),
-            "the startup profile {} is damaged",
-            blob.digest
-        );
-        tracing::info!(
-            digest = blob.digest,
-            "taking over the startup profile of another key's artifact"
-        );
-        Ok(Some(bytes.into()))
-    }
-
     /// Writes the bootstrap of an indexed image into `scratch`, with its profile if it has one.
     pub(super) async fn download(&self, found: &FetchedManifest, scratch: &Path) -> anyhow::Result<()> {
         let unsigned = "it has no index that this key has signed: run `nydusify index` on it first";
@@ -393,7 +358,7 @@ impl<'p> Publisher<'p> {
         let mut statements = Vec::new();
         for layer in &found.manifest.layers {
             let statement = Statement::verified(&artifact, sha256(&layer.digest)?, &keys).context(unsigned)?;
-            run.read_back(&statement).await?;
+            run.read_back(&statement, &self.pushed()).await?;
             statements.push(statement);
         }
         let diff_ids = Vec::from_iter(

@@ -6,16 +6,22 @@
 //! | `catalog` | has the state of each image's name, and decides what is done next |
 //! | `records` | what outlasts a restart: the manifests of each image, and when it was last used |
 //! | `registries` | opens the listed registries, and no other |
-//! | `tags` | finds the new tags of followed repositories |
-//! | `signer` | the loops that do the work |
+//! | `following` | decides which repositories are followed, and lists their tags |
+//! | `tags` | finds the new ones among those |
+//! | `requests` | lets a pipeline ask for an image, and wait for its index |
+//! | `signer` | the loops that check and index images |
+//! | `profiling` | attaches the starts that nodes have recorded |
 //! | `report`, `prune` | what an operator asks for |
 
 mod catalog;
 mod cluster;
+mod following;
+mod profiling;
 mod prune;
 mod records;
 mod registries;
 mod report;
+mod requests;
 mod signer;
 mod tags;
 
@@ -31,6 +37,7 @@ use serde::{Deserialize, Deserializer};
 
 pub use self::prune::Prune;
 pub use self::report::status;
+pub use self::requests::Ask;
 pub use self::signer::run;
 
 /// Seconds since 1970.

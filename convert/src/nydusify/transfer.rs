@@ -6,6 +6,7 @@ pub(super) mod draft;
 pub mod fetch;
 pub mod layout;
 pub mod location;
+pub(super) mod mirror;
 pub mod progress;
 pub(super) mod push;
 pub(super) mod readback;

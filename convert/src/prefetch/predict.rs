@@ -10,6 +10,7 @@
 mod command;
 mod files;
 mod javascript;
+mod notes;
 mod python;
 mod shell;
 mod stored;
@@ -18,11 +19,13 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use nydus_rafs::{NodeId, NodeKind, Tree, elf};
+use nydus_rafs::{Digest, NodeId, NodeKind, Tree, elf};
+use serde::{Deserialize, Serialize};
 
 pub(crate) use command::Command;
 pub(crate) use command::DEFAULT_PATH;
-use files::Files;
+use files::{Files, ReadFile};
+pub(crate) use notes::Notes;
 use python::Python;
 pub(crate) use stored::from_blobs;
 
@@ -46,12 +49,15 @@ const MAX_SCRIPT_SIZE: u64 = 1 << 20;
 pub(crate) trait Contents {
     /// Reads `range` of a file, clipped to its size; `None` on failure.
     fn read(&mut self, file: NodeId, range: Range<u64>) -> Option<Vec<u8>>;
+
+    /// Returns a digest of a file's content, if that needs no read.
+    fn digest(&self, file: NodeId) -> Option<Digest>;
 }
 
 /// Returns the files that `command` reads when it starts, in order.
-pub(crate) fn predict(tree: &Tree, command: &Command, contents: &mut dyn Contents) -> Vec<PathBuf> {
+pub(crate) fn predict(tree: &Tree, command: &Command, contents: &mut dyn Contents, notes: &mut Notes) -> Vec<PathBuf> {
     let mut walk = Walk {
-        files: Files::new(tree, contents),
+        files: Files::new(tree, contents, notes),
         command,
         seen: HashSet::new(),
         order: Vec::new(),
@@ -77,7 +83,7 @@ pub(crate) fn predict(tree: &Tree, command: &Command, contents: &mut dyn Content
 }
 
 /// A reference from one file to others.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 enum Reference {
     /// A program, looked up on the command's `PATH` unless it is a path.
     Program(PathBuf),
@@ -93,6 +99,17 @@ enum Reference {
     Script { name: String, from: PathBuf },
     /// The source of a compiled module: its references are followed, but it is not prefetched.
     Source(PathBuf),
+}
+
+/// What a file's content says that it needs.
+#[derive(Serialize, Deserialize)]
+enum Needs {
+    Elf {
+        interpreter: Option<PathBuf>,
+        libraries: Vec<PathBuf>,
+        search: Vec<PathBuf>,
+    },
+    Other(Vec<Reference>),
 }
 
 struct Walk<'t> {
@@ -224,62 +241,31 @@ impl Walk<'_> {
     fn references(&mut self, invoked: &Path, real: &Path, id: NodeId, size: u64) -> Vec<Reference> {
         // The first Python interpreter adds the imports of its own startup, and is kept to resolve later ones.
         let interpreter = self.detect_first_python(invoked, real);
-        let Some(head) = self.files.contents.read(id, 0..size.min(64)) else {
-            return interpreter;
-        };
-        let directory = real.parent().unwrap_or(Path::new("/")).to_owned();
-        if head.starts_with(elf::MAGIC) {
-            return [self.linked(real, id), interpreter].concat();
-        }
-
-        let extension = real
-            .extension()
-            .and_then(|extension| extension.to_str())
-            .unwrap_or_default();
-        let is_script = head.starts_with(b"#!");
-        if !(is_script || matches!(extension, "py" | "js" | "cjs" | "mjs" | "sh")) || size > MAX_SCRIPT_SIZE {
-            return Vec::new();
-        }
-        let Some(text) = self.files.contents.read(id, 0..size) else {
-            return Vec::new();
-        };
-
-        // The extension tells the language, or else the last program of the `#!` line does.
-        let interpreter = if is_script {
-            shell::interpreter(&text)
-        } else {
-            Vec::new()
-        };
-        let runs = interpreter.iter().rev().find_map(|word| match word {
-            Reference::Program(path) => path.file_name()?.to_str().map(str::to_owned),
-            _ => None,
-        });
-        let runs = runs.unwrap_or_default();
-        let mut references = interpreter;
-        match extension {
-            "py" => references.extend(python::imports(&text, &directory)),
-            "js" | "cjs" | "mjs" => references.extend(javascript::imports(&text, &directory)),
-            _ if runs.starts_with("python") => references.extend(python::imports(&text, &directory)),
-            _ if runs.starts_with("node") => references.extend(javascript::imports(&text, &directory)),
-            _ if extension == "sh" || runs.ends_with("sh") => {
-                references.extend(shell::commands(
-                    &text,
-                    &self.command.directory,
-                    shell::CommandPlace::ScriptFile,
-                ));
+        let directory = &self.command.directory;
+        match self
+            .files
+            .scan(id, (real, directory), |read| Needs::of(read, real, size, directory))
+        {
+            Some(Needs::Elf {
+                interpreter: linker,
+                libraries,
+                search,
+            }) => {
+                let needs = elf::Needs {
+                    interpreter: linker,
+                    libraries,
+                    search,
+                };
+                [self.linked(real, needs), interpreter].concat()
             }
-            _ => {}
+            Some(Needs::Other(references)) => references,
+            None => interpreter,
         }
-        references
     }
 
     /// Returns the dependencies of an executable or shared library.
-    fn linked(&mut self, real: &Path, id: NodeId) -> Vec<Reference> {
+    fn linked(&mut self, real: &Path, needs: elf::Needs) -> Vec<Reference> {
         let directory = real.parent().unwrap_or(Path::new("/"));
-        let contents = &mut *self.files.contents;
-        let Some(needs) = elf::needs(&mut |range| contents.read(id, range)) else {
-            return Vec::new();
-        };
 
         // A program with an interpreter is dynamically linked. The first one adds the linker's cache and the locale.
         let mut references = Vec::new();
@@ -318,6 +304,64 @@ impl Walk<'_> {
         };
         let python = Python::new(version, [invoked, real], &self.command.python_path);
         self.python.insert(python).first()
+    }
+}
+
+impl Needs {
+    /// Reads the file at `real`. Returns `None` if that fails, or an ELF file is damaged.
+    fn of(read: ReadFile<'_>, real: &Path, size: u64, working_directory: &Path) -> Option<Self> {
+        let head = read(0..size.min(64))?;
+        if head.starts_with(elf::MAGIC) {
+            let elf::Needs {
+                interpreter,
+                libraries,
+                search,
+            } = elf::needs(read)?;
+            return Some(Self::Elf {
+                interpreter,
+                libraries,
+                search,
+            });
+        }
+
+        let directory = real.parent().unwrap_or(Path::new("/"));
+        let extension = real
+            .extension()
+            .and_then(|extension| extension.to_str())
+            .unwrap_or_default();
+        let is_script = head.starts_with(b"#!");
+        if !(is_script || matches!(extension, "py" | "js" | "cjs" | "mjs" | "sh")) || size > MAX_SCRIPT_SIZE {
+            return Some(Self::Other(Vec::new()));
+        }
+        let text = read(0..size)?;
+
+        // The extension tells the language, or else the last program of the `#!` line does.
+        let interpreter = if is_script {
+            shell::interpreter(&text)
+        } else {
+            Vec::new()
+        };
+        let runs = interpreter.iter().rev().find_map(|word| match word {
+            Reference::Program(path) => path.file_name()?.to_str().map(str::to_owned),
+            _ => None,
+        });
+        let runs = runs.unwrap_or_default();
+        let mut references = interpreter;
+        match extension {
+            "py" => references.extend(python::imports(&text, directory)),
+            "js" | "cjs" | "mjs" => references.extend(javascript::imports(&text, directory)),
+            _ if runs.starts_with("python") => references.extend(python::imports(&text, directory)),
+            _ if runs.starts_with("node") => references.extend(javascript::imports(&text, directory)),
+            _ if extension == "sh" || runs.ends_with("sh") => {
+                references.extend(shell::commands(
+                    &text,
+                    working_directory,
+                    shell::CommandPlace::ScriptFile,
+                ));
+            }
+            _ => {}
+        }
+        Some(Self::Other(references))
     }
 }
 

@@ -6,13 +6,12 @@ use std::ops::Range;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
+use nydus_rafs::profile::paths::without_versions;
 use nydus_rafs::profile::{self, ChunkKey, File, Ranks, Run};
 use nydus_rafs::{Bootstrap, FormatError, Kind};
 
 use super::file_list::PrefetchFile;
 
-/// A word of a path with at least so many hex digits is a build's hash.
-const MIN_HASH: usize = 8;
 /// Symbolic links in one path, as in Linux.
 const MAX_LINKS: usize = 40;
 
@@ -135,23 +134,6 @@ fn counterparts(old: &File, bytes: &Range<u64>, new: &File) -> impl Iterator<Ite
         .map(|(_, key)| *key)
 }
 
-/// Returns a path without its numbers and hashes, as in `python3.12/numpy.libs/libgfortran-040039e1.so.5.0.0`.
-fn without_versions(path: &Path) -> Vec<u8> {
-    let mut pattern = Vec::new();
-    for part in path
-        .as_os_str()
-        .as_bytes()
-        .split_inclusive(|byte| !byte.is_ascii_alphanumeric())
-    {
-        let (word, separator) = part.split_at(part.iter().take_while(|byte| byte.is_ascii_alphanumeric()).count());
-        if word.len() < MIN_HASH || !word.iter().all(u8::is_ascii_hexdigit) {
-            pattern.extend(word.iter().filter(|byte| !byte.is_ascii_digit()));
-        }
-        pattern.extend(separator.iter().filter(|byte| **byte == b'/'));
-    }
-    pattern
-}
-
 /// Returns each chunk once, by its lowest rank.
 fn ordered(mut chunks: Vec<(usize, ChunkKey)>) -> Run {
     chunks.sort_by_key(|(rank, _)| *rank);
@@ -166,15 +148,6 @@ fn ordered(mut chunks: Vec<(usize, ChunkKey)>) -> Run {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn versions_and_hashes_do_not_tell_paths_apart() {
-        let same = |one: &str, other: &str| without_versions(one.as_ref()) == without_versions(other.as_ref());
-        assert!(same("/python3.11/a.cpython-311.pyc", "/python3.12/a.cpython-312.pyc"));
-        assert!(same("/libs/libgomp-a34b3233.so.1", "/libs/libgomp-d22c30c5.so.1.0.0"));
-        assert!(same("/lib/guava-31.1-jre.jar", "/lib/guava-33.4.0-jre.jar"));
-        assert!(!same("/lib/liba.so.1", "/lib/libb.so.1") && !same("/a/b", "/ab"));
-    }
 
     #[test]
     fn rebuilt_file_is_read_at_the_same_shares() {

@@ -170,6 +170,7 @@ impl Fetcher {
             biased;
             outcome = self.fetch_racing_donor_scan(cached, chunks.clone()) => outcome,
             recovered = self.recover_if_stalled(cached, chunks.clone()) => return Ok(recovered),
+            never = self.context.delays.watch_reader() => never,
         };
         let Err(error) = outcome else { return outcome };
         self.recover_after(&error, cached, chunks, Urgency::Demand)
@@ -431,6 +432,7 @@ impl Fetcher {
                 Some(permit) => permit.falls_behind(TAKEOVER_DELAY).await,
                 None => tokio::time::sleep(TAKEOVER_DELAY).await,
             }
+            self.context.delays.overdue().await;
         };
         tokio::select! {
             done = transfers => done.map(drop),

@@ -128,6 +128,13 @@ impl Link {
             .max(bytes as f64 * seconds(first_byte.min(self.latency)) / seconds(took));
     }
 
+    /// Takes the product of an earlier start, unless a request has shown one since.
+    pub(super) fn resume(&mut self, product: u64) {
+        if self.product == 0.0 {
+            self.product = product as f64;
+        }
+    }
+
     pub(super) fn bandwidth_delay_product(&self) -> u64 {
         #[cfg(test)]
         if let Some(assumed) = self.assumed {

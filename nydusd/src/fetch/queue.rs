@@ -185,8 +185,13 @@ impl FetchQueue {
     }
 
     /// Returns the [bandwidth-delay product](super::link).
-    pub(super) fn bandwidth_delay_product(&self) -> u64 {
+    pub(crate) fn bandwidth_delay_product(&self) -> u64 {
         self.state().link.bandwidth_delay_product()
+    }
+
+    /// Opens a queue that has had no request yet as far as an earlier start has found the link to allow.
+    pub(crate) fn resume(&self, product: u64) {
+        self.state().link.resume(product);
     }
 
     /// Returns the stored bytes that a request should have.
@@ -619,6 +624,15 @@ mod tests {
         tokio::time::advance(Duration::from_millis(125)).await;
         grants.into_iter().for_each(|permit| permit.arrived(SMALL_REQUEST));
         assert_eq!(admit_all(&queue, FetchPriority::Startup, SMALL_REQUEST).len(), 4);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn startup_opens_as_wide_as_the_last_one() {
+        let queue = Arc::<FetchQueue>::default();
+        queue.resume(4 * CONTENDED);
+        assert_eq!(admit_all(&queue, FetchPriority::Startup, CONTENDED).len(), 8);
+        queue.resume(16 * CONTENDED);
+        assert_eq!(queue.bandwidth_delay_product(), 4 * CONTENDED);
     }
 
     #[tokio::test(start_paused = true)]

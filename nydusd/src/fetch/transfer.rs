@@ -19,6 +19,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
 use super::counters::{Counter, Counters};
+use super::delays::Delays;
 use super::error::ReadError;
 use super::intake::{Decoded, Intake, MAX_SHARED};
 use super::ledger::Ledger;
@@ -51,6 +52,7 @@ pub(crate) struct FetchContext {
     /// Plain bytes that the image has taken from donors.
     pub(crate) reused: Arc<Counter>,
     pub(crate) ledger: Arc<Ledger>,
+    pub(crate) delays: Arc<Delays>,
 }
 
 impl FetchContext {

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use nydus_control::jobs::Jobs;
+use nydus_rafs::profile::paths;
 use nydus_rafs::{Bootstrap, FormatError, Ino, Kind};
 use nydus_registry::Route;
 use tokio_util::sync::CancellationToken;
@@ -66,7 +67,30 @@ impl Image {
             .profiles()
             .map(|_| profile::read_attached(&self.attached_profile))
             .unwrap_or_default();
-        nydus_rafs::profile::ranks(self.recorded_runs().into_iter().chain(attached))
+        let mut ranks = nydus_rafs::profile::ranks(self.recorded_runs().into_iter().chain(attached));
+        if let Err(error) = paths::follow(&self.bootstrap, &mut ranks) {
+            tracing::debug!(%error, "a profile applies only to unchanged chunks");
+        }
+        ranks
+    }
+
+    /// Lets the queue begin at the width that the link has last allowed. It would need several round trips to get there.
+    /// Blocks.
+    pub(super) fn resume_link(&self) {
+        if let Some((profiles, blob)) = self.profiles().zip(self.blobs.first())
+            && let Some(product) = profiles.product(&blob.source.host())
+        {
+            blob.queue.resume(product);
+        }
+    }
+
+    /// Blocks.
+    pub(super) fn save_link(&self) {
+        if let Some((profiles, blob)) = self.profiles().zip(self.blobs.first())
+            && let Err(error) = profiles.save_product(&blob.source.host(), blob.queue.bandwidth_delay_product())
+        {
+            tracing::debug!(%error, "cannot save the width of the link");
+        }
     }
 
     /// Returns the stored bytes that are worth fetching to save a reader one round trip. All blobs have the same link.

@@ -1,7 +1,7 @@
 //! Keeps [startup profiles](nydus_rafs::profile) in the cache directory.
 //!
 //! One file holds the last three runs for a repository, of any tag. It affects only the order of fetches, and an
-//! invalid one counts as no profile.
+//! invalid one counts as no profile. A hidden file for each registry has the width at which its profiles are streamed.
 
 mod files;
 pub(super) mod shared;
@@ -43,6 +43,13 @@ impl Profiles {
         self.dir.join(&digest[..32])
     }
 
+    fn link_path(&self, host: &str) -> PathBuf {
+        self.dir.join(format!(
+            ".link-{:.32}",
+            Algorithm::Sha256.digest(host.as_bytes()).to_string()
+        ))
+    }
+
     /// Returns a repository's runs, here and in the cluster.
     pub(super) fn runs(&self, repository: &str) -> Vec<Run> {
         [repository, &shared::name(repository)]
@@ -63,11 +70,25 @@ impl Profiles {
         with_run(read(&self.path(repository)), run).map_or(Ok(()), |runs| self.write(repository, &runs))
     }
 
+    /// Returns the bandwidth-delay product that the last start has found on the way to `host`.
+    pub(super) fn product(&self, host: &str) -> Option<u64> {
+        let saved = input::read_text(&self.link_path(host), BLOCK);
+        saved.ok()?.parse().ok()
+    }
+
+    pub(super) fn save_product(&self, host: &str, product: u64) -> io::Result<()> {
+        self.replace(&self.link_path(host), product.to_string().as_bytes())
+    }
+
     fn write(&self, repository: &str, runs: &[Run]) -> io::Result<()> {
+        self.replace(&self.path(repository), &encode(runs))
+    }
+
+    fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         private::own_dir(&self.dir)?;
         let mut fresh = NamedTempFile::new_in(&self.dir)?;
-        fresh.write_all(&encode(runs))?;
-        fresh.persist(self.path(repository)).map_err(|error| error.error)?;
+        fresh.write_all(bytes)?;
+        fresh.persist(path).map_err(|error| error.error)?;
         self.prune()
     }
 

@@ -5,13 +5,14 @@
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use nydus_control::jobs::idle;
 use nydus_host::sync::lock;
-use nydus_rafs::Chunk;
-use nydus_rafs::profile::MAX_CHUNKS;
+use nydus_rafs::profile::{MAX_CHUNKS, paths, platform_key};
+use nydus_rafs::{Bootstrap, Chunk};
+use nydus_registry::image::host_architecture;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -33,12 +34,16 @@ pub(crate) struct Recorder {
     /// Signals each new chunk.
     noted: Notify,
     log: Mutex<Log>,
+    /// Of the image's last load. It has the paths of the chunks.
+    bootstrap: Mutex<Weak<Bootstrap<Vec<u8>>>>,
 }
 
 #[derive(Debug, Default)]
 struct Log {
     seen: HashSet<ChunkKey>,
     run: Run,
+    /// Is kept until the run is saved, because an idle image is unloaded before that.
+    bootstrap: Option<Arc<Bootstrap<Vec<u8>>>>,
     /// Whether the image is known to have no container.
     is_unused: bool,
     /// The first and the last time that a new chunk was read.
@@ -72,9 +77,31 @@ impl Recorder {
             }
             if log.seen.insert(name) {
                 log.run.push(name);
+                log.bootstrap = log.bootstrap.take().or_else(|| lock(&self.bootstrap).upgrade());
                 let first = log.times.map_or(now, |(first, _)| first);
                 log.times = Some((first, now));
                 self.noted.notify_one();
+            }
+        }
+    }
+
+    pub(super) fn set_bootstrap(&self, bootstrap: &Arc<Bootstrap<Vec<u8>>>) {
+        *lock(&self.bootstrap) = Arc::downgrade(bootstrap);
+    }
+
+    /// Adds the keys of its platform and its paths to a run.
+    async fn described(&self, run: Run) -> Run {
+        let run = [vec![platform_key(host_architecture())], run].concat();
+        let kept = self.log().bootstrap.take();
+        let Some(bootstrap) = kept.or_else(|| lock(&self.bootstrap).upgrade()) else {
+            return run;
+        };
+        let bare = run.clone();
+        match blocking(move || paths::with_path_keys(&bootstrap, &bare)).await {
+            Some(Ok(described)) => described,
+            failure => {
+                tracing::debug!(?failure, "a startup profile is saved without its paths");
+                run
             }
         }
     }
@@ -109,7 +136,7 @@ impl Recorder {
                 saved = run.len();
                 let profiles = profiles.clone();
                 let name = repository.clone();
-                let mut run = run;
+                let mut run = self.described(run).await;
                 if self.is_partial.load(Ordering::Relaxed) {
                     run = completed(&profiles, &name, run).await;
                 }

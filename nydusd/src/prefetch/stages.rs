@@ -89,6 +89,9 @@ async fn prefetch_startup(
     }
 
     let profile = Arc::new(image.compute(Image::profile).await);
+    if streams && !profile.is_empty() {
+        image.compute(Image::resume_link).await;
+    }
     let named = || {
         let profile = profile.clone();
         image.compute(move |image| file_list::named(image, &profile))
@@ -101,6 +104,9 @@ async fn prefetch_startup(
         };
         // The rate of 0 exempts the profile's chunks from the bandwidth limit.
         let has_profile = stages.stream(profile.clone(), Cause::Profile, 0).await;
+        if has_profile {
+            image.compute(Image::save_link).await;
+        }
         let optimized = image.compute(file_list::optimized).await?;
         stages
             .stream(optimized.into(), Cause::Table, config.bandwidth_limit)

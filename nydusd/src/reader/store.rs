@@ -74,6 +74,7 @@ impl Store {
             reuse: None,
             reused: Arc::default(),
             ledger: Arc::default(),
+            delays: Arc::default(),
         };
         Self {
             context,
@@ -98,6 +99,7 @@ impl Store {
             reuse: None,
             reused: Arc::default(),
             ledger: Arc::default(),
+            delays: Arc::default(),
             ..self.context.clone()
         };
         Self {

@@ -10,6 +10,7 @@
 //! | `/status`, `/status/failures` | see [`nydus_control::socket::status`] |
 //! | `/status/registries`, `/status/unshared` | see [`nydus_control::socket::unshared`] |
 //! | `GET /profiles/REGISTRY/REPOSITORY` | returns the cluster's [startup profile](nydus_rafs::profile), or nothing |
+//! | `GET /v2/…` | reads from a registry as `listen` does, for the indexer, whose pod does not reach that |
 //! | `/witness` | see [`nydus_control::socket::tag_check`] |
 //! | `/providers` | see [`nydus_control::socket::providers`] |
 //! | `/indexes`, `/store` | see [`nydus_control::socket::plain`] |
@@ -44,7 +45,7 @@ use super::features::Features;
 use super::hosts::HostsFile;
 use crate::cache::store::Inspector;
 use crate::pins::Pins;
-use crate::proxy::profile;
+use crate::proxy::hints;
 use crate::services::Services;
 use crate::transfer::refutation;
 
@@ -132,7 +133,9 @@ impl Control {
             pruned
         };
 
+        let proxy = features.proxy.clone();
         let mut router = Router::new()
+            .route("/v2/{*path}", get(move |request| proxy.answer(request)))
             .route("/cache", get(move |services| list(services, listed)))
             .route(
                 "/status",
@@ -172,7 +175,7 @@ async fn deleted(path: &Path) {
 }
 
 async fn startup_profile(State(services): State<Services>, Part(origin): Part<String>) -> Bytes {
-    profile::newest(&services.documents, &origin).await
+    hints::newest(&services.documents, hints::profile_key(&origin)).await
 }
 
 async fn hosts_sha256(State(hosts): State<Arc<HostsFile>>) -> String {

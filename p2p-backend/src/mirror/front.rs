@@ -11,6 +11,7 @@ use http::header::{PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, X_CONTENT_TYPE_OPTIO
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
 use nydus_control::listener::{Connection, is_proxied};
 use nydus_host::input;
+use nydus_registry::route::Hint;
 use url::Url;
 
 use crate::counters::{Metrics, ResponseLabels};
@@ -193,11 +194,11 @@ impl Front {
             ));
         }
 
-        // A startup profile is all that a caller can store without a token.
-        if request.method() == Method::PUT && !is_local && request.uri().path().contains("/profiles/") {
+        // A hint is all that a caller can store without a token.
+        if request.method() == Method::PUT && !is_local && Hint::in_path(request.uri().path()).is_some() {
             return Some(self.refuse(
                 StatusCode::FORBIDDEN,
-                "startup profiles are taken only from this machine",
+                "startup profiles and artifacts are taken only from this machine",
             ));
         }
         None

@@ -5,6 +5,7 @@
 use axum::extract::Request;
 use http::header::{ACCEPT, AUTHORIZATION, IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
 use http::{HeaderMap, HeaderName, Method, StatusCode, Uri};
+use nydus_registry::route::Hint;
 
 use super::Proxy;
 use super::prefixed::Prefixed;
@@ -19,8 +20,8 @@ const KEPT_HEADERS: [HeaderName; 6] = [ACCEPT, AUTHORIZATION, IF_MATCH, IF_NONE_
 pub(crate) enum Closed {
     #[error(transparent)]
     Request(#[from] Refused),
-    #[error("startup profiles are not served to pods")]
-    Profile,
+    #[error("startup profiles and the cluster's artifacts are not served to pods")]
+    Hint,
     #[error("registry `{0}` has no entry of its own on this mirror, and `*` is not open to pods; list it by name")]
     Unlisted(String),
     #[error(
@@ -34,7 +35,7 @@ impl Closed {
     pub(crate) fn status(&self) -> StatusCode {
         match self {
             Self::Request(refused) => refused.status(),
-            Self::Profile | Self::Unlisted(_) | Self::Lent(_) => StatusCode::FORBIDDEN,
+            Self::Hint | Self::Unlisted(_) | Self::Lent(_) => StatusCode::FORBIDDEN,
         }
     }
 }
@@ -44,8 +45,8 @@ pub(crate) fn admit(proxy: &Proxy, request: &mut Request) -> Result<(), Closed> 
     if ![Method::GET, Method::HEAD].contains(request.method()) {
         return Err(Refused::Method.into());
     }
-    if request.uri().path().rsplit('/').nth(1) == Some("profiles") {
-        return Err(Closed::Profile);
+    if Hint::in_path(request.uri().path()).is_some() {
+        return Err(Closed::Hint);
     }
     strip(request);
 

@@ -11,6 +11,7 @@ use nydus_rafs::Digest;
 use nydus_registry::registry::MARK;
 use nydus_registry::registry::head::PRIORITY;
 use nydus_registry::registry::is_tag;
+use nydus_registry::route::Hint;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;
 use nydus_scheduler::protocol::Urgency;
@@ -38,8 +39,8 @@ pub(crate) enum Target {
     Manifest { repo: String, digest: Digest },
     /// A manifest named by a mutable tag.
     Tag { repo: String, tag: String },
-    /// The startup profile of a repository, with a blob that authorizes the caller.
-    Profile { repo: String, digest: Digest },
+    /// What the cluster has learnt, with a blob that authorizes the caller.
+    Hint { repo: String, digest: Digest, hint: Hint },
     /// Any other read from a repository: forwarded, never cached. The path begins with `/v2/`.
     Other {
         repo: String,
@@ -56,7 +57,7 @@ impl Target {
             Self::Blob { repo, .. }
             | Self::Manifest { repo, .. }
             | Self::Tag { repo, .. }
-            | Self::Profile { repo, .. }
+            | Self::Hint { repo, .. }
             | Self::Other { repo, .. } => Some(repo),
         }
     }
@@ -123,8 +124,8 @@ pub(crate) enum Refused {
     /// The request has been here before.
     #[error("mirror loop: the request has already passed this mirror; remove the cycle from the [[mirror]] entries")]
     Loop,
-    #[error("the startup profile is incomplete, or larger than 1 MiB")]
-    Profile,
+    #[error("the startup profile or artifact is incomplete, or larger than 1 MiB")]
+    Hint,
     #[error("the request for a token is incomplete, or larger than 64 KiB")]
     TokenForm,
 }
@@ -134,7 +135,7 @@ impl Refused {
         match self {
             Self::Method => StatusCode::METHOD_NOT_ALLOWED,
             Self::Path(_) => StatusCode::NOT_FOUND,
-            Self::NoRegistry | Self::OutputPath | Self::Profile | Self::TokenForm => StatusCode::BAD_REQUEST,
+            Self::NoRegistry | Self::OutputPath | Self::Hint | Self::TokenForm => StatusCode::BAD_REQUEST,
             // All known callers fall back to the registry on 502.
             Self::Registry(_) => StatusCode::BAD_GATEWAY,
             Self::Loop => StatusCode::LOOP_DETECTED,
@@ -159,7 +160,7 @@ impl RequestParser {
         let target = target(uri.path(), uri.query());
         let head = match *method {
             Method::GET => false,
-            Method::PUT if matches!(target, Some(Target::Profile { .. })) => false,
+            Method::PUT if matches!(target, Some(Target::Hint { .. })) => false,
             Method::HEAD => true,
             _ => return Err(Refused::Method),
         };
@@ -302,10 +303,6 @@ fn target(path: &str, query: Option<&str>) -> Option<Target> {
                 path: path.to_owned(),
             }),
         },
-        "profiles" => Some(Target::Profile {
-            repo,
-            digest: sha256(last)?,
-        }),
         "tags" if last == "list" => Some(Target::Other {
             repo,
             path: with_query(path, query),
@@ -314,7 +311,11 @@ fn target(path: &str, query: Option<&str>) -> Option<Target> {
             repo,
             path: with_query(path, query),
         }),
-        _ => None,
+        _ => Some(Target::Hint {
+            repo,
+            digest: sha256(last)?,
+            hint: Hint::in_path(path)?,
+        }),
     }
 }
 

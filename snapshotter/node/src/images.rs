@@ -106,6 +106,7 @@ async fn judge(client: &Client, blobs: &HashMap<String, Labels>, target: &str, s
             manifests,
             config,
             layers,
+            ..
         }) = manifest
         else {
             continue;

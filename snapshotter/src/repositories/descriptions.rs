@@ -103,6 +103,7 @@ pub(crate) async fn read(containerd: &Containerd, namespace: &str, digest: &str)
             manifests,
             config,
             layers,
+            ..
         }) = parse(&digest, &bytes)
         else {
             is_unreadable = true;

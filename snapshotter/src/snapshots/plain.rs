@@ -9,6 +9,7 @@
 //! | `manifest` | reads the image that is being pulled from containerd's content store |
 //! | `signed` | stages it from the indexes that its publisher has signed |
 //! | `apart` | reads such indexes from the index repository |
+//! | `earlier` | finds such indexes for its lower layers, if only other versions have any |
 //! | `signers` | remembers the keys that have signed a skipped layer |
 //! | `cluster` | stages it from the indexes that other nodes have built |
 //! | `detect` | stages it from a Nydus image in its index or among its referrers |
@@ -28,6 +29,7 @@ mod check;
 mod cluster;
 mod copies;
 mod detect;
+mod earlier;
 mod indexing;
 mod manifest;
 pub(crate) mod mirror;
@@ -366,8 +368,8 @@ impl PlainImages {
             NotLazy::from(error)
         };
         let (source, staged) = async {
-            let unsigned = match Box::pin(signed::stage(self, pulled, labels, parent)).await {
-                Ok(staged) => return Ok(("its signed index", staged)),
+            let unsigned = match Box::pin(signed::stage(self, pulled, labels, image, parent)).await {
+                Ok(staged) => return Ok(staged),
                 Err(error) => reason(error),
             };
             let undetected = match self.stage_detected(pulled, labels, image, parent).await {
@@ -420,7 +422,7 @@ impl PlainImages {
             };
             apart = Apart::open(repository, opening).await.inspect_err(warn).ok();
         }
-        Ok(Lookup { keys, route, apart })
+        Ok(Lookup::new(&self.options, keys, route, apart))
     }
 
     /// Opens the route that nydusd will have for an image with these labels.

@@ -3,6 +3,7 @@
 mod apart;
 mod bases;
 mod forgeries;
+mod fresh;
 mod indexer;
 mod keys;
 mod large;

@@ -267,6 +267,78 @@ async fn headers_helpers_and_mapped_files_need_no_known_language() -> Result<()>
 }
 
 #[tokio::test]
+async fn profile_follows_the_paths_of_rebuilt_files() -> Result<()> {
+    if !met(NEEDS) {
+        return Ok(());
+    }
+    let build = |version: u8| {
+        let library = format!("lib/guava-{version}.jar");
+        let names = [
+            "a.pyc", "b/b", "c/c", "d/d", "shards/1", &library, "shards/2", "unread/e",
+        ];
+        names.map(|name| (name.to_owned(), format!("{name} of build {version}")))
+    };
+    let entries = |version| build(version).map(|(name, text)| file(name, text));
+    let fixture = Fixture::new(Scratch::new("paths")?, entries(1).into()).await?;
+    let (mut mounted, cache) = fixture.mount("nydus", "first", json!({})).await?;
+    for (name, _) in &build(1)[..6] {
+        std::fs::read(mounted.path.join(name))?;
+    }
+    mounted
+        .process
+        .wait_until(|| has_profile(&cache.dir.join("profiles")))?;
+    std::fs::rename(
+        cache.dir.join("profiles"),
+        fixture.scratch.dir("next/cache")?.join("profiles"),
+    )?;
+
+    let layers: Vec<Layer> = entries(2)
+        .into_iter()
+        .map(|entry| Layer::of(&[entry]))
+        .collect::<Result<_>>()?;
+    image::push(
+        &image::client(&fixture.registry.host)?,
+        "app",
+        "oci-2",
+        &layers,
+        json!({}),
+    )
+    .await?;
+    run(&mut fixture.nydusify("convert", "oci-2", "nydus-2")?)?;
+    let (mut mounted, cache) = fixture.mount("nydus-2", "next", json!({})).await?;
+    let names = build(2).map(|(name, _)| name);
+    let (read, unread) = names.split_at(6);
+    mounted.process.wait_until(|| read.iter().all(|name| cache.has(name)))?;
+    jobs::settle(|| Ok(vec![jobs::of_socket(&mounted.socket)?]))?;
+    ensure!(!unread.iter().any(|name| cache.has(name)));
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "slow: each answer of the registry takes seconds"]
+async fn slow_registry_is_waited_for_once() -> Result<()> {
+    if !met(NEEDS) {
+        return Ok(());
+    }
+    let names = ["first", "a/a", "b/b", "c/c"];
+    let mut fixture = Fixture::new(Scratch::new("slow-registry")?, texts(&names)).await?;
+    for (seconds, is_whole) in [(0, false), (3, true)] {
+        let speed = LinkSpeed {
+            round_trip: Duration::from_secs(seconds),
+            ..LinkSpeed::default()
+        };
+        fixture.throttle = ThrottlingProxy::open(&fixture.registry.host, speed)?;
+        let (mounted, cache) = fixture.mount("nydus", &format!("n{seconds}"), json!({})).await?;
+        for name in &names[..3] {
+            std::fs::read(mounted.path.join(name))?;
+        }
+        jobs::settle(|| Ok(vec![jobs::of_socket(&mounted.socket)?]))?;
+        ensure!(mounted.process.log().contains("slow to answer") == is_whole && cache.has(names[3]) == is_whole);
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn profile_is_prefetched_first() -> Result<()> {
     if !met(NEEDS) {
         return Ok(());

@@ -24,8 +24,8 @@ pub const CACHED: &str = "x-shoal-cached";
 /// answers with [`SEED_PENDING`] in the same header for as long as the caller should ask again.
 pub const SEED: &str = "x-shoal-seed";
 pub const SEED_PENDING: &str = "pending";
-/// Bytes of a startup profile that a mirror shares.
-pub const MAX_PROFILE: usize = 1 << 20;
+/// Bytes of a [hint](crate::route::Hint) that a mirror shares.
+pub const MAX_HINT: usize = 1 << 20;
 /// So many ranges fit the 8 KiB that proxies allow for a header.
 pub(crate) const MAX_RANGES: usize = 256;
 

@@ -91,6 +91,14 @@ impl Client {
         })
     }
 
+    /// The same, with `None` if there is no such tag or digest.
+    pub async fn find_manifest(&self, repository: &str, target: &str) -> Result<Option<Manifest>, RegistryError> {
+        match self.manifest(repository, target).await {
+            Err(error) if error.status() == Some(StatusCode::NOT_FOUND) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
     /// Checks whether a manifest exists; returns its digest if the response has one.
     pub async fn has_manifest(&self, repository: &str, target: &str) -> Result<Option<Option<String>>, RegistryError> {
         let call = self.manifest_call(Method::HEAD, repository, target).await?;
@@ -241,13 +249,9 @@ impl Client {
     }
 
     async fn referrers_by_tag(&self, repository: &str, digest: &str) -> Result<Vec<Descriptor>, RegistryError> {
-        match self.manifest(repository, &digest.replace(':', "-")).await {
-            Ok(manifest) => {
-                Ok(serde_json::from_slice(&manifest.bytes).map_or(Vec::new(), |Referrers { manifests }| manifests))
-            }
-            Err(error) if error.status() == Some(StatusCode::NOT_FOUND) => Ok(Vec::new()),
-            Err(error) => Err(error),
-        }
+        let found = self.find_manifest(repository, &digest.replace(':', "-")).await?;
+        let list = found.and_then(|manifest| serde_json::from_slice(&manifest.bytes).ok());
+        Ok(list.map_or(Vec::new(), |Referrers { manifests }| manifests))
     }
 
     async fn manifest_call<'c>(

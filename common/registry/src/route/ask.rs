@@ -11,8 +11,9 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use http::HeaderName;
 use nydus_rafs::BlobId;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use super::Route;
 use super::source::{Kind, RouteSource, SourceRequest};
 use super::sources::Sources;
 use crate::registry::RegistryError;
@@ -67,6 +68,17 @@ impl Sources {
             on_error(&source, error)
         };
         any_succeeds(attempts, patience, on_failure).await
+    }
+}
+
+impl Route {
+    /// Returns how long the registry itself takes to send one byte of `blob`; `None` if it does not.
+    pub async fn time_registry(&self, blob: &BlobId) -> Option<Duration> {
+        let sources = self.registry()?;
+        let host = sources.all().iter().find(|source| !source.is_mirror())?.clone();
+        let began = Instant::now();
+        let asked = sources.ask(vec![host], blob, Proof::Byte(0), IN_TURN, |_, _| ControlFlow::Break(()));
+        asked.await.then(|| began.elapsed())
     }
 }
 

@@ -3,10 +3,14 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+use tokio::time::Instant;
+
 use super::{Avoid, Route};
 use crate::image::Descriptor;
 use crate::registry::{Client, Manifest, RegistryError};
 use crate::signed_index::ARTIFACT_TYPE;
+use crate::signed_index::related::Release;
 
 /// The pause before a search asks a busy host again, unless that names one.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -61,12 +65,22 @@ impl Route {
     /// Returns one of those by tag or digest; `None` if no host has it.
     pub async fn signed_index(&self, target: &str) -> Result<Option<Manifest>, RegistryError> {
         self.search(Sought::Manifest, |client, repository| async move {
-            match client.manifest(&repository, target).await {
-                Err(error) if error.status().is_some_and(|status| status == 404) => Ok(None),
-                found => found.map(Some),
-            }
+            client.find_manifest(&repository, target).await
         })
         .await
+    }
+
+    /// Returns those of other versions of an image, as far as one host gives them until `deadline`.
+    pub async fn related_artifacts(
+        &self,
+        release: &Release<'_>,
+        deadline: Instant,
+    ) -> Result<Vec<Bytes>, RegistryError> {
+        let search = self.search(Sought::Manifest, |client, repository| async move {
+            let found = client.related_artifacts(&repository, release, deadline).await?;
+            Ok(Some(found).filter(|found| !found.is_empty()))
+        });
+        Ok(search.await?.unwrap_or_default())
     }
 
     /// Asks the sources in turn for something that a signature proves, so that any host may answer.

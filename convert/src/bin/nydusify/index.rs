@@ -73,7 +73,9 @@ pub(crate) async fn run(flags: &Index, progress: &Progress) -> anyhow::Result<()
 
     let mut publisher = Publisher::new(&endpoint.name, &location, &key, progress)?.with_tagging(tagging);
     if let Some(source) = &source {
-        publisher = publisher.for_images_of(source).allowing_public(flags.allow_public);
+        publisher = publisher
+            .for_images_of(image, source)
+            .allowing_public(flags.allow_public);
     }
 
     let indexing = async {

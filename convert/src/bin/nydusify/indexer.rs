@@ -8,14 +8,29 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use nydus_convert::nydusify::index::parser;
-use nydus_convert::nydusify::indexer::{self, Prune, Settings};
+use nydus_convert::nydusify::indexer::{self, Ask, Prune, Settings};
 use nydus_convert::nydusify::progress::Progress;
+use nydus_registry::registry::Reference;
 use tokio::runtime::Runtime;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Indexer {
     /// List each image of the cluster as indexed, waiting or refused
     Status(Config),
+    /// Ask for the index of an image, and wait for it; for a pipeline, with its kubeconfig
+    Request {
+        /// Image that has been pushed, by tag or digest
+        image: Reference,
+        /// Namespace of Shoal's release
+        #[arg(short, long, default_value = "shoal")]
+        namespace: String,
+        /// Name of the indexer's Deployment
+        #[arg(long, default_value = "shoal-indexer")]
+        name: String,
+        /// Fail after this time, such as 90s or 1h
+        #[arg(long, default_value = "15m", value_parser = humantime::parse_duration)]
+        timeout: Duration,
+    },
     /// Delete the indexes of images that no workload or node has had for a while
     Prune {
         /// Keep those that were used this recently, such as 12h or 30d
@@ -59,6 +74,20 @@ pub(crate) fn run(command: Indexer, runtime: Runtime, progress: &Progress) -> an
             let table = runtime.block_on(indexer::status(&Settings::read(&config)?))?;
             Ok(io::stdout().write_all(table.as_bytes())?)
         }
+        Indexer::Request {
+            image,
+            namespace,
+            name,
+            timeout,
+        } => runtime.block_on(
+            Ask {
+                image,
+                namespace,
+                name,
+                timeout,
+            }
+            .run(),
+        ),
         Indexer::Prune {
             grace,
             all_keys,

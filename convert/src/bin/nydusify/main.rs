@@ -68,7 +68,7 @@ enum Command {
     Convert(Box<convert::Convert>),
     /// Attach signed layer indexes to an image, so that it starts lazily without a change
     Index(Box<index::Index>),
-    /// Inspect and clean up after the Helm chart's indexer, in its pod
+    /// Ask the Helm chart's indexer for an index; inspect it and clean up after it, in its pod
     #[command(subcommand)]
     Indexer(indexer::Indexer),
     /// Attach a startup profile to an image, so that every node knows what a start reads

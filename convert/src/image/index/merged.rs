@@ -16,7 +16,7 @@ use super::{BOOTSTRAP, Source, create, read};
 use crate::bootstrap::{self, Blob, Style};
 use crate::layer::{Layer, Rules};
 use crate::overlay;
-use crate::prefetch::predict::{self, Command};
+use crate::prefetch::predict::{self, Command, Notes};
 use crate::recipe::Recipe;
 
 type LayerBlob = (BlobInfo, Vec<Chunk>);
@@ -97,6 +97,7 @@ impl Merged {
         mut self,
         command: &Command,
         tables: &Path,
+        notes: &mut Notes,
         mut read: impl FnMut(&BlobInfo, Range<u64>) -> anyhow::Result<Vec<u8>>,
     ) -> anyhow::Result<Vec<PathBuf>> {
         // A merge keeps no seek points in memory.
@@ -111,7 +112,7 @@ impl Merged {
             }
         }
         let mut read = |number: usize, range: Range<u64>| read(&self.blobs[number].0, range).map(Some);
-        predict::from_blobs(&self.tree, &self.entries(), CHUNK_SIZE, command, &mut read)
+        predict::from_blobs(&self.tree, &self.entries(), CHUNK_SIZE, command, &mut read, notes)
     }
 }
 

@@ -227,7 +227,14 @@ fn predict_startup(
             .map(|file| file.read(range))
             .transpose()
     };
-    predict::from_blobs(tree, entries, recipe.chunk_size, command, &mut read)
+    predict::from_blobs(
+        tree,
+        entries,
+        recipe.chunk_size,
+        command,
+        &mut read,
+        &mut predict::Notes::default(),
+    )
 }
 
 /// Packs the bootstrap, the chunk tables of the new blobs, and the files `inherited` from the base's bootstrap layer.

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use nydus_registry::signed_index::{self, ARTIFACT_TYPE, Candidates, PublicKey};
 use serde_json::Value;
 
+use super::manifest_of;
 use crate::nydusify::transfer::location::LocationError;
 use crate::nydusify::transfer::push::{Destination, Referral};
 use crate::nydusify::transfer::referrers::Repository;
@@ -106,12 +107,28 @@ impl Artifact<'_> {
         }
     }
 
-    /// Gives a manifest the form that it has in this place.
-    pub(super) fn finish(&self, manifest: Vec<u8>) -> anyhow::Result<Bytes> {
+    /// Gives a manifest the form that it has in this place, and pushes its configuration. In the index repository it gets
+    /// `layer_tags`, and those of the `earlier` one.
+    pub(super) async fn finish(
+        &self,
+        manifest: Vec<u8>,
+        layer_tags: impl IntoIterator<Item = String>,
+        earlier: Option<&Earlier>,
+    ) -> anyhow::Result<Bytes> {
+        let config = signed_index::config(&self.key);
+        let digest = Descriptor::of(ARTIFACT_TYPE, &config).digest;
+        self.destination.push_bytes(&digest, config.into()).await?;
         if self.is_apart {
-            return Ok(signed_index::without_subject(&manifest)?.into());
+            let mut tags = signed_index::layer_tags(&manifest_of(earlier));
+            tags.extend(layer_tags);
+            return Ok(signed_index::without_subject(&manifest, &tags)?.into());
         }
-        Ok(manifest.into())
+
+        // An artifact that says the same stays, because its tag may be immutable.
+        let layers =
+            |bytes: &[u8]| serde_json::from_slice(bytes).map_or(Value::Null, |mut it: Value| it["layers"].take());
+        let same = earlier.filter(|earlier| layers(&earlier.bytes) == layers(&manifest));
+        Ok(same.map_or_else(|| manifest.into(), |same| same.bytes.clone()))
     }
 
     /// Makes `bytes` the artifact that nodes find. Returns its tag if it has one.
@@ -148,13 +165,21 @@ impl Artifact<'_> {
         }
     }
 
-    /// Moves the tag, and deletes the earlier manifest, which nothing would find again. Returns the tag.
+    /// Moves the tags, and deletes the earlier manifest, which nothing would find again. Returns the tag.
     async fn replace(&self, bytes: &Bytes, earlier: Option<&Earlier>) -> anyhow::Result<String> {
         let tag = self.tag();
         if earlier.is_some_and(|earlier| earlier.bytes == bytes) {
             return Ok(tag);
         }
         self.put_tag(&tag, bytes).await?;
+        for layer_tag in signed_index::layer_tags(&serde_json::from_slice(bytes)?) {
+            if let Err(error) = self.destination.put(&layer_tag, names::OCI_MANIFEST, bytes).await {
+                tracing::warn!(
+                    tag = layer_tag,
+                    "later versions may not find this artifact; let its tags be moved: {error:#}"
+                );
+            }
+        }
         if let Some(digest) = earlier.map(|earlier| Descriptor::of("", &earlier.bytes).digest)
             && let Err(error) = self.repository.delete(&digest).await
         {

@@ -153,7 +153,7 @@ fn answer(job: Job, stream: &mut UnixStream) -> Result<()> {
             sandbox::send_path(stream, pass.index)?;
             sandbox::send_path(stream, Path::new("chunks"))
         }
-        Job::Merge { layers, command } => {
+        Job::Merge { layers, question } => {
             let mut sources = Vec::new();
             for (layer, diff_id) in layers {
                 let layer = Digest(layer);
@@ -168,8 +168,8 @@ fn answer(job: Job, stream: &mut UnixStream) -> Result<()> {
                 sandbox::receive_file(stream, startup::BLOCK, &mut bytes)?;
                 Ok(bytes.into())
             };
-            let startup_files = startup::merge_and_predict(&sources, command.as_ref(), Path::new("."), &mut read)?;
-            sandbox::send(stream, &Reply::Merged { startup_files })
+            let prediction = startup::merge_and_predict(&sources, question.as_ref(), Path::new("."), &mut read)?;
+            sandbox::send(stream, &Reply::Merged(prediction))
         }
     }
 }

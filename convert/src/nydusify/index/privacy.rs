@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use nydus_registry::Credential;
 use nydus_registry::registry::{BlobRequest, Client, RegistryError};
-use nydus_registry::signed_index::{self, ARTIFACT_TYPE};
+use nydus_registry::signed_index::ARTIFACT_TYPE;
 use serde_json::json;
 
 use crate::nydusify::transfer::location::Location;
@@ -18,6 +18,7 @@ use crate::oci::{Descriptor, names};
 
 const MARKER_TAG: &str = "shoal-marker";
 const MARKER_TYPE: &str = "text/plain";
+const MARKER_CONFIG: &[u8] = b"{}";
 const MARKER: &[u8] = b"Shoal tries to read this without a login, to find out whether the repository is private.\n";
 
 /// Says why the index of an image must not be pushed.
@@ -82,8 +83,8 @@ async fn push_marker(indexes: &Destination, marker: &Descriptor) -> anyhow::Resu
     }
 
     // With the type of the indexes, since some registries accept only those that they are told.
-    let config = Descriptor::of(ARTIFACT_TYPE, signed_index::CONFIG);
-    indexes.push_bytes(&config.digest, signed_index::CONFIG.into()).await?;
+    let config = Descriptor::of(ARTIFACT_TYPE, MARKER_CONFIG);
+    indexes.push_bytes(&config.digest, MARKER_CONFIG.into()).await?;
     indexes.push_bytes(&marker.digest, MARKER.into()).await?;
     let manifest = json!({"schemaVersion": 2, "mediaType": names::OCI_MANIFEST, "config": config, "layers": [marker]});
     let manifest = Bytes::from(manifest.to_string());

@@ -10,9 +10,12 @@ use anyhow::{Context as _, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
 use nydus_rafs::{Algorithm, Digest};
 use nydus_registry::image::Manifest;
-use nydus_registry::signed_index::{self, ARTIFACT_TYPE, Blob, SigningKey, StartupFiles, StartupProfile, Statement};
+use nydus_registry::signed_index::related::Release;
+use nydus_registry::signed_index::{self, Blob, SigningKey, StartupFiles, StartupProfile, Statement, image_of};
+use serde_json::Value;
 
-use super::{Indexed, Publisher, descriptor, manifest_of, sha256, startup};
+use super::startup::{self, Prediction, Question};
+use super::{Indexed, Publisher, descriptor, manifest_of, platform, sha256};
 use crate::image::index::Source;
 use crate::image::index::published::{Pass, needs_recompression};
 use crate::nydusify::transfer::download;
@@ -73,18 +76,35 @@ impl<'r> Run<'r> {
         &self,
         found: &FetchedManifest,
         diff_ids: &[String],
-        platform: String,
+        config: &Value,
         profile: impl AsyncFnOnce() -> anyhow::Result<Option<Vec<u8>>>,
     ) -> anyhow::Result<Indexed> {
         let subject = Descriptor::of(&found.manifest.media_type, &found.bytes);
         let artifact = self.publisher.artifact(&subject.digest);
 
-        // What an earlier run has signed with this key is reused.
+        let blob = |layer: &Descriptor| {
+            anyhow::Ok(Blob {
+                digest: sha256(&layer.digest)?,
+                size: layer.size,
+            })
+        };
+        let release = Release {
+            name: &self.publisher.image,
+            architecture: config["architecture"].as_str().unwrap_or_default(),
+            layers: found.manifest.layers.iter().map(blob).collect::<Result<_, _>>()?,
+            keys: &[self.key.public()],
+        };
+
+        // What this key has signed before is reused.
         let mut before = artifact.earlier().await?;
-        let earlier = &manifest_of(before.as_ref());
+        let earlier = Arc::new(manifest_of(before.as_ref()));
+        let known = match before {
+            Some(_) => vec![earlier.clone()],
+            None => self.publisher.related_to(&release).await,
+        };
         let mut seen = HashSet::new();
         let distinct = Vec::from_iter(found.manifest.layers.iter().filter(|layer| seen.insert(&layer.digest)));
-        let layer = async |layer: &&Descriptor| self.layer(layer, earlier).await.with_context(|| layer.to_string());
+        let layer = async |layer: &&Descriptor| self.layer(layer, &known).await.with_context(|| layer.to_string());
         let concurrency = self.publisher.sandbox.as_ref().map_or(CONCURRENCY, |_| 1);
         let mut statements: Vec<Statement> = futures::stream::iter(&distinct)
             .map(layer)
@@ -96,7 +116,7 @@ impl<'r> Run<'r> {
 
         let sources = self.sources(&found.manifest.layers, diff_ids, &statements)?;
         let startup = self
-            .startup_files(&subject.digest, sources, &statements, earlier)
+            .startup_files(&subject.digest, sources, &statements, &earlier, &known)
             .await?;
 
         let mut profile = profile().await?;
@@ -124,18 +144,15 @@ impl<'r> Run<'r> {
 
         let described = serde_json::to_value(&subject)?;
         let bytes = signed_index::manifest(&described, &statements, startup, profile, self.key);
-        let bytes = artifact.finish(bytes)?;
+        let bytes = artifact.finish(bytes, release.layer_tags(), before.as_ref()).await?;
         let was_there = before.as_ref().is_some_and(|before| before.bytes == bytes);
-        let config = Descriptor::of(ARTIFACT_TYPE, signed_index::CONFIG);
-        self.destination
-            .push_bytes(&config.digest, signed_index::CONFIG.into())
-            .await?;
         let tag = artifact
             .publish(&bytes, before.as_ref(), self.publisher.tagging)
             .await?;
+        self.publisher.add_related(&bytes);
 
         Ok(Indexed {
-            platform,
+            platform: platform(config),
             tag: tag.unwrap_or_default(),
             digest: Descriptor::of("", &bytes).digest,
             layers: distinct.iter().map(|layer| layer.size).fold(0, u64::saturating_add),
@@ -151,12 +168,12 @@ impl<'r> Run<'r> {
 
     /// Builds and pushes a layer's index, unless this key has signed a usable one before. Either way, the
     /// registry's copy is left in the scratch directory.
-    async fn layer(&self, layer: &Descriptor, earlier: &Manifest) -> anyhow::Result<Statement> {
+    async fn layer(&self, layer: &Descriptor, known: &[Arc<Manifest>]) -> anyhow::Result<Statement> {
         let mut bar = self.progress.layer(&layer.digest, layer.size);
         let digest = sha256(&layer.digest)?;
-        let signed_in = |artifact: &Manifest| Statement::verified(artifact, digest, &[self.key.public()]);
-        if let Some(statement) = signed_in(earlier).or_else(|| signed_in(&self.publisher.related)) {
-            match self.read_back(&statement).await {
+        let signed_in = |artifact: &Arc<Manifest>| Statement::verified(artifact, digest, &[self.key.public()]);
+        if let Some(statement) = known.iter().find_map(signed_in) {
+            match self.read_back(&statement, &self.publisher.pushed()).await {
                 Ok(()) => {
                     bar.end("has a signed index");
                     return Ok(statement);
@@ -188,7 +205,8 @@ impl<'r> Run<'r> {
         }
 
         // What the registry has stored is checked before the statement is returned for signing.
-        self.read_back(&statement).await.context(READING_BACK)?;
+        let stored = Blobs::Beside(self.destination.location.clone());
+        self.read_back(&statement, &stored).await.context(READING_BACK)?;
         if let Some(chunks) = statement.chunks {
             bar.set_status("reading back");
             self.verify(chunks).await.context(READING_BACK)?;
@@ -220,7 +238,7 @@ impl<'r> Run<'r> {
         let chunks = tempfile::tempfile_in(self.scratch).context("writing to the work directory")?;
 
         let (sender, input) = download::channel();
-        let fetching = download::fetch(self.publisher.source.clone(), layer.clone(), sender, bar.clone());
+        let fetching = self.publisher.layers().fetch(layer.clone(), sender, bar.clone());
         let sandbox = self.publisher.sandbox.clone();
         let building = tokio::task::spawn_blocking(move || {
             let pass = Pass {
@@ -243,8 +261,7 @@ impl<'r> Run<'r> {
         fetched.and(built.context("the indexing task failed")?)
     }
 
-    pub(super) async fn read_back(&self, statement: &Statement) -> anyhow::Result<()> {
-        let blobs = Blobs::Beside(self.destination.location.clone());
+    pub(super) async fn read_back(&self, statement: &Statement, blobs: &Blobs) -> anyhow::Result<()> {
         let damaged = |digest: &str| format!("the registry's blob {digest} is damaged");
         let index = descriptor(statement.index);
         let bytes = blobs.read(&index.digest, 0..index.size).await?;
@@ -287,6 +304,7 @@ impl<'r> Run<'r> {
         sources: Vec<Source>,
         statements: &[Statement],
         earlier: &Manifest,
+        related: &[Arc<Manifest>],
     ) -> anyhow::Result<Option<StartupFiles<'i>>> {
         if let Some(files) = StartupFiles::verified(earlier, image, &[self.key.public()]) {
             match self.verify(files.list).await {
@@ -295,21 +313,41 @@ impl<'r> Run<'r> {
             }
         }
 
-        let bytes = self.merge(sources, statements, self.command.clone()).await?;
-        if bytes.is_empty() {
+        let notes = self.notes(related).await;
+        let question = self.command.clone().map(|command| Question { command, notes });
+        let Prediction { list, notes } = self.merge(sources, statements, question).await?;
+        if list.is_empty() {
             return Ok(None);
         }
 
         self.has_built.store(true, Ordering::Relaxed);
-        let list = Blob {
-            digest: Algorithm::Sha256.digest(&bytes),
-            size: bytes.len() as u64,
+        Ok(Some(StartupFiles {
+            image,
+            list: self.push(list).await?,
+            notes: Some(self.push(notes).await?),
+        }))
+    }
+
+    /// Returns the notes of the first of the `related` artifacts that has any.
+    async fn notes(&self, related: &[Arc<Manifest>]) -> Vec<u8> {
+        let keys = [self.key.public()];
+        let of = |artifact: &Arc<Manifest>| StartupFiles::verified(artifact, image_of(artifact), &keys)?.notes;
+        let Some(notes) = related.iter().find_map(of) else {
+            return Vec::new();
         };
+        let read = fetch::blob(&self.destination.location, &descriptor(notes), notes.size).await;
+        let warn = |error| tracing::warn!("all startup files are read again for the prediction: {error:#}");
+        read.map_err(warn).unwrap_or_default().into()
+    }
+
+    /// Pushes a small blob, and checks the registry's copy.
+    async fn push(&self, bytes: Vec<u8>) -> anyhow::Result<Blob> {
+        let blob = Blob::of_bytes(&bytes);
         self.destination
-            .push_bytes(&descriptor(list).digest, bytes.into())
+            .push_bytes(&descriptor(blob).digest, bytes.into())
             .await?;
-        self.verify(list).await.context(READING_BACK)?;
-        Ok(Some(StartupFiles { image, list }))
+        self.verify(blob).await.context(READING_BACK)?;
+        Ok(blob)
     }
 
     /// Pushes a `new` startup profile. Without one, returns that of the `earlier` artifact after checking its blob.
@@ -328,14 +366,7 @@ impl<'r> Run<'r> {
                 .context("reading its startup profile; `nydusify profile` replaces it");
         };
 
-        let blob = Blob {
-            digest: Algorithm::Sha256.digest(&bytes),
-            size: bytes.len() as u64,
-        };
-        self.destination
-            .push_bytes(&descriptor(blob).digest, bytes.into())
-            .await?;
-        self.verify(blob).await.context(READING_BACK)?;
+        let blob = self.push(bytes).await?;
 
         // Readers prefer the highest revision, so it rises whenever the profile changes.
         let revision = earlier.map_or(1, |earlier| {
@@ -373,24 +404,24 @@ impl<'r> Run<'r> {
         Ok(sources)
     }
 
-    /// Merges indexes as a node does, and returns the files that `command` reads at startup. Without a sandbox, the
+    /// Merges indexes as a node does, and answers the `question`. Without a sandbox, the
     /// bootstrap stays in the scratch directory.
     pub(super) async fn merge(
         &self,
         sources: Vec<Source>,
         statements: &[Statement],
-        command: Option<Command>,
-    ) -> anyhow::Result<Vec<u8>> {
+        question: Option<Question>,
+    ) -> anyhow::Result<Prediction> {
         let holder = |statement: &Statement| match statement.chunks {
-            Some(chunks) => (chunks.digest, Blobs::Beside(self.destination.location.clone())),
-            None => (statement.layer, Blobs::Beside(self.publisher.source.clone())),
+            Some(chunks) => (chunks.digest, self.publisher.pushed()),
+            None => (statement.layer, self.publisher.layers()),
         };
         let blobs = statements.iter().map(holder).collect();
         let scratch = self.scratch.to_owned();
         let sandbox = self.publisher.sandbox.clone();
         let merge = move |read: startup::ReadBlob<'_>| match sandbox {
-            Some(sandbox) => sandbox.merge(&sources, command, read),
-            None => startup::merge_and_predict(&sources, command.as_ref(), &scratch, read),
+            Some(sandbox) => sandbox.merge(&sources, question, read),
+            None => startup::merge_and_predict(&sources, question.as_ref(), &scratch, read),
         };
         startup::with_blobs(&blobs, merge).await
     }

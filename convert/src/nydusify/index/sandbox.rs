@@ -21,12 +21,11 @@ use nydus_registry::signed_index::{Blob, Statement};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::startup::{BLOCK, ReadBlob};
+use super::startup::{BLOCK, Prediction, Question, ReadBlob};
 use crate::hashing::Hashing;
 use crate::image::index::Source;
 use crate::image::index::published::{Pass, Unseekable};
 use crate::layer::stream::LayerCompression;
-use crate::prefetch::predict::Command;
 
 pub(super) const CONTROL_SOCKET: &str = "control.sock";
 pub(super) const JOB_SOCKET: &str = "job.sock";
@@ -67,7 +66,7 @@ pub(super) enum Job {
     /// An index follows for each digest and diff ID.
     Merge {
         layers: Vec<([u8; 32], [u8; 32])>,
-        command: Option<Command>,
+        question: Option<Question>,
     },
 }
 
@@ -84,9 +83,7 @@ pub(super) enum Reply {
         start: u64,
         end: u64,
     },
-    Merged {
-        startup_files: Vec<u8>,
-    },
+    Merged(Prediction),
     Unseekable,
     Failed(String),
 }
@@ -227,13 +224,18 @@ impl Sandbox {
     }
 
     /// Does what [`super::startup::merge_and_predict`] does, but keeps no bootstrap.
-    pub(super) fn merge(&self, sources: &[Source], command: Option<Command>, read: ReadBlob<'_>) -> Result<Vec<u8>> {
+    pub(super) fn merge(
+        &self,
+        sources: &[Source],
+        question: Option<Question>,
+        read: ReadBlob<'_>,
+    ) -> Result<Prediction> {
         let layers = sources
             .iter()
             .map(|source| (source.layer.0, source.diff_id.0))
             .collect();
         self.run(MIN_TIME, |stream| {
-            send(stream, &Job::Merge { layers, command })?;
+            send(stream, &Job::Merge { layers, question })?;
             sources.iter().try_for_each(|source| send_path(stream, &source.path))?;
             loop {
                 match receive(stream)? {
@@ -241,7 +243,7 @@ impl Sandbox {
                         let bytes = read(Digest(blob), start..end)?;
                         send_file(stream, bytes.len() as u64, &bytes[..])?;
                     }
-                    Reply::Merged { startup_files } => return Ok(startup_files),
+                    Reply::Merged(prediction) => return Ok(prediction),
                     other => return Err(other.into_error()),
                 }
             }

@@ -11,11 +11,12 @@ use std::path::Path;
 use anyhow::Context as _;
 use bytes::Bytes;
 use nydus_rafs::{BlobInfo, Digest};
+use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::image::index::{Merged, Source};
 use crate::nydusify::transfer::store::Blobs;
-use crate::prefetch::predict::Command;
+use crate::prefetch::predict::{Command, Notes};
 
 /// Bytes of a request. A start reads hundreds of small files that lie close together.
 pub(super) const BLOCK: u64 = 2 << 20;
@@ -48,28 +49,49 @@ pub(super) async fn with_blobs<T: Send + 'static>(
     working.await.context("the merging task failed")?
 }
 
-/// Writes the bootstrap of layers into `scratch`, and returns the paths that `command` reads at startup, one a line.
+/// What a prediction starts from.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Question {
+    pub(super) command: Command,
+    /// The [`Notes`] of another version; empty if there is none.
+    pub(super) notes: Vec<u8>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Prediction {
+    /// The paths that the command reads at startup, one a line.
+    pub(super) list: Vec<u8>,
+    pub(super) notes: Vec<u8>,
+}
+
+/// Writes the bootstrap of layers into `scratch`, and answers the `question`.
 pub(super) fn merge_and_predict(
     sources: &[Source],
-    command: Option<&Command>,
+    question: Option<&Question>,
     scratch: &Path,
     read: ReadBlob<'_>,
-) -> anyhow::Result<Vec<u8>> {
+) -> anyhow::Result<Prediction> {
     let merged = Merged::of(sources, 0, scratch)?;
     merged.write(&[], scratch)?;
-    let Some(command) = command else { return Ok(Vec::new()) };
+    let Some(Question { command, notes }) = question else {
+        return Ok(Prediction::default());
+    };
 
+    let mut notes = Notes::decode(notes);
     let mut cache = BlockCache {
         read,
         file: tempfile::tempfile_in(scratch).context("writing to the work directory")?,
         offsets: HashMap::new(),
     };
-    let files = merged.into_startup_files(command, scratch, |blob, range| cache.read(blob, range))?;
+    let files = merged.into_startup_files(command, scratch, &mut notes, |blob, range| cache.read(blob, range))?;
     let paths = files
         .iter()
         .map(|path| path.as_os_str().as_bytes())
         .filter(|path| !path.contains(&b'\n'));
-    Ok(paths.flat_map(|path| [path, b"\n"].concat()).collect())
+    Ok(Prediction {
+        list: paths.flat_map(|path| [path, b"\n"].concat()).collect(),
+        notes: notes.encode()?,
+    })
 }
 
 /// Downloads each block of a blob at most once.

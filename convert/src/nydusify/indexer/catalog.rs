@@ -17,6 +17,8 @@ const BACKOFF: u64 = 5;
 const LAST_RETRY: u64 = 24 * HOUR;
 /// So long a name that has appeared goes before those with more pods.
 const NEW: u64 = HOUR;
+/// So long a name that a pipeline has asked for is kept without a workload.
+const REQUESTED: u64 = HOUR;
 /// nydusd shares a start's profile after 5 s without a read, and records for 15 minutes.
 const PROFILE_PAUSE: u64 = 10;
 const PROFILE_WINDOW: u64 = 20 * MINUTE;
@@ -55,6 +57,17 @@ pub(super) enum Outcome {
     Postponed(String, Time),
 }
 
+/// What a pipeline is told about the name that it has asked for.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Answer {
+    Waiting(String),
+    /// With the digest that the name stands for.
+    Indexed(String),
+    Unfit(String),
+    Failed(String),
+}
+
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) demand: Demand,
@@ -73,6 +86,10 @@ pub(super) struct Entry {
     /// Pods that were ready before this have not started lazily.
     built: Time,
     profile_due: Time,
+    /// When a pipeline has last waited for it.
+    requested: Time,
+    /// A pipeline has asked since the last check began, so the name may stand for another image.
+    is_outdated: bool,
 }
 
 impl Entry {
@@ -89,12 +106,20 @@ impl Entry {
             reported: String::new(),
             built: 0,
             profile_due: 0,
+            requested: 0,
+            is_outdated: false,
         }
     }
 
     fn priority(&self, now: Time) -> impl Ord {
         let is_new = self.appeared + NEW > now;
-        (is_new.then_some(self.appeared), self.demand.pods, self.demand.created)
+        let is_awaited = self.requested + MINUTE > now;
+        (
+            is_awaited,
+            is_new.then_some(self.appeared),
+            self.demand.pods,
+            self.demand.created,
+        )
     }
 }
 
@@ -109,9 +134,17 @@ pub(super) struct Catalog {
 
 impl Catalog {
     /// Takes the names of a survey. Returns how many it leaves out, which are those with the fewest pods.
-    pub(super) fn update(&mut self, images: BTreeMap<String, Demand>, now: Time) -> usize {
+    pub(super) fn update(&mut self, mut images: BTreeMap<String, Demand>, now: Time) -> usize {
+        let is_requested = |name: &String| {
+            self.entries
+                .get(name)
+                .is_some_and(|entry| entry.requested + REQUESTED > now)
+        };
+        for name in self.entries.keys().filter(|name| is_requested(name)) {
+            images.entry(name.clone()).or_default();
+        }
         let mut images = Vec::from_iter(images);
-        images.sort_by_key(|(_, demand)| Reverse(demand.pods));
+        images.sort_by_key(|(name, demand)| Reverse((is_requested(name), demand.pods)));
         let left_out = images.len().saturating_sub(MAX_IMAGES);
         images.truncate(MAX_IMAGES);
 
@@ -144,11 +177,45 @@ impl Catalog {
         self.pauses.insert(registry.to_owned(), until);
     }
 
+    /// Returns whether the registry of an image or a repository is left alone.
+    pub(super) fn is_paused(&self, name: &str, now: Time) -> bool {
+        let until = name.split_once('/').and_then(|(registry, _)| self.pauses.get(registry));
+        until.is_some_and(|until| *until > now)
+    }
+
+    /// Returns the state of a name for which a pipeline waits. A new request has it resolved again, before all others.
+    pub(super) fn request(&mut self, name: &str, is_new: bool, now: Time) -> Answer {
+        let entry = self.entries.entry(name.to_owned()).or_insert_with(|| Entry::new(now));
+        entry.requested = now;
+        entry.is_outdated |= is_new;
+        let reason = entry.reason.clone();
+        match entry.state {
+            _ if entry.is_outdated => Answer::Waiting("its registry has not been asked yet".to_owned()),
+            State::Waiting if reason.is_empty() => {
+                Answer::Waiting("it is being indexed, or waits for its turn".to_owned())
+            }
+            State::Waiting => Answer::Waiting(reason),
+            State::Indexed => Answer::Indexed(entry.digest.clone().unwrap_or_default()),
+            State::Refused if entry.failures == 0 => Answer::Unfit(reason),
+            State::Refused => Answer::Failed(reason),
+        }
+    }
+
     /// Returns the name that is to be resolved next.
-    pub(super) fn next_to_check(&self, now: Time) -> Option<String> {
-        let due = self.due(now).filter(|(_, entry)| !entry.is_missing);
-        let next = due.max_by_key(|(_, entry)| (Reverse(entry.due), entry.priority(now)));
-        next.map(|(name, _)| name.clone())
+    pub(super) fn next_to_check(&mut self, now: Time) -> Option<String> {
+        let due = self
+            .due(now)
+            .filter(|(_, entry)| !entry.is_missing || entry.is_outdated);
+        let next = due.max_by_key(|(_, entry)| (entry.is_outdated, Reverse(entry.due), entry.priority(now)));
+        let name = next?.0.clone();
+        if let Some(entry) = self.entries.get_mut(&name).filter(|entry| entry.is_outdated) {
+            *entry = Entry {
+                demand: std::mem::take(&mut entry.demand),
+                requested: entry.requested,
+                ..Entry::new(entry.appeared)
+            };
+        }
+        Some(name)
     }
 
     /// Returns the name and digest of the image that is to be indexed next.
@@ -159,13 +226,11 @@ impl Catalog {
     }
 
     fn due(&self, now: Time) -> impl Iterator<Item = (&String, &Entry)> {
-        let is_paused = move |name: &str| {
-            let until = name.split_once('/').and_then(|(registry, _)| self.pauses.get(registry));
-            until.is_some_and(|until| *until > now)
-        };
-        self.entries
+        let due = self
+            .entries
             .iter()
-            .filter(move |(name, entry)| entry.due <= now && !is_paused(name))
+            .filter(move |(_, entry)| entry.due <= now || entry.is_outdated);
+        due.filter(move |(name, _)| !self.is_paused(name, now))
     }
 
     /// Returns the name and digest of an image that has just started lazily. The pauses between its turns grow.
@@ -178,6 +243,12 @@ impl Catalog {
         let (name, entry) = entries.find(|(_, entry)| has_started(entry) && entry.profile_due <= now)?;
         entry.profile_due = now + PROFILE_PAUSE.max(now.saturating_sub(entry.demand.ready) / 4);
         Some((name.clone(), entry.digest.clone()?))
+    }
+
+    pub(super) fn defer_profile(&mut self, name: &str, until: Time) {
+        if let Some(entry) = self.entries.get_mut(name) {
+            entry.profile_due = until;
+        }
     }
 
     pub(super) fn set_digest(&mut self, name: &str, digest: &str) {
@@ -298,6 +369,31 @@ mod tests {
             catalog.next_to_check(START).is_some()
         };
         assert_eq!(["old", "new", "new"].map(&mut is_checked), [false, true, false]);
+    }
+
+    #[test]
+    fn request_is_answered_only_by_a_later_check() {
+        let mut catalog = Catalog::default();
+        survey(&mut catalog, &[("r/a", 1), ("r/busy", 9)], START);
+        catalog.set_digest("r/a", "old");
+        assert!(matches!(catalog.request("r/a", true, START), Answer::Waiting(_)));
+        catalog.settle("r/a", Outcome::Found, START);
+        assert!(matches!(catalog.request("r/a", false, START), Answer::Waiting(_)));
+
+        survey(&mut catalog, &[("r/busy", 9)], START);
+        for (outcome, answer) in [
+            (Outcome::Found, Answer::Indexed("new".into())),
+            (Outcome::Failed("no tar".into()), Answer::Failed("no tar".into())),
+            (Outcome::Unfit("small".into()), Answer::Unfit("small".into())),
+        ] {
+            catalog.request("r/a", true, START);
+            assert_eq!(catalog.next_to_check(START).unwrap(), "r/a");
+            catalog.set_digest("r/a", "new");
+            catalog.settle("r/a", outcome, START);
+            assert_eq!(catalog.request("r/a", false, START), answer);
+        }
+        survey(&mut catalog, &[], START + REQUESTED);
+        assert!(catalog.entries.is_empty());
     }
 
     #[test]

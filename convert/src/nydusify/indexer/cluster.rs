@@ -44,15 +44,19 @@ pub(super) struct Survey {
     /// The digests of the images that nodes have.
     pub(super) held: BTreeSet<String>,
     pub(super) platforms: BTreeSet<String>,
+    /// The names that each container of a workload has, in its template and in what it has made from earlier ones.
+    pub(super) versions: Versions,
 }
+
+/// By the workload's UID and the container's name.
+pub(super) type Versions = BTreeMap<(String, String), BTreeSet<String>>;
 
 impl Survey {
     fn add_workload(&mut self, object: &Value, spec: &str) {
         // A Deployment keeps its earlier revisions as ReplicaSets without replicas.
         let owners = items(&object["metadata"]["ownerReferences"]);
-        if object["spec"]["replicas"] == 0 && owners.iter().any(|owner| owner["kind"] == "Deployment") {
-            return;
-        }
+        let is_earlier = object["spec"]["replicas"] == 0 && owners.iter().any(|owner| owner["kind"] == "Deployment");
+        let workload = &owners.first().unwrap_or(&object["metadata"])["uid"];
         let is_pod = spec == "/spec";
         let Some(spec) = object.pointer(spec) else { return };
         let status = &object["status"];
@@ -65,7 +69,13 @@ impl Survey {
             let Some(name) = container["image"].as_str() else {
                 continue;
             };
-            let demand = self.images.entry(canonical(name)).or_default();
+            let name = canonical(name);
+            let place = (workload.to_string(), container["name"].to_string());
+            self.versions.entry(place).or_default().insert(name.clone());
+            if is_earlier {
+                continue;
+            }
+            let demand = self.images.entry(name).or_default();
             demand.pods += u32::from(is_pod);
             demand.created = demand.created.max(time(&object["metadata"]["creationTimestamp"]));
             demand.ready = demand.ready.max(ready_time(status));
@@ -94,7 +104,7 @@ fn items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
 
-fn canonical(name: &str) -> String {
+pub(super) fn canonical(name: &str) -> String {
     match name.parse::<Reference>() {
         Ok(image) => image.to_string(),
         Err(_) => name.chars().take(MAX_NAME).collect(),
@@ -124,8 +134,12 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) async fn connect(name: &str) -> Result<Self> {
-        let mut config = Config::infer().await.context("reading the pod's service account")?;
+    /// `name` is the indexer's. Without a `namespace`, it is in that of this pod.
+    pub(super) async fn connect(name: &str, namespace: Option<&str>) -> Result<Self> {
+        let mut config = Config::infer()
+            .await
+            .context("reading the kubeconfig, or the pod's service account")?;
+        config.default_namespace = namespace.map_or(config.default_namespace, str::to_owned);
         // HTTPS_PROXY is meant for registries.
         config.proxy_url = None;
         Ok(Self {
@@ -210,13 +224,13 @@ impl Cluster {
         self.patch("records", json!({"binaryData": {RECORDS: bytes}})).await
     }
 
-    async fn config_map(&self, ending: &str) -> Result<ConfigMap> {
+    pub(super) async fn config_map(&self, ending: &str) -> Result<ConfigMap> {
         let name = format!("{}-{ending}", self.name);
         let found = Api::default_namespaced(self.client.clone()).get(&name).await;
         found.with_context(|| format!("reading ConfigMap {name}"))
     }
 
-    async fn patch(&self, ending: &str, patch: Value) -> Result<()> {
+    pub(super) async fn patch(&self, ending: &str, patch: Value) -> Result<()> {
         let name = format!("{}-{ending}", self.name);
         let maps = Api::<ConfigMap>::default_namespaced(self.client.clone());
         let patched = maps.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await;

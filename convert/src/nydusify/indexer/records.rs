@@ -21,6 +21,9 @@ pub(super) struct Record {
     pub(super) platforms: Vec<String>,
     /// The digests of the manifests that were found for them.
     pub(super) manifests: Vec<String>,
+    /// That of each manifest, such as `amd64`. Empty if they are not known.
+    #[serde(default)]
+    pub(super) architectures: Vec<String>,
     /// The bytes of the largest one's layers.
     pub(super) size: u64,
     /// Why no index can help it.
@@ -123,6 +126,7 @@ mod tests {
                 repository: repository_id(&number.to_string()),
                 platforms: vec!["linux/amd64".into(), "linux/arm64".into()],
                 manifests: vec![digest(number, "a"), digest(number, "b")],
+                architectures: vec!["amd64".into(), "arm64".into()],
                 size: 7919 * number as u64,
                 unfit: None,
                 first_used: time,

@@ -1,24 +1,22 @@
 //! The loops of the container that has the key. Each does one request, or one image, at a time.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use nydus_control::client::Client;
 use nydus_host::sync::lock;
 use nydus_host::{private, text};
-use nydus_rafs::profile;
 use nydus_registry::registry::{Reference, RegistryError};
 use nydus_registry::signed_index::SigningKey;
 use tokio::time::{sleep, timeout};
 
 use super::catalog::Outcome;
 use super::cluster::Cluster;
+use super::following::Following;
 use super::records::{Record, Records, repository_id};
 use super::registries::Registries;
 use super::report::{self, Knowledge};
-use super::tags::Tags;
 use super::{HOUR, MINUTE, Settings, Time, now, repository_of};
 use crate::nydusify::index::Publisher;
 use crate::nydusify::index::privacy::{self, Withheld};
@@ -33,9 +31,8 @@ use crate::nydusify::transfer::referrers::Repository;
 const SURVEY_PAUSE: Duration = Duration::from_secs(10);
 const SURVEY_REST: u32 = 30;
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(600);
-const FOLLOW_PAUSE: Duration = Duration::from_secs(60);
 /// Between two steps of a loop, and when it has nothing to do.
-const STEP_PAUSE: Duration = Duration::from_millis(200);
+pub(super) const STEP_PAUSE: Duration = Duration::from_millis(200);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// After this long, an image that is withheld from a public repository is tried again. It may be public itself by then.
 const WITHHELD_PAUSE: u64 = 10 * MINUTE;
@@ -71,16 +68,15 @@ impl HubReads {
     }
 }
 
-struct Signer<'s> {
-    settings: &'s Settings,
+pub(super) struct Signer<'s> {
+    pub(super) settings: &'s Settings,
     progress: &'s Progress,
-    cluster: Cluster,
+    pub(super) cluster: Cluster,
     key: SigningKey,
-    registries: Registries<'s>,
+    pub(super) registries: Registries<'s>,
     sandbox: Arc<Sandbox>,
     knowledge: Arc<Mutex<Knowledge>>,
-    /// By repository.
-    followed: Mutex<BTreeMap<String, Tags>>,
+    pub(super) following: Mutex<Following>,
 }
 
 /// Runs the indexer. Returns only with an error.
@@ -97,7 +93,7 @@ pub async fn run(settings: &Settings, progress: &Progress) -> Result<()> {
     let created = cleared.and_then(|_| private::create_dir(work_dir));
     created.with_context(|| format!("preparing {}", work_dir.display()))?;
 
-    let cluster = Cluster::connect(&settings.name).await?;
+    let cluster = Cluster::connect(&settings.name, None).await?;
     let key = cluster.key().await?;
     let knowledge = Knowledge {
         catalog: Default::default(),
@@ -113,7 +109,7 @@ pub async fn run(settings: &Settings, progress: &Progress) -> Result<()> {
         // A quarter is left for the indexes and the bootstrap.
         sandbox: Arc::new(Sandbox::new(settings.sockets.clone(), settings.disk.0 / 4 * 3)),
         knowledge: Arc::new(Mutex::new(knowledge)),
-        followed: Mutex::default(),
+        following: Mutex::default(),
     };
 
     let key_id = signer.key.public().id();
@@ -126,6 +122,7 @@ pub async fn run(settings: &Settings, progress: &Progress) -> Result<()> {
         tokio::join!(
             signer.keep_surveying(),
             signer.keep_following(&follow),
+            signer.keep_answering(),
             signer.keep_examining(),
             signer.keep_checking(),
             Box::pin(signer.keep_building()),
@@ -137,7 +134,7 @@ pub async fn run(settings: &Settings, progress: &Progress) -> Result<()> {
 }
 
 /// Logs the outcome of a repeated step if it is another failure than the last.
-fn report_change(last: &mut String, what: &str, outcome: Result<()>) {
+pub(super) fn report_change(last: &mut String, what: &str, outcome: Result<()>) {
     let failure = outcome.err().map(|error| text::report(&*error)).unwrap_or_default();
     if !failure.is_empty() && failure != *last {
         tracing::warn!(reason = failure, "cannot {what}");
@@ -146,7 +143,7 @@ fn report_change(last: &mut String, what: &str, outcome: Result<()>) {
 }
 
 impl Signer<'_> {
-    fn knowledge(&self) -> MutexGuard<'_, Knowledge> {
+    pub(super) fn knowledge(&self) -> MutexGuard<'_, Knowledge> {
         lock(&self.knowledge)
     }
 
@@ -175,11 +172,7 @@ impl Signer<'_> {
     async fn survey(&self) -> Result<()> {
         self.cluster.publish(self.key.public()).await?;
         let mut survey = self.cluster.survey().await?;
-        for (repository, tags) in lock(&self.followed).iter() {
-            for tag in tags.wanted() {
-                survey.images.entry(format!("{repository}:{tag}")).or_default();
-            }
-        }
+        lock(&self.following).extend(&mut survey, self.settings.repository.registry());
         survey.platforms.extend(self.settings.platforms.iter().cloned());
 
         let now = now();
@@ -210,24 +203,6 @@ impl Signer<'_> {
             "it names too many images, and those with the fewest pods are left out"
         );
         Ok(())
-    }
-
-    async fn keep_following(&self, repositories: &[Reference]) {
-        let mut failures = vec![String::new(); repositories.len()];
-        loop {
-            for (repository, failure) in repositories.iter().zip(&mut failures) {
-                let name = repository_of(repository);
-                let list = async {
-                    let location = self.registries.of_image(repository)?;
-                    let tags = Repository::of(&location)?.tags().await?;
-                    ensure!(!tags.is_empty(), "it has no tags, or does not exist");
-                    lock(&self.followed).entry(name.clone()).or_default().update(tags);
-                    Ok(())
-                };
-                report_change(failure, &format!("follow {name}"), list.await);
-            }
-            sleep(FOLLOW_PAUSE).await;
-        }
     }
 
     /// Warns of an index repository that is not private, also while nothing is pushed, since its indexes stay there.
@@ -302,7 +277,7 @@ impl Signer<'_> {
             )));
         }
         let indexes = self.registries.of_indexes().map_err(without_repository)?;
-        let publisher = self.publisher(&indexes, &source)?;
+        let publisher = self.publisher(&image, &indexes, &source)?;
         for manifest in &record.manifests {
             if !publisher.has(manifest).await.map_err(without_repository)? {
                 return Ok(Outcome::Missing);
@@ -395,7 +370,9 @@ impl Signer<'_> {
         let image: Reference = name.parse()?;
         let source = self.registries.of_image(&image)?;
         let indexes = self.registries.of_indexes().map_err(without_repository)?;
-        let mut publisher = self.publisher(&indexes, &source)?.with_sandbox(self.sandbox.clone());
+        let publisher = self
+            .publisher(&image, &indexes, &source)?
+            .with_sandbox(self.sandbox.clone());
         // Each push asks again. This spares a withheld image the reads that its registry counts as pulls.
         publisher.admit(digest, &[]).await.map_err(not_admitted)?;
         // Only within a repository, whose readers may read all its layers.
@@ -408,7 +385,8 @@ impl Signer<'_> {
                 .take(RELATED)
                 .cloned(),
         );
-        for manifest in related.iter().flat_map(|record| &record.manifests) {
+        let earlier = Vec::from_iter(related.iter().flat_map(|record| &record.manifests));
+        for manifest in &earlier {
             publisher.reuse(manifest).await.map_err(without_repository)?;
         }
 
@@ -423,9 +401,18 @@ impl Signer<'_> {
             }
             let config = fetch::config(&source, &found.manifest.config).await?;
             let scratch = tempfile::tempdir_in(&self.settings.work_dir).context("writing to the work directory")?;
-            let indexed = publisher
-                .index(&found, &config, scratch.path(), async || Ok(None))
-                .await;
+            let inherit = async || {
+                let architecture = config["architecture"].as_str().unwrap_or_default();
+                let inherited = publisher.inherited_profile(&earlier, architecture).await;
+                Ok(inherited.unwrap_or_else(|error| {
+                    tracing::warn!(
+                        image = name,
+                        "it gets no startup profile of an earlier version: {error:#}"
+                    );
+                    None
+                }))
+            };
+            let indexed = publisher.index(&found, &config, scratch.path(), inherit).await;
             match indexed {
                 Err(error) if error.is::<Withheld>() => return Err(not_admitted(error).into()),
                 indexed => indexed.map_err(|error| self.advise(error))?,
@@ -435,57 +422,16 @@ impl Signer<'_> {
         Ok(Outcome::Built)
     }
 
-    async fn keep_profiling(&self) {
-        let mut reported: Time = 0;
-        loop {
-            sleep(STEP_PAUSE).await;
-            let next = self.knowledge().catalog.take_next_to_profile(now());
-            let Some((name, digest)) = next else { continue };
-            // A failure is rarely that of one image, and each image has many turns.
-            if let Err(error) = self.profile(&name, &digest).await
-                && now() >= reported + HOUR
-            {
-                reported = now();
-                tracing::warn!(reason = text::report(&*error), "cannot attach a startup profile");
-            }
-        }
-    }
-
-    /// Attaches the latest start that the nodes have recorded for the image's repository.
-    async fn profile(&self, name: &str, digest: &str) -> Result<()> {
-        let image: Reference = name.parse()?;
-        let repository = repository_of(&image);
-        // Whoever copies an image into a repository of their own must not choose its profile.
-        let record = self.knowledge().records.get(digest).cloned();
-        let Some(record) = record.filter(|record| record.repository == repository_id(&repository)) else {
-            return Ok(());
-        };
-        let mirror = Client::mirror(&self.settings.mirror_dir);
-        let path = format!("/profiles/{repository}");
-        let shared = mirror.call(axum::http::Method::GET, &path, Default::default()).await;
-        let (_, shared) = shared.context("asking this node's mirror")?;
-        let Some(start) = profile::decode(&shared).and_then(|runs| runs.into_iter().next()) else {
-            return Ok(());
-        };
-
-        let indexes = self.registries.of_indexes()?;
-        let source = self.registries.of_image(&image)?;
-        let publisher = self.publisher(&indexes, &source)?;
-        for manifest in &record.manifests {
-            if publisher
-                .add_start(manifest, start.clone(), &self.settings.work_dir)
-                .await?
-            {
-                tracing::info!(image = name, chunks = start.len(), "attached a startup profile");
-            }
-        }
-        Ok(())
-    }
-
-    fn publisher<'p>(&'p self, indexes: &'p Location, source: &'p Location) -> Result<Publisher<'p>> {
+    pub(super) fn publisher<'p>(
+        &'p self,
+        image: &Reference,
+        indexes: &'p Location,
+        source: &'p Location,
+    ) -> Result<Publisher<'p>> {
         let publisher = Publisher::new(&self.settings.repository, indexes, &self.key, self.progress)?;
         Ok(publisher
-            .for_images_of(source)
+            .for_images_of(image, source)
+            .with_mirror(&self.settings.mirror_dir)
             .allowing_public(self.settings.allow_public))
     }
 
@@ -500,7 +446,7 @@ impl Signer<'_> {
     }
 
     /// Tells the failures of an image's registry from those of the image.
-    fn explain(&self, image: &Reference, error: anyhow::Error) -> anyhow::Error {
+    pub(super) fn explain(&self, image: &Reference, error: anyhow::Error) -> anyhow::Error {
         let wait = match registry_error(&error) {
             Some(cause) if cause.status().is_some_and(|status| status == 429) => HOUR,
             Some(cause) if cause.is_transient() => MINUTE,
@@ -573,10 +519,16 @@ async fn describe(
             .map(|layer| layer.size)
             .fold(0, u64::saturating_add)
     };
+    // An image without an index has its platform only in its configuration.
+    let architecture_of = |one: &FetchedManifest| match &one.descriptor.platform {
+        Some(platform) => platform.architecture.clone(),
+        None => config["architecture"].as_str().unwrap_or_default().to_owned(),
+    };
     Ok(Record {
         repository: repository_id(&repository_of(image)),
         platforms,
         manifests: found.iter().map(|one| one.descriptor.digest.clone()).collect(),
+        architectures: found.iter().map(architecture_of).collect(),
         size: found.iter().map(size_of).max().unwrap_or(0),
         unfit: unfit.map(str::to_owned),
         first_used: now(),

@@ -9,6 +9,7 @@ use nydus_rafs::Sha256;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::location::Location;
+use super::mirror::{Mirror, pass_by};
 use super::progress::LayerBar;
 use super::retry::{MAX_ATTEMPTS, retry_delay};
 use crate::oci::Descriptor;
@@ -31,31 +32,44 @@ pub(crate) async fn fetch(
     download: DownloadSender,
     bar: LayerBar,
 ) -> anyhow::Result<()> {
-    let mut hash = Sha256::default();
-    let mut at = 0;
+    fetch_through(None, location, source, download, bar).await
+}
+
+/// The same, as far as possible from a mirror.
+pub(crate) async fn fetch_through(
+    mirror: Option<Mirror>,
+    location: Location,
+    source: Descriptor,
+    download: DownloadSender,
+    bar: LayerBar,
+) -> anyhow::Result<()> {
+    let mut intake = Intake {
+        download,
+        bar,
+        hash: Sha256::default(),
+        at: 0,
+        has_reader: true,
+    };
+    if let Some(mirror) = mirror
+        && let Err(error) = intake.take_from_mirror(&mirror, &location, &source).await
+    {
+        pass_by(&source.digest, &error);
+    }
+
     let mut attempt = 0;
-    let mut has_reader = true;
-    'retry: while at < source.size {
-        let failure = match location.blob(&source.digest, (at > 0).then_some(at..source.size)).await {
+    'retry: while intake.at < source.size {
+        let rest = (intake.at > 0).then_some(intake.at..source.size);
+        let failure = match location.blob(&source.digest, rest).await {
             Ok(mut stream) => loop {
                 match stream.next().await {
                     Ok(Some(bytes)) => {
                         attempt = 0;
-                        at += bytes.len() as u64;
-                        if at > source.size {
-                            bail!(
-                                "size mismatch: {location} sent more than the manifest's {} bytes",
-                                source.size
-                            );
-                        }
-                        hash.update(&bytes);
-                        bar.add(bytes.len() as u64);
-                        // The decoder may stop early, but the digest needs all bytes.
-                        has_reader = has_reader && download.send(bytes).await;
+                        intake.take(bytes, &location, &source).await?;
                     }
-                    Ok(None) if at < source.size => {
+                    Ok(None) if intake.at < source.size => {
                         bail!(
-                            "size mismatch: {location} has {at} bytes, the manifest says {}",
+                            "size mismatch: {location} has {} bytes, the manifest says {}",
+                            intake.at,
                             source.size
                         );
                     }
@@ -69,18 +83,58 @@ pub(crate) async fn fetch(
         // Only failures in a row count, because any received byte resets `attempt`.
         attempt += 1;
         if attempt >= MAX_ATTEMPTS || !failure.is_transient() {
-            download.fail();
+            intake.download.fail();
             return Err(failure).context("the download failed");
         }
-        tracing::warn!(digest = source.digest, at, error = %failure, "download interrupted; resuming");
+        tracing::warn!(digest = source.digest, at = intake.at, error = %failure, "download interrupted; resuming");
         tokio::time::sleep(retry_delay(attempt, failure.retry_after())).await;
     }
 
-    let found = format!("sha256:{}", hash.finish());
+    let found = format!("sha256:{}", intake.hash.finish());
     if found != source.digest {
         bail!("digest mismatch: found {found}; the copy in {location} is corrupt, and has to be pushed again");
     }
     Ok(())
+}
+
+/// Where the bytes of a download go.
+struct Intake {
+    download: DownloadSender,
+    bar: LayerBar,
+    hash: Sha256,
+    at: u64,
+    has_reader: bool,
+}
+
+impl Intake {
+    async fn take(&mut self, bytes: Bytes, location: &Location, source: &Descriptor) -> anyhow::Result<()> {
+        let end = self.at + bytes.len() as u64;
+        if end > source.size {
+            bail!(
+                "size mismatch: {location} sent more than the manifest's {} bytes",
+                source.size
+            );
+        }
+        self.at = end;
+        self.hash.update(&bytes);
+        self.bar.add(bytes.len() as u64);
+        // The decoder may stop early, but the digest needs all bytes.
+        self.has_reader = self.has_reader && self.download.send(bytes).await;
+        Ok(())
+    }
+
+    async fn take_from_mirror(
+        &mut self,
+        mirror: &Mirror,
+        location: &Location,
+        source: &Descriptor,
+    ) -> anyhow::Result<()> {
+        let mut body = mirror.open(location, &source.digest, None).await?;
+        while let Some(bytes) = body.next().await? {
+            self.take(bytes, location, source).await?;
+        }
+        Ok(())
+    }
 }
 
 /// Creates a channel from a download to a blocking reader.

@@ -119,7 +119,9 @@ impl Destination {
     /// Like [`Self::copy_blob`], for a data blob.
     pub(crate) async fn copy_data(&self, origin: &Blobs, blob: &Descriptor, work_dir: &Path) -> anyhow::Result<bool> {
         let is_there = match (&self.store, origin) {
-            (None, Blobs::Beside(origin)) => return self.with_origin(origin).copy_blob(origin, blob, work_dir).await,
+            (None, Blobs::Beside(origin) | Blobs::Mirrored(_, origin)) => {
+                return self.with_origin(origin).copy_blob(origin, blob, work_dir).await;
+            }
             (None, Blobs::Store(_)) => self.location.size(&blob.digest).await.is_ok(),
             (Some(store), _) => store.has(&blob.digest, blob.size).await?,
         };

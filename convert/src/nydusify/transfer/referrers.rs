@@ -1,11 +1,15 @@
 //! Reads what is attached to an image in a registry.
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use bytes::Bytes;
 use nydus_registry::image::{self, Manifest};
 use nydus_registry::registry::{Client, Manifest as Document};
+use nydus_registry::signed_index::related::Release;
 use nydus_registry::signed_index::{self, ARTIFACT_TYPE};
+use tokio::time::Instant;
 
 use super::location::{Location, LocationError};
 use super::retry::with_retry;
@@ -13,6 +17,8 @@ use crate::oci::Descriptor;
 
 /// Signed indexes of one image that are searched for a startup profile.
 const MAX_SEARCHED: usize = 8;
+/// For the search among other versions, which only saves work.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A location that can have referrers.
 #[derive(Debug, Clone, Copy)]
@@ -103,12 +109,13 @@ impl<'r> Repository<'r> {
 
     /// None if there is no such tag or digest.
     pub(crate) async fn manifest(self, target: &str) -> anyhow::Result<Option<Document>> {
-        with_retry("reading a manifest", async || {
-            match self.client.manifest(self.name, target).await {
-                Err(error) if error.status().is_some_and(|status| status == 404) => Ok(None),
-                found => Ok(Some(found?)),
-            }
-        })
-        .await
+        let read = async || Ok(self.client.find_manifest(self.name, target).await?);
+        with_retry("reading a manifest", read).await
+    }
+
+    /// Returns the artifacts of other versions that are attached to them.
+    pub(crate) async fn related_artifacts(self, release: &Release<'_>) -> anyhow::Result<Vec<Bytes>> {
+        let deadline = Instant::now() + SEARCH_TIMEOUT;
+        Ok(self.client.related_artifacts(self.name, release, deadline).await?)
     }
 }

@@ -16,6 +16,7 @@ use nydus_registry::store::Bucket;
 
 use super::download::{self, DownloadSender};
 use super::location::Location;
+use super::mirror::{Mirror, pass_by};
 use super::progress::{LayerBar, Progress};
 use super::retry::with_retry;
 use crate::hashing::Hashing;
@@ -96,6 +97,9 @@ impl Store {
 pub(crate) enum Blobs {
     /// With its manifest.
     Beside(Location),
+    /// The same, through this node's mirror.
+    #[display("{_1}")]
+    Mirrored(Mirror, Location),
     #[display("{}", _0.place())]
     Store(Bucket),
 }
@@ -105,11 +109,20 @@ impl Blobs {
         store.map_or_else(|| Self::Beside(location.clone()), |bucket| Self::Store(bucket.clone()))
     }
 
+    pub(crate) fn through(mirror: Option<&Mirror>, location: &Location) -> Self {
+        match mirror {
+            Some(mirror) => Self::Mirrored(mirror.clone(), location.clone()),
+            None => Self::Beside(location.clone()),
+        }
+    }
+
     /// Returns the size of a blob, which must exist.
     pub(crate) async fn size(&self, digest: &str) -> anyhow::Result<u64> {
         let what = format!("looking for blob {digest} in {self}");
         match self {
-            Self::Beside(location) => with_retry(&what, async || location.size(digest).await).await,
+            Self::Beside(location) | Self::Mirrored(_, location) => {
+                with_retry(&what, async || location.size(digest).await).await
+            }
             Self::Store(bucket) => bucket
                 .size(name_of(digest))
                 .await?
@@ -120,8 +133,14 @@ impl Blobs {
 
     /// Reads a range of a blob.
     pub(crate) async fn read(&self, digest: &str, range: Range<u64>) -> anyhow::Result<Bytes> {
+        if let Self::Mirrored(mirror, location) = self {
+            match mirror.read(location, digest, range.clone()).await {
+                Ok(bytes) => return Ok(bytes),
+                Err(error) => pass_by(digest, &error),
+            }
+        }
         match self {
-            Self::Beside(location) => {
+            Self::Beside(location) | Self::Mirrored(_, location) => {
                 let read = async || {
                     location
                         .blob(digest, Some(range.clone()))
@@ -139,6 +158,9 @@ impl Blobs {
     pub(crate) async fn fetch(self, blob: Descriptor, download: DownloadSender, bar: LayerBar) -> anyhow::Result<()> {
         let bucket = match self {
             Self::Beside(location) => return download::fetch(location, blob, download, bar).await,
+            Self::Mirrored(mirror, location) => {
+                return download::fetch_through(Some(mirror), location, blob, download, bar).await;
+            }
             Self::Store(bucket) => bucket,
         };
         let name = name_of(&blob.digest);

@@ -3,22 +3,29 @@
 use std::cell::RefCell;
 use std::collections::{Bound, HashMap};
 use std::ffi::OsStr;
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use nydus_rafs::{NodeId, NodeKind, Tree};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-use super::{Contents, Reference};
+use super::{Contents, Notes, Reference};
 use crate::path;
 
 /// A directory with its real path.
 type Directory = Rc<(NodeId, PathBuf)>;
 
+/// Reads a range of one file.
+pub(super) type ReadFile<'r> = &'r mut dyn FnMut(Range<u64>) -> Option<Vec<u8>>;
+
 /// The tree and its file contents.
 pub(super) struct Files<'t> {
     pub(super) tree: &'t Tree,
-    pub(super) contents: &'t mut dyn Contents,
+    contents: &'t mut dyn Contents,
+    notes: &'t mut Notes,
     /// A cache of directory lookups.
     directories: RefCell<HashMap<PathBuf, Option<Directory>>>,
     /// A cache of resolved JavaScript packages and modules, by path.
@@ -29,10 +36,11 @@ pub(super) struct Files<'t> {
 const MAX_ENTRIES: usize = 256;
 
 impl<'t> Files<'t> {
-    pub(super) fn new(tree: &'t Tree, contents: &'t mut dyn Contents) -> Self {
+    pub(super) fn new(tree: &'t Tree, contents: &'t mut dyn Contents, notes: &'t mut Notes) -> Self {
         Self {
             tree,
             contents,
+            notes,
             directories: RefCell::default(),
             scripts: HashMap::new(),
         }
@@ -99,13 +107,16 @@ impl<'t> Files<'t> {
         self.list_prefixed(path, "")
     }
 
-    /// Reads a file of at most `limit` bytes.
-    pub(super) fn text(&mut self, path: &Path, limit: u64) -> Option<Vec<u8>> {
-        let (id, _) = self.find(path)?;
-        match self.tree.node(id).kind {
-            NodeKind::Regular { size, .. } if size <= limit => self.contents.read(id, 0..size),
-            _ => None,
-        }
+    /// Returns what `find` finds in a file. `question` has all that this depends on, besides the file's content.
+    pub(super) fn scan<T: Serialize + DeserializeOwned>(
+        &mut self,
+        file: NodeId,
+        question: impl Serialize,
+        find: impl FnOnce(ReadFile<'_>) -> Option<T>,
+    ) -> Option<T> {
+        let content = self.contents.digest(file);
+        let find = || find(&mut |range| self.contents.read(file, range));
+        self.notes.answer(content, &question, find)
     }
 
     /// Returns the dynamic linker's default directories, including the multiarch ones.

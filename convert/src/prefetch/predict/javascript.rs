@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use super::files::Files;
+use super::files::{Files, ReadFile};
 use super::{MAX_REFERENCES, Reference};
 
 /// The size limit of a `package.json`.
@@ -81,12 +81,10 @@ fn look_up(files: &mut Files<'_>, path: &Path) -> Vec<Reference> {
     }
 
     let package = path.join("package.json");
-    let text = files.text(&package, MAX_PACKAGE_JSON);
-    let manifest: Option<Value> = text.as_ref().and_then(|text| serde_json::from_slice(text).ok());
-    let main = manifest
-        .as_ref()
-        .and_then(|package| main(package.get("exports")).or(package.get("main")?.as_str()));
-    let main = main.map(|main| path.join(main)).into_iter();
+    let entry = files
+        .find(&package)
+        .and_then(|(id, _)| files.scan(id, "package", entry_point));
+    let main = entry.iter().flatten().map(|main| path.join(main));
     let candidates = main.flat_map(|main| {
         let mut script = main.clone().into_os_string();
         script.push(".js");
@@ -95,10 +93,22 @@ fn look_up(files: &mut Files<'_>, path: &Path) -> Vec<Reference> {
     let script = candidates
         .chain([path.join("index.js")])
         .find(|path| files.is_file(path));
-    text.map(|_| Reference::File(package))
+    entry
+        .map(|_| Reference::File(package))
         .into_iter()
         .chain(script.map(Reference::File))
         .collect()
+}
+
+/// Returns the script that a `package.json` names, if any; `None` if the file is too large or cannot be read.
+fn entry_point(read: ReadFile<'_>) -> Option<Option<String>> {
+    let text = read(0..MAX_PACKAGE_JSON + 1).filter(|text| text.len() as u64 <= MAX_PACKAGE_JSON)?;
+    let package: Value = serde_json::from_slice(&text).unwrap_or_default();
+    Some(
+        main(package.get("exports"))
+            .or(package["main"].as_str())
+            .map(str::to_owned),
+    )
 }
 
 /// Returns the script that `exports` gives for the package itself.

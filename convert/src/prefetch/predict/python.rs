@@ -180,7 +180,7 @@ fn is_valid(files: &mut Files<'_>, compiled: &Path, source: &Path) -> bool {
     };
     let header = files
         .find(compiled)
-        .and_then(|(id, _)| files.contents.read(id, 0..16))
+        .and_then(|(id, _)| files.scan(id, "bytecode", |read| read(0..16)))
         .unwrap_or_default();
     let Some((id, _)) = files.find(source) else {
         return false;

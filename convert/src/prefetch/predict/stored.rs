@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use nydus_host::lru::Lru;
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::verified::Decoder;
-use nydus_rafs::{Chunk, NodeId, NodeKind, Tree};
+use nydus_rafs::{Chunk, Digest, NodeId, NodeKind, Sha256, Tree};
 
-use super::{Command, Contents, predict};
+use super::{Command, Contents, Notes, predict};
 use crate::bootstrap::Blob;
 
 /// The limits of the decoded chunks that are kept.
@@ -29,6 +29,7 @@ pub(crate) fn from_blobs<'m>(
     chunk_size: u32,
     command: &Command,
     read: &'m mut ReadBlob<'m>,
+    notes: &mut Notes,
 ) -> anyhow::Result<Vec<PathBuf>> {
     let chunk_size = u64::from(chunk_size);
     let mut contents = StoredContents {
@@ -40,7 +41,7 @@ pub(crate) fn from_blobs<'m>(
         decoded_bytes: 0,
         error: None,
     };
-    let predicted = predict(tree, command, &mut contents);
+    let predicted = predict(tree, command, &mut contents, notes);
     if let Some(error) = contents.error {
         return Err(error.context("predicting the startup files"));
     }
@@ -110,6 +111,18 @@ impl StoredContents<'_> {
 }
 
 impl Contents for StoredContents<'_> {
+    fn digest(&self, file: NodeId) -> Option<Digest> {
+        let NodeKind::Regular { chunks, .. } = &self.tree.node(file).kind else {
+            return None;
+        };
+        let mut hash = Sha256::default();
+        for ChunkRef { blob, chunk } in chunks {
+            let listed = self.blobs.get(usize::from(*blob))?.chunks.get(chunk.0 as usize);
+            hash.update(&listed.filter(|listed| listed.index == *chunk)?.digest?.0);
+        }
+        Some(hash.finish())
+    }
+
     fn read(&mut self, file: NodeId, range: Range<u64>) -> Option<Vec<u8>> {
         let NodeKind::Regular { size, chunks } = &self.tree.node(file).kind else {
             return None;

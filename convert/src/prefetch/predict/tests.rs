@@ -12,12 +12,29 @@ struct Image {
 }
 
 impl Contents for HashMap<NodeId, Vec<u8>> {
+    fn digest(&self, file: NodeId) -> Option<Digest> {
+        Some(nydus_rafs::Algorithm::Sha256.digest(self.get(&file)?))
+    }
+
     fn read(&mut self, file: NodeId, range: Range<u64>) -> Option<Vec<u8>> {
         let content = self.get(&file)?;
         let end = usize::try_from(range.end).unwrap().min(content.len());
         content
             .get(usize::try_from(range.start).unwrap()..end)
             .map(<[u8]>::to_vec)
+    }
+}
+
+/// Only the notes of an earlier prediction say what its files have.
+struct Unreadable<'c>(&'c HashMap<NodeId, Vec<u8>>);
+
+impl Contents for Unreadable<'_> {
+    fn digest(&self, file: NodeId) -> Option<Digest> {
+        self.0.digest(file)
+    }
+
+    fn read(&mut self, _: NodeId, _: Range<u64>) -> Option<Vec<u8>> {
+        None
     }
 }
 
@@ -78,7 +95,13 @@ impl Image {
             directory: "/app".into(),
             ..Command::default()
         };
-        let files = predict(&self.tree, &command, &mut self.contents);
+        let mut notes = Notes::default();
+        let files = predict(&self.tree, &command, &mut self.contents, &mut notes);
+        let mut notes = Notes::decode(&notes.encode().unwrap());
+        assert_eq!(
+            predict(&self.tree, &command, &mut Unreadable(&self.contents), &mut notes),
+            files
+        );
         files
             .into_iter()
             .map(|path| path.into_os_string().into_string().unwrap())

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use nydus_rafs::BlobId;
 use nydus_registry::Route;
+use nydus_registry::route::Hint;
 
 use super::{Profiles, Run, decode, encode, with_run};
 use crate::fetch::blocking;
@@ -53,7 +54,7 @@ impl SharedProfile {
     }
 
     async fn runs_by(&self, blob: &BlobId) -> Option<Vec<Run>> {
-        match tokio::time::timeout(TIMEOUT, self.route.shared_profile(blob)).await {
+        match tokio::time::timeout(TIMEOUT, self.route.hint(Hint::Profile, blob)).await {
             Ok(Ok(bytes)) => Some(decode(&bytes?).unwrap_or_default()),
             failure => {
                 tracing::debug!(?failure, "the mirror has not sent a startup profile");
@@ -66,7 +67,11 @@ impl SharedProfile {
     pub(crate) async fn add(&self, run: Run) {
         let Some((runs, blob)) = self.runs().await else { return };
         let Some(runs) = with_run(runs, run) else { return };
-        let outcome = tokio::time::timeout(TIMEOUT, self.route.share_profile(&blob, encode(&runs).into())).await;
+        let outcome = tokio::time::timeout(
+            TIMEOUT,
+            self.route.share_hint(Hint::Profile, &blob, encode(&runs).into()),
+        )
+        .await;
         tracing::debug!(?outcome, "startup profile sent to the mirror");
     }
 }

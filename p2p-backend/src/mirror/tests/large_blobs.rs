@@ -144,3 +144,26 @@ async fn blob_that_cannot_be_checked_later_is_checked_for_containerd() {
     origin.set(Mode::Corrupt);
     assert!(as_containerd(&node, &path).await.is_err());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bootstrap_is_fetched_when_containerd_reads_its_manifest() {
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
+    let node = Node::start(dir.path(), &origin, "").await;
+    for (annotation, is_fetched) in [("other", false), ("containerd.io/snapshot/nydus-bootstrap", true)] {
+        let content = random_bytes(3 * MIB, annotation.len() as u64);
+        let path = origin.blob("a", &content);
+        let layer = serde_json::json!({"digest": path.rsplit('/').next(), "annotations": {annotation: "true"}});
+        origin.manifest(
+            "a",
+            "1",
+            &serde_json::json!({"schemaVersion": 2, "layers": [layer]}).to_string(),
+        );
+        as_containerd(&node, "/v2/a/manifests/1").await.unwrap();
+        node.settle().await;
+
+        origin.take_sent();
+        assert!(as_containerd(&node, &path).await.unwrap() == content);
+        assert_eq!(origin.sent() == 0, is_fetched, "{annotation}");
+    }
+}

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use nydus_control::socket::unshared::has_chart;
 use nydus_host::text;
 use nydus_rafs::Algorithm;
-use nydus_registry::image::{Descriptor, Manifest};
+use nydus_registry::image::{Descriptor, Manifest, host_architecture};
 use nydus_registry::registry::{Reference, RegistryError};
 use nydus_registry::{Avoid, Priority, Route, RouteOptions, Served, SourceError, Urgency};
 use nydus_snapshotter::auth::keychain::Keychain;
@@ -62,7 +62,10 @@ pub(super) async fn check(
         Ok(Some(selected)) => selected,
         Ok(None) => {
             return found.check(
-                Err(anyhow::anyhow!("{image} has no image for linux/{}", architecture())),
+                Err(anyhow::anyhow!(
+                    "{image} has no image for linux/{}",
+                    host_architecture()
+                )),
                 "build it for this platform",
             );
         }
@@ -531,14 +534,6 @@ fn is_nydus(entry: &Descriptor) -> bool {
     entry.artifact_type.contains("vnd.nydus.") || entry.features().any(|feature| feature == "nydus.remoteimage.v1")
 }
 
-fn architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
-}
-
 /// Follows image indexes from `target` to the manifest that containerd would take for this platform, if any.
 async fn select(target: &str, read: impl AsyncFn(&str) -> Result<Vec<u8>>) -> Result<Option<Selected>> {
     let mut target = target.to_owned();
@@ -559,7 +554,7 @@ async fn select(target: &str, read: impl AsyncFn(&str) -> Result<Vec<u8>>) -> Re
             child
                 .platform
                 .as_ref()
-                .is_none_or(|own| own.os == "linux" && own.architecture == architecture())
+                .is_none_or(|own| own.os == "linux" && own.architecture == host_architecture())
         });
 
         // containerd takes the first match, and so passes over a Nydus image that is listed after it.

@@ -47,11 +47,8 @@ impl Apart {
         let tags = Vec::from_iter(keys.iter().take(MAX_TAGS).map(|key| tag(&pulled.digest, &key.id())));
         let absent = NotLazy::NotIndexed(self.name.clone());
         let found = timeout_at(self.deadline, first_signed(&tags, absent, keys, &self.route, pulled)).await;
-        let mut signed = found.map_err(|_| self.too_slow())?.map_err(|error| self.blame(error))?;
-        for layer in &mut signed.layers {
-            layer.is_apart = true;
-        }
-        Ok(signed)
+        let signed = found.map_err(|_| self.too_slow())?.map_err(|error| self.blame(error))?;
+        Ok(signed.apart())
     }
 
     /// Fails unless the repository says in time whether it has a tag.

@@ -140,10 +140,11 @@ impl Forecaster {
         let by_signature = async {
             ensure!(self.options.uses_signatures(), NotLazy::Off);
             let route = route.context(NotLazy::Unasked)?;
-            signed::forecast(&self.lookup(route.clone()).await?, &pulled).await
+            signed::forecast(&self.lookup(route.clone()).await?, &pulled, image).await
         };
-        let Err(unsigned) = by_signature.await else {
-            return Ok("by its signed layer indexes");
+        let unsigned = match Box::pin(by_signature).await {
+            Ok(how) => return Ok(how),
+            Err(unsigned) => unsigned,
         };
         self.forecast_unsigned(route, image, &pulled)
             .await
@@ -170,8 +171,7 @@ impl Forecaster {
 
     async fn lookup(&self, route: Route) -> Result<Lookup> {
         let apart = self.apart().await?;
-        let keys = self.options.keys();
-        Ok(Lookup { keys, route, apart })
+        Ok(Lookup::new(&self.options, self.options.keys(), route, apart))
     }
 
     async fn forecast_unsigned(

@@ -9,21 +9,24 @@ use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
 use futures::future::{Either, select};
 use futures::{StreamExt as _, TryStreamExt as _};
 use nydus_control::socket::plain::Claim;
 use nydus_host::text;
 use nydus_rafs::{Sha256, profile};
 use nydus_registry::image::Manifest;
+use nydus_registry::registry::Reference;
 use nydus_registry::signed_index::{Blob, Candidates, PublicKey, StartupFiles, StartupProfile, Statement, tag};
 use nydus_registry::{Route, SourceError, Urgency};
+use tokio::time::Instant;
 
 use super::apart::Apart;
 use super::cluster::claims_of;
 use super::manifest::Pulled;
 use super::signers::Signers;
 use super::stack::{Layer, Staged, base_of, blobs_of, index_in, layers_of, startup_files_in};
-use super::{MIN_REMAINING, NotLazy, PlainImages, READ_TIMEOUT, check_readable};
+use super::{MIN_REMAINING, NotLazy, Options, PlainImages, READ_TIMEOUT, check_readable};
 use crate::blocking;
 use crate::labels::{self, Content, Labels};
 use crate::meta::Record;
@@ -47,6 +50,39 @@ pub(super) struct Signed {
     pub(super) signers: Signers,
     startup_files: Option<Blob>,
     profile: Option<Blob>,
+    /// Its manifest.
+    artifact: Bytes,
+    /// Whether the image has no artifact of its own, so that `layers` may be only its lowest.
+    pub(super) is_of_other_version: bool,
+}
+
+impl Signed {
+    /// Takes layers with the IDs of their keys, and the hints that `artifact` has for the image with this digest.
+    pub(super) fn new(
+        layers: Vec<(Layer, String)>,
+        artifact: &Manifest,
+        bytes: Bytes,
+        image: &str,
+        keys: &[PublicKey],
+    ) -> Self {
+        let (layers, signers) = layers.into_iter().unzip();
+        Self {
+            layers,
+            signers,
+            startup_files: StartupFiles::verified(artifact, image, keys).map(|files| files.list),
+            profile: StartupProfile::verified(artifact, image, keys).map(|profile| profile.blob),
+            artifact: bytes,
+            is_of_other_version: false,
+        }
+    }
+
+    /// Marks its layers as those of the index repository.
+    pub(super) fn apart(mut self) -> Self {
+        for layer in &mut self.layers {
+            layer.is_apart = true;
+        }
+        self
+    }
 }
 
 /// Where the artifact of an image is looked for, and whose signatures count.
@@ -55,9 +91,24 @@ pub(super) struct Lookup {
     /// To the image's repository.
     pub(super) route: Route,
     pub(super) apart: Option<Apart>,
+    /// The indexer attaches nothing, so with only its key no other version has an artifact beside it.
+    pub(super) searches_beside: bool,
+    /// When the search among other versions ends.
+    pub(super) deadline: Instant,
 }
 
 impl Lookup {
+    /// `keys` are those that the node trusts now.
+    pub(super) fn new(options: &Options, keys: Vec<PublicKey>, route: Route, apart: Option<Apart>) -> Self {
+        Self {
+            keys,
+            route,
+            apart,
+            searches_beside: !options.index_keys.is_empty(),
+            deadline: Instant::now() + READ_TIMEOUT,
+        }
+    }
+
     /// Returns all layers of an image with their signed indexes, and the index repository if they are from there. The
     /// image's own artifact is preferred.
     pub(super) async fn find(&self, pulled: &Pulled) -> Result<(Signed, Option<&Apart>)> {
@@ -77,37 +128,40 @@ impl Lookup {
     }
 
     /// Fails unless nydusd can read the data of these layers, and may do so.
-    async fn check(&self, layers: &[Layer], apart: Option<&Apart>) -> Result<()> {
-        match apart {
-            Some(apart) => apart.check(&self.route, layers).await,
-            None => check_readable(&self.route, blobs_of(layers))
-                .await
-                .map_err(explain_missing),
+    async fn check(&self, signed: &Signed, apart: Option<&Apart>) -> Result<()> {
+        if let Some(apart) = apart {
+            return apart.check(&self.route, &signed.layers).await;
         }
+        let mut blobs = blobs_of(&signed.layers);
+        if signed.is_of_other_version {
+            // Only an image's own artifact shows that it has the layers from which chunks were recompressed.
+            let recompressed = signed.layers.iter().filter(|layer| layer.chunks.is_some());
+            blobs.extend(recompressed.map(|layer| layer.digest.clone()));
+        }
+        check_readable(&self.route, blobs).await.map_err(explain_missing)
     }
 }
 
-/// Fetches the signed indexes of an image's layers, and merges them into a bootstrap. Fails with a [`NotLazy`] if the
-/// image has none, or lazy loading would save too little.
+/// Fetches the signed indexes of an image's layers, and merges them into a bootstrap. Also returns what to log as their
+/// source. Fails with a [`NotLazy`] if the image has none, or lazy loading would save too little.
 pub(super) async fn stage(
     images: &PlainImages,
     pulled: &Pulled,
     labels: &Labels,
+    image: &Reference,
     parent: Option<&Record>,
-) -> Result<Staged> {
+) -> Result<(&'static str, Staged)> {
     ensure!(images.options.uses_signatures(), NotLazy::Off);
-    let remaining = pulled.remaining(pulled.layers.len());
-    ensure!(parent.is_none() || remaining >= MIN_REMAINING, NotLazy::Small);
+    ensure!(
+        parent.is_none() || pulled.remaining(pulled.layers.len()) >= MIN_REMAINING,
+        NotLazy::Small
+    );
 
     let lookup = images.lookup(images.route(labels, TRANSFER_TIMEOUT).await?).await?;
-    let (found, apart) = lookup.find(pulled).await?;
+    let (found, apart) = lookup.find_lowest(pulled, image).await?;
     let route = apart.map_or(&lookup.route, |apart| &apart.route);
-    let Signed {
-        layers,
-        signers,
-        startup_files,
-        profile,
-    } = found;
+    let layers = &found.layers;
+    let remaining = pulled.remaining(layers.len());
 
     // nydusd cannot read unpacked layers that are not of the base, such as those on another lazy layer. If containerd
     // has discarded their blobs they must be fetched again, which pays only if they are small.
@@ -119,8 +173,8 @@ pub(super) async fn stage(
     }
 
     // Indexes that the layers below already hold are linked instead of fetched.
-    let staged = Staged::signed(&images.tools.scratch, &layers, &signers).await?;
-    let mut missing = claims_of(&layers);
+    let staged = Staged::signed(&images.tools.scratch, layers, &found.signers).await?;
+    let mut missing = claims_of(layers);
     for (held, path) in held_indexes(images, parent).await? {
         if missing
             .get(&held.layer)
@@ -133,7 +187,8 @@ pub(super) async fn stage(
         }
     }
     let size = missing.values().fold(0, |sum, claim| claim.size.saturating_add(sum));
-    ensure!(parent.is_none() || size < remaining, NotLazy::LargeIndexes);
+    let is_whole = parent.is_none() && !found.is_of_other_version;
+    ensure!(is_whole || size < remaining, NotLazy::LargeIndexes);
 
     // nydusd starts while the indexes arrive.
     images.daemons.start_ahead();
@@ -153,13 +208,13 @@ pub(super) async fn stage(
     };
     let list = fetch_hint(
         route,
-        startup_files,
+        found.startup_files,
         startup_files_in(staged.path()),
         "list of startup files",
     );
     let profile = fetch_hint(
         route,
-        profile,
+        found.profile,
         staged.image().join(profile::FILE_NAME),
         "startup profile",
     );
@@ -168,9 +223,19 @@ pub(super) async fn stage(
             .map(drop)
             .map_err(explain_missing)
     };
-    let check = lookup.check(&layers, apart);
-    images.merge_fetched(&staged, &layers, fetch, check).await?;
-    staged.sync().await
+    images
+        .merge_fetched(&staged, layers, fetch, lookup.check(&found, apart))
+        .await?;
+
+    let source = if found.is_of_other_version {
+        "the signed index of another version"
+    } else {
+        "its signed index"
+    };
+    if apart.is_none() {
+        lookup.share(layers, &found.artifact);
+    }
+    Ok((source, staged.sync().await?))
 }
 
 /// Returns the size of the layers below this one that nydusd has to read, and containerd's content store lacks.
@@ -212,16 +277,25 @@ async fn fetch_hint(route: &Route, hint: Option<Blob>, path: PathBuf, name: &str
     Ok(())
 }
 
-/// Fails as [`stage`] would on a node without the image's layers, but stores nothing.
-pub(super) async fn forecast(lookup: &Lookup, pulled: &Pulled) -> Result<()> {
-    let (Signed { layers, .. }, apart) = lookup.find(pulled).await?;
+/// Fails as [`stage`] would on a node without the image's layers, but stores nothing. Returns by what it is lazy.
+pub(super) async fn forecast(lookup: &Lookup, pulled: &Pulled, image: &Reference) -> Result<&'static str> {
+    let (found, apart) = lookup.find_lowest(pulled, image).await?;
     let route = apart.map_or(&lookup.route, |apart| &apart.route);
-    let checks = Vec::from_iter(claims_of(&layers).into_values().map(|claim| check_index(route, claim)));
+    let checks = Vec::from_iter(
+        claims_of(&found.layers)
+            .into_values()
+            .map(|claim| check_index(route, claim)),
+    );
     let indexes = futures::stream::iter(checks)
         .buffer_unordered(CONCURRENCY)
         .try_collect::<()>();
     let indexes = async { indexes.await.context(CHECKING_BLOBS) };
-    tokio::try_join!(indexes, lookup.check(&layers, apart)).map(drop)
+    tokio::try_join!(indexes, lookup.check(&found, apart))?;
+    Ok(if found.is_of_other_version {
+        "its lower layers, by the signed layer indexes of another version"
+    } else {
+        "by its signed layer indexes"
+    })
 }
 
 fn explain_missing(error: anyhow::Error) -> anyhow::Error {
@@ -332,7 +406,7 @@ pub(super) async fn first_signed(
             .context("reading its signed index");
         // The list under the fallback tag outlives its entries.
         let Some(read) = read.transpose() else { continue };
-        match read.and_then(|artifact| verified(&artifact.bytes, keys, pulled)) {
+        match read.and_then(|artifact| verified(artifact.bytes, keys, pulled)) {
             Ok(found) => return Ok(found),
             Err(fault) => first_fault = first_fault.or(Some(fault)),
         }
@@ -340,25 +414,15 @@ pub(super) async fn first_signed(
     Err(first_fault.unwrap_or_else(|| absent.into()))
 }
 
-fn verified(artifact: &[u8], keys: &[PublicKey], pulled: &Pulled) -> Result<Signed> {
-    let artifact = serde_json::from_slice(artifact).context("the manifest of its signed index is malformed")?;
-    let (layers, signers) = pulled
-        .layers
-        .iter()
-        .map(|layer| signed(layer, &artifact, keys))
-        .collect::<Result<_, _>>()?;
-    let startup_files = StartupFiles::verified(&artifact, &pulled.digest, keys).map(|files| files.list);
-    let profile = StartupProfile::verified(&artifact, &pulled.digest, keys).map(|profile| profile.blob);
-    Ok(Signed {
-        layers,
-        signers,
-        startup_files,
-        profile,
-    })
+fn verified(bytes: Bytes, keys: &[PublicKey], pulled: &Pulled) -> Result<Signed> {
+    let artifact = serde_json::from_slice(&bytes).context("the manifest of its signed index is malformed")?;
+    let layers = pulled.layers.iter().map(|layer| signed(layer, &artifact, keys));
+    let layers = layers.collect::<Result<_, _>>()?;
+    Ok(Signed::new(layers, &artifact, bytes, &pulled.digest, keys))
 }
 
 /// Returns a layer with its signed index, and the ID of the key.
-fn signed(layer: &Layer, artifact: &Manifest, keys: &[PublicKey]) -> Result<(Layer, String), NotLazy> {
+pub(super) fn signed(layer: &Layer, artifact: &Manifest, keys: &[PublicKey]) -> Result<(Layer, String), NotLazy> {
     let by_key = |key: &PublicKey| {
         let digest = layer.digest.parse().ok()?;
         let statement = Statement::verified(artifact, digest, std::slice::from_ref(key))?;

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use nydus_tests::process::{Process, bin, free_port};
 
 use super::privacy::{Guarded, blobs_in};
+use super::releases::push_version;
 use super::*;
 
 const PODS: &str = "/api/v1/pods";
@@ -33,8 +34,7 @@ impl Api {
             let mut objects = objects.lock().unwrap();
             let object = objects.entry(uri.path().to_owned()).or_insert(json!({"metadata": {}}));
             if method == Method::PATCH {
-                let mut patch: Value = serde_json::from_slice(&body).unwrap();
-                object.as_object_mut().unwrap().append(patch.as_object_mut().unwrap());
+                merge(object, &serde_json::from_slice(&body).unwrap());
             }
             Json(object.clone())
         };
@@ -60,6 +60,19 @@ impl Api {
     }
 }
 
+/// Applies a JSON merge patch.
+fn merge(object: &mut Value, patch: &Value) {
+    let Some(fields) = patch.as_object() else {
+        return *object = patch.clone();
+    };
+    for (name, value) in fields {
+        merge(&mut object[name], value);
+    }
+    if let Some(fields) = object.as_object_mut() {
+        fields.retain(|_, value| !value.is_null());
+    }
+}
+
 struct Indexer(PathBuf);
 
 impl Indexer {
@@ -82,6 +95,24 @@ impl Indexer {
             .to_owned())
     }
 
+    /// Returns the log of a request.
+    fn request(&self, image: &str, timeout: &str) -> Result<String> {
+        let mut command = Command::new(bin("nydusify")?);
+        command.args([
+            "indexer",
+            "request",
+            "--namespace=default",
+            "--name=i",
+            "--timeout",
+            timeout,
+            image,
+        ]);
+        let output = command.env("KUBECONFIG", self.0.join("kubeconfig")).output()?;
+        let log = String::from_utf8(output.stderr)?;
+        ensure!(output.status.success(), "{log}");
+        Ok(log)
+    }
+
     fn prune(&self, flags: &[&str]) -> Result<String> {
         run(self.command("prune")?.args(flags))
     }
@@ -93,6 +124,16 @@ fn node_info() -> Value {
 
 fn spec(images: &[&str]) -> Value {
     json!({"containers": Vec::from_iter(images.iter().map(|image| json!({"image": image})))})
+}
+
+/// Counts the tags of the index repository, except those of layers.
+async fn artifact_tags(client: &Client) -> Result<usize> {
+    Ok(client
+        .tags("indexes")
+        .await?
+        .iter()
+        .filter(|tag| !tag.starts_with("layer-"))
+        .count())
 }
 
 async fn push_zstd(site: &Site, name: &str, layers: &[Layer]) -> Result<String> {
@@ -263,13 +304,13 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
             .contains("would delete 2 of 4")
     );
     // One is the marker's.
-    ensure!(client.tags("indexes").await?.len() == 5);
+    ensure!(artifact_tags(&client).await? == 5);
     let pruned = indexer.prune(&["--grace=1s"])?;
     ensure!(
         pruned.contains(&client.manifest("app", "1").await?.digest[7..]),
         "{pruned}"
     );
-    ensure!(client.tags("indexes").await?.len() == 3);
+    ensure!(artifact_tags(&client).await? == 3);
 
     let log = signer.log();
     ensure!(log.matches("cannot check or index an image").count() == 5, "{log}");
@@ -285,7 +326,7 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
     restarted.wait_until(|| indexer.status(&packed).is_ok_and(|line| line.starts_with("refused")))?;
     let line = indexer.status(&packed)?;
     ensure!(line.contains("raise indexer.disk"), "{line}");
-    ensure!(client.tags("indexes").await?.len() == 3);
+    ensure!(artifact_tags(&client).await? == 3);
     Ok(())
 }
 
@@ -333,7 +374,7 @@ async fn private_images_and_profiles_wait_for_a_private_repository() -> Result<(
 
     signer.wait_until(|| says(&open, "indexed") && says(&secret, "anyone can read the index repository"))?;
     ensure!(signer.log().contains("cannot index private images"), "{}", signer.log());
-    ensure!(blobs_in(&site, "indexes") == 3, "only the marker and one index");
+    ensure!(blobs_in(&site, "indexes") == 4, "only the marker and one index");
     ensure!(indexer.prune(&["--all-keys"])?.contains("deleted 0 of 1"));
 
     registry.set(&[]);
@@ -361,4 +402,94 @@ async fn private_images_and_profiles_wait_for_a_private_repository() -> Result<(
     std::fs::write(dir.join("indexer.json"), settings.to_string())?;
     let allowed = Process::start("signer", indexer.command("signer")?, &dir.join("allowed.log"))?;
     wait::until("the profile", || allowed.log().contains("attached a startup profile"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: the indexer surveys the cluster every ten seconds"]
+async fn releases_are_requested_followed_and_inherit_their_start() -> Result<()> {
+    let Some(mut site) = Site::new("indexer-releases")? else {
+        return Ok(());
+    };
+    let host = site.link.host.clone();
+    let dir = site.scratch.dir("indexer")?;
+    let setup = Setup {
+        image_section: format!(
+            "index_repository = '{host}/indexes'\nindex_repository_key = {:?}",
+            dir.join("index.pub")
+        ),
+        ..site.setup(&[])
+    };
+    let node = site.join(&setup)?;
+    let api = Api::default();
+    api.serve(&dir).await?;
+    let settings = json!({
+        "name": "i", "repository": format!("{host}/indexes"), "registries": {&host: {"url": format!("http://{host}")}},
+        "account": dir.join("none"), "follow": [], "platforms": [], "minSize": "8Mi", "disk": "1Gi", "allowPublic": true,
+        "mirrorDir": node.dir.join("p2p"), "sockets": dir, "workDir": dir.join("signer"), "metricsPort": free_port()?,
+    });
+    std::fs::write(dir.join("indexer.json"), settings.to_string())?;
+    let indexer = Indexer(dir.clone());
+    let refusal = |image: &str, timeout| format!("{:?}", indexer.request(image, timeout).err());
+    // All files are rebuilt in each version, and the start reads 4 MiB of them.
+    let release = async |version: u64| {
+        let modules = (0..8).map(|number| {
+            file(
+                format!("module{number}"),
+                Content::noise(10 * version + number, MIB / 2).bytes(),
+            )
+        });
+        let layers = [
+            shell()?,
+            noise("data", 1, 9 * MIB)?,
+            Layer::stored(&tar(&Vec::from_iter(modules)))?,
+        ];
+        anyhow::Ok((push_version(&site, "app", &version.to_string(), &layers).await?, layers))
+    };
+    let (first, layers) = release(1).await?;
+    ensure!(refusal(&first, "1s").contains("has not answered within 1s"));
+
+    let mut parser = Command::new(bin("nydusify")?);
+    parser.args(["indexer", "parser", "--sockets"]).arg(&dir);
+    parser.arg("--work-dir").arg(dir.join("parser"));
+    let _parser = Process::start("parser", parser, &dir.join("parser.log"))?;
+    let mut signer = Process::start("signer", indexer.command("signer")?, &dir.join("signer.log"))?;
+    let before = site.link.traffic();
+    ensure!(indexer.request(&first, "5m")?.contains("is indexed"));
+    ensure!(refusal(&format!("{host}/app:missing"), "5m").contains("does not have it"));
+    ensure!(
+        indexer
+            .request(&site.push("small", &[shell()?]).await?, "5m")?
+            .contains("smaller than 8")
+    );
+    ensure!(api.0.lock().unwrap()[&PUBLIC.replace("public", "requests")]["data"] == json!({}));
+
+    // The node reads from its mirror what the indexer has read.
+    std::fs::write(dir.join("index.pub"), api.public_key().context("no public key")?)?;
+    pull_lazily(&node, &first, &layers[2]).await?;
+    output(&node, &first, "cat /module* | wc -c")?;
+    let size: usize = layers.iter().map(|layer| layer.gzip.len()).sum();
+    let read = (site.link.traffic() - before).bytes;
+    ensure!(read < size as u64 * 5 / 4, "{read} bytes for {size}: {}", signer.log());
+
+    let ready = run(Command::new("date").args(["-u", "-d", "1 second", "+%FT%TZ"]))?;
+    let condition = json!({"type": "Ready", "status": "True", "lastTransitionTime": ready.trim()});
+    let pod = |image: &str| json!({"metadata": {"ownerReferences": [{"uid": "u"}]}, "spec": spec(&[image]), "status": {"conditions": [condition]}});
+    api.set(PODS, json!([pod(&first)]));
+    wait::until("the profile", || signer.log().contains("attached a startup profile"))?;
+
+    // The workload changes its image, and no workload names the version after that.
+    let (second, _) = release(2).await?;
+    let (third, layers) = release(3).await?;
+    api.set(PODS, json!([pod(&second)]));
+    signer.wait_until(|| indexer.status(&third).is_ok_and(|line| line.starts_with("indexed")))?;
+
+    // A node of no cluster fetches the rebuilt modules without a reader.
+    let fresh = lone(&site, "fresh", &Setup { direct: true, ..setup })?;
+    let before = site.link.traffic();
+    pull_lazily(&fresh, &third, &layers[2]).await?;
+    start(&fresh, &third)?;
+    fresh.settle()?;
+    let read = (site.link.traffic() - before).bytes;
+    ensure!((4 * MIB..9 * MIB).contains(&read), "{read}");
+    Ok(())
 }

@@ -23,7 +23,7 @@ fn base() -> Result<[Layer; 2]> {
 }
 
 /// Pushes an image under a tag of its own.
-async fn push_version(site: &Site, repository: &str, tag: &str, layers: &[Layer]) -> Result<String> {
+pub(super) async fn push_version(site: &Site, repository: &str, tag: &str, layers: &[Layer]) -> Result<String> {
     image::push(&client(site)?, repository, tag, layers, json!({"Env": ["PATH=/bin"]})).await?;
     Ok(format!("{}/{repository}:{tag}", site.link.host))
 }

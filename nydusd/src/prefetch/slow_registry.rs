@@ -1,0 +1,81 @@
+//! Fetches a whole image when its registry takes seconds for each answer. A start has dozens of misses in a row, and an
+//! ordinary pull waits only once.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use nydus_control::jobs::idle;
+use nydus_registry::Route;
+use nydus_registry::http::Bulk;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use crate::cache::{BLOCK, ChunkState, ranges};
+use crate::fetch::{Cause, Fetcher, ReadError, SLOW_ANSWER};
+
+/// Stored bytes of a request.
+const REQUEST: u64 = 6 << 20;
+/// Requests of the process. With the next wait so far away, all that memory allows are sent together.
+const MAX_REQUESTS: usize = 32;
+static REQUESTS: Semaphore = Semaphore::const_new(MAX_REQUESTS);
+/// Between two measurements.
+const PAUSE: Duration = Duration::from_secs(10);
+
+/// Times the registry whenever a reader has waited for long. A mirror, a peer or a full link may be the cause instead.
+pub(super) async fn watch(blobs: Vec<Arc<Fetcher>>, route: Route) {
+    let Some(first) = blobs.first() else { return };
+    let delays = &first.context.delays;
+    loop {
+        idle(delays.stalled()).await;
+        let delay = idle(route.time_registry(first.id())).await;
+        if let Some(delay) = delay.filter(|delay| *delay >= SLOW_ANSWER) {
+            tracing::info!(
+                image = route.place(),
+                ?delay,
+                "the registry is slow to answer; fetching the whole image"
+            );
+            delays.set(delay);
+            if let Err(error) = fetch_all(&blobs).await {
+                // A demand read retries, and reports the error.
+                tracing::debug!(%error, "cannot fetch the whole image");
+            }
+            delays.set(Duration::ZERO);
+        }
+        idle(tokio::time::sleep(PAUSE)).await;
+    }
+}
+
+/// Ends early when the cache has no more room, or when an answer was quick.
+async fn fetch_all(blobs: &[Arc<Fetcher>]) -> Result<(), ReadError> {
+    let mut room = blobs.first().map_or(0, |blob| blob.context.dir.spare_room());
+    let mut requests = Vec::new();
+    // The upper layers have the application.
+    for blob in blobs.iter().rev() {
+        let cached = blob.cached().await?;
+        let wanted = cached
+            .all()
+            .filter(|&at| cached.state(at) != ChunkState::Ready)
+            .map_while(|at| {
+                room = room.checked_sub(cached.layout.chunk(at).plain_len().next_multiple_of(BLOCK))?;
+                Some(at)
+            });
+        let groups = ranges::group(wanted.collect(), |&at| cached.span([at]), REQUEST);
+        requests.extend(groups.into_iter().map(|group| (blob.clone(), group)));
+    }
+
+    let times = stream::iter(requests).map(|(blob, group)| async move {
+        let _turn = REQUESTS.acquire().await;
+        let began = Instant::now();
+        let fetched = Bulk::fixed().of(blob.prefetch_group(group, Cause::Whole, None)).await;
+        fetched.map(|()| began.elapsed())
+    });
+    // Chunks that have arrived meanwhile, or that a peer has, are quick too. So only a whole round counts.
+    let mut quick = 0;
+    let is_slow = |took: &Duration| {
+        quick = if *took < SLOW_ANSWER { quick + 1 } else { 0 };
+        std::future::ready(Ok(quick < MAX_REQUESTS))
+    };
+    let times = times.buffer_unordered(MAX_REQUESTS).try_take_while(is_slow);
+    times.try_for_each(async |_| Ok(())).await
+}

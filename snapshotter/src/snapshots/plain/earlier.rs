@@ -1,0 +1,146 @@
+//! Finds signed indexes for the lower layers of an image that has no artifact yet, in those of its other versions.
+
+use std::cmp::Reverse;
+use std::pin::pin;
+
+use anyhow::Result;
+use bytes::Bytes;
+use futures::future::{Either, join_all, select, try_join_all};
+use nydus_host::text;
+use nydus_registry::Route;
+use nydus_registry::image::{Manifest, host_architecture};
+use nydus_registry::registry::Reference;
+use nydus_registry::route::Hint;
+use nydus_registry::signed_index::related::{Release, landmarks};
+use nydus_registry::signed_index::{Blob, image_of};
+use tokio::time::timeout_at;
+
+use super::apart::Apart;
+use super::manifest::Pulled;
+use super::signed::{Lookup, MAX_TAGS, Signed, signed};
+use super::stack::Layer;
+use super::{MIN_REMAINING, NotLazy};
+use crate::jobs;
+
+impl Lookup {
+    /// Returns what [`Self::find`] does, or else the lowest layers that other versions have signed. Without enough of
+    /// those, it fails as that does.
+    pub(super) async fn find_lowest(&self, pulled: &Pulled, image: &Reference) -> Result<(Signed, Option<&Apart>)> {
+        let unsigned = match self.find(pulled).await {
+            Ok(found) => return Ok(found),
+            Err(error) => error,
+        };
+        let is_absent = matches!(
+            unsigned.downcast_ref(),
+            Some(NotLazy::Unsigned | NotLazy::NotIndexed(_) | NotLazy::OtherKey(_))
+        );
+        if !is_absent || pulled.remaining(pulled.layers.len()) < MIN_REMAINING {
+            return Err(unsigned);
+        }
+
+        let release = Release {
+            name: image,
+            architecture: host_architecture(),
+            layers: blobs(&pulled.layers),
+            keys: &self.keys[..self.keys.len().min(MAX_TAGS)],
+        };
+        let beside = pin!(async { Some((self.lowest_of(self.beside(&release), &release, pulled).await?, None)) });
+        let apart = pin!(async {
+            let apart = self.apart.as_ref()?;
+            let signed = self.lowest_of(tagged(&apart.route, &release), &release, pulled).await?;
+            Some((signed.apart(), Some(apart)))
+        });
+        let found = match select(beside, apart).await {
+            Either::Left((None, other)) => other.await,
+            Either::Right((None, other)) => other.await,
+            Either::Left((found, _)) | Either::Right((found, _)) => found,
+        };
+        found.ok_or(unsigned)
+    }
+
+    /// Returns the lowest layers that the artifacts of a `search` have signed, if they are worth skipping.
+    async fn lowest_of(
+        &self,
+        search: impl Future<Output = Result<Vec<Bytes>>>,
+        release: &Release<'_>,
+        pulled: &Pulled,
+    ) -> Option<Signed> {
+        let searched = tokio::select! {
+            // A search that ends at the deadline keeps what it has found.
+            biased;
+            searched = search => searched,
+            () = tokio::time::sleep_until(self.deadline) => Err(anyhow::anyhow!("the registry has not answered in time")),
+        };
+        let log = |error: &anyhow::Error| {
+            let reason = text::report(&**error);
+            tracing::info!(image = %release.name, reason, "cannot look for the signed indexes of other versions");
+        };
+        let parse = |bytes: Bytes| Some((serde_json::from_slice::<Manifest>(&bytes).ok()?, bytes));
+        let mut artifacts = Vec::from_iter(searched.inspect_err(log).ok()?.into_iter().filter_map(parse));
+        artifacts.sort_by_cached_key(|(artifact, _)| Reverse(release.bytes_signed_by(artifact)));
+
+        let by_any = |layer| {
+            artifacts
+                .iter()
+                .find_map(|(artifact, _)| signed(layer, artifact, &self.keys).ok())
+        };
+        let layers = Vec::from_iter(pulled.layers.iter().map_while(by_any));
+        // The start of the version with the most layers in common is the likeliest.
+        let (nearest, bytes) = artifacts
+            .first()
+            .filter(|_| pulled.remaining(layers.len()) >= MIN_REMAINING)?;
+        let mut signed = Signed::new(layers, nearest, bytes.clone(), image_of(nearest), &self.keys);
+        signed.is_of_other_version = true;
+        Some(signed)
+    }
+
+    /// Returns the artifacts in the image's own repository: those that nodes have used, or else those of a search.
+    async fn beside(&self, release: &Release<'_>) -> Result<Vec<Bytes>> {
+        if !self.searches_beside {
+            return Ok(Vec::new());
+        }
+        let route = &self.route;
+        let ask = async |layer| route.hint(Hint::Artifact, &Into::into(layer)).await;
+        let known = async {
+            // Other mirrors than Shoal's refuse.
+            let answers = join_all(landmarks(&release.layers).into_iter().map(ask)).await;
+            let mut known = Vec::from_iter(answers.into_iter().flatten().flatten());
+            known.retain(|bytes| serde_json::from_slice(bytes).is_ok_and(|it| release.bytes_signed_by(&it) > 0));
+            Some(known).filter(|known| !known.is_empty())
+        };
+        tokio::select! {
+            Some(known) = known => Ok(known),
+            found = route.related_artifacts(release, self.deadline) => Ok(found?),
+        }
+    }
+
+    /// Tells the cluster of an artifact beside an image, which no tag may lead to.
+    pub(super) fn share(&self, layers: &[Layer], artifact: &Bytes) {
+        for layer in landmarks(&blobs(layers)) {
+            let route = self.route.clone();
+            let artifact = artifact.clone();
+            let deadline = self.deadline + super::signed::TRANSFER_TIMEOUT;
+            jobs::spawn(async move {
+                let outcome = timeout_at(deadline, route.share_hint(Hint::Artifact, &layer.into(), artifact)).await;
+                tracing::debug!(?outcome, "artifact sent to the mirror");
+            });
+        }
+    }
+}
+
+/// Returns the artifacts that the index repository has under the tags of an image's layers.
+async fn tagged(route: &Route, release: &Release<'_>) -> Result<Vec<Bytes>> {
+    let tags = release.layer_tags();
+    let found = try_join_all(Vec::from_iter(tags.iter().map(|tag| route.signed_index(tag)))).await?;
+    Ok(found.into_iter().flatten().map(|artifact| artifact.bytes).collect())
+}
+
+fn blobs(layers: &[Layer]) -> Vec<Blob> {
+    let blob = |layer: &Layer| {
+        Some(Blob {
+            digest: layer.digest.parse().ok()?,
+            size: layer.size,
+        })
+    };
+    layers.iter().map_while(blob).collect()
+}
