@@ -1,5 +1,7 @@
-//! A release on a node that runs the version before: from the pull to the answer, beside a tuned containerd, with the
-//! origin of [`inference`](crate::inference).
+//! A release on a node that runs the version before, and on a [new one](new_node): from the pull to the answer, beside a
+//! tuned containerd, with the origin of [`inference`](crate::inference).
+
+mod new_node;
 
 use std::path::Path;
 use std::process::Command;
@@ -20,7 +22,7 @@ use serde_json::json;
 use crate::cloud::paced::{PacedServer, Storage};
 use crate::fixture::Fixture;
 use crate::series::Series;
-use crate::updates::python::{COMMAND, FLASKS, packages};
+use crate::updates::python::{COMMAND, FLASKS, REPRODUCIBLE, packages};
 use crate::updates::settled;
 use crate::variables::env_amount;
 
@@ -29,6 +31,8 @@ const OLD: &str = "old";
 const RUNNING: Duration = Duration::from_secs(11);
 /// What each release changes.
 const RELEASES: [&str; 2] = ["top", "packages"];
+/// Two more versions, between which each file of bytecode changes.
+const STAMPED: [&str; 2] = ["old-timestamps", "timestamps"];
 const FORMS: [Form; 4] = [Form::Tuned, Form::Converted, Form::Signed, Form::Unindexed];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +49,7 @@ impl Form {
     fn tag(self, version: &str) -> String {
         match self {
             Self::Converted => format!("{version}-nydus"),
-            Self::Unindexed if version != OLD => format!("{version}-unindexed"),
+            Self::Unindexed if !version.starts_with(OLD) => format!("{version}-unindexed"),
             _ => version.to_owned(),
         }
     }
@@ -112,17 +116,19 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
             );
         }
     }
-    Ok(())
+    new_node::run(&bench, fixture)
 }
 
 /// Pushes each version in all forms.
 async fn push_versions(fixture: &Fixture, key: &Key) -> Result<()> {
     let top = |seed| Layer::of(&[rawtar::file("assets", Content::noise(seed, 2 << 20).bytes())]);
-    let old_packages = packages(fixture, FLASKS[0])?;
+    let old_packages = packages(fixture, FLASKS[0], REPRODUCIBLE)?;
     let own_layers = [
         (OLD, [old_packages.clone(), top(1)?]),
         (RELEASES[0], [old_packages, top(2)?]),
-        (RELEASES[1], [packages(fixture, FLASKS[1])?, top(3)?]),
+        (RELEASES[1], [packages(fixture, FLASKS[1], REPRODUCIBLE)?, top(3)?]),
+        (STAMPED[0], [packages(fixture, FLASKS[0], "timestamp")?, top(4)?]),
+        (STAMPED[1], [packages(fixture, FLASKS[1], "timestamp")?, top(5)?]),
     ];
     let client = image::client(&fixture.registry.host)?;
     for (version, own) in own_layers {
@@ -139,38 +145,58 @@ async fn push_versions(fixture: &Fixture, key: &Key) -> Result<()> {
 }
 
 impl Bench {
-    fn measure(&self, form: Form, release: &str, dir: &Path, figures: &mut Figures) -> Result<()> {
-        let host = self.origin.address.to_string();
-        let [old, new] = [OLD, release].map(|version| format!("{host}/image:{}", form.tag(version)));
-        if form == Form::Tuned {
-            let options = Options {
-                binary: custom_binaries().pop(),
-                is_tuned: true,
-                ..Options::plain(&host)
-            };
-            let containerd = Containerd::start(dir, &options)?;
-            deploy(&containerd, "overlayfs", &old)?;
-            return self.release(&containerd, "overlayfs", &new, dir, figures);
-        }
+    fn image(&self, form: Form, version: &str) -> String {
+        format!("{}/image:{}", self.origin.address, form.tag(version))
+    }
 
-        let setup = Setup {
+    fn tuned(&self, dir: &Path) -> Result<Containerd> {
+        let host = self.origin.address.to_string();
+        let options = Options {
+            binary: custom_binaries().pop(),
+            is_tuned: true,
+            ..Options::plain(&host)
+        };
+        Containerd::start(dir, &options)
+    }
+
+    fn setup(&self, member: SwarmSettings) -> Setup {
+        Setup {
             containerd: custom_binaries().pop(),
             index_keys: vec![self.key.public.clone()],
-            member: Some(SwarmSettings::new(dir, &[])?),
+            member: Some(member),
             shares_content: true,
+            log_level: "info",
+            ..Setup::new(self.origin.address.to_string(), "")
+        }
+    }
+
+    /// Returns a node that runs the `old` version, and the bytes that its start has read through FUSE.
+    fn running(&self, old: &str, member: SwarmSettings, dir: &Path) -> Result<(Node, u64)> {
+        let setup = Setup {
             // The old version is complete, as it is after some minutes with the shipped setting.
             complete_after: 3,
-            log_level: "info",
-            ..Setup::new(&host, "")
+            ..self.setup(member)
         };
         let node = Node::start(&dir.join("node"), &setup)?;
-        deploy(&node.containerd, "nydus", &old)?;
-        let first = node.fuse_bytes()?;
-        keep_running(&node.containerd, &old)?;
+        deploy(&node.containerd, "nydus", old)?;
+        let read = node.fuse_bytes()?;
+        keep_running(&node.containerd, old)?;
         std::thread::sleep(RUNNING);
         wait::until("the old version's completion", || {
             node.nydusd_log().contains("image complete")
         })?;
+        Ok((node, read))
+    }
+
+    fn measure(&self, form: Form, release: &str, dir: &Path, figures: &mut Figures) -> Result<()> {
+        let [old, new] = [OLD, release].map(|version| self.image(form, version));
+        if form == Form::Tuned {
+            let containerd = self.tuned(dir)?;
+            deploy(&containerd, "overlayfs", &old)?;
+            return self.release(&containerd, "overlayfs", &new, dir, figures);
+        }
+
+        let (node, first) = self.running(&old, SwarmSettings::new(dir, &[])?, dir)?;
         let before = node.fuse_bytes()?;
         self.release(&node.containerd, "nydus", &new, dir, figures)?;
         figures
@@ -206,6 +232,10 @@ fn deploy(containerd: &Containerd, snapshotter: &str, image: &str) -> Result<()>
     pull.args(["images", "pull", "--snapshotter", snapshotter, "--hosts-dir"])
         .arg(containerd.dir.join("certs.d"));
     output(pull.arg(image))?;
+    start(containerd, snapshotter, image)
+}
+
+fn start(containerd: &Containerd, snapshotter: &str, image: &str) -> Result<()> {
     let name = format!("release-{}", std::process::id());
     container_output(
         containerd.ctr(),

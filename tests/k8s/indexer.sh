@@ -1,4 +1,4 @@
-# The scene of run.sh for the chart's indexer.
+# The scenes of run.sh for the chart's indexer.
 
 indexer_status() { page guides/indexer 'See what is indexed' 1; }
 indexer_log() { kubectl -n shoal logs deployment/shoal-indexer; }
@@ -91,6 +91,70 @@ scene_indexer() {
   says 'not read lazily.*/app:1.*the index repository' on n2 'journalctl -u nydus-snapshotter'
   await says 'waiting .*/public:1.*the index repository cannot be read' indexer_status
   kubectl delete pods,deployments --all
+  helm uninstall shoal -n shoal --timeout 10m
+  await is_clean
+}
+
+# release TAG: pushes a version of `weekly`, which differs from the others in a top layer of 2 MiB.
+release() {
+  rm -rf top; mkdir top
+  head -c 2M /dev/urandom >top/code
+  lab push "weekly:$1" "$K8S_STATE/images/busybox" base top
+}
+roll_out() { kubectl set image deployment/weekly "main=$registry/weekly:$1"; kubectl rollout status --timeout=300s deployment/weekly | tail -1; }
+# as_account NAME CMD...: with the token of that service account.
+as_account() {
+  kubectl config view --raw --flatten >account.conf
+  kubectl --kubeconfig account.conf config set-credentials "$1" --token "$(kubectl create token "$1")" >/dev/null
+  kubectl --kubeconfig account.conf config set-context --current --user "$1" >/dev/null
+  lab exec cp env "KUBECONFIG=$PWD/account.conf" "${@:2}"
+}
+# Bytes of blobs that a registry has sent to anyone.
+sent_by() { awk -v path="/v2/$2/blobs/" '$6 == "\"GET" && index($7, path) == 1 { sum += $10 } END { print sum; exit !sum }' "$K8S_STATE/registry-$1.log"; }
+
+# A week of small releases costs the registry less than half of what plain containerd would take, the indexer's reads included.
+scene_releases() {
+  local version request=("$K8S_STATE/programs/nydusify" indexer request) sent plain
+  uninstalled
+  # The nodes do not return to their first state.
+  rm "$K8S_STATE/prepared"
+  mkdir base
+  head -c 100M /dev/urandom >base/data
+  (cd base && md5sum data >sum)
+  chart --set "indexer.repository=$registry/weekly-indexes,indexer.allowPublic=true"
+  await has_index_key
+
+  release 1
+  kubectl create serviceaccount pipeline
+  fails 'bind the Role shoal-indexer-requester' as_account pipeline "${request[@]}" "$registry/weekly:1"
+  page guides/indexer 'Let a pipeline wait for the index' 1
+  says 'is indexed' as_account pipeline "${request[@]}" "$registry/weekly:1"
+  fails 'does not have it' as_account pipeline "${request[@]}" "$registry/weekly:typo"
+  fails no kubectl auth can-i get secret/shoal-indexer-key -n shoal --as system:serviceaccount:default:pipeline
+  deploy weekly "$registry/weekly:1" "md5sum -c /sum && $idle"
+  await says 'attached a startup profile' indexer_log
+
+  for version in {2..10}; do release "$version"; roll_out "$version"; done
+  # The repository is followed by now.
+  release 11
+  await says "indexed +0 +$registry/weekly:11" indexer_status
+  roll_out 11
+  sent=$(($(sent_by 5000 weekly) + $(sent_by 5000 weekly-indexes)))
+  plain=$((${#nodes[@]} * (100 + 11 * 2) << 20))
+  echo "the registry has sent $((sent >> 20)) MiB; plain containerd needs $((plain >> 20))"
+  [ $((2 * sent)) -le $plain ] || fail "that is more than half"
+
+  # A node joins for a release that the indexer has not reached.
+  kubectl -n shoal scale deployment shoal-indexer --replicas 0
+  kubectl delete deployment weekly
+  lab exec n3 systemctl stop kubelet containerd; on n3 'pkill -KILL -x nydus-p2p'
+  kubectl -n shoal delete pods --field-selector spec.nodeName=n3 --force --grace-period=0
+  lab replace n3
+  await is_one_cluster; rolled_out; await has_index_key
+  release 12
+  once n3 "$registry/weekly:12"
+  says 'read lazily.*/weekly:12.*of another version' on n3 'journalctl -u nydus-snapshotter'
+  same 1 "$(on n3 'find /var/lib/containerd/*.nydus/snapshots -name startup.profile | wc -l')"
   helm uninstall shoal -n shoal --timeout 10m
   await is_clean
 }

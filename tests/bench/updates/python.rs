@@ -18,6 +18,7 @@ use crate::fixture::Fixture;
 use crate::series::Series;
 
 pub(crate) const FLASKS: [&str; 2] = ["3.0.3", "3.1.0"];
+pub(crate) const REPRODUCIBLE: &str = "checked-hash";
 const PACKAGES: &str = "usr/local/lib/python3.11/dist-packages";
 pub(crate) const COMMAND: [&str; 2] = ["python3", "/app/web.py"];
 const SCRIPT: &str = "import numpy, flask, requests\nprint(flask.Flask('web').name, numpy.arange(100).sum())\n";
@@ -86,8 +87,8 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
     Ok(())
 }
 
-/// Returns a layer with Python packages and the script of [`COMMAND`].
-pub(crate) fn packages(fixture: &Fixture, flask: &str) -> Result<Layer> {
+/// Returns a layer with Python packages and the script of [`COMMAND`]. `bytecode` is Python's invalidation mode.
+pub(crate) fn packages(fixture: &Fixture, flask: &str, bytecode: &str) -> Result<Layer> {
     println!("==> installing numpy, requests and flask {flask}");
     let scratch = Scratch::new("packages")?;
     let root = scratch.dir("root")?;
@@ -116,7 +117,7 @@ pub(crate) fn packages(fixture: &Fixture, flask: &str) -> Result<Layer> {
         "compileall",
         "-q",
         "--invalidation-mode",
-        "checked-hash",
+        bytecode,
         "-p",
         "/",
         "-s",
@@ -136,7 +137,7 @@ pub(crate) fn packages(fixture: &Fixture, flask: &str) -> Result<Layer> {
 }
 
 async fn push(fixture: &Fixture, flask: &str) -> Result<()> {
-    let layers = [&fixture.layers[..], &[packages(fixture, flask)?]].concat();
+    let layers = [&fixture.layers[..], &[packages(fixture, flask, REPRODUCIBLE)?]].concat();
     let host = &fixture.registry.host;
     image::push(
         &image::client(host)?,

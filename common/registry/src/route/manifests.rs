@@ -70,17 +70,17 @@ impl Route {
         .await
     }
 
-    /// Returns those of other versions of an image, as far as one host gives them until `deadline`.
+    /// Returns those of other versions of an image, as far as one host gives them until `deadline`; `None` if no host
+    /// has any of the keys'.
     pub async fn related_artifacts(
         &self,
         release: &Release<'_>,
         deadline: Instant,
-    ) -> Result<Vec<Bytes>, RegistryError> {
-        let search = self.search(Sought::Manifest, |client, repository| async move {
-            let found = client.related_artifacts(&repository, release, deadline).await?;
-            Ok(Some(found).filter(|found| !found.is_empty()))
-        });
-        Ok(search.await?.unwrap_or_default())
+    ) -> Result<Option<Vec<Bytes>>, RegistryError> {
+        self.search(Sought::Manifest, |client, repository| async move {
+            client.related_artifacts(&repository, release, deadline).await
+        })
+        .await
     }
 
     /// Asks the sources in turn for something that a signature proves, so that any host may answer.

@@ -102,19 +102,26 @@ fn by_numbers(tag: &str) -> (String, Vec<u64>) {
 }
 
 impl Client {
-    /// Returns the artifacts that other versions in `repository` have, as far as they are found until `deadline`. A
-    /// repository without any costs one request for each key.
+    /// Returns the artifacts that other versions in `repository` have, as far as they are found until `deadline`; `None`
+    /// if none of the keys has any there, which costs one request for each.
     pub async fn related_artifacts(
         &self,
         repository: &str,
         release: &Release<'_>,
         deadline: Instant,
-    ) -> Result<Vec<Bytes>, RegistryError> {
+    ) -> Result<Option<Vec<Bytes>>, RegistryError> {
+        let digest = |key| format!("sha256:{}", Blob::of_bytes(&config(key)).digest);
+        let configs = Vec::from_iter(release.keys.iter().map(digest));
+        let asks = Vec::from_iter(configs.iter().map(|config| self.has_blob(repository, config)));
+        if !try_join_all(asks).await?.contains(&true) {
+            return Ok(None);
+        }
+
         let mut found = Vec::new();
         let search = self.search_related(repository, release, &mut found);
         match tokio::time::timeout_at(deadline, search).await {
             Ok(Err(error)) if found.is_empty() => Err(error),
-            _ => Ok(found),
+            _ => Ok(Some(found)),
         }
     }
 
@@ -124,14 +131,6 @@ impl Client {
         release: &Release<'_>,
         found: &mut Vec<Bytes>,
     ) -> Result<(), RegistryError> {
-        let digest = |key| format!("sha256:{}", Blob::of_bytes(&config(key)).digest);
-        let configs = Vec::from_iter(release.keys.iter().map(digest));
-        let asks = Vec::from_iter(configs.iter().map(|config| self.has_blob(repository, config)));
-        let has_signed = try_join_all(asks).await?;
-        if !has_signed.contains(&true) {
-            return Ok(());
-        }
-
         let (artifacts, versions) = release.guess(self.tags(repository).await?);
         let mut searches = FuturesUnordered::new();
         for tag in &artifacts {

@@ -116,6 +116,7 @@ impl<'r> Repository<'r> {
     /// Returns the artifacts of other versions that are attached to them.
     pub(crate) async fn related_artifacts(self, release: &Release<'_>) -> anyhow::Result<Vec<Bytes>> {
         let deadline = Instant::now() + SEARCH_TIMEOUT;
-        Ok(self.client.related_artifacts(self.name, release, deadline).await?)
+        let found = self.client.related_artifacts(self.name, release, deadline).await?;
+        Ok(found.unwrap_or_default())
     }
 }

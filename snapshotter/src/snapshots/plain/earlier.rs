@@ -2,18 +2,20 @@
 
 use std::cmp::Reverse;
 use std::pin::pin;
+use std::time::Duration;
 
 use anyhow::Result;
 use bytes::Bytes;
 use futures::future::{Either, join_all, select, try_join_all};
 use nydus_host::text;
+use nydus_rafs::Digest;
 use nydus_registry::Route;
 use nydus_registry::image::{Manifest, host_architecture};
 use nydus_registry::registry::Reference;
 use nydus_registry::route::Hint;
 use nydus_registry::signed_index::related::{Release, landmarks};
 use nydus_registry::signed_index::{Blob, image_of};
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
 use super::apart::Apart;
 use super::manifest::Pulled;
@@ -21,6 +23,9 @@ use super::signed::{Lookup, MAX_TAGS, Signed, signed};
 use super::stack::Layer;
 use super::{MIN_REMAINING, NotLazy};
 use crate::jobs;
+
+/// For the cluster's answer. It leaves the rest of the lookup's time to the search.
+const PEER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 impl Lookup {
     /// Returns what [`Self::find`] does, or else the lowest layers that other versions have signed. Without enough of
@@ -99,19 +104,28 @@ impl Lookup {
         if !self.searches_beside {
             return Ok(Vec::new());
         }
-        let route = &self.route;
-        let ask = async |layer| route.hint(Hint::Artifact, &Into::into(layer)).await;
-        let known = async {
-            // Other mirrors than Shoal's refuse.
-            let answers = join_all(landmarks(&release.layers).into_iter().map(ask)).await;
-            let mut known = Vec::from_iter(answers.into_iter().flatten().flatten());
-            known.retain(|bytes| serde_json::from_slice(bytes).is_ok_and(|it| release.bytes_signed_by(&it) > 0));
-            Some(known).filter(|known| !known.is_empty())
-        };
-        tokio::select! {
-            Some(known) = known => Ok(known),
-            found = route.related_artifacts(release, self.deadline) => Ok(found?),
+        let known = pin!(self.known_to_cluster(release));
+        let search = pin!(self.route.related_artifacts(release, self.deadline));
+        match select(known, search).await {
+            Either::Left((Some(known), _)) => Ok(known),
+            Either::Left((None, search)) => Ok(search.await?.unwrap_or_default()),
+            // An ordinary pull must not wait for a peer.
+            Either::Right((Ok(None), _)) => Ok(Vec::new()),
+            Either::Right((found, known)) => match known.await {
+                Some(known) => Ok(known),
+                None => Ok(found?.unwrap_or_default()),
+            },
         }
+    }
+
+    /// Returns `None` if no node has used an artifact with the image's lowest layer, or the mirror is not Shoal's.
+    async fn known_to_cluster(&self, release: &Release<'_>) -> Option<Vec<Bytes>> {
+        let ask = async |layer: Digest| self.route.hint(Hint::Artifact, &layer.into()).await;
+        let answers = join_all(landmarks(&release.layers).into_iter().map(ask));
+        let answers = timeout_at(self.deadline.min(Instant::now() + PEER_TIMEOUT), answers).await;
+        let mut known = Vec::from_iter(answers.ok()?.into_iter().flatten().flatten());
+        known.retain(|bytes| serde_json::from_slice(bytes).is_ok_and(|it| release.bytes_signed_by(&it) > 0));
+        Some(known).filter(|known| !known.is_empty())
     }
 
     /// Tells the cluster of an artifact beside an image, which no tag may lead to.
