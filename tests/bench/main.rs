@@ -10,7 +10,8 @@
 //! * `ROUNDS`: repetitions, 5 by default.
 //! * `ONLY`: the parts to run, with commas between them: starts, updates, rebuilt, six, preheat, plain, signed, bulk,
 //!   cloud, cold, warm, conversion, swarm, crowds, uneven, sources, small_files, models, many_blobs, reboot, failover,
-//!   idle, crowded, limits. `large_model` ([`models::large`]), `inference` and [`release`] run only if they are named.
+//!   idle, crowded, limits. `large_model` ([`models::large`]), `inference`, [`release`] and `new_node` run only if they
+//!   are named.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
 //! * `OTHER_NYDUSD`: a nydusd to compare with in `cold`, `updates` and `rebuilt` and, with `OTHER_SNAPSHOTTER`, in
@@ -119,10 +120,10 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     let parts: Vec<&str> = parts.split(',').collect();
     if let Some(unknown) = parts
         .iter()
-        .find(|part| !PARTS.contains(part) && ![SOAK, "inference", "release"].contains(part))
+        .find(|part| !PARTS.contains(part) && ![SOAK, "inference", "release", "new_node"].contains(part))
     {
         bail!(
-            "`ONLY` names `{unknown}`; there are {}, inference, release and {SOAK}",
+            "`ONLY` names `{unknown}`; there are {}, inference, release, new_node and {SOAK}",
             PARTS.join(", ")
         );
     }
@@ -188,6 +189,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
                 "starts",
                 "rebuilt",
                 "release",
+                "new_node",
                 "six",
                 "plain",
                 "signed",
@@ -208,6 +210,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
             "starts" => starts::run(&fixture).await?,
             "rebuilt" => updates::python::run(&fixture).await?,
             "release" => release::run(&fixture).await?,
+            "new_node" => release::new_node::run(&fixture).await?,
             "six" => six_starts::run(&fixture).await?,
             "plain" => plain::run(&fixture).await?,
             "signed" => plain::signed::run(&fixture).await?,

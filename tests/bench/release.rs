@@ -1,7 +1,7 @@
 //! A release on a node that runs the version before, and on a [new one](new_node): from the pull to the answer, beside a
 //! tuned containerd, with the origin of [`inference`](crate::inference).
 
-mod new_node;
+pub(crate) mod new_node;
 
 use std::path::Path;
 use std::process::Command;
@@ -70,17 +70,7 @@ struct Bench {
 }
 
 pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
-    ensure!(!fixture.layers.is_empty(), "`release` cannot rebuild `IMAGE`");
-    ensure!(
-        !custom_binaries().is_empty(),
-        "set `SHOAL_CONTAINERD` to containerd 2.2 or newer, which pulls in parallel"
-    );
-    let key = Key::generate(&fixture.dir("key")?)?;
-    push_versions(fixture, &key).await?;
-    let storage = Storage::Registry(fixture.dir("registry")?.join("data/docker/registry/v2"));
-    let first_byte = Duration::from_millis(env_amount("FIRST_BYTE_MS", 60)?);
-    let origin = PacedServer::start(storage, first_byte, env_amount("MBPS", 80)? as f64 * 1e6)?;
-    let bench = Bench { origin, key };
+    let bench = Bench::new(fixture).await?;
 
     println!("\n## A release on a node that runs the version before\n");
     println!("| changed | form | seconds | of tuned | page cache of both, of one | disk added, MB |");
@@ -116,7 +106,7 @@ pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
             );
         }
     }
-    new_node::run(&bench, fixture)
+    Ok(())
 }
 
 /// Pushes each version in all forms.
@@ -145,6 +135,20 @@ async fn push_versions(fixture: &Fixture, key: &Key) -> Result<()> {
 }
 
 impl Bench {
+    async fn new(fixture: &Fixture) -> Result<Self> {
+        ensure!(!fixture.layers.is_empty(), "`release` cannot rebuild `IMAGE`");
+        ensure!(
+            !custom_binaries().is_empty(),
+            "set `SHOAL_CONTAINERD` to containerd 2.2 or newer, which pulls in parallel"
+        );
+        let key = Key::generate(&fixture.dir("key")?)?;
+        push_versions(fixture, &key).await?;
+        let storage = Storage::Registry(fixture.dir("registry")?.join("data/docker/registry/v2"));
+        let first_byte = Duration::from_millis(env_amount("FIRST_BYTE_MS", 60)?);
+        let origin = PacedServer::start(storage, first_byte, env_amount("MBPS", 80)? as f64 * 1e6)?;
+        Ok(Self { origin, key })
+    }
+
     fn image(&self, form: Form, version: &str) -> String {
         format!("{}/image:{}", self.origin.address, form.tag(version))
     }

@@ -487,7 +487,8 @@ impl Route {
         (sources.kind == BackendKind::Registry).then_some(sources)
     }
 
-    fn uses_mirror(&self) -> bool {
+    /// Returns whether reads go to a mirror first.
+    pub fn uses_mirror(&self) -> bool {
         let Backend::Remote(sources) = &self.0.backend else {
             return false;
         };

@@ -26,6 +26,10 @@ impl Delays {
         *lock(&self.delay) = delay;
     }
 
+    pub(super) fn is_slow(&self) -> bool {
+        !lock(&self.delay).is_zero()
+    }
+
     /// Runs beside a reader's wait.
     pub(super) async fn watch_reader<T>(&self) -> T {
         tokio::time::sleep(SLOW_ANSWER).await;

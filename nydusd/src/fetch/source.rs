@@ -27,6 +27,11 @@ pub(crate) trait ChunkSource: Debug + Send + Sync {
     /// Returns whether a mirror fetches a whole piece for any byte of it.
     fn fetches_whole_pieces(&self) -> bool;
 
+    /// Returns whether reads go to a mirror first.
+    fn uses_mirror(&self) -> bool {
+        false
+    }
+
     /// Returns the known layers that may have the chunks of `blob`.
     fn equivalents(&self, _blob: &BlobId) -> Vec<EquivalentSource> {
         Vec::new()
@@ -80,6 +85,10 @@ impl ChunkSource for Route {
 
     fn fetches_whole_pieces(&self) -> bool {
         self.fetches_whole_pieces()
+    }
+
+    fn uses_mirror(&self) -> bool {
+        self.uses_mirror()
     }
 
     fn equivalents(&self, blob: &BlobId) -> Vec<EquivalentSource> {

@@ -13,13 +13,14 @@ use nydus_control::jobs;
 use nydus_rafs::BlobId;
 use nydus_rafs::verified::Decoder;
 use nydus_registry::http::Steps;
+use nydus_registry::registry::Progress;
 use nydus_registry::{Avoid, Priority, Served, SourceError, Urgency};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
 use super::counters::{Counter, Counters};
-use super::delays::Delays;
+use super::delays::{Delays, SLOW_ANSWER};
 use super::error::ReadError;
 use super::intake::{Decoded, Intake, MAX_SHARED};
 use super::ledger::Ledger;
@@ -110,14 +111,7 @@ impl Transfer<'_> {
 
         let request = async {
             let progress = |bytes: &[u8]| stream.progress(bytes);
-            let read = self.source.read(
-                self.blob,
-                span.clone(),
-                self.urgency,
-                &self.priority,
-                Avoid::Nothing,
-                &progress,
-            );
+            let read = self.read(span.clone(), &progress);
             let served = self.request(chunks, span.clone(), read).await;
             (served, stream.rest())
         };
@@ -153,6 +147,22 @@ impl Transfer<'_> {
             fetched.extend(self.refetch(claim).await?);
         }
         Ok(fetched)
+    }
+
+    /// With a slow registry, a mirror gets only the time to send what its cluster has. It would fetch the rest a few
+    /// pieces at a time, and wait for each.
+    async fn read(&self, stored: Range<u64>, progress: Progress<'_>) -> Result<Served, SourceError> {
+        let read = |avoid| {
+            self.source
+                .read(self.blob, stored.clone(), self.urgency, &self.priority, avoid, progress)
+        };
+        if !(self.context.delays.is_slow() && self.source.uses_mirror()) {
+            return read(Avoid::Nothing).await;
+        }
+        match tokio::time::timeout(SLOW_ANSWER, read(Avoid::Nothing)).await {
+            Ok(outcome) => outcome,
+            Err(_) => read(Avoid::Mirrors).await,
+        }
     }
 
     /// Fetches a chunk that has failed verification once more, without mirrors.

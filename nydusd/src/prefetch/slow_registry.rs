@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use futures::stream::{self, StreamExt as _};
 use nydus_control::jobs::idle;
 use nydus_registry::Route;
 use nydus_registry::http::Bulk;
@@ -46,7 +46,7 @@ pub(super) async fn watch(blobs: Vec<Arc<Fetcher>>, route: Route) {
     }
 }
 
-/// Ends early when the cache has no more room, or when an answer was quick.
+/// Ends early when the cache has no more room, or when the answers are quick again or fail.
 async fn fetch_all(blobs: &[Arc<Fetcher>]) -> Result<(), ReadError> {
     let mut room = blobs.first().map_or(0, |blob| blob.context.dir.spare_room());
     let mut requests = Vec::new();
@@ -64,18 +64,22 @@ async fn fetch_all(blobs: &[Arc<Fetcher>]) -> Result<(), ReadError> {
         requests.extend(groups.into_iter().map(|group| (blob.clone(), group)));
     }
 
-    let times = stream::iter(requests).map(|(blob, group)| async move {
+    let were_slow = stream::iter(requests).map(|(blob, group)| async move {
         let _turn = REQUESTS.acquire().await;
         let began = Instant::now();
         let fetched = Bulk::fixed().of(blob.prefetch_group(group, Cause::Whole, None)).await;
-        fetched.map(|()| began.elapsed())
+        // One failure must not end the other requests, which have waited as long.
+        let fetched =
+            fetched.inspect_err(|error| tracing::debug!(%error, "a part of the image is left to its readers"));
+        fetched.is_ok() && began.elapsed() >= SLOW_ANSWER
     });
     // Chunks that have arrived meanwhile, or that a peer has, are quick too. So only a whole round counts.
-    let mut quick = 0;
-    let is_slow = |took: &Duration| {
-        quick = if *took < SLOW_ANSWER { quick + 1 } else { 0 };
-        std::future::ready(Ok(quick < MAX_REQUESTS))
-    };
-    let times = times.buffer_unordered(MAX_REQUESTS).try_take_while(is_slow);
-    times.try_for_each(async |_| Ok(())).await
+    let mut were_slow = were_slow.buffer_unordered(MAX_REQUESTS);
+    let mut others = 0;
+    while others < MAX_REQUESTS
+        && let Some(was_slow) = were_slow.next().await
+    {
+        others = if was_slow { 0 } else { others + 1 };
+    }
+    Ok(())
 }

@@ -23,7 +23,8 @@ struct Figures {
     registry: Series,
 }
 
-pub(super) fn run(bench: &Bench, fixture: &Fixture) -> Result<()> {
+pub(crate) async fn run(fixture: &Fixture) -> Result<()> {
+    let bench = &Bench::new(fixture).await?;
     println!("\n## A release on a new node\n");
     println!("| changed | form | seconds | of tuned | of a warm start | MB from the registry |");
     println!("| --- | --- | ---: | ---: | ---: | ---: |");
