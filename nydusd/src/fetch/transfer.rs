@@ -149,14 +149,16 @@ impl Transfer<'_> {
         Ok(fetched)
     }
 
-    /// With a slow registry, a mirror gets only the time to send what its cluster has. It would fetch the rest a few
-    /// pieces at a time, and wait for each.
+    /// With a slow registry, each request is as patient as a reader's. A mirror gets only the time to send what its
+    /// cluster has: it would fetch the rest a few pieces at a time, and wait for each.
     async fn read(&self, stored: Range<u64>, progress: Progress<'_>) -> Result<Served, SourceError> {
+        let is_slow = self.context.delays.is_slow();
+        let urgency = if is_slow { Urgency::Demand } else { self.urgency };
         let read = |avoid| {
             self.source
-                .read(self.blob, stored.clone(), self.urgency, &self.priority, avoid, progress)
+                .read(self.blob, stored.clone(), urgency, &self.priority, avoid, progress)
         };
-        if !(self.context.delays.is_slow() && self.source.uses_mirror()) {
+        if !(is_slow && self.source.uses_mirror()) {
             return read(Avoid::Nothing).await;
         }
         match tokio::time::timeout(SLOW_ANSWER, read(Avoid::Nothing)).await {

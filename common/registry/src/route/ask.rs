@@ -72,13 +72,20 @@ impl Sources {
 }
 
 impl Route {
-    /// Returns how long the registry itself takes to send one byte of `blob`; `None` if it does not.
+    /// Returns how long the registry itself takes to send one byte of `blob`; `None` if it does not by a reader's
+    /// deadline.
     pub async fn time_registry(&self, blob: &BlobId) -> Option<Duration> {
         let sources = self.registry()?;
         let host = sources.all().iter().find(|source| !source.is_mirror())?.clone();
+        let digest = format!("sha256:{blob}");
         let began = Instant::now();
-        let asked = sources.ask(vec![host], blob, Proof::Byte(0), IN_TURN, |_, _| ControlFlow::Break(()));
-        asked.await.then(|| began.elapsed())
+        let read = host
+            .client
+            .blob_range_within(&sources.repository, &digest, 0..1, self.0.options.deadline);
+        let read = Box::pin(read).await;
+        read.inspect_err(|error| tracing::debug!(%blob, %error, "cannot time the registry"))
+            .ok()?;
+        Some(began.elapsed())
     }
 }
 

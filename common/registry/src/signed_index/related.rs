@@ -19,7 +19,7 @@ use crate::image::Manifest;
 use crate::registry::{Client, Reference, RegistryError};
 
 pub(super) const LAYER_TAG: &str = "layer-";
-/// The layers under which an artifact is found.
+/// The largest layers, under which an artifact is found.
 const MAX_LANDMARKS: usize = 3;
 /// A layer with less than this fraction of the largest one's bytes is none of them.
 const LANDMARK_FRACTION: u64 = 16;
@@ -39,14 +39,17 @@ pub struct Release<'r> {
     pub keys: &'r [PublicKey],
 }
 
-/// Returns the largest layers, under which an artifact is found again.
-pub fn landmarks(layers: &[Blob]) -> Vec<Digest> {
-    let mut layers = layers.to_vec();
-    layers.sort_by_key(|layer| (Reverse(layer.size), layer.digest));
-    layers.dedup();
-    let least = layers.first().map_or(0, |largest| largest.size / LANDMARK_FRACTION);
-    let large = layers.iter().filter(|layer| layer.size >= least);
-    large.take(MAX_LANDMARKS).map(|layer| layer.digest).collect()
+/// Returns the layers under which an artifact is found again: the largest, and the lowest unless that is small.
+pub fn landmarks(layers: &[Blob]) -> BTreeSet<Digest> {
+    let mut by_size = layers.to_vec();
+    by_size.sort_by_key(|layer| (Reverse(layer.size), layer.digest));
+    by_size.dedup();
+    let least = by_size.first().map_or(0, |largest| largest.size / LANDMARK_FRACTION);
+    let candidates = by_size.iter().take(MAX_LANDMARKS).chain(layers.first());
+    candidates
+        .filter(|layer| layer.size >= least)
+        .map(|layer| layer.digest)
+        .collect()
 }
 
 /// Returns the tag, in the index repository, of the latest artifact that has a layer of this image's repository.
@@ -209,8 +212,9 @@ mod tests {
             let found = landmarks(&Vec::from_iter(sizes.iter().map(blob)));
             Vec::from_iter(found.iter().map(|digest| digest.0[0]))
         };
-        assert_eq!(of(&[40, 160, 9, 160]), [160, 40]);
-        assert_eq!(of(&[1, 2, 3, 4]), [4, 3, 2]);
+        assert_eq!(of(&[40, 160, 9, 160]), [40, 160]);
+        assert_eq!(of(&[2, 1, 3, 4, 5]), [2, 3, 4, 5]);
+        assert_eq!(of(&[9, 160]), [160]);
         assert!(of(&[]).is_empty());
     }
 

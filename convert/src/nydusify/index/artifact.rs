@@ -168,11 +168,15 @@ impl Artifact<'_> {
     /// Moves the tags, and deletes the earlier manifest, which nothing would find again. Returns the tag.
     async fn replace(&self, bytes: &Bytes, earlier: Option<&Earlier>) -> anyhow::Result<String> {
         let tag = self.tag();
-        if earlier.is_some_and(|earlier| earlier.bytes == bytes) {
-            return Ok(tag);
+        let is_there = earlier.is_some_and(|earlier| earlier.bytes == bytes);
+        if !is_there {
+            self.put_tag(&tag, bytes).await?;
         }
-        self.put_tag(&tag, bytes).await?;
         for layer_tag in signed_index::layer_tags(&serde_json::from_slice(bytes)?) {
+            // A later artifact has taken the tag over, and may have been deleted with it.
+            if is_there && self.repository.has_manifest(&layer_tag).await? {
+                continue;
+            }
             if let Err(error) = self.destination.put(&layer_tag, names::OCI_MANIFEST, bytes).await {
                 tracing::warn!(
                     tag = layer_tag,
@@ -180,7 +184,9 @@ impl Artifact<'_> {
                 );
             }
         }
-        if let Some(digest) = earlier.map(|earlier| Descriptor::of("", &earlier.bytes).digest)
+        if let Some(digest) = earlier
+            .filter(|_| !is_there)
+            .map(|earlier| Descriptor::of("", &earlier.bytes).digest)
             && let Err(error) = self.repository.delete(&digest).await
         {
             tracing::info!(

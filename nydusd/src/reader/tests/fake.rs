@@ -67,6 +67,10 @@ impl ChunkSource for Fake {
         self.whole_pieces
     }
 
+    fn uses_mirror(&self) -> bool {
+        self.whole_pieces
+    }
+
     fn serves<'r>(&'r self, blob: &'r BlobId) -> BoxFuture<'r, bool> {
         Box::pin(async { self.blobs.lock().unwrap().contains_key(blob) })
     }

@@ -1,7 +1,7 @@
 //! Read-ahead, bulk prefetch and the recorder.
 
 use futures::FutureExt;
-use nydus_registry::{Priority, Urgency};
+use nydus_registry::{Avoid, Priority, Urgency};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
@@ -255,5 +255,27 @@ fn ignored_ranges_fetch_whole_blob() {
     assert!(
         of(&fixture, Urgency::Prefetch).len() <= 2,
         "before and after the chunk that was there already"
+    );
+}
+
+#[test]
+fn mirror_that_waits_for_a_slow_registry_is_passed_by_patiently() {
+    let dir = tempfile::tempdir().unwrap();
+    let fake = Fake {
+        whole_pieces: true,
+        faults: vec![Fault::Hang].into(),
+        ..Fake::default()
+    };
+    let fixture = Fixture::new(dir.path(), exact(), fake);
+    let blob = fixture.open(&large());
+    let fetcher = &blob.fetcher;
+    fetcher.context.delays.set(Duration::from_secs(8));
+    let fetch = fetcher.prefetch_group(vec![0], Cause::Whole, None);
+    fetcher.context.runtime.block_on(fetch).unwrap();
+    let requests = fixture.fake.requests.lock().unwrap();
+    let asked = Vec::from_iter(requests.iter().map(|request| (request.urgency, request.avoid)));
+    assert_eq!(
+        asked,
+        [Avoid::Nothing, Avoid::Mirrors].map(|avoid| (Urgency::Demand, avoid))
     );
 }

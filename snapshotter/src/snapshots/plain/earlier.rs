@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::pin::pin;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use futures::future::{Either, join_all, select, try_join_all};
 use nydus_host::text;
@@ -21,7 +21,7 @@ use super::apart::Apart;
 use super::manifest::Pulled;
 use super::signed::{Lookup, MAX_TAGS, Signed, signed};
 use super::stack::Layer;
-use super::{MIN_REMAINING, NotLazy};
+use super::{MIN_REMAINING, NotLazy, READ_TIMEOUT};
 use crate::jobs;
 
 /// For the cluster's answer. It leaves the rest of the lookup's time to the search.
@@ -35,10 +35,12 @@ impl Lookup {
             Ok(found) => return Ok(found),
             Err(error) => error,
         };
-        let is_absent = matches!(
-            unsigned.downcast_ref(),
-            Some(NotLazy::Unsigned | NotLazy::NotIndexed(_) | NotLazy::OtherKey(_))
-        );
+        let is_absent = match unsigned.downcast_ref() {
+            Some(NotLazy::Unsigned | NotLazy::NotIndexed(_) | NotLazy::OtherKey(_)) => true,
+            // The image's own repository may have what is needed although the index repository fails.
+            Some(NotLazy::Failed(_)) => self.apart.is_some() && Instant::now() < self.deadline,
+            _ => false,
+        };
         if !is_absent || pulled.remaining(pulled.layers.len()) < MIN_REMAINING {
             return Err(unsigned);
         }
@@ -49,18 +51,31 @@ impl Lookup {
             layers: blobs(&pulled.layers),
             keys: &self.keys[..self.keys.len().min(MAX_TAGS)],
         };
-        let beside = pin!(async { Some((self.lowest_of(self.beside(&release), &release, pulled).await?, None)) });
-        let apart = pin!(async {
-            let apart = self.apart.as_ref()?;
-            let signed = self.lowest_of(tagged(&apart.route, &release), &release, pulled).await?;
-            Some((signed.apart(), Some(apart)))
+        let beside = pin!(async {
+            let signed = self.lowest_of(self.beside(&release), &release, pulled).await?;
+            anyhow::Ok(signed.map(|signed| (signed, None)))
         });
-        let found = match select(beside, apart).await {
-            Either::Left((None, other)) => other.await,
-            Either::Right((None, other)) => other.await,
-            Either::Left((found, _)) | Either::Right((found, _)) => found,
+        let apart = pin!(async {
+            let Some(apart) = &self.apart else { return Ok(None) };
+            let signed = self.lowest_of(tagged(&apart.route, &release), &release, pulled).await?;
+            Ok(signed.map(|signed| (signed.apart(), Some(apart))))
+        });
+        let outcomes = match select(beside, apart).await {
+            Either::Left((Ok(Some(found)), _)) | Either::Right((Ok(Some(found)), _)) => return Ok(found),
+            Either::Left((first, other)) => (first, other.await),
+            Either::Right((first, other)) => (first, other.await),
         };
-        found.ok_or(unsigned)
+        match outcomes {
+            (_, Ok(Some(found))) => Ok(found),
+            (Err(error), _) | (_, Err(error)) if !matches!(unsigned.downcast_ref(), Some(NotLazy::Failed(_))) => {
+                let cause = text::report(&*error);
+                Err(NotLazy::Failed(format!(
+                    "{unsigned}; the search among its other versions has failed: {cause}"
+                ))
+                .into())
+            }
+            _ => Err(unsigned),
+        }
     }
 
     /// Returns the lowest layers that the artifacts of a `search` have signed, if they are worth skipping.
@@ -69,19 +84,15 @@ impl Lookup {
         search: impl Future<Output = Result<Vec<Bytes>>>,
         release: &Release<'_>,
         pulled: &Pulled,
-    ) -> Option<Signed> {
-        let searched = tokio::select! {
-            // A search that ends at the deadline keeps what it has found.
-            biased;
-            searched = search => searched,
-            () = tokio::time::sleep_until(self.deadline) => Err(anyhow::anyhow!("the registry has not answered in time")),
-        };
-        let log = |error: &anyhow::Error| {
-            let reason = text::report(&**error);
-            tracing::info!(image = %release.name, reason, "cannot look for the signed indexes of other versions");
-        };
+    ) -> Result<Option<Signed>> {
+        // A search that ends at the deadline by itself keeps what it has found.
+        let searched = timeout_at(self.deadline, search).await.unwrap_or(Ok(Vec::new()))?;
+        ensure!(
+            !searched.is_empty() || Instant::now() < self.deadline,
+            "the registry has not answered within {READ_TIMEOUT:?}"
+        );
         let parse = |bytes: Bytes| Some((serde_json::from_slice::<Manifest>(&bytes).ok()?, bytes));
-        let mut artifacts = Vec::from_iter(searched.inspect_err(log).ok()?.into_iter().filter_map(parse));
+        let mut artifacts = Vec::from_iter(searched.into_iter().filter_map(parse));
         artifacts.sort_by_cached_key(|(artifact, _)| Reverse(release.bytes_signed_by(artifact)));
 
         let by_any = |layer| {
@@ -91,12 +102,14 @@ impl Lookup {
         };
         let layers = Vec::from_iter(pulled.layers.iter().map_while(by_any));
         // The start of the version with the most layers in common is the likeliest.
-        let (nearest, bytes) = artifacts
+        let nearest = artifacts
             .first()
-            .filter(|_| pulled.remaining(layers.len()) >= MIN_REMAINING)?;
-        let mut signed = Signed::new(layers, nearest, bytes.clone(), image_of(nearest), &self.keys);
-        signed.is_of_other_version = true;
-        Some(signed)
+            .filter(|_| pulled.remaining(layers.len()) >= MIN_REMAINING);
+        Ok(nearest.map(|(nearest, bytes)| {
+            let mut signed = Signed::new(layers, nearest, bytes.clone(), image_of(nearest), &self.keys);
+            signed.is_of_other_version = true;
+            signed
+        }))
     }
 
     /// Returns the artifacts in the image's own repository: those that nodes have used, or else those of a search.

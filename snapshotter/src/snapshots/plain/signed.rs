@@ -201,7 +201,13 @@ pub(super) async fn stage(
             let files = Vec::from_iter(missing.keys().map(|layer| staged.index(layer)));
             return apart.transfer(all, &files).await;
         }
-        let limit = TRANSFER_TIMEOUT + Duration::from_secs(size / MIN_RATE);
+        // Nobody has asked for the pull of an image without an artifact to wait.
+        let least = if found.is_of_other_version {
+            READ_TIMEOUT
+        } else {
+            TRANSFER_TIMEOUT
+        };
+        let limit = least + Duration::from_secs(size / MIN_RATE);
         tokio::time::timeout(limit, all)
             .await
             .with_context(|| format!("its signed indexes have not arrived within {limit:?}"))?

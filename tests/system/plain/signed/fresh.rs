@@ -1,6 +1,10 @@
 //! A release that has no artifact yet, on a node that has no image; and what it costs to index it.
 
+use std::collections::BTreeSet;
+
+use axum::http::StatusCode;
 use nydus_tests::registry::referrers::ReferrersApi;
+use nydus_tests::registry::scripted::{Action, RequestInfo, ScriptedRegistry};
 
 use super::releases::push_version;
 use super::*;
@@ -211,5 +215,61 @@ async fn platforms_share_the_index_of_a_layer() -> Result<()> {
     let before = site.link.traffic();
     key(&site, "key")?.index(&format!("{}/app:both", site.link.host))?;
     ensure!((site.link.traffic() - before).bytes < BASE + BASE / 4);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repetition_restores_the_tags_that_a_deleted_artifact_had_taken_over() -> Result<()> {
+    let Some(site) = Site::new("fresh-tags")? else {
+        return Ok(());
+    };
+    let key = key(&site, "key")?;
+    let client = client(&site)?;
+    let flags = ["--allow-public", "--to", &format!("{}/indexes", site.link.host)];
+    let old = push_version(&site, "app", "1", &layers("1")?).await?;
+    key.index_with(&old, &flags)?;
+    let before = BTreeSet::from_iter(client.tags("indexes").await?);
+    key.index_with(&push_version(&site, "app", "2", &layers("2")?).await?, &flags)?;
+    let layer_tag = before
+        .first()
+        .filter(|tag| tag.starts_with("layer-"))
+        .context("no tag of a layer")?;
+    client
+        .delete_manifest("indexes", &client.manifest("indexes", layer_tag).await?.digest)
+        .await?;
+    ensure!(client.tags("indexes").await?.len() == 1);
+    key.index_with(&old, &flags)?;
+    ensure!(BTreeSet::from_iter(client.tags("indexes").await?) == before);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failure_of_one_place_spares_the_other_and_is_named() -> Result<()> {
+    let Some(site) = Site::new("fresh-failures")? else {
+        return Ok(());
+    };
+    let key = key(&site, "key")?;
+    let new = layers("2")?;
+    key.index(&push_version(&site, "app", "1", &layers("1")?).await?)?;
+    push_version(&site, "app", "2", &new).await?;
+    for (name, refused, message) in [
+        ("indexes", "/v2/indexes/", OF_OTHER),
+        ("tags", "/app/tags/", "the search among its other versions has failed"),
+    ] {
+        let decide = move |request: &RequestInfo<'_>| match request.uri.path().contains(refused) {
+            true => Action::Refuse(StatusCode::FORBIDDEN, None),
+            false => Action::Forward,
+        };
+        let host = ScriptedRegistry::start(&site.registry.host, decide).await?.host;
+        let setup = Setup {
+            registry: host.clone(),
+            image_section: format!("index_repository = '{host}/indexes'"),
+            ..trusting(&site, &[&key])
+        };
+        let node = lone(&site, name, &setup)?;
+        node.cri().await?.pull(&format!("{host}/app:2")).await?;
+        ensure!(node.snapshotter.log().contains(message), "{}", node.snapshotter.log());
+        ensure!(has(&node, &new[1])? == (message != OF_OTHER));
+    }
     Ok(())
 }
