@@ -15,9 +15,9 @@ const LAYERS: &[&[&str]] = &[
         "overview",
         "tests",
     ],
-    &["config", "hosts", "signed_index"],
+    &["config", "hosts"],
     &["registry"],
-    &["error"],
+    &["error", "signed_index"],
     &["localfs", "memory", "store"],
     &["route"],
 ];

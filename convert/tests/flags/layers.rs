@@ -40,7 +40,7 @@ const NYDUSIFY: &[&[&str]] = &[
 const TRANSFER: &[&[&str]] = &[
     &["layout", "progress"],
     &["location"],
-    &["retry"],
+    &["mirror", "retry"],
     &["download", "fetch", "referrers"],
     &["store"],
     &["blob_file", "push", "readback"],
