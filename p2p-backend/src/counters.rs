@@ -282,7 +282,7 @@ mod tests {
     fn documented_causes_and_events_start_at_zero() {
         let text = Metrics::new().text();
         for label in ["cause", "event"] {
-            let lines = include_str!("../../docs/reference/metrics.md").lines();
+            let lines = include_str!("../../docs/operate/monitoring.md").lines();
             let rows = lines
                 .skip_while(|line| !line.starts_with(&format!("| `{label}` |")))
                 .skip(2);
@@ -318,7 +318,7 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("nydus_p2p_disk_usage_bytes 0"), "{text}");
-        let document = include_str!("../../docs/reference/metrics.md");
+        let document = include_str!("../../docs/operate/monitoring.md");
         let types = text.lines().filter(|line| line.starts_with("# TYPE"));
         for line in types {
             let name = line.split(' ').nth(2).unwrap();
@@ -328,7 +328,7 @@ mod tests {
             let row = format!("| `{name}{counted}");
             assert!(
                 document.lines().any(|line| line.starts_with(&row)),
-                "{name} is not in docs/reference/metrics.md"
+                "{name} is not in docs/operate/monitoring.md"
             );
         }
     }

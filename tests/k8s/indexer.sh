@@ -27,7 +27,7 @@ scene_indexer() {
   app public:1 65; app private:1 65
   nydusify copy --source "$registry/private:1" --target "$private/private:1"
   unpublish private 1
-  PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
+  PASSWORD=secret page guides/registries 'On Kubernetes' 1
   start_both n1
   expected=$(files_of public-n1; files_of private-n1)
   kubectl delete pod public-n1 private-n1

@@ -11,7 +11,7 @@ serves_private_pods() {
   chart
   for node in "${nodes[@]}"; do await says 'the node is set up' installer_log "$node"; done
   await has_containers old "$before"
-  PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
+  PASSWORD=secret page guides/registries 'On Kubernetes' 1
   lazy first 4 "$private"; lazy second 4 "$private"; app plain:1 4
   for node in "${nodes[@]}"; do
     pod "first-$node" "$node" "$private/first:1-nydus" 'imagePullSecrets: [{name: pull}]'; started "first-$node"
@@ -240,7 +240,7 @@ scene_by_hand() {
   rolled_out
   await helm_test
 
-  PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
+  PASSWORD=secret page guides/registries 'On Kubernetes' 1
   lazy first 4 "$private"; once n1 "$private/first:1-nydus" 'imagePullSecrets: [{name: pull}]'
   once n1 "$registry/old:1"
   # kubelet would not start without the snapshotter.

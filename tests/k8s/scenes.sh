@@ -25,8 +25,8 @@ scene_install() {
   # The reader's own Deployment, whose pull secret the start page does not touch.
   app app:0 1; app app:1 16; app app:2 64
   for tag in 0 1 2; do nydusify copy --source "$registry/app:$tag" --target "$private/app:$tag"; done
-  PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
-  page guides/private-registries 'On Kubernetes' 2 >/dev/null; rolled_out; await is_one_cluster
+  PASSWORD=secret page guides/registries 'On Kubernetes' 1
+  page guides/registries 'On Kubernetes' 2 >/dev/null; rolled_out; await is_one_cluster
   deploy app "$private/app:0" "$idle" 'imagePullSecrets: [{name: pull}]'
   await says 'peers [0-9.]+ [KM]iB' is_shared_by_the_start_page
   registry=$private page start/kubernetes 'See it start lazily' 1 >/dev/null
@@ -66,7 +66,7 @@ scene_default_sharing() {
   rolled_out; await is_one_cluster
   app $name:1 64; nydusify copy --source "$registry/$name:1" --target "$private/$name:1"
   size=$(manifest $name 1 | jq -e '[.config.size, .layers[].size] | add')
-  PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
+  PASSWORD=secret page guides/registries 'On Kubernetes' 1
   deploy $name "$private/$name:1" "$idle" 'imagePullSecrets: [{name: pull}]'
   echo "the registry sent $(egress $name 5001) bytes of an image of $size"
   [ "$(egress $name 5001)" -ge $((64 << 20)) ]
@@ -171,9 +171,9 @@ scene_rollout() {
 
 scene_private() {
   installed; lazy private 4 "$private"
-  PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
+  PASSWORD=secret page guides/registries 'On Kubernetes' 1
   once n1 "$private/private:1-nydus" 'imagePullSecrets: [{name: pull}]'
-  says "Nodes share images of.*$private" page guides/private-registries 'On Kubernetes' 2
+  says "Nodes share images of.*$private" page guides/registries 'On Kubernetes' 2
   rolled_out; await is_one_cluster
   once n2 "$private/private:1-nydus" 'imagePullSecrets: [{name: pull}]'
   [ "$(metric n2 served_bytes_total)" -ge $((4 << 20)) ]
@@ -321,7 +321,7 @@ scene_values() {
   kubectl label --overwrite node n1 topology.kubernetes.io/zone=east
   kubectl taint --overwrite node n1 startup-taint.cluster-autoscaler.kubernetes.io/shoal:NoSchedule other=kept:PreferNoSchedule
   cp "$K8S_STATE/ca.crt" ca.crt
-  page reference/chart Example 1
+  page reference/kubernetes Values 1
   rolled_out; await is_one_cluster
   same other "$(kubectl get node n1 -o jsonpath='{.spec.taints[*].key}')"
   kubectl taint node n1 other-
@@ -343,7 +343,7 @@ scene_values() {
 scene_rotation() {
   chart --set snapshotter.watchSecrets=true,metrics.enabled=true
   lazy rotated 16 "$private"
-  PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
+  PASSWORD=secret page guides/registries 'On Kubernetes' 1
   pod rotated n1 "$private/rotated:1-nydus" 'imagePullSecrets: [{name: pull}]'; started rotated
   lazy bystander 1; pod bystander n1 "$registry/bystander:1-nydus"; started bystander
   trap 'set_password secret' EXIT
@@ -355,7 +355,7 @@ scene_rotation() {
   fails 'PROBLEM +nydusd +containers got' on n1 'shoal-node doctor'
   await says 'I/O errors \(denied' on n2 'curl -fsS 127.0.0.1:4002/status.json'
   await says 'nydusd_failed_reads_total.*(rotated.*denied|denied.*rotated)' on n1 'curl -fsS 127.0.0.1:9110/v1/metrics'
-  PASSWORD=changed page guides/private-registries 'On Kubernetes' 1
+  PASSWORD=changed page guides/registries 'On Kubernetes' 1
   await intact rotated
   kubectl delete pod rotated bystander
 }
@@ -365,7 +365,7 @@ scene_new_secret() {
   local image=$private/renewed:1-nydus secret='imagePullSecrets: [{name: pull}]'
   chart
   lazy renewed 16 "$private"
-  PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
+  PASSWORD=secret page guides/registries 'On Kubernetes' 1
   pod before n1 "$image" "$secret"; started before
   trap 'set_password secret' EXIT
   set_password changed
@@ -376,7 +376,7 @@ scene_new_secret() {
   says ErrImageNeverPull kubectl describe pod never
   says 'Failed to pull image' kubectl describe pod stale
   fails 'Input/output error' kubectl exec stale -- dd if=/data of=/dev/null
-  PASSWORD=changed page guides/private-registries 'On Kubernetes' 1
+  PASSWORD=changed page guides/registries 'On Kubernetes' 1
   pod after n1 "$image" "$secret"; started after
   intact after; intact before
   lacks 'Warning' kubectl get events --field-selector involvedObject.name=after,reason=Failed

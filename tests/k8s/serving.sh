@@ -248,8 +248,8 @@ scene_builders() {
   app base:1 16
   app builder:1 1
   digest=$(manifest base 1 | jq -r '.layers[-1].digest')
-  url="http://$(sed -n 's/^ *mirrors = \["\(.*\)"\]$/\1/p' "$repository/docs/guides/builders.md" | sort -u)/v2/base/blobs/$digest?ns=$registry"
-  page guides/builders 'Open the registries' 1
+  url="http://$(sed -n 's/^ *mirrors = \["\(.*\)"\]$/\1/p' "$repository/docs/guides/mirror.md" | sort -u)/v2/base/blobs/$digest?ns=$registry"
+  page guides/mirror 'Builders in pods' 1
   rolled_out
   await is_one_cluster
   for node in n1 n2; do

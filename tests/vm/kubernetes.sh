@@ -119,7 +119,7 @@ installs() {
 }
 
 runs_pods() {
-  PASSWORD=secret page guides/private-registries 'On Kubernetes' 1
+  PASSWORD=secret page guides/registries 'On Kubernetes' 1
   lazy reader 32 "$private"
   deploy reader "$private/reader:1-nydus" "$idle" 'imagePullSecrets: [{name: pull}]'
   [ "$(egress reader 5001)" -lt $((16 << 20)) ]

@@ -133,10 +133,9 @@ fn served_bytes(node: &Machine) -> Result<u64> {
 }
 
 async fn conversion(node: &Machine) -> Result<()> {
-    let guide = Page::read("guides/convert.md")?;
-    let page = Page::read("reference/conversion.md")?;
-    let task = |heading| anyhow::Ok([guide.block("Convert images", 0)?, guide.block(heading, 0)?].concat());
-    let script = |heading, index| anyhow::Ok([page.block("Conversion", 0)?, page.block(heading, index)?].concat());
+    let page = Page::read("guides/convert.md")?;
+    let task = |heading| anyhow::Ok([page.block("Convert images", 0)?, page.block(heading, 0)?].concat());
+    let script = |heading, index| anyhow::Ok([page.block("Convert images", 0)?, page.block(heading, index)?].concat());
     prints(node, &task("Convert")?, "pushed image verified")?;
     node.sh(&task("Convert only what changed")?)?;
     for heading in ["Back to an ordinary image", "Object stores"] {
@@ -174,7 +173,6 @@ async fn conversion(node: &Machine) -> Result<()> {
     node.sh("umount app-fs")?;
     node.sh(&script("Local files: nydus-image", 0)?)?;
     ensure!(node.sh("test -s image.disk; tar -xOf rootfs.tar")? == "content\n");
-    guide.ensure_used_except(&[])?;
     // That needs a newer containerd than Debian 12's 1.6.
     page.ensure_used_except(&["Run an archive"])
 }
@@ -256,7 +254,7 @@ async fn share(nodes: &[Machine], tag: u8) -> Result<()> {
 }
 
 fn disk_space(node: &Machine) -> Result<()> {
-    let page = Page::read("guides/disk-space.md")?;
+    let page = Page::read("operate/caches.md")?;
     prints(node, page.block("See what takes the space", 0)?, "KEEP FREE")?;
     prints(node, page.block("Free space now", 0)?, "nydusd: freed")?;
     page.ensure_used_except(&[])

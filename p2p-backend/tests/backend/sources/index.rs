@@ -106,7 +106,7 @@ fn lock_files_stay_free_of_the_mirror() {
     let origins = Origins::start();
     let payload = Content::noise(1, 200_000);
     origins.index.publish("app", "2.0", &[], &payload);
-    let manual = include_str!("../../../../docs/reference/sources.md");
+    let manual = include_str!("../../../../docs/guides/models.md");
     let recipe = manual
         .split("```toml\n")
         .filter_map(|block| block.split("```").next())

@@ -138,7 +138,7 @@ async fn builders_work_as_the_manual_says() -> Result<()> {
                 .env("APP", format!("{host}/{repository}")),
         )
     };
-    let manual = include_str!("../../../../docs/reference/conversion.md");
+    let manual = include_str!("../../../../docs/guides/convert.md");
     let section = manual
         .split("\n## ")
         .find(|section| section.starts_with("Builders"))
