@@ -1,9 +1,11 @@
-# docs/reference/chart.md explains these values.
+# The comment above each value is its description. Secrets that you name must be in the release's namespace.
 
 # Shoal's image, which you have pushed from a release or with `make image`. It must be an unconverted image.
 # Required, except with a chart from `make publish`, which knows its own.
 image: ""
+# The pull policy for that image.
 imagePullPolicy: IfNotPresent
+# Pull secrets for that image, written as in a pod.
 imagePullSecrets: []
 
 # Do not set this. `helm upgrade --reuse-values` brings the defaults of an earlier chart, which is seen from its absence.
@@ -16,13 +18,14 @@ state: present
 registries: []
 #  - name: registry.example.com:5000       # as in the names of images
 #    url: http://registry.example.com:5000 # default: as the node's containerd reaches it
-#    ca: |                                 # PEM, if the nodes' systems do not trust it
-#    skipVerify: false
+#    ca: |                                 # PEM, if the nodes' systems do not trust it; containerd does not get it
+#    skipVerify: false                     # true: the mirror accepts any certificate
+# Further registries to share, which need no settings.
 publicRegistries: [gcr.io, ghcr.io, mcr.microsoft.com, nvcr.io, public.ecr.aws, quay.io, registry.k8s.io]
-# true: also every other registry that has HTTPS and a public address. Read "Any registry" in docs/reference/mirror.md first.
+# true: also every other registry that has HTTPS and a public address. Read "Any registry" in docs/guides/mirror.md first.
 anyRegistry: false
 
-# true: BuildKit and Docker in pods may read the listed registries through the mirror of their node. See docs/guides/builders.md.
+# true: BuildKit and Docker in pods may read the listed registries through the mirror of their node. See docs/guides/mirror.md.
 podRegistries: false
 
 # Model hubs, package indexes and file servers that pods reach through the mirror of their node. See docs/guides/models.md.
@@ -53,6 +56,7 @@ trustPeerSums: false
 handoff:
   # A Secret in this namespace with the key `token`. Empty: off.
   secret: ""
+  # When all nodes delete such a file.
   lifetime: 24h
 # Indexes the images that the cluster's workloads name, so that they start lazily. See docs/guides/indexer.md.
 indexer:
@@ -66,14 +70,15 @@ indexer:
   nodeSecret: ""
   # Repositories whose new tags are indexed before a workload names them.
   follow: []
-  # Besides those of the present nodes, such as linux/arm64 for a pool that is empty now.
+  # Platforms besides those of the present nodes, such as linux/arm64 for a pool that is empty now.
   platforms: []
   # Smaller images, by their compressed size, are pulled as usual.
   minSize: 64Mi
   # The most that each of its two containers writes to its node's disk.
   disk: 20Gi
-  # Root on its node can read the key.
+  # Its place among the chart's nodes. Root on its node can read the key.
   nodeSelector: {}
+  # The chart's own `tolerations` do not apply to it.
   tolerations: []
   # For each container.
   resources:
@@ -86,7 +91,7 @@ lazyPlainImages: false
 # true: eStargz images start lazily, and one that claims another image's layer keeps that image from starting.
 lazyEstargz: false
 
-# Images, models and files to fetch before pods need them. See docs/guides/preheat.md.
+# Images, models and files to fetch before pods need them. See docs/guides/files.md.
 preheat:
   # Each node fetches these when it joins the cluster.
   everyNode: []
@@ -96,30 +101,34 @@ preheat:
   #    nodes: all                          # or a number
   #    zone: ""
   #    platform: ""                        # default: that of the Job's node
-  # A pull Secret in this namespace, and variables such as HF_TOKEN. A cloud's registry needs no Secret: kubelet's credential providers serve.
+  # A pull Secret in this namespace. A cloud's registry needs no Secret: kubelet's credential providers serve.
   pullSecret: ""
+  # Variables for the preheat pods, such as HF_TOKEN.
   env: []
   # An account in this namespace, whose AWS role reads s3:// URLs. Empty: `default`.
   serviceAccountName: ""
+  # For each preheat pod.
   resources:
     requests: {cpu: 5m, memory: 16Mi}
 
 cache:
   # Where the chart makes shoal-mirror and shoal-nydusd on each node. Empty: /var/lib, and containerd's directory for nydusd.
+  # After a change the caches start empty, and the old ones stay on the disk until you uninstall.
   directory: ""
   # The share of the file system that both caches leave free. At 20%, without minFree, they follow the thresholds of each node's kubelet.
   keepFree: 20%
   # Below this share, they also evict data of running containers.
   minFree: ""
-  # Empty: half of the file system, and at least 20GiB.
+  # The largest size of the mirror's cache. Empty: half of the file system, and at least 20GiB.
   mirrorQuota: ""
-  # Empty: no limit but keepFree.
+  # The largest size of nydusd's cache. Empty: no limit but keepFree.
   nydusdQuota: ""
 
 containerd:
   # false: never edit containerd's files or restart it. The installer's log has the changes to make.
+  # mirror.plainImages then has no effect, so send containerd's pulls to the mirror yourself.
   configure: true
-  # Empty: that of containerd.service, or else of the running containerd.
+  # containerd's socket. Empty: that of containerd.service, or else of the running containerd.
   socket: ""
   # true: replace another snapshotter, another product's proxy_plugins.nydus, or its image endpoint in kubelet. false: refuse such a node.
   takeOver: false
@@ -133,16 +142,19 @@ snapshotter:
   watchSecrets: false
   # Report reads that fail for good as Events of the pod and the Node. Every node may then create Events in all namespaces.
   events: true
-  # Merged into config.toml, and into nydusd's template.
+  # Merged into config.toml. Do not change ports or directories this way.
   config: {}
+  # Merged into nydusd's template.
   nydusdConfig: {}
 
 installer:
+  # For the installer's pod on each node.
   resources:
     requests: {cpu: 5m, memory: 16Mi}
 
 # The pods of `helm test` and `helm uninstall`.
 hooks:
+  # For each of them.
   resources:
     requests: {cpu: 5m, memory: 16Mi}
 
@@ -153,7 +165,8 @@ mirror:
   lendHosts: false
   # true: while a registry is down or limits its rate, a tag gets its last known image, which may be an old one.
   staleTags: false
-  # The mirror takes this port and the next three on each node.
+  # The mirror takes this port and the next three on each node. If you move them, the names of models' images have the new port,
+  # and `nydusctl swarm` needs --address.
   firstPort: 4001
   # A Secret whose cluster.key has 64 hex digits. Empty: the chart makes one.
   existingSecret: ""
@@ -161,8 +174,9 @@ mirror:
   zoneLabel: ""
   # For the mirror's ServiceAccount, such as eks.amazonaws.com/role-arn for sources[].lend.role.
   serviceAccountAnnotations: {}
-  # Merged into nydus-p2p.toml.
+  # Merged into nydus-p2p.toml. Do not change ports or directories this way.
   config: {}
+  # Variables for the mirror and the indexer, such as HTTPS_PROXY for sources. For registries, the mirror takes containerd's proxy.
   env: []
   # The CPU request is also the mirror's weight against busy pods, and every pull passes through the mirror.
   resources:
@@ -174,15 +188,20 @@ mirror:
 allowSystemdReload: false
 # The key of a taint that the installer lifts when its node is ready, such as startup-taint.cluster-autoscaler.kubernetes.io/shoal.
 startupTaint: ""
+# The nodes that get Shoal, by default all with Linux. Lazy images run only on these.
 nodeSelector: {}
+# Narrows those nodes further.
 affinity: {}
+# To stay off nodes that are down, hooks and preheat Jobs tolerate only the NoExecute taints that you name by key.
 tolerations:
   - operator: Exists
+# This class keeps the mirror running under disk pressure, so that it can shrink its cache.
 priorityClassName: system-node-critical
 # A ResourceQuota for that class, without which GKE creates no pod.
 priorityQuota: true
-# For all pods of the chart.
+# Labels for all pods of the chart.
 podLabels: {}
+# Annotations for all pods of the chart.
 podAnnotations: {}
 # Nodes that an upgrade changes at a time.
 maxUnavailable: 10%
@@ -190,11 +209,14 @@ maxUnavailable: 10%
 hookTimeout: 240
 
 metrics:
-  # Serve metrics on each node's address: the mirror's and its status page on port 4002, the snapshotter's on 9110. podMonitor implies it.
+  # Serve metrics on each node's address: the mirror's and its status page on port 4002, the snapshotter's on 9110.
+  # Neither has a login. podMonitor implies it.
   enabled: false
-  # Objects for the Prometheus operator, and the labels by which it selects them.
+  # A PodMonitor for the Prometheus operator.
   podMonitor: false
+  # A PrometheusRule with Shoal's alerts.
   prometheusRule: false
+  # Labels for these two and the dashboard, by which the operator selects them.
   labels: {}
   # A ConfigMap with the dashboard, labelled for the sidecar of Grafana's chart.
   dashboard: false

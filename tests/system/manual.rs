@@ -133,7 +133,7 @@ fn section(heading: &str) -> Result<String> {
 fn ensure_entries(keys: &BTreeSet<String>, least: usize, entries: &BTreeSet<String>) -> Result<()> {
     ensure!(keys.len() >= least, "found only {keys:?}");
     let missing: Vec<_> = keys.difference(entries).collect();
-    ensure!(missing.is_empty(), "docs/reference has no entry for {missing:?}");
+    ensure!(missing.is_empty(), "nothing describes {missing:?}");
     Ok(())
 }
 
@@ -146,6 +146,30 @@ fn key_parts(page: &str) -> BTreeSet<String> {
         .collect()
 }
 
+/// Tells a description from an example that is commented out, which has a colon or more spaces after its `#`.
+fn is_comment(line: &str) -> bool {
+    let line = line.trim_start();
+    line.starts_with("# ") && !line.starts_with("#  ")
+}
+
+/// Returns the tables of a TOML sample, and the keys that have a comment above or beside them. A comment that ends in
+/// a quote is another key that is commented out.
+fn sample_keys(sample: &str) -> Result<BTreeSet<String>> {
+    let text = read(sample)?;
+    let mut keys = BTreeSet::new();
+    for (above, line) in text.lines().zip(text.lines().skip(1)) {
+        let line = line.trim_start_matches(['#', ':', ' ']);
+        if line.starts_with('[') && line.ends_with(']') {
+            keys.extend(line.split(|c| !is_word(c)).map(str::to_owned));
+        } else if let Some((key, value)) = line.split_once(" = ")
+            && (value.contains(" # ") || (is_comment(above) && !above.ends_with('"')))
+        {
+            keys.insert(key.to_owned());
+        }
+    }
+    Ok(keys)
+}
+
 #[test]
 fn mirror_keys_have_entries() -> Result<()> {
     let modules = [
@@ -154,7 +178,7 @@ fn mirror_keys_have_entries() -> Result<()> {
         "p2p-backend/src/cluster/config.rs",
         "p2p-backend/scheduler/src/config.rs",
     ];
-    ensure_entries(&serde_keys(&modules)?, 80, &key_parts(&section("Mirror")?))
+    ensure_entries(&serde_keys(&modules)?, 80, &sample_keys("config/nydus-p2p.toml")?)
 }
 
 #[test]
@@ -164,14 +188,16 @@ fn nydusd_keys_have_entries() -> Result<()> {
         "common/registry/src/config.rs",
         "common/registry/src/config",
     ];
-    let pages = section("nydusd")? + &read("docs/reference/buckets.md")?;
+    let pages = section("nydusd")? + &read("docs/guides/buckets.md")?;
     ensure_entries(&serde_keys(&modules)?, 80, &key_parts(&pages))
 }
 
 #[test]
 fn snapshotter_keys_have_entries() -> Result<()> {
     let modules = ["snapshotter/src/config.rs", "snapshotter/src/config"];
-    ensure_entries(&serde_keys(&modules)?, 40, &key_parts(&section("Snapshotter")?))
+    let mut entries = sample_keys("config/config.toml")?;
+    entries.extend(key_parts(&section("Snapshotter")?));
+    ensure_entries(&serde_keys(&modules)?, 40, &entries)
 }
 
 #[test]
@@ -179,7 +205,8 @@ fn chart_values_have_entries() -> Result<()> {
     let text = read("config/kubernetes/values.yaml")?;
     let mut path = Vec::new();
     let mut values = BTreeSet::new();
-    for line in text.lines() {
+    let mut described = BTreeSet::new();
+    for (above, line) in text.lines().zip(text.lines().skip(1)) {
         let Some((indented, _)) = line.split_once(':') else {
             continue;
         };
@@ -191,16 +218,13 @@ fn chart_values_have_entries() -> Result<()> {
                 values.remove(&path.join("."));
                 path.push(key);
                 values.insert(path.join("."));
+                if is_comment(above) {
+                    described.insert(path.join("."));
+                }
             }
         }
     }
-    let entries = quoted(&read("docs/reference/chart.md")?);
-    let entries = entries
-        .iter()
-        .filter_map(|entry| entry.split('[').next())
-        .map(str::to_owned)
-        .collect();
-    ensure_entries(&values, 40, &entries)
+    ensure_entries(&values, 40, &described)
 }
 
 /// The mirror's metrics have such a test beside their definition.
@@ -210,7 +234,7 @@ fn snapshotter_metrics_have_entries() -> Result<()> {
     let is_metric =
         |text: &&str| (text.starts_with("snapshotter_") || text.starts_with("nydusd_")) && text.chars().all(is_word);
     let family = |name: &str| name.trim_end_matches("_total").to_owned();
-    let entries = key_parts(&read("docs/reference/metrics.md")?)
+    let entries = key_parts(&read("docs/operate/monitoring.md")?)
         .iter()
         .map(|name| family(name))
         .collect();

@@ -1,4 +1,4 @@
-//! The tables of config.toml. `docs/reference/configuration.md` describes each key.
+//! The tables of config.toml. The sample `config/config.toml` and `docs/reference/configuration.md` describe the keys.
 
 use std::path::PathBuf;
 
