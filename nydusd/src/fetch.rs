@@ -21,7 +21,7 @@ mod transfer;
 
 pub(crate) use crate::trace::cause::Cause;
 pub(crate) use counters::Counters;
-pub(crate) use delays::SLOW_ANSWER;
+pub(crate) use delays::{LATE_ANSWER, SLOW_ANSWER};
 pub(crate) use error::ReadError;
 pub(crate) use fetcher::{Fetcher, MIN_WORTH};
 pub(crate) use queue::{FetchPriority, MAX_REQUESTS, Permit, Waiting};

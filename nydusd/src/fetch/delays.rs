@@ -1,23 +1,28 @@
 //! What the readers of an image and the watch for a [slow registry](crate::prefetch) tell each other.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use nydus_host::sync::lock;
 use tokio::sync::Notify;
 
-/// With answers that take this long, a start is quicker with whole blobs.
-pub(crate) const SLOW_ANSWER: Duration = Duration::from_secs(2);
+/// With answers that take this long, a start of a small image is quicker with whole blobs.
+pub(crate) const SLOW_ANSWER: Duration = Duration::from_millis(500);
+/// With these, that of any image is.
+pub(crate) const LATE_ANSWER: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(crate) struct Delays {
     stalled: Notify,
+    /// How often a reader has waited for another [`SLOW_ANSWER`].
+    waits: AtomicU32,
     /// The time that the registry takes for an answer, while the image is fetched whole.
     delay: Mutex<Duration>,
 }
 
 impl Delays {
-    /// Waits until a reader has waited for [`SLOW_ANSWER`].
+    /// Waits until the long waits of readers add up to another [`LATE_ANSWER`].
     pub(crate) async fn stalled(&self) {
         self.stalled.notified().await;
     }
@@ -26,20 +31,25 @@ impl Delays {
         *lock(&self.delay) = delay;
     }
 
-    pub(super) fn is_slow(&self) -> bool {
-        !lock(&self.delay).is_zero()
+    /// Zero unless the image is fetched whole.
+    pub(super) fn get(&self) -> Duration {
+        *lock(&self.delay)
     }
 
     /// Runs beside a reader's wait.
     pub(super) async fn watch_reader<T>(&self) -> T {
-        tokio::time::sleep(SLOW_ANSWER).await;
-        self.stalled.notify_waiters();
-        std::future::pending().await
+        loop {
+            tokio::time::sleep(SLOW_ANSWER).await;
+            let waits = self.waits.fetch_add(1, Ordering::Relaxed) + 1;
+            if SLOW_ANSWER * waits >= LATE_ANSWER {
+                self.waits.store(0, Ordering::Relaxed);
+                self.stalled.notify_waiters();
+            }
+        }
     }
 
     /// Waits until no answer is due any longer. To ask again before that would only begin the wait anew.
     pub(super) async fn overdue(&self) {
-        let delay = *lock(&self.delay);
-        tokio::time::sleep(2 * delay).await;
+        tokio::time::sleep(2 * self.get()).await;
     }
 }

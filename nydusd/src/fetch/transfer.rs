@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
 use super::counters::{Counter, Counters};
-use super::delays::{Delays, SLOW_ANSWER};
+use super::delays::{Delays, LATE_ANSWER};
 use super::error::ReadError;
 use super::intake::{Decoded, Intake, MAX_SHARED};
 use super::ledger::Ledger;
@@ -149,19 +149,19 @@ impl Transfer<'_> {
         Ok(fetched)
     }
 
-    /// With a slow registry, each request is as patient as a reader's. A mirror gets only the time to send what its
-    /// cluster has: it would fetch the rest a few pieces at a time, and wait for each.
+    /// With a slow registry, each request is as patient as a reader's. From a second for each answer on, a mirror gets
+    /// only the time to send what its cluster has: it would fetch the rest a few pieces at a time, and wait for each.
     async fn read(&self, stored: Range<u64>, progress: Progress<'_>) -> Result<Served, SourceError> {
-        let is_slow = self.context.delays.is_slow();
-        let urgency = if is_slow { Urgency::Demand } else { self.urgency };
+        let delay = self.context.delays.get();
+        let urgency = if delay.is_zero() { self.urgency } else { Urgency::Demand };
         let read = |avoid| {
             self.source
                 .read(self.blob, stored.clone(), urgency, &self.priority, avoid, progress)
         };
-        if !(is_slow && self.source.uses_mirror()) {
+        if delay < LATE_ANSWER / 2 || !self.source.uses_mirror() {
             return read(Avoid::Nothing).await;
         }
-        match tokio::time::timeout(SLOW_ANSWER, read(Avoid::Nothing)).await {
+        match tokio::time::timeout(LATE_ANSWER, read(Avoid::Nothing)).await {
             Ok(outcome) => outcome,
             Err(_) => read(Avoid::Mirrors).await,
         }

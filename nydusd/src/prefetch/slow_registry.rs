@@ -12,24 +12,28 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::cache::{BLOCK, ChunkState, ranges};
-use crate::fetch::{Cause, Fetcher, ReadError, SLOW_ANSWER};
+use crate::fetch::{Cause, Fetcher, LATE_ANSWER, ReadError, SLOW_ANSWER};
 
 /// Stored bytes of a request.
 const REQUEST: u64 = 6 << 20;
 /// Requests of the process. With the next wait so far away, all that memory allows are sent together.
 const MAX_REQUESTS: usize = 32;
 static REQUESTS: Semaphore = Semaphore::const_new(MAX_REQUESTS);
+/// A start waits for about 32 answers in a row. For each second of an answer, a link of 16 MiB/s brings so much meanwhile.
+const BYTES_PER_SECOND: f64 = (512 << 20) as f64;
 /// Between two measurements.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// Times the registry whenever a reader has waited for long. A mirror, a peer or a full link may be the cause instead.
+/// Times the registry whenever readers have waited for long. A mirror, a peer or a full link may be the cause instead.
 pub(super) async fn watch(blobs: Vec<Arc<Fetcher>>, route: Route) {
     let Some(first) = blobs.first() else { return };
     let delays = &first.context.delays;
+    let size: f64 = blobs.iter().map(|blob| blob.info.stored_size as f64).sum();
+    let least = Duration::from_secs_f64(size / BYTES_PER_SECOND).clamp(SLOW_ANSWER, LATE_ANSWER);
     loop {
         idle(delays.stalled()).await;
         let delay = idle(route.time_registry(first.id())).await;
-        if let Some(delay) = delay.filter(|delay| *delay >= SLOW_ANSWER) {
+        if let Some(delay) = delay.filter(|delay| *delay >= least) {
             tracing::info!(
                 image = route.place(),
                 ?delay,
