@@ -1,6 +1,7 @@
 //! The files of an image, from the indexes of its layers.
 
-use std::collections::HashMap;
+use std::cmp::Reverse;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,9 @@ use crate::overlay;
 use crate::prefetch::predict::{self, Command, Notes};
 use crate::recipe::Recipe;
 
+/// Indexes that are read at once.
+const THREADS: usize = 3;
+
 type LayerBlob = (BlobInfo, Vec<Chunk>);
 
 pub(crate) struct Merged {
@@ -36,19 +40,11 @@ impl Merged {
             "at most 65,535 layers can be merged"
         );
         ensure!(base == 0 || base < sources.len(), "no layer is above the base");
-        let mut layers = Vec::new();
-        let mut blobs = Vec::new();
-        let mut canonical = Vec::new();
+        let (layers, mut blobs): (Vec<_>, Vec<_>) = load_all(sources, output)?.into_iter().unzip();
+        // A layer that occurs twice uses the blob of its first occurrence.
         let mut first = HashMap::new();
-        for (number, source) in (0..).zip(sources) {
-            let rules = if number == 0 { Rules::Lowest } else { Rules::Upper };
-            let (layer, blob) =
-                load(source, rules, output).with_context(|| format!("layer sha256:{}", source.layer))?;
-            layers.push(layer);
-            blobs.push(blob);
-            // A layer that occurs twice uses the blob of its first occurrence.
-            canonical.push(*first.entry(source.layer).or_insert(number));
-        }
+        let numbered = (0..).zip(sources);
+        let canonical = Vec::from_iter(numbered.map(|(number, source)| *first.entry(source.layer).or_insert(number)));
 
         // The image lists only the blobs that the merged tree still refers to.
         let mut tree = overlay::merge_above(layers, base)?.tree;
@@ -118,6 +114,34 @@ impl Merged {
 
 fn table_path(directory: &Path, info: &BlobInfo) -> PathBuf {
     directory.join(BlobTable::file_name(&info.table_object()))
+}
+
+/// A pull waits for this, so the largest indexes get threads of their own.
+fn load_all(sources: &[Source], output: &Path) -> anyhow::Result<Vec<(Layer, Option<LayerBlob>)>> {
+    let load_at = |at: usize| {
+        let rules = if at == 0 { Rules::Lowest } else { Rules::Upper };
+        load(&sources[at], rules, output).with_context(|| format!("layer sha256:{}", sources[at].layer))
+    };
+    // Two occurrences of a layer write the same file.
+    let mut seen = HashSet::new();
+    let mut largest = Vec::from_iter((0..sources.len()).filter(|at| seen.insert(sources[*at].layer)));
+    largest.sort_by_cached_key(|at| Reverse(sources[*at].path.metadata().map_or(0, |file| file.len())));
+    largest.truncate(THREADS);
+
+    std::thread::scope(|scope| {
+        let mut threads = HashMap::new();
+        for at in largest {
+            threads.insert(
+                at,
+                std::thread::Builder::new().spawn_scoped(scope, move || load_at(at))?,
+            );
+        }
+        let result = |at| match threads.remove(&at) {
+            Some(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+            None => load_at(at),
+        };
+        (0..sources.len()).map(result).collect()
+    })
 }
 
 /// Returns a layer's tree and blob, and writes its chunk table.
