@@ -13,6 +13,39 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'Containers of {{ or $labels.image "an image" }} on {{ $labels.instance }} get I/O errors: {{ or $labels.cause "see the status page" }}'
+      - alert: ShoalSnapshotterDown
+        # Its mirror knows. Where no mirror says so, a target that was a snapshotter within the hour fails its scrapes.
+        expr: >-
+          nydus_p2p_program_up{program="snapshotter"} == 0
+          or (up == 0 and on (cluster, job, instance) last_over_time(nydusd_counts[1h])
+            unless on (cluster) nydus_p2p_program_up{program="snapshotter"} == 0)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The snapshotter on {{ $labels.instance }} is down, so no container starts there"
+      - alert: ShoalIndexerDown
+        expr: max by (cluster) (nydus_p2p_program_up{program="indexer"}) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "No indexer runs, so new images get no index"
+      - alert: ShoalIndexRepositoryFails
+        expr: max by (cluster, program) (nydus_p2p_program_trouble{kind="repository"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.program }} cannot use the index repository; the status page says why"
+      - alert: ShoalIndexerRefused
+        expr: max by (cluster) (nydus_p2p_program_trouble{kind="refused"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A registry refuses the indexer images that pods run; renew its account"
+      - alert: ShoalIndexerBehind
+        expr: max by (cluster) (nydus_p2p_program_trouble{kind="behind"}) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The indexer is over half an hour behind; see `nydusify indexer status`"
       - alert: ShoalClusterSplit
         # Mirrors without a cluster count no members. Series without the label `cluster` are one cluster.
         expr: >-

@@ -60,20 +60,22 @@ handoff:
   lifetime: 24h
 # Indexes the images that the cluster's workloads name, so that they start lazily. See docs/guides/indexer.md.
 indexer:
-  # Where it keeps the indexes, such as registry.example.com/shoal-indexes. Empty: no indexer. Its readers see parts of all images.
+  # Where it keeps the indexes, such as registry.example.com/platform/shoal-indexes. Empty: no indexer. Its readers see parts of all images.
   repository: ""
-  # true: index private images even if that repository can be read without a login.
+  # true: index private images even if that repository can be read without a login, or with the identity of a node.
   allowPublic: false
-  # A pull Secret in this namespace that may push to that repository, and may pull your private images.
+  # A pull Secret in this namespace that may push to that repository, and may pull the private images that the nodes' own identity cannot.
   secret: ""
-  # One that may only read that repository, for the nodes. Empty: they get the account that `secret` has for its registry.
+  # One that may only read that repository, for the nodes. Empty: they get the account that `secret` has for it.
   nodeSecret: ""
   # Repositories whose new tags are indexed before a workload names them.
   follow: []
   # Platforms besides those of the present nodes, such as linux/arm64 for a pool that is empty now.
   platforms: []
-  # Smaller images, by their compressed size, are pulled as usual.
+  # Smaller images, by their compressed size, are pulled as usual, and without an Event.
   minSize: 64Mi
+  # Each day, delete the indexes that have been unused for this long, such as 30d. Empty: never.
+  pruneAfter: ""
   # The most that each of its two containers writes to its node's disk.
   disk: 20Gi
   # Its place among the chart's nodes. Root on its node can read the key.
@@ -140,7 +142,7 @@ snapshotter:
   kubeletEndpoint: true
   # Learn a changed pull secret without a pull. Every node may then read all Secrets of the cluster.
   watchSecrets: false
-  # Report reads that fail for good as Events of the pod and the Node. Every node may then create Events in all namespaces.
+  # Report as Events how each large image was pulled, and reads that fail for good. Every node may then create Events in all namespaces.
   events: true
   # Merged into config.toml. Do not change ports or directories this way.
   config: {}

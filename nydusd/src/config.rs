@@ -31,7 +31,7 @@ pub use template::Template;
 pub(crate) const MAX_SIZE: u64 = input::MAX_CONFIG;
 
 /// The default deadline of a cold read. Half of it must leave the registry containerd's 30 s after a slow mirror.
-pub(crate) const READ_DEADLINE: Duration = Duration::from_secs(100);
+pub const READ_DEADLINE: Duration = Duration::from_secs(100);
 
 /// An unusable configuration.
 #[derive(Debug, thiserror::Error)]

@@ -133,6 +133,12 @@ metrics! {
     served: Counter = "served" in Bytes,
     /// Bytes by where they came from: cache (read from our disk), peer, mirror and registry (received)
     bytes: Family<SourceLabel, Counter> = "source" in Bytes,
+    /// Bytes that the indexer on this node has read, through the mirror or past it
+    indexer: Counter = "indexer" in Bytes,
+    /// 1 if a program that should run has lately reported to this mirror; the indexer reports to one mirror only
+    programs: Family<[(&'static str, &'static str); 1], Gauge> = "program_up",
+    /// 1 while the snapshotter or the indexer reports this kind of trouble
+    troubles: Family<[(&'static str, &'static str); 2], Gauge> = "program_trouble",
     /// Requests sent upstream
     upstream_requests: Family<SourceLabel, Counter> = "upstream_requests",
     /// Requests upstream that failed or broke

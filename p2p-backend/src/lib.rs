@@ -32,5 +32,6 @@ mod settings;
 mod sources;
 mod status;
 mod tasks;
+mod totals;
 mod transfer;
 mod upstream;

@@ -13,6 +13,7 @@ use crate::peers::Peers;
 use crate::scope::Scopes;
 use crate::settings::{PrepareError, Settings};
 use crate::tasks::Tasks;
+use crate::totals::Totals;
 use crate::transfer::Driver;
 use crate::upstream::Upstreams;
 use crate::upstream::links::Links;
@@ -26,6 +27,7 @@ pub(crate) struct Services {
     pub(crate) upstreams: Arc<Upstreams>,
     pub(crate) documents: Arc<Documents>,
     pub(crate) names: Arc<Names>,
+    pub(crate) totals: Arc<Totals>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) scopes: Arc<Scopes>,
     pub(crate) metrics: Arc<Metrics>,
@@ -54,6 +56,7 @@ impl Services {
         tasks.blocking(move || loading.disk().load()).await;
         let names = Arc::new(Names::default());
         names.load(&documents).await;
+        let totals = Totals::load(metrics.clone(), documents.clone()).await;
 
         let shared = Facilities {
             peers: peers.clone(),
@@ -88,6 +91,7 @@ impl Services {
             upstreams,
             documents,
             names,
+            totals,
             peers,
             scopes,
             metrics,
@@ -100,6 +104,7 @@ impl Services {
     /// Stores what was served until `end`, then ends all tasks and closes the cache.
     pub(crate) async fn close(&self, end: tokio::time::Instant) {
         self.names.save(&self.documents).await;
+        self.totals.save().await;
         self.driver.finish(end).await;
         self.tasks.stop().await;
         self.store.close();

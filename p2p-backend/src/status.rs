@@ -7,6 +7,7 @@ mod failures;
 mod join;
 pub(crate) mod overview;
 pub(crate) mod page;
+mod programs;
 pub(crate) mod registries;
 mod summary;
 
@@ -16,7 +17,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures::future::join_all;
-use nydus_control::socket::status::{Cluster, Node, NodeState, Traffic, UnreadableImage};
+use nydus_control::socket::status::{Cluster, Node, NodeState, Program, Report, UnreadableImage};
 use nydus_control::socket::unshared::Unshared;
 use nydus_host::sync::lock;
 use nydus_scheduler::Peer;
@@ -24,7 +25,7 @@ use nydus_scheduler::Peer;
 use crate::cache::store::{Inspector, Store};
 use crate::cluster::member::{Member, Standing};
 use crate::cluster::{DocumentRequest, PeerRoute};
-use crate::counters::{Metrics, SourceLabel};
+use crate::counters::Metrics;
 use crate::documents::Documents;
 use crate::names::{MAX_BLOBS, Names, key};
 use crate::peers::{Peers, Unanswered, host_name};
@@ -32,11 +33,13 @@ use crate::proxy::Proxy;
 use crate::proxy::naming::Naming;
 use crate::services::Services;
 use crate::tasks::Tasks;
+use crate::totals::Totals;
 use crate::transfer::Driver;
 use crate::upstream::Upstreams;
 use failures::Failures;
 use join::Reported;
 use overview::Overview;
+use programs::Programs;
 use registries::Registries;
 use summary::{Fetching, MAX_SLOW_PEERS, MAX_TRANSFERS, MAX_UNREADABLE, Summary, Symptoms};
 
@@ -62,6 +65,7 @@ pub(crate) struct Status {
     upstreams: Arc<Upstreams>,
     documents: Arc<Documents>,
     names: Arc<Names>,
+    totals: Arc<Totals>,
     peers: Arc<Peers>,
     metrics: Arc<Metrics>,
     tasks: Tasks,
@@ -70,6 +74,7 @@ pub(crate) struct Status {
     pub(crate) registries: Arc<Registries>,
     symptoms: Mutex<Symptoms>,
     failures: Mutex<Failures>,
+    programs: Mutex<Programs>,
     /// The members that have vanished without leaving, and since when.
     lost: Mutex<HashMap<Peer, (Member, Instant)>>,
     /// With the end of its use.
@@ -92,6 +97,7 @@ impl Status {
             upstreams: services.upstreams.clone(),
             documents: services.documents.clone(),
             names: services.names.clone(),
+            totals: services.totals.clone(),
             peers: services.peers.clone(),
             metrics: services.metrics.clone(),
             tasks: services.tasks.clone(),
@@ -100,6 +106,7 @@ impl Status {
             registries,
             symptoms: Mutex::default(),
             failures: Mutex::default(),
+            programs: Programs::new().into(),
             lost: Mutex::default(),
             last: tokio::sync::Mutex::default(),
         })
@@ -118,6 +125,20 @@ impl Status {
             .set(i64::try_from(failures.images().len()).unwrap_or(i64::MAX));
     }
 
+    pub(crate) fn note_report(
+        &self,
+        Report {
+            program,
+            troubles,
+            read,
+        }: Report,
+    ) {
+        self.metrics.indexer.inc_by(read);
+        let mut programs = lock(&self.programs);
+        programs.note(program, troubles, Instant::now());
+        programs.set_gauges(&self.metrics, Instant::now());
+    }
+
     /// Never returns.
     pub(crate) async fn tend(self: Arc<Self>) {
         loop {
@@ -125,7 +146,9 @@ impl Status {
             lock(&self.symptoms).observe(&self.metrics);
             self.update_failures(Vec::new());
             self.naming.settle_names();
+            lock(&self.programs).set_gauges(&self.metrics, Instant::now());
             self.names.save(&self.documents).await;
+            self.totals.save().await;
             self.lost().await;
         }
     }
@@ -165,7 +188,9 @@ impl Status {
         others.sort_by_key(|member| (Some(&member.zone) != own.as_ref().map(|own| &own.zone), member.address));
         let unasked = others.len().saturating_sub(MAX_ASKED);
         others.truncate(MAX_ASKED);
-        let (summary, mut others) = tokio::join!(self.summary(), join_all(others.iter().map(|it| self.ask(it))));
+        let (mut summary, mut others) = tokio::join!(self.summary(), join_all(others.iter().map(|it| self.ask(it))));
+        // The indexer may run on a node that is not asked.
+        summary.misses_indexer &= unasked == 0;
         let vanished = "has vanished without leaving the cluster; check that machine, its nydus-p2p and the network";
         others.extend(
             self.lost()
@@ -254,12 +279,16 @@ impl Status {
     /// Summarizes this node's traffic, problems, cache and transfers. Blocks, because it visits every cached blob.
     fn sum_up(&self) -> Summary {
         let metrics = &self.metrics;
-        let traffic = self.traffic();
-
         let failures = lock(&self.failures);
         let mut problems = Vec::from_iter(failures.problem());
         let unreadable = failures.images().into_iter().take(MAX_UNREADABLE).collect();
         drop(failures);
+        let programs = lock(&self.programs);
+        let now = Instant::now();
+        problems.extend(programs.problems(now));
+        let indexer = programs.troubles(Program::Indexer, now).cloned();
+        let misses_indexer = programs.misses(Program::Indexer, now);
+        drop(programs);
         problems.extend(
             self.overview
                 .status()
@@ -289,7 +318,9 @@ impl Status {
         self.naming.settle_names();
         Summary {
             name: host_name(),
-            traffic,
+            traffic: self.totals.now(),
+            indexer,
+            misses_indexer,
             stored: self.store.cached(),
             room: self.store.space().room(),
             problems,
@@ -303,18 +334,6 @@ impl Status {
                 .map(|(digest, blob, _)| (key(&[&digest.0]), blob.cached))
                 .collect(),
             fetching: fetching.collect(),
-        }
-    }
-
-    fn traffic(&self) -> Traffic {
-        let metrics = &self.metrics;
-        let bytes = |source| metrics.bytes.get_or_create(&SourceLabel { source }).get();
-        Traffic {
-            served: metrics.served.get(),
-            cache: bytes("cache"),
-            peers: bytes("peer"),
-            origin: bytes("registry") + bytes("mirror"),
-            sent: metrics.to_peers.get(),
         }
     }
 }

@@ -69,6 +69,11 @@ impl Launch {
         !self.flags(&["registry-mirror"]).is_empty()
     }
 
+    /// A reload resets that limit unless the file has it.
+    pub fn has_download_limit_flag(&self) -> bool {
+        !self.flags(&["max-concurrent-downloads"]).is_empty()
+    }
+
     /// Returns the values of all flags with one of these names.
     fn flags(&self, names: &[&str]) -> Vec<String> {
         flag_values(&self.args, names).into_iter().map(str::to_owned).collect()

@@ -32,9 +32,9 @@ pub(crate) async fn client(kubeconfig: &Path) -> anyhow::Result<Client> {
 /// A pod, as kubelet has named it to the runtime.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Pod {
-    namespace: String,
-    name: String,
-    uid: String,
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+    pub(crate) uid: String,
 }
 
 impl Pod {
@@ -49,11 +49,19 @@ impl Pod {
     }
 }
 
-/// Creates a Warning on a pod of the Node, or without one on the Node.
+/// The type of an Event.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Severity {
+    Normal,
+    Warning,
+}
+
+/// Creates an Event on a pod of the Node, or without one on the Node.
 pub(crate) async fn create_event(
     kubeconfig: &Path,
     node: &str,
     pod: Option<&Pod>,
+    severity: Severity,
     reason: &str,
     message: &str,
 ) -> anyhow::Result<()> {
@@ -77,7 +85,7 @@ pub(crate) async fn create_event(
             uid: named(uid),
             ..ObjectReference::default()
         },
-        type_: named("Warning"),
+        type_: Some(format!("{severity:?}")),
         reason: named(reason),
         message: Some(text::printable(message).chars().take(MAX_MESSAGE).collect()),
         source: Some(EventSource {

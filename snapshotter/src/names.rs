@@ -3,17 +3,12 @@
 use nydus_rafs::Algorithm;
 use nydus_registry::registry::Reference;
 
-/// Returns `registry/repository`.
-pub(crate) fn name_of(image: &Reference) -> String {
-    format!("{}/{}", image.registry(), image.repository())
-}
-
 /// Returns the name of containerd's record for a pull of `image`, which is the same for all spellings. A tag beside a
 /// digest does not count.
 pub(crate) fn record_name(image: &Reference) -> String {
     // A digest has a colon, and a tag has none.
     let separator = if image.target().contains(':') { '@' } else { ':' };
-    format!("{}{separator}{}", name_of(image), image.target())
+    format!("{}{separator}{}", image.name(), image.target())
 }
 
 /// Turns diff IDs into chain IDs, as the OCI image specification defines them.

@@ -33,7 +33,7 @@ use crate::jobs;
 use crate::labels;
 pub(crate) use crate::meta::chain_id;
 use crate::meta::{Location, Meta, Repository, Sharers, Summary};
-use crate::names::{name_of, record_name};
+use crate::names::record_name;
 use crate::status::{SnapshotError, full_text};
 pub(crate) use descriptions::Description;
 pub(crate) use listing::{Listed, ScannedImage, Unlisted};
@@ -479,7 +479,7 @@ impl Repositories {
             let mut positions: HashMap<String, usize> =
                 before.iter().map(|known| known.name.clone()).zip(0..).collect();
             for (image, reference) in names.get(chain).into_iter().flatten() {
-                let name = name_of(reference);
+                let name = reference.name();
                 if let Some(&position) = positions.get(&name) {
                     let known = &mut repositories[position];
                     let recorded = known.clone().into_secrets();

@@ -18,9 +18,10 @@ use tokio_stream::wrappers::UnixListenerStream;
 use crate::api::authority::Connection;
 use crate::api::events;
 use crate::api::grpc::Service;
-use crate::api::image_service::ImageService;
+use crate::api::image_service::{self, ImageService};
 use crate::api::image_sizes::ImageSizes;
 use crate::api::metrics::Metrics;
+use crate::api::pulls::Pulls;
 use crate::api::refusals::Refusals;
 use crate::api::server::{self, BindError, SocketOwner};
 use crate::api::system_api::{self, Sources};
@@ -146,6 +147,7 @@ struct Components {
     snapshots: Snapshots,
     sizes: Arc<ImageSizes>,
     refusals: Arc<Refusals>,
+    pulls: Arc<Pulls>,
     metrics: Arc<Metrics>,
 }
 
@@ -178,10 +180,7 @@ async fn start_components(mut config: Config) -> Result<Components> {
     };
     let hosts = Watcher::start(options, layout.hosts(), mirror.clone(), daemons.repositories().caller());
     tokio::spawn(trim_heap_periodically());
-    if let Some(providers) = lent {
-        lend_providers(providers, mirror.clone());
-    }
-    tokio::spawn(daemons::failures::keep_reporting(daemons.clone(), mirror.clone()));
+    lend_providers(lent, mirror.clone());
 
     let plain = start_plain_images(&config, &indexer, &layout, &meta, &daemons);
     let containerd = config.containerd.address.as_deref();
@@ -203,7 +202,7 @@ async fn start_components(mut config: Config) -> Result<Components> {
         cache.clone(),
         snapshots::Options {
             indexer: config.experimental.enable_stargz.then_some(indexer),
-            plain: Some(plain),
+            plain: Some(plain.clone()),
             watcher: Some(hosts),
             helper: config.mount_helper().map(str::to_owned),
             lazy_docker_pulls: config.image.lazy_docker_pulls,
@@ -222,6 +221,17 @@ async fn start_components(mut config: Config) -> Result<Components> {
     };
     let sizes = Arc::new(ImageSizes::new(sources.clone(), snapshots.clone()));
     let refusals = Arc::new(Refusals::new(sources.clone()));
+    let pulls = Arc::new(Pulls {
+        sources: sources.clone(),
+        snapshots: snapshots.clone(),
+        min_size: config.kubernetes.min_size.0,
+        events: event_target.clone(),
+    });
+    tokio::spawn(crate::api::reports::keep_sending(
+        sources.clone(),
+        plain,
+        mirror.clone(),
+    ));
     tokio::spawn(crate::api::refuted::watch(sources.clone(), event_target));
     serve_http_apis(&config, sources, metrics_listener, system_listener).await?;
     Ok(Components {
@@ -231,6 +241,7 @@ async fn start_components(mut config: Config) -> Result<Components> {
         snapshots,
         sizes,
         refusals,
+        pulls,
         metrics,
     })
 }
@@ -238,13 +249,14 @@ async fn start_components(mut config: Config) -> Result<Components> {
 /// Returns the proxy of one version of CRI's image service, if the proxy is enabled.
 fn image_service<const ALPHA: bool>(components: &Components) -> Option<ImageService<ALPHA>> {
     let socket = components.config.image_service()?.to_owned();
-    let service = ImageService::<ALPHA>::new(socket, components.keychain.clone());
-    Some(
-        service
-            .with_sizes(&components.sizes)
-            .with_refusals(&components.refusals)
-            .with_downloads(&components.snapshots),
-    )
+    Some(ImageService {
+        containerd: image_service::connect(socket),
+        keychain: components.keychain.clone(),
+        snapshots: components.snapshots.clone(),
+        sizes: components.sizes.clone(),
+        refusals: components.refusals.clone(),
+        pulls: components.pulls.clone(),
+    })
 }
 
 /// Starts the lazy loading of plain images, and the tasks that tell the mirror of this node's registries and content.
@@ -361,11 +373,12 @@ fn start_layer_fetches(snapshots: &Snapshots) {
     jobs::spawn(snapshots.backfill().clone().run(snapshots.repositories().changes()));
 }
 
-/// Answers the mirror's requests for credentials with kubelet's credential providers.
-fn lend_providers(providers: Arc<Providers>, mirror: PathBuf) {
+/// Answers the mirror's requests for credentials with kubelet's credential providers. Silence would leave open whether
+/// the node has any.
+fn lend_providers(providers: Option<Arc<Providers>>, mirror: PathBuf) {
     tokio::spawn(crate::auth::lending::serve(mirror, move |image| {
         let providers = providers.clone();
-        async move { Ok(crate::blocking::spawn(move || providers.issue(&image)).await?) }
+        async move { crate::blocking::spawn(move || providers.map_or(Ok(None), |all| all.issue(&image))).await? }
     }));
 }
 

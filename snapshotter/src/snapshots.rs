@@ -18,6 +18,7 @@ mod lineage;
 mod lower;
 pub(crate) mod migrate;
 pub(crate) mod mounts;
+pub(crate) mod outcome;
 pub(crate) mod overlay;
 mod placeholders;
 pub mod plain;

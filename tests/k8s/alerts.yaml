@@ -40,6 +40,66 @@ tests:
             exp_annotations: {summary: "Containers of an image on m1 get I/O errors: see the status page"}
       - {alertname: ShoalReadsFail, eval_time: 7m, exp_alerts: *reads}
 
+  - name: a snapshotter that is down fires once, also without a mirror
+    interval: 1m
+    input_series:
+      - {series: 'nydus_p2p_program_up{instance="m1", program="snapshotter"}', values: 1 0 1 1 0x5 stale}
+      - {series: 'nydusd_counts{job="n", instance="n1"}', values: 1x3 stale}
+      - {series: 'up{job="n", instance="n1"}', values: 1x3 0x20}
+      - {series: 'up{job="other", instance="n1"}', values: 0x25}
+    alert_rule_test:
+      - {alertname: ShoalSnapshotterDown, eval_time: 3m}
+      - alertname: ShoalSnapshotterDown
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: m1, program: snapshotter}
+            exp_annotations: {summary: "The snapshotter on m1 is down, so no container starts there"}
+      - alertname: ShoalSnapshotterDown
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: "n", instance: n1}
+            exp_annotations: {summary: "The snapshotter on n1 is down, so no container starts there"}
+
+  - name: an indexer that moves is not down
+    interval: 1m
+    input_series:
+      - {series: 'nydus_p2p_program_up{instance="m1", program="indexer"}', values: 1 0x30}
+      - {series: 'nydus_p2p_program_up{instance="m2", program="indexer"}', values: 0 0 1x10 0x20}
+    alert_rule_test:
+      - {alertname: ShoalIndexerDown, eval_time: 10m}
+      - alertname: ShoalIndexerDown
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: "No indexer runs, so new images get no index"}
+
+  - name: each trouble with indexes fires once for the cluster
+    interval: 1m
+    input_series:
+      - {series: 'nydus_p2p_program_trouble{instance="m1", program="snapshotter", kind="repository"}', values: 0x9 1x20}
+      - {series: 'nydus_p2p_program_trouble{instance="m2", program="snapshotter", kind="repository"}', values: 0x9 1x20}
+      - {series: 'nydus_p2p_program_trouble{instance="m1", program="indexer", kind="refused"}', values: 0x9 1x20}
+      - {series: 'nydus_p2p_program_trouble{instance="m1", program="indexer", kind="behind"}', values: 0x9 1x20}
+    alert_rule_test:
+      - {alertname: ShoalIndexRepositoryFails, eval_time: 12m}
+      - {alertname: ShoalIndexerRefused, eval_time: 12m}
+      - {alertname: ShoalIndexerBehind, eval_time: 9m}
+      - alertname: ShoalIndexRepositoryFails
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, program: snapshotter}
+            exp_annotations: {summary: The snapshotter cannot use the index repository; the status page says why}
+      - alertname: ShoalIndexerRefused
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: A registry refuses the indexer images that pods run; renew its account}
+      - alertname: ShoalIndexerBehind
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: "The indexer is over half an hour behind; see `nydusify indexer status`"}
+
   - name: only a lasting split fires
     interval: 1m
     input_series:

@@ -35,13 +35,13 @@ scene_indexer() {
   pushes=$(pushes_to 5000)
 
   helm install shoal config/kubernetes -n shoal --create-namespace \
-    --set "image=$registry/shoal:1,indexer.repository=$private/shoal-indexes,indexer.secret=accounts" >/dev/null
+    --set "image=$registry/shoal:1,indexer.repository=$private/platform/shoal-indexes,indexer.secret=accounts" >/dev/null
   # Its upgrade changes nothing.
   page guides/indexer 'Turn it on' 1 >/dev/null
   rolled_out
   await says "indexed +0 +$registry/public:1" indexer_status
   await says "indexed +0 +$private/private:1" indexer_status
-  says "refused .*/shoal:1 .*own image" indexer_status
+  says "skipped .*/shoal:1 .*own image" indexer_status
   key=$(index_key)
   await has_index_key
   start_both n2; are_both_lazy n2
@@ -64,7 +64,7 @@ scene_indexer() {
   start_both n1; are_both_lazy n1
   same 2 "$(on n1 'find /var/lib/containerd/*.nydus/snapshots -name startup.profile | wc -l')"
   same "$expected" "$(files_of public-n1; files_of private-n1)"
-  kubectl run reader --image "$private/shoal-indexes:none" --overrides '{"spec": {"nodeName": "n1"}}'
+  kubectl run reader --image "$private/platform/shoal-indexes:none" --overrides '{"spec": {"nodeName": "n1"}}'
   await says 'authoriz|no basic auth' kubectl get events --field-selector involvedObject.name=reader
   kubectl delete pod stranger reader
 
@@ -80,8 +80,8 @@ scene_indexer() {
 
   kubectl -n shoal scale deployment shoal-indexer --replicas 0
   app late:1 65; once n2 "$registry/late:1"
-  helm_test
   helm upgrade shoal config/kubernetes -n shoal --reset-then-reuse-values --set indexer.nodeSecret=typo >/dev/null; rolled_out
+  kubectl -n shoal scale deployment shoal-indexer --replicas 1
   await says 'indexer.nodeSecret.* is missing' installer_log n1
   fails 'the index repository .*401' helm_test
   chart
@@ -157,4 +157,67 @@ scene_releases() {
   same 1 "$(on n3 'find /var/lib/containerd/*.nydus/snapshots -name startup.profile | wc -l')"
   helm uninstall shoal -n shoal --timeout 10m
   await is_clean
+}
+
+query() { lab exec cp curl -fsS 127.0.0.1:9090/api/v1/query --data-urlencode "query=$1"; }
+# has QUERY: Prometheus finds a series.
+has() { says '"result":\[\{' query "$1"; }
+# events_of POD: as someone who may only read in its namespace.
+events_of() { kubectl --as system:serviceaccount:default:viewer describe pod "$1" | grep nydus-snapshotter; }
+top() { kubectl -n shoal exec daemonset/shoal-mirror -- nydusctl top --once; }
+
+# A team sees how each pod has started, and an operator what is wrong and what was saved.
+scene_visible() {
+  local values=(--set "indexer.repository=$registry/seen-indexes,indexer.allowPublic=true,metrics.enabled=true,hookTimeout=60") server since
+  uninstalled
+  chart "${values[@]}"
+  await has_index_key
+  cat >prometheus.yaml <<EOF
+global: {scrape_interval: 1s, evaluation_interval: 1s}
+rule_files: [$repository/config/kubernetes/alerts.yaml]
+scrape_configs:
+  - {job_name: mirror, static_configs: [{targets: ["10.88.0.11:4002", "10.88.0.12:4002"]}]}
+  - {job_name: node, metrics_path: /v1/metrics, static_configs: [{targets: ["10.88.0.11:9110", "10.88.0.12:9110"]}]}
+EOF
+  lab exec cp sh -c 'echo $$ >prometheus.pid; exec prometheus --config.file prometheus.yaml --web.listen-address 127.0.0.1:9090' 2>prometheus.log &
+  await has 'sum(up) == 4'
+  server=$(<prometheus.pid)
+  trap "kill $server" EXIT
+  kubectl create serviceaccount viewer
+  kubectl create role viewer --verb get,list --resource pods,events
+  kubectl create rolebinding viewer --role viewer --serviceaccount default:viewer
+
+  app seen:1 65; app tiny:1 1
+  pod tiny n1 "$registry/tiny:1"; pod first n1 "$registry/seen:1"; started tiny first
+  await says 'PulledWhole.*/seen:1 .*is not lazy.*Cause: .*has none.*Remedy: ' events_of first
+  await says "indexed .*/seen:1" indexer_status
+  pod second n2 "$registry/seen:1"; started second
+  await says 'PulledLazily.*without a startup profile' events_of second
+  same 2 "$(page reference/kubernetes 'How a pod has started' 1 | grep -c Pulled)"
+  await has 'sum(snapshotter_pull_duration_seconds_count{outcome="lazy"}) == 1 and sum(snapshotter_pull_duration_seconds_count) == 2'
+  await has 'sum(nydus_p2p_indexer_bytes_total) > 65 * 2^20'
+  await says 'Healthy' top
+  says 'indexer can use its repository' helm_test
+
+  since=$(top | grep -oP 'since \S+')
+  kubectl -n shoal rollout restart daemonset/shoal-mirror; rolled_out; await is_one_cluster
+  await says "Served 1[0-9][0-9].* MiB = .*indexer 6[0-9].*$since" top
+
+  kubectl -n shoal scale deployment shoal-indexer --replicas 0
+  on n2 'systemctl kill --kill-whom=main --signal=STOP nydus-snapshotter'
+  await says 'snapshotter that is down' top
+  await says 'no running indexer' top
+  await has 'ALERTS{alertname="ShoalSnapshotterDown", instance="10.88.0.12:4002"}'
+  await has 'ALERTS{alertname="ShoalIndexerDown"}'
+  on n2 'systemctl kill --kill-whom=main --signal=CONT nydus-snapshotter'
+  fails 'the indexer does not run' helm_test
+
+  # It has no account there.
+  kubectl -n shoal scale deployment shoal-indexer --replicas 1
+  chart "${values[@]}" --set "indexer.repository=$private/seen-indexes"
+  await says 'needs an account for it that may push' top
+  await has 'ALERTS{alertname="ShoalIndexRepositoryFails", program="indexer"}'
+  fails 'needs an account for it that may push' helm_test
+  kubectl delete serviceaccount,role,rolebinding viewer
+  uninstalled
 }

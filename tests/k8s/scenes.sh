@@ -32,7 +32,7 @@ scene_install() {
   registry=$private page start/kubernetes 'See it start lazily' 1 >/dev/null
   # The registry of Shoal's image has no login.
   await says "waiting .*$private/app:2 .*anyone can read the index repository" page start/kubernetes 'See it start lazily' 2
-  helm upgrade shoal config/kubernetes -n shoal --reset-then-reuse-values --set "indexer.repository=$private/shoal-indexes" >/dev/null
+  helm upgrade shoal config/kubernetes -n shoal --reset-then-reuse-values --set "indexer.repository=$private/platform/shoal-indexes" >/dev/null
   rolled_out
   await says "indexed .*$private/app:2" page start/kubernetes 'See it start lazily' 2
   await has_index_key

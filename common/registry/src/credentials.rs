@@ -3,6 +3,8 @@
 //! They come from nydusd's configuration (`auth`, `registry_token`), from Docker's `config.json` and its credential
 //! helpers, from podman's `auth.json`, or from the caller at run time. They never appear in `Debug` output.
 
+pub mod pattern;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -97,8 +99,9 @@ impl Credential {
     /// configuration (`$DOCKER_CONFIG/config.json`, else `~/.docker/config.json`) and its credential helpers, and last
     /// in the `auth.json` of podman and skopeo. Without a file or an entry the result is anonymous.
     ///
-    /// `registry` is a host as in an image name; Docker Hub is found under all its names. Blocks for up to a minute
-    /// while a helper runs, and fails if the file is unreadable or a helper fails.
+    /// `registry` is a host as in an image name, with the repository if that is known. The entry is the one that kubelet
+    /// would try first, or else any of that host. Blocks for up to a minute while a helper runs, and fails if the file
+    /// is unreadable or a helper fails.
     pub fn from_docker_config(registry: &str) -> Result<Self, CredentialError> {
         let text = std::env::var("DOCKER_AUTH_CONFIG").unwrap_or_default();
         if !text.trim().is_empty() {
@@ -127,13 +130,14 @@ impl Credential {
 
     /// Like [`Credential::from_docker_config`], but reads the file at `path`.
     pub fn from_docker_config_at(path: PathBuf, registry: &str) -> Result<Self, CredentialError> {
-        let text = match input::read_named(&path, input::MAX_LIST) {
-            Ok(text) => text,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Self::Anonymous),
-            Err(error) => return Err(refuse(registry, &path, error.to_string())),
-        };
-        let found = docker_config::File::parse(&text).and_then(|file| file.credential(registry));
+        let found = docker_config::File::read(&path).and_then(|file| file.credential(registry));
         found.map_err(|reason| refuse(registry, &path, reason))
+    }
+
+    /// Returns the accounts of a pull Secret's file that kubelet would try for `REGISTRY/REPOSITORY`, in its order.
+    pub fn from_pull_secret(path: &Path, image: &str) -> Result<Vec<Self>, CredentialError> {
+        let found = docker_config::File::read(path).and_then(|file| file.accounts(image));
+        found.map_err(|reason| refuse(image, path, reason))
     }
 }
 
@@ -194,22 +198,16 @@ pub mod docker_config {
 
     use std::collections::BTreeMap;
     use std::os::unix::fs::MetadataExt as _;
-    use std::path::PathBuf;
+    use std::path::{Path, PathBuf};
 
     use serde::Deserialize;
 
-    use super::{Credential, run_helper};
+    use super::{Credential, pattern, run_helper};
     use nydus_host::input;
     use nydus_host::text::from_json;
 
-    /// Names of Docker Hub; credential helpers use the last one.
-    const HUB: [&str; 5] = [
-        "docker.io",
-        "index.docker.io",
-        "registry-1.docker.io",
-        "registry.hub.docker.com",
-        "https://index.docker.io/v1/",
-    ];
+    /// The name by which credential helpers know Docker Hub.
+    const HUB: &str = "https://index.docker.io/v1/";
 
     /// Returns the current user's file.
     pub fn path() -> Option<PathBuf> {
@@ -281,26 +279,45 @@ pub mod docker_config {
         }
     }
 
-    /// Returns the host in an entry's name, which may be a URL or have a path.
-    fn host(name: &str) -> String {
-        let bare = name.trim().split_once("://").map_or(name.trim(), |(_, rest)| rest);
-        bare.split('/').next().unwrap_or_default().to_ascii_lowercase()
-    }
-
-    /// Returns whether the entry `name` matches `registry`.
-    fn is_for(name: &str, registry: &str) -> bool {
-        let registry = host(registry);
-        let host = host(name);
-        host == registry || HUB.contains(&host.as_str()) && HUB.contains(&registry.as_str())
-    }
-
-    /// Returns the entry for `registry`; among several, the one with the shortest path.
+    /// Returns the entry of the host of `registry`; among several, the one with the shortest path.
     fn entry<'m, T>(map: &'m Option<BTreeMap<String, T>>, registry: &str) -> Option<(&'m String, &'m T)> {
-        let all = map.iter().flatten().filter(|(name, _)| is_for(name, registry));
+        let (host, _) = pattern::split(registry);
+        let all = map.iter().flatten().filter(|(name, _)| pattern::split(name).0 == host);
         all.min_by_key(|(name, _)| (name.trim_end_matches('/').matches('/').count(), name.len()))
     }
 
     impl File {
+        /// A missing file is an empty one.
+        pub(super) fn read(path: &Path) -> Result<Self, String> {
+            let text = input::if_exists(input::read_named(path, input::MAX_LIST)).map_err(|error| error.to_string())?;
+            Self::parse(&text.unwrap_or_default())
+        }
+
+        /// Returns the entries that match an image and are not empty, the most specific first.
+        fn matching(&self, image: &str) -> Vec<(&String, &Entry)> {
+            let all = self.auths.iter().flatten();
+            let all = all.filter_map(|(name, entry)| Some((name, entry.as_ref()?)));
+            pattern::matching(
+                all.filter(|(_, entry)| entry.credential() != Ok(Credential::Anonymous)),
+                image,
+            )
+        }
+
+        pub(super) fn accounts(&self, image: &str) -> Result<Vec<Credential>, String> {
+            self.matching(image)
+                .iter()
+                .map(|(_, entry)| entry.credential())
+                .collect()
+        }
+
+        /// Returns the most specific entry for an image, or else any of its host.
+        fn stored(&self, image: &str) -> Option<(&String, Option<&Entry>)> {
+            match self.matching(image).first() {
+                Some((name, entry)) => Some((name, Some(entry))),
+                None => entry(&self.auths, image).map(|(name, entry)| (name, entry.as_ref())),
+            }
+        }
+
         pub(super) fn parse(text: &[u8]) -> Result<Self, String> {
             let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text);
             if text.trim_ascii().is_empty() {
@@ -312,12 +329,8 @@ pub mod docker_config {
         /// Tries the registry's credential helper, then the default one, then the file itself.
         pub(super) fn credential(&self, registry: &str) -> Result<Credential, String> {
             let helper = entry(&self.cred_helpers, registry).map(|(name, helper)| (helper, name.as_str()));
-            // Docker Hub has several names, and credential helpers know it by the last one.
-            let server = if HUB.contains(&registry) {
-                HUB[HUB.len() - 1]
-            } else {
-                registry
-            };
+            let (host, _) = pattern::split(registry);
+            let server = if host == "docker.io" { HUB } else { &host };
             let store = self.creds_store.as_ref().map(|store| (store, server));
             let mut first_error = None;
             for (helper, server) in helper.into_iter().chain(store).filter(|(helper, _)| !helper.is_empty()) {
@@ -329,7 +342,7 @@ pub mod docker_config {
             }
 
             // A helper's failure is reported only if the file has no credential either.
-            let stored = entry(&self.auths, registry).and_then(|(_, entry)| entry.as_ref());
+            let stored = self.stored(registry).and_then(|(_, entry)| entry);
             match (
                 stored.map_or(Ok(Credential::Anonymous), Entry::credential)?,
                 first_error,
@@ -355,7 +368,7 @@ pub mod docker_config {
     pub fn account(registry: &str) -> Account {
         if let Ok(text) = std::env::var("DOCKER_AUTH_CONFIG")
             && let Ok(file) = File::parse(text.as_bytes())
-            && let Some((name, _)) = entry(&file.auths, registry)
+            && let Some((name, _)) = file.stored(registry)
         {
             return Account::Entry(name.clone(), "DOCKER_AUTH_CONFIG".into());
         }
@@ -370,7 +383,7 @@ pub mod docker_config {
             if let Some((name, helper)) = entry(&file.cred_helpers, registry) {
                 return Account::Entry(format!("credHelpers {name}: {helper}"), path);
             }
-            if let Some((name, _)) = entry(&file.auths, registry) {
+            if let Some((name, _)) = file.stored(registry) {
                 return Account::Entry(name.clone(), path);
             }
             if fallback == Account::Nowhere {
@@ -386,6 +399,10 @@ pub mod docker_config {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -444,6 +461,39 @@ mod tests {
         );
         std::fs::write(&path, "{").unwrap();
         assert!(Credential::from_docker_config_at(path.clone(), "docker.io").is_err());
+    }
+
+    #[test]
+    fn accounts_are_chosen_as_by_kubelet() {
+        let servers = [
+            "r.example",
+            "https://r.example/v2/team/",
+            "r.example/team/app",
+            "*.example",
+            "r.example:5000/only",
+            "https://index.docker.io/v1/",
+            "docker.io/org",
+        ];
+        let auths = BTreeMap::from(servers.map(|name| (name, json!({"username": name, "password": "p"}))));
+        let file = docker_config::File::parse(json!({"auths": auths}).to_string().as_bytes()).unwrap();
+        let position = |credential| match credential {
+            Credential::Basic { user, .. } => servers.iter().position(|name| *name == user),
+            _ => None,
+        };
+        for (image, of_secret, of_file) in [
+            ("r.example/team/app", &[2, 1, 0, 3][..], Some(2)),
+            ("r.example/team/other", &[1, 0, 3], Some(1)),
+            ("r.example/other", &[0, 3], Some(0)),
+            ("s.example/team/app", &[3], Some(3)),
+            ("a.s.example/app", &[], None),
+            ("r.example:5000/other", &[], Some(4)),
+            ("docker.io/org/app", &[6, 5], Some(6)),
+            ("docker.io/library/app", &[5], Some(5)),
+        ] {
+            let found = Vec::from_iter(file.accounts(image).unwrap().into_iter().filter_map(position));
+            assert_eq!(found, of_secret, "{image}");
+            assert_eq!(position(file.credential(image).unwrap()), of_file, "{image}");
+        }
     }
 
     #[test]

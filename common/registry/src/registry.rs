@@ -22,6 +22,7 @@ mod reference;
 mod token;
 
 use std::collections::HashSet;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -44,7 +45,7 @@ use crate::http::{Http, HttpError, HttpOptions, Pools, Proxy, Reach, Timeouts, T
 use call::MAX_ERROR_BODY;
 pub use call::{Access, AuthIdentity, Call};
 use endpoint::Endpoint;
-pub(crate) use login::is_denial;
+pub use login::is_denial;
 use objects::Objects;
 pub use redirect::is_redirect;
 use token::Identity;
@@ -200,13 +201,30 @@ impl Client {
         )
     }
 
+    /// Creates a client that reaches `host` through a local program at `socket`, which gets `headers`.
+    pub fn through_socket(
+        socket: PathBuf,
+        host: &str,
+        headers: HeaderMap,
+        timeouts: Timeouts,
+    ) -> Result<Self, RegistryError> {
+        let http = Http::of_socket(socket, timeouts)?;
+        let options = ClientOptions {
+            scheme: Scheme::Http,
+            headers,
+            ..ClientOptions::default()
+        };
+        let identity = Identity::new(http.clone(), Credential::Anonymous, Arc::clone(&options.traffic), true);
+        Self::assemble(host_of(host), http, Arc::new(identity), options, None)
+    }
+
     /// Returns the objects of a store's client.
     pub(crate) fn objects(&self) -> Option<&Objects> {
         self.0.objects.as_ref()
     }
 
     /// Returns the headers of every request.
-    pub(crate) fn headers(&self) -> &HeaderMap {
+    pub fn headers(&self) -> &HeaderMap {
         &self.0.headers
     }
 

@@ -180,9 +180,9 @@ remote:
     {{- if or (include "shoal.watchSecrets" .) (include "shoal.events" .) }}
     kubeconfig_path: /var/lib/shoal-chart/kubeconfig
     {{- end }}
-{{- if include "shoal.events" . }}
-kubernetes: {events: true}
-{{- end }}
+kubernetes:
+  events: {{ include "shoal.events" . | empty | not }}
+  min_size: {{ dig "minSize" "64Mi" (.Values.indexer | default dict) | toJson }}
 {{- end }}
 
 {{- define "shoal.nydusdConfig" -}}

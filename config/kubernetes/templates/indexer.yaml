@@ -17,6 +17,7 @@
 {{- end }}
 {{- $config := dict "name" $name "repository" $values.repository "registries" $registries "disk" $disk }}
 {{- $_ := set $config "minSize" (dig "minSize" "64Mi" $values) }}
+{{- with $values.pruneAfter }}{{ $_ := set $config "pruneAfter" . }}{{ end }}
 {{- $_ := set $config "allowPublic" ($values.allowPublic | default false) }}
 {{- $_ := set $config "follow" ($values.follow | default list) }}
 {{- $_ := set $config "platforms" ($values.platforms | default list) }}

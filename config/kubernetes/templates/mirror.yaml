@@ -109,6 +109,8 @@ spec:
             - {name: SSL_CERT_DIR, value: /etc/ssl/certs}
             - {name: NYDUS_P2P_FALLBACK_RESOLV_CONF, value: {{ $directory }}/node-resolv.conf}
             - {name: SHOAL_KUBELET_FILE, value: {{ $directory }}/node-kubelet.json}
+            {{- $expected := list (ternary "snapshotter" "" .Values.snapshotter.enabled) (empty (include "shoal.indexRepository" .) | ternary "" "indexer") }}
+            - {name: NYDUS_P2P_EXPECTS, value: {{ compact $expected | join "," | default "none" | quote }}}
             {{- range .Values.mirror.env }}
             - {{ toJson . }}
             {{- end }}

@@ -13,6 +13,7 @@ mod startup;
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use nydus_rafs::{Digest, profile};
@@ -104,8 +105,11 @@ fn sha256(digest: &str) -> anyhow::Result<Digest> {
     parsed.with_context(|| format!("unsupported digest {digest:?}: push the image with sha256 digests"))
 }
 
+/// Returns the pause after which a push that has failed so is repeated.
+pub(super) type Patience<'p> = &'p (dyn Fn(&anyhow::Error) -> Option<Duration> + Sync);
+
 /// Reads and writes the artifacts that one key signs for the images of one repository.
-#[derive(Debug)]
+#[derive(derive_more::Debug)]
 pub struct Publisher<'p> {
     /// An image of the repository that `source` is. Versions near its tag may have indexes that can be reused.
     image: Reference,
@@ -119,6 +123,10 @@ pub struct Publisher<'p> {
     is_apart: bool,
     /// Whether that repository may show private images to anonymous readers.
     allows_public: bool,
+    /// That repository as any pod can read it, with the identity of its node.
+    for_pods: Option<Location>,
+    #[debug(skip)]
+    patience: Option<Patience<'p>>,
     key: &'p SigningKey,
     tagging: Tagging,
     progress: &'p Progress,
@@ -148,6 +156,8 @@ impl<'p> Publisher<'p> {
             destination: Destination::new(location.clone(), image.clone(), location),
             is_apart: false,
             allows_public: false,
+            for_pods: None,
+            patience: None,
             key,
             tagging: Tagging::IfNeeded,
             progress,
@@ -180,16 +190,19 @@ impl<'p> Publisher<'p> {
         Self { tagging, ..self }
     }
 
-    pub(super) fn with_sandbox(self, sandbox: Arc<Sandbox>) -> Self {
+    pub(super) fn with_sandbox(self, sandbox: Arc<Sandbox>, patience: Patience<'p>) -> Self {
         Self {
             sandbox: Some(sandbox),
+            patience: Some(patience),
             ..self
         }
     }
 
-    pub(super) fn with_mirror(self, data_dir: &'p Path) -> Self {
+    /// Returns one for a node, whose mirror has this `data_dir`.
+    pub(super) fn on_node(self, data_dir: &'p Path, for_pods: Location) -> Self {
         Self {
             mirror: Some(data_dir),
+            for_pods: Some(for_pods),
             ..self
         }
     }
@@ -295,7 +308,7 @@ impl<'p> Publisher<'p> {
         if !self.is_apart || self.allows_public {
             return Ok(());
         }
-        privacy::admit(&self.destination, self.source, image, blobs).await
+        privacy::admit(&self.destination, self.for_pods.as_ref(), self.source, image, blobs).await
     }
 
     fn artifact<'a>(&'a self, subject: &'a str) -> Artifact<'a> {

@@ -6,21 +6,25 @@
 //! | `catalog` | has the state of each image's name, and decides what is done next |
 //! | `records` | what outlasts a restart: the manifests of each image, and when it was last used |
 //! | `registries` | opens the listed registries, and no other |
+//! | `repository` | finds out whether the index repository takes pushes, and is private |
 //! | `following` | decides which repositories are followed, and lists their tags |
 //! | `tags` | finds the new ones among those |
 //! | `requests` | lets a pipeline ask for an image, and wait for its index |
 //! | `signer` | the loops that check and index images |
 //! | `profiling` | attaches the starts that nodes have recorded |
+//! | `health` | tells the node's mirror what is wrong, for the status page and the alerts |
 //! | `report`, `prune` | what an operator asks for |
 
 mod catalog;
 mod cluster;
 mod following;
+mod health;
 mod profiling;
 mod prune;
 mod records;
 mod registries;
 mod report;
+mod repository;
 mod requests;
 mod signer;
 mod tags;
@@ -50,11 +54,6 @@ fn now() -> Time {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
-/// Returns `REGISTRY/REPOSITORY`.
-fn repository_of(image: &Reference) -> String {
-    format!("{}/{}", image.registry(), image.repository())
-}
-
 /// What the chart passes to the indexer.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -75,6 +74,8 @@ pub struct Settings {
     /// Besides those of the nodes.
     platforms: Vec<String>,
     min_size: Size,
+    /// Indexes that are unused for so long are deleted once a day.
+    prune_after: Option<String>,
     /// The size of the work directory, and of the parser's.
     disk: Size,
     /// The `data_dir` of the node's mirror.

@@ -19,11 +19,12 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(70);
 /// A borrowed password is replaced at most this often. Many reads fail at once when it expires.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
-#[derive(Debug)]
+#[derive(derive_more::Debug)]
+#[debug("Providers(..)")]
 pub(crate) struct Providers {
     addresses: Arc<Addresses>,
-    /// For an image, its `Authorization`.
-    questions: Questions<String, Option<String>>,
+    /// About an image.
+    questions: Questions<String, Answer>,
 }
 
 /// The password that one request has borrowed, if any.
@@ -49,23 +50,27 @@ impl Providers {
         self.questions.next().await.map(|(id, image)| Question { id, image })
     }
 
-    pub(crate) fn answer(&self, Answer { id, authorization }: Answer) {
-        self.questions.answer(id, authorization);
+    pub(crate) fn answer(&self, answer: Answer) {
+        self.questions.answer(answer.id, answer);
     }
 
-    /// Returns a new `Authorization` for `REGISTRY/REPOSITORY`, if a provider issues one.
-    async fn ask(&self, image: &str) -> Option<HeaderValue> {
-        let reply = self.questions.ask(image.to_owned()).await?;
-        let Ok(Ok(authorization)) = timeout(ANSWER_TIMEOUT, reply).await else {
-            tracing::warn!(
-                image,
-                "the node's credential providers have not answered; see the snapshotter's log"
-            );
-            return None;
+    /// Returns a new `Authorization` for `REGISTRY/REPOSITORY`, if a provider issues one. Fails if that is not known.
+    pub(crate) async fn issue(&self, image: &str) -> Result<Option<HeaderValue>, &'static str> {
+        let reply = self.questions.ask(image.to_owned()).await;
+        let reply = reply.ok_or("no snapshotter runs this node's credential providers")?;
+        let Ok(Ok(answer)) = timeout(ANSWER_TIMEOUT, reply).await else {
+            let why = "the node's credential providers have not answered; see the snapshotter's log";
+            tracing::warn!(image, "{why}");
+            return Err(why);
         };
-        let mut value = HeaderValue::try_from(authorization?).ok()?;
-        value.set_sensitive(true);
-        Some(value)
+        if answer.has_failed {
+            return Err("a credential provider of the node has failed; see the snapshotter's log");
+        }
+        let mut value = answer.authorization.and_then(|text| HeaderValue::try_from(text).ok());
+        if let Some(value) = &mut value {
+            value.set_sensitive(true);
+        }
+        Ok(value)
     }
 
     /// Runs `attempt` for a caller. If a registry refuses one that has no credential, runs it again with a password
@@ -93,7 +98,7 @@ impl Providers {
             )) = self.addresses.parse(url, &mut caller.clone())
         {
             let image = format!("{registry}/{repository}");
-            if let Some(authorization) = self.ask(&image).await {
+            if let Ok(Some(authorization)) = self.issue(&image).await {
                 caller.credential.authorization = Some(authorization);
                 issued = Some((image, Instant::now()));
                 outcome = attempt(caller.clone()).await;
@@ -130,7 +135,7 @@ impl Loan {
         let Some((image, at)) = issued.as_mut().filter(|(_, at)| at.elapsed() >= RENEWAL_INTERVAL) else {
             return;
         };
-        if let Some(authorization) = self.providers.ask(image).await {
+        if let Ok(Some(authorization)) = self.providers.issue(image).await {
             *lock(&self.authorization) = Some(authorization);
         }
         *at = Instant::now();

@@ -7,16 +7,17 @@
 //! | `/cache`, `/cache/prune`, `/cache/refute`, `/cache/verify` | see [`nydus_control::socket`] |
 //! | `/files`, `/images`, `/puts`, `/cache/pin`, `/cache/unpin`, `/cache/rm` | see [`nydus_control::socket::collections`] |
 //! | `PUT /hosts`, `GET /hosts` | replaces the [hosts of registries](nydus_registry::hosts); returns the sha256 of those in force |
-//! | `/status`, `/status/failures` | see [`nydus_control::socket::status`] |
+//! | `/status`, `/status/failures`, `/status/reports` | see [`nydus_control::socket::status`] |
 //! | `/status/registries`, `/status/unshared` | see [`nydus_control::socket::unshared`] |
 //! | `GET /profiles/REGISTRY/REPOSITORY` | returns the cluster's [startup profile](nydus_rafs::profile), or nothing |
-//! | `GET /v2/…` | reads from a registry as `listen` does, for the indexer, whose pod does not reach that |
+//! | `GET /v2/…` | reads from a registry for the indexer |
 //! | `/witness` | see [`nydus_control::socket::tag_check`] |
 //! | `/providers` | see [`nydus_control::socket::providers`] |
 //! | `/indexes`, `/store` | see [`nydus_control::socket::plain`] |
 
 mod collections;
 mod plain;
+mod registry;
 mod tag_check;
 mod unshared;
 
@@ -122,6 +123,8 @@ impl Control {
         let status = features.status.clone();
         let informed = status.clone();
         let failures = async move |body: Bytes| parse(&body).map(|reported| informed.update_failures(reported));
+        let told = status.clone();
+        let reports = async move |body: Bytes| parse(&body).map(|report| told.note_report(report));
 
         // The epoch changes with each start and each prune, which tells the snapshotter that blobs may be gone.
         let epoch = Arc::new(AtomicU64::new(rand::random::<u32>().into()));
@@ -133,9 +136,7 @@ impl Control {
             pruned
         };
 
-        let proxy = features.proxy.clone();
         let mut router = Router::new()
-            .route("/v2/{*path}", get(move |request| proxy.answer(request)))
             .route("/cache", get(move |services| list(services, listed)))
             .route(
                 "/status",
@@ -146,6 +147,7 @@ impl Control {
                 get(hosts_sha256).put(replace_hosts).with_state(features.hosts.clone()),
             )
             .route("/status/failures", post(failures))
+            .route("/status/reports", post(reports))
             .route("/cache/prune", post(prune))
             .route("/store/epoch", post(async move || Json(asked.load(Ordering::Relaxed))))
             .route("/profiles/{*origin}", get(startup_profile))
@@ -161,6 +163,7 @@ impl Control {
         router
             .with_state(services.clone())
             .merge(plain::routes(services, features.clone()))
+            .merge(registry::routes(features.clone()))
             .merge(unshared::routes(features.status.clone()))
             .merge(tag_check::routes(features.proxy.clone()))
             .merge(collections::routes(features))

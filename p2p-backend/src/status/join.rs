@@ -10,16 +10,13 @@ use crate::names::{Key, MIN_SIZE, Name, Rank};
 const MAX_ITEMS: usize = 200;
 const MAX_TRANSFERS: usize = 500;
 const UNNAMED: &str = "(blobs without a known name)";
+const NO_INDEXER: &str = "finds no running indexer in the cluster, so new images get no index; see the indexer's pod";
 
 #[derive(Debug)]
 pub(super) struct Reported {
     /// As the member list has it.
     pub(super) node: Node,
     pub(super) summary: Summary,
-}
-
-fn sum(values: impl Iterator<Item = u64>) -> u64 {
-    values.fold(0, u64::saturating_add)
 }
 
 /// Merges the nodes' summaries into the cluster's status: which node holds and fetches how much of each image or model.
@@ -88,6 +85,11 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
         problems.extend(texts.into_iter().map(|text| Problem { node, text }));
     }
     problems.extend(slow_nodes(all));
+    let indexer = all.iter().find_map(|one| one.summary.indexer.clone());
+    if indexer.is_none() && all.first().is_some_and(|own| own.summary.misses_indexer) {
+        let text = NO_INDEXER.to_owned();
+        problems.push(Problem { node: 0, text });
+    }
 
     items.retain(|item| !item.held.is_empty());
     items.sort_by_cached_key(|item| (std::cmp::Reverse(item.size), item.name.clone()));
@@ -95,8 +97,11 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
     items.truncate(MAX_ITEMS);
     transfers.truncate(MAX_TRANSFERS);
 
-    let traffic = total_traffic(all);
-    let saved = traffic.served.saturating_sub(traffic.origin);
+    let traffic = all
+        .iter()
+        .map(|one| one.summary.traffic)
+        .fold(Traffic::default(), Traffic::plus);
+    let saved = traffic.served.saturating_sub(traffic.cost());
     Cluster {
         nodes: nodes(all),
         traffic,
@@ -105,18 +110,8 @@ pub(super) fn join(all: &[Reported], shows_private: bool) -> Cluster {
         more_items,
         transfers,
         problems,
+        indexer,
         ..Cluster::default()
-    }
-}
-
-fn total_traffic(all: &[Reported]) -> Traffic {
-    let total = |of: fn(&Traffic) -> u64| sum(all.iter().map(|one| of(&one.summary.traffic)));
-    Traffic {
-        served: total(|it| it.served),
-        cache: total(|it| it.cache),
-        peers: total(|it| it.peers),
-        origin: total(|it| it.origin),
-        sent: total(|it| it.sent),
     }
 }
 
@@ -238,6 +233,16 @@ mod tests {
         );
         all[2].node.state = NodeState::Leaving;
         assert_eq!(join(&all, false).problems, []);
+    }
+
+    #[test]
+    fn indexer_is_missed_unless_any_node_has_it_and_its_reads_are_no_saving() {
+        let own = json!({"misses_indexer": true, "traffic": {"served": 9, "origin": 4, "since": 7}});
+        let other = json!({"indexer": {}, "traffic": {"served": 3, "indexer": 3, "since": 5}});
+        let all = [own, json!({}), other].map(|summary| reported(&summary));
+        assert_eq!(join(&all[..2], false).problems[0].text, NO_INDEXER);
+        let whole = join(&all, false);
+        assert_eq!((whole.problems.len(), whole.saved, whole.traffic.since), (0, 5, 5));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
-use nydus_control::socket::status::Traffic;
+use nydus_control::socket::status::{Traffic, Troubles};
 use nydus_control::socket::unshared::Unshared;
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +27,10 @@ pub(super) struct Summary {
     pub(super) stored: u64,
     pub(super) room: u64,
     pub(super) problems: Vec<String>,
+    /// Those of an indexer on this node, which are among the problems too.
+    pub(super) indexer: Option<Troubles>,
+    /// The cluster should have an indexer, and this node has none.
+    pub(super) misses_indexer: bool,
     /// Some images whose reads have failed, which is then the first problem. They may be private.
     pub(super) unreadable: Vec<String>,
     /// The addresses of the members that it passes over.

@@ -1,5 +1,7 @@
 //! The host's Docker: its settings, and what the running dockerd says of itself.
 
+mod environment;
+
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -75,8 +77,9 @@ impl Engine {
         }
         let unit = Service::of_unit(UNIT)?;
         let is_installed = unit.is_some() || service::is_installed("dockerd");
+        let args = unit.map(|unit| environment::expand(UNIT, unit.args)).transpose()?;
         Ok(is_installed.then(|| Self {
-            launch: Launch::with_args(unit.map(|unit| unit.args).unwrap_or_default()),
+            launch: Launch::with_args(args.unwrap_or_default()),
             pid: None,
         }))
     }
@@ -109,6 +112,11 @@ impl Engine {
             return Ok(());
         };
         say!("reloading Docker");
+        if self.launch.has_download_limit_flag() {
+            say!(
+                "Docker then forgets --max-concurrent-downloads until its next start; set that in daemon.json to keep it"
+            );
+        }
         kill(Pid::from_raw(pid), Signal::SIGHUP).with_context(|| format!("signaling process {pid}"))?;
         let has_reloaded = async || {
             ensure!(

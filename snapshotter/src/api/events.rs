@@ -17,7 +17,7 @@ use crate::blocking;
 use crate::containerd::{CRI_NAMESPACE, namespace_of};
 use crate::daemons::Daemons;
 use crate::daemons::failures::{FailedReads, failed_reads};
-use crate::kubernetes::{self, Pod};
+use crate::kubernetes::{self, Pod, Severity};
 use crate::meta::Meta;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -54,7 +54,15 @@ impl Outbox {
     async fn send(&mut self, kubeconfig: &Path, node: &str) {
         let send = async |(topic, (_, unsent)): (&Topic, &mut (Instant, Option<String>))| {
             if let Some(message) = unsent {
-                kubernetes::create_event(kubeconfig, node, topic.pod.as_ref(), "ImageReadFailed", message).await?;
+                kubernetes::create_event(
+                    kubeconfig,
+                    node,
+                    topic.pod.as_ref(),
+                    Severity::Warning,
+                    "ImageReadFailed",
+                    message,
+                )
+                .await?;
             }
             *unsent = None;
             anyhow::Ok(())

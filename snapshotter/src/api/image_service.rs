@@ -25,8 +25,10 @@ use tonic::transport::{Body, Channel, Endpoint, Uri};
 use tonic::{Code, Status};
 
 use super::image_sizes::{self, ImageSizes};
+use super::pulls::Pulls;
 use super::refusals::Refusals;
 use crate::auth::keychain::{Keychain, Offer};
+use crate::kubernetes::Pod;
 use crate::labels::PullSecret;
 use crate::snapshots::Snapshots;
 use crate::status::SnapshotError;
@@ -59,6 +61,10 @@ struct PodConfig {
 
 #[derive(Clone, PartialEq, Message)]
 struct PodMetadata {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(string, tag = "2")]
+    uid: String,
     #[prost(string, tag = "3")]
     namespace: String,
 }
@@ -103,11 +109,12 @@ struct Auth {
 /// The image service of CRI v1, or of v1alpha2 if `ALPHA`. The fields used here are the same in both.
 #[derive(Debug, Clone)]
 pub(crate) struct ImageService<const ALPHA: bool> {
-    containerd: Channel,
-    keychain: Keychain,
-    sizes: Option<Arc<ImageSizes>>,
-    snapshots: Option<Snapshots>,
-    refusals: Option<Arc<Refusals>>,
+    pub(crate) containerd: Channel,
+    pub(crate) keychain: Keychain,
+    pub(crate) snapshots: Snapshots,
+    pub(crate) sizes: Arc<ImageSizes>,
+    pub(crate) refusals: Arc<Refusals>,
+    pub(crate) pulls: Arc<Pulls>,
 }
 
 impl NamedService for ImageService<false> {
@@ -118,42 +125,10 @@ impl NamedService for ImageService<true> {
     const NAME: &'static str = "runtime.v1alpha2.ImageService";
 }
 
-impl<const ALPHA: bool> ImageService<ALPHA> {
-    /// Forwards calls to containerd's `socket`, and connects at the first call.
-    pub(crate) fn new(socket: PathBuf, keychain: Keychain) -> Self {
-        let connector = tower::service_fn(move |_: Uri| tokio::net::UnixStream::connect(socket.clone()));
-        let containerd = Endpoint::from_static("http://containerd").connect_with_connector_lazy(connector);
-        Self {
-            containerd,
-            keychain,
-            sizes: None,
-            snapshots: None,
-            refusals: None,
-        }
-    }
-
-    /// Ends a pull only when `snapshots` has filled its placeholders, and downloaded what nydusd could not read later.
-    pub(crate) fn with_downloads(self, snapshots: &Snapshots) -> Self {
-        Self {
-            snapshots: Some(snapshots.clone()),
-            ..self
-        }
-    }
-
-    /// Makes a new pod pull an image whose registry refuses the secrets that the node has.
-    pub(crate) fn with_refusals(self, refusals: &Arc<Refusals>) -> Self {
-        Self {
-            refusals: Some(refusals.clone()),
-            ..self
-        }
-    }
-
-    pub(crate) fn with_sizes(self, sizes: &Arc<ImageSizes>) -> Self {
-        Self {
-            sizes: Some(sizes.clone()),
-            ..self
-        }
-    }
+/// Returns a channel to containerd's `socket`, which connects at the first call.
+pub(crate) fn connect(socket: PathBuf) -> Channel {
+    let connector = tower::service_fn(move |_: Uri| tokio::net::UnixStream::connect(socket.clone()));
+    Endpoint::from_static("http://containerd").connect_with_connector_lazy(connector)
 }
 
 impl<const ALPHA: bool> Service<Request<Body>> for ImageService<ALPHA> {
@@ -166,23 +141,17 @@ impl<const ALPHA: bool> Service<Request<Body>> for ImageService<ALPHA> {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let Self {
-            containerd,
-            keychain,
-            sizes,
-            snapshots,
-            refusals,
-        } = self.clone();
+        let own = self.clone();
         let call = async move {
             let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
-            let response = forward(containerd, &keychain, snapshots, refusals, request).await?;
-            match (sizes, method.as_str()) {
-                (Some(sizes), "ListImages" | "StreamImages") => {
-                    sizes.refresh().await;
-                    correct_sizes(response, &sizes).await
+            let response = forward(&own, request).await?;
+            match method.as_str() {
+                "ListImages" | "StreamImages" => {
+                    own.sizes.refresh().await;
+                    correct_sizes(response, &own.sizes).await
                 }
                 // Every start asks this, and only the lists decide what kubelet removes.
-                (Some(sizes), "ImageStatus") => correct_sizes(response, &sizes).await,
+                "ImageStatus" => correct_sizes(response, &own.sizes).await,
                 _ => Ok(response),
             }
         };
@@ -238,13 +207,17 @@ fn body_of(bytes: Vec<u8>, trailers: HeaderMap) -> BoxBody {
 }
 
 /// Passes a call of kubelet on to containerd, and offers the secret of a pull to the keychain.
-async fn forward(
-    channel: Channel,
-    keychain: &Keychain,
-    snapshots: Option<Snapshots>,
-    refusals: Option<Arc<Refusals>>,
+async fn forward<const ALPHA: bool>(
+    service: &ImageService<ALPHA>,
     request: Request<Body>,
 ) -> Result<Response<BoxBody>, Status> {
+    let ImageService {
+        keychain,
+        snapshots,
+        refusals,
+        pulls,
+        ..
+    } = service;
     let (parts, mut body) = request.into_parts();
     let bytes = read_request(&mut body).await?;
     let pulled = if parts.uri.path().ends_with("/PullImage") {
@@ -260,21 +233,24 @@ async fn forward(
         .filter(|_| is_status)
         .and_then(|spec| spec.image.parse::<Reference>().ok());
     let call = Call {
-        channel,
+        channel: service.containerd.clone(),
         parts,
         message: bytes,
     };
 
-    if let Some((image, secret, namespace)) = pulled {
+    if let Some((image, secret, PodMetadata { name, uid, namespace })) = pulled {
+        let began = SystemTime::now();
         let offer = keychain.offer(&namespace, &image, secret.unwrap_or(PullSecret::ANONYMOUS));
-        let response = pull(snapshots.as_ref(), &image, offer, &call).await?;
-        if let Some(refusals) = refusals.filter(|_| !is_error(&response)) {
+        let response = pull(snapshots, &image, offer, &call).await?;
+        if !is_error(&response) {
             refusals.note_pull(pod.as_deref(), &image);
+            let owner = Some(Pod { namespace, name, uid }).filter(|pod| !pod.name.is_empty());
+            pulls.clone().note(image, owner, began);
         }
         return Ok(response);
     }
     let response = call.send().await?;
-    let Some((snapshots, image)) = snapshots.zip(inspected) else {
+    let Some(image) = inspected else {
         return Ok(response);
     };
 
@@ -288,7 +264,7 @@ async fn forward(
     {
         return Ok(absent_image());
     }
-    if let Some((refusals, pod)) = refusals.zip(pod)
+    if let Some(pod) = pod
         && refusals.must_pull(&pod, &image).await
     {
         return Ok(absent_image());
@@ -313,19 +289,11 @@ async fn read_request(body: &mut Body) -> Result<Vec<u8>, Status> {
 /// Forwards a pull, and confirms its secret if it succeeds. Before it answers, it fills the placeholders that the image
 /// needs, and downloads an image whose credential cannot be renewed.
 async fn pull(
-    snapshots: Option<&Snapshots>,
+    snapshots: &Snapshots,
     image: &Reference,
     offer: Offer,
     call: &Call,
 ) -> Result<Response<BoxBody>, Status> {
-    let Some(snapshots) = snapshots else {
-        let response = call.send().await?;
-        if !is_error(&response) {
-            offer.confirm();
-        }
-        return Ok(response);
-    };
-
     // Another pull of the image runs with a different secret. containerd does not say for which pull it unpacks, so the
     // registry is asked whether this secret is valid.
     let mut check = pin!(maybe_done(check_if_contested(snapshots, image, &offer)));
@@ -435,8 +403,8 @@ fn decode<M: Message + Default>(frame: &[u8]) -> Option<M> {
     M::decode(message).ok()
 }
 
-/// Returns the image and the credential of a pull, and the namespace of its pod.
-fn pull_request(frame: &[u8]) -> Option<(Reference, Option<PullSecret>, String)> {
+/// Returns the image and the credential of a pull, and its pod.
+fn pull_request(frame: &[u8]) -> Option<(Reference, Option<PullSecret>, PodMetadata)> {
     let PullImage {
         image,
         auth,
@@ -448,7 +416,7 @@ fn pull_request(frame: &[u8]) -> Option<(Reference, Option<PullSecret>, String)>
         tracing::debug!(image = %reference, "pull secret received from kubelet");
     }
     let pod = sandbox_config.and_then(|config| config.metadata).unwrap_or_default();
-    Some((reference, secret, pod.namespace))
+    Some((reference, secret, pod))
 }
 
 fn secret(auth: Auth) -> Option<PullSecret> {
@@ -545,7 +513,7 @@ mod tests {
     #[test]
     fn namespace_is_read_from_the_pod() {
         let frame = b"\0\0\0\0\x10\x0a\x03\x0a\x01a\x1a\x09\x0a\x07\x0a\x01p\x1a\x02ns";
-        assert_eq!(pull_request(frame).expect("a pull").2, "ns");
+        assert_eq!(pull_request(frame).expect("a pull").2.namespace, "ns");
     }
 
     proptest::proptest! {

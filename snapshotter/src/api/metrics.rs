@@ -16,12 +16,15 @@ use crate::daemons::Report;
 use crate::daemons::cache::Completeness;
 use crate::daemons::failures::FailedReads;
 use crate::snapshots::cache::Cache;
+use crate::snapshots::outcome::Extent;
 
 /// The content type of [`Metrics::text`].
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// Upper bounds of the buckets, in milliseconds.
 const BOUNDS: [f64; 10] = [1.0, 5.0, 10.0, 50.0, 100.0, 500.0, 1_000.0, 5_000.0, 10_000.0, 20_000.0];
+/// The same for pulls, in seconds.
+const PULL_BOUNDS: [f64; 9] = [1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0];
 
 /// An operation whose duration is recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +58,21 @@ impl Operation {
 pub(crate) struct Metrics {
     started: Instant,
     durations: Family<Label, Histogram>,
+    pulls: Family<PullLabels, Histogram>,
+}
+
+type PullLabels = [(&'static str, &'static str); 2];
+
+fn pull_labels(extent: Extent, has_profile: bool) -> PullLabels {
+    let outcome = match extent {
+        Extent::Lazy => "lazy",
+        Extent::Partly => "partly_lazy",
+        Extent::Whole => "whole",
+    };
+    [
+        ("outcome", outcome),
+        ("profile", if has_profile { "true" } else { "false" }),
+    ]
 }
 
 impl Default for Metrics {
@@ -69,8 +87,14 @@ impl Default for Metrics {
         ] {
             drop(durations.get_or_create(&operation.label()));
         }
+        let pulls: Family<_, _> = Family::new_with_constructor(|| Histogram::new(PULL_BOUNDS));
+        for extent in [Extent::Lazy, Extent::Partly, Extent::Whole] {
+            drop(pulls.get_or_create(&pull_labels(extent, false)));
+            drop(pulls.get_or_create(&pull_labels(extent, extent != Extent::Whole)));
+        }
         Self {
             started: Instant::now(),
+            pulls,
             durations,
         }
     }
@@ -82,6 +106,11 @@ impl Metrics {
         self.durations
             .get_or_create(&operation.label())
             .observe(duration.as_secs_f64() * 1_000.0);
+    }
+
+    pub(super) fn pulled(&self, extent: Extent, has_profile: bool, duration: Duration) {
+        let labels = pull_labels(extent, has_profile);
+        self.pulls.get_or_create(&labels).observe(duration.as_secs_f64());
     }
 
     /// Returns all metrics as OpenMetrics text.
@@ -101,6 +130,8 @@ impl Metrics {
             help,
             self.durations.clone(),
         );
+        let help = "Duration of kubelet's pulls of large images, by their outcome";
+        registry.register("snapshotter_pull_duration_seconds", help, self.pulls.clone());
         register_usage(&mut registry, daemons, cache, &process);
         let uptime = ConstGauge::new(self.started.elapsed().as_secs_f64());
         registry.register("snapshotter_run_time_seconds", "Time since the start", uptime);
@@ -113,7 +144,7 @@ impl Metrics {
         let mut text = String::new();
         encode(&mut text, &registry).expect("writing to a string cannot fail");
         // The encoder writes `le="5.0"`, which Prometheus 2 stores as a different series than `le="5"`.
-        BOUNDS.iter().fold(text, |text, bound| {
+        BOUNDS.iter().chain(&PULL_BOUNDS).fold(text, |text, bound| {
             text.replace(&format!("le=\"{bound}.0\""), &format!("le=\"{bound}\""))
         })
     }

@@ -13,7 +13,7 @@ use nydus_registry::registry::{Access, Call, Client, ClientOptions, Reference, S
 use super::images;
 use super::system_api::Sources;
 use crate::blocking;
-use crate::kubernetes;
+use crate::kubernetes::{self, Severity};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_RESPONSE: usize = 1 << 20;
@@ -50,7 +50,9 @@ pub(crate) async fn watch(sources: Sources, events: Option<(PathBuf, String)>) {
                 "{image} was made from a peer's false checksums; remove it, and stop its {count} containers: {}",
                 named.join(", ")
             );
-            if let Err(error) = kubernetes::create_event(kubeconfig, node, None, "ImageRefuted", &message).await {
+            if let Err(error) =
+                kubernetes::create_event(kubeconfig, node, None, Severity::Warning, "ImageRefuted", &message).await
+            {
                 tracing::warn!(error = text::report(&*error), "cannot create an Event");
             }
         }

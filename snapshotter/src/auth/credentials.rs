@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use nydus_host::sync::lock;
 use nydus_registry::credentials::{Credential, IDENTITY, docker_config};
+use nydus_registry::registry::Reference;
 
 use super::lookups::{Answer, Outlook};
 use crate::jobs;
@@ -62,10 +63,11 @@ impl From<ResolvedCredential> for PullSecret {
 }
 
 /// Resolves the credential for a mount. A slow helper is waited for only after a rejection ([`super::search`]).
-pub(crate) fn find_for_mount(from_labels: Option<&PullSecret>, registry: &str) -> Option<ResolvedCredential> {
+pub(crate) fn find_for_mount(from_labels: Option<&PullSecret>, image: &Reference) -> Option<ResolvedCredential> {
+    let name = image.name();
     from_labels
         .map(ResolvedCredential::from)
-        .or_else(|| lookup_with_timeout(registry, LOOKUP_TIMEOUT, from_docker))
+        .or_else(|| lookup_with_timeout(image.registry(), LOOKUP_TIMEOUT, move |_| ask_docker(&name).found.pop()))
 }
 
 /// Runs a lookup for `registry` with a timeout. Returns `None` at once while an earlier lookup is overdue.
@@ -112,10 +114,7 @@ pub(super) fn lookup_with_timeout(
     })
 }
 
-fn from_docker(registry: &str) -> Option<ResolvedCredential> {
-    ask_docker(registry).found.pop()
-}
-
+/// Takes `REGISTRY/REPOSITORY`.
 pub(super) fn ask_docker(registry: &str) -> Answer {
     let answer = match Credential::from_docker_config(registry) {
         Ok(credential) => Answer::issued(Vec::from_iter(resolve(credential))),
@@ -166,17 +165,18 @@ mod tests {
 
     #[test]
     fn labels_give_password_or_token() {
+        let image = "r.example/app".parse().expect("a name");
         let expected = ResolvedCredential::Basic {
             user: "me".into(),
             password: "s".into(),
         };
-        assert_eq!(find_for_mount(Some(&named("s")), "r.example"), Some(expected));
+        assert_eq!(find_for_mount(Some(&named("s")), &image), Some(expected));
         let token = PullSecret {
             user: String::new(),
             secret: "t".into(),
         };
         assert_eq!(
-            find_for_mount(Some(&token), "r.example"),
+            find_for_mount(Some(&token), &image),
             Some(ResolvedCredential::Token("t".into()))
         );
     }

@@ -23,7 +23,7 @@ use crate::auth::lookups::{Lookup, Lookups, Outlook};
 use crate::auth::providers::{Providers, Unrenewable};
 use crate::auth::secrets::Secrets;
 use crate::labels::PullSecret;
-use crate::names::{name_of, record_name};
+use crate::names::record_name;
 
 /// The secrets that are kept for one repository. After a rejection, a read may have to try them all.
 const MAX_SECRETS: usize = 16;
@@ -152,7 +152,7 @@ impl Keychain {
         let rotated = own.iter().filter_map(|old| pulled.by_user.get(&user_key(image, old)?));
         let accepted = pulled.offered.iter().filter(|pull| pull.is_accepted());
         let running = accepted
-            .filter(|pull| name_of(&pull.image) == name_of(image))
+            .filter(|pull| pull.image.name() == image.name())
             .map(|pull| &pull.secret);
         let mut all = distinct(
             successors
@@ -187,8 +187,7 @@ impl Keychain {
     }
 
     fn lookups_for(&self, image: &Reference) -> Vec<Lookup> {
-        let registry = image.registry().to_owned();
-        let name = format!("{registry}/{}", image.repository());
+        let name = image.name();
         let mut lookups = Vec::new();
         if let Some(providers) = &self.providers {
             for (index, provider) in providers.matching(&name).into_iter().enumerate() {
@@ -202,8 +201,8 @@ impl Keychain {
             }
         }
         lookups.push(Lookup {
-            key: registry.clone(),
-            run: Arc::new(move || ask_docker(&registry)),
+            key: name.clone(),
+            run: Arc::new(move || ask_docker(&name)),
         });
         lookups
     }
@@ -218,9 +217,7 @@ impl Keychain {
 
     /// Returns the credential providers' result for an image. Blocks while they run.
     pub fn provided(&self, image: &Reference) -> Option<ResolvedCredential> {
-        self.providers
-            .as_ref()?
-            .find(&format!("{}/{}", image.registry(), image.repository()))
+        self.providers.as_ref()?.find(&image.name())
     }
 
     /// Like [`Self::provided`], but waits only as long as a mount may.
@@ -239,7 +236,7 @@ impl Keychain {
 
     fn keep_for(&self, namespace: &str, image: &Reference, secret: PullSecret) {
         let mut pulled = lock(&self.pulled);
-        let stored = pulled.stored.entry(name_of(image)).or_default();
+        let stored = pulled.stored.entry(image.name()).or_default();
         stored.insert(0, (namespace.to_owned(), secret.clone()));
         *stored = retained(std::mem::take(stored));
         pulled.by_user.extend(user_key(image, &secret).map(|key| (key, secret)));
@@ -301,7 +298,7 @@ impl Keychain {
         let pulled = lock(&self.pulled);
         pulled
             .stored
-            .get(&name_of(image))
+            .get(&image.name())
             .into_iter()
             .flatten()
             .map(|(_, secret)| secret.clone())

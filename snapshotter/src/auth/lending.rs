@@ -1,4 +1,4 @@
-//! Runs kubelet's credential providers for the node's mirror, so that a preheat needs no stored password; see
+//! Runs kubelet's credential providers for the node's mirror, so that a preheat and the indexer need no stored password; see
 //! [`nydus_control::socket::providers`].
 //!
 //! The mirror gets only what the node's own identity may read, and never a pod's pull secret.
@@ -76,7 +76,12 @@ async fn answer(
         .call(
             Method::POST,
             "/providers/answer",
-            serde_json::to_vec(&Answer { id, authorization })?.into(),
+            serde_json::to_vec(&Answer {
+                id,
+                authorization,
+                has_failed: issued.is_err(),
+            })?
+            .into(),
         )
         .await?;
     issued.map(drop)

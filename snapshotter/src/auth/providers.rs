@@ -17,12 +17,12 @@ use std::time::{Duration, Instant};
 
 use nydus_host::sync::lock;
 use nydus_host::{input, text};
+use nydus_registry::credentials::pattern::{matches_image, matching};
 use nydus_registry::registry::Reference;
 use serde::Deserialize;
 
 use crate::auth::credentials::ResolvedCredential;
 use crate::auth::lookups::{Answer, Outlook};
-use crate::auth::secrets;
 use config::{Configuration, Provider, Variable};
 use environment::Environment;
 
@@ -87,7 +87,7 @@ pub(crate) struct Unrenewable {
 
 impl Unrenewable {
     pub(crate) fn contains(&self, image: &Reference) -> bool {
-        let name = format!("{}/{}", image.registry(), image.repository());
+        let name = image.name();
         self.patterns.iter().any(|pattern| matches_image(pattern, &name))
     }
 }
@@ -160,10 +160,21 @@ impl Providers {
     }
 
     /// Like [`Self::find`], but runs the providers even if their responses are cached.
-    pub fn issue(&self, image: &str) -> Option<ResolvedCredential> {
-        self.matching(image)
-            .iter()
-            .find_map(|provider| self.renew(provider, image).found.into_iter().next())
+    ///
+    /// # Errors
+    /// If none has a credential, and one has failed that needs no service account's token.
+    pub fn issue(&self, image: &str) -> anyhow::Result<Option<ResolvedCredential>> {
+        let mut failed = None;
+        for provider in self.matching(image) {
+            let Answer { found, outlook } = self.renew(&provider, image);
+            if let Some(first) = found.into_iter().next() {
+                return Ok(Some(first));
+            }
+            if outlook == Outlook::Failing && provider.token_attributes.is_none() {
+                failed = Some(provider.name);
+            }
+        }
+        failed.map_or(Ok(None), |name| Err(anyhow::anyhow!("the provider {name} has failed")))
     }
 
     /// Blocks.
@@ -279,21 +290,13 @@ fn registry_of(image: &str) -> &str {
 
 /// Returns the accounts that match an image, in the order in which kubelet tries them.
 fn credentials(accounts: impl IntoIterator<Item = (String, AuthConfig)>, image: &str) -> Vec<ResolvedCredential> {
-    let mut accounts = Vec::from_iter(
-        accounts
-            .into_iter()
-            .map(|(server, account)| (secrets::pattern(&server), account)),
-    );
-    accounts.retain(|(pattern, _)| matches_image(pattern, image));
-    // In reverse order, a longer and more specific pattern comes first.
-    accounts.sort_by(|one, other| other.0.cmp(&one.0));
     let credential = |(_, AuthConfig { username, password })| {
         let user = username.unwrap_or_default();
         let password = password.unwrap_or_default();
         // An empty account stands for anonymous access.
         (!user.is_empty() || !password.is_empty()).then_some(ResolvedCredential::Basic { user, password })
     };
-    accounts.into_iter().filter_map(credential).collect()
+    matching(accounts, image).into_iter().filter_map(credential).collect()
 }
 
 /// Runs a provider for an image.
@@ -326,32 +329,6 @@ fn run(
         return Err(format!("it exited with {}: {}{hint}", output.status, complaint.trim()));
     }
     text::from_json(&output.stdout).map_err(|error| format!("invalid response: {error}"))
-}
-
-/// Whether a pattern matches an image: `*` matches within one label of the host, the port must be equal, and the path
-/// is a prefix.
-pub(crate) fn matches_image(pattern: &str, image: &str) -> bool {
-    let split = |text: &str| -> (String, Option<String>, String) {
-        let text = text.split_once("://").map_or(text, |(_, rest)| rest);
-        let (authority, path) = text.split_once('/').unwrap_or((text, ""));
-        let (host, port) = authority
-            .split_once(':')
-            .map_or((authority, None), |(host, port)| (host, Some(port.to_owned())));
-        (host.to_ascii_lowercase(), port, path.to_owned())
-    };
-    let (host, port, path) = split(pattern);
-    let (wanted, at, repository) = split(image);
-    let parts: Vec<&str> = host.split('.').collect();
-    let words: Vec<&str> = wanted.split('.').collect();
-    parts.len() == words.len()
-        && parts.iter().zip(words).all(|(part, word)| glob(part, word))
-        && port == at
-        && repository.starts_with(&path)
-}
-
-fn glob(pattern: &str, word: &str) -> bool {
-    // The brackets of an IPv6 address are no class.
-    pattern == word || glob::Pattern::new(pattern).is_ok_and(|glob| pattern.contains('*') && glob.matches(word))
 }
 
 /// Parses the value of `key`, a duration in Go's format.

@@ -12,14 +12,13 @@ use nydus_host::backoff::doubling;
 use nydus_host::sync::lock;
 use nydus_host::text;
 use nydus_registry::Credential;
+use nydus_registry::credentials::pattern::{matches_image, of_server};
 use nydus_registry::registry::Reference;
 use serde::Deserialize;
 
 use crate::auth::credentials::ResolvedCredential;
-use crate::auth::providers::matches_image;
 use crate::kubernetes;
 use crate::labels::PullSecret;
-use crate::names::name_of;
 
 /// The types of pull Secrets. A field selector takes only one.
 const TYPES: [&str; 2] = ["kubernetes.io/dockerconfigjson", "kubernetes.io/dockercfg"];
@@ -64,7 +63,7 @@ impl Secrets {
     /// others. Each wrong one costs a read a second, so those of the same Secret come first, then those of the same
     /// user, then the most specific.
     pub(crate) fn find(&self, image: &Reference, rejected: &[ResolvedCredential]) -> [Vec<PullSecret>; 2] {
-        let name = name_of(image);
+        let name = image.name();
         let all = self.lock();
         let mut found = Vec::new();
         let has_user = |name: &str| {
@@ -217,24 +216,9 @@ fn accounts(secret: &Secret) -> Option<BTreeMap<String, PullSecret>> {
     Some(
         entries
             .into_iter()
-            .filter_map(|(server, entry)| Some((pattern(&server), account(entry)?)))
+            .filter_map(|(server, entry)| Some((of_server(&server), account(entry)?)))
             .collect(),
     )
-}
-
-/// Turns a server of a Docker configuration into a pattern for image names.
-pub(crate) fn pattern(server: &str) -> String {
-    let server = server.split_once("://").map_or(server, |(_, rest)| rest);
-    let (host, path) = server.split_once('/').unwrap_or((server, ""));
-    let host = host.to_ascii_lowercase();
-    let host = if ["index.docker.io", "registry-1.docker.io"].contains(&host.as_str()) {
-        "docker.io"
-    } else {
-        &host
-    };
-    let mut path = path.split('/').filter(|part| !part.is_empty()).peekable();
-    path.next_if(|version| ["v1", "v2"].contains(version));
-    [host].into_iter().chain(path).collect::<Vec<_>>().join("/")
 }
 
 #[cfg(test)]

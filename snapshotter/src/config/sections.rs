@@ -23,6 +23,9 @@ pub struct Kubernetes {
     pub events: bool,
     #[default(host_name())]
     pub node_name: String,
+    /// The pulls of smaller images get no Event, and are not counted.
+    #[default(nydus_host::space::Size(64 << 20))]
+    pub min_size: nydus_host::space::Size,
 }
 
 #[derive(Debug, Clone, SmartDefault, Serialize, Deserialize)]

@@ -24,7 +24,6 @@ use crate::blocking;
 use crate::labels::{self, PullSecret};
 use crate::layout::Layout;
 use crate::meta::{Instance, Meta, Repository};
-use crate::names::name_of;
 use crate::status::{SnapshotError, full_text};
 
 type Result<T> = std::result::Result<T, SnapshotError>;
@@ -243,7 +242,7 @@ impl Credentials {
         let RemoteSource { reference, secret, .. } = remote;
         let template = self.locations.template_for(&reference);
         let mut pulls: Vec<_> = secret.into_iter().chain(self.pulls_of(&reference)?).collect();
-        let key = (image, name_of(&reference));
+        let key = (image, reference.name());
         let tried = lock(&self.tried).get(&key).filter(|_| refused).cloned();
         let (mut search, current) = tried.unwrap_or_default();
         let keychain = &self.keychain;
@@ -282,7 +281,7 @@ impl Credentials {
             has_failed,
         }: Choice,
     ) -> Value {
-        let key = (image, name_of(&reference));
+        let key = (image, reference.name());
         if has_failed {
             tracing::warn!(image, repository = key.1, "{}", search.failure());
         }
@@ -297,7 +296,7 @@ impl Credentials {
     /// Returns the secrets of all pulls of the same repository, the latest first.
     fn pulls_of(&self, reference: &Reference) -> Result<Vec<PullSecret>> {
         let mut pulls = Vec::new();
-        let name = name_of(reference);
+        let name = reference.name();
         for (_, record) in self.meta.list()? {
             if labels::content(&record.labels).is_image() {
                 let recorded = self
@@ -317,7 +316,7 @@ impl Credentials {
             let (Some(image), Some(secret)) = (layer.image, layer.secret) else {
                 continue;
             };
-            if image.parse().is_ok_and(|other| name_of(&other) == name) {
+            if image.parse().is_ok_and(|other: Reference| other.name() == name) {
                 pulls.push((record.created, secret));
             }
         }

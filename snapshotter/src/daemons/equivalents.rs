@@ -11,7 +11,6 @@ use serde::de::IgnoredAny;
 use crate::labels::{self, Content};
 use crate::layout::Layout;
 use crate::meta::{LayerBlob, Meta, Record};
-use crate::names::name_of;
 use crate::status::SnapshotError;
 
 /// By repository; `None` is containerd's content store.
@@ -81,7 +80,7 @@ pub(super) fn of(meta: &Meta, layout: &Layout, record: &Record) -> Result<Equiva
                 listed.insert(blob_in(None));
             }
             digests[position].extend(chunks);
-            listed.insert(blob_in(Some(name_of(&image))));
+            listed.insert(blob_in(Some(image.name())));
         }
     }
 

@@ -1,11 +1,8 @@
-//! Collects the failed reads of all daemons, by image and cause, and reports them to the mirror.
+//! Collects the failed reads of all daemons, by image and cause.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use axum::http::Method;
-use nydus_control::socket::status::{RECENT_FAILURE, UnreadableImage};
 use nydusd::api::client::Client;
 use nydusd::api::failures::Failure;
 
@@ -17,7 +14,6 @@ use crate::status::SnapshotError;
 
 /// How long a daemon has to respond. Prometheus waits 10 s by default.
 const TIMEOUT: Duration = Duration::from_secs(2);
-const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The reads of one image that failed for one cause, since its nydusd started.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,29 +27,6 @@ pub(crate) struct FailedReads {
     pub(crate) error: String,
     /// Seconds since the last one.
     pub(crate) age: u64,
-}
-
-/// Tells the mirror in `data_dir` of recent failures, for its status page. Never returns.
-pub(crate) async fn keep_reporting(daemons: Daemons, data_dir: PathBuf) {
-    let mirror = nydus_control::client::Client::mirror(&data_dir).with_timeout(TIMEOUT);
-    loop {
-        tokio::time::sleep(REPORT_INTERVAL).await;
-        let recent = failed_reads(&daemons)
-            .await
-            .into_iter()
-            .filter(|failed| failed.age < RECENT_FAILURE);
-        let recent: Vec<_> = recent
-            .map(|FailedReads { image, cause, age, .. }| UnreadableImage { image, cause, age })
-            .collect();
-        if recent.is_empty() {
-            continue;
-        }
-        let body = serde_json::json!(recent).to_string();
-        if let Err(error) = mirror.call(Method::POST, "/status/failures", body.into()).await {
-            // A node need not have a mirror.
-            tracing::debug!(%error, "cannot report failed reads to the mirror");
-        }
-    }
 }
 
 /// Collects the failed reads of all daemons. Omits daemons that do not respond.

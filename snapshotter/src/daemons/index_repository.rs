@@ -43,7 +43,7 @@ impl IndexRepository {
     /// Blocks.
     pub(super) fn secret(&self) -> Result<Option<PullSecret>> {
         let Some(path) = self.auth.clone() else { return Ok(None) };
-        let credential = Credential::from_docker_config_at(path, self.reference.registry())?;
+        let credential = Credential::from_docker_config_at(path, &self.reference.name())?;
         Ok(credentials::resolve(credential).map(PullSecret::from))
     }
 

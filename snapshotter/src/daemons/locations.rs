@@ -25,7 +25,6 @@ use crate::blocking;
 use crate::labels::{self, Content, PullSecret};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record, Repository};
-use crate::names::name_of;
 use crate::repositories::Repositories;
 use crate::status::SnapshotError;
 
@@ -145,12 +144,15 @@ impl Locations {
 
         // If the template names an object store, nydusd reads there, and the image's own repository is an alternative
         // too.
-        let mounted = mounted.as_ref().map(name_of).filter(|_| !self.template.has_store());
+        let mounted = mounted
+            .as_ref()
+            .map(Reference::name)
+            .filter(|_| !self.template.has_store());
         for RemoteSource {
             reference, mut blobs, ..
         } in self.trusted_remotes(record)?
         {
-            let repository = Some(name_of(&reference));
+            let repository = Some(reference.name());
             let equivalents = equivalents.remove(&repository).unwrap_or_default();
             if repository == mounted {
                 if equivalents.is_empty() {
@@ -213,7 +215,7 @@ impl Locations {
         Ok(self
             .remotes(record)?
             .into_iter()
-            .find(|remote| name_of(&remote.reference) == repository))
+            .find(|remote| remote.reference.name() == repository))
     }
 
     /// As [`Self::remotes`]. Data that nothing verifies comes only from the registry of the first pull, because any
@@ -247,14 +249,14 @@ impl Locations {
         for layer in layers {
             let mut repositories = self.meta.repositories(layer.id)?;
             let labelled = labels::reference(&layer.labels);
-            repositories.extend(labelled.map(|image| Repository::new(name_of(&image), Vec::new())));
+            repositories.extend(labelled.map(|image| Repository::new(image.name(), Vec::new())));
 
             // A repository of a Nydus image has all blobs (`None`). So has that of a topmost plain layer whose download
             // was skipped, including those of unpacked layers below. Any other counts only for its own layer's blob.
             let is_whole = !indexed || (layer.id == record.id && labels::is_skipped(&layer.labels));
             let blobs = (!is_whole).then(|| Vec::from_iter(labels::indexed_blob(&layer.labels)));
             for Repository { name, secret, .. } in repositories {
-                if let Some(known) = remotes.iter_mut().find(|known| name_of(&known.reference) == name) {
+                if let Some(known) = remotes.iter_mut().find(|known| known.reference.name() == name) {
                     known.secret = known.secret.take().or(secret);
                     if let Some(shared) = &mut known.blobs {
                         shared.extend(blobs.iter().flatten().cloned());

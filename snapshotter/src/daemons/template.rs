@@ -207,7 +207,7 @@ fn authenticate(
             }
         }
     } else if let Some(found) =
-        credentials::find_for_mount(secret, image.registry()).or_else(|| keychain.provided_for_mount(image))
+        credentials::find_for_mount(secret, image).or_else(|| keychain.provided_for_mount(image))
     {
         set_credential(template, &found);
     }

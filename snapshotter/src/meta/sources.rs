@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{Meta, NAMES, Record, Result, decode, encode};
 use crate::labels::{self, Labels, PullSecret};
-use crate::names::name_of;
 
 const REPOSITORIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("repositories");
 const SHARERS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("sharers");
@@ -146,7 +145,7 @@ impl Meta {
             .into_iter()
             .map(|repository| repository.name);
         Ok(recorded
-            .chain(labels::reference(&record.labels).as_ref().map(name_of))
+            .chain(labels::reference(&record.labels).as_ref().map(Reference::name))
             .collect())
     }
 

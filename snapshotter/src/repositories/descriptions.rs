@@ -6,12 +6,13 @@ use std::sync::Arc;
 use nydus_containerd::Status;
 use nydus_rafs::Digest;
 use nydus_registry::image::{Configuration, Descriptor, Manifest};
+use nydus_registry::registry::Reference;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::containerd::Containerd;
 use crate::labels::{self, Content};
-use crate::names::{chain, name_of};
+use crate::names::chain;
 
 /// The limit of indexes and manifests that are read for one image.
 const MAX_DOCUMENTS: usize = 256;
@@ -176,7 +177,7 @@ fn describe(
             size: layer.size,
             complete_after,
             toc: labels::toc_digest(&annotations),
-            named_repository: labels::reference(&annotations).as_ref().map(name_of),
+            named_repository: labels::reference(&annotations).as_ref().map(Reference::name),
         });
     }
     found

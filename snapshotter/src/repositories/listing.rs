@@ -14,7 +14,6 @@ use super::descriptions::Described;
 use super::{BRIEF_TIMEOUT, Description, Outcome, Repositories, ScanError, descriptions};
 use crate::containerd::{Image, Target};
 use crate::jobs;
-use crate::names::name_of;
 use crate::status::{SnapshotError, full_text};
 
 /// An image record with the layers of its manifests.
@@ -123,7 +122,7 @@ impl Repositories {
                 full_text(&error)
             ))
         })?;
-        Ok(super::was_pulled(&name_of(reference), reference, &labels))
+        Ok(super::was_pulled(&reference.name(), reference, &labels))
     }
 
     /// The work goes on if the caller leaves.

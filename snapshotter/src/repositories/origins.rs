@@ -14,7 +14,6 @@ use super::descriptions::{self, by_manifest};
 use super::{Description, PULLED_FROM, ScannedImage, was_pulled};
 use crate::containerd::Containerd;
 use crate::labels::{self, Content, Labels};
-use crate::names::name_of;
 
 /// A manifest in containerd's content store.
 #[derive(Debug, Clone)]
@@ -29,7 +28,7 @@ impl Origin {
     /// Returns its repository and digest.
     pub(crate) fn identity(&self) -> (Option<String>, Option<String>) {
         (
-            self.image.as_ref().map(name_of),
+            self.image.as_ref().map(Reference::name),
             self.layers.first().map(|layer| layer.manifest.clone()),
         )
     }
@@ -112,7 +111,7 @@ pub(crate) async fn of_labels(
     };
     for (digest, _) in manifests
         .iter()
-        .filter(|(_, noted)| was_pulled(&name_of(&image), &image, noted))
+        .filter(|(_, noted)| was_pulled(&image.name(), &image, noted))
     {
         let layers = descriptions::read(containerd, namespace, digest).await?.layers;
         let origin = Origin {
@@ -172,7 +171,7 @@ pub(crate) async fn of_layer(
             let mut names = Vec::from_iter(
                 pulled
                     .iter()
-                    .filter(|image| was_pulled(&name_of(image), image, &manifest.labels))
+                    .filter(|image| was_pulled(&image.name(), image, &manifest.labels))
                     .cloned()
                     .map(Some),
             );

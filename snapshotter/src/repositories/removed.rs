@@ -4,8 +4,9 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
+use nydus_registry::registry::Reference;
+
 use super::{LazySnapshot, Repositories, ScanError, lazy_snapshots};
-use crate::names::name_of;
 use crate::status::SnapshotError;
 
 /// How many of them a snapshot keeps beside its first, the latest ones, because containers outlive their images.
@@ -33,7 +34,7 @@ impl Repositories {
             Err(error) => return Err(SnapshotError::Unavailable(error.to_string())),
         };
         let references = listing.records.iter().filter_map(|image| image.name.parse().ok());
-        let current: HashSet<String> = references.map(|reference| name_of(&reference)).collect();
+        let current: HashSet<String> = references.map(|reference: Reference| reference.name()).collect();
 
         let mut removed = suspects;
         let mut repositories = Vec::new();

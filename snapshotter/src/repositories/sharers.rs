@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use nydus_registry::registry::Reference;
+
 use super::descriptions::{COMPLETE_AFTER, by_manifest};
 use super::{Description, LazySnapshot, PULLED_FROM, Repositories, ScanError, ScannedImage, was_pulled};
 use crate::containerd::Containerd;
 use crate::labels::parse_complete_after;
 use crate::meta::{LayerBlob, Sharers};
-use crate::names::name_of;
 
 impl Repositories {
     /// Records for each lazy snapshot what the images that share it say: which blobs they name for its layers, and
@@ -26,7 +27,7 @@ impl Repositories {
         let mut found: HashMap<u64, Sharers> = HashMap::new();
         for image in images {
             let mut unrecorded = Vec::new();
-            let repository = image.name.parse().ok().as_ref().map(name_of);
+            let repository = image.name.parse().ok().as_ref().map(Reference::name);
             for layers in by_manifest(&image.layers) {
                 let top = layers.iter().rposition(|layer| by_chain.contains_key(&*layer.chain_id));
                 for (position, layer) in layers.iter().enumerate() {

@@ -33,7 +33,6 @@ use crate::daemons::Daemons;
 use crate::labels::{self, Content};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
-use crate::names::name_of;
 use crate::repositories::{Description, Listed, Repositories, ScannedImage, Unlisted};
 use crate::status::SnapshotError;
 use advice::{Names, TRY_AGAIN, holders, list, name, pulled_for, removal};
@@ -313,7 +312,7 @@ impl Admission {
     fn unconfirmed(&self, lineage: &Lineage) -> Result<Vec<Link>> {
         let mut found = Vec::new();
         for (_, link) in lazy_layers(lineage).filter(|(_, link)| !pulls::is_confirmed(&self.layout, link.record.id)) {
-            let Some(own) = labels::reference(&link.record.labels).as_ref().map(name_of) else {
+            let Some(own) = labels::reference(&link.record.labels).as_ref().map(Reference::name) else {
                 continue;
             };
             if !self
@@ -334,7 +333,7 @@ impl Admission {
         let Some(labelled) = labels::reference(&link.record.labels) else {
             return Ok(());
         };
-        let own = name_of(&labelled);
+        let own = labelled.name();
         let id = link.record.id;
         // Without a mark the layer gets the benefit of the doubt, because the confirming image may be gone.
         let is_marked = blocking::on(self, move |this| {
@@ -344,7 +343,7 @@ impl Admission {
         let holders = holders(images, &link.chain_id);
         let mut is_suspect = false;
         for (image, layer) in &holders {
-            let has_name = image.name.parse().is_ok_and(|name| name_of(&name) == own);
+            let has_name = image.name.parse().is_ok_and(|name: Reference| name.name() == own);
             if has_name || self.daemons.repositories().was_pulled(image, &labelled).await? {
                 is_suspect = false;
                 break;
@@ -390,7 +389,7 @@ impl Unproved {
     fn is_same_detected(&self, detected: &Detected, image: &ScannedImage, other: &Description) -> bool {
         let own = &self.link.record.labels;
         let repositories = image.name.parse::<Reference>().ok().zip(labels::reference(own));
-        let is_same_repository = repositories.is_some_and(|(one, other)| name_of(&one) == name_of(&other));
+        let is_same_repository = repositories.is_some_and(|(one, other)| one.name() == other.name());
         let is_same_index = detected.index.as_ref() == Some(&image.target.digest);
         own.get(labels::MANIFEST_DIGEST) == Some(&other.manifest) && (is_same_repository || is_same_index)
     }

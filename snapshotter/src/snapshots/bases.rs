@@ -32,7 +32,6 @@ use crate::jobs;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
 use crate::meta::{Kind, Meta, Record, Repository, Summary};
-use crate::names::name_of;
 use crate::repositories::descriptions::by_manifest;
 use crate::repositories::origins::Origin;
 use crate::repositories::{Description, ScannedImage};
@@ -267,7 +266,9 @@ impl Bases {
             match self.plain.check_lazy_alone(&labels, &base.image, top).await {
                 Ok(()) => return write_mark(mark(LAZY)).await,
                 // The secret of kubelet's pull is stored only after containerd has recorded the image.
-                Err(reason @ NotLazy::Failed(_)) if is_first_try => return Err(reason.into()),
+                Err(reason @ (NotLazy::Failed(_) | NotLazy::IndexRepository(..))) if is_first_try => {
+                    return Err(reason.into());
+                }
                 Err(reason) => {
                     tracing::info!(image = %base.image, %reason, "downloading the lazy base of an ordinary image");
                 }
@@ -309,7 +310,7 @@ impl Bases {
         let recorded = blocking::on(&self.meta, move |meta| meta.repositories(id)).await?;
         let own = recorded
             .into_iter()
-            .find(|repository| repository.name == name_of(&base.image));
+            .find(|repository| repository.name == base.image.name());
         let mut labels = own.map(Repository::into_labels).unwrap_or_default();
         labels.extend(
             Origin {

@@ -50,7 +50,8 @@ use anyhow::{Result, anyhow};
 use futures::future::try_join_all;
 use nydus_host::sync::lock;
 use nydus_host::text;
-use nydus_rafs::BlobId;
+use nydus_rafs::{BlobId, profile};
+use nydus_registry::image::host_architecture;
 use nydus_registry::registry::Reference;
 use nydus_registry::signed_index::PublicKey;
 use nydus_registry::{Route, RouteOptions, SourceError};
@@ -63,7 +64,7 @@ use crate::jobs;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
 use crate::meta::{Meta, Record};
-use crate::names::name_of;
+use crate::names::record_name;
 use crate::status::SnapshotError;
 use crate::turns::Turns;
 use apart::Apart;
@@ -82,6 +83,8 @@ const MIN_REMAINING: u64 = 8 << 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the images of a registry that nydusd has twice failed to reach are unpacked without another try.
 const UNREACHABLE: Duration = Duration::from_secs(300);
+/// Between two tries of an index repository that has failed.
+const PROBE_PAUSE: Duration = Duration::from_secs(45);
 /// A pull without a call for this long has ended.
 const ABANDONED: Duration = Duration::from_secs(600);
 
@@ -118,6 +121,8 @@ pub(crate) struct PlainImages {
     pulls: Mutex<HashMap<PullKey, (Instant, SharedPull)>>,
     /// When a read of each registry has last timed out, and how many have.
     unreachable: Mutex<HashMap<String, (Instant, u32)>>,
+    /// When the index repository has last failed, unless it has answered since.
+    index_failure: Mutex<Option<Instant>>,
     /// The snapshots whose bootstrap is being made or checked.
     merges: Turns<u64>,
     queue: indexing::Queue,
@@ -131,6 +136,8 @@ struct Pull {
     last: Option<String>,
     /// Until the first unpacked layer is committed.
     unsaved: Option<NotLazy>,
+    /// Why a layer was last unpacked.
+    reason: Option<NotLazy>,
 }
 
 /// The digest of the manifest, and the image's name: what was found beside it in one repository says nothing about
@@ -162,6 +169,7 @@ impl PlainImages {
             daemons,
             pulls: Mutex::default(),
             unreachable: Mutex::default(),
+            index_failure: Mutex::default(),
             merges: Turns::default(),
             queue,
             unproved: proof::Unproved::default(),
@@ -205,6 +213,10 @@ impl PlainImages {
         };
         let is_on_lazy = parent.is_some_and(|parent| labels::content(&parent.labels) != Content::Files);
         log_not_lazy(&image, &reason, is_on_lazy);
+        if matches!(reason, NotLazy::IndexRepository(..)) {
+            *lock(&self.index_failure) = Some(Instant::now());
+        }
+        pull.reason = Some(reason.clone());
 
         // The reason is saved for `doctor` when the unpacked layer is committed.
         pull.unsaved = (!is_on_lazy && reason != NotLazy::Off).then_some(reason);
@@ -241,6 +253,44 @@ impl PlainImages {
         };
         pull.staged = (pulled.position + 1 < staged.count).then(|| staged.clone());
         Ok((staged, pulled.position))
+    }
+
+    /// Returns why a recent pull of this manifest by this name has unpacked a layer.
+    pub(super) async fn reason_of(&self, manifest: &str, image: &Reference) -> Option<NotLazy> {
+        let is_meant = |(digest, name): &PullKey| {
+            digest == manifest && name.parse().is_ok_and(|name| record_name(&name) == record_name(image))
+        };
+        let pull = lock(&self.pulls).iter().find(|(key, _)| is_meant(key))?.1.1.clone();
+        pull.lock().await.reason.clone()
+    }
+
+    /// Whether a node has shared a start of the image's repository on this architecture.
+    pub(super) async fn cluster_has_profile(&self, image: &Reference) -> bool {
+        let shared = self.mirror.profile(&image.name()).await;
+        let shared = shared.inspect_err(|error| tracing::debug!(%error, "cannot ask the mirror for a profile"));
+        let runs = profile::decode(&shared.unwrap_or_default()).unwrap_or_default();
+        runs.iter().any(|run| profile::suits(run, host_architecture()))
+    }
+
+    /// Whether the index repository has failed a pull, and fails still.
+    pub(crate) async fn lacks_index_repository(&self) -> bool {
+        let failure = *lock(&self.index_failure);
+        let Some((failed, repository)) = failure.zip(self.options.index_repository.as_ref()) else {
+            return false;
+        };
+        if failed.elapsed() < PROBE_PAUSE {
+            return true;
+        }
+        let probe = async { self.open_apart(repository).await?.probe().await };
+        let fails = probe.await.is_err();
+        *lock(&self.index_failure) = fails.then(Instant::now);
+        fails
+    }
+
+    async fn open_apart(&self, repository: &IndexRepository) -> Result<Apart> {
+        let routes = self.daemons.routes();
+        let opening = routes.route_to_indexes(repository.clone(), within(signed::TRANSFER_TIMEOUT));
+        Apart::open(repository, opening).await
     }
 
     /// Keeps the reason for which a layer that was just committed has been unpacked.
@@ -283,7 +333,7 @@ impl PlainImages {
 
     /// Whether the lazy `base` was skipped by a signature, for an image of this repository. Blocks.
     pub(super) fn is_signed_base_of(&self, image: &Reference, base: &Record) -> Result<bool, SnapshotError> {
-        let is_own = labels::reference(&base.labels).is_some_and(|own| name_of(&own) == name_of(image));
+        let is_own = labels::reference(&base.labels).is_some_and(|own| own.name() == image.name());
         Ok(is_own && labels::is_skipped(&base.labels) && !signers::removed(&self.layout, base.id, &[])?.is_empty())
     }
 
@@ -414,13 +464,12 @@ impl PlainImages {
         let keys = blocking::run(move || Ok(options.keys())).await?;
         let mut apart = None;
         if let Some(repository) = &self.options.index_repository {
-            let routes = self.daemons.routes();
-            let opening = routes.route_to_indexes(repository.clone(), within(signed::TRANSFER_TIMEOUT));
             // The image may have an artifact of its own.
             let warn = |error: &anyhow::Error| {
                 tracing::warn!(error = text::report(&**error), "cannot open the index repository");
+                *lock(&self.index_failure) = Some(Instant::now());
             };
-            apart = Apart::open(repository, opening).await.inspect_err(warn).ok();
+            apart = self.open_apart(repository).await.inspect_err(warn).ok();
         }
         Ok(Lookup::new(&self.options, keys, route, apart))
     }
@@ -437,7 +486,7 @@ fn log_not_lazy(image: &Reference, reason: &NotLazy, is_on_lazy: bool) {
     } else {
         "a plain image is not read lazily"
     };
-    if matches!(reason, NotLazy::Failed(_) | NotLazy::BadSignature(_)) {
+    if reason.is_fault() {
         tracing::warn!(%image, reason = reason.to_string(), "{what}");
     } else {
         tracing::info!(%image, reason = reason.to_string(), "{what}");

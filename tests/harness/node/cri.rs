@@ -33,6 +33,8 @@ mod message {
         pub(super) image: Option<ImageSpec>,
         #[prost(message, optional, tag = "2")]
         pub(super) auth: Option<Auth>,
+        #[prost(message, optional, tag = "3")]
+        pub(super) sandbox: Option<SandboxConfig>,
     }
     #[derive(Clone, PartialEq, Message)]
     pub(super) struct Auth {
@@ -315,7 +317,21 @@ impl Cri {
 
     /// Pulls an image with the snapshotter that CRI is configured for.
     pub async fn pull(&self, image: &str) -> Result<()> {
-        self.pull_with(image, None).await
+        self.pull_with(image, None, None).await
+    }
+
+    /// Pulls an image for the pod with this name in the namespace `team`.
+    pub async fn pull_for(&self, pod: &str, image: &str) -> Result<()> {
+        let metadata = message::Metadata {
+            name: pod.into(),
+            uid: format!("uid-{pod}"),
+            namespace: "team".into(),
+        };
+        let sandbox = message::SandboxConfig {
+            metadata: Some(metadata),
+            ..Default::default()
+        };
+        self.pull_with(image, None, Some(sandbox)).await
     }
 
     /// Pulls an image with credentials, as kubelet does with a pull secret.
@@ -326,14 +342,16 @@ impl Cri {
                 username: user.to_owned(),
                 password: password.to_owned(),
             }),
+            None,
         )
         .await
     }
 
-    async fn pull_with(&self, image: &str, auth: Option<message::Auth>) -> Result<()> {
+    async fn pull_with(&self, image: &str, auth: Option<message::Auth>, sandbox: Option<message::SandboxConfig>) -> Result<()> {
         let request = message::PullImage {
             image: Some(message::ImageSpec::of(image)),
             auth,
+            sandbox,
         };
         let response: message::ImageRef = self.call("ImageService", "PullImage", request).await?;
         ensure!(!response.image_ref.is_empty(), "pulling {image} gave no image");

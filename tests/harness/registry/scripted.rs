@@ -20,6 +20,8 @@ pub enum Action {
     Forward,
     /// Responds with this status and header, without reading the body.
     Refuse(StatusCode, Option<(&'static str, String)>),
+    /// Responds with this status and an error of the protocol, with its code and message.
+    Explain(u16, &'static str, &'static str),
     /// Forwards it without its query, which turns a blob mount into an upload.
     DropQuery,
     /// Forwards it, and flips one bit of the response body.
@@ -41,6 +43,8 @@ pub struct RequestInfo<'r> {
     pub length: u64,
     /// Whether it has an `Authorization` header.
     pub has_login: bool,
+    /// That header, or nothing.
+    pub login: &'r str,
 }
 
 type Decide = dyn Fn(&RequestInfo<'_>) -> Action + Send + Sync;
@@ -97,6 +101,7 @@ async fn serve(State(inner): State<Arc<Inner>>, request: Request) -> Response {
         uri: request.uri(),
         length: length.unwrap_or(unknown),
         has_login: request.headers().contains_key(AUTHORIZATION),
+        login: request.headers().get(AUTHORIZATION).and_then(|it| it.to_str().ok()).unwrap_or_default(),
     };
     let action = (inner.decide)(&info);
     match &action {
@@ -108,6 +113,13 @@ async fn serve(State(inner): State<Arc<Inner>>, request: Request) -> Response {
                     .insert(*name, HeaderValue::try_from(value).expect("the test gives a header"));
             }
             response
+        }
+        Action::Explain(status, code, message) => {
+            let status = StatusCode::from_u16(*status).expect("the test gives a status");
+            let body = serde_json::json!({"errors": [{"code": code, "message": message}]}).to_string();
+            // A server that leaves a body unread may reset the connection.
+            drop(to_bytes(request.into_body(), usize::MAX).await);
+            (status, body).into_response()
         }
         Action::Forward | Action::DropQuery | Action::Corrupt | Action::Truncate | Action::AddHeader(..) => {
             forward(&inner.http, &inner.upstream, request, &action)

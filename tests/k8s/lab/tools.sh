@@ -1,6 +1,6 @@
 #!/bin/bash
 # Fetches the lab's programs into $K8S_TOOLS, unless they are there. Nothing is installed on the machine.
-#   kube/bin                     Kubernetes 1.34, etcd, CoreDNS, Helm and runc: conda-forge's packages, with micromamba
+#   kube/bin                     Kubernetes 1.34, etcd, CoreDNS, Helm, runc and Prometheus: conda-forge's packages, with micromamba
 #   helm3/bin                    Helm 3, likewise
 #   roots/{1.7,2.1,2.4}/usr/bin  containerd: see `tests/setup.sh containerds`
 set -euo pipefail
@@ -11,5 +11,6 @@ from_conda() {
   micromamba create -y -q --override-channels -c conda-forge -p "$@"
 }
 [ -x "$KUBE/bin/kubelet" ] || from_conda "$KUBE" kubernetes-{server,node,client}=1.34 kubernetes-helm etcd coredns runc
+command -v prometheus >/dev/null || micromamba install -y -q --override-channels -c conda-forge -p "$KUBE" prometheus
 [ -x "$K8S_TOOLS/helm3/bin/helm" ] || from_conda "$K8S_TOOLS/helm3" kubernetes-helm=3
 "$(dirname "$0")/../../setup.sh" containerds >/dev/null

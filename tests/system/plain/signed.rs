@@ -7,6 +7,7 @@ mod fresh;
 mod indexer;
 mod keys;
 mod large;
+mod outcomes;
 mod passwords;
 mod privacy;
 mod profile;

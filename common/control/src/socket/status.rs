@@ -1,5 +1,8 @@
 //! The cluster at a glance: `GET /status` on the mirror's control socket, and `/status.json` on its metrics listener.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 /// What the nodes have said of themselves. Other entries name a node by its position in `nodes`.
@@ -13,7 +16,7 @@ pub struct Cluster {
     pub unasked: usize,
     /// The sums over `nodes`.
     pub traffic: Traffic,
-    /// What callers got beyond what origins sent.
+    /// What callers got beyond what origins sent and the indexer read.
     pub saved: u64,
     /// The largest first.
     pub items: Vec<Item>,
@@ -21,6 +24,9 @@ pub struct Cluster {
     pub more_items: usize,
     pub transfers: Vec<Transfer>,
     pub problems: Vec<Problem>,
+    /// What the indexer has last reported, if it runs.
+    #[serde(default)]
+    pub indexer: Option<Troubles>,
 }
 
 /// A node of a [`Cluster`].
@@ -50,7 +56,7 @@ pub enum NodeState {
     Down,
 }
 
-/// Bytes since the start of a mirror.
+/// The bytes that a mirror has counted, over its restarts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Traffic {
@@ -63,6 +69,31 @@ pub struct Traffic {
     pub origin: u64,
     /// To peers.
     pub sent: u64,
+    /// Read by the indexer, through the mirror or past it. No pull needs them.
+    pub indexer: u64,
+    /// When the count began, in seconds since 1970; 0 if that is not known.
+    pub since: u64,
+}
+
+impl Traffic {
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        let known = [self.since, other.since].into_iter().filter(|since| *since > 0);
+        Self {
+            served: self.served.saturating_add(other.served),
+            cache: self.cache.saturating_add(other.cache),
+            peers: self.peers.saturating_add(other.peers),
+            origin: self.origin.saturating_add(other.origin),
+            sent: self.sent.saturating_add(other.sent),
+            indexer: self.indexer.saturating_add(other.indexer),
+            since: known.min().unwrap_or(0),
+        }
+    }
+
+    /// Returns what is set against the served bytes.
+    pub fn cost(&self) -> u64 {
+        self.origin.saturating_add(self.indexer)
+    }
 }
 
 /// An image, a model, a file, or a group of packages or small files.
@@ -108,3 +139,32 @@ pub struct UnreadableImage {
     /// Seconds since the last failed read.
     pub age: u64,
 }
+
+/// How often a [`Report`] is sent.
+pub const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A program says that it runs, at `POST /status/reports`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    pub program: Program,
+    pub troubles: Troubles,
+    /// Bytes that the indexer has read from registries since its last report.
+    pub read: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Program {
+    Snapshotter,
+    Indexer,
+}
+
+/// By their kind, such as [`REPOSITORY`]. Anyone may see the texts, so they name no image.
+pub type Troubles = BTreeMap<String, String>;
+
+/// The index repository cannot be used.
+pub const REPOSITORY: &str = "repository";
+/// A registry refuses the indexer an image that pods run.
+pub const REFUSED: &str = "refused";
+/// Images have long waited for their indexes.
+pub const BEHIND: &str = "behind";

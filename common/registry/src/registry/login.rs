@@ -143,7 +143,7 @@ impl Client {
 }
 
 /// Whether another credential may help. ECR refuses an expired password with 403, and OAuth an expired grant with 400.
-pub(crate) fn is_denial(error: &RegistryError) -> bool {
+pub fn is_denial(error: &RegistryError) -> bool {
     match error.status().map(|status| status.as_u16()) {
         Some(401 | 403) => true,
         Some(400) => matches!(error, RegistryError::Token { .. }),

@@ -115,7 +115,7 @@ impl Client {
         Ok(Some(digest.map(str::to_owned)))
     }
 
-    /// Deletes the manifest with this digest, and with it its tags. One that is gone is no error.
+    /// Deletes the manifest with this digest, or a tag. One that is gone is no error.
     pub async fn delete_manifest(&self, repository: &str, digest: &str) -> Result<(), RegistryError> {
         let call = Call {
             // This takes the scope from the challenge, because registries differ in what they call the action.

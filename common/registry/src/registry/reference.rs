@@ -58,6 +58,11 @@ impl Reference {
         &self.repository
     }
 
+    /// Returns `REGISTRY/REPOSITORY`.
+    pub fn name(&self) -> String {
+        format!("{}/{}", self.registry(), self.repository())
+    }
+
     /// Returns the tag, if the name has one. A name with neither tag nor digest means the tag `latest`.
     pub fn tag(&self) -> Option<&str> {
         self.tag.as_deref()

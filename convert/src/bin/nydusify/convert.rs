@@ -150,7 +150,7 @@ struct CacheFlags {
 impl CacheFlags {
     /// Returns the build cache of a conversion to `target`, if the flags name one.
     async fn cache(&self, target: &Endpoint) -> anyhow::Result<Option<BuildCache>> {
-        let repository = format!("{}/{}", target.name.registry(), target.name.repository());
+        let repository = target.name.name();
         let name: Reference = match (&self.build_cache, &self.build_cache_tag) {
             (Some(name), _) => name.clone(),
             (None, Some(_)) if target.archive.is_some() => bail!("an archive has no repository; use --build-cache"),

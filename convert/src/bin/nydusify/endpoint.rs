@@ -22,7 +22,7 @@ static POOLS: LazyLock<Pools> = LazyLock::new(Pools::default);
 /// The timeout for the first byte of a blob.
 static BLOB_TIMEOUT: OnceLock<Duration> = OnceLock::new();
 
-/// Why the last lookup of a credential failed, by registry.
+/// Why the last lookup of a credential failed, by repository or host.
 static FAILED_LOOKUPS: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
 
 /// Sets [`BLOB_TIMEOUT`]; only the first call has an effect.
@@ -30,10 +30,10 @@ pub(crate) fn set_blob_timeout(limit: Duration) {
     BLOB_TIMEOUT.get_or_init(|| limit);
 }
 
-/// Returns the registry's credential from Docker's configuration. Falls back to anonymous access, since the registry
+/// Returns an image's credential from Docker's configuration. Falls back to anonymous access, since the registry
 /// may be public.
-pub(crate) async fn account(registry: &str) -> Credential {
-    look_up(registry.to_owned()).await.unwrap_or_default()
+pub(crate) async fn account(image: &Reference) -> Credential {
+    look_up(image.name()).await.unwrap_or_default()
 }
 
 async fn look_up(registry: String) -> Option<Credential> {
@@ -98,7 +98,7 @@ impl Endpoint {
 
     /// Creates the registry client for this endpoint, with the user's credential and a way to renew it.
     async fn repository(&self) -> anyhow::Result<Location> {
-        let credential = account(self.name.registry()).await;
+        let credential = account(&self.name).await;
         let options = ClientOptions {
             scheme: if self.plain_http { Scheme::Http } else { Scheme::Auto },
             tls: Tls {
@@ -119,13 +119,7 @@ impl Endpoint {
 
         let name = self.name.clone();
         // Docker Hub's login is not stored under the name of its host.
-        client.renew_with(move |host| {
-            look_up(if host == name.host() {
-                name.registry().to_owned()
-            } else {
-                host
-            })
-        });
+        client.renew_with(move |host| look_up(if host == name.host() { name.name() } else { host }));
 
         // This sets the first-byte timeout of requests for a whole blob.
         if let Some(limit) = BLOB_TIMEOUT.get() {
@@ -187,10 +181,10 @@ impl Endpoint {
         }
 
         let host = self.name.registry();
-        if let Some(reason) = lock(&FAILED_LOOKUPS).get(host) {
+        if let Some(reason) = lock(&FAILED_LOOKUPS).get(&self.name.name()) {
             return Some(format!("{reason}; repair that, or run `docker login {host}`"));
         }
-        let account = match docker_config::account(host) {
+        let account = match docker_config::account(&self.name.name()) {
             docker_config::Account::Nowhere => {
                 format!(
                     "this user has no Docker configuration, so {host} was accessed anonymously{scope}; run `docker \

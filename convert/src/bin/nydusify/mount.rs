@@ -63,7 +63,7 @@ pub(crate) async fn run(flags: &Mount) -> anyhow::Result<()> {
         mount_path: flags.mount_path.clone(),
         prefetch: flags.prefetch,
         insecure: flags.target_insecure,
-        credential: endpoint::account(flags.target.registry()).await,
+        credential: endpoint::account(&flags.target).await,
         work_dir: std::path::absolute(own.path()).context("--work-dir")?,
         nydusd,
     };

@@ -56,7 +56,7 @@ pub(crate) async fn run(flags: &Optimize, progress: &Progress) -> anyhow::Result
         source: source.name.clone(),
         origin: source.target().await.context("--source")?,
         insecure: flags.insecure.source,
-        credential: endpoint::account(flags.source.registry()).await,
+        credential: endpoint::account(&flags.source).await,
         target: target.name.clone(),
         destination: target.target().await.context("--target")?,
         wanted: flags.platform.wanted(),

@@ -142,7 +142,7 @@ impl Profile {
             container,
             nydusd: self.nydusd.clone().unwrap_or_else(|| sibling("nydusd")),
             insecure: self.insecure,
-            credential: endpoint::account(self.image.registry()).await,
+            credential: endpoint::account(&self.image).await,
             store: self.backend.bucket()?,
         })))
     }

@@ -9,7 +9,7 @@ use nydus_registry::signed_index::{self, ARTIFACT_TYPE, Candidates, PublicKey};
 use serde_json::Value;
 
 use super::manifest_of;
-use crate::nydusify::transfer::location::LocationError;
+use crate::nydusify::transfer::location::status_of;
 use crate::nydusify::transfer::push::{Destination, Referral};
 use crate::nydusify::transfer::referrers::Repository;
 use crate::nydusify::transfer::retry::{MAX_ATTEMPTS, retry_delay};
@@ -187,7 +187,7 @@ impl Artifact<'_> {
         if let Some(digest) = earlier
             .filter(|_| !is_there)
             .map(|earlier| Descriptor::of("", &earlier.bytes).digest)
-            && let Err(error) = self.repository.delete(&digest).await
+            && let Err(error) = self.repository.delete(&digest, &[]).await
         {
             tracing::info!(
                 digest,
@@ -289,8 +289,5 @@ impl Artifact<'_> {
 
 /// Harbor answers 412 for each manifest that lacks the signature which its project demands.
 fn is_refused_by_policy(error: &anyhow::Error) -> bool {
-    let refusal = error.downcast_ref().and_then(LocationError::registry);
-    refusal
-        .and_then(|refusal| refusal.status())
-        .is_some_and(|status| status == 412)
+    status_of(error) == Some(412)
 }

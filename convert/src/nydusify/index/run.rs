@@ -199,9 +199,11 @@ impl<'r> Run<'r> {
             .into_iter()
             .chain(statement.chunks.zip(Some(chunks)))
         {
-            self.destination
-                .push(&descriptor(blob).digest, blob.size, &Arc::new(file))
-                .await?;
+            let file = Arc::new(file);
+            while let Err(error) = self.destination.push(&descriptor(blob).digest, blob.size, &file).await {
+                let pause = self.publisher.patience.and_then(|patience| patience(&error));
+                tokio::time::sleep(pause.ok_or(error)?).await;
+            }
         }
 
         // What the registry has stored is checked before the statement is returned for signing.

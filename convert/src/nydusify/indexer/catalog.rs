@@ -39,6 +39,8 @@ pub(super) struct Demand {
 pub(super) enum State {
     Waiting,
     Refused,
+    /// It needs no index.
+    Skipped,
     Indexed,
 }
 
@@ -53,6 +55,14 @@ pub(super) enum Outcome {
     /// An index would not help it.
     Unfit(String),
     Failed(String),
+    /// It has failed, and another password may help.
+    Denied {
+        reason: String,
+        /// The indexer has no account for its repository and has never read that, or the image seems to be missing.
+        is_expected: bool,
+    },
+    /// As `Postponed`, for the index repository, whose trouble is logged once for all images.
+    Held(String, Time),
     /// The image is not at fault. Its state stays, and the step is repeated at that time.
     Postponed(String, Time),
 }
@@ -79,7 +89,12 @@ pub(super) struct Entry {
     appeared: Time,
     /// Of its next step.
     due: Time,
+    /// Since when it is to be built.
+    pub(super) missing_since: Option<Time>,
+    /// Its next step is to build it.
     is_missing: bool,
+    /// If its last step has ended with [`Outcome::Denied`], whether that was expected.
+    denial: Option<bool>,
     failures: u32,
     /// The last failure that was logged.
     reported: String,
@@ -101,7 +116,9 @@ impl Entry {
             digest: None,
             appeared,
             due: 0,
+            missing_since: None,
             is_missing: false,
+            denial: None,
             failures: 0,
             reported: String::new(),
             built: 0,
@@ -109,6 +126,16 @@ impl Entry {
             requested: 0,
             is_outdated: false,
         }
+    }
+
+    /// Whether nodes can read the image, and the indexer should and cannot.
+    pub(super) fn is_wrongly_denied(&self) -> bool {
+        self.denial == Some(false) && !self.demand.running.is_empty()
+    }
+
+    /// Whether its registry has not said which image it stands for, and may do so later.
+    pub(super) fn is_unresolved(&self) -> bool {
+        self.digest.is_none() && (self.state == State::Waiting || self.denial == Some(false))
     }
 
     fn priority(&self, now: Time) -> impl Ord {
@@ -165,12 +192,30 @@ impl Catalog {
         left_out
     }
 
-    /// After a change of the account or of the platforms.
+    /// After a change of the platforms.
     pub(super) fn check_all_again(&mut self) {
-        for entry in self.entries.values_mut() {
+        self.check_again(|_| true);
+    }
+
+    /// After a change of the account. An image that has failed for another cause would only be read again.
+    pub(super) fn retry_refusals(&mut self) {
+        self.check_again(|entry| entry.denial.is_some() || entry.state == State::Waiting);
+    }
+
+    pub(super) fn retry_waiting(&mut self) {
+        self.check_again(|entry| entry.state == State::Waiting);
+    }
+
+    fn check_again(&mut self, is_meant: impl Fn(&Entry) -> bool) {
+        for entry in self.entries.values_mut().filter(|entry| is_meant(entry)) {
             entry.due = 0;
             entry.is_missing = false;
         }
+    }
+
+    /// Whether a survey has ended, and each name has had its turn unless its registry is left alone.
+    pub(super) fn is_checked(&self, now: Time) -> bool {
+        self.surveyed > 0 && self.due(now).all(|(_, entry)| entry.due > 0)
     }
 
     pub(super) fn pause(&mut self, registry: &str, until: Time) {
@@ -196,7 +241,7 @@ impl Catalog {
             }
             State::Waiting => Answer::Waiting(reason),
             State::Indexed => Answer::Indexed(entry.digest.clone().unwrap_or_default()),
-            State::Refused if entry.failures == 0 => Answer::Unfit(reason),
+            State::Skipped => Answer::Unfit(reason),
             State::Refused => Answer::Failed(reason),
         }
     }
@@ -266,12 +311,20 @@ impl Catalog {
     /// Returns the reason of a failure that is to be logged, because it is news.
     pub(super) fn settle(&mut self, name: &str, outcome: Outcome, now: Time) -> Option<String> {
         let entry = self.entries.get_mut(name)?;
-        let is_trouble = matches!(outcome, Outcome::Failed(_) | Outcome::Postponed(..));
+        let is_trouble = matches!(
+            outcome,
+            Outcome::Failed(_) | Outcome::Denied { .. } | Outcome::Postponed(..)
+        );
         if outcome == Outcome::Built {
             entry.built = now;
         }
-        if !matches!(outcome, Outcome::Postponed(..)) {
+        if !matches!(outcome, Outcome::Postponed(..) | Outcome::Held(..)) {
             entry.is_missing = outcome == Outcome::Missing;
+            entry.missing_since = entry.missing_since.or(Some(now)).filter(|_| entry.is_missing);
+            entry.denial = match outcome {
+                Outcome::Denied { is_expected, .. } => Some(is_expected),
+                _ => None,
+            };
         }
         (entry.state, entry.reason, entry.due) = match outcome {
             Outcome::Found | Outcome::Built => {
@@ -280,13 +333,13 @@ impl Catalog {
                 (State::Indexed, String::new(), now + RECHECK)
             }
             Outcome::Missing => (State::Waiting, String::new(), now),
-            Outcome::Unfit(reason) => (State::Refused, reason, now + RECHECK),
-            Outcome::Failed(reason) => {
+            Outcome::Unfit(reason) => (State::Skipped, reason, now + RECHECK),
+            Outcome::Failed(reason) | Outcome::Denied { reason, .. } => {
                 let wait = FIRST_RETRY.saturating_mul(BACKOFF.saturating_pow(entry.failures));
                 entry.failures += 1;
                 (State::Refused, reason, now + wait.min(LAST_RETRY))
             }
-            Outcome::Postponed(reason, until) => (entry.state, reason, until),
+            Outcome::Postponed(reason, until) | Outcome::Held(reason, until) => (entry.state, reason, until),
         };
         let is_news = is_trouble && entry.reported != entry.reason;
         is_news.then(|| {
@@ -352,6 +405,31 @@ mod tests {
             }
         }
         assert_eq!((tries, reports), (12, 1));
+    }
+
+    #[test]
+    fn new_password_retries_only_refusals() {
+        let mut catalog = Catalog::default();
+        survey(
+            &mut catalog,
+            &[("r/broken", 1), ("r/denied", 1), ("r/indexed", 1)],
+            START,
+        );
+        let reason = "401".to_owned();
+        catalog.settle(
+            "r/denied",
+            Outcome::Denied {
+                reason,
+                is_expected: true,
+            },
+            START,
+        );
+        catalog.settle("r/broken", Outcome::Failed("no tar".into()), START);
+        catalog.settle("r/indexed", Outcome::Found, START);
+        catalog.retry_refusals();
+        assert_eq!(catalog.next_to_check(START).unwrap(), "r/denied");
+        catalog.settle("r/denied", Outcome::Found, START);
+        assert_eq!(catalog.next_to_check(START), None);
     }
 
     #[test]

@@ -25,13 +25,16 @@ const PAGE: u32 = 200;
 /// Characters of a name that is no image's.
 const MAX_NAME: usize = 300;
 
+const PODS: &str = "/api/v1/pods";
+const DEPLOYMENTS: &str = "/apis/apps/v1/deployments";
+const REPLICA_SETS: &str = "/apis/apps/v1/replicasets";
 /// Each kind of workload, and where it has the spec of its pods.
 const WORKLOADS: [(&str, &str); 7] = [
-    ("/api/v1/pods", "/spec"),
-    ("/apis/apps/v1/deployments", "/spec/template/spec"),
+    (PODS, "/spec"),
+    (DEPLOYMENTS, "/spec/template/spec"),
     ("/apis/apps/v1/statefulsets", "/spec/template/spec"),
     ("/apis/apps/v1/daemonsets", "/spec/template/spec"),
-    ("/apis/apps/v1/replicasets", "/spec/template/spec"),
+    (REPLICA_SETS, "/spec/template/spec"),
     ("/apis/batch/v1/jobs", "/spec/template/spec"),
     ("/apis/batch/v1/cronjobs", "/spec/jobTemplate/spec/template/spec"),
 ];
@@ -46,18 +49,27 @@ pub(super) struct Survey {
     pub(super) platforms: BTreeSet<String>,
     /// The names that each container of a workload has, in its template and in what it has made from earlier ones.
     pub(super) versions: Versions,
+    /// The newest revision of each controller: when it was made, and its images.
+    newest: BTreeMap<String, (Time, Vec<String>)>,
 }
 
 /// By the workload's UID and the container's name.
 pub(super) type Versions = BTreeMap<(String, String), BTreeSet<String>>;
 
 impl Survey {
-    fn add_workload(&mut self, object: &Value, spec: &str) {
-        // A Deployment keeps its earlier revisions as ReplicaSets without replicas.
-        let owners = items(&object["metadata"]["ownerReferences"]);
-        let is_earlier = object["spec"]["replicas"] == 0 && owners.iter().any(|owner| owner["kind"] == "Deployment");
-        let workload = &owners.first().unwrap_or(&object["metadata"])["uid"];
-        let is_pod = spec == "/spec";
+    fn add_workload(&mut self, object: &Value, (path, spec): (&str, &str)) {
+        let metadata = &object["metadata"];
+        let owner = items(&metadata["ownerReferences"]).first();
+        let created = time(&metadata["creationTimestamp"]);
+        // Controllers keep their earlier revisions without replicas: Knative as Deployments, and others as ReplicaSets.
+        let of_knative = metadata["labels"].get("serving.knative.dev/configurationUID");
+        let controller = match path {
+            DEPLOYMENTS => of_knative,
+            REPLICA_SETS => owner.map(|owner| &owner["uid"]),
+            _ => None,
+        };
+        let is_idle_revision = controller.is_some() && object["spec"]["replicas"] == 0;
+        let workload = controller.unwrap_or(&owner.unwrap_or(metadata)["uid"]).to_string();
         let Some(spec) = object.pointer(spec) else { return };
         let status = &object["status"];
         let statuses = [&status["containerStatuses"], &status["initContainerStatuses"]]
@@ -65,24 +77,49 @@ impl Survey {
             .concat();
 
         let containers = items(&spec["containers"]).iter().chain(items(&spec["initContainers"]));
-        for container in containers {
-            let Some(name) = container["image"].as_str() else {
+        let containers = containers.map(|container| (&container["name"], &container["image"], false));
+        let volumes = items(&spec["volumes"])
+            .iter()
+            .map(|volume| (&volume["name"], &volume["image"]["reference"], true));
+        let mut names = Vec::new();
+        for (user, image, is_volume) in containers.chain(volumes) {
+            let Some(name) = image.as_str().map(canonical) else {
                 continue;
             };
-            let name = canonical(name);
-            let place = (workload.to_string(), container["name"].to_string());
-            self.versions.entry(place).or_default().insert(name.clone());
-            if is_earlier {
+            names.push(name.clone());
+            self.versions
+                .entry((workload.clone(), user.to_string()))
+                .or_default()
+                .insert(name.clone());
+            if is_idle_revision {
                 continue;
             }
             let demand = self.images.entry(name).or_default();
-            demand.pods += u32::from(is_pod);
-            demand.created = demand.created.max(time(&object["metadata"]["creationTimestamp"]));
+            demand.pods += u32::from(path == PODS);
+            demand.created = demand.created.max(created);
             demand.ready = demand.ready.max(ready_time(status));
-            let own = statuses.iter().filter(|status| status["name"] == container["name"]);
+            let own = statuses.iter().filter(|status| status["name"] == *user && !is_volume);
             demand
                 .running
                 .extend(own.filter_map(|status| digest_in(&status["imageID"])));
+        }
+
+        // A Deployment has the images of its current revision itself, which after a rollback is not the newest.
+        if controller.is_some() && owner.is_none_or(|owner| owner["kind"] != "Deployment") {
+            let newest = self.newest.entry(workload).or_default();
+            if created >= newest.0 {
+                *newest = (created, names);
+            }
+        }
+    }
+
+    /// Adds the images of the newest revisions, which may have been scaled to zero.
+    fn add_newest(&mut self) {
+        for (created, names) in std::mem::take(&mut self.newest).into_values() {
+            for name in names {
+                let demand = self.images.entry(name).or_default();
+                demand.created = demand.created.max(created);
+            }
         }
     }
 
@@ -151,8 +188,10 @@ impl Cluster {
     pub(super) async fn survey(&self) -> Result<Survey> {
         let mut survey = Survey::default();
         for (path, spec) in WORKLOADS {
-            self.visit(path, |object| survey.add_workload(object, spec)).await?;
+            self.visit(path, |object| survey.add_workload(object, (path, spec)))
+                .await?;
         }
+        survey.add_newest();
         self.visit("/api/v1/nodes", |node| survey.add_node(node)).await?;
         Ok(survey)
     }
@@ -243,12 +282,43 @@ mod tests {
     use super::*;
 
     #[test]
+    fn volumes_count_and_of_any_controller_only_the_newest_idle_revision() {
+        let mut survey = Survey::default();
+        for (image, kind, owner, minute, replicas) in [
+            ("argo-old", 4, "a", 1, 0),
+            ("argo-new", 4, "a", 3, 0),
+            ("argo-stable", 4, "a", 2, 1),
+            ("knative-new", 1, "k2", 2, 0),
+            ("knative-old", 1, "k1", 1, 0),
+            ("part-one", 1, "operator", 1, 0),
+            ("part-two", 1, "operator", 2, 0),
+        ] {
+            let mut metadata = json!({
+                "ownerReferences": [{"kind": "Other", "uid": owner}],
+                "creationTimestamp": format!("2030-01-01T00:0{minute}:00Z"),
+            });
+            if owner.starts_with('k') {
+                metadata["labels"] = json!({"serving.knative.dev/configurationUID": "k"});
+            }
+            let spec = json!({"volumes": [{"emptyDir": {}}, {"image": {"reference": format!("r.example/{image}")}}]});
+            let object = json!({"metadata": metadata, "spec": {"replicas": replicas, "template": {"spec": spec}}});
+            survey.add_workload(&object, WORKLOADS[kind]);
+        }
+        survey.add_newest();
+        let expected = ["argo-new", "argo-stable", "knative-new", "part-one", "part-two"];
+        assert_eq!(
+            Vec::from_iter(survey.images.into_keys()),
+            expected.map(|it| format!("r.example/{it}:latest"))
+        );
+    }
+
+    #[test]
     fn workloads_without_pods_count_and_earlier_revisions_do_not() {
         let spec = |image: &str| json!({"containers": [{"name": "a", "image": image}]});
         let mut survey = Survey::default();
         for (image, owners) in [("idle", json!(null)), ("earlier", json!([{"kind": "Deployment"}]))] {
             let object = json!({"metadata": {"ownerReferences": owners}, "spec": {"replicas": 0, "template": {"spec": spec(image)}}});
-            survey.add_workload(&object, WORKLOADS[4].1);
+            survey.add_workload(&object, WORKLOADS[4]);
         }
         let status = json!({
             "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": "1970-01-01T00:01:00Z"}],
@@ -256,7 +326,7 @@ mod tests {
         });
         survey.add_workload(
             &json!({"spec": spec("library/idle:latest"), "status": status}),
-            WORKLOADS[0].1,
+            WORKLOADS[0],
         );
         let expected = Demand {
             pods: 1,

@@ -3,16 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result};
 use nydus_host::sync::lock;
 use nydus_registry::registry::Reference;
 use tokio::time::sleep;
 
 use super::catalog::State;
 use super::cluster::{Survey, Versions};
+use super::now;
 use super::signer::{STEP_PAUSE, Signer, report_change};
 use super::tags::Tags;
-use super::{now, repository_of};
+use crate::nydusify::transfer::location::Location;
 use crate::nydusify::transfer::referrers::Repository;
 
 const PAUSE: Duration = Duration::from_secs(60);
@@ -30,7 +31,7 @@ pub(super) struct Following {
 }
 
 fn repository_in(name: &str) -> Option<String> {
-    Some(repository_of(&name.parse().ok()?))
+    Some(name.parse::<Reference>().ok()?.name())
 }
 
 impl Following {
@@ -100,15 +101,18 @@ impl Signer<'_> {
             .filter(|(_, entry)| entry.state == State::Indexed);
         let indexed = BTreeSet::from_iter(indexed.filter_map(|(name, _)| repository_in(name)));
         let changed = changed.intersection(&indexed).take(MAX_CHANGED).cloned();
-        listed.iter().map(repository_of).chain(changed).collect()
+        listed.iter().map(Reference::name).chain(changed).collect()
     }
 
     async fn list_tags(&self, name: &str) -> Result<()> {
         let repository = Reference::of_repository(name)?;
-        let location = self.registries.of_image(&repository)?;
-        let tags = Repository::of(&location)?.tags().await;
+        let list = async |location: &Location| {
+            let tags = Repository::of(location)?.tags().await?;
+            Ok(Some(tags).filter(|tags| !tags.is_empty()))
+        };
+        let tags = self.registries.find(&repository, list).await;
         let tags = tags.map_err(|error| self.explain(&repository, error))?;
-        ensure!(!tags.is_empty(), "it has no tags, or does not exist");
+        let tags = tags.context("it has no tags, or does not exist")?;
         lock(&self.following)
             .tags
             .entry(name.to_owned())

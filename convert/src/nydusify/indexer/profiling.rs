@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::records::repository_id;
 use super::signer::{STEP_PAUSE, Signer};
-use super::{HOUR, Time, now, repository_of};
+use super::{HOUR, Time, now};
 
 /// A start is recorded at each of its pauses, and several commands may take turns. After so many revisions, an artifact
 /// gets one an hour.
@@ -36,7 +36,7 @@ impl Signer<'_> {
     /// Attaches to each platform the latest start that its nodes have recorded for the image's repository.
     async fn profile(&self, name: &str, digest: &str) -> Result<()> {
         let image: Reference = name.parse()?;
-        let repository = repository_of(&image);
+        let repository = image.name();
         // Whoever copies an image into a repository of their own must not choose its profile.
         let record = self.knowledge().records.get(digest).cloned();
         let Some(record) = record.filter(|record| record.repository == repository_id(&repository)) else {

@@ -1,7 +1,7 @@
 //! What the indexer knows of each image by its digest. It is kept in a ConfigMap, so that a restart neither reads all
 //! manifests again nor forgets when an index was last used.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use nydus_host::input;
@@ -94,6 +94,21 @@ impl Records {
             .map(|record| record.last_used)
             .max()
             .unwrap_or(self.complete_since)
+    }
+
+    pub(super) fn has_repository(&self, repository: &str) -> bool {
+        self.images.values().any(|record| record.repository == repository)
+    }
+
+    /// Marks all images of these repositories.
+    pub(super) fn mark_repositories_used(&mut self, repositories: &BTreeSet<String>, now: Time) {
+        for record in self
+            .images
+            .values_mut()
+            .filter(|record| repositories.contains(&record.repository))
+        {
+            record.last_used = now;
+        }
     }
 
     /// Returns the other images of the repository that `digest` was first read from, the newest first.

@@ -1,6 +1,7 @@
 //! What the running indexer tells its operator: the list of images on a socket in its container, and metrics, which
 //! have no names.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -17,12 +18,14 @@ use tokio::net::{TcpListener, UnixListener};
 
 use super::catalog::{Catalog, State};
 use super::records::Records;
+use super::repository::Ability;
 use super::{Settings, Time};
 
-const STATES: [(State, &str); 3] = [
+const STATES: [(State, &str); 4] = [
     (State::Indexed, "indexed"),
     (State::Waiting, "waiting"),
     (State::Refused, "refused"),
+    (State::Skipped, "skipped"),
 ];
 
 /// What the signer's loops share.
@@ -31,6 +34,8 @@ pub(super) struct Knowledge {
     pub(super) catalog: Catalog,
     pub(super) records: Records,
     pub(super) platforms: Vec<String>,
+    /// Those of the index repository.
+    pub(super) troubles: BTreeMap<Ability, &'static str>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -46,17 +51,26 @@ pub(super) struct Report {
     pub(super) key_id: String,
     pub(super) surveyed: Time,
     /// The names whose registry has not answered since the indexer started.
-    pub(super) unresolved: usize,
+    pub(super) unresolved: Vec<String>,
+    troubles: Vec<String>,
     pub(super) records: Records,
     lines: Vec<Line>,
 }
 
 impl Report {
-    fn of(Knowledge { catalog, records, .. }: &Knowledge, key_id: &str) -> Self {
+    fn of(
+        Knowledge {
+            catalog,
+            records,
+            troubles,
+            ..
+        }: &Knowledge,
+        key_id: &str,
+    ) -> Self {
         let mut lines = Vec::new();
-        let mut unresolved = 0;
+        let mut unresolved = Vec::new();
         for (image, entry) in &catalog.entries {
-            unresolved += usize::from(entry.state == State::Waiting && entry.digest.is_none());
+            unresolved.extend(entry.is_unresolved().then(|| image.clone()));
             lines.push(Line {
                 image: image.clone(),
                 state: entry.state,
@@ -69,6 +83,7 @@ impl Report {
             key_id: key_id.to_owned(),
             surveyed: catalog.surveyed,
             unresolved,
+            troubles: troubles.values().map(ToString::to_string).collect(),
             records: records.clone(),
             lines,
         }
@@ -97,7 +112,11 @@ pub async fn status(settings: &Settings) -> Result<String> {
         report.surveyed > 0,
         "the indexer has not listed the workloads yet: see its log"
     );
-    let mut table = "STATE     PODS  IMAGE\n".to_owned();
+    let mut table = String::new();
+    for trouble in &report.troubles {
+        writeln!(table, "Note: {trouble}")?;
+    }
+    table += "STATE     PODS  IMAGE\n";
     for Line {
         image,
         state,

@@ -1,14 +1,15 @@
 //! The loops of the container that has the key. Each does one request, or one image, at a time.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use nydus_host::sync::lock;
 use nydus_host::{private, text};
-use nydus_registry::registry::{Reference, RegistryError};
+use nydus_registry::registry::{Reference, is_denial};
 use nydus_registry::signed_index::SigningKey;
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::catalog::Outcome;
@@ -17,14 +18,14 @@ use super::following::Following;
 use super::records::{Record, Records, repository_id};
 use super::registries::Registries;
 use super::report::{self, Knowledge};
-use super::{HOUR, MINUTE, Settings, Time, now, repository_of};
+use super::repository::{self, Ability, Held};
+use super::{HOUR, MINUTE, Settings, Time, now};
 use crate::nydusify::index::Publisher;
-use crate::nydusify::index::privacy::{self, Withheld};
+use crate::nydusify::index::privacy::Withheld;
 use crate::nydusify::index::sandbox::Sandbox;
 use crate::nydusify::transfer::fetch::{self, FetchedManifest, NydusImages, PlatformFilter};
-use crate::nydusify::transfer::location::{Location, LocationError};
+use crate::nydusify::transfer::location::{Location, registry_error};
 use crate::nydusify::transfer::progress::Progress;
-use crate::nydusify::transfer::push::Destination;
 use crate::nydusify::transfer::referrers::Repository;
 
 /// The pause between two surveys is [`SURVEY_REST`] times as long as a survey takes, from this up to the timeout.
@@ -36,6 +37,8 @@ pub(super) const STEP_PAUSE: Duration = Duration::from_millis(200);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// After this long, an image that is withheld from a public repository is tried again. It may be public itself by then.
 const WITHHELD_PAUSE: u64 = 10 * MINUTE;
+/// So long an index waits for room in the repository. Then other images, which may be smaller, have a turn.
+const ROOM_WAIT: u64 = 10 * MINUTE;
 /// Records are saved this often. Those of a restart may be as old.
 const SAVE_INTERVAL: u64 = 5 * MINUTE;
 /// Docker Hub allows an address 100 anonymous pulls in six hours. Each of two loops reads so many images in that time.
@@ -50,6 +53,11 @@ const OWN_PATH: &str = "PATH=/opt/shoal/bin";
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Postponed(String, Time);
+
+/// Some registries say this of what they refuse.
+#[derive(Debug, thiserror::Error)]
+#[error("its registry does not have it")]
+struct Absent;
 
 /// The times of a loop's last reads from Docker Hub.
 #[derive(Default)]
@@ -77,6 +85,8 @@ pub(super) struct Signer<'s> {
     sandbox: Arc<Sandbox>,
     knowledge: Arc<Mutex<Knowledge>>,
     pub(super) following: Mutex<Following>,
+    /// Has the index repository examined.
+    pub(super) doubt: Notify,
 }
 
 /// Runs the indexer. Returns only with an error.
@@ -87,6 +97,8 @@ pub(super) struct Signer<'s> {
 pub async fn run(settings: &Settings, progress: &Progress) -> Result<()> {
     let follow = settings.follow.iter().map(|name| Reference::of_repository(name));
     let follow: Vec<Reference> = follow.collect::<Result<_, _>>().context("indexer.follow")?;
+    let grace = settings.prune_after.as_deref().map(humantime::parse_duration);
+    let grace = grace.transpose().context("indexer.pruneAfter")?;
     // A restarted container finds the files of the last one.
     let work_dir = &settings.work_dir;
     let cleared = work_dir.exists().then(|| std::fs::remove_dir_all(work_dir)).transpose();
@@ -99,6 +111,7 @@ pub async fn run(settings: &Settings, progress: &Progress) -> Result<()> {
         catalog: Default::default(),
         records: cluster.load(now()).await?,
         platforms: Vec::new(),
+        troubles: [(Ability::Access, repository::UNEXAMINED)].into(),
     };
     let signer = Signer {
         settings,
@@ -110,12 +123,14 @@ pub async fn run(settings: &Settings, progress: &Progress) -> Result<()> {
         sandbox: Arc::new(Sandbox::new(settings.sockets.clone(), settings.disk.0 / 4 * 3)),
         knowledge: Arc::new(Mutex::new(knowledge)),
         following: Mutex::default(),
+        doubt: Notify::new(),
     };
 
+    signer.registries.renew();
     let key_id = signer.key.public().id();
     tracing::info!(
         key = key_id,
-        repository = repository_of(&settings.repository),
+        repository = settings.repository.name(),
         "the indexer runs"
     );
     let loops = async {
@@ -123,7 +138,9 @@ pub async fn run(settings: &Settings, progress: &Progress) -> Result<()> {
             signer.keep_surveying(),
             signer.keep_following(&follow),
             signer.keep_answering(),
-            signer.keep_examining(),
+            Box::pin(signer.keep_examining()),
+            Box::pin(signer.keep_pruning(grace)),
+            signer.keep_reporting(),
             signer.keep_checking(),
             Box::pin(signer.keep_building()),
             signer.keep_profiling(),
@@ -181,13 +198,18 @@ impl Signer<'_> {
             catalog,
             records,
             platforms,
+            ..
         } = &mut *knowledge;
         // A platform stays when its last node goes, as in a pool that scales to zero.
         survey.platforms.extend(platforms.iter().cloned());
         let has_new_platform = survey.platforms.len() > platforms.len();
         *platforms = Vec::from_iter(survey.platforms);
-        if self.registries.renew() || has_new_platform {
+        if has_new_platform {
             catalog.check_all_again();
+        }
+        if self.registries.renew() {
+            catalog.retry_refusals();
+            self.doubt.notify_one();
         }
 
         let left_out = catalog.update(survey.images, now);
@@ -205,31 +227,6 @@ impl Signer<'_> {
         Ok(())
     }
 
-    /// Warns of an index repository that is not private, also while nothing is pushed, since its indexes stay there.
-    async fn keep_examining(&self) {
-        if self.settings.allow_public {
-            return;
-        }
-        let mut failure = String::new();
-        loop {
-            let examined = self.examine().await;
-            if examined.is_ok() && !failure.is_empty() {
-                tracing::info!("the index repository refuses readers without a login");
-                self.knowledge().catalog.check_all_again();
-            }
-            let pause = if examined.is_ok() { HOUR } else { MINUTE };
-            report_change(&mut failure, "index private images", examined);
-            sleep(Duration::from_secs(pause)).await;
-        }
-    }
-
-    async fn examine(&self) -> Result<()> {
-        let location = self.registries.of_indexes()?;
-        let indexes = Destination::new(location.clone(), self.settings.repository.clone(), &location);
-        let withheld = privacy::examine(&indexes).await?;
-        withheld.map_or(Ok(()), |withheld| Err(withheld.into()))
-    }
-
     async fn keep_checking(&self) {
         let mut reads = HubReads::default();
         loop {
@@ -245,8 +242,8 @@ impl Signer<'_> {
     /// Resolves a name, and finds out whether its image needs an index.
     async fn check(&self, name: &str, reads: &mut HubReads) -> Result<Outcome> {
         let image: Reference = name.parse()?;
+        let digest = self.resolve(&image, reads).await?;
         let source = self.registries.of_image(&image)?;
-        let digest = self.resolve(&image, &source, reads).await?;
         self.knowledge().catalog.set_digest(name, &digest);
 
         let platforms = self.knowledge().platforms.clone();
@@ -276,10 +273,10 @@ impl Signer<'_> {
                 "it is smaller than {min_size}, and needs no index"
             )));
         }
-        let indexes = self.registries.of_indexes().map_err(without_repository)?;
+        let indexes = self.registries.of_indexes().map_err(|error| self.hold(&error))?;
         let publisher = self.publisher(&image, &indexes, &source)?;
         for manifest in &record.manifests {
-            if !publisher.has(manifest).await.map_err(without_repository)? {
+            if !publisher.has(manifest).await.map_err(|error| self.hold(&error))? {
                 return Ok(Outcome::Missing);
             }
         }
@@ -287,20 +284,17 @@ impl Signer<'_> {
     }
 
     /// Returns the digest that the image's repository has for its name. Registries do not count a HEAD as a pull.
-    async fn resolve(&self, image: &Reference, source: &Location, reads: &mut HubReads) -> Result<String> {
-        let stated = Repository::of(source)?.digest_of(image.target()).await;
-        let stated = stated.map_err(|error| self.explain(image, error))?;
-        match image
-            .digest()
-            .map(str::to_owned)
-            .or(stated.context("its registry does not have it")?)
-        {
-            Some(digest) => Ok(digest),
-            None => {
-                self.count_read(image, reads)?;
-                Ok(fetch::document(source, image.target()).await?.digest)
-            }
+    async fn resolve(&self, image: &Reference, reads: &mut HubReads) -> Result<String> {
+        let ask = async |source: &Location| Repository::of(source)?.digest_of(image.target()).await;
+        let stated = self.registries.find(image, ask).await;
+        let stated = stated.map_err(|error| self.explain(image, error))?.ok_or(Absent)?;
+        if let Some(digest) = image.digest().map(str::to_owned).or(stated) {
+            return Ok(digest);
         }
+        self.count_read(image, reads)?;
+        Ok(fetch::document(&self.registries.of_image(image)?, image.target())
+            .await?
+            .digest)
     }
 
     /// Reads the manifests of the cluster's platforms.
@@ -363,20 +357,35 @@ impl Signer<'_> {
     }
 
     async fn build(&self, name: &str, digest: &str, reads: &mut HubReads) -> Result<Outcome> {
+        if let Some(advice) = self.knowledge().troubles.get(&Ability::Access) {
+            return Err(Held(advice, now() + 1).into());
+        }
         let sandbox = self.sandbox.clone();
         let connected = tokio::task::spawn_blocking(move || sandbox.connect()).await?;
         connected.map_err(|error| Postponed(text::report(&*error), now()))?;
 
         let image: Reference = name.parse()?;
         let source = self.registries.of_image(&image)?;
-        let indexes = self.registries.of_indexes().map_err(without_repository)?;
+        let indexes = self.registries.of_indexes().map_err(|error| self.hold(&error))?;
+        // To build the index again for each try would keep a core busy.
+        let first_refusal = OnceLock::new();
+        let wait_for_room = |error: &anyhow::Error| {
+            if repository::advice(error) != repository::FULL || now() >= first_refusal.get_or_init(now) + ROOM_WAIT {
+                return None;
+            }
+            self.note(Ability::Push, Some((repository::FULL, text::report(&**error))));
+            Some(repository::RETRY)
+        };
         let publisher = self
             .publisher(&image, &indexes, &source)?
-            .with_sandbox(self.sandbox.clone());
+            .with_sandbox(self.sandbox.clone(), &wait_for_room);
         // Each push asks again. This spares a withheld image the reads that its registry counts as pulls.
-        publisher.admit(digest, &[]).await.map_err(not_admitted)?;
+        publisher
+            .admit(digest, &[])
+            .await
+            .map_err(|error| self.not_admitted(&error))?;
         // Only within a repository, whose readers may read all its layers.
-        let repository = repository_id(&repository_of(&image));
+        let repository = repository_id(&image.name());
         let related = Vec::from_iter(
             self.knowledge()
                 .records
@@ -387,7 +396,7 @@ impl Signer<'_> {
         );
         let earlier = Vec::from_iter(related.iter().flat_map(|record| &record.manifests));
         for manifest in &earlier {
-            publisher.reuse(manifest).await.map_err(without_repository)?;
+            publisher.reuse(manifest).await.map_err(|error| self.hold(&error))?;
         }
 
         let began = Instant::now();
@@ -395,7 +404,7 @@ impl Signer<'_> {
             if publisher
                 .has(&found.descriptor.digest)
                 .await
-                .map_err(without_repository)?
+                .map_err(|error| self.hold(&error))?
             {
                 continue;
             }
@@ -414,9 +423,17 @@ impl Signer<'_> {
             };
             let indexed = publisher.index(&found, &config, scratch.path(), inherit).await;
             match indexed {
-                Err(error) if error.is::<Withheld>() => return Err(not_admitted(error).into()),
-                indexed => indexed.map_err(|error| self.advise(error))?,
-            };
+                Ok(_) => self.note(Ability::Push, None),
+                Err(error) if error.is::<Withheld>() => return Err(self.not_admitted(&error)),
+                Err(error) => {
+                    let held = self.hold(&error);
+                    if !repository::refuses_all(&error) {
+                        return Err(advise(error));
+                    }
+                    self.note(Ability::Push, Some((held.0, text::report(&*error))));
+                    return Err(held.into());
+                }
+            }
         }
         tracing::info!(image = name, took = ?began.elapsed(), "indexed");
         Ok(Outcome::Built)
@@ -431,18 +448,48 @@ impl Signer<'_> {
         let publisher = Publisher::new(&self.settings.repository, indexes, &self.key, self.progress)?;
         Ok(publisher
             .for_images_of(image, source)
-            .with_mirror(&self.settings.mirror_dir)
+            .on_node(&self.settings.mirror_dir, self.registries.of_indexes_for_pods()?)
             .allowing_public(self.settings.allow_public))
     }
 
     fn settle(&self, name: &str, outcome: Result<Outcome>) {
-        let outcome = outcome.unwrap_or_else(|error| match error.downcast() {
-            Ok(Postponed(reason, until)) => Outcome::Postponed(reason, until),
-            Err(error) => Outcome::Failed(text::report(&*error)),
-        });
+        let outcome = outcome.unwrap_or_else(|error| self.classify(name, &error));
         if let Some(reason) = self.knowledge().catalog.settle(name, outcome, now()) {
             tracing::warn!(image = name, reason, "cannot check or index an image");
         }
+    }
+
+    fn classify(&self, name: &str, error: &anyhow::Error) -> Outcome {
+        let reason = text::report(&**error);
+        if let Some(Postponed(_, until)) = error.downcast_ref() {
+            return Outcome::Postponed(reason, *until);
+        }
+        if let Some(Held(_, until)) = error.downcast_ref() {
+            return Outcome::Held(reason, *until);
+        }
+        let is_denied = registry_error(error).is_some_and(is_denial);
+        if !is_denied && !error.is::<Absent>() {
+            return Outcome::Failed(reason);
+        }
+        let is_meant = |image: Reference| {
+            self.registries.has_account(&image)
+                || self.knowledge().records.has_repository(&repository_id(&image.name()))
+        };
+        let is_expected = !is_denied || !name.parse().is_ok_and(is_meant);
+        Outcome::Denied { reason, is_expected }
+    }
+
+    fn not_admitted(&self, error: &anyhow::Error) -> anyhow::Error {
+        let pause = match error.downcast_ref() {
+            Some(Withheld::Public(_) | Withheld::OpenToPods(_)) => WITHHELD_PAUSE,
+            Some(Withheld::Unproved(..)) => repository::RETRY.as_secs(),
+            None => return self.hold(error).into(),
+        };
+        // The examination has the image tried again as soon as the repository is private.
+        if !self.knowledge().troubles.contains_key(&Ability::Privacy) {
+            self.doubt.notify_one();
+        }
+        Postponed(text::report(&**error), now() + pause).into()
     }
 
     /// Tells the failures of an image's registry from those of the image.
@@ -450,21 +497,9 @@ impl Signer<'_> {
         let wait = match registry_error(&error) {
             Some(cause) if cause.status().is_some_and(|status| status == 429) => HOUR,
             Some(cause) if cause.is_transient() => MINUTE,
-            _ => return self.advise(error),
+            _ => return advise(error),
         };
         self.pause(&image.to_string(), text::report(&*error), wait)
-    }
-
-    fn advise(&self, error: anyhow::Error) -> anyhow::Error {
-        match registry_error(&error)
-            .and_then(RegistryError::status)
-            .map(|status| status.as_u16())
-        {
-            Some(401 | 403) => {
-                error.context("the account of indexer.secret is refused, or the repository does not exist")
-            }
-            _ => error,
-        }
     }
 
     /// Leaves the registry of an image alone for a while.
@@ -476,19 +511,11 @@ impl Signer<'_> {
     }
 }
 
-fn registry_error(error: &anyhow::Error) -> Option<&RegistryError> {
-    error.downcast_ref().and_then(LocationError::registry)
-}
-
-fn without_repository(error: anyhow::Error) -> Postponed {
-    let reason = format!("the index repository cannot be read: {}", text::report(&*error));
-    Postponed(reason, now() + MINUTE)
-}
-
-fn not_admitted(error: anyhow::Error) -> Postponed {
-    let is_public = matches!(error.downcast_ref(), Some(Withheld::Public(_)));
-    let pause = if is_public { WITHHELD_PAUSE } else { MINUTE };
-    Postponed(text::report(&*error), now() + pause)
+fn advise(error: anyhow::Error) -> anyhow::Error {
+    if !registry_error(&error).is_some_and(is_denial) {
+        return error;
+    }
+    error.context("neither indexer.secret nor the node's identity may read it, or its repository does not exist")
 }
 
 /// Returns the record of an image with these manifests.
@@ -525,7 +552,7 @@ async fn describe(
         None => config["architecture"].as_str().unwrap_or_default().to_owned(),
     };
     Ok(Record {
-        repository: repository_id(&repository_of(image)),
+        repository: repository_id(&image.name()),
         platforms,
         manifests: found.iter().map(|one| one.descriptor.digest.clone()).collect(),
         architectures: found.iter().map(architecture_of).collect(),

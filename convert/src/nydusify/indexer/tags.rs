@@ -4,6 +4,8 @@ use std::collections::{HashSet, VecDeque};
 
 /// The newest tags that stay wanted.
 const KEPT: usize = 5;
+/// The characters of an abbreviated commit hash, of which one in 27 has only digits.
+const SHORT_HASH: usize = 7;
 
 #[derive(Debug, Default)]
 pub(super) struct Tags {
@@ -21,7 +23,7 @@ impl Tags {
         listed.sort_by_cached_key(|tag| version(tag));
         let new = match &self.known {
             Some(known) => Vec::from_iter(listed.iter().filter(|tag| !known.contains(*tag))),
-            None => Vec::from_iter(listed.last()),
+            None => Vec::from_iter(listed.last().filter(|tag| !version(tag).1.is_empty())),
         };
         for tag in new {
             self.newest.push_front(tag.clone());
@@ -39,11 +41,16 @@ impl Tags {
     }
 }
 
-/// Orders tags as versions. One with a suffix, such as `-rc1`, is below the same without.
-fn version(tag: &str) -> (Vec<u64>, bool) {
+/// Orders tags as versions. Those with a dot are above plain numbers, and one with a suffix, such as `-rc1`, is below
+/// the same without. A tag that is no version has no numbers.
+fn version(tag: &str) -> (bool, Vec<u64>, bool) {
     let (release, suffix) = tag.split_once('-').unwrap_or((tag, ""));
     let numbers = release.trim_start_matches('v').split('.').map(str::parse);
-    (numbers.collect::<Result<_, _>>().unwrap_or_default(), suffix.is_empty())
+    let mut numbers: Vec<u64> = numbers.collect::<Result<_, _>>().unwrap_or_default();
+    if numbers.len() == 1 && release.len() >= SHORT_HASH {
+        numbers.clear();
+    }
+    (numbers.len() > 1, numbers, suffix.is_empty())
 }
 
 #[cfg(test)]
@@ -62,5 +69,18 @@ mod tests {
         assert_eq!(wanted(&format!("{old} 1abc sha256-1.sig")), "1abc v0.10.0 latest");
         assert_eq!(wanted("v0.10.0"), "v0.10.0");
         assert_eq!(wanted("1 2 3 4 5 6 10"), "10 6 5 4 3");
+    }
+
+    #[test]
+    fn commit_hash_is_no_version() {
+        for (list, wanted) in [
+            ("4821937 v2.3.0 17", "v2.3.0"),
+            ("4821937 17", "17"),
+            ("4821937 99f00d1", ""),
+        ] {
+            let mut tags = Tags::default();
+            tags.update(list.split(' ').map(str::to_owned).collect());
+            assert_eq!(String::from_iter(tags.wanted().cloned()), wanted);
+        }
     }
 }

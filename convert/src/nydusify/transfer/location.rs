@@ -2,11 +2,15 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use nydus_registry::registry::{BlobRequest, BlobStream, Client, Manifest, RegistryError};
 
 use super::layout::{Layout, LayoutError, Span};
+
+/// Bytes of blobs that this process has read from registries, and that the indexer has not reported yet.
+pub(crate) static BYTES_READ: AtomicU64 = AtomicU64::new(0);
 
 /// A repository or layout that holds images.
 #[derive(Debug, Clone, derive_more::Display)]
@@ -113,7 +117,7 @@ impl BlobBody {
     /// Returns the next bytes, or `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, LocationError> {
         match self {
-            Self::Stream(stream) => Ok(stream.next().await?),
+            Self::Stream(stream) => Ok(stream.next().await?.inspect(count_read)),
             Self::Span { span, at } => {
                 let span = span.clone();
                 let from = *at;
@@ -127,10 +131,24 @@ impl BlobBody {
     /// Returns all bytes, or fails if there are more than `limit`.
     pub(crate) async fn read(self, limit: u64) -> Result<Bytes, LocationError> {
         match self {
-            Self::Stream(stream) => Ok(stream.read(limit).await?),
+            Self::Stream(stream) => Ok(stream.read(limit).await.inspect(count_read)?),
             Self::Span { span, at } => Ok(layout_io(move || span.read(at, limit)).await?),
         }
     }
+}
+
+pub(super) fn count_read(bytes: &Bytes) {
+    BYTES_READ.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+}
+
+/// Returns what a registry has answered, if that is the cause of an error.
+pub(crate) fn registry_error(error: &anyhow::Error) -> Option<&RegistryError> {
+    error.downcast_ref().and_then(LocationError::registry)
+}
+
+/// Returns the status of that answer.
+pub(crate) fn status_of(error: &anyhow::Error) -> Option<u16> {
+    Some(registry_error(error)?.status()?.as_u16())
 }
 
 /// Runs disk I/O on a blocking thread.

@@ -15,7 +15,7 @@ use nydus_control::client::{Client, full};
 use nydus_registry::registry::{Access, Call, Reference};
 use tokio::time::timeout;
 
-use super::location::Location;
+use super::location::{Location, count_read};
 
 /// For the mirror's answer, and for each of its next bytes.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,7 +40,7 @@ impl Mirror {
         }
     }
 
-    /// Opens a blob of `location`, or a range of it, with the token that its client has.
+    /// Opens a blob of `location`, or a range of it, with the token and the headers that its client has.
     pub(crate) async fn open(
         &self,
         location: &Location,
@@ -53,6 +53,9 @@ impl Mirror {
         let path = format!("v2/{name}/blobs/{digest}");
         let call = Call::new(Method::GET, client.url(&path).await?, name, Access::Pull);
         let mut request = Request::get(format!("/{path}")).header("x-dragonfly-registry", &self.registry);
+        if let Some(headers) = request.headers_mut() {
+            headers.extend(client.headers().clone());
+        }
         if let Some(token) = client.authorization(&call).await? {
             request = request.header(AUTHORIZATION, token);
         }
@@ -80,7 +83,7 @@ impl Mirror {
 impl MirrorBody {
     /// Returns the next bytes, or `None` at the end.
     pub(crate) async fn next(&mut self) -> anyhow::Result<Option<Bytes>> {
-        Ok(timeout(TIMEOUT, self.0.try_next()).await??)
+        Ok(timeout(TIMEOUT, self.0.try_next()).await??.inspect(count_read))
     }
 }
 

@@ -11,7 +11,7 @@ use nydus_registry::signed_index::related::Release;
 use nydus_registry::signed_index::{self, ARTIFACT_TYPE};
 use tokio::time::Instant;
 
-use super::location::{Location, LocationError};
+use super::location::{Location, LocationError, status_of};
 use super::retry::with_retry;
 use crate::oci::Descriptor;
 
@@ -102,9 +102,26 @@ impl<'r> Repository<'r> {
         with_retry("listing tags", async || Ok(self.client.tags(self.name).await?)).await
     }
 
-    pub(crate) async fn delete(self, digest: &str) -> anyhow::Result<()> {
-        let delete = async || Ok(self.client.delete_manifest(self.name, digest).await?);
-        with_retry("deleting a manifest", delete).await
+    /// Deletes a manifest, which has some of `tags`.
+    pub(crate) async fn delete(self, digest: &str, tags: &[String]) -> anyhow::Result<()> {
+        let delete = async |target: &str| {
+            with_retry("deleting a manifest", async || {
+                Ok(self.client.delete_manifest(self.name, target).await?)
+            })
+            .await
+        };
+        match delete(digest).await {
+            // Google's registry keeps a manifest for as long as it has a tag.
+            Err(error) if status_of(&error) == Some(400) => {
+                for tag in tags {
+                    if self.digest_of(tag).await?.flatten().as_deref() == Some(digest) {
+                        delete(tag).await?;
+                    }
+                }
+                delete(digest).await
+            }
+            outcome => outcome,
+        }
     }
 
     /// None if there is no such tag or digest.

@@ -110,7 +110,7 @@ impl Login {
             ("oci", name) => name
                 .parse::<Reference>()
                 .ok()
-                .map(|name| Credential::from_docker_config(name.registry()))
+                .map(|name| Credential::from_docker_config(&name.name()))
                 .transpose()?,
             _ => None,
         }

@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
 use nydus_control::socket::status::{Cluster, Node, NodeState, Traffic};
@@ -256,12 +256,24 @@ fn draw_headline(cluster: &Cluster, reads_fail: bool) -> String {
 /// Returns two sums: what the mirrors have received, and what they have given to their nodes.
 fn draw_traffic(traffic: &Traffic) -> String {
     let Traffic {
-        served, peers, origin, ..
+        served,
+        peers,
+        origin,
+        indexer,
+        since,
+        ..
     } = *traffic;
-    let difference = match served.checked_sub(origin) {
+    let mut difference = match served.checked_sub(traffic.cost()) {
         Some(saved) => format!("+ saved {} ({} %)", Size(saved), percent(saved, served)),
-        None => format!("- fetched ahead {}", Size(origin - served)),
+        None => format!("- fetched ahead {}", Size(traffic.cost() - served)),
     };
+    if indexer > 0 {
+        difference = format!("+ indexer {} {difference}", Size(indexer));
+    }
+    if since > 0 {
+        let since = UNIX_EPOCH + Duration::from_secs(since.min(u32::MAX.into()));
+        difference += &format!(", since {}", humantime::format_rfc3339_seconds(since));
+    }
     let [received, served, peers, origin] = [origin.saturating_add(peers), served, peers, origin].map(Size);
     format!("Received {received} = origin {origin} + peers {peers}\nServed {served} = origin {origin} {difference}")
 }

@@ -11,7 +11,7 @@ const LAYERS: &[&[&str]] = &[
     &["cache"],
     &["peers", "settings"],
     &["documents", "scope"],
-    &["names", "upstream"],
+    &["names", "totals", "upstream"],
     &["transfer"],
     &["serve", "services"],
     &["sources"],

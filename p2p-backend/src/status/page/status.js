@@ -3,7 +3,7 @@
 "use strict";
 
 /**
- * @typedef {{served: number, cache: number, peers: number, origin: number, sent: number}} Traffic
+ * @typedef {{served: number, cache: number, peers: number, origin: number, sent: number, indexer: number, since: number}} Traffic
  * @typedef {{name: string, address: string, zone: string, state: string, traffic: Traffic, stored: number, room: number}} Member
  * @typedef {{name: string | null, size: number, held: [number, number][]}} Item
  * @typedef {{node: number, name: string | null, size: number, held: number, is_prefetch: boolean, reads_origin: boolean}} Transfer
@@ -103,7 +103,12 @@ function drawTotals(cluster) {
     ["Served", (it) => it.served],
   ];
   const tiles = counters.map(([label, of]) => tile(label, size(of(cluster.traffic)), rate(cluster, cluster.nodes, of)));
-  show("totals", ...tiles, tile("Saved", size(cluster.saved), `${percent(cluster.saved, cluster.traffic.served)} % of served`));
+  const { served, origin, indexer, since } = cluster.traffic;
+  const period = `since ${new Date(since * 1000).toISOString().slice(0, 16).replace("T", " ")} UTC`;
+  if (indexer) tiles.push(tile("Read by the indexer", size(indexer), "counts against the saving"));
+  if (served < origin + indexer) tiles.push(tile("Fetched ahead", size(origin + indexer - served), `nothing saved ${period}`));
+  else tiles.push(tile("Saved", size(cluster.saved), `${percent(cluster.saved, served)} % of served, ${period}`));
+  show("totals", ...tiles);
 }
 
 /** @type {(cluster: Cluster) => void} */

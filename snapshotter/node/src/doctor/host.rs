@@ -13,7 +13,7 @@ use nydus_registry::credentials::docker_config;
 use nydus_snapshotter::auth::providers::Providers;
 use nydus_snapshotter::config::Config;
 use nydus_snapshotter::daemons::template;
-use nydusd::config::Template;
+use nydusd::config::{READ_DEADLINE, Template};
 
 use super::Findings;
 use crate::selinux;
@@ -31,6 +31,18 @@ pub(super) fn kernel(found: &mut Findings, root: &Path) {
             "overlayfs is not loaded",
             "run `modprobe overlay`, and add overlay to /etc/modules-load.d",
         );
+    }
+
+    // From Linux 6.15 on, one request that outlasts these aborts the connection, and with it all lazy containers.
+    for name in ["default_request_timeout", "max_request_timeout"] {
+        let limit = fs::read_to_string(root.join("proc/sys/fs/fuse").join(name)).unwrap_or_default();
+        let deadline = READ_DEADLINE.as_secs();
+        if limit.trim().parse().is_ok_and(|limit| (1..=deadline).contains(&limit)) {
+            found.problem(
+                format!("fs.fuse.{name} lets one slow read break all lazy containers"),
+                format!("set it to 0, or above {deadline} and nydusd's read deadline"),
+            );
+        }
     }
 }
 
@@ -137,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_kernel_modules_are_named() {
+    fn missing_modules_and_short_timeouts_are_named() {
         let root = tempfile::tempdir().expect("a directory");
         let fixes = || {
             let mut found = Findings::default();
@@ -150,5 +162,12 @@ mod tests {
             fs::write(root.path().join(directory).join(name), "nodev\toverlay\n").expect("written");
         }
         assert_eq!(fixes(), "");
+
+        let limits = root.path().join("proc/sys/fs/fuse");
+        fs::create_dir_all(&limits).expect("made");
+        for (limit, is_short) in [("0\n", false), ("60\n", true), ("300\n", false)] {
+            fs::write(limits.join("max_request_timeout"), limit).expect("written");
+            assert_eq!(fixes().contains("set it to 0"), is_short, "{limit}");
+        }
     }
 }

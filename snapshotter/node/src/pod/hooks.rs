@@ -138,11 +138,14 @@ pub(super) async fn test(release: &Release, settings: &Settings) -> Result<()> {
         "{} nodes are ready, and their mirrors are one cluster",
         release.until(check).await?
     );
-    if settings.snapshotter.is_some() {
-        installer::doctor(settings, None).await
-    } else {
-        Ok(())
+    let Some(snapshotter) = &settings.snapshotter else {
+        return Ok(());
+    };
+    if snapshotter.index_repository.is_some() {
+        release.until(async || mirror::check_indexer(settings).await).await?;
+        say!("the indexer can use its repository");
     }
+    installer::doctor(settings, None).await
 }
 
 fn unless_missing<T>(result: kube::Result<T>) -> kube::Result<Option<T>> {

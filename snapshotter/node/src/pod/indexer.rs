@@ -46,11 +46,12 @@ pub(super) async fn deliver(settings: &Settings) -> Result<()> {
     Ok(())
 }
 
-/// Returns a configuration with only the entry for this repository. The Secret may have accounts for other registries.
+/// Returns a configuration with only the entry for this repository. The Secret may have accounts for others.
 fn account(repository: &str) -> Result<String> {
     let repository = Reference::of_repository(repository)?;
     let registry = repository.registry();
-    let entry = match Credential::from_docker_config_at(MOUNTED_ACCOUNT.into(), registry)? {
+    let accounts = Credential::from_pull_secret(Path::new(MOUNTED_ACCOUNT), &repository.name())?;
+    let entry = match accounts.into_iter().next().unwrap_or_default() {
         Credential::Anonymous => json!({}),
         Credential::Basic { user, password } => json!({"username": user, "password": password}),
         Credential::Identity(token) => json!({"identitytoken": token}),

@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Args;
 use nydus_control::client::Client;
+use nydus_control::socket::status::{Cluster, REPOSITORY};
 use nydus_host::input::if_exists;
 use nydus_host::{kubelet, private};
 use nydus_snapshotter::auth::lending;
@@ -89,7 +90,7 @@ pub(super) async fn data_dir(settings: &Settings) -> Result<PathBuf> {
 /// Runs kubelet's credential providers for the mirror, on a node that has no snapshotter to do it. Never returns.
 pub(super) async fn lend_providers(data_dir: PathBuf) {
     let issue = |image: String| {
-        host::enter(move || Ok(ProviderPaths::find().and_then(|paths| paths.providers().issue(&image))))
+        host::enter(move || ProviderPaths::find().map_or(Ok(None), |paths| paths.providers().issue(&image)))
     };
     lending::serve(data_dir, issue).await;
 }
@@ -183,6 +184,19 @@ pub(super) async fn members() -> Result<i32> {
         anyhow::Ok(count.context("it reports no members")?.parse()?)
     };
     ask.await.with_context(|| format!("asking the mirror at {metrics}"))
+}
+
+/// Fails unless the cluster's indexer runs, and can use its repository.
+pub(super) async fn check_indexer(settings: &Settings) -> Result<()> {
+    let metrics = format!("127.0.0.1:{}", settings.first_port + 1);
+    let status = Client::tcp(&metrics).get("/status.json").await;
+    let status: Cluster = serde_json::from_str(&status.with_context(|| format!("asking the mirror at {metrics}"))?)?;
+    let trouble = match status.indexer {
+        Some(mut troubles) => troubles.remove(REPOSITORY),
+        // It may run on a node that is not asked.
+        None => (status.unasked == 0).then(|| "the indexer does not run: see its pod".to_owned()),
+    };
+    trouble.map_or(Ok(()), |trouble| Err(anyhow::Error::msg(trouble)))
 }
 
 #[cfg(test)]

@@ -173,8 +173,8 @@ impl Plan {
     }
 
     async fn with_extent(request: Option<Request>, extent: Extent) -> Result<Self> {
-        let journal = open_journal()?;
-        let (for_docker, docker) = Docker::plan(request.as_ref(), extent, &journal.pulls).await?;
+        let mut journal = open_journal()?;
+        let (for_docker, docker) = Docker::plan(request.as_ref(), extent, &mut journal.pulls).await?;
         let (for_podman, podman) = Podman::plan(request.as_ref(), extent)?;
         Ok(Self {
             journal,

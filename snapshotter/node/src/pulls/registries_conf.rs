@@ -16,6 +16,8 @@ use super::signatures::Signatures;
 use crate::files;
 
 pub(super) const DIRECTORY: &str = "/etc/containers";
+/// Has the distribution's files, which newer versions read too.
+const VENDOR: &str = "usr/share/containers";
 /// They are read in the order of their names.
 const DROP_IN: &str = "registries.conf.d/zz-shoal.conf";
 
@@ -66,16 +68,25 @@ pub(super) fn has(text: &str, registry: &str) -> bool {
 
 /// Plans the drop-in below `directory`.
 pub(super) fn plan(directory: &Path, request: &Request, signatures: &Signatures) -> Result<DropIn> {
-    let entries = operators_entries(directory)?;
+    let mut own_files = vec![directory.join("registries.conf")];
+    own_files.extend(drop_ins(&directory.join("registries.conf.d"))?);
+    own_files.retain(|file| *file != path(directory));
+    let entries = entries_in(own_files)?;
+    // Which of these count depends on the version and the user, so the drop-in replaces an entry of none.
+    let others = other_files(directory)?.into_iter().map(|file| entries_in(vec![file]));
+    let others = others.collect::<Result<Vec<_>>>()?;
     let mut drop_in = DropIn::default();
     for registry in &request.registries {
         let Some(location) = location(request, registry) else {
             continue;
         };
         let own = entry_of(&entries, registry);
-        if let Some((entry, file)) = own
-            && (entry.blocked || !entry.mirror.is_empty() || !["", &**registry].contains(&&*entry.location))
-        {
+        let mut all = own
+            .into_iter()
+            .chain(others.iter().filter_map(|entries| entry_of(entries, registry)));
+        if let Some((_, file)) = all.find(|(entry, _)| {
+            entry.blocked || !entry.mirror.is_empty() || !["", &**registry].contains(&&*entry.location)
+        }) {
             drop_in.left_alone.insert(registry.clone(), file.clone());
             continue;
         }
@@ -112,12 +123,38 @@ fn location(request: &Request, registry: &str) -> Option<String> {
     }
 }
 
-/// Returns the entries in force without the drop-in, by prefix, each with its file.
-fn operators_entries(directory: &Path) -> Result<BTreeMap<String, (Entry, PathBuf)>> {
-    let mut drop_ins = files::list(&directory.join("registries.conf.d"))?;
-    drop_ins.retain(|file| file.extension() == Some("conf".as_ref()) && *file != path(directory));
+fn drop_ins(folder: &Path) -> Result<Vec<PathBuf>> {
+    let all = files::list(folder)?.into_iter();
+    Ok(all.filter(|file| file.extension() == Some("conf".as_ref())).collect())
+}
+
+/// Returns the files of the distribution, and those for root or for other users.
+fn other_files(directory: &Path) -> Result<Vec<PathBuf>> {
+    let root = directory.ancestors().nth(2).unwrap_or(directory);
+    let vendor = root.join(VENDOR);
+    let mut folders = vec![vendor.join("registries.conf.d")];
+    for parent in [directory, &vendor] {
+        let rootless = parent.join("registries.rootless.conf.d");
+        folders.extend(files::list(&rootless)?.into_iter().filter(|of_user| of_user.is_dir()));
+        folders.extend([rootless, parent.join("registries.rootful.conf.d")]);
+    }
+    let mut all = vec![vendor.join("registries.conf")];
+    for folder in folders {
+        all.extend(drop_ins(&folder)?);
+    }
+    // The operator's file of the same name replaces the distribution's.
+    all.retain(|file| {
+        !file
+            .strip_prefix(&vendor)
+            .is_ok_and(|name| directory.join(name).exists())
+    });
+    Ok(all)
+}
+
+/// Returns the entries that these files leave in force, by prefix, each with its file.
+fn entries_in(paths: Vec<PathBuf>) -> Result<BTreeMap<String, (Entry, PathBuf)>> {
     let mut entries = BTreeMap::new();
-    for path in [directory.join("registries.conf")].into_iter().chain(drop_ins) {
+    for path in paths {
         let text = files::read(&path)?.unwrap_or_default();
         let mut file: File = text::from_toml(&text).with_context(|| format!("{} is invalid", path.display()))?;
         let [blocked, insecure] = ["block", "insecure"].map(|key| file.registries.remove(key).unwrap_or_default());
@@ -145,9 +182,17 @@ mod tests {
     use super::*;
 
     fn planned(main: &str, drop_in: &str, default_registry: Option<&str>) -> DropIn {
-        let directory = tempfile::tempdir().unwrap();
-        for (name, text) in [("registries.conf", main), ("registries.conf.d/a.conf", drop_in)] {
-            files::replace(&directory.path().join(name), Some(text), 0o644).unwrap();
+        let files = [
+            ("etc/containers/registries.conf", main),
+            ("etc/containers/registries.conf.d/a.conf", drop_in),
+        ];
+        planned_with(&files, default_registry)
+    }
+
+    fn planned_with(files: &[(&str, &str)], default_registry: Option<&str>) -> DropIn {
+        let root = tempfile::tempdir().unwrap();
+        for (name, text) in files {
+            files::replace(&root.path().join(name), Some(text), 0o644).unwrap();
         }
         let request = Request {
             is_all: true,
@@ -155,7 +200,7 @@ mod tests {
             default_registry: default_registry.map(String::from),
             mirror: LISTEN,
         };
-        plan(directory.path(), &request, &Signatures::default()).unwrap()
+        plan(&root.path().join("etc/containers"), &request, &Signatures::default()).unwrap()
     }
 
     #[test]
@@ -188,6 +233,20 @@ mod tests {
                 assert!(drop_in.left_alone.contains_key("docker.io"), "{own}");
                 assert!(!drop_in.text.unwrap().contains("docker.io"), "{own}");
             }
+        }
+    }
+
+    #[test]
+    fn blocks_of_the_distribution_and_for_some_users_stay() {
+        for (name, counts) in [
+            ("usr/share/containers/registries.conf.d/a.conf", true),
+            ("usr/share/containers/registries.rootful.conf.d/a.conf", true),
+            ("etc/containers/registries.rootless.conf.d/1000/a.conf", true),
+            ("usr/share/containers/registries.conf", false),
+        ] {
+            let block = "[[registry]]\nlocation = 'docker.io'\nblocked = true";
+            let drop_in = planned_with(&[("etc/containers/registries.conf", ""), (name, block)], None);
+            assert_eq!(drop_in.left_alone.contains_key("docker.io"), counts, "{name}");
         }
     }
 

@@ -21,7 +21,6 @@ use super::cri_name;
 use crate::daemons::Daemons;
 use crate::layout::Layout;
 use crate::meta::{Meta, Repository};
-use crate::names::name_of;
 use crate::snapshots::Result;
 use crate::status::SnapshotError;
 use crate::{blocking, labels};
@@ -137,7 +136,7 @@ impl Unfinished {
     }
 
     fn mark_of(&self, image: &Reference) -> PathBuf {
-        let name = format!("{} {}", name_of(image), image.target());
+        let name = format!("{} {}", image.name(), image.target());
         self.layout
             .unfinished()
             .join(Algorithm::Sha256.digest(name.as_bytes()).to_string())

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use containerd_snapshots::api::types::Mount;
+use nydus_registry::registry::Reference;
 use tokio::sync::watch;
 
 use super::step::{self, Step};
@@ -20,7 +21,6 @@ use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
 use crate::meta::Kind;
 use crate::meta::Meta;
-use crate::names::name_of;
 use crate::repositories::Description;
 use crate::repositories::origins::Origin;
 use crate::snapshots::directories::{Directories, OverlayWorkDir, make_directory};
@@ -166,7 +166,7 @@ impl Filler {
         let download = async {
             let turn = self
                 .sources
-                .take((id, origin.image.as_ref().map(name_of), blob.clone()))
+                .take((id, origin.image.as_ref().map(Reference::name), blob.clone()))
                 .await;
             if self.is_placeholder(id).await? && !containerd.has_blob(namespace, &digest).await? {
                 let image = origin

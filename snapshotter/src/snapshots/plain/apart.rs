@@ -19,7 +19,6 @@ use super::signed::{MAX_TAGS, Signed, first_signed};
 use super::stack::Layer;
 use super::{NotLazy, READ_TIMEOUT, check_readable};
 use crate::daemons::index_repository::IndexRepository;
-use crate::names::name_of;
 
 /// Each so many bytes of indexes that have arrived earn another second. Indexes have a few percent of their layers'
 /// size, so at a lower rate the layers would arrive first.
@@ -38,7 +37,7 @@ impl Apart {
     pub(super) async fn open(repository: &IndexRepository, route: impl Future<Output = Result<Route>>) -> Result<Self> {
         Ok(Self {
             deadline: Instant::now() + READ_TIMEOUT,
-            name: name_of(&repository.reference),
+            name: repository.reference.name(),
             route: route.await?,
         })
     }
@@ -89,6 +88,6 @@ impl Apart {
         if error.is::<NotLazy>() {
             return error;
         }
-        NotLazy::Failed(format!("the index repository {}: {}", self.name, text::report(&*error))).into()
+        NotLazy::IndexRepository(self.name.clone(), text::report(&*error)).into()
     }
 }

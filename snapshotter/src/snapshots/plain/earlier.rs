@@ -38,7 +38,9 @@ impl Lookup {
         let is_absent = match unsigned.downcast_ref() {
             Some(NotLazy::Unsigned | NotLazy::NotIndexed(_) | NotLazy::OtherKey(_)) => true,
             // The image's own repository may have what is needed although the index repository fails.
-            Some(NotLazy::Failed(_)) => self.apart.is_some() && Instant::now() < self.deadline,
+            Some(NotLazy::Failed(_) | NotLazy::IndexRepository(..)) => {
+                self.apart.is_some() && Instant::now() < self.deadline
+            }
             _ => false,
         };
         if !is_absent || pulled.remaining(pulled.layers.len()) < MIN_REMAINING {
@@ -67,7 +69,7 @@ impl Lookup {
         };
         match outcomes {
             (_, Ok(Some(found))) => Ok(found),
-            (Err(error), _) | (_, Err(error)) if !matches!(unsigned.downcast_ref(), Some(NotLazy::Failed(_))) => {
+            (Err(error), _) | (_, Err(error)) if !unsigned.downcast_ref().is_some_and(NotLazy::is_fault) => {
                 let cause = text::report(&*error);
                 Err(NotLazy::Failed(format!(
                     "{unsigned}; the search among its other versions has failed: {cause}"

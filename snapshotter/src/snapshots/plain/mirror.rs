@@ -73,6 +73,12 @@ impl Mirror {
         self.call(Method::PUT, "/status/pulls", json(&pulls)?).await.map(drop)
     }
 
+    /// Returns the cluster's startup profile of `REGISTRY/REPOSITORY`, or nothing.
+    pub(super) async fn profile(&self, repository: &str) -> Result<Bytes> {
+        let path = format!("/profiles/{repository}");
+        tokio::time::timeout(LOOKUP_TIMEOUT, self.call(Method::GET, &path, Bytes::new())).await?
+    }
+
     /// Returns what the cluster knows of each layer.
     pub(crate) async fn find(&self, layers: Vec<String>, lookup: IndexLookup) -> Result<Vec<Option<Claim>>> {
         self.find_at("/indexes/find", layers, lookup).await

@@ -60,6 +60,8 @@ pub enum NotLazy {
     DiscardedBase,
     #[error("no signed index is attached to it, and {0} has none")]
     NotIndexed(String),
+    #[error("the index repository {0}: {1}")]
+    IndexRepository(String, String),
 }
 
 impl From<anyhow::Error> for NotLazy {
@@ -71,6 +73,37 @@ impl From<anyhow::Error> for NotLazy {
 }
 
 impl NotLazy {
+    /// Whether something is broken.
+    pub(crate) fn is_fault(&self) -> bool {
+        matches!(
+            self,
+            Self::Failed(_) | Self::IndexRepository(..) | Self::BadSignature(_)
+        )
+    }
+
+    /// Returns what the owner of a pod can do.
+    pub(crate) fn remedy(&self) -> &'static str {
+        match self {
+            Self::NotIndexed(_) => {
+                "other nodes start it lazily once the indexer has reached it, for which `nydusify indexer request` \
+                 waits; if they do not, your operator finds the cause in `nydusify indexer status`"
+            }
+            Self::Off | Self::Unsigned | Self::NotGzip(_) | Self::OtherKey(_) | Self::BadSignature(_) => {
+                "ask your operator for Shoal's indexer, sign it with `nydusify index` and a key of the nodes, or convert \
+                 it with `nydusify convert`"
+            }
+            Self::ForeignHandler(_) => "convert it with `nydusify convert`",
+            Self::Unrenewable => "let the identity of the nodes read it",
+            Self::NoIndex(_) => "none is needed, because the next nodes get an index from this one",
+            Self::Small | Self::LargeIndexes | Self::Stored | Self::DiscardedBase | Self::OwnImage => {
+                "none is needed, because lazy loading would gain nothing"
+            }
+            Self::Failed(_) | Self::IndexRepository(..) | Self::Unreachable | Self::Unasked => {
+                "ask your operator to run `shoal-node doctor` with this image on the pod's node"
+            }
+        }
+    }
+
     /// Chooses between the reason why no signed index has served, and that of the other ways.
     pub(super) fn or(self, other: Self) -> Self {
         match (&self, &other) {

@@ -6,8 +6,6 @@ use std::sync::Arc;
 use nydus_registry::hosts::{self, Hosts};
 use nydus_registry::registry::Reference;
 
-use crate::names::name_of;
-
 /// Beyond this many names, all are forgotten.
 const MAX_NAMES: usize = 4096;
 
@@ -38,7 +36,7 @@ impl History {
             self.hosts = hosts;
             self.readable.clear();
         }
-        if self.readable.contains(&name_of(image)) {
+        if self.readable.contains(&image.name()) {
             Wait::BrieflyAtCommit
         } else if self.suspect.contains(image.registry()) {
             Wait::AtPrepare
@@ -52,10 +50,10 @@ impl History {
             *self = Self::default();
         }
         if is_readable {
-            self.readable.insert(name_of(image));
+            self.readable.insert(image.name());
             self.suspect.remove(image.registry());
         } else {
-            self.readable.remove(&name_of(image));
+            self.readable.remove(&image.name());
             self.suspect.insert(image.registry().to_owned());
         }
     }

@@ -1,5 +1,7 @@
 //! The cluster's indexer, with a stand-in for the API server. tests/k8s/indexer.sh has the real one.
 
+mod services;
+
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,13 +21,13 @@ const DEPLOYMENTS: &str = "/apis/apps/v1/deployments";
 const NODES: &str = "/api/v1/nodes";
 const PUBLIC: &str = "/api/v1/namespaces/default/configmaps/i-public";
 
-/// Has an object for each path, and merges a patch into it.
+/// Has an object for each path. It merges a patch into that, and adds a new object to its items.
 #[derive(Clone, Default)]
-struct Api(Arc<Mutex<HashMap<String, Value>>>);
+pub(super) struct Api(Arc<Mutex<HashMap<String, Value>>>);
 
 impl Api {
     /// Starts with one node, and writes the file `kubeconfig` into `dir`.
-    async fn serve(&self, dir: &Path) -> Result<()> {
+    pub(super) async fn serve(&self, dir: &Path) -> Result<()> {
         self.set(NODES, json!([{"status": {"nodeInfo": node_info()}}]));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
@@ -35,6 +37,12 @@ impl Api {
             let object = objects.entry(uri.path().to_owned()).or_insert(json!({"metadata": {}}));
             if method == Method::PATCH {
                 merge(object, &serde_json::from_slice(&body).unwrap());
+            }
+            if method == Method::POST {
+                let new: Value = serde_json::from_slice(&body).unwrap();
+                let earlier = object["items"].as_array().cloned().unwrap_or_default();
+                object["items"] = [earlier, vec![new.clone()]].concat().into();
+                return Json(new);
             }
             Json(object.clone())
         };
@@ -49,6 +57,11 @@ impl Api {
 
     fn set(&self, path: &str, items: Value) {
         self.0.lock().unwrap().insert(path.to_owned(), json!({"items": items}));
+    }
+
+    pub(super) fn items(&self, path: &str) -> Vec<Value> {
+        let objects = self.0.lock().unwrap();
+        objects.get(path).and_then(|list| list["items"].as_array().cloned()).unwrap_or_default()
     }
 
     fn public_key(&self) -> Option<String> {
@@ -73,9 +86,47 @@ fn merge(object: &mut Value, patch: &Value) {
     }
 }
 
+/// Has its files in this directory.
 struct Indexer(PathBuf);
 
 impl Indexer {
+    /// Returns the setup of a node that trusts it.
+    fn setup(&self, site: &Site, host: &str) -> Setup {
+        let key = self.0.join("index.pub");
+        Setup {
+            registry: host.to_owned(),
+            image_section: format!("index_repository = '{host}/indexes'\nindex_repository_key = {key:?}"),
+            ..site.setup(&[])
+        }
+    }
+
+    /// Writes its settings for a node and a registry, with these `changes`.
+    fn configure(&self, node: &Node, host: &str, changes: &Value) -> Result<()> {
+        let dir = &self.0;
+        let mut settings = json!({
+            "name": "i", "repository": format!("{host}/indexes"), "registries": {host: {"url": format!("http://{host}")}},
+            "account": dir.join("account.json"), "follow": [], "platforms": [], "minSize": "8Mi", "disk": "1Gi",
+            "mirrorDir": node.dir.join("p2p"), "sockets": dir, "workDir": dir.join("signer"), "metricsPort": 0,
+        });
+        merge(&mut settings, changes);
+        Ok(std::fs::write(dir.join("indexer.json"), settings.to_string())?)
+    }
+
+    fn start_parser(&self) -> Result<Process> {
+        let mut parser = Command::new(bin("nydusify")?);
+        parser.args(["indexer", "parser", "--sockets"]).arg(&self.0);
+        parser.arg("--work-dir").arg(self.0.join("parser"));
+        Process::start("parser", parser, &self.0.join("parser.log"))
+    }
+
+    fn start_signer(&self, log: &str) -> Result<Process> {
+        Process::start("signer", self.command("signer")?, &self.0.join(format!("{log}.log")))
+    }
+
+    fn says(&self, image: &str, text: &str) -> bool {
+        self.status(image).is_ok_and(|line| line.contains(text))
+    }
+
     fn command(&self, verb: &str) -> Result<Command> {
         let mut command = Command::new(bin("nydusify")?);
         command
@@ -177,13 +228,8 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
     let missing = format!("{host}/missing:1");
 
     let dir = site.scratch.dir("indexer")?;
-    let setup = Setup {
-        image_section: format!(
-            "index_repository = '{host}/indexes'\nindex_repository_key = {:?}",
-            dir.join("index.pub")
-        ),
-        ..site.setup(&[])
-    };
+    let indexer = Indexer(dir.clone());
+    let setup = indexer.setup(&site, &host);
     let node = site.join(&setup)?;
     let api = Api::default();
     let set_deployment = |images: &[&str]| {
@@ -204,13 +250,9 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
         "no \u{1b}[2J name",
     ]);
     let port = free_port()?;
-    let mut settings = json!({
-        "name": "i", "repository": format!("{host}/indexes"), "registries": {&host: {"url": format!("http://{host}")}},
-        "account": dir.join("none"), "follow": [format!("{host}/followed")], "platforms": [], "minSize": "8Mi", "disk": "1Gi",
-        "mirrorDir": node.dir.join("p2p"), "sockets": dir, "workDir": dir.join("signer"), "metricsPort": port,
-    });
+    let mut settings = json!({"follow": [format!("{host}/followed")], "metricsPort": port});
     api.serve(&dir).await?;
-    std::fs::write(dir.join("indexer.json"), settings.to_string())?;
+    indexer.configure(&node, &host, &settings)?;
 
     // As in its container, the parser is the first process. It gets a neighbor, as a hostile layer could leave one.
     let mut parser = Command::new("unshare");
@@ -220,15 +262,14 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
     let _parser = Process::start("parser", parser, &dir.join("parser.log"))?;
     let has_neighbor = || std::fs::File::open(dir.join("neighbor")).is_ok_and(|file| file.try_lock().is_err());
     wait::until("the neighbor", has_neighbor)?;
-    let indexer = Indexer(dir.clone());
-    let mut signer = Process::start("signer", indexer.command("signer")?, &dir.join("signer.log"))?;
+    let mut signer = indexer.start_signer("signer")?;
 
     for (image, state, reason) in [
         (&*app, "indexed", ""),
         (&zstd, "indexed", ""),
         (&packed, "indexed", ""),
         (&followed, "indexed", ""),
-        (&small, "refused", "smaller than 8"),
+        (&small, "skipped", "smaller than 8"),
         (&broken, "refused", "tar"),
         (&repeats, "refused", "would cost more than pulling"),
         (&foreign, "refused", "not listed"),
@@ -243,7 +284,7 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
     let metrics =
         run(Command::new("curl").args(["-fsS", "--noproxy", "*", &format!("http://127.0.0.1:{port}/metrics")]))?;
     ensure!(
-        metrics.contains("\"indexed\"} 4") && metrics.contains("\"refused\"} 6"),
+        metrics.contains("\"indexed\"} 4") && metrics.contains("\"refused\"} 5") && metrics.contains("\"skipped\"} 1"),
         "{metrics}"
     );
 
@@ -316,8 +357,8 @@ async fn named_images_are_indexed_profiled_and_pruned() -> Result<()> {
     ensure!(log.matches("cannot check or index an image").count() == 5, "{log}");
     drop(signer);
     settings["disk"] = json!("8Mi");
-    std::fs::write(dir.join("indexer.json"), settings.to_string())?;
-    let mut restarted = Process::start("signer", indexer.command("signer")?, &dir.join("restarted.log"))?;
+    indexer.configure(&node, &host, &settings)?;
+    let mut restarted = indexer.start_signer("restarted")?;
     restarted.wait_until(|| indexer.status(&followed).is_ok_and(|line| line.starts_with("indexed")))?;
     ensure!(api.public_key() == Some(public_key) && !restarted.log().contains("indexing"));
 
@@ -341,44 +382,29 @@ async fn private_images_and_profiles_wait_for_a_private_repository() -> Result<(
     site.push("secret", &layers).await?;
     let registry = Guarded::start(&site).await?;
     registry.set(&[("indexes/", 200), ("open/", 200)]);
-    let host = &registry.host;
+    let host = registry.host.clone();
     let open = format!("{host}/open:1");
     let secret = format!("{host}/secret:1");
 
     let dir = site.scratch.dir("indexer")?;
-    let setup = Setup {
-        registry: host.clone(),
-        image_section: format!(
-            "index_repository = '{host}/indexes'\nindex_repository_key = {:?}",
-            dir.join("index.pub")
-        ),
-        ..site.setup(&[])
-    };
+    let indexer = Indexer(dir.clone());
+    let setup = indexer.setup(&site, &host);
     let node = site.join(&setup)?;
     let api = Api::default();
     api.serve(&dir).await?;
     api.set(PODS, json!([{"spec": spec(&[&open, &secret])}]));
-    let mut settings = json!({
-        "name": "i", "repository": format!("{host}/indexes"), "registries": {host: {"url": format!("http://{host}")}},
-        "account": registry.account.join("config.json"), "follow": [], "platforms": [], "minSize": "1", "disk": "1Gi",
-        "mirrorDir": node.dir.join("p2p"), "sockets": dir, "workDir": dir.join("signer"), "metricsPort": free_port()?,
-    });
-    std::fs::write(dir.join("indexer.json"), settings.to_string())?;
-    let mut parser = Command::new(bin("nydusify")?);
-    parser.args(["indexer", "parser", "--sockets"]).arg(&dir);
-    parser.arg("--work-dir").arg(dir.join("parser"));
-    let _parser = Process::start("parser", parser, &dir.join("parser.log"))?;
-    let indexer = Indexer(dir.clone());
-    let mut signer = Process::start("signer", indexer.command("signer")?, &dir.join("signer.log"))?;
-    let says = |image: &str, text: &str| indexer.status(image).is_ok_and(|line| line.contains(text));
+    let mut settings = json!({"account": registry.account.join("config.json"), "minSize": "1"});
+    indexer.configure(&node, &host, &settings)?;
+    let _parser = indexer.start_parser()?;
+    let mut signer = indexer.start_signer("signer")?;
 
-    signer.wait_until(|| says(&open, "indexed") && says(&secret, "anyone can read the index repository"))?;
-    ensure!(signer.log().contains("cannot index private images"), "{}", signer.log());
+    signer.wait_until(|| indexer.says(&open, "indexed") && indexer.says(&secret, "anyone can read the index repository"))?;
+    ensure!(signer.log().contains("is not known to be private"), "{}", signer.log());
     ensure!(blobs_in(&site, "indexes") == 4, "only the marker and one index");
     ensure!(indexer.prune(&["--all-keys"])?.contains("deleted 0 of 1"));
 
     registry.set(&[]);
-    wait::until("the index", || says(&secret, "indexed"))?;
+    wait::until("the index", || indexer.says(&secret, "indexed"))?;
 
     // A node records a start. When its pod is ready, the image is private again, and the repository is not.
     registry.set(&[("", 200)]);
@@ -399,8 +425,8 @@ async fn private_images_and_profiles_wait_for_a_private_repository() -> Result<(
 
     drop(signer);
     settings["allowPublic"] = json!(true);
-    std::fs::write(dir.join("indexer.json"), settings.to_string())?;
-    let allowed = Process::start("signer", indexer.command("signer")?, &dir.join("allowed.log"))?;
+    indexer.configure(&node, &host, &settings)?;
+    let allowed = indexer.start_signer("allowed")?;
     wait::until("the profile", || allowed.log().contains("attached a startup profile"))
 }
 
@@ -412,23 +438,13 @@ async fn releases_are_requested_followed_and_inherit_their_start() -> Result<()>
     };
     let host = site.link.host.clone();
     let dir = site.scratch.dir("indexer")?;
-    let setup = Setup {
-        image_section: format!(
-            "index_repository = '{host}/indexes'\nindex_repository_key = {:?}",
-            dir.join("index.pub")
-        ),
-        ..site.setup(&[])
-    };
+    let indexer = Indexer(dir.clone());
+    let setup = indexer.setup(&site, &host);
     let node = site.join(&setup)?;
     let api = Api::default();
     api.serve(&dir).await?;
-    let settings = json!({
-        "name": "i", "repository": format!("{host}/indexes"), "registries": {&host: {"url": format!("http://{host}")}},
-        "account": dir.join("none"), "follow": [], "platforms": [], "minSize": "8Mi", "disk": "1Gi", "allowPublic": true,
-        "mirrorDir": node.dir.join("p2p"), "sockets": dir, "workDir": dir.join("signer"), "metricsPort": free_port()?,
-    });
-    std::fs::write(dir.join("indexer.json"), settings.to_string())?;
-    let indexer = Indexer(dir.clone());
+    let settings = json!({"allowPublic": true});
+    indexer.configure(&node, &host, &settings)?;
     let refusal = |image: &str, timeout| format!("{:?}", indexer.request(image, timeout).err());
     // All files are rebuilt in each version, and the start reads 4 MiB of them.
     let release = async |version: u64| {
@@ -448,11 +464,8 @@ async fn releases_are_requested_followed_and_inherit_their_start() -> Result<()>
     let (first, layers) = release(1).await?;
     ensure!(refusal(&first, "1s").contains("has not answered within 1s"));
 
-    let mut parser = Command::new(bin("nydusify")?);
-    parser.args(["indexer", "parser", "--sockets"]).arg(&dir);
-    parser.arg("--work-dir").arg(dir.join("parser"));
-    let _parser = Process::start("parser", parser, &dir.join("parser.log"))?;
-    let mut signer = Process::start("signer", indexer.command("signer")?, &dir.join("signer.log"))?;
+    let _parser = indexer.start_parser()?;
+    let mut signer = indexer.start_signer("signer")?;
     let before = site.link.traffic();
     ensure!(indexer.request(&first, "5m")?.contains("is indexed"));
     ensure!(refusal(&format!("{host}/app:missing"), "5m").contains("does not have it"));

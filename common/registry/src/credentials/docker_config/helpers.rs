@@ -1,7 +1,5 @@
 //! Tells a credential that a program issues from one that is written in the file.
 
-use nydus_host::input;
-
 use super::{File, entry, paths};
 
 /// Returns the programs that the current user's files name for `registry`. Reading the credential reports an invalid
@@ -9,8 +7,7 @@ use super::{File, entry, paths};
 pub fn programs(registry: &str) -> Vec<String> {
     let mut programs = Vec::new();
     for path in paths() {
-        let text = input::read_named(&path, input::MAX_LIST).ok();
-        let file = text.and_then(|text| File::parse(&text).ok()).unwrap_or_default();
+        let file = File::read(&path).unwrap_or_default();
         let own = entry(&file.cred_helpers, registry).map(|(_, helper)| helper);
         let helpers = own.into_iter().chain(&file.creds_store);
         programs.extend(helpers.map(|helper| format!("docker-credential-{helper}")));

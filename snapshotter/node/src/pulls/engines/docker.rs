@@ -47,12 +47,20 @@ impl Docker {
     pub(super) async fn plan(
         request: Option<&Request>,
         extent: Extent,
-        earlier: &Pulls,
+        earlier: &mut Pulls,
     ) -> Result<(Self, Option<Outcome>)> {
         let mut this = Self {
             engine: docker::Engine::find()?,
             ..Self::default()
         };
+        // A refresh of the snap copies the file, and our entry with it, into the folder of the new revision.
+        let current = this.engine.as_ref().map(|engine| engine.launch().config());
+        if let Some((addition, current)) = earlier.docker.as_mut().zip(current)
+            && addition.change.path.starts_with(SNAPS)
+            && current.starts_with(SNAPS)
+        {
+            addition.change.path = current;
+        }
         let mut outcome = Outcome {
             name: "Docker".to_owned(),
             ..Outcome::default()
