@@ -61,13 +61,7 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
                 let (layout, blobs) = v5::read::V5Layout::open(view)?;
                 (VersionedLayout::V5(layout), blobs)
             }
-            _ if view.len() < 4096 => {
-                return Err(FormatError::Truncated {
-                    what: "superblock",
-                    at: 0,
-                    len: view.len(),
-                });
-            }
+            _ if view.len() < 4096 => return Err(view.truncated("superblock", 0)),
             _ if view.bytes("superblock", 1024, 4)? == 0xE0F5_E1E2_u32.to_le_bytes() => {
                 let (layout, blobs) = v6::read::V6Layout::open(view)?;
                 (VersionedLayout::V6(layout), blobs)
@@ -262,24 +256,11 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
                 continue;
             }
             for extent in self.extents(ino, 0..u64::MAX)? {
-                let Extent {
-                    blob: of,
-                    chunk: index,
-                    plain,
-                    ..
-                } = extent?;
-                if of == blob {
-                    visit(Chunk {
-                        index,
-                        plain: plain.clone(),
-                        stored: plain,
-                        codec: Codec::Plain,
-                        encrypted: false,
-                        algorithm: info.algorithm,
-                        digest: None,
-                        container: None,
-                        crc32: None,
-                    });
+                let extent = extent?;
+                if extent.blob == blob {
+                    let plain = extent.plain;
+                    let chunk = Chunk::new(extent.chunk, plain.clone(), plain, Codec::Plain, info.algorithm);
+                    visit(chunk);
                 }
             }
         }

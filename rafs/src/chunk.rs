@@ -151,6 +151,21 @@ pub struct Chunk {
 }
 
 impl Chunk {
+    /// Returns a chunk that is decoded by itself, is not encrypted, and has no digest or CRC.
+    pub fn new(index: ChunkIndex, plain: Range<u64>, stored: Range<u64>, codec: Codec, algorithm: Algorithm) -> Self {
+        Self {
+            index,
+            plain,
+            stored,
+            codec,
+            encrypted: false,
+            algorithm,
+            digest: None,
+            container: None,
+            crc32: None,
+        }
+    }
+
     /// Returns the number of plain bytes (1 to 16 MiB).
     pub fn plain_len(&self) -> u64 {
         self.plain.end.saturating_sub(self.plain.start)

@@ -47,12 +47,7 @@ impl Cipher {
             });
         }
         let (data, tweak) = self.key.split_at(16);
-        let cipher = |key: &[u8]| {
-            Aes128::new_from_slice(key).map_err(|source| DecodeError::Invalid {
-                codec: "AES-XTS",
-                source: source.into(),
-            })
-        };
+        let cipher = |key: &[u8]| Aes128::new_from_slice(key).map_err(|source| DecodeError::invalid("AES-XTS", source));
         let mut plain = stored.to_vec();
         Xts128::new(cipher(data)?, cipher(tweak)?).decrypt_sector(&mut plain, self.iv.into());
         if plain.len() == 18 && plain[16..] == PADDING_MARKER {

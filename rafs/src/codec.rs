@@ -62,10 +62,8 @@ pub(crate) fn decode(codec: Codec, stored: &[u8], plain_len: usize) -> Result<Ve
         Codec::Plain => stored.to_vec(),
         Codec::Lz4Block => {
             let mut plain = vec![0; plain_len];
-            let len = lz4_flex::block::decompress_into(stored, &mut plain).map_err(|source| DecodeError::Invalid {
-                codec: "lz4",
-                source: source.into(),
-            })?;
+            let len = lz4_flex::block::decompress_into(stored, &mut plain)
+                .map_err(|source| DecodeError::invalid("lz4", source))?;
             plain.truncate(len);
             plain
         }
@@ -73,10 +71,9 @@ pub(crate) fn decode(codec: Codec, stored: &[u8], plain_len: usize) -> Result<Ve
         Codec::Gzip => {
             let mut plain = Vec::with_capacity(plain_len);
             let mut limited = flate2::read::GzDecoder::new(stored).take(plain_len as u64);
-            limited.read_to_end(&mut plain).map_err(|source| DecodeError::Invalid {
-                codec: "gzip",
-                source: source.into(),
-            })?;
+            limited
+                .read_to_end(&mut plain)
+                .map_err(|source| DecodeError::invalid("gzip", source))?;
             plain
         }
         Codec::Zran { .. } | Codec::Batch { .. } => return Err(DecodeError::Member),
@@ -108,10 +105,7 @@ fn with_zstd<T>(work: impl FnOnce(&mut zstd::bulk::Decompressor<'static>) -> io:
         Some(context) => work(context),
         None => work(slot.insert(zstd::bulk::Decompressor::new()?)),
     });
-    outcome.map_err(|source| DecodeError::Invalid {
-        codec: "zstd",
-        source: source.into(),
-    })
+    outcome.map_err(|source| DecodeError::invalid("zstd", source))
 }
 
 /// Compresses `plain`, or returns it as [`Codec::Plain`] if `compressor` does not shrink it.

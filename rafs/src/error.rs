@@ -61,3 +61,10 @@ pub enum DecodeError {
     #[error("a part of a batch or gzip stream cannot be decoded by itself")]
     Member,
 }
+
+impl DecodeError {
+    pub(crate) fn invalid(codec: &'static str, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
+        let source = source.into();
+        Self::Invalid { codec, source }
+    }
+}

@@ -42,6 +42,16 @@ pub struct Stat {
     pub hidden_links: u32,
 }
 
+impl Stat {
+    /// Returns attributes with these permissions, owned by root and dated 1970.
+    pub fn with_permissions(permissions: u16) -> Self {
+        Self {
+            permissions,
+            ..Self::default()
+        }
+    }
+}
+
 /// A reference to one chunk of a regular file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ChunkRef {
@@ -49,6 +59,13 @@ pub struct ChunkRef {
     pub blob: u16,
     /// The chunk in that blob.
     pub chunk: ChunkIndex,
+}
+
+impl ChunkRef {
+    /// Refers to the chunk `chunk` of the blob with the index `blob`.
+    pub fn new(blob: u16, chunk: ChunkIndex) -> Self {
+        Self { blob, chunk }
+    }
 }
 
 /// The chunks of a file. Most files have one, which is stored inline.
@@ -79,6 +96,14 @@ pub enum NodeKind {
 }
 
 impl NodeKind {
+    /// Returns a regular file that has no chunks yet.
+    pub fn file(size: u64) -> Self {
+        Self::Regular {
+            size,
+            chunks: ChunkList::new(),
+        }
+    }
+
     /// Returns the type of the file.
     pub fn kind(&self) -> Kind {
         match self {
@@ -106,6 +131,18 @@ pub struct Node {
     pub implied: bool,
 }
 
+impl Node {
+    /// Returns a node that has no extended attributes and is not implied.
+    pub fn new(stat: Stat, kind: NodeKind) -> Self {
+        Self {
+            stat,
+            xattrs: Xattrs::default(),
+            kind,
+            implied: false,
+        }
+    }
+}
+
 /// A tree; the root is [`Tree::ROOT`] and always a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tree {
@@ -122,10 +159,8 @@ impl Tree {
     /// Creates a tree with an empty root directory.
     pub fn new(stat: Stat) -> Self {
         let root = Node {
-            stat,
-            xattrs: Xattrs::default(),
-            kind: NodeKind::Directory(BTreeMap::new()),
             implied: true,
+            ..Node::new(stat, NodeKind::Directory(BTreeMap::new()))
         };
         Self {
             segments: vec![vec![root]],

@@ -13,16 +13,18 @@ impl<'a> View<'a> {
         self.0.len() as u64
     }
 
+    /// Returns the error for a structure at `at` that reaches beyond the end.
+    pub(crate) fn truncated(self, what: &'static str, at: u64) -> FormatError {
+        let len = self.len();
+        FormatError::Truncated { what, at, len }
+    }
+
     /// Returns `len` bytes from `at` on; `what` names them in the error.
     pub(crate) fn bytes(self, what: &'static str, at: u64, len: u64) -> Result<&'a [u8], FormatError> {
         let end = at.checked_add(len).filter(|&end| end <= self.len());
         match (usize::try_from(at), end.map(usize::try_from)) {
             (Ok(start), Some(Ok(end))) => Ok(&self.0[start..end]),
-            _ => Err(FormatError::Truncated {
-                what,
-                at,
-                len: self.len(),
-            }),
+            _ => Err(self.truncated(what, at)),
         }
     }
 
@@ -32,11 +34,7 @@ impl<'a> View<'a> {
         T: FromBytes + KnownLayout + Immutable + Unaligned,
     {
         let bytes = self.bytes(what, at, size_of::<T>() as u64)?;
-        T::ref_from_bytes(bytes).map_err(|_| FormatError::Truncated {
-            what,
-            at,
-            len: self.len(),
-        })
+        T::ref_from_bytes(bytes).map_err(|_| self.truncated(what, at))
     }
 
     /// Returns the `count` structures that begin at `at`.
@@ -44,11 +42,7 @@ impl<'a> View<'a> {
     where
         T: FromBytes + KnownLayout + Immutable + Unaligned,
     {
-        let truncated = || FormatError::Truncated {
-            what,
-            at,
-            len: self.len(),
-        };
+        let truncated = || self.truncated(what, at);
         let len = count.checked_mul(size_of::<T>() as u64).ok_or_else(truncated)?;
         let bytes = self.bytes(what, at, len)?;
         <[T]>::ref_from_bytes(bytes).map_err(|_| truncated())

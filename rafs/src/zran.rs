@@ -53,10 +53,7 @@ fn step(inflater: &mut Decompress, input: &[u8], plain: &mut Vec<u8>) -> Result<
     let before = inflater.total_in();
     let status = inflater
         .decompress_vec(input, plain, FlushDecompress::None)
-        .map_err(|source| DecodeError::Invalid {
-            codec: "deflate",
-            source: source.into(),
-        })?;
+        .map_err(|source| DecodeError::invalid("deflate", source))?;
     // Never more than the length of the input.
     Ok(((inflater.total_in() - before) as usize, status))
 }

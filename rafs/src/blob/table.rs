@@ -376,17 +376,10 @@ impl ChunkInfoV1 {
         let stored_size = (stored >> 44 | (stored >> 40 & 0xf) << 20) + 1;
         let plain_at = plain & PLAIN_OFFSET;
         let stored_at = stored & STORED_OFFSET;
-        Ok(Chunk {
-            index: ChunkIndex(index),
-            plain: plain_at..plain_at + plain_size,
-            stored: stored_at..stored_at + stored_size,
-            codec: codec_for(info.compressor, stored_size, plain_size),
-            encrypted: false,
-            algorithm: info.algorithm,
-            digest: None,
-            container: None,
-            crc32: None,
-        })
+        let plain = plain_at..plain_at + plain_size;
+        let stored = stored_at..stored_at + stored_size;
+        let codec = codec_for(info.compressor, stored_size, plain_size);
+        Ok(Chunk::new(ChunkIndex(index), plain, stored, codec, info.algorithm))
     }
 }
 

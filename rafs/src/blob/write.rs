@@ -230,16 +230,12 @@ impl<W: Write> BlobWriter<W> {
         }
 
         let index = ChunkIndex(self.chunks.len() as u32);
+        let plain = self.plain_size..self.plain_size + u64::from(len);
         self.chunks.push(Chunk {
-            index,
-            plain: self.plain_size..self.plain_size + u64::from(len),
-            stored: 0..0,
-            codec,
             encrypted: self.options.cipher.is_some(),
-            algorithm: self.options.algorithm,
             digest: Some(digest),
-            container: None,
             crc32,
+            ..Chunk::new(index, plain, 0..0, codec, self.options.algorithm)
         });
         self.plain_size += u64::from(len);
 

@@ -91,12 +91,7 @@ fn read_node<B: AsRef<[u8]>>(bootstrap: &Bootstrap<B>, ino: Ino, budget: &mut Bu
         Kind::Directory => NodeKind::Directory(Default::default()),
         Kind::Regular => {
             let extents = bootstrap.extents(ino, 0..attr.size)?;
-            let chunks = extents.map(|extent| {
-                extent.map(|extent| ChunkRef {
-                    blob: extent.blob,
-                    chunk: extent.chunk,
-                })
-            });
+            let chunks = extents.map(|extent| extent.map(|extent| ChunkRef::new(extent.blob, extent.chunk)));
             NodeKind::Regular {
                 size: attr.size,
                 chunks: chunks.collect::<Result<_, _>>()?,

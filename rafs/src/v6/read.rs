@@ -133,11 +133,7 @@ impl<'a> Image<'a> {
             .0
             .checked_mul(SLOT)
             .and_then(|offset| offset.checked_add(self.layout.meta));
-        at.ok_or(FormatError::Truncated {
-            what: "inode",
-            at: u64::MAX,
-            len: self.bytes.len(),
-        })
+        at.ok_or(self.bytes.truncated("inode", u64::MAX))
     }
 
     /// Reads an inode in its compact form of 32 bytes, without a time, or its extended form of 64 bytes.
@@ -224,11 +220,7 @@ impl<'a> Image<'a> {
             ));
         }
         if inode.attr.size > self.bytes.len() {
-            return Err(FormatError::Truncated {
-                what: "directory or symbolic link",
-                at: inode.at,
-                len: self.bytes.len(),
-            });
+            return Err(self.bytes.truncated("directory or symbolic link", inode.at));
         }
         Ok(())
     }

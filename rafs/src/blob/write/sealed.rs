@@ -75,14 +75,7 @@ impl<W: Write> Sealed<W> {
     /// Writes the metadata object of a layer whose data stays in place, like [`Self::reference`]. `table` is the
     /// compressor of its chunk table.
     pub fn reference_with(out: W, form: Form, reference: Reference, table: Compressor) -> io::Result<Self> {
-        let Reference {
-            id,
-            stored_size,
-            compressor,
-            algorithm,
-            chunks,
-            points,
-        } = reference;
+        let chunks = reference.chunks;
         let mut out = Hashing::new(out);
         let mut toc = Toc::default();
         if chunks.is_empty() {
@@ -97,19 +90,20 @@ impl<W: Write> Sealed<W> {
         }
 
         // The chunks of a gzip layer are read through seek points, which this feature announces.
-        let zran = if compressor == Compressor::Gzip {
+        let zran = if reference.compressor == Compressor::Gzip {
             features::ZRAN
         } else {
             0
         };
         let mut info = BlobInfo {
-            stored_size,
+            stored_size: reference.stored_size,
             plain_size: chunks.last().map_or(0, |chunk| chunk.plain.end.next_multiple_of(PAGE)),
             chunk_count: chunks.len() as u32,
             features: form.features() | features::ALIGNED | features::CHUNK_INFO_V2 | features::SEPARATE | zran,
-            ..BlobInfo::new(id, compressor, algorithm)
+            ..BlobInfo::new(reference.id, reference.compressor, reference.algorithm)
         };
-        info.table = Some(write_tables(&mut out, form, &info, &chunks, &points, table, &mut toc)?);
+        let location = write_tables(&mut out, form, &info, &chunks, &reference.points, table, &mut toc)?;
+        info.table = Some(location);
         let mut toc_bytes = None;
         if form == Form::Toc {
             toc_bytes = Some(write_toc(&mut out, &toc, &mut info)?);

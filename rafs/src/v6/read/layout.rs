@@ -62,11 +62,7 @@ impl V6Layout {
             return Err(invalid("chunk size", RAFS_SUPER_AT + 20, why));
         }
         if layout.meta > bytes.len() {
-            return Err(FormatError::Truncated {
-                what: "inode area",
-                at: layout.meta,
-                len: bytes.len(),
-            });
+            return Err(bytes.truncated("inode area", layout.meta));
         }
         let blobs = read_blobs(bytes, erofs, rafs, flags)?;
         let image = Image { bytes, layout: &layout };
