@@ -242,12 +242,7 @@ impl<R: Read> Archive<R> {
         let mut filled = 0;
         while filled < into.len() {
             match self.read_body(&mut into[filled..])? {
-                0 => {
-                    return Err(TarError::Truncated {
-                        at: self.position(),
-                        what: "a sparse file",
-                    });
-                }
+                0 => return Err(self.input.truncated("a sparse file")),
                 read => filled += read,
             }
         }
@@ -284,10 +279,7 @@ impl<R: Read> Archive<R> {
             sparse::Step::Data(len) => {
                 let read = self.input.read(&mut into[..len])?;
                 if read == 0 {
-                    return Err(TarError::Truncated {
-                        at: self.input.at,
-                        what: "the data of an entry",
-                    });
+                    return Err(self.input.truncated("the data of an entry"));
                 }
                 body.advance(read);
                 self.stored_left -= read as u64;
@@ -306,14 +298,8 @@ impl<R: Read> Archive<R> {
         long_link: Option<Vec<u8>>,
     ) -> Result<Entry, TarError> {
         let bad = |why: String| TarError::Header { at, why };
-        let mut path = records.path.take().unwrap_or_else(|| block.path());
-        if let Some(name) = long_name {
-            path = name;
-        }
-        let mut link = records.link.take().unwrap_or_else(|| block.link());
-        if let Some(name) = long_link {
-            link = name;
-        }
+        let mut path = long_name.or(records.path.take()).unwrap_or_else(|| block.path());
+        let link = long_link.or(records.link.take()).unwrap_or_else(|| block.link());
 
         let kind = Self::entry_kind(block, &path, at)?;
         let (mtime, mtime_nsec) = match records.mtime {

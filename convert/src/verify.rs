@@ -260,11 +260,8 @@ pub(crate) fn compare<B: AsRef<[u8]>>(
         seen: HashMap::new(),
         entries: 0,
     };
-    comparison.entry(
-        image.root(),
-        &root.entry().map_err(VerifyError::Inventory)?,
-        &mut Vec::new(),
-    )?;
+    let root = root.entry().map_err(VerifyError::Inventory)?;
+    comparison.entry(image.root(), &root, &mut Vec::new())?;
     Ok(comparison.entries)
 }
 
@@ -293,6 +290,13 @@ fn differs(path: &[u8], what: &'static str, found: impl ToString, wanted: impl T
         what,
         found: found.to_string(),
         wanted: wanted.to_string(),
+    }
+}
+
+fn unreadable(path: &[u8]) -> impl Fn(FormatError) -> VerifyError {
+    |source| VerifyError::Metadata {
+        path: text(path),
+        source,
     }
 }
 
@@ -333,11 +337,7 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
     /// Compares the inode `ino` with the source's entry: its type, its attributes, and then what it holds.
     fn entry(&mut self, ino: Ino, wanted: &Entry<'_>, path: &mut Vec<u8>) -> Result<(), VerifyError> {
         self.entries += 1;
-        let metadata = |source| VerifyError::Metadata {
-            path: text(path),
-            source,
-        };
-        let attr = self.image.attr(ino).map_err(metadata)?;
+        let attr = self.image.attr(ino).map_err(unreadable(path))?;
         let (kind, rdev) = match wanted.what {
             Payload::Directory(_) => (Kind::Directory, 0),
             Payload::Regular { .. } => (Kind::Regular, 0),
@@ -361,14 +361,10 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
         match wanted.what {
             Payload::Directory(entries) => self.directory(ino, entries, path),
             Payload::Symlink(target) => {
-                let found = self.image.readlink(ino).map_err(metadata)?;
+                let found = self.image.readlink(ino).map_err(unreadable(path))?;
                 if found.as_bytes() != target {
-                    return Err(differs(
-                        path,
-                        "target",
-                        found.display(),
-                        OsStr::from_bytes(target).display(),
-                    ));
+                    let wanted = OsStr::from_bytes(target);
+                    return Err(differs(path, "target", found.display(), wanted.display()));
                 }
                 Ok(())
             }
@@ -397,36 +393,24 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
     }
 
     fn xattrs(&self, ino: Ino, wanted: &Entry<'_>, path: &[u8]) -> Result<(), VerifyError> {
-        let metadata = |source| VerifyError::Metadata {
-            path: text(path),
-            source,
-        };
-        let mut found = self.image.xattrs(ino).map_err(metadata)?;
+        let mut found = self.image.xattrs(ino).map_err(unreadable(path))?;
         found.sort_unstable();
         let found: Vec<_> = found
             .iter()
             .map(|(name, value)| (name.as_bytes(), &value[..]))
             .collect();
         if found != wanted.xattrs {
-            return Err(differs(
-                path,
-                "extended attributes",
-                format_xattrs(&found),
-                format_xattrs(&wanted.xattrs),
-            ));
+            let wanted = format_xattrs(&wanted.xattrs);
+            return Err(differs(path, "extended attributes", format_xattrs(&found), wanted));
         }
         Ok(())
     }
 
     /// Compares the directory `ino` with the next `left` entries of the source, which must come in the same order.
     fn directory(&mut self, ino: Ino, mut left: u64, path: &mut Vec<u8>) -> Result<(), VerifyError> {
-        let metadata = |path: &[u8], source| VerifyError::Metadata {
-            path: text(path),
-            source,
-        };
         let image = self.image;
-        for entry in image.entries(ino, 0).map_err(|source| metadata(path, source))? {
-            let entry = entry.map_err(|source| metadata(path, source))?;
+        for entry in image.entries(ino, 0).map_err(unreadable(path))? {
+            let entry = entry.map_err(unreadable(path))?;
             if entry.name == OsStr::new(".") || entry.name == OsStr::new("..") {
                 continue;
             }
@@ -439,14 +423,10 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
             }
 
             // A name that is listed must also be found by a lookup.
-            let found = image.lookup(ino, entry.name).map_err(|source| metadata(path, source))?;
+            let found = image.lookup(ino, entry.name).map_err(unreadable(path))?;
             if found != Some(entry.ino) {
-                return Err(differs(
-                    path,
-                    "an entry that is listed and not found:",
-                    entry.name.display(),
-                    "it",
-                ));
+                let what = "an entry that is listed and not found:";
+                return Err(differs(path, what, entry.name.display(), "it"));
             }
 
             let len = path.len();
@@ -462,24 +442,16 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
         }
         let record = self.source.next().map_err(VerifyError::Inventory)?;
         let missing = record.entry().map_err(VerifyError::Inventory)?;
-        Err(differs(
-            path,
-            "no entry",
-            OsStr::from_bytes(missing.name).display(),
-            "it",
-        ))
+        let name = OsStr::from_bytes(missing.name);
+        Err(differs(path, "no entry", name.display(), "it"))
     }
 
     /// Checks that whole, verified chunks cover a file without gaps, and that their digests fold to `wanted`.
     fn content(&self, ino: Ino, size: u64, wanted: BodyDigest, path: &[u8]) -> Result<(), VerifyError> {
-        let metadata = |source| VerifyError::Metadata {
-            path: text(path),
-            source,
-        };
         let mut at = 0;
         let mut folded = None;
-        for extent in self.image.extents(ino, 0..size).map_err(metadata)? {
-            let extent = extent.map_err(metadata)?;
+        for extent in self.image.extents(ino, 0..size).map_err(unreadable(path))? {
+            let extent = extent.map_err(unreadable(path))?;
             let chunk = self
                 .blobs
                 .get(usize::from(extent.blob))
@@ -489,12 +461,8 @@ impl<B: AsRef<[u8]>> Comparison<'_, B> {
             };
             let whole = extent.file.start == at && extent.file.end - at == len;
             if !whole || extent.plain.end - extent.plain.start != len {
-                return Err(differs(
-                    path,
-                    "a piece at",
-                    extent.file.start,
-                    format!("one of {len} bytes at {at}"),
-                ));
+                let wanted = format!("one of {len} bytes at {at}");
+                return Err(differs(path, "a piece at", extent.file.start, wanted));
             }
             at = extent.file.end;
             folded = fold(self.algorithm, folded, digest);

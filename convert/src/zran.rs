@@ -122,6 +122,10 @@ fn bad(why: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
+fn truncated() -> io::Error {
+    io::Error::new(io::ErrorKind::UnexpectedEof, "the gzip stream is truncated")
+}
+
 impl<R: Read> Indexer<R> {
     pub(crate) fn new(input: R) -> Self {
         Self {
@@ -186,18 +190,12 @@ impl<R: Read> Indexer<R> {
     }
 
     fn close(&mut self) {
-        let Some(OpenPoint {
-            from,
-            stored_end,
-            plain_end,
-        }) = self.open.take()
-        else {
-            return;
-        };
+        let Some(open) = self.open.take() else { return };
+        let from = open.from;
         self.points.push(Arc::new(Container::Point(Point {
-            stored: from.stored..stored_end,
+            stored: from.stored..open.stored_end,
             plain_at: from.plain,
-            plain_size: u32::try_from(plain_end - from.plain).unwrap_or(u32::MAX),
+            plain_size: u32::try_from(open.plain_end - from.plain).unwrap_or(u32::MAX),
             dictionary: from.window,
             byte: from.byte,
             bits: from.bits,
@@ -240,8 +238,7 @@ impl<R: Read> Indexer<R> {
     }
 
     fn required_byte(&mut self) -> io::Result<u8> {
-        self.byte()?
-            .ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "the gzip stream is truncated"))
+        self.byte()?.ok_or_else(truncated)
     }
 
     /// Reads the header of the next gzip member (RFC 1952), if there is another.
@@ -351,12 +348,7 @@ impl<R: Read> Indexer<R> {
                 self.record_boundary(bits, window);
             }
             TINFLStatus::NeedsMoreInput | TINFLStatus::HasMoreOutput => {}
-            TINFLStatus::FailedCannotMakeProgress => {
-                return Err(io::Error::new(
-                    io::ErrorKind::UnexpectedEof,
-                    "the gzip stream is truncated",
-                ));
-            }
+            TINFLStatus::FailedCannotMakeProgress => return Err(truncated()),
             _ => return Err(bad("the gzip stream is corrupt")),
         }
         Ok(produced)

@@ -101,15 +101,30 @@ enum Reference {
     Source(PathBuf),
 }
 
+impl Reference {
+    /// Refers to a Python module by its absolute name.
+    fn module(name: &str, from: &Path) -> Self {
+        Self::Module {
+            name: name.to_owned(),
+            level: 0,
+            from: from.to_owned(),
+        }
+    }
+}
+
 /// What a file's content says that it needs.
 #[derive(Serialize, Deserialize)]
 enum Needs {
-    Elf {
-        interpreter: Option<PathBuf>,
-        libraries: Vec<PathBuf>,
-        search: Vec<PathBuf>,
-    },
+    Elf(#[serde(with = "ElfNeeds")] elf::Needs),
     Other(Vec<Reference>),
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "elf::Needs")]
+struct ElfNeeds {
+    interpreter: Option<PathBuf>,
+    libraries: Vec<PathBuf>,
+    search: Vec<PathBuf>,
 }
 
 struct Walk<'t> {
@@ -246,18 +261,7 @@ impl Walk<'_> {
             .files
             .scan(id, (real, directory), |read| Needs::of(read, real, size, directory))
         {
-            Some(Needs::Elf {
-                interpreter: linker,
-                libraries,
-                search,
-            }) => {
-                let needs = elf::Needs {
-                    interpreter: linker,
-                    libraries,
-                    search,
-                };
-                [self.linked(real, needs), interpreter].concat()
-            }
+            Some(Needs::Elf(needs)) => [self.linked(real, needs), interpreter].concat(),
             Some(Needs::Other(references)) => references,
             None => interpreter,
         }
@@ -312,16 +316,7 @@ impl Needs {
     fn of(read: ReadFile<'_>, real: &Path, size: u64, working_directory: &Path) -> Option<Self> {
         let head = read(0..size.min(64))?;
         if head.starts_with(elf::MAGIC) {
-            let elf::Needs {
-                interpreter,
-                libraries,
-                search,
-            } = elf::needs(read)?;
-            return Some(Self::Elf {
-                interpreter,
-                libraries,
-                search,
-            });
+            return elf::needs(read).map(Self::Elf);
         }
 
         let directory = real.parent().unwrap_or(Path::new("/"));

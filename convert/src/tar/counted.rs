@@ -15,6 +15,11 @@ impl<R: Read> CountingReader<R> {
         Self { inner, at: 0 }
     }
 
+    /// Returns the error for an archive that ends here, inside `what`.
+    pub(super) fn truncated(&self, what: &'static str) -> TarError {
+        TarError::Truncated { at: self.at, what }
+    }
+
     pub(super) fn read(&mut self, into: &mut [u8]) -> Result<usize, TarError> {
         loop {
             match self.inner.read(into) {
@@ -34,7 +39,7 @@ impl<R: Read> CountingReader<R> {
         while filled < into.len() {
             match self.read(&mut into[filled..])? {
                 0 if filled == 0 => return Ok(false),
-                0 => return Err(TarError::Truncated { at: self.at, what }),
+                0 => return Err(self.truncated(what)),
                 len => filled += len,
             }
         }
@@ -45,7 +50,7 @@ impl<R: Read> CountingReader<R> {
         if into.is_empty() || self.read_block(into, what)? {
             Ok(())
         } else {
-            Err(TarError::Truncated { at: self.at, what })
+            Err(self.truncated(what))
         }
     }
 
@@ -54,7 +59,7 @@ impl<R: Read> CountingReader<R> {
         while len > 0 {
             let want = usize::try_from(len).unwrap_or(usize::MAX).min(sink.len());
             match self.read(&mut sink[..want])? {
-                0 => return Err(TarError::Truncated { at: self.at, what }),
+                0 => return Err(self.truncated(what)),
                 read => len -= read as u64,
             }
         }

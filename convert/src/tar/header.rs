@@ -145,20 +145,9 @@ pub(super) fn number(field: &[u8]) -> Option<i64> {
 }
 
 fn octal(field: &[u8]) -> Option<i64> {
-    let field = field.trim_ascii_start();
-    let end = field
-        .iter()
-        .position(|&byte| byte == 0 || byte == b' ')
-        .unwrap_or(field.len());
+    let mut parts = field.trim_ascii_start().split(|&byte| byte == 0 || byte == b' ');
     // Some writers pad with NUL in front.
-    let digits = if end == 0 {
-        field
-            .iter()
-            .position(|&byte| byte != 0 && byte != b' ')
-            .map_or(&field[..0], |from| text_end(&field[from..]))
-    } else {
-        &field[..end]
-    };
+    let digits = parts.find(|part| !part.is_empty()).unwrap_or_default();
     let mut value = 0_i64;
     for &digit in digits {
         if !(b'0'..=b'7').contains(&digit) {
@@ -167,12 +156,4 @@ fn octal(field: &[u8]) -> Option<i64> {
         value = value.checked_mul(8)?.checked_add(i64::from(digit - b'0'))?;
     }
     Some(value)
-}
-
-fn text_end(field: &[u8]) -> &[u8] {
-    let end = field
-        .iter()
-        .position(|&byte| byte == 0 || byte == b' ')
-        .unwrap_or(field.len());
-    &field[..end]
 }

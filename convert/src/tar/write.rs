@@ -35,15 +35,10 @@ impl Header<'_> {
                 name: b"PaxHeaders/entry",
                 kind: b'x',
                 mode: 0o644,
+                size: records.len() as u64,
                 ..Header::default()
             };
-            out.write_all(
-                &Header {
-                    size: records.len() as u64,
-                    ..before
-                }
-                .block(),
-            )?;
+            out.write_all(&before.block())?;
             out.write_all(&records)?;
             pad(out, records.len() as u64)?;
         }

@@ -65,12 +65,8 @@ impl Comparison<'_> {
             match (found, wanted) {
                 (Some(found), Some(wanted)) if found.name == wanted.name => self.entry(&found, &wanted, path)?,
                 (Some(found), wanted) if wanted.as_ref().is_none_or(|wanted| found.name < wanted.name) => {
-                    return Err(differs(
-                        path,
-                        "the entry",
-                        OsStr::from_bytes(found.name).display(),
-                        "none of that name",
-                    ));
+                    let name = OsStr::from_bytes(found.name);
+                    return Err(differs(path, "the entry", name.display(), "none of that name"));
                 }
                 (_, wanted) => {
                     let name = wanted.map(|wanted| wanted.name).unwrap_or_default();

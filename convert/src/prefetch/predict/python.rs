@@ -83,11 +83,7 @@ impl Python {
 
     /// Returns the modules that the interpreter imports before the program.
     pub(super) fn first(&self) -> Vec<Reference> {
-        let module = |name: &&str| Reference::Module {
-            name: (*name).to_owned(),
-            level: 0,
-            from: PathBuf::from("/"),
-        };
+        let module = |name: &&str| Reference::module(name, Path::new("/"));
         STARTUP_MODULES.iter().map(module).collect()
     }
 

@@ -155,16 +155,8 @@ pub(super) fn simple_command(words: &[String], directory: &Path, place: CommandP
 
         // `python -m` runs a module, or a package's `__main__`.
         if before == "-m" {
-            references.push(Reference::Module {
-                name: word.clone(),
-                level: 0,
-                from: directory.to_owned(),
-            });
-            references.push(Reference::Module {
-                name: format!("{word}.__main__"),
-                level: 0,
-                from: directory.to_owned(),
-            });
+            references.push(Reference::module(word, directory));
+            references.push(Reference::module(&format!("{word}.__main__"), directory));
         } else if expects_program {
             if !BUILTINS.contains(&word.as_str()) && !word.starts_with('-') {
                 references.push(Reference::Program(word.into()));
@@ -177,11 +169,7 @@ pub(super) fn simple_command(words: &[String], directory: &Path, place: CommandP
                 references.push(Reference::File(directory.join(word)));
             } else if let Some((module, _)) = word.split_once(':').filter(|_| is_container_command) {
                 // `gunicorn package.module:application`
-                references.push(Reference::Module {
-                    name: module.into(),
-                    level: 0,
-                    from: directory.to_owned(),
-                });
+                references.push(Reference::module(module, directory));
             } else if is_container_command && !word.contains('/') {
                 references.push(Reference::Program(PathBuf::from(word)));
             }
