@@ -11,7 +11,7 @@ use tempfile::{SpooledTempFile, spooled_tempfile_in};
 
 use crate::hashing::Hashing;
 use crate::recipe::Recipe;
-use crate::tree::nodes;
+use crate::tree::update_chunks;
 
 /// A blob that a tree refers to.
 #[derive(Debug, Clone)]
@@ -20,6 +20,13 @@ pub(crate) struct Blob<'c> {
     pub info: BlobInfo,
     /// Its chunks.
     pub chunks: &'c [Chunk],
+}
+
+impl<'c> Blob<'c> {
+    pub(crate) fn new(info: &BlobInfo, chunks: &'c [Chunk]) -> Self {
+        let info = info.clone();
+        Self { info, chunks }
+    }
 }
 
 /// Optional features of a bootstrap.
@@ -136,12 +143,6 @@ pub(crate) fn number_blobs(tree: &mut Tree, canonical: &[u16], first: &[u16]) ->
     }
 
     // With all new numbers known, a second pass rewrites the chunks.
-    for id in nodes(tree) {
-        if let NodeKind::Regular { chunks, .. } = &mut tree.node_mut(id).kind {
-            for chunk in chunks {
-                chunk.blob = new[&canonical[usize::from(chunk.blob)]];
-            }
-        }
-    }
+    update_chunks(tree, |chunk| chunk.blob = new[&canonical[usize::from(chunk.blob)]]);
     order
 }

@@ -183,6 +183,26 @@ impl<R: Read> Read for Body<'_, R> {
     }
 }
 
+/// Packs members that are in memory, on a blocking thread.
+pub(crate) async fn pack_members(
+    work_dir: &Path,
+    members: Vec<(String, Vec<u8>)>,
+) -> anyhow::Result<Bundle<Arc<File>>> {
+    let work_dir = work_dir.to_owned();
+    let members = members.into_iter().map(|(name, bytes)| Member::new(name, bytes));
+    let packing = tokio::task::spawn_blocking(move || pack_in(&work_dir, members.collect()));
+    packing
+        .await
+        .context("the task that packs the bootstrap layer failed")?
+}
+
+/// Removes the bootstrap from the members of its layer.
+pub(crate) fn take_bootstrap(members: &mut Vec<(String, Vec<u8>)>) -> anyhow::Result<Vec<u8>> {
+    let at = members.iter().position(|(name, _)| name == BOOTSTRAP);
+    let at = at.with_context(|| format!("the bootstrap layer holds no {BOOTSTRAP}"))?;
+    Ok(members.remove(at).1)
+}
+
 #[cfg(test)]
 mod tests {
     use nydus_rafs::Algorithm;

@@ -3,10 +3,12 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 
+use anyhow::Context as _;
 use nydus_rafs::blob::format::features;
 use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{BlobInfo, Bootstrap, Chunk, Digest, FormatError};
 
+use crate::bootstrap::Blob;
 use crate::recipe::Recipe;
 
 mod generate;
@@ -66,6 +68,11 @@ pub(crate) struct DictionaryBlob {
 }
 
 impl DictionaryBlob {
+    /// Returns its entry for a bootstrap.
+    pub(crate) fn entry(&self) -> Blob<'_> {
+        Blob::new(&self.info, &self.chunks)
+    }
+
     /// Returns the plain bytes of its listed chunks, each in whole blocks as in the blob's plain size.
     fn used(&self) -> u64 {
         self.chunks
@@ -96,6 +103,15 @@ fn check_compatible<B: AsRef<[u8]>>(image: &Bootstrap<B>, recipe: Recipe) -> Res
 }
 
 impl Dictionary {
+    /// Returns the entries of the blobs with these numbers, of which 0 is a layer's `own` blob.
+    pub(crate) fn entries<'b>(&'b self, numbers: Vec<u16>, own: Option<&Blob<'b>>) -> anyhow::Result<Vec<Blob<'b>>> {
+        let entry = |number: u16| match number.checked_sub(1) {
+            None => own.cloned().context("a file refers to a blob without data"),
+            Some(known) => Ok(self.blobs()[usize::from(known)].entry()),
+        };
+        numbers.into_iter().map(entry).collect()
+    }
+
     /// Adds the blobs of an image that are not in the dictionary yet.
     ///
     /// # Errors
@@ -147,10 +163,7 @@ impl Dictionary {
         let number = u16::try_from(self.blobs.len() + 1).unwrap_or(u16::MAX);
         for chunk in &blob.chunks {
             if let Some(digest) = chunk.digest {
-                let place = ChunkRef {
-                    blob: number,
-                    chunk: chunk.index,
-                };
+                let place = ChunkRef::new(number, chunk.index);
                 self.chunks.entry((digest, chunk.plain_len())).or_insert(place);
             }
         }

@@ -167,15 +167,20 @@ pub struct Layer {
 }
 
 impl Layer {
-    /// Loads the tree of a bootstrap. Its files refer to blobs by their index in that bootstrap.
-    pub(crate) fn of_image<B: AsRef<[u8]>>(image: &Bootstrap<B>) -> Result<Self, FormatError> {
-        let mut layer = Self {
-            tree: Tree::read(image)?,
-            whiteouts: Whiteouts::Unpacked,
+    /// Wraps a tree that was not read from a tar.
+    pub(crate) fn of_tree(tree: Tree, whiteouts: Whiteouts) -> Self {
+        Self {
+            tree,
+            whiteouts,
             implied: BTreeMap::new(),
             bodies: Vec::new(),
             history: History::default(),
-        };
+        }
+    }
+
+    /// Loads the tree of a bootstrap. Its files refer to blobs by their index in that bootstrap.
+    pub(crate) fn of_image<B: AsRef<[u8]>>(image: &Bootstrap<B>) -> Result<Self, FormatError> {
+        let mut layer = Self::of_tree(Tree::read(image)?, Whiteouts::Unpacked);
         for id in nodes(&layer.tree) {
             let node = layer.tree.node_mut(id);
             if node.xattrs.remove(OsStr::new(IMPLIED_XATTR)).is_some() && matches!(node.kind, NodeKind::Directory(_)) {

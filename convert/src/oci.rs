@@ -61,6 +61,14 @@ pub(crate) mod names {
     pub(crate) const ANNOTATION_SOURCE_REFERENCE: &str = "containerd.io/snapshot/nydus-source-reference";
     /// Version of the builder.
     pub(crate) const ANNOTATION_BUILDER: &str = "containerd.io/snapshot/nydus-builder-version";
+
+    /// Returns the media types of a manifest and its configuration, Docker's or OCI's.
+    pub(crate) fn manifest_and_config(docker: bool) -> (&'static str, &'static str) {
+        match docker {
+            true => (DOCKER_MANIFEST, DOCKER_CONFIG),
+            false => (OCI_MANIFEST, OCI_CONFIG),
+        }
+    }
 }
 
 /// A reference to a blob or manifest.
@@ -134,8 +142,13 @@ impl Descriptor {
     /// Creates the descriptor of a data layer, which the snapshotter does not download.
     pub(crate) fn blob(digest: &str, size: u64) -> Self {
         let mut blob = Self::new(names::NYDUS_BLOB, digest, size);
-        blob.annotations.insert(names::ANNOTATION_BLOB.into(), "true".into());
+        blob.annotate(names::ANNOTATION_BLOB, "true");
         blob
+    }
+
+    /// Sets an annotation.
+    pub(crate) fn annotate(&mut self, key: &str, value: impl Into<String>) {
+        self.annotations.insert(key.into(), value.into());
     }
 
     /// Returns whether this describes an index.

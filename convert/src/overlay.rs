@@ -93,10 +93,7 @@ pub(crate) fn merge_above(mut layers: Vec<Layer>, base: usize) -> Result<Merged,
     let mut merged = match layers.next() {
         Some(lowest) => from_lowest(lowest, count, &mut links),
         None => Merged {
-            tree: Tree::new(Stat {
-                permissions: 0o755,
-                ..Stat::default()
-            }),
+            tree: Tree::new(Stat::with_permissions(0o755)),
             bodies: Vec::new(),
         },
     };
@@ -105,12 +102,8 @@ pub(crate) fn merge_above(mut layers: Vec<Layer>, base: usize) -> Result<Merged,
         if index == base {
             below = Some(merged.tree.clone());
         }
-        let Layer {
-            mut tree,
-            whiteouts,
-            mut bodies,
-            ..
-        } = layer;
+        let mut tree = layer.tree;
+        let mut bodies = layer.bodies;
 
         // The root gets the time of the highest layer that has one for it.
         let Stat { mtime, mtime_nsec, .. } = tree.node(Tree::ROOT).stat;
@@ -138,7 +131,7 @@ pub(crate) fn merge_above(mut layers: Vec<Layer>, base: usize) -> Result<Merged,
         merged.bodies.push(bodies);
         Merger {
             tree: &mut merged.tree,
-            whiteouts,
+            whiteouts: layer.whiteouts,
         }
         .apply(NodeId(offset), Tree::ROOT, true);
     }

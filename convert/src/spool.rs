@@ -151,6 +151,15 @@ fn read_range(file: Arc<File>, range: Range<u64>) -> impl Future<Output = io::Re
     }
 }
 
+/// Creates a private directory in `work_dir`, which is deleted with the value.
+pub(crate) fn scratch_dir(prefix: &str, work_dir: &Path) -> io::Result<tempfile::TempDir> {
+    let mut builder = tempfile::Builder::new();
+    builder
+        .prefix(prefix)
+        .permissions(nydus_host::private::directory_permissions());
+    builder.tempdir_in(work_dir)
+}
+
 #[cfg(test)]
 mod tests {
     use futures::TryStreamExt as _;

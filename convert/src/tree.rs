@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{NodeId, NodeKind, Tree};
 
 /// Returns every node that is reachable from the root, once.
@@ -16,6 +17,15 @@ pub(crate) fn nodes(tree: &Tree) -> Vec<NodeId> {
         }
     }
     found
+}
+
+/// Visits every chunk reference of the files that are reachable from the root.
+pub(crate) fn update_chunks(tree: &mut Tree, mut update: impl FnMut(&mut ChunkRef)) {
+    for id in nodes(tree) {
+        if let NodeKind::Regular { chunks, .. } = &mut tree.node_mut(id).kind {
+            chunks.iter_mut().for_each(&mut update);
+        }
+    }
 }
 
 /// Returns the number of names of each node, indexed by node.

@@ -143,64 +143,33 @@ impl SharedBlobs {
     ///
     /// If the format cannot hold them, or the file cannot be written.
     pub(crate) fn write(&self, dir: &Path, prefetch: &[PathBuf]) -> Result<SpooledBootstrap, WriteError> {
-        let blobs: Vec<Blob<'_>> = self
-            .blobs
-            .iter()
-            .map(|blob| Blob {
-                info: blob.info.clone(),
-                chunks: &blob.chunks,
-            })
-            .collect();
+        let blobs: Vec<Blob<'_>> = self.blobs.iter().map(DictionaryBlob::entry).collect();
         bootstrap::write(dir, &self.tree()?, &blobs, self.recipe, prefetch, Style::default())
     }
 
     /// Builds the dictionary's file tree, which refers to every chunk: a directory per blob, with a file per chunk.
     fn tree(&self) -> Result<Tree, WriteError> {
-        let mut tree = Tree::new(Stat {
-            permissions: 0o755,
-            ..Stat::default()
-        });
+        let mut tree = Tree::new(Stat::with_permissions(0o755));
         for (number, blob) in self.blobs.iter().enumerate() {
             let number = u16::try_from(number).map_err(|_| WriteError::TooMany("blobs"))?;
-            let dir = add(&mut tree, 0o755, NodeKind::Directory(BTreeMap::new()));
-            name(&mut tree, Tree::ROOT, blob.info.id.as_str(), dir);
+            let directory = NodeKind::Directory(BTreeMap::new());
+            let dir = add(&mut tree, Tree::ROOT, blob.info.id.as_str(), 0o755, directory);
             for chunk in &blob.chunks {
-                let list = [ChunkRef {
-                    blob: number,
-                    chunk: chunk.index,
-                }]
-                .into_iter()
-                .collect();
-                let file = add(
-                    &mut tree,
-                    0o444,
-                    NodeKind::Regular {
-                        size: chunk.plain_len(),
-                        chunks: list,
-                    },
-                );
-                name(&mut tree, dir, &chunk.index.0.to_string(), file);
+                let file = NodeKind::Regular {
+                    size: chunk.plain_len(),
+                    chunks: [ChunkRef::new(number, chunk.index)].into(),
+                };
+                add(&mut tree, dir, &chunk.index.0.to_string(), 0o444, file);
             }
         }
         Ok(tree)
     }
 }
 
-fn add(tree: &mut Tree, permissions: u16, kind: NodeKind) -> NodeId {
-    let stat = Stat {
-        permissions,
-        ..Stat::default()
-    };
-    tree.add(Node {
-        stat,
-        xattrs: Default::default(),
-        kind,
-        implied: false,
-    })
-}
-
-fn name(tree: &mut Tree, dir: NodeId, name: &str, node: NodeId) {
+fn add(tree: &mut Tree, dir: NodeId, name: &str, permissions: u16, kind: NodeKind) -> NodeId {
+    let node = tree.add(Node::new(Stat::with_permissions(permissions), kind));
     if let NodeKind::Directory(children) = &mut tree.node_mut(dir).kind {
         children.insert(OsStr::new(name).into(), node);
     }
+    node
 }

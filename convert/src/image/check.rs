@@ -10,6 +10,7 @@ use nydus_rafs::{BlobId, BlobInfo, Compressor, Tree, Version};
 
 use super::open;
 use super::report::{Report, Trace};
+use crate::recipe::Recipe;
 
 /// Reads every inode, name and chunk list of a bootstrap, and prints its blobs.
 pub fn check(path: &Path, verbose: bool, out: &mut impl Write, json: Option<&PathBuf>) -> anyhow::Result<()> {
@@ -32,13 +33,16 @@ pub fn check(path: &Path, verbose: bool, out: &mut impl Write, json: Option<&Pat
         writeln!(out, "{}", line(index, blob, image.chunk_size()))?;
     }
     let ids: Vec<BlobId> = image.blobs().iter().map(|blob| blob.id.clone()).collect();
-    let version = Version::from_number(image.version()).unwrap_or_default();
-    let compressor = if image.blobs().is_empty() {
-        Compressor::Zstd
-    } else {
-        image.flags().compressor()
+    let recipe = Recipe {
+        version: Version::from_number(image.version()).unwrap_or_default(),
+        compressor: if image.blobs().is_empty() {
+            Compressor::Zstd
+        } else {
+            image.flags().compressor()
+        },
+        ..Recipe::default()
     };
-    Report::new(Some(path), &ids, version, compressor, trace).save_compact(json)
+    Report::new(Some(path), &ids, recipe, trace).save_compact(json)
 }
 
 fn print_tree(tree: &Tree, out: &mut impl Write) -> std::io::Result<()> {

@@ -49,13 +49,7 @@ pub fn generate(request: &Request) -> anyhow::Result<Report> {
     let path = output.persist(&mut shared.write(&output.spool_dir(), &request.prefetch)?)?;
     trace.took("dump_bootstrap", writing.elapsed());
     let ids: Vec<BlobId> = shared.blobs.iter().map(|blob| blob.info.id.clone()).collect();
-    Ok(Report::new(
-        Some(&path),
-        &ids,
-        shared.recipe.version,
-        shared.recipe.compressor,
-        trace,
-    ))
+    Ok(Report::new(Some(&path), &ids, shared.recipe, trace))
 }
 
 #[cfg(test)]

@@ -161,13 +161,7 @@ pub fn compact(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Resu
     trace.took("compact", writing.elapsed());
 
     let ids: Vec<BlobId> = blobs.into_iter().map(|(info, _)| info.id).collect();
-    Ok(Some(Report::new(
-        Some(&path),
-        &ids,
-        version,
-        rewriter.recipe.compressor,
-        trace,
-    )))
+    Ok(Some(Report::new(Some(&path), &ids, rewriter.recipe, trace)))
 }
 
 /// Returns each blob's description for [`plan`], and its chunks that files still refer to.
@@ -184,12 +178,7 @@ fn survey(
     let mut chunks = Vec::new();
     for (number, info) in (0..).zip(image.blobs()) {
         let table = image.chunks(number)?;
-        let is_used = |chunk: &&Chunk| {
-            used.contains(&ChunkRef {
-                blob: number,
-                chunk: chunk.index,
-            })
-        };
+        let is_used = |chunk: &&Chunk| used.contains(&ChunkRef::new(number, chunk.index));
         let own: Vec<Chunk> = table.all().iter().filter(is_used).cloned().collect();
         candidates.push(candidate(info, &own, shared.contains(&info.id)));
         chunks.push(own);
@@ -220,10 +209,7 @@ fn write_blobs(
         let members: Vec<u16> = match actions[index] {
             Action::Keep => {
                 for chunk in &chunks[index] {
-                    let from = ChunkRef {
-                        blob: u16::try_from(index)?,
-                        chunk: chunk.index,
-                    };
+                    let from = ChunkRef::new(u16::try_from(index)?, chunk.index);
                     moves.insert(from, ChunkRef { blob: to, ..from });
                 }
                 blobs.push((info.clone(), chunks[index].clone()));
@@ -252,10 +238,7 @@ fn write_blobs(
         };
         let mut copy = Copy::begin(contents, options, blob_dir)?;
         for (blob, chunk) in chunks() {
-            let from = ChunkRef {
-                blob,
-                chunk: chunk.index,
-            };
+            let from = ChunkRef::new(blob, chunk.index);
             let chunk = copy.copy_chunk(from)?;
             moves.insert(from, ChunkRef { blob: to, chunk });
         }

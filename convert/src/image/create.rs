@@ -8,8 +8,8 @@ use std::time::Instant;
 
 use anyhow::{Context as _, bail};
 use nydus_host::input;
-use nydus_rafs::blob::write::{Finished, Form, Sealed};
-use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk, NodeKind, Tree};
+use nydus_rafs::blob::write::{Form, Sealed};
+use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Chunk, Tree};
 
 pub use super::output::{BlobTarget, BootstrapTarget};
 use super::output::{BootstrapFile, Output, open_blob, persist_blob, temp_dir_for};
@@ -23,7 +23,7 @@ use crate::overlay;
 use crate::pack::{Packer, Pool};
 use crate::prefetch::patterns;
 use crate::recipe::Recipe;
-use crate::tree::nodes;
+use crate::tree::update_chunks;
 
 /// The type of the source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,6 +123,17 @@ struct Packed<W> {
     chunks: Vec<Chunk>,
 }
 
+impl<W> From<reference::RawLayer> for Packed<W> {
+    fn from(raw: reference::RawLayer) -> Self {
+        Self {
+            layer: raw.layer,
+            sealed: None,
+            info: raw.info,
+            chunks: raw.chunks,
+        }
+    }
+}
+
 /// Builds an image from one source: packs its data into a blob, lays its tree over the parent's, and writes the
 /// bootstrap.
 pub fn create(request: &Request) -> anyhow::Result<Report> {
@@ -160,11 +171,8 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
     // attributes from lower layers. A finished eStargz image needs no such marks.
     let mark_implied = !matches!(request.source, Source::Toc { image: true, .. });
     let (tree, used) = merge_with_parent(layer, parent, &dictionary, mark_implied)?;
-    let own = info.as_ref().map(|info| Blob {
-        info: info.clone(),
-        chunks: &chunks,
-    });
-    let blobs = blob_table(used, own.as_ref(), &dictionary)?;
+    let own = info.as_ref().map(|info| Blob::new(info, &chunks));
+    let blobs = dictionary.entries(used, own.as_ref())?;
 
     let mut boot = write_bootstrap(request, &tree, &blobs)?;
     drop(tree);
@@ -181,13 +189,7 @@ pub fn create(request: &Request) -> anyhow::Result<Report> {
     trace.took("total_build", start.elapsed());
     let size: u64 = chunks.iter().map(|chunk| chunk.plain.end - chunk.plain.start).sum();
     trace.registered_events.insert("blob_uncompressed_size", size.into());
-    Ok(Report::new(
-        bootstrap_path.as_deref(),
-        &ids,
-        request.recipe.version,
-        request.recipe.compressor,
-        trace,
-    ))
+    Ok(Report::new(bootstrap_path.as_deref(), &ids, request.recipe, trace))
 }
 
 /// Reads the table of contents of an eStargz source. Such a layer is already cut into chunks, so it decides the chunk
@@ -270,10 +272,9 @@ fn finish_blob(
 ) -> anyhow::Result<()> {
     let len = boot.len();
     let finished = boot.read().and_then(|boot| sealed.finish_from(boot, len));
-    let Finished {
-        out, size, builder_id, ..
-    } = finished.context("writing the blob")?;
-    let out = out
+    let finished = finished.context("writing the blob")?;
+    let out = finished
+        .out
         .into_inner()
         .map_err(io::IntoInnerError::into_error)
         .context("writing the blob")?;
@@ -282,7 +283,7 @@ fn finish_blob(
     let inline = request.bootstrap == BootstrapTarget::Inline;
     let name: BlobId = match own {
         Some(own) if request.source != Source::Reference && !inline => own.info.id.clone(),
-        _ => builder_id.into(),
+        _ => finished.builder_id.into(),
     };
     for id in ids {
         if id.as_str() == BlobInfo::PLACEHOLDER {
@@ -299,7 +300,7 @@ fn finish_blob(
             cache::persist(dir, layer.as_ref().unwrap_or(file), file, &own.info, own.chunks)?;
         }
     } else {
-        persist_blob(out, blob_dir, &name, size > 0)?;
+        persist_blob(out, blob_dir, &name, finished.size > 0)?;
     }
     Ok(())
 }
@@ -319,30 +320,7 @@ fn layer_of_toc<W>(request: &Request, toc: estargz::Toc, rules: Rules, data_size
     let raw = toc
         .layer(rules, id, data_size)
         .with_context(|| format!("reading {}", request.path.display()))?;
-    Ok(Packed {
-        layer: raw.layer,
-        sealed: None,
-        info: raw.info,
-        chunks: raw.chunks,
-    })
-}
-
-/// Looks up the blobs in use. Number 0 is the layer's `own` blob, and those of the dictionary follow.
-fn blob_table<'b>(used: Vec<u16>, own: Option<&Blob<'b>>, dictionary: &'b Dictionary) -> anyhow::Result<Vec<Blob<'b>>> {
-    let mut blobs = Vec::new();
-    for number in used {
-        blobs.push(match number.checked_sub(1) {
-            None => own.cloned().context("a file refers to a blob without data")?,
-            Some(known) => {
-                let known = &dictionary.blobs()[usize::from(known)];
-                Blob {
-                    info: known.info.clone(),
-                    chunks: &known.chunks,
-                }
-            }
-        });
-    }
-    Ok(blobs)
+    Ok(raw.into())
 }
 
 /// Writes the bootstrap to its file and returns the path, unless it is inlined in the blob.
@@ -368,14 +346,8 @@ fn parent(
     let mut layer = Layer::of_image(image).with_context(context)?;
     // The parent is already merged, so none of its entries is a whiteout.
     layer.whiteouts = Whiteouts::None;
-    for id in nodes(&layer.tree) {
-        if let NodeKind::Regular { chunks, .. } = &mut layer.tree.node_mut(id).kind {
-            // Number 0 is a layer's own blob, and the parent's blobs are in the dictionary.
-            for chunk in chunks.iter_mut() {
-                chunk.blob += 1;
-            }
-        }
-    }
+    // Number 0 is a layer's own blob, and the parent's blobs are in the dictionary.
+    update_chunks(&mut layer.tree, |chunk| chunk.blob += 1);
     Ok(Parent {
         layer,
         blobs: image.blobs().len(),
@@ -452,12 +424,7 @@ fn read<W: Write>(request: &Request, dictionary: &Arc<Dictionary>, lowest: bool,
         }
         Source::RawTar => {
             let raw = reference::read_raw(open()?, Rules::Alone, chunk_size).with_context(context)?;
-            Ok(Packed {
-                layer: raw.layer,
-                sealed: None,
-                info: raw.info,
-                chunks: raw.chunks,
-            })
+            Ok(raw.into())
         }
         Source::Toc { .. } => unreachable!("a table of contents is read before the layers below"),
         Source::Directory(_) | Source::Tar => {

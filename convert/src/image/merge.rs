@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, bail};
 use nydus_rafs::blob::format::features;
-use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Digest, Flags, NodeKind, Version};
+use nydus_rafs::{BlobId, BlobInfo, Bootstrap, Digest, Flags, Version};
 
 use super::output::BootstrapFile;
 use super::report::{Report, Trace};
@@ -17,7 +17,7 @@ use crate::layer::Layer;
 use crate::overlay;
 use crate::prefetch::patterns;
 use crate::recipe::Recipe;
-use crate::tree::nodes;
+use crate::tree::update_chunks;
 
 /// Layers whose settings conflict.
 #[derive(Debug, thiserror::Error)]
@@ -75,10 +75,8 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
     let start = Instant::now();
     let mut trace = Trace::default();
     request.check_lists()?;
-    let mut images = Vec::new();
-    for path in &request.sources {
-        images.push(open(path)?);
-    }
+    let images = request.sources.iter().map(|path| open(path));
+    let images = images.collect::<anyhow::Result<Vec<_>>>()?;
     let parent = request.parent.as_deref().map(open).transpose()?;
 
     let (recipe, flags) = shared_settings(parent.as_ref(), &images)?;
@@ -99,13 +97,7 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
 
     let writing = Instant::now();
     let (merged, used) = merge_layers(parts, &dictionary)?;
-    let entries: Vec<Blob<'_>> = used
-        .iter()
-        .map(|blob| Blob {
-            info: blob.info.clone(),
-            chunks: &blob.chunks,
-        })
-        .collect();
+    let entries: Vec<Blob<'_>> = used.iter().map(DictionaryBlob::entry).collect();
 
     let style = Style {
         repeatable: !flags.has(Flags::EXPLICIT_IDS),
@@ -127,7 +119,7 @@ pub fn merge(request: &Request) -> anyhow::Result<Report> {
     trace.took("dump_bootstrap", writing.elapsed());
 
     let ids: Vec<BlobId> = used.into_iter().map(|blob| blob.info.id).collect();
-    Ok(Report::new(Some(&path), &ids, recipe.version, recipe.compressor, trace))
+    Ok(Report::new(Some(&path), &ids, recipe, trace))
 }
 
 /// Returns the settings of the lowest image, and checks that all layers are compatible with them.
@@ -226,48 +218,33 @@ fn load_layer(image: &Bootstrap<Vec<u8>>, infos: &[BlobInfo], dictionary: &Dicti
         }
     }
 
-    for id in nodes(&layer.tree) {
-        if let NodeKind::Regular { chunks, .. } = &mut layer.tree.node_mut(id).kind {
-            for chunk in chunks {
-                chunk.blob = numbers[usize::from(chunk.blob)];
-            }
-        }
-    }
+    update_chunks(&mut layer.tree, |chunk| chunk.blob = numbers[usize::from(chunk.blob)]);
     Ok(LoadedLayer { layer, blob })
 }
 
 /// Fails with the first setting that two layers must share to be merged, and do not.
 fn check_compatible(one: Recipe, one_flags: Flags, other: Recipe, other_flags: Flags) -> Result<(), Incompatible> {
-    let ids = |flags: Flags| flags.has(Flags::EXPLICIT_IDS).to_string();
-    let tarfs = |flags: Flags| flags.has(Flags::TARFS).to_string();
-    let pairs = [
-        ("chunk_size", other.chunk_size.to_string(), one.chunk_size.to_string()),
-        ("explicit_uidgid", ids(other_flags), ids(one_flags)),
-        ("tarfs_mode", tarfs(other_flags), tarfs(one_flags)),
-        (
-            "version",
-            other.version.number().to_string(),
-            one.version.number().to_string(),
-        ),
-    ];
-    // RAFS v5 has one digest algorithm and one compressor for all blobs.
-    let of_v5 = [
-        (
-            "digester",
-            format!("{:?}", other.algorithm),
-            format!("{:?}", one.algorithm),
-        ),
-        (
-            "compressor",
-            format!("{:?}", other.compressor),
-            format!("{:?}", one.compressor),
-        ),
-    ];
-    let of_v5 = of_v5.into_iter().filter(|_| one.version == Version::V5);
-    match pairs.into_iter().chain(of_v5).find(|(_, one, other)| one != other) {
-        Some((what, one, other)) => Err(Incompatible { what, one, other }),
-        None => Ok(()),
+    fn same<T: PartialEq + std::fmt::Debug>(what: &'static str, one: T, other: T) -> Result<(), Incompatible> {
+        if one == other {
+            return Ok(());
+        }
+        Err(Incompatible {
+            what,
+            one: format!("{one:?}"),
+            other: format!("{other:?}"),
+        })
     }
+    let same_flag = |what, flag| same(what, other_flags.has(flag), one_flags.has(flag));
+    same("chunk_size", other.chunk_size, one.chunk_size)?;
+    same_flag("explicit_uidgid", Flags::EXPLICIT_IDS)?;
+    same_flag("tarfs_mode", Flags::TARFS)?;
+    same("version", other.version.number(), one.version.number())?;
+    // RAFS v5 has one digest algorithm and one compressor for all blobs.
+    if one.version == Version::V5 {
+        same("digester", other.algorithm, one.algorithm)?;
+        same("compressor", other.compressor, one.compressor)?;
+    }
+    Ok(())
 }
 
 impl Request {
@@ -303,9 +280,8 @@ impl Request {
     }
 
     /// Completes a blob entry with the ID, size and table of contents from the request.
-    fn name(&self, index: usize, info: BlobInfo) -> anyhow::Result<BlobInfo> {
+    fn name(&self, index: usize, mut info: BlobInfo) -> anyhow::Result<BlobInfo> {
         let separate = info.has(features::SEPARATE);
-        let mut info = info.clone();
 
         // Without a given ID, a source file that is named after a digest supplies it.
         let id = match self.original_blob_ids.get(index) {

@@ -101,13 +101,7 @@ pub fn optimize(image: Bootstrap<Vec<u8>>, request: &Request<'_>) -> anyhow::Res
     let path = rewriter.write(request.output, &blobs)?;
     trace.took("optimize", writing.elapsed());
     let ids: Vec<BlobId> = blobs.into_iter().map(|(info, _)| info.id).collect();
-    Ok(Report::new(
-        Some(&path),
-        &ids,
-        rewriter.recipe.version,
-        rewriter.recipe.compressor,
-        trace,
-    ))
+    Ok(Report::new(Some(&path), &ids, rewriter.recipe, trace))
 }
 
 /// Returns the settings of the new blob: the image's, with zstd instead of gzip, which only original layers use.

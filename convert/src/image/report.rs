@@ -5,8 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use nydus_rafs::{BlobId, Compressor, Version};
+use nydus_rafs::{BlobId, Compressor};
 use serde::Serialize;
+
+use crate::recipe::Recipe;
 
 /// The result of a command. The fields are in upstream's order.
 #[derive(Debug, Clone, Serialize)]
@@ -62,13 +64,7 @@ pub(crate) fn compressor_name(compressor: Compressor) -> &'static str {
 
 impl Report {
     /// Creates a report.
-    pub(crate) fn new(
-        bootstrap: Option<&Path>,
-        blobs: &[BlobId],
-        format: Version,
-        compressor: Compressor,
-        trace: Trace,
-    ) -> Self {
+    pub(crate) fn new(bootstrap: Option<&Path>, blobs: &[BlobId], recipe: Recipe, trace: Trace) -> Self {
         Self {
             version: version(),
             bootstrap: bootstrap.map_or_else(String::new, |path| path.display().to_string()),
@@ -76,8 +72,8 @@ impl Report {
             external_bootstrap: String::new(),
             external_blobs: Vec::new(),
             trace,
-            fs_version: format.number().to_string(),
-            compressor: compressor_name(compressor),
+            fs_version: recipe.version.number().to_string(),
+            compressor: compressor_name(recipe.compressor),
         }
     }
 

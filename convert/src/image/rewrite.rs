@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use nydus_rafs::tree::{ChunkRef, Reading};
-use nydus_rafs::{BlobInfo, Chunk};
-use nydus_rafs::{Bootstrap, ChunkIndex, Flags, NodeId, NodeKind, Tree};
+use nydus_rafs::{BlobInfo, Bootstrap, Chunk, Flags, NodeId, NodeKind, Tree};
 
 use super::output::BootstrapFile;
 use crate::bootstrap::{self, Blob, Style};
@@ -76,10 +75,8 @@ impl Rewriter {
         for id in nodes(&self.tree) {
             if let NodeKind::Regular { chunks, .. } = &mut self.tree.node_mut(id).kind {
                 for chunk in chunks {
-                    let ChunkRef {
-                        blob,
-                        chunk: ChunkIndex(number),
-                    } = *chunk;
+                    let blob = chunk.blob;
+                    let number = chunk.chunk.0;
                     *chunk = map(*chunk).with_context(|| {
                         format!(
                             "a file refers to chunk {number} of blob number {blob}, which is missing \
@@ -103,11 +100,7 @@ impl Rewriter {
 
     /// Writes the bootstrap. A large one is spooled in `dir`.
     pub(super) fn write(&self, output: &Path, blobs: &[(BlobInfo, Vec<Chunk>)]) -> anyhow::Result<PathBuf> {
-        let entries = blobs.iter().map(|(info, chunks)| Blob {
-            info: info.clone(),
-            chunks,
-        });
-        let entries = Vec::from_iter(entries);
+        let entries = Vec::from_iter(blobs.iter().map(|(info, chunks)| Blob::new(info, chunks)));
         let output = BootstrapFile::Named(output);
         let mut spooled = bootstrap::write(
             &output.spool_dir(),
@@ -142,7 +135,7 @@ fn paths(tree: &Tree, wanted: &[NodeId]) -> Vec<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    use nydus_rafs::{Algorithm, BlobInfo, Chunk, Codec, Compressor, Node, Stat, write};
+    use nydus_rafs::{Algorithm, BlobInfo, Chunk, ChunkIndex, Codec, Compressor, Node, Stat, write};
 
     use super::*;
 

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 
-use nydus_rafs::tree::{ChunkList, ChunkRef, Name};
+use nydus_rafs::tree::{ChunkRef, Name};
 use nydus_rafs::{Node, NodeId, NodeKind, Stat, Tree};
 
-use super::history::History;
 use super::{BodyId, EntryError, Implied, Layer, LayerError, Rules, Whiteouts, acl, implied_dir};
 use crate::path::{self, OPAQUE, Parts, PathError, PathLookup, WHITEOUT};
 use crate::tar::{Entry, EntryKind, Global};
@@ -32,18 +31,9 @@ struct ListedDir {
 impl LayerBuilder {
     /// Starts with an empty root directory, mode 0755, owned by root.
     pub fn new(rules: Rules) -> Self {
-        let tree = Tree::new(Stat {
-            permissions: 0o755,
-            ..Stat::default()
-        });
+        let tree = Tree::new(Stat::with_permissions(0o755));
         Self {
-            layer: Layer {
-                tree,
-                whiteouts: Whiteouts::Unpacked,
-                implied: BTreeMap::new(),
-                bodies: Vec::new(),
-                history: History::default(),
-            },
+            layer: Layer::of_tree(tree, Whiteouts::Unpacked),
             rules,
             listed_dirs: Vec::new(),
         }
@@ -56,11 +46,7 @@ impl LayerBuilder {
     /// If a listed directory was removed again, so that its mtime cannot be set. containerd fails there too.
     pub fn finish(mut self) -> Result<Layer, LayerError> {
         for ListedDir { path, at, mtime } in std::mem::take(&mut self.listed_dirs) {
-            self.set_time(&path, mtime).map_err(|why| LayerError::Entry {
-                name: String::from_utf8_lossy(&path).into_owned(),
-                at,
-                why,
-            })?;
+            self.set_time(&path, mtime).map_err(entry_error(&path, at))?;
         }
         Ok(self.layer)
     }
@@ -100,12 +86,7 @@ impl LayerBuilder {
     pub fn add(&mut self, entry: Entry, body: Option<BodyId>) -> Result<(), LayerError> {
         let at = entry.at;
         let name = entry.path.clone();
-        let entry_error = |why| LayerError::Entry {
-            name: String::from_utf8_lossy(&name).into_owned(),
-            at,
-            why,
-        };
-        self.insert(entry, body).map_err(entry_error)
+        self.insert(entry, body).map_err(entry_error(&name, at))
     }
 
     /// Handles global headers as containerd does: creates the parents of each header's name, and removes any entry of
@@ -115,12 +96,7 @@ impl LayerBuilder {
             return Ok(());
         }
         for Global { path, at } in globals {
-            let entry_error = |why| LayerError::Entry {
-                name: String::from_utf8_lossy(&path).into_owned(),
-                at,
-                why,
-            };
-            self.clear(&path).map_err(entry_error)?;
+            self.clear(&path).map_err(entry_error(&path, at))?;
         }
         Ok(())
     }
@@ -132,16 +108,7 @@ impl LayerBuilder {
         self.children_mut(dir).remove(base.as_os_str());
         if self.rules == Rules::Upper {
             // A lower layer may have an entry of this name.
-            let kind = NodeKind::Regular {
-                size: 0,
-                chunks: ChunkList::new(),
-            };
-            let id = self.layer.tree.add(Node {
-                stat: Stat::default(),
-                xattrs: Default::default(),
-                kind,
-                implied: false,
-            });
+            let id = self.layer.tree.add(Node::new(Stat::default(), NodeKind::file(0)));
             self.children_mut(dir).insert(path::whiteout_of(&base).into(), id);
         }
         Ok(())
@@ -215,10 +182,7 @@ impl LayerBuilder {
         let number = device_number(entry.device);
         let kind = match entry.kind {
             EntryKind::Directory => NodeKind::Directory(BTreeMap::new()),
-            EntryKind::Regular => NodeKind::Regular {
-                size: entry.size,
-                chunks: ChunkList::new(),
-            },
+            EntryKind::Regular => NodeKind::file(entry.size),
             EntryKind::Symlink => {
                 if entry.link.is_empty() || entry.link.len() > 4095 || entry.link.contains(&0) {
                     return Err(EntryError::Target);
@@ -378,16 +342,7 @@ impl LayerBuilder {
 
         // The whiteout stays in the tree as an empty file, for the merge to apply.
         let stat = self.stat(entry);
-        let kind = NodeKind::Regular {
-            size: 0,
-            chunks: ChunkList::new(),
-        };
-        let id = self.layer.tree.add(Node {
-            stat,
-            xattrs: Default::default(),
-            kind,
-            implied: false,
-        });
+        let id = self.layer.tree.add(Node::new(stat, NodeKind::file(0)));
         self.children_mut(dir).insert(base.into(), id);
         Ok(())
     }
@@ -522,11 +477,15 @@ impl LayerBuilder {
 
 /// Returns an overlayfs whiteout, which has the name of the hidden entry.
 fn overlay_whiteout() -> Node {
-    Node {
-        stat: Stat::default(),
-        xattrs: Default::default(),
-        kind: NodeKind::CharDevice(0),
-        implied: false,
+    Node::new(Stat::default(), NodeKind::CharDevice(0))
+}
+
+/// Returns a function that names the entry whose header is at `at` in an error.
+fn entry_error(name: &[u8], at: u64) -> impl Fn(EntryError) -> LayerError {
+    move |why| LayerError::Entry {
+        name: String::from_utf8_lossy(name).into_owned(),
+        at,
+        why,
     }
 }
 

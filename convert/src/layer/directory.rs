@@ -12,10 +12,8 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use nydus_rafs::blob::write::BlobWriter;
-use nydus_rafs::tree::ChunkList;
 use nydus_rafs::{Node, NodeId, NodeKind, Stat, Tree};
 
-use crate::layer::history::History;
 use crate::layer::{BodyId, Layer, Whiteouts};
 use crate::pack::{BodyDigest, PackError, Packed, Packer};
 use crate::path::{OPAQUE, WHITEOUT};
@@ -65,13 +63,7 @@ pub(crate) fn pack<W: Write>(
     mut packer: Packer<'_, W>,
 ) -> Result<(Layer, Vec<BodyDigest>, BlobWriter<W>), DirectoryError> {
     let Scanner { tree, paths, .. } = scan(root, whiteouts, lowest)?;
-    let mut layer = Layer {
-        tree,
-        whiteouts,
-        implied: BTreeMap::new(),
-        bodies: Vec::new(),
-        history: History::default(),
-    };
+    let mut layer = Layer::of_tree(tree, whiteouts);
 
     // The files to prefetch come first in the blob.
     let mut first = Vec::new();
@@ -114,14 +106,9 @@ pub(crate) fn pack<W: Write>(
 
 /// Reads the metadata of everything in the directory `root`.
 fn scan(root: &Path, whiteouts: Whiteouts, lowest: bool) -> Result<Scanner, DirectoryError> {
-    let unreadable = |source| DirectoryError::Read {
-        path: root.to_owned(),
-        source,
-    };
-    let metadata = fs::metadata(root).map_err(unreadable)?;
+    let metadata = fs::metadata(root).map_err(unreadable(root))?;
     if !metadata.is_dir() {
-        let source = io::Error::from(io::ErrorKind::NotADirectory);
-        return Err(unreadable(source));
+        return Err(unreadable(root)(io::ErrorKind::NotADirectory.into()));
     }
 
     // The root's mtime only tells when the directory was created, so it is dropped.
@@ -137,12 +124,19 @@ fn scan(root: &Path, whiteouts: Whiteouts, lowest: bool) -> Result<Scanner, Dire
         hard_links: HashMap::new(),
         paths: HashMap::new(),
     };
-    let xattrs = xattrs_of(root).map_err(unreadable)?;
+    let xattrs = xattrs_of(root).map_err(unreadable(root))?;
     let node = scanner.tree.node_mut(Tree::ROOT);
     node.xattrs = xattrs.into();
     node.implied = false;
     scanner.directory(Tree::ROOT, root)?;
     Ok(scanner)
+}
+
+fn unreadable(path: &Path) -> impl Fn(io::Error) -> DirectoryError {
+    |source| DirectoryError::Read {
+        path: path.to_owned(),
+        source,
+    }
 }
 
 /// Lists the files at and below `id`, each directory's files before its subdirectories.
@@ -165,11 +159,7 @@ fn push<W: Write>(
     size: u64,
     chunk_size: u32,
 ) -> Result<(), DirectoryError> {
-    let read = |source| DirectoryError::Read {
-        path: path.to_owned(),
-        source,
-    };
-    let mut file = File::open(path).map_err(read)?;
+    let mut file = File::open(path).map_err(unreadable(path))?;
     let mut left = size;
     while left > 0 {
         let len = left.min(u64::from(chunk_size));
@@ -177,7 +167,7 @@ fn push<W: Write>(
         let mut chunk = packer.buffer(usize::try_from(len).expect("at most 16 MiB"));
         file.read_exact(&mut chunk).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => DirectoryError::Shrunk(path.to_owned()),
-            _ => read(error),
+            _ => unreadable(path)(error),
         })?;
         packer.push(body, chunk)?;
     }
@@ -196,20 +186,16 @@ struct Scanner {
 impl Scanner {
     /// Adds everything below `path` to the tree, as the children of `dir`.
     fn directory(&mut self, dir: NodeId, path: &Path) -> Result<(), DirectoryError> {
-        let read = |path: &Path, source| DirectoryError::Read {
-            path: path.to_owned(),
-            source,
-        };
         let mut children = BTreeMap::new();
-        for entry in fs::read_dir(path).map_err(|source| read(path, source))? {
-            let entry = entry.map_err(|source| read(path, source))?;
+        for entry in fs::read_dir(path).map_err(unreadable(path))? {
+            let entry = entry.map_err(unreadable(path))?;
             let path = entry.path();
-            let metadata = fs::symlink_metadata(&path).map_err(|source| read(&path, source))?;
+            let metadata = fs::symlink_metadata(&path).map_err(unreadable(&path))?;
             let name = entry.file_name();
             if self.lowest && self.is_whiteout(&name, &metadata) {
                 continue;
             }
-            let id = self.entry(&path, &metadata).map_err(|source| read(&path, source))?;
+            let id = self.entry(&path, &metadata).map_err(unreadable(&path))?;
             if let NodeKind::Directory(_) = self.tree.node(id).kind {
                 self.directory(id, &path)?;
             }
@@ -226,16 +212,7 @@ impl Scanner {
         if self.whiteouts == Whiteouts::Overlayfs {
             self.tree.node_mut(dir).xattrs.remove(OsStr::new(OVERLAY_OPAQUE));
             if opaque && !self.lowest {
-                let kind = NodeKind::Regular {
-                    size: 0,
-                    chunks: ChunkList::new(),
-                };
-                let node = Node {
-                    stat: Stat::default(),
-                    xattrs: Default::default(),
-                    kind,
-                    implied: false,
-                };
+                let node = Node::new(Stat::default(), NodeKind::file(0));
                 children.insert(OsStr::from_bytes(OPAQUE).into(), self.tree.add(node));
             }
         }
@@ -277,10 +254,7 @@ impl Scanner {
         } else if kind.is_socket() {
             NodeKind::Socket
         } else {
-            NodeKind::Regular {
-                size: metadata.len(),
-                chunks: ChunkList::new(),
-            }
+            NodeKind::file(metadata.len())
         };
 
         let xattrs = xattrs_of(path)?;

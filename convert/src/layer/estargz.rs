@@ -320,16 +320,10 @@ impl Toc {
                     None if chunks.len() >= MAX_CHUNKS => return Err(EstargzError::TooMany),
                     None => {
                         let index = ChunkIndex(u32::try_from(chunks.len()).expect("less than 24 bits"));
+                        let plain = plain_size..plain_size + part.len;
                         chunks.push(Chunk {
-                            index,
-                            plain: plain_size..plain_size + part.len,
-                            stored,
-                            codec: Codec::Gzip,
-                            encrypted: false,
-                            algorithm: Algorithm::Sha256,
                             digest: Some(part.digest),
-                            container: None,
-                            crc32: None,
+                            ..Chunk::new(index, plain, stored, Codec::Gzip, Algorithm::Sha256)
                         });
                         plain_size = (plain_size + part.len).next_multiple_of(PAGE);
                         by_digest.insert(part.digest, index);

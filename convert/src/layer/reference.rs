@@ -296,13 +296,7 @@ impl<R: Read> Scanner<'_, R> {
                 } else {
                     self.raw_chunk(len)?
                 };
-                builder.place_chunk((
-                    body,
-                    ChunkRef {
-                        blob: 0,
-                        chunk: chunk_index,
-                    },
-                ));
+                builder.place_chunk((body, ChunkRef::new(0, chunk_index)));
             }
         }
 
@@ -385,15 +379,9 @@ impl<R: Read> Scanner<'_, R> {
 
         // `push` replaces the index 0 with the chunk's position in the table.
         let index = self.push(Chunk {
-            index: ChunkIndex(0),
-            plain: start..start + len,
-            stored,
-            codec,
-            encrypted: false,
-            algorithm: Algorithm::Sha256,
             digest: Some(digest),
-            container: None,
             crc32,
+            ..Chunk::new(ChunkIndex(0), start..start + len, stored, codec, Algorithm::Sha256)
         });
         self.by_digest.insert(digest, index);
         Ok(index)
@@ -403,17 +391,9 @@ impl<R: Read> Scanner<'_, R> {
     fn raw_chunk(&mut self, len: u64) -> Result<ChunkIndex, ReferenceError> {
         let at = self.archive.position();
         self.archive.skip_part(len)?;
-        Ok(self.push(Chunk {
-            index: ChunkIndex(0),
-            plain: at..at + len,
-            stored: at..at + len,
-            codec: Codec::Plain,
-            encrypted: false,
-            algorithm: Algorithm::Sha256,
-            digest: None,
-            container: None,
-            crc32: None,
-        }))
+        let range = at..at + len;
+        let chunk = Chunk::new(ChunkIndex(0), range.clone(), range, Codec::Plain, Algorithm::Sha256);
+        Ok(self.push(chunk))
     }
 
     fn push(&mut self, chunk: Chunk) -> ChunkIndex {

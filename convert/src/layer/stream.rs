@@ -76,26 +76,21 @@ impl<'p, W: Write> LayerPacker<'p, W> {
         entry: Entry,
         mut read: impl FnMut(&mut [u8]) -> Result<(), TarError>,
     ) -> Result<(), StreamError> {
-        let Self {
-            builder,
-            chunk_size,
-            packer,
-        } = self;
         let size = entry.size;
-        let body = LayerBuilder::wants_body(&entry).then(|| packer.begin(size));
+        let body = LayerBuilder::wants_body(&entry).then(|| self.packer.begin(size));
         // Adds the entry first, so that an invalid one fails before its data is processed.
-        builder.add(entry, body)?;
+        self.builder.add(entry, body)?;
         let Some(body) = body else { return Ok(()) };
         let mut left = size;
         while left > 0 {
-            let len = left.min(u64::from(*chunk_size));
+            let len = left.min(u64::from(self.chunk_size));
             left -= len;
-            let mut chunk = packer.buffer(usize::try_from(len).expect("at most 16 MiB"));
+            let mut chunk = self.packer.buffer(usize::try_from(len).expect("at most 16 MiB"));
             read(&mut chunk)?;
-            packer.push(body, chunk)?;
+            self.packer.push(body, chunk)?;
             // Workers compress in the background, so these chunks may belong to earlier entries.
-            for placed in packer.placed() {
-                builder.place_chunk(placed);
+            for placed in self.packer.placed() {
+                self.builder.place_chunk(placed);
             }
         }
         Ok(())

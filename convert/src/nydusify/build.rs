@@ -54,12 +54,8 @@ pub struct Request {
 ///
 /// If a file cannot be read or written, a push fails, or the image differs from the directory.
 pub async fn build(request: &Request, progress: &Progress) -> anyhow::Result<String> {
-    let Request {
-        source_dir,
-        output_dir,
-        name,
-        ..
-    } = request;
+    let Request { output_dir, name, .. } = request;
+    let source_dir = &request.source_dir;
     ensure!(
         Path::new(name).file_name() == Some(name.as_ref()),
         "--name `{name}` must be the name of a file"
@@ -100,9 +96,7 @@ pub async fn build(request: &Request, progress: &Progress) -> anyhow::Result<Str
 
 /// Writes the output directory, and returns the bootstrap's path and the IDs of its blobs.
 fn build_files(request: &Request) -> anyhow::Result<(PathBuf, Vec<String>)> {
-    let Request {
-        output_dir, dictionary, ..
-    } = request;
+    let output_dir = &request.output_dir;
     let named = output_dir.join(&request.name);
     let blob = named.with_extension("blob");
     let bootstrap = if named.extension().is_some() {
@@ -125,7 +119,7 @@ fn build_files(request: &Request) -> anyhow::Result<(PathBuf, Vec<String>)> {
 
     // The parent and the dictionary are read first, because the new bootstrap may overwrite either file.
     let below = parent.as_deref().map(open).transpose()?;
-    let shared = dictionary.as_deref().map(open).transpose()?;
+    let shared = request.dictionary.as_deref().map(open).transpose()?;
 
     let report = create::create(&create::Request {
         source: Source::Directory(Whiteouts::Oci),
@@ -139,7 +133,7 @@ fn build_files(request: &Request) -> anyhow::Result<(PathBuf, Vec<String>)> {
         prefetch_policy: PrefetchPolicy::None,
         repeatable: false,
         parent,
-        dictionary: dictionary.clone(),
+        dictionary: request.dictionary.clone(),
     })?;
     report.save(Some(&output_dir.join("output.json")))?;
 
@@ -208,15 +202,10 @@ fn compare(
     parent: Option<&Bootstrap<Vec<u8>>>,
     own: Option<(&BlobId, &Path)>,
 ) -> anyhow::Result<u64> {
-    let BuildContext {
-        pool,
-        recipe,
-        dictionary,
-        work_dir,
-        ..
-    } = BuildContext::for_digests(request.recipe, &request.output_dir)?;
+    let build = BuildContext::for_digests(request.recipe, &request.output_dir)?;
+    let recipe = build.recipe;
     // The packer writes to a sink, because only the tree and the digests are needed.
-    let packer = Packer::new(&pool, recipe, &dictionary, Form::Plain, io::sink())?;
+    let packer = Packer::new(&build.pool, recipe, &build.dictionary, Form::Plain, io::sink())?;
     let order = Order {
         prefetch: &[],
         read_ahead: false,
@@ -254,7 +243,7 @@ fn compare(
             (merged, vec![inherited, digests])
         }
     };
-    let mut expected = Inventory::write(&work_dir, &merged.tree, &merged.contents(&digests))?;
+    let mut expected = Inventory::write(&build.work_dir, &merged.tree, &merged.contents(&digests))?;
 
     // Only the new blob is read. The blobs of the parent and the dictionary are assumed to be correct.
     let mut blobs = Vec::new();

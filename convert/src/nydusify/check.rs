@@ -17,7 +17,7 @@ use super::copy;
 use super::source::artifact;
 use super::source::files;
 use super::source::layer::{BuildContext, Input};
-use super::transfer::fetch::{self, FetchedManifest, NydusImages, PlatformFilter, SplitLayers, diff_ids};
+use super::transfer::fetch::{self, FetchedManifest, PlatformFilter, SplitLayers, diff_ids};
 use super::transfer::location::Location;
 use super::transfer::progress::Progress;
 use super::transfer::readback;
@@ -64,14 +64,7 @@ pub enum Verdict {
 /// Verifies each wanted platform of the target, and compares it with the source if there is one. Fails at the first
 /// violation.
 pub async fn check(request: &Request, stores: &Stores, progress: &Progress) -> anyhow::Result<Verdict> {
-    let (found, index) = fetch::manifests(
-        &request.place,
-        request.target.target(),
-        &request.wanted,
-        NydusImages::Include,
-    )
-    .await
-    .with_context(|| format!("reading {}", request.target))?;
+    let (found, index) = fetch::images(&request.place, &request.target, &request.wanted).await?;
     save_documents(&request.place, &found, index.as_ref(), &request.work_dir.join("target")).await?;
 
     // Of an original and its Nydus image in one index, the Nydus image is meant.
@@ -101,8 +94,7 @@ pub async fn check(request: &Request, stores: &Stores, progress: &Progress) -> a
         let source = match &request.source {
             None => None,
             Some((origin, name)) => {
-                let found = fetch::manifests(origin, name.target(), &wanted, NydusImages::Include).await;
-                let (found, index) = found.with_context(|| format!("reading {name}"))?;
+                let (found, index) = fetch::images(origin, name, &wanted).await?;
                 // If the source has both kinds for this platform, its original image is the reference.
                 let source = found
                     .into_iter()

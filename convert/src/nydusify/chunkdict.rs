@@ -10,7 +10,7 @@ use nydus_registry::store::Bucket;
 use serde_json::json;
 
 use super::transfer::draft::Draft;
-use super::transfer::fetch::{self, NydusImages, PlatformFilter, bootstrap_layer};
+use super::transfer::fetch::{self, PlatformFilter, bootstrap_layer};
 use super::transfer::location::Location;
 use super::transfer::progress::Progress;
 use super::transfer::push::Destination;
@@ -46,13 +46,8 @@ pub async fn generate(request: &Request, store: Option<&Bucket>, progress: &Prog
         bail!("the target {} names a digest; name a tag", request.target);
     }
 
-    let Survey {
-        builder,
-        locations,
-        mut config,
-        media_type,
-    } = read_sources(request).await?;
-    let shared = builder.choose()?;
+    let survey = read_sources(request).await?;
+    let shared = survey.builder.choose()?;
     if shared.blobs.is_empty() {
         tracing::warn!("the images have no chunk in common: the dictionary is empty");
     }
@@ -60,9 +55,8 @@ pub async fn generate(request: &Request, store: Option<&Bucket>, progress: &Prog
     let mut layers = Vec::new();
     for blob in &shared.blobs {
         let digest = format!("sha256:{}", blob.info.id);
-        let location = *locations
-            .get(&blob.info.id)
-            .context("blob not found in any source image")?;
+        let location = survey.locations.get(&blob.info.id);
+        let location = *location.context("blob not found in any source image")?;
 
         // A blob in an object store stays there, so it only has to exist.
         if store.is_some() {
@@ -81,12 +75,9 @@ pub async fn generate(request: &Request, store: Option<&Bucket>, progress: &Prog
     let bundle = bundle.await.context("the task that writes the bootstrap failed")??;
 
     // Keeps only the first image's platform: a dictionary is never run.
-    config = json!({ "architecture": config["architecture"], "os": config["os"], "config": {} });
-    let docker = media_type == names::DOCKER_MANIFEST;
-    let kinds = match docker {
-        true => (names::DOCKER_MANIFEST, names::DOCKER_CONFIG),
-        false => (names::OCI_MANIFEST, names::OCI_CONFIG),
-    };
+    let mut config = json!({ "architecture": survey.config["architecture"], "os": survey.config["os"], "config": {} });
+    let docker = survey.media_type == names::DOCKER_MANIFEST;
+    let kinds = names::manifest_and_config(docker);
 
     // The target is given as its own origin, so nothing is mounted from another repository.
     let destination = Destination::new(
@@ -122,9 +113,7 @@ async fn read_sources(request: &Request) -> anyhow::Result<Survey<'_>> {
     for (location, name) in &request.sources {
         let context = || format!("reading {name}");
 
-        let (found, _) = fetch::manifests(location, name.target(), &request.wanted, NydusImages::Include)
-            .await
-            .with_context(context)?;
+        let (found, _) = fetch::images(location, name, &request.wanted).await?;
         let mut images = found
             .iter()
             .filter_map(|found| Some((found, bootstrap_layer(found)?)))

@@ -203,8 +203,8 @@ async fn push(
         verify: true,
     };
 
-    let destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
-    let destination = Destination { store, ..destination };
+    let mut destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
+    destination.store = store;
     let build = BuildContext::of(&request).await?;
     let conversion = Conversion {
         request: &request,

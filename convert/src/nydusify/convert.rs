@@ -25,7 +25,7 @@ use self::conversion::{Conversion, Converted};
 use self::marker::UploadMarker;
 use self::request::nanos;
 pub use self::request::{Metrics, Request};
-use super::copy;
+use super::copy::{self, Copier};
 use super::source::artifact;
 use super::source::layer::BuildContext;
 use super::transfer::draft::join;
@@ -80,11 +80,9 @@ pub async fn convert(
         Some(settings) => Cache::open(settings, options.store.as_ref().map(|store| store.bucket.place())).await?,
         None => None,
     };
-    let destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
-    let destination = Destination {
-        store: options.store.clone(),
-        ..destination
-    };
+    let mut destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
+    destination.store = options.store.clone();
+    let copier = Copier::new(&request.origin, &destination, &request.work_dir, progress);
     let source_blobs = Blobs::of(&request.origin, options.source_store.as_ref());
 
     // Uploading during the conversion rules out asking whether the target has the blob, so it is done only for a new
@@ -97,7 +95,7 @@ pub async fn convert(
     let mut originals = Vec::new();
     for mut found in found {
         if request.merge_platform {
-            copy_original(request, &destination, &mut found, progress).await?;
+            copy_original(copier, &mut found).await?;
             originals.push(found.descriptor.clone());
         }
         let context = error_context(&found.descriptor);
@@ -124,15 +122,7 @@ pub async fn convert(
     }
 
     // An attestation describes the original, so it stays only where that does.
-    let attestations = copy::attestations(
-        &request.origin,
-        &destination,
-        index.as_ref(),
-        &originals,
-        &request.work_dir,
-        progress,
-    )
-    .await?;
+    let attestations = copier.attestations(index.as_ref(), &originals).await?;
     kept.extend_from_slice(&attestations);
 
     copy::warn_of_omitted_entries(index.as_ref(), &kept);
@@ -210,18 +200,14 @@ fn reject_image_flags(request: &Request) -> anyhow::Result<()> {
 }
 
 /// Copies a source image for `--merge-platform`, and fills in the platform for its entry in the target's index.
-async fn copy_original(
-    request: &Request,
-    destination: &Destination,
-    found: &mut fetch::FetchedManifest,
-    progress: &Progress,
-) -> anyhow::Result<()> {
-    copy::image(&request.origin, destination, found, &request.work_dir, progress).await?;
-    destination
+async fn copy_original(copier: Copier<'_>, found: &mut fetch::FetchedManifest) -> anyhow::Result<()> {
+    copier.image(found).await?;
+    copier
+        .destination
         .put(&found.descriptor.digest, &found.descriptor.media_type, &found.bytes)
         .await?;
     if found.descriptor.platform.is_none() {
-        let config = fetch::config(&request.origin, &found.manifest.config).await?;
+        let config = fetch::config(copier.origin, &found.manifest.config).await?;
         found.descriptor.platform = serde_json::from_value(config).ok();
     }
     Ok(())

@@ -16,7 +16,6 @@ use nydus_registry::registry::{Manifest as Document, Reference};
 use nydus_registry::signed_index::ARTIFACT_TYPE;
 use nydus_registry::store::Bucket;
 
-use self::attachments::Copier;
 use super::transfer::draft::join;
 use super::transfer::fetch::{self, FetchedManifest, NydusImages, PlatformFilter};
 use super::transfer::layout::LayoutError;
@@ -90,14 +89,8 @@ pub async fn copy_with_referrers(
 
     let destination = &Destination::new(request.destination.clone(), request.target.clone(), origin);
     let root = Descriptor::of(&copied.media_type, &copied.bytes);
-    Copier {
-        origin,
-        destination,
-        work_dir,
-        progress,
-    }
-    .copy_below(root)
-    .await?;
+    let copier = Copier::new(origin, destination, work_dir, progress);
+    copier.copy_below(root).await?;
 
     // Referrers name their subject by digest, so those of a changed root are left out, with a warning.
     if source != copied.digest {
@@ -117,20 +110,16 @@ async fn copy_image(
     store: Option<&Bucket>,
     progress: &Progress,
 ) -> anyhow::Result<(String, Document)> {
-    let Request {
-        origin,
-        source,
-        work_dir,
-        ..
-    } = request;
+    let Request { origin, source, .. } = request;
     let destination = Destination::new(request.destination.clone(), request.target.clone(), origin);
+    let copier = Copier::new(origin, &destination, &request.work_dir, progress);
     let root = fetch::document(origin, source.target())
         .await
         .with_context(|| format!("reading {source}"))?;
 
     // If no platform is left out and no blob comes from a store, the root is copied as it is and keeps its digest.
     let (media_type, bytes) = if store.is_none() && (request.wanted == PlatformFilter::All || !root.is_index()) {
-        contents(origin, &destination, &root, work_dir, progress).await?;
+        copier.contents(&root).await?;
         (root.media_type.clone(), root.bytes.clone())
     } else {
         let found = fetch::select(origin, root.clone(), &request.wanted, NydusImages::Include).await;
@@ -138,8 +127,8 @@ async fn copy_image(
         let mut kept: Vec<_> = found.iter().map(|found| found.descriptor.clone()).collect();
         for found in &mut found {
             match store.filter(|_| fetch::is_nydus(found)) {
-                Some(store) => *found = with_blobs(origin, store, &destination, found, work_dir, progress).await?,
-                None => image(origin, &destination, found, work_dir, progress).await?,
+                Some(store) => *found = copier.with_blobs(store, found).await?,
+                None => copier.image(found).await?,
             }
         }
 
@@ -156,7 +145,7 @@ async fn copy_image(
                         .await?;
                 }
                 let mut entries: Vec<_> = several.into_iter().map(|found| found.descriptor).collect();
-                entries.extend(attestations(origin, &destination, index.as_ref(), &entries, work_dir, progress).await?);
+                entries.extend(copier.attestations(index.as_ref(), &entries).await?);
                 kept.extend_from_slice(&entries);
                 warn_of_omitted_entries(index.as_ref(), &kept);
                 // With `false`, the new index is not forced to OCI's media type.
@@ -177,87 +166,204 @@ async fn copy_image(
     ))
 }
 
-/// Copies everything that a manifest or index refers to.
-pub(super) async fn contents(
-    origin: &Location,
-    destination: &Destination,
-    root: &Document,
-    work_dir: &Path,
-    progress: &Progress,
-) -> anyhow::Result<()> {
-    let mut open = vec![root.clone()];
-    let mut indexes = Vec::new();
-    let mut seen = HashSet::new();
-    while let Some(document) = open.pop() {
-        if !document.is_index() {
-            image(
-                origin,
-                destination,
-                &FetchedManifest::of(document.clone())?,
-                work_dir,
-                progress,
-            )
-            .await?;
-            if document.digest != root.digest {
-                destination
-                    .put(&document.digest, &document.media_type, &document.bytes)
-                    .await?;
-            }
-            continue;
-        }
-
-        if indexes.len() > fetch::MAX_DEPTH {
-            bail!(
-                "the source's image index has more than {} nested indexes, including {}",
-                fetch::MAX_DEPTH,
-                document.digest
-            );
-        }
-        let entries = fetch::parse_index(&document.bytes)?.manifests;
-        for entry in &entries {
-            // An index that is listed again is visited again, which keeps it behind all that list it.
-            if entry.is_index() || seen.insert(entry.digest.clone()) {
-                let listed = fetch::document(origin, &entry.digest).await;
-                open.push(listed.with_context(|| format!("reading {} of the index", describe(entry)))?);
-            }
-        }
-        indexes.push(document);
-    }
-
-    // A registry accepts an index only after its entries. The caller pushes the root.
-    for index in indexes.iter().skip(1).rev() {
-        destination.put(&index.digest, &index.media_type, &index.bytes).await?;
-    }
-    Ok(())
+/// Copies images, and what is attached to them, from one location to another.
+#[derive(Clone, Copy)]
+pub(super) struct Copier<'c> {
+    pub(super) origin: &'c Location,
+    pub(super) destination: &'c Destination,
+    work_dir: &'c Path,
+    progress: &'c Progress,
 }
 
-/// Copies the entries of `index` that attest one of `images`, and returns them.
-pub(super) async fn attestations(
-    origin: &Location,
-    destination: &Destination,
-    index: Option<&Index>,
-    images: &[Descriptor],
-    work_dir: &Path,
-    progress: &Progress,
-) -> anyhow::Result<Vec<Descriptor>> {
-    let mut copied = Vec::new();
-    for entry in index.iter().flat_map(|index| &index.manifests) {
-        if images
-            .iter()
-            .any(|image| entry.annotations.get(ATTESTED) == Some(&image.digest))
-        {
-            let copying = async {
-                let document = fetch::document(origin, &entry.digest).await?;
-                contents(origin, destination, &document, work_dir, progress).await?;
-                destination
-                    .put(&document.digest, &document.media_type, &document.bytes)
-                    .await
-            };
-            copying.await.with_context(|| format!("copying {}", describe(entry)))?;
-            copied.push(entry.clone());
+impl<'c> Copier<'c> {
+    pub(super) fn new(
+        origin: &'c Location,
+        destination: &'c Destination,
+        work_dir: &'c Path,
+        progress: &'c Progress,
+    ) -> Self {
+        Self {
+            origin,
+            destination,
+            work_dir,
+            progress,
         }
     }
-    Ok(copied)
+
+    /// Copies everything that a manifest or index refers to.
+    pub(super) async fn contents(self, root: &Document) -> anyhow::Result<()> {
+        let mut open = vec![root.clone()];
+        let mut indexes = Vec::new();
+        let mut seen = HashSet::new();
+        while let Some(document) = open.pop() {
+            if !document.is_index() {
+                self.image(&FetchedManifest::of(document.clone())?).await?;
+                if document.digest != root.digest {
+                    self.destination
+                        .put(&document.digest, &document.media_type, &document.bytes)
+                        .await?;
+                }
+                continue;
+            }
+
+            if indexes.len() > fetch::MAX_DEPTH {
+                bail!(
+                    "the source's image index has more than {} nested indexes, including {}",
+                    fetch::MAX_DEPTH,
+                    document.digest
+                );
+            }
+            let entries = fetch::parse_index(&document.bytes)?.manifests;
+            for entry in &entries {
+                // An index that is listed again is visited again, which keeps it behind all that list it.
+                if entry.is_index() || seen.insert(entry.digest.clone()) {
+                    let listed = fetch::document(self.origin, &entry.digest).await;
+                    open.push(listed.with_context(|| format!("reading {} of the index", describe(entry)))?);
+                }
+            }
+            indexes.push(document);
+        }
+
+        // A registry accepts an index only after its entries. The caller pushes the root.
+        for index in indexes.iter().skip(1).rev() {
+            self.destination
+                .put(&index.digest, &index.media_type, &index.bytes)
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Copies the entries of `index` that attest one of `images`, and returns them.
+    pub(super) async fn attestations(
+        self,
+        index: Option<&Index>,
+        images: &[Descriptor],
+    ) -> anyhow::Result<Vec<Descriptor>> {
+        let mut copied = Vec::new();
+        for entry in index.iter().flat_map(|index| &index.manifests) {
+            if images
+                .iter()
+                .any(|image| entry.annotations.get(ATTESTED) == Some(&image.digest))
+            {
+                let copying = async {
+                    let document = fetch::document(self.origin, &entry.digest).await?;
+                    self.contents(&document).await?;
+                    self.destination
+                        .put(&document.digest, &document.media_type, &document.bytes)
+                        .await
+                };
+                copying.await.with_context(|| format!("copying {}", describe(entry)))?;
+                copied.push(entry.clone());
+            }
+        }
+        Ok(copied)
+    }
+
+    /// Copies the layers and configuration of a manifest.
+    pub(super) async fn image(self, found: &FetchedManifest) -> anyhow::Result<()> {
+        let FetchedManifest { manifest, .. } = found;
+        if manifest
+            .layers
+            .first()
+            .is_some_and(|lowest| lowest.annotations.contains_key(names::ANNOTATION_BOOTSTRAP))
+        {
+            tracing::warn!("blobs in an object store are left out; --source-backend-type makes them layers");
+        }
+        self.layers(&manifest.layers).await?;
+        let config = fetch::blob(self.origin, &manifest.config, fetch::MAX_CONFIG).await?;
+        self.destination.push_bytes(&manifest.config.digest, config).await
+    }
+
+    /// Copies a Nydus image whose blobs are in `store`, and returns its manifest with a layer for each.
+    async fn with_blobs(self, store: &Bucket, found: &FetchedManifest) -> anyhow::Result<FetchedManifest> {
+        // The Nydus layers come first and end in the bootstrap. Plain layers may follow them.
+        let (bootstrap, listed) = fetch::split_layers(found)?
+            .nydus
+            .split_last()
+            .context("the source has no bootstrap")?;
+        let boot = readback::bootstrap(self.origin, bootstrap)
+            .await
+            .context("the bootstrap cannot be read")?;
+        let blobs = Blobs::Store(store.clone());
+        let mut manifest = found.manifest.clone();
+        let below = data_layers(&blobs, listed, boot.blobs()).await?;
+        self.data(&blobs, &below).await?;
+        self.layers(&manifest.layers[listed.len()..]).await?;
+
+        // The configuration needs a diff ID for each layer, and that of a Nydus blob is its digest.
+        let mut config = fetch::config(self.origin, &manifest.config).await?;
+        let mut diff_ids = fetch::diff_ids(&config, manifest.layers.len())?;
+        diff_ids.splice(..listed.len(), below.iter().map(|layer| layer.digest.clone()));
+        config["rootfs"]["diff_ids"] = diff_ids.into();
+        let config = Bytes::from(config.to_string());
+        manifest.config = Descriptor::of(&manifest.config.media_type, &config);
+        self.destination.push_bytes(&manifest.config.digest, config).await?;
+
+        manifest.layers.splice(..listed.len(), below);
+        let bytes = Bytes::from(serde_json::to_vec(&manifest).context("writing the manifest")?);
+        let Descriptor { digest, size, .. } = Descriptor::of("", &bytes);
+        Ok(FetchedManifest {
+            descriptor: Descriptor {
+                digest,
+                size,
+                ..found.descriptor.clone()
+            },
+            manifest,
+            bytes,
+        })
+    }
+
+    /// Copies data layers.
+    pub(super) async fn data(self, source: &Blobs, layers: &[Descriptor]) -> anyhow::Result<()> {
+        for layer in layers {
+            let bar = self.progress.layer(&layer.digest, layer.size);
+            bar.set_status("copying");
+            let sent = self
+                .destination
+                .copy_data(source, layer, self.work_dir)
+                .await
+                .with_context(|| format!("copying {layer}"))?;
+            bar.end(if sent { "copied" } else { "was there" });
+        }
+        Ok(())
+    }
+
+    /// Copies layers, and the original layers that they reference.
+    pub(super) async fn layers(self, layers: &[Descriptor]) -> anyhow::Result<()> {
+        for layer in layers {
+            let bar = self.progress.layer(&layer.digest, layer.size);
+            bar.set_status("copying");
+            if let Location::Layout(layout) = self.origin
+                && layer.media_type == names::NYDUS_BLOB
+                && let Err(error @ LocationError::Layout(LayoutError::Missing { .. })) =
+                    self.origin.size(&layer.digest).await
+            {
+                let path = layout.path().display();
+                return Err(error).context(format!(
+                    "{path} lacks data, which `docker save` omits; make it with `nydusify copy`"
+                ));
+            }
+
+            let copy_blob = async |blob: &Descriptor| {
+                let named = || format!("copying {blob}");
+                self.destination
+                    .copy_blob(self.origin, blob, self.work_dir)
+                    .await
+                    .with_context(named)
+            };
+            let sent = copy_blob(layer).await?;
+            if let Some(original) = unlisted_original(layer, layers) {
+                let size = self
+                    .origin
+                    .size(original)
+                    .await
+                    .with_context(|| format!("the original layer {original}"))?;
+                copy_blob(&Descriptor::new(names::OCI_LAYER_GZIP, original, size)).await?;
+            }
+            bar.end(if sent { "copied" } else { "was there" });
+        }
+        Ok(())
+    }
 }
 
 /// Logs the entries of `index` that are not among `kept`.
@@ -314,80 +420,6 @@ fn describe(entry: &Descriptor) -> String {
     }
 }
 
-/// Copies the layers and configuration of a manifest.
-pub(super) async fn image(
-    origin: &Location,
-    destination: &Destination,
-    found: &FetchedManifest,
-    work_dir: &Path,
-    progress: &Progress,
-) -> anyhow::Result<()> {
-    let FetchedManifest { manifest, .. } = found;
-    if manifest
-        .layers
-        .first()
-        .is_some_and(|lowest| lowest.annotations.contains_key(names::ANNOTATION_BOOTSTRAP))
-    {
-        tracing::warn!("blobs in an object store are left out; --source-backend-type makes them layers");
-    }
-    layers(origin, destination, &manifest.layers, work_dir, progress).await?;
-    let config = fetch::blob(origin, &manifest.config, fetch::MAX_CONFIG).await?;
-    destination.push_bytes(&manifest.config.digest, config).await
-}
-
-/// Copies a Nydus image whose blobs are in `store`, and returns its manifest with a layer for each.
-async fn with_blobs(
-    origin: &Location,
-    store: &Bucket,
-    destination: &Destination,
-    found: &FetchedManifest,
-    work_dir: &Path,
-    progress: &Progress,
-) -> anyhow::Result<FetchedManifest> {
-    // The Nydus layers come first and end in the bootstrap. Plain layers may follow them.
-    let (bootstrap, listed) = fetch::split_layers(found)?
-        .nydus
-        .split_last()
-        .context("the source has no bootstrap")?;
-    let boot = readback::bootstrap(origin, bootstrap)
-        .await
-        .context("the bootstrap cannot be read")?;
-    let blobs = Blobs::Store(store.clone());
-    let mut manifest = found.manifest.clone();
-    let below = data_layers(&blobs, listed, boot.blobs()).await?;
-    data(&blobs, destination, &below, work_dir, progress).await?;
-    layers(
-        origin,
-        destination,
-        &manifest.layers[listed.len()..],
-        work_dir,
-        progress,
-    )
-    .await?;
-
-    // The configuration needs a diff ID for each layer, and that of a Nydus blob is its digest.
-    let mut config = fetch::config(origin, &manifest.config).await?;
-    let mut diff_ids = fetch::diff_ids(&config, manifest.layers.len())?;
-    diff_ids.splice(..listed.len(), below.iter().map(|layer| layer.digest.clone()));
-    config["rootfs"]["diff_ids"] = diff_ids.into();
-    let config = Bytes::from(config.to_string());
-    manifest.config = Descriptor::of(&manifest.config.media_type, &config);
-    destination.push_bytes(&manifest.config.digest, config).await?;
-
-    manifest.layers.splice(..listed.len(), below);
-    let bytes = Bytes::from(serde_json::to_vec(&manifest).context("writing the manifest")?);
-    let Descriptor { digest, size, .. } = Descriptor::of("", &bytes);
-    Ok(FetchedManifest {
-        descriptor: Descriptor {
-            digest,
-            size,
-            ..found.descriptor.clone()
-        },
-        manifest,
-        bytes,
-    })
-}
-
 /// Returns the `listed` data layers of an image, and one for each of its `blobs` that they lack.
 pub(super) async fn data_layers(
     origin: &Blobs,
@@ -405,71 +437,13 @@ pub(super) async fn data_layers(
                     .context("a blob is missing; if it is in an object store, name that")?;
                 let mut layer = Descriptor::blob(digest, size);
                 if *digest != data {
-                    layer.annotations.insert(names::ANNOTATION_REF.to_owned(), data.clone());
+                    layer.annotate(names::ANNOTATION_REF, &data);
                 }
                 layers.push(layer);
             }
         }
     }
     Ok(layers)
-}
-
-/// Copies data layers.
-pub(super) async fn data(
-    origin: &Blobs,
-    destination: &Destination,
-    layers: &[Descriptor],
-    work_dir: &Path,
-    progress: &Progress,
-) -> anyhow::Result<()> {
-    for layer in layers {
-        let bar = progress.layer(&layer.digest, layer.size);
-        bar.set_status("copying");
-        let sent = destination
-            .copy_data(origin, layer, work_dir)
-            .await
-            .with_context(|| format!("copying {layer}"))?;
-        bar.end(if sent { "copied" } else { "was there" });
-    }
-    Ok(())
-}
-
-/// Copies layers, and the original layers that they reference.
-pub(super) async fn layers(
-    origin: &Location,
-    destination: &Destination,
-    layers: &[Descriptor],
-    work_dir: &Path,
-    progress: &Progress,
-) -> anyhow::Result<()> {
-    for layer in layers {
-        let bar = progress.layer(&layer.digest, layer.size);
-        bar.set_status("copying");
-        if let Location::Layout(layout) = origin
-            && layer.media_type == names::NYDUS_BLOB
-            && let Err(error @ LocationError::Layout(LayoutError::Missing { .. })) = origin.size(&layer.digest).await
-        {
-            let path = layout.path().display();
-            return Err(error).context(format!(
-                "{path} lacks data, which `docker save` omits; make it with `nydusify copy`"
-            ));
-        }
-
-        let copy_blob = async |blob: &Descriptor| {
-            let named = || format!("copying {blob}");
-            destination.copy_blob(origin, blob, work_dir).await.with_context(named)
-        };
-        let sent = copy_blob(layer).await?;
-        if let Some(original) = unlisted_original(layer, layers) {
-            let size = origin
-                .size(original)
-                .await
-                .with_context(|| format!("the original layer {original}"))?;
-            copy_blob(&Descriptor::new(names::OCI_LAYER_GZIP, original, size)).await?;
-        }
-        bar.end(if sent { "copied" } else { "was there" });
-    }
-    Ok(())
 }
 
 /// Returns the digest of the original that `layer` references, with a warning, if it is not among the image's `layers`.

@@ -10,7 +10,7 @@ use nydus_registry::registry::{Client, Reference};
 use nydus_registry::store::Bucket;
 use serde_json::{Value, json};
 
-use super::transfer::fetch::{self, NydusImages, PlatformFilter, bootstrap_layer};
+use super::transfer::fetch::{self, PlatformFilter, bootstrap_layer};
 use super::transfer::location::Location;
 use super::transfer::readback;
 
@@ -54,14 +54,7 @@ pub async fn mount(
         bail!("only images in a registry can be mounted")
     };
 
-    let (found, _) = fetch::manifests(
-        &request.place,
-        request.target.target(),
-        &request.wanted,
-        NydusImages::Include,
-    )
-    .await
-    .with_context(|| format!("reading {}", request.target))?;
+    let (found, _) = fetch::images(&request.place, &request.target, &request.wanted).await?;
     let bootstrap = found.iter().find_map(bootstrap_layer);
     let bootstrap = bootstrap.with_context(|| format!("{} is not a nydus image", request.target))?;
     let bytes = readback::bootstrap_bytes(&request.place, bootstrap)

@@ -7,28 +7,28 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
-use nydus_host::private;
 use nydus_rafs::{BlobInfo, Bootstrap};
 use nydus_registry::registry::Reference;
 use nydus_registry::store::Bucket;
 use nydus_registry::{Backend, Credential};
 
 use super::convert::assembly::table_file;
-use super::copy;
+use super::copy::Copier;
 use super::mount::backend;
 use super::transfer::blob_file::BlobFile;
 use super::transfer::draft::Draft;
-use super::transfer::fetch::{self, NydusImages, PlatformFilter, bootstrap_layer};
+use super::transfer::fetch::{self, PlatformFilter, bootstrap_layer};
 use super::transfer::location::Location;
 use super::transfer::progress::Progress;
 use super::transfer::push::Destination;
 use super::transfer::readback;
 use super::transfer::store::Store;
-use crate::bundle::{self, BOOTSTRAP, Member};
+use crate::bundle::{self, BOOTSTRAP};
 use crate::image::optimize;
 use crate::oci::{Descriptor, names};
 use crate::prefetch::file_list::PrefetchFile;
 use crate::recipe::Recipe;
+use crate::spool::scratch_dir;
 
 /// The path of the file list in the bootstrap layer.
 const LIST: &str = "image/prefetch.files";
@@ -75,20 +75,13 @@ pub async fn optimize(request: &Request, store: Option<&Bucket>, progress: &Prog
         bail!("only images in a registry can be optimized")
     };
 
-    let (found, _) = fetch::manifests(
-        &request.origin,
-        request.source.target(),
-        &request.wanted,
-        NydusImages::Include,
-    )
-    .await
-    .with_context(|| format!("reading {}", request.source))?;
+    let (found, _) = fetch::images(&request.origin, &request.source, &request.wanted).await?;
     let image = found.iter().find_map(|found| Some((found, bootstrap_layer(found)?)));
     let (found, layer) = image.with_context(|| format!("{} is not a nydus image: convert it first", request.source))?;
     let mut members = readback::members(&request.origin, layer)
         .await
         .context("the bootstrap cannot be read")?;
-    let boot = take_bootstrap(&mut members)?;
+    let boot = bundle::take_bootstrap(&mut members)?;
 
     let backend = match store {
         Some(bucket) => bucket.backend().clone(),
@@ -101,18 +94,13 @@ pub async fn optimize(request: &Request, store: Option<&Bucket>, progress: &Prog
     let building = tokio::task::spawn_blocking(move || build(boot, &backend, &files, &work_dir));
     let Optimized { bootstrap, info, file } = building.await.context("optimizing stopped")??;
 
-    let destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
-    let destination = Destination {
-        store: store.map(|bucket| Store {
-            bucket: bucket.clone(),
-            force: false,
-        }),
-        ..destination
-    };
+    let mut destination = Destination::new(request.destination.clone(), request.target.clone(), &request.origin);
+    destination.store = store.cloned().map(|bucket| Store { bucket, force: false });
     // The target keeps all layers but the last, which is the bootstrap, and gains the new blob.
     let mut layers = found.manifest.layers[..found.manifest.layers.len() - 1].to_vec();
     if store.is_none() {
-        copy::layers(&request.origin, &destination, &layers, &request.work_dir, progress).await?;
+        let copier = Copier::new(&request.origin, &destination, &request.work_dir, progress);
+        copier.layers(&layers).await?;
     }
     let size = file.metadata().context("measuring the new blob")?.len();
     let blob = Descriptor::blob(&format!("sha256:{}", info.id), size);
@@ -127,7 +115,8 @@ pub async fn optimize(request: &Request, store: Option<&Bucket>, progress: &Prog
     if info.table.is_some() {
         members.push(table_file(&info, &BlobFile::complete(file, size))?);
     }
-    let bundle = pack_bootstrap_layer(request, members).await?;
+    members.push((LIST.to_owned(), request.list.clone()));
+    let bundle = bundle::pack_members(&request.work_dir, members).await?;
 
     let version = Recipe::of(&Bootstrap::open(&bootstrap[..])?).version;
     let mut config = fetch::config(&request.origin, &found.manifest.config).await?;
@@ -140,29 +129,6 @@ pub async fn optimize(request: &Request, store: Option<&Bucket>, progress: &Prog
     tag_manifest(&destination, draft, found).await
 }
 
-/// Removes the bootstrap from the members of its layer, and returns it.
-fn take_bootstrap(members: &mut Vec<(String, Vec<u8>)>) -> anyhow::Result<Vec<u8>> {
-    let boot = members
-        .iter()
-        .position(|(name, _)| name == BOOTSTRAP)
-        .map(|at| members.remove(at).1);
-    boot.with_context(|| format!("the bootstrap layer holds no {BOOTSTRAP}"))
-}
-
-/// Packs `members` and the list of prefetch files.
-async fn pack_bootstrap_layer(
-    request: &Request,
-    mut members: Vec<(String, Vec<u8>)>,
-) -> anyhow::Result<bundle::Bundle<Arc<File>>> {
-    members.push((LIST.to_owned(), request.list.clone()));
-    let bundle = tokio::task::spawn_blocking({
-        let work_dir = request.work_dir.clone();
-        let members = members.into_iter().map(|(name, bytes)| Member::new(name, bytes));
-        move || bundle::pack_in(&work_dir, members.collect())
-    });
-    bundle.await.context("the task that packs the bootstrap layer failed")?
-}
-
 /// Gives the new bootstrap layer the annotations of the old one that it lacks, and names the prefetch blob.
 fn annotate_bootstrap_layer(built: &mut Descriptor, old: &Descriptor, prefetch_blob: &BlobInfo) {
     built.annotations = old
@@ -171,9 +137,7 @@ fn annotate_bootstrap_layer(built: &mut Descriptor, old: &Descriptor, prefetch_b
         .into_iter()
         .chain(std::mem::take(&mut built.annotations))
         .collect();
-    built
-        .annotations
-        .insert(names::ANNOTATION_PREFETCH_BLOB.into(), prefetch_blob.id.to_string());
+    built.annotate(names::ANNOTATION_PREFETCH_BLOB, prefetch_blob.id.to_string());
 }
 
 /// Tags the new manifest, which has the media types and annotations of the source's, and returns its digest.
@@ -200,11 +164,7 @@ fn build(
 ) -> anyhow::Result<Optimized> {
     let image = Bootstrap::open(bootstrap).context("the bootstrap cannot be read")?;
     let before = image.blobs().len();
-    let dir = tempfile::Builder::new()
-        .prefix("nydusify-optimize-")
-        .permissions(private::directory_permissions())
-        .tempdir_in(work_dir)
-        .context("--work-dir")?;
+    let dir = scratch_dir("nydusify-optimize-", work_dir).context("--work-dir")?;
     let output = dir.path().join("bootstrap");
 
     optimize::optimize(

@@ -26,6 +26,7 @@ use crate::image::index::BOOTSTRAP;
 use crate::oci::{Index, Platform};
 use crate::prefetch::file_list::PrefetchFile;
 use crate::prefetch::profile::{inherit, of_list};
+use crate::spool::scratch_dir;
 pub use container::{Container, Volume};
 pub use recording::Recording;
 
@@ -132,13 +133,7 @@ fn key(request: &Request) -> anyhow::Result<&SigningKey> {
 }
 
 fn scratch_in(work_dir: &Path) -> anyhow::Result<tempfile::TempDir> {
-    let scratch = std::path::absolute(work_dir).and_then(|work_dir| {
-        let permissions = nydus_host::private::directory_permissions();
-        tempfile::Builder::new()
-            .prefix("nydusify-profile-")
-            .permissions(permissions)
-            .tempdir_in(work_dir)
-    });
+    let scratch = std::path::absolute(work_dir).and_then(|work_dir| scratch_dir("nydusify-profile-", &work_dir));
     scratch.with_context(|| format!("writing to the work directory {}", work_dir.display()))
 }
 

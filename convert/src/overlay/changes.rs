@@ -44,12 +44,6 @@ fn adds_nothing(tree: &Tree, id: NodeId, base: &Tree, twin: NodeId) -> bool {
 
 fn add_whiteouts(tree: &mut Tree, entries: &mut BTreeMap<Name, NodeId>, names: Vec<Name>) {
     for name in names {
-        let whiteout = tree.add(Node {
-            stat: Stat::default(),
-            xattrs: Default::default(),
-            kind: NodeKind::CharDevice(0),
-            implied: false,
-        });
-        entries.insert(name, whiteout);
+        entries.insert(name, tree.add(Node::new(Stat::default(), NodeKind::CharDevice(0))));
     }
 }

@@ -134,30 +134,21 @@ impl Index {
             let Container::Point(point) = Arc::unwrap_or_clone(point) else {
                 bail!("a chunk has no seek point")
             };
-            let Point {
-                stored,
-                plain_at,
-                plain_size,
-                dictionary: window,
-                byte,
-                bits,
-            } = point;
+            let stored_size = point.stored.end - point.stored.start;
             // Large layers have wider spacing on purpose, so the limit grows by as much.
             let widened = spacing.of_point(points.len()).0 - Spacing::Fixed.of_point(0).0;
             ensure!(
-                stored.end - stored.start <= u64::from(MAX_SPAN.0) + widened && plain_size <= MAX_SPAN.1,
+                stored_size <= u64::from(MAX_SPAN.0) + widened && point.plain_size <= MAX_SPAN.1,
                 LongBlocks
             );
-            let stored_at = stored.start;
-            let stored_size = (stored.end - stored.start).try_into()?;
             points.push(SeekPoint {
-                stored_at,
-                stored_size,
-                plain_at,
-                plain_size,
-                byte,
-                bits,
-                window,
+                stored_at: point.stored.start,
+                stored_size: stored_size.try_into()?,
+                plain_at: point.plain_at,
+                plain_size: point.plain_size,
+                byte: point.byte,
+                bits: point.bits,
+                window: point.dictionary,
             });
         }
 
@@ -219,37 +210,21 @@ impl Index {
 
     /// The other may describe the same tar in another gzip stream.
     pub(super) fn says_the_same(&self, other: &Self) -> bool {
-        let Contents {
-            layer,
-            size,
-            diff_id,
-            steps,
-            chunks,
-        } = &self.contents;
+        let own = &self.contents;
         let other = &other.contents;
-        (*layer != other.layer || *size == other.size)
-            && (diff_id, steps, chunks) == (&other.diff_id, &other.steps, &other.chunks)
+        (own.layer != other.layer || own.size == other.size)
+            && (&own.diff_id, &own.steps, &own.chunks) == (&other.diff_id, &other.steps, &other.chunks)
     }
 
     /// Returns the layer's tree, whose files refer to blob 0, and that blob.
     pub(super) fn unpack(self, rules: Rules) -> anyhow::Result<(Layer, Reference)> {
-        let Self {
-            contents:
-                Contents {
-                    layer,
-                    size,
-                    steps,
-                    chunks,
-                    ..
-                },
-            places,
-            points,
-            holder,
-        } = self;
-
+        let Contents { steps, chunks, .. } = self.contents;
+        let Self { places, points, .. } = self;
         // A gzip layer has no `holder`. Otherwise it is the blob with the chunks: the plain tar, or a recompressed
         // copy.
-        let Holder { digest: blob, size } = holder.unwrap_or(Holder { digest: layer, size });
+        let holder = self.holder;
+        let blob = holder.map_or(self.contents.layer, |holder| holder.digest);
+        let size = holder.map_or(self.contents.size, |holder| holder.size);
         let builder = Self::replay(steps, rules, |number| chunks.get(number as usize).map(|chunk| chunk.0))?;
 
         let is_inside = |at: u64, length: u32| at.checked_add(length.into()).is_some_and(|end| end <= size);
@@ -264,24 +239,20 @@ impl Index {
         let chunk = |(index, ((length, digest, crc32), place)): (u32, ((u32, _, _), Place))| {
             let plain = plain_size..plain_size + u64::from(length);
             plain_size = plain.end.next_multiple_of(PAGE);
-            Chunk {
-                index: ChunkIndex(index),
-                plain,
-                stored: place.stored_at..place.stored_at + u64::from(place.stored_size),
-                codec: match holder {
-                    None => Codec::Zran {
-                        context: place.point,
-                        offset: place.offset,
-                    },
-                    // A recompressed chunk is stored plain unless zstd shrinks it, so its size tells the codec.
-                    Some(_) if place.stored_size < length => Codec::Zstd,
-                    Some(_) => Codec::Plain,
+            let stored = place.stored_at..place.stored_at + u64::from(place.stored_size);
+            let codec = match holder {
+                None => Codec::Zran {
+                    context: place.point,
+                    offset: place.offset,
                 },
-                encrypted: false,
-                algorithm: Algorithm::Sha256,
+                // A recompressed chunk is stored plain unless zstd shrinks it, so its size tells the codec.
+                Some(_) if place.stored_size < length => Codec::Zstd,
+                Some(_) => Codec::Plain,
+            };
+            Chunk {
                 digest: Some(Digest(digest)),
-                container: None,
                 crc32,
+                ..Chunk::new(ChunkIndex(index), plain, stored, codec, Algorithm::Sha256)
             }
         };
         let point = |point: SeekPoint| {
@@ -318,17 +289,12 @@ impl Index {
     ) -> anyhow::Result<LayerBuilder> {
         let mut builder = LayerBuilder::new(rules);
         let mut bodies = (0..).map(BodyId);
-        for Step {
-            globals,
-            entry,
-            chunks: numbers,
-        } in steps
-        {
-            builder.apply_globals(globals)?;
-            let Some(entry) = entry else { continue };
+        for step in steps {
+            builder.apply_globals(step.globals)?;
+            let Some(entry) = step.entry else { continue };
             let body = LayerBuilder::wants_body(&entry).then(|| bodies.next()).flatten();
 
-            let lengths = numbers.iter().map(|number| chunk_length(*number).map(u64::from));
+            let lengths = step.chunks.iter().map(|number| chunk_length(*number).map(u64::from));
             let starts = (0..body.map_or(0, |_| entry.size)).step_by(CHUNK_SIZE as usize);
             let expected = starts.map(|start| Some((entry.size - start).min(CHUNK_SIZE.into())));
             ensure!(
@@ -338,14 +304,8 @@ impl Index {
             );
 
             builder.add(entry, body)?;
-            for (body, number) in body.into_iter().cycle().zip(numbers) {
-                builder.place_chunk((
-                    body,
-                    ChunkRef {
-                        blob: 0,
-                        chunk: ChunkIndex(number),
-                    },
-                ));
+            for (body, number) in body.into_iter().cycle().zip(step.chunks) {
+                builder.place_chunk((body, ChunkRef::new(0, ChunkIndex(number))));
             }
         }
         Ok(builder)

@@ -64,13 +64,7 @@ impl Merged {
     }
 
     fn entries(&self) -> Vec<Blob<'_>> {
-        self.blobs
-            .iter()
-            .map(|(info, chunks)| Blob {
-                info: info.clone(),
-                chunks,
-            })
-            .collect()
+        Vec::from_iter(self.blobs.iter().map(|(info, chunks)| Blob::new(info, chunks)))
     }
 
     /// Writes the bootstrap into the directory `output`.

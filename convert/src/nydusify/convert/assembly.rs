@@ -70,26 +70,14 @@ pub(crate) fn merge(
     out: Spool,
     verify: bool,
 ) -> anyhow::Result<Merge> {
-    let Stack {
-        layers,
-        bodies,
-        mut blobs,
-        blob_of,
-        mut inherited,
-    } = stack_layers(base, built, dictionary)?;
-    inherited.extend(profile);
+    let mut stack = stack_layers(base, built, dictionary)?;
+    stack.inherited.extend(profile);
 
     // The image lists only the blobs that the merged tree still refers to.
-    let mut merged = overlay::merge(layers)?;
-    let order = bootstrap::number_blobs(&mut merged.tree, &blob_of, &[]);
-    let used = take_blobs(&mut blobs, order)?;
-    let entries: Vec<Blob<'_>> = used
-        .iter()
-        .map(|blob| Blob {
-            info: blob.info.clone(),
-            chunks: blob.chunks.all(),
-        })
-        .collect();
+    let mut merged = overlay::merge(stack.layers)?;
+    let order = bootstrap::number_blobs(&mut merged.tree, &stack.blob_of, &[]);
+    let used = take_blobs(&mut stack.blobs, order)?;
+    let entries = Vec::from_iter(used.iter().map(|blob| Blob::new(&blob.info, blob.chunks.all())));
 
     let predicted;
     let prefetch = match prefetch {
@@ -112,15 +100,15 @@ pub(crate) fn merge(
     // Verification needs the list of expected files, which goes to disk so that the tree can be freed.
     let source = match verify {
         true => Some(
-            Inventory::write(work_dir, &merged.tree, &merged.contents(&bodies))
+            Inventory::write(work_dir, &merged.tree, &merged.contents(&stack.bodies))
                 .with_context(|| format!("writing to the work directory {}", work_dir.display()))?,
         ),
         false => None,
     };
 
-    drop((merged, bodies));
+    drop((merged, stack.bodies));
     allocator::trim_heap(boot.len());
-    let bundle = pack_bootstrap_layer(&mut boot, &used, inherited, out, work_dir)?;
+    let bundle = pack_bootstrap_layer(&mut boot, &used, stack.inherited, out, work_dir)?;
 
     // Blobs that were not built here are the dictionary's, which the caller may have to copy to the target.
     let (known, built): (Vec<_>, Vec<_>) = used.into_iter().partition(|blob| blob.built.is_none());
@@ -131,6 +119,7 @@ pub(crate) fn merge(
 }
 
 /// The layers of an image, lowest first, and the blobs that they may refer to.
+#[derive(Default)]
 struct Stack {
     layers: Vec<Layer>,
     bodies: Vec<Vec<BodyDigest>>,
@@ -143,59 +132,41 @@ struct Stack {
 
 /// Puts the converted layers on the base, and numbers their blobs and those of the dictionary.
 fn stack_layers(base: Option<Base>, built: Vec<ConvertedLayer>, dictionary: &Dictionary) -> anyhow::Result<Stack> {
-    let mut layers = Vec::new();
-    let mut bodies = Vec::new();
-    let mut blobs: Vec<Option<ImageBlob>> = Vec::new();
+    let mut stack = Stack::default();
     let mut by_digest: HashMap<Digest, u16> = HashMap::new();
-    let mut blob_of = Vec::new();
-    let mut inherited = Vec::new();
 
     // The base is the lowest layer. It has no blob of its own, because its blobs are in the dictionary.
     if let Some(Base { files, members, .. }) = base {
-        layers.push(files.0);
-        bodies.push(files.1);
-        blob_of.push(0);
-        blobs.push(None);
-        inherited = members;
+        stack.layers.push(files.0);
+        stack.bodies.push(files.1);
+        stack.blob_of.push(0);
+        stack.blobs.push(None);
+        stack.inherited = members;
     }
 
     for built in built {
-        let ConvertedLayer {
-            layer,
-            bodies: layer_bodies,
-            info,
-            chunks,
-            file,
-            digest,
-            ..
-        } = built;
-        layers.push(layer);
-        bodies.push(layer_bodies);
-        let index = u16::try_from(blob_of.len()).context("an image has at most 65,535 layers")?;
-        blob_of.push(*by_digest.entry(digest).or_insert(index));
-        blobs.push(info.map(|info| ImageBlob {
-            info: with_final_digest(info, digest),
-            chunks,
-            built: Some(file),
+        stack.layers.push(built.layer);
+        stack.bodies.push(built.bodies);
+        let index = u16::try_from(stack.blob_of.len()).context("an image has at most 65,535 layers")?;
+        stack.blob_of.push(*by_digest.entry(built.digest).or_insert(index));
+        stack.blobs.push(built.info.map(|info| ImageBlob {
+            info: with_final_digest(info, built.digest),
+            chunks: built.chunks,
+            built: Some(built.file),
         }));
     }
 
     // The dictionary's blobs are numbered after those of the layers.
     for known in dictionary.blobs() {
-        blob_of.push(u16::try_from(blob_of.len()).context("an image has at most 65,535 blobs")?);
-        blobs.push(Some(ImageBlob {
+        let index = u16::try_from(stack.blob_of.len()).context("an image has at most 65,535 blobs")?;
+        stack.blob_of.push(index);
+        stack.blobs.push(Some(ImageBlob {
             info: known.info.clone(),
             chunks: Arc::new(ChunkTable::new(known.chunks.clone())),
             built: None,
         }));
     }
-    Ok(Stack {
-        layers,
-        bodies,
-        blobs,
-        blob_of,
-        inherited,
-    })
+    Ok(stack)
 }
 
 /// Takes the blobs with the numbers in `order`.

@@ -250,16 +250,12 @@ impl<'c> Cache<'c> {
 
     /// Pushes the records of this run, whose blobs are in `target`, and as many older ones as the limit allows.
     pub(crate) async fn save(self, target: &Destination, work_dir: &Path) {
-        let BuildCache {
-            name,
-            location,
-            max_records,
-            ..
-        } = self.settings;
+        let BuildCache { name, location, .. } = self.settings;
+        let max_records = self.settings.max_records;
         let mut records = ignore_poison(self.used.into_inner());
         records.sort_by(|one, other| one.key.cmp(&other.key));
         records.dedup();
-        records.truncate(*max_records);
+        records.truncate(max_records);
         let own = records.len();
         let older = self
             .records

@@ -22,7 +22,7 @@ use super::profiles;
 use super::request::{Metrics, Request, VERIFY_FAILED, nanos, total_size};
 use crate::dictionary::Dictionary;
 use crate::layer::Rules;
-use crate::nydusify::copy;
+use crate::nydusify::copy::{self, Copier};
 use crate::nydusify::source::base::Base;
 use crate::nydusify::source::layer::{self, BuildContext, ConvertedLayer, CpuPriority, Input};
 use crate::nydusify::transfer::blob_file::BlobFile;
@@ -134,10 +134,14 @@ impl Conversion<'_> {
         self.destination.store.is_some() || is_from_store
     }
 
+    fn copier(&self) -> Copier<'_> {
+        let Request { origin, work_dir, .. } = self.request;
+        Copier::new(origin, self.destination, work_dir, self.progress)
+    }
+
     async fn copy_unchanged(&self, source: FetchedManifest) -> anyhow::Result<Converted> {
         tracing::info!(source_image = %self.request.source, "already a Nydus image; copying it unchanged");
-        let Request { origin, work_dir, .. } = self.request;
-        copy::image(origin, self.destination, &source, work_dir, self.progress).await?;
+        self.copier().image(&source).await?;
         Ok(Converted {
             descriptor: source.descriptor,
             bytes: source.bytes,
@@ -183,35 +187,22 @@ impl Conversion<'_> {
         let FetchedManifest {
             descriptor, manifest, ..
         } = source;
-        let media_type = if docker {
-            names::DOCKER_MANIFEST
-        } else {
-            names::OCI_MANIFEST
-        };
-        let config_type = match (self.request.merge_platform, docker) {
-            (true, _) => names::NYDUS_CONFIG,
-            (false, true) => names::DOCKER_CONFIG,
-            (false, false) => names::OCI_CONFIG,
-        };
+        let (media_type, mut config_type) = names::manifest_and_config(docker);
+        if self.request.merge_platform {
+            config_type = names::NYDUS_CONFIG;
+        }
         let subject = Descriptor {
             platform: None,
             ..descriptor.clone()
         };
 
         let mut annotations = manifest.annotations;
-        annotations.insert(names::ANNOTATION_SOURCE_DIGEST.into(), descriptor.digest.clone());
-        annotations.insert(
-            names::ANNOTATION_SOURCE_REFERENCE.into(),
-            self.request.source.to_string(),
-        );
-        annotations.insert(
-            names::ANNOTATION_FS_VERSION.into(),
-            self.build.recipe.version.number().to_string(),
-        );
-        annotations.insert(
-            names::ANNOTATION_BUILDER.into(),
-            format!("v{}", env!("CARGO_PKG_VERSION")),
-        );
+        let mut annotate = |key: &str, value: String| annotations.insert(key.into(), value);
+        let version = self.build.recipe.version.number();
+        annotate(names::ANNOTATION_SOURCE_DIGEST, descriptor.digest.clone());
+        annotate(names::ANNOTATION_SOURCE_REFERENCE, self.request.source.to_string());
+        annotate(names::ANNOTATION_FS_VERSION, version.to_string());
+        annotate(names::ANNOTATION_BUILDER, crate::image::report::version());
 
         let subject = self.request.referrer.then_some(subject);
         let (mut out, bytes) = draft.manifest((media_type, config_type), subject, annotations)?;
@@ -230,15 +221,8 @@ impl Conversion<'_> {
         let Some((bootstrap, blobs)) = layers.split_last() else {
             return Ok((None, Vec::new(), Vec::new()));
         };
-        let Request {
-            origin,
-            work_dir,
-            refer,
-            dictionary,
-            recipe,
-            ..
-        } = self.request;
-        if *refer || dictionary.is_some() {
+        let Request { origin, recipe, .. } = self.request;
+        if self.request.refer || self.request.dictionary.is_some() {
             bail!("--oci-ref and --chunk-dict need an image of plain layers only: remove the flag");
         }
 
@@ -250,7 +234,7 @@ impl Conversion<'_> {
         let source = Blobs::Beside(origin.clone());
         let source = if blobs.is_empty() { self.source_blobs } else { &source };
         let layers = copy::data_layers(source, blobs, known.iter().map(|blob| &blob.info)).await?;
-        copy::data(source, self.destination, &layers, work_dir, self.progress).await?;
+        self.copier().data(source, &layers).await?;
 
         // The base's blobs count as verified, so they are not read back.
         let present = known
@@ -507,9 +491,7 @@ fn annotate_commits(draft: &mut Draft, nydus: &[Descriptor], own: Option<String>
     if let Some(bootstrap) = draft.layers.last_mut()
         && !commits.is_empty()
     {
-        bootstrap
-            .annotations
-            .insert(names::ANNOTATION_COMMIT_BLOBS.into(), commits.join(","));
+        bootstrap.annotate(names::ANNOTATION_COMMIT_BLOBS, commits.join(","));
     }
 }
 
@@ -564,9 +546,7 @@ struct Assembled {
 fn blob_descriptor(converted: &ConvertedLayer) -> Descriptor {
     let mut descriptor = Descriptor::blob(&format!("sha256:{}", converted.digest), converted.file.size);
     if let Some(original) = &converted.original {
-        descriptor
-            .annotations
-            .insert(names::ANNOTATION_REF.into(), original.digest.clone());
+        descriptor.annotate(names::ANNOTATION_REF, &original.digest);
     }
     descriptor
 }

@@ -19,11 +19,11 @@ use crate::gzip::Gzip;
 use crate::hashing::Hashing;
 use crate::image::contents::Contents;
 use crate::image::unpack;
-use crate::nydusify::copy;
+use crate::nydusify::copy::{self, Copier};
 use crate::nydusify::source::files::{self, Downloaded, Listed};
 use crate::nydusify::source::layer::{BuildContext, Input};
 use crate::nydusify::transfer::draft::{self, join};
-use crate::nydusify::transfer::fetch::{self, FetchedManifest, NydusImages, SplitLayers};
+use crate::nydusify::transfer::fetch::{self, FetchedManifest, SplitLayers};
 use crate::nydusify::transfer::progress::Progress;
 use crate::nydusify::transfer::push::Destination;
 use crate::nydusify::transfer::store::Blobs;
@@ -52,8 +52,7 @@ pub async fn reverse(
         bail!("the target {target} names a digest; name a tag");
     }
 
-    let found = fetch::manifests(origin, source.target(), &request.wanted, NydusImages::Include).await;
-    let (mut found, index) = found.with_context(|| format!("reading {source}"))?;
+    let (mut found, index) = fetch::images(origin, source, &request.wanted).await?;
     found.retain(fetch::is_nydus);
     if found.is_empty() {
         bail!("{source} is not a Nydus image: remove --reverse to convert it to one");
@@ -101,12 +100,7 @@ async fn image(
     progress: &Progress,
     metrics: &mut Metrics,
 ) -> anyhow::Result<(Descriptor, Bytes)> {
-    let Request {
-        origin,
-        work_dir,
-        verify,
-        ..
-    } = request;
+    let Request { origin, work_dir, .. } = request;
     let SplitLayers { nydus, plain } = fetch::split_layers(&source)?;
     let mut config = fetch::config(origin, &source.manifest.config).await?;
     let mut diff_ids = fetch::diff_ids(&config, source.manifest.layers.len())?;
@@ -124,7 +118,7 @@ async fn image(
     bar.set_status("unpacking");
     let build = BuildContext::for_digests(Recipe::default(), work_dir)?;
     let out = build.spool()?;
-    let ((file, digest, diff_id), listed) = unpack_layer(downloaded, out, build.recipe, *verify).await?;
+    let ((file, digest, diff_id), listed) = unpack_layer(downloaded, out, build.recipe, request.verify).await?;
     metrics.conversion_elapsed += nanos(start.elapsed());
 
     let start = Instant::now();
@@ -138,7 +132,8 @@ async fn image(
     let diff_id = format!("sha256:{diff_id}");
     let sent = destination.push(&layer.digest, layer.size, &file).await?;
     bar.end(if sent { "pushed" } else { "was there" });
-    copy::layers(origin, destination, plain, work_dir, progress).await?;
+    let copier = Copier::new(origin, destination, work_dir, progress);
+    copier.layers(plain).await?;
 
     // The one unpacked layer replaces all Nydus layers.
     diff_ids.splice(..nydus.len(), [diff_id.clone()]);
@@ -243,22 +238,13 @@ fn use_oci_media_types(layers: &mut [Descriptor]) {
 /// Serializes a manifest. Its descriptor keeps the annotations and platform of `source`, without Nydus features.
 fn serialize(manifest: &Manifest, source: Descriptor) -> anyhow::Result<(Descriptor, Bytes)> {
     let bytes = Bytes::from(serde_json::to_vec(manifest).context("writing the manifest")?);
-    let Descriptor {
-        mut platform,
-        annotations,
-        ..
-    } = source;
-    if let Some(platform) = &mut platform {
+    let mut descriptor = Descriptor::of(&manifest.media_type, &bytes);
+    descriptor.annotations = source.annotations;
+    descriptor.platform = source.platform;
+    if let Some(platform) = &mut descriptor.platform {
         platform.os_features.retain(|feature| !feature.starts_with("nydus."));
     }
-    Ok((
-        Descriptor {
-            platform,
-            annotations,
-            ..Descriptor::of(&manifest.media_type, &bytes)
-        },
-        bytes,
-    ))
+    Ok((descriptor, bytes))
 }
 
 /// Writes the files as a gzip layer, and returns it with its digest and diff ID.

@@ -1,7 +1,6 @@
 //! Copies what is attached to an image: OCI referrers, and the tags under which cosign stores its own.
 
 use std::collections::HashSet;
-use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
@@ -9,25 +8,14 @@ use nydus_registry::registry::Manifest as Document;
 use nydus_registry::signed_index::{self, ARTIFACT_TYPE};
 use serde_json::Value;
 
-use super::contents;
+use super::Copier;
 use crate::nydusify::transfer::fetch;
-use crate::nydusify::transfer::location::Location;
-use crate::nydusify::transfer::progress::Progress;
-use crate::nydusify::transfer::push::Destination;
 use crate::nydusify::transfer::referrers::Repository;
 use crate::oci::Descriptor;
 
 const COSIGN_SUFFIXES: [&str; 3] = ["sig", "att", "sbom"];
 /// Manifests whose attachments one run copies. Referrers have referrers.
 const MAX_SUBJECTS: usize = 10_000;
-
-/// Copies attachments between two registries.
-pub(super) struct Copier<'c> {
-    pub(super) origin: &'c Location,
-    pub(super) destination: &'c Destination,
-    pub(super) work_dir: &'c Path,
-    pub(super) progress: &'c Progress,
-}
 
 impl Copier<'_> {
     /// Copies the referrers and cosign tags of `root`, which the target has, and recursively those of its entries and
@@ -74,7 +62,7 @@ impl Copier<'_> {
     }
 
     async fn copy_referrer(&self, subject: &str, referrer: &Document) -> anyhow::Result<Descriptor> {
-        contents(self.origin, self.destination, referrer, self.work_dir, self.progress).await?;
+        self.contents(referrer).await?;
         let descriptor = Descriptor::of(&referrer.media_type, &referrer.bytes);
         let fields: Value = serde_json::from_slice(&referrer.bytes)?;
         let is_key = |id: &&str| id.len() <= 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -110,7 +98,7 @@ impl Copier<'_> {
     }
 
     async fn copy_tagged(&self, tag: &str, attached: Document) -> anyhow::Result<Descriptor> {
-        contents(self.origin, self.destination, &attached, self.work_dir, self.progress).await?;
+        self.contents(&attached).await?;
         let present = Repository::of(&self.destination.location)?
             .manifest(tag)
             .await?

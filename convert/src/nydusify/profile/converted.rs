@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::Request;
-use crate::bundle::{self, Member};
+use crate::bundle;
 use crate::nydusify::transfer::fetch::{self, FetchedManifest};
 use crate::nydusify::transfer::location::Location;
 use crate::nydusify::transfer::push::Destination;
@@ -122,16 +122,7 @@ async fn push_parts(
     members: Members,
     work_dir: &Path,
 ) -> anyhow::Result<Bytes> {
-    let work_dir = work_dir.to_owned();
-    let pack = move || {
-        bundle::pack_in(
-            &work_dir,
-            members.into_iter().map(|(name, it)| Member::new(name, it)).collect(),
-        )
-    };
-    let bundle = tokio::task::spawn_blocking(pack)
-        .await
-        .context("the task that packs the bootstrap layer failed")??;
+    let bundle = bundle::pack_members(work_dir, members).await?;
     let size = bundle.out.metadata().context("measuring the bootstrap layer")?.len();
     let layer = Descriptor::new("", &format!("sha256:{}", bundle.digest), size);
     destination.push(&layer.digest, size, &bundle.out).await?;

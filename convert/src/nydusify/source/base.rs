@@ -1,6 +1,6 @@
 //! The Nydus part of an image that gets further layers. Its blobs are reused, not read.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -9,10 +9,9 @@ use nydus_rafs::tree::ChunkRef;
 use nydus_rafs::{Algorithm, Bootstrap, Compressor, Flags, NodeKind, Version};
 
 use super::files::Listed;
-use crate::bundle::BOOTSTRAP;
+use crate::bundle::take_bootstrap;
 use crate::dictionary::Dictionary;
 use crate::image::rewrite::Rewriter;
-use crate::layer::history::History;
 use crate::layer::{Layer, Whiteouts};
 use crate::nydusify::transfer::location::Location;
 use crate::nydusify::transfer::readback;
@@ -38,8 +37,7 @@ impl Base {
     /// Reads a bootstrap layer. `wanted` supplies the settings that the image leaves open.
     pub(crate) async fn read(location: &Location, layer: &Descriptor, wanted: Recipe) -> anyhow::Result<Self> {
         let mut members = readback::members(location, layer).await?;
-        let at = members.iter().position(|(name, _)| name == BOOTSTRAP);
-        let (_, bytes) = members.remove(at.with_context(|| format!("the bootstrap layer holds no {BOOTSTRAP}"))?);
+        let bytes = take_bootstrap(&mut members)?;
         let loading = tokio::task::spawn_blocking(move || {
             let image = Bootstrap::open(bytes)?;
             ensure!(
@@ -66,15 +64,7 @@ impl Base {
             // The image's chunks become a dictionary, so that further layers can refer to them.
             let mut dictionary = Dictionary::default();
             dictionary.add(&image, recipe)?;
-            let implied = BTreeMap::new();
-            let history = History::default();
-            let layer = Layer {
-                tree,
-                whiteouts: Whiteouts::None,
-                implied,
-                bodies: Vec::new(),
-                history,
-            };
+            let layer = Layer::of_tree(tree, Whiteouts::None);
             let files = digest_files_and_renumber_blobs(layer, &image, &dictionary, recipe.algorithm)?;
             Ok(Self {
                 files,
@@ -102,11 +92,7 @@ pub(crate) fn digest_files_and_renumber_blobs(
         let number = dictionary.find(info).unwrap_or(0);
         for chunk in image.chunks(blob)?.all() {
             if let Some(digest) = chunk.digest {
-                let place = ChunkRef {
-                    blob,
-                    chunk: chunk.index,
-                };
-                known.insert(place, (number, digest));
+                known.insert(ChunkRef::new(blob, chunk.index), (number, digest));
             }
         }
     }

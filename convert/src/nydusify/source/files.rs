@@ -1,6 +1,6 @@
 //! Lists the files of any image, with the digests of their contents: plain, Nydus, or Nydus with plain layers on top.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::Path;
 
@@ -14,7 +14,6 @@ use tempfile::TempDir;
 
 use super::layer::{self, BuildContext, CpuPriority, Input};
 use crate::image::contents::Contents;
-use crate::layer::history::History;
 use crate::layer::{Layer, Rules, Whiteouts};
 use crate::nydusify::transfer::fetch::{self, FetchedManifest};
 use crate::nydusify::transfer::location::Location;
@@ -25,6 +24,7 @@ use crate::oci::Descriptor;
 use crate::overlay;
 use crate::pack::{BodyDigest, fold};
 use crate::recipe::Recipe;
+use crate::spool::scratch_dir;
 use crate::verify::Inventory;
 
 /// A tree, and the digests of its files' contents.
@@ -102,11 +102,7 @@ impl Downloaded {
             .await
             .context("the bootstrap cannot be read")?;
         let context = || format!("writing to the work directory {}", work_dir.display());
-        let mut dir = tempfile::Builder::new();
-        let dir = dir
-            .prefix("nydusify-blobs-")
-            .permissions(private::directory_permissions());
-        let dir = dir.tempdir_in(work_dir).with_context(context)?;
+        let dir = scratch_dir("nydusify-blobs-", work_dir).with_context(context)?;
 
         // A blob's chunk table may be a separate object. The set drops the duplicate if it is not.
         let ids = image
@@ -169,14 +165,8 @@ pub(crate) fn list(contents: &mut Contents, recipe: Recipe) -> anyhow::Result<Li
         hasher.end_chunk();
         digests.push(hasher.digest);
     }
-    let bodies = files.into_iter().map(|(_, id, _)| id).collect();
-    let layer = Layer {
-        tree,
-        whiteouts: Whiteouts::None,
-        implied: BTreeMap::new(),
-        bodies,
-        history: History::default(),
-    };
+    let mut layer = Layer::of_tree(tree, Whiteouts::None);
+    layer.bodies = files.into_iter().map(|(_, id, _)| id).collect();
     Ok((layer, digests))
 }
 

@@ -19,7 +19,7 @@ use crate::allocator;
 use crate::bootstrap::{self, Blob, SpooledBootstrap, Style};
 use crate::dictionary::Dictionary;
 use crate::hashing::Hashing;
-use crate::layer::reference::{self, IndexedLayer};
+use crate::layer::reference;
 use crate::layer::stream::{self, LayerCompression, LayerPacker, StreamError};
 use crate::layer::{Layer, Rules};
 use crate::nydusify::transfer::blob_file::BlobFile;
@@ -290,28 +290,21 @@ fn refer(
     rules: Rules,
     original: Descriptor,
 ) -> anyhow::Result<(ConvertedLayer, Option<Digest>)> {
-    let IndexedLayer {
-        layer,
-        bodies,
-        reference,
-        tar,
-    } = reference::read(input, rules, build.recipe.chunk_size)?;
-    let sealed = Sealed::reference(out, build.form(), reference).with_context(|| build.error_context())?;
-    Ok((build.finish(layer, bodies, sealed, Some(original))?, Some(tar)))
+    let indexed = reference::read(input, rules, build.recipe.chunk_size)?;
+    let sealed = Sealed::reference(out, build.form(), indexed.reference).with_context(|| build.error_context())?;
+    let converted = build.finish(indexed.layer, indexed.bodies, sealed, Some(original))?;
+    Ok((converted, Some(indexed.tar)))
 }
 
 impl BuildContext {
     /// Returns a context that only computes the digests of files, with the algorithm and chunk size of `like`.
     pub(crate) fn for_digests(like: Recipe, work_dir: &Path) -> anyhow::Result<Self> {
-        let Recipe {
-            algorithm, chunk_size, ..
-        } = like;
         Ok(Self {
             pool: Arc::new(Pool::for_this_machine().context("starting worker threads")?),
             recipe: Recipe {
                 compressor: Compressor::None,
-                algorithm,
-                chunk_size,
+                algorithm: like.algorithm,
+                chunk_size: like.chunk_size,
                 ..Recipe::default()
             },
             refer: false,
@@ -355,16 +348,8 @@ impl BuildContext {
         // Renumbers a copy, because the image's bootstrap numbers the blobs differently.
         let mut tree = layer.tree.clone();
         let same: Vec<u16> = (0..=u16::try_from(known.len()).context("too many blobs")?).collect();
-        let mut blobs = Vec::new();
-        for number in bootstrap::number_blobs(&mut tree, &same, &[]) {
-            blobs.push(match usize::from(number).checked_sub(1) {
-                None => own.clone().context("a file refers to a blob without data")?,
-                Some(index) => Blob {
-                    info: known[index].info.clone(),
-                    chunks: &known[index].chunks,
-                },
-            });
-        }
+        let numbers = bootstrap::number_blobs(&mut tree, &same, &[]);
+        let blobs = self.dictionary.entries(numbers, own.as_ref())?;
         Ok(write(&tree, &blobs)?)
     }
 
@@ -382,10 +367,7 @@ impl BuildContext {
         // Directories that the tar does not list are marked for a later merge, but only in this bootstrap: the marker
         // is an xattr, and must not reach the image.
         layer.mark_implied();
-        let own = info.as_ref().map(|info| Blob {
-            info: info.clone(),
-            chunks: chunks.all(),
-        });
+        let own = info.as_ref().map(|info| Blob::new(info, chunks.all()));
         let mut boot = self.bootstrap(&layer, own)?;
         layer.unmark_implied();
 

@@ -50,11 +50,9 @@ impl BlobFile {
     pub(crate) fn remote(location: &Blobs, blob: &Descriptor, work_dir: &Path) -> anyhow::Result<Self> {
         let file = tempfile::tempfile_in(work_dir);
         let file = file.with_context(|| format!("writing to the work directory {}", work_dir.display()))?;
-        let location = location.clone();
-        let digest = blob.digest.clone();
         let remote = Remote {
-            location,
-            digest,
+            location: location.clone(),
+            digest: blob.digest.clone(),
             runtime: Handle::current(),
             present: Mutex::default(),
         };
@@ -71,18 +69,12 @@ impl BlobFile {
             range.start <= range.end && range.end <= self.size,
             "bytes {range:?} are outside the blob"
         );
-        let Some(Remote {
-            location,
-            digest,
-            runtime,
-            present,
-        }) = self.remote.as_deref()
-        else {
+        let Some(remote) = &self.remote else {
             return Ok(());
         };
-
+        let Remote { location, digest, .. } = &**remote;
         // The blob is fetched in fixed windows, and adjacent missing ones share a request.
-        let mut present = lock(present);
+        let mut present = lock(&remote.present);
         let missing: Vec<u64> = (range.start / WINDOW..range.end.div_ceil(WINDOW))
             .filter(|it| !present.contains(it))
             .collect();
@@ -92,7 +84,7 @@ impl BlobFile {
         {
             let start = windows[0] * WINDOW;
             let len = (windows.len() as u64 * WINDOW).min(self.size - start);
-            let bytes = runtime.block_on(location.read(digest, start..start + len))?;
+            let bytes = remote.runtime.block_on(location.read(digest, start..start + len))?;
             ensure!(
                 bytes.len() as u64 == len,
                 "size mismatch: blob {digest} of {location} ends early"

@@ -45,17 +45,11 @@ impl Draft {
         };
         let size = bundle.out.metadata().context("measuring the bootstrap layer")?.len();
         let mut bootstrap = Descriptor::new(media_type, &format!("sha256:{}", bundle.digest), size);
-        bootstrap
-            .annotations
-            .insert(names::ANNOTATION_BOOTSTRAP.into(), "true".into());
-        bootstrap
-            .annotations
-            .insert(names::ANNOTATION_FS_VERSION.into(), version.number().to_string());
+        bootstrap.annotate(names::ANNOTATION_BOOTSTRAP, "true");
+        bootstrap.annotate(names::ANNOTATION_FS_VERSION, version.number().to_string());
         // containerd gives a snapshotter the annotations of layers, but not the labels of the configuration.
         if let Some(value) = config["config"]["Labels"][names::LABEL_COMPLETE_AFTER].as_str() {
-            bootstrap
-                .annotations
-                .insert(names::ANNOTATION_COMPLETE_AFTER.into(), value.into());
+            bootstrap.annotate(names::ANNOTATION_COMPLETE_AFTER, value);
         }
         layers.push(bootstrap);
 

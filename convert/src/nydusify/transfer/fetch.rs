@@ -4,6 +4,7 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use nydus_rafs::Algorithm;
 use nydus_registry::registry::Manifest as Document;
+use nydus_registry::registry::Reference;
 
 use super::location::Location;
 use super::retry::with_retry;
@@ -62,6 +63,16 @@ pub(crate) async fn manifests(
     nydus: NydusImages,
 ) -> anyhow::Result<(Vec<FetchedManifest>, Option<Index>)> {
     select(location, document(location, target).await?, wanted, nydus).await
+}
+
+/// Returns the wanted images of a name, Nydus images included, and their index if it has one.
+pub(crate) async fn images(
+    location: &Location,
+    name: &Reference,
+    wanted: &PlatformFilter,
+) -> anyhow::Result<(Vec<FetchedManifest>, Option<Index>)> {
+    let found = manifests(location, name.target(), wanted, NydusImages::Include).await;
+    found.with_context(|| format!("reading {name}"))
 }
 
 /// Returns the manifests of the wanted platforms in `document`, and its index if it is one, like [`manifests`].
@@ -145,11 +156,9 @@ async fn listed_manifest(location: &Location, descriptor: Descriptor) -> anyhow:
     if document.is_index() {
         bail!("{digest} is an index, and the source's image index calls it a manifest: one of the two is damaged");
     }
-    let manifest = parse(&document.media_type, &document.bytes)?;
     Ok(FetchedManifest {
         descriptor,
-        manifest,
-        bytes: document.bytes,
+        ..FetchedManifest::of(document)?
     })
 }
 
@@ -459,7 +468,7 @@ pub(crate) fn restore_annotations(found: &mut FetchedManifest) -> bool {
         } else {
             names::ANNOTATION_BLOB
         };
-        layer.annotations.insert(key.into(), "true".into());
+        layer.annotate(key, "true");
     }
     true
 }

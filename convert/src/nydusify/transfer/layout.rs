@@ -96,6 +96,32 @@ pub enum LayoutError {
     Stopped,
 }
 
+impl LayoutError {
+    /// Returns what turns the error of doing `what` to a file into this one.
+    fn file(what: &'static str, path: &Path) -> impl Fn(io::Error) -> Self + Copy {
+        move |source| Self::File {
+            what,
+            path: path.to_owned(),
+            source,
+        }
+    }
+
+    fn missing(path: &Path, what: &str) -> Self {
+        Self::Missing {
+            path: path.to_owned(),
+            what: what.to_owned(),
+        }
+    }
+
+    fn invalid(path: &Path, what: &str, why: String) -> Self {
+        Self::Document {
+            path: path.to_owned(),
+            what: what.to_owned(),
+            why,
+        }
+    }
+}
+
 /// A byte range of a file.
 #[derive(Debug, Clone)]
 pub(crate) struct Span {
@@ -109,11 +135,7 @@ impl Span {
         let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
         self.file
             .read_exact_at(&mut bytes, self.range.start + at)
-            .map_err(|source| LayoutError::File {
-                what: "reading",
-                path: self.path.clone(),
-                source,
-            })?;
+            .map_err(LayoutError::file("reading", &self.path))?;
         Ok(bytes.into())
     }
 
@@ -151,11 +173,7 @@ impl Span {
         let len = self.len().saturating_sub(at);
         if len > limit {
             let why = format!("it has {len} bytes, and {limit} is the limit");
-            return Err(LayoutError::Document {
-                path: self.path.clone(),
-                what: "a document".into(),
-                why,
-            });
+            return Err(LayoutError::invalid(&self.path, "a document", why));
         }
         self.read_at(at, len)
     }
@@ -240,12 +258,8 @@ fn blob_name(digest: &str) -> String {
 impl Layout {
     /// Opens a layout to read the image `name`, or its only image.
     pub fn open(path: &Path, name: &Reference, work_dir: &Path) -> Result<Self, LayoutError> {
-        let file = |source| LayoutError::File {
-            what: "opening",
-            path: path.to_owned(),
-            source,
-        };
-        let state = if std::fs::metadata(path).map_err(file)?.is_dir() {
+        let metadata = std::fs::metadata(path).map_err(LayoutError::file("opening", path))?;
+        let state = if metadata.is_dir() {
             State::Directory
         } else {
             State::Archive(members(path, work_dir)?)
@@ -279,10 +293,7 @@ impl Layout {
 
     /// Locates the layout's file `name`, as a byte range of the archive or as a whole file in the directory.
     fn member(&self, name: &str) -> Result<Span, LayoutError> {
-        let missing = || LayoutError::Missing {
-            path: self.path.clone(),
-            what: format!("`{name}`"),
-        };
+        let missing = || LayoutError::missing(&self.path, &format!("`{name}`"));
         match &*self.state() {
             State::Archive(members) => {
                 let range = members.span(name).cloned().ok_or_else(missing)?;
@@ -297,11 +308,7 @@ impl Layout {
                 let path = self.path.join(name);
                 let failed = |source: io::Error| match source.kind() {
                     io::ErrorKind::NotFound => missing(),
-                    _ => LayoutError::File {
-                        what: "opening",
-                        path: path.clone(),
-                        source,
-                    },
+                    _ => LayoutError::file("opening", &path)(source),
                 };
                 let (file, len) = input::open(&path).map_err(failed)?;
                 Ok(Span {
@@ -318,11 +325,7 @@ impl Layout {
     }
 
     fn invalid(&self, what: &str, why: String) -> LayoutError {
-        LayoutError::Document {
-            path: self.path.clone(),
-            what: what.to_owned(),
-            why,
-        }
+        LayoutError::invalid(&self.path, what, why)
     }
 
     /// Selects an image from `index.json`.
@@ -353,10 +356,7 @@ impl Layout {
         match (named.as_slice(), index.manifests.as_slice()) {
             ([one], _) => Ok(root(one)),
             (_, [one]) => Ok(root(one)),
-            (_, []) => Err(LayoutError::Missing {
-                path: self.path.clone(),
-                what: "any image".into(),
-            }),
+            (_, []) => Err(LayoutError::missing(&self.path, "any image")),
             (_, all) => Err(LayoutError::Several {
                 path: self.path.clone(),
                 names: all.iter().map(label).collect(),
@@ -366,9 +366,11 @@ impl Layout {
 
     /// Builds a manifest for an archive in Docker's legacy format.
     fn legacy_root(&self, name: &Reference) -> Result<Root, LayoutError> {
-        let span = self.member("manifest.json").map_err(|_| LayoutError::Missing {
-            path: self.path.clone(),
-            what: "`index.json` or `manifest.json`, so it is not an OCI layout".into(),
+        let span = self.member("manifest.json").map_err(|_| {
+            LayoutError::missing(
+                &self.path,
+                "`index.json` or `manifest.json`, so it is not an OCI layout",
+            )
         })?;
         let images: Vec<DockerSaveEntry> = self.document("manifest.json", &span)?;
         let image = self.choose_legacy_image(&images, name)?;
@@ -439,22 +441,14 @@ impl Layout {
     ) -> Result<&'i DockerSaveEntry, LayoutError> {
         let tags = |image: &DockerSaveEntry| image.repo_tags.clone().unwrap_or_default();
         let named = tagged_as(images, &name.to_string());
-        let image = match (named, images) {
-            (Some(image), _) | (None, [image]) => image,
-            (None, []) => {
-                return Err(LayoutError::Missing {
-                    path: self.path.clone(),
-                    what: "any image".into(),
-                });
-            }
-            (None, all) => {
-                return Err(LayoutError::Several {
-                    path: self.path.clone(),
-                    names: all.iter().flat_map(tags).collect(),
-                });
-            }
-        };
-        Ok(image)
+        match (named, images) {
+            (Some(image), _) | (None, [image]) => Ok(image),
+            (None, []) => Err(LayoutError::missing(&self.path, "any image")),
+            (None, all) => Err(LayoutError::Several {
+                path: self.path.clone(),
+                names: all.iter().flat_map(tags).collect(),
+            }),
+        }
     }
 
     /// Reads a manifest or index by digest, or that of the selected image for a tag.
@@ -510,11 +504,7 @@ fn members(path: &Path, work_dir: &Path) -> Result<Members, LayoutError> {
         listed += (entry.path.len() + entry.link.len()).next_multiple_of(BLOCK).max(BLOCK);
         if listed > MAX_LISTING {
             let why = format!("its headers are larger than the limit of {MAX_LISTING} bytes");
-            return Err(LayoutError::Document {
-                path: path.to_owned(),
-                what: "the list of files".into(),
-                why,
-            });
+            return Err(LayoutError::invalid(path, "the list of files", why));
         }
         let at = archive.position();
         match entry.kind {
@@ -538,13 +528,7 @@ fn members(path: &Path, work_dir: &Path) -> Result<Members, LayoutError> {
 /// Returns the file of the uncompressed tar, and a reader of it. A compressed archive has no random access, so the
 /// reader copies what it decompresses into a file of the work directory.
 fn open_tar(path: &Path, work_dir: &Path) -> Result<(Arc<File>, Box<dyn io::Read>), LayoutError> {
-    let failed = |what: &'static str| {
-        move |source| LayoutError::File {
-            what,
-            path: path.to_owned(),
-            source,
-        }
-    };
+    let failed = |what| LayoutError::file(what, path);
     let (file, _) = input::open(path).map_err(failed("opening"))?;
     let mut start = [0; BLOCK];
     let len = file.read_at(&mut start, 0).map_err(failed("reading"))?;
@@ -553,13 +537,8 @@ fn open_tar(path: &Path, work_dir: &Path) -> Result<(Arc<File>, Box<dyn io::Read
         let file = Arc::new(file);
         (Arc::clone(&file), Box::new(PositionalReader { file, at: 0 }))
     } else {
-        let plain = tempfile::tempfile_in(work_dir)
-            .map(Arc::new)
-            .map_err(|source| LayoutError::File {
-                what: "creating a file in the work directory",
-                path: work_dir.to_owned(),
-                source,
-            })?;
+        let failed_to_create = LayoutError::file("creating a file in the work directory", work_dir);
+        let plain = Arc::new(tempfile::tempfile_in(work_dir).map_err(failed_to_create)?);
         let input = compression
             .open(BufReader::with_capacity(256 << 10, file))
             .map_err(failed("opening"))?;

@@ -105,11 +105,10 @@ pub(crate) async fn compare(
     mut source: Inventory,
     (algorithm, mode): (Algorithm, CompareMode),
     concurrency: usize,
-    checked: HashMap<BlobId, CheckedBlob>,
+    mut checked: HashMap<BlobId, CheckedBlob>,
 ) -> anyhow::Result<(u64, Duration)> {
     let image = Arc::new(image);
     let slots = Semaphore::new(concurrency);
-    let mut checked = checked;
     let before: Duration = checked.values().map(|checked| checked.cpu).sum();
 
     let blobs = image.blobs().iter().enumerate().map(|(number, info)| {
@@ -180,31 +179,27 @@ pub(crate) async fn blob(blobs: &Blobs, info: &BlobInfo, referenced: Arc<ChunkTa
         let of = info.clone();
         let read = Arc::clone(&table);
         let checking = tokio::spawn(timed(move || verify::check_blob(&of, read, input)));
-        let Blobs::Beside(location) = blobs else {
+        let sent = if let Blobs::Beside(location) = blobs {
+            // The blob streams to the checker. A transient failure restarts both from the first byte.
+            let sending = async {
+                let mut stream = location.blob(&digest, None).await?;
+                while let Some(bytes) = stream.next().await? {
+                    // The checker stops after the last chunk.
+                    if !download.send(bytes).await {
+                        break;
+                    }
+                }
+                Ok::<_, LocationError>(())
+            };
+            let sent = sending.await;
+            drop(download);
+            sent
+        } else {
             // The client of a store has its own retries.
             let blob = Descriptor::blob(&digest, blobs.size(&digest).await?);
             blobs.clone().fetch(blob, download, LayerBar::hidden()).await?;
-            let (checked, cpu) = checking.await.context("the verification task failed")??;
-            return Ok(CheckedBlob {
-                info: info.clone(),
-                verified: checked?,
-                cpu,
-            });
+            Ok(())
         };
-
-        // The blob streams to the checker. A transient failure restarts both from the first byte.
-        let sending = async {
-            let mut stream = location.blob(&digest, None).await?;
-            while let Some(bytes) = stream.next().await? {
-                // The checker stops after the last chunk.
-                if !download.send(bytes).await {
-                    break;
-                }
-            }
-            Ok::<_, LocationError>(())
-        };
-        let sent = sending.await;
-        drop(download);
         let (checked, cpu) = checking.await.context("the verification task failed")??;
 
         match sent {

@@ -86,14 +86,12 @@ impl Tar {
         };
         let file = temporary.as_file_mut();
         let mut header = Vec::new();
-        let directory = name.ends_with('/');
-        bundle::header(
-            &mut header,
-            name,
-            if directory { 0o755 } else { 0o444 },
-            size,
-            if directory { b'5' } else { b'0' },
-        );
+        let (mode, kind) = if name.ends_with('/') {
+            (0o755, b'5')
+        } else {
+            (0o444, b'0')
+        };
+        bundle::header(&mut header, name, mode, size, kind);
         file.write_all(&header)?;
         let begin = self.end + header.len() as u64;
         fill(file)?;
@@ -108,11 +106,7 @@ impl Tar {
 impl Layout {
     /// Creates a layout: a directory if `path` is one or ends in `/`, otherwise an archive.
     pub fn create(path: &Path) -> Result<Self, LayoutError> {
-        let failed = |source| LayoutError::File {
-            what: "writing",
-            path: path.to_owned(),
-            source,
-        };
+        let failed = LayoutError::file("writing", path);
         let writer = if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
             std::fs::create_dir_all(path.join("blobs/sha256")).map_err(failed)?;
             Writer::Directory(path.to_owned())
@@ -147,11 +141,7 @@ impl Layout {
             State::Writing(writer) => write(writer),
             State::Directory | State::Archive(_) => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
         };
-        result.map_err(|source| LayoutError::File {
-            what: "writing",
-            path: self.path.clone(),
-            source,
-        })
+        result.map_err(LayoutError::file("writing", &self.path))
     }
 
     /// Adds the first `size` bytes of `file` as a blob. Returns false if it already exists.
@@ -197,9 +187,8 @@ impl Layout {
     ) -> Result<(), LayoutError> {
         let mut root = Descriptor::of(media_type, bytes);
         self.add_bytes(&root.digest, bytes)?;
-        root.annotations.insert(IMAGE_NAME.into(), name.to_string());
-        root.annotations
-            .insert(REF_NAME.into(), name.tag().unwrap_or("latest").to_owned());
+        root.annotate(IMAGE_NAME, name.to_string());
+        root.annotate(REF_NAME, name.tag().unwrap_or("latest"));
         // Keeps the other images of a directory.
         let mut index = match self.member("index.json") {
             Ok(span) => self.document("index.json", &span)?,
