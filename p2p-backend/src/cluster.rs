@@ -276,8 +276,6 @@ impl Bound {
         let serving = tokio::spawn(server.run(self.listener, quit.clone()));
         let joining = tokio::spawn(joining.run());
 
-        let started = Instant::now();
-        let serving = Mutex::new(Some(serving));
         Ok(Node {
             identity: self.identity,
             pool,
@@ -285,10 +283,10 @@ impl Bound {
             gossip,
             problems,
             formed,
-            started,
+            started: Instant::now(),
             quit,
             joining,
-            serving,
+            serving: Mutex::new(Some(serving)),
         })
     }
 

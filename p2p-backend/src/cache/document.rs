@@ -56,6 +56,15 @@ pub(crate) fn seconds_since_1970() -> u64 {
         .as_secs()
 }
 
+impl From<Head> for Document {
+    fn from(head: Head) -> Self {
+        Self {
+            head,
+            ..Self::default()
+        }
+    }
+}
+
 impl Document {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let head = postcard::to_allocvec(&(&self.head, self.body.len())).expect("strings and numbers can be encoded");

@@ -90,13 +90,8 @@ impl DocumentStore {
                 .and_then(|metadata| metadata.modified())
                 .map_or(0, stamp);
             if let Some(key) = &key {
-                self.record(
-                    key,
-                    Some(Entry {
-                        allocated: allocated(&found.path()).max(BLOCK),
-                        used,
-                    }),
-                );
+                let allocated = allocated(&found.path()).max(BLOCK);
+                self.record(key, Some(Entry { allocated, used }));
             }
         }
     }
@@ -193,13 +188,10 @@ impl DocumentStore {
             std::fs::rename(&new, self.path(key))
         };
         match room.as_ref().map(|_| write()) {
-            Some(Ok(())) => self.record(
-                key,
-                Some(Entry {
-                    allocated: cost,
-                    used: stamp(SystemTime::now()),
-                }),
-            ),
+            Some(Ok(())) => {
+                let used = stamp(SystemTime::now());
+                self.record(key, Some(Entry { allocated: cost, used }));
+            }
             unwritten => {
                 tracing::debug!(%key, error = ?unwritten, "document not kept: no room, or a disk error");
                 self.remove(key);

@@ -165,12 +165,8 @@ impl OpenFiles {
     pub(super) fn punch(&self, pieces: Range<u64>) -> io::Result<()> {
         let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
         let bytes = |pieces: u64| i64::try_from(pieces * PIECE).map_err(io::Error::other);
-        Ok(fallocate(
-            &self.data,
-            flags,
-            bytes(pieces.start)?,
-            bytes(pieces.end - pieces.start)?,
-        )?)
+        let length = bytes(pieces.end - pieces.start)?;
+        Ok(fallocate(&self.data, flags, bytes(pieces.start)?, length)?)
     }
 }
 

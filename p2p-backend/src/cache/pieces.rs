@@ -63,6 +63,20 @@ struct State {
     hashed: Option<(u64, bool)>,
 }
 
+impl Piece {
+    fn checked(sum: Sum, source: PieceSource) -> Self {
+        let checked = true;
+        Self::Ready { sum, checked, source }
+    }
+
+    fn sum(&self) -> Option<Sum> {
+        match self {
+            Self::Ready { sum, .. } => Some(*sum),
+            Self::Absent | Self::Inflight(_) => None,
+        }
+    }
+}
+
 impl State {
     fn at(&mut self, piece: u64) -> Option<&mut Piece> {
         self.pieces.get_mut(slot(piece))
@@ -242,10 +256,9 @@ impl Table {
     /// Returns the ready pieces with their sums, and whether the blob matched its digest.
     pub(crate) fn inventory(&self) -> (Vec<(u64, Sum)>, bool) {
         let state = self.state();
-        let ready = (0..).zip(&state.pieces).filter_map(|(piece, what)| match what {
-            Piece::Ready { sum, .. } => Some((piece, *sum)),
-            _ => None,
-        });
+        let ready = (0..)
+            .zip(&state.pieces)
+            .filter_map(|(piece, what)| Some((piece, what.sum()?)));
         (ready.collect(), state.proof == Proof::Done)
     }
 
@@ -302,15 +315,8 @@ impl Table {
         let mut state = self.state();
         state.proof = Proof::None;
         let same = same.filter(|_| state.drops == proving.drops)?;
-        let sum = |piece: &Piece| {
-            if let Piece::Ready { sum, .. } = piece {
-                Some(*sum)
-            } else {
-                None
-            }
-        };
         let sources = self.sources_in(&state);
-        let sums = state.pieces.iter().map(sum).collect::<Vec<_>>();
+        let sums = state.pieces.iter().map(Piece::sum).collect::<Vec<_>>();
         if same {
             state.proof = Proof::Done;
             seal(&sums);
@@ -373,26 +379,12 @@ impl PieceClaim {
 
     /// Ends with all bytes on the disk.
     pub(crate) fn keep(mut self, sum: Sum, source: PieceSource) {
-        self.end(
-            Piece::Ready {
-                sum,
-                checked: true,
-                source,
-            },
-            End::Stored,
-        );
+        self.end(Piece::checked(sum, source), End::Stored);
     }
 
     /// Ends with the piece in another program's keeping. No byte has passed, so waiting readers look again.
     pub(crate) fn adopt(mut self, sum: Sum) {
-        self.end(
-            Piece::Ready {
-                sum,
-                checked: true,
-                source: PieceSource::Earlier,
-            },
-            End::Abandoned,
-        );
+        self.end(Piece::checked(sum, PieceSource::Earlier), End::Abandoned);
     }
 
     /// Ends with all bytes received and not cached.

@@ -623,16 +623,13 @@ impl Store {
             .collect();
         // A sleeping blob is not loaded, and has only one piece.
         for (digest, blob) in index.asleep.iter().filter(|(digest, _)| selects(digest)) {
-            let last_read = blob.last_read;
-            let digest = *digest;
-            let bytes = blob.allocated;
             candidates.push(Candidate {
-                last_read,
-                digest,
+                last_read: blob.last_read,
+                digest: *digest,
                 piece: 0,
-                bytes,
+                bytes: blob.allocated,
                 is_oversized: false,
-                is_in_use: last_read > recent,
+                is_in_use: blob.last_read > recent,
             });
         }
         drop(index);

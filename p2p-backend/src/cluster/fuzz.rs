@@ -53,15 +53,11 @@ pub fn greeting(bytes: &[u8]) {
         return;
     };
     let us = Identity::from_seed([1; 32]);
-    let plain = Channel {
-        peer: None,
-        exported: [0; 32],
-    };
     runtime.block_on(async {
         let mut stream = tokio::io::join(Cursor::new(bytes), tokio::io::sink());
-        let accepted = proof::accept(&mut stream, &us, &keys(), plain).await;
+        let accepted = proof::accept(&mut stream, &us, &keys(), Channel::PLAIN).await;
         let mut stream = tokio::io::join(Cursor::new(bytes), tokio::io::sink());
-        let connected = proof::connect(&mut stream, &us, &keys(), plain, None).await;
+        let connected = proof::connect(&mut stream, &us, &keys(), Channel::PLAIN, None).await;
         assert!(
             accepted.is_err() && connected.is_err(),
             "a proof must depend on our nonce"

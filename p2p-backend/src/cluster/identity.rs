@@ -128,11 +128,8 @@ impl Identity {
         // A cache id other than the recorded one means that the cache was lost or replaced. The new generation makes
         // peers forget what this node held.
         let cache = data_dir.join("blobs/id");
-        let id = match input::read_text(&cache, input::MAX_CONFIG) {
-            Ok(id) => id.trim().to_owned(),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-            Err(error) => return Err(failed(&cache)(error)),
-        };
+        let id = input::if_exists(input::read_text(&cache, input::MAX_CONFIG)).map_err(failed(&cache))?;
+        let id = id.unwrap_or_default().trim().to_owned();
         let new_cache = id.is_empty();
         let id = if new_cache { hex::encode(random::<8>()?) } else { id };
         if id != stored.cache {
@@ -292,10 +289,8 @@ fn read(path: &Path) -> Result<Option<(IdentityFile, [u8; 32])>, IdentityError> 
         path: path.to_owned(),
         reason: reason.to_owned(),
     };
-    let text = match input::read_text(path, input::MAX_CONFIG) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(failed(path)(error)),
+    let Some(text) = input::if_exists(input::read_text(path, input::MAX_CONFIG)).map_err(failed(path))? else {
+        return Ok(None);
     };
     let mode = path.metadata().map_err(failed(path))?.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {

@@ -153,12 +153,7 @@ impl Joining {
     }
 
     fn seeds(&self) -> Seeds {
-        let History {
-            seeds,
-            unresolved,
-            listening,
-            ..
-        } = &self.history;
+        let History { seeds, listening, .. } = &self.history;
         let own = self.members.own().address;
         let table = self.members.table();
         let is_own = |seed: &SocketAddr| {
@@ -169,7 +164,7 @@ impl Joining {
             .iter()
             .filter(|seed| !(is_member(seed) || listening.contains(seed) || is_own(seed)));
         Seeds {
-            missing: unresolved + missing.count(),
+            missing: self.history.unresolved + missing.count(),
             include_this_node: seeds.iter().any(is_own),
         }
     }

@@ -86,6 +86,13 @@ pub(super) struct Link {
     pub(super) stream: Box<dyn Duplex>,
 }
 
+impl Link {
+    fn new(peer: Peer, stream: impl Duplex + 'static) -> Self {
+        let stream = Box::new(stream);
+        Self { peer, stream }
+    }
+}
+
 /// Opens and accepts links.
 #[derive(Debug, Clone)]
 pub(super) struct Linker {
@@ -118,15 +125,8 @@ impl Linker {
         stream.set_nodelay(true).map_err(LinkError::Connect)?;
 
         let Some(tls) = &self.tls else {
-            let plain = Channel {
-                peer: None,
-                exported: [0; 32],
-            };
-            let peer = proof::connect(&mut stream, &self.identity, &self.keys, plain, expected).await?;
-            return Ok(Link {
-                peer,
-                stream: Box::new(stream),
-            });
+            let peer = proof::connect(&mut stream, &self.identity, &self.keys, Channel::PLAIN, expected).await?;
+            return Ok(Link::new(peer, stream));
         };
 
         let name = ServerName::from(address.ip());
@@ -146,10 +146,7 @@ impl Linker {
             error => error.into(),
         })?;
         on_step();
-        Ok(Link {
-            peer,
-            stream: Box::new(stream),
-        })
+        Ok(Link::new(peer, stream))
     }
 
     /// Authenticates an incoming connection.
@@ -161,15 +158,8 @@ impl Linker {
             .map_err(LinkError::Connect)?;
 
         let Some(tls) = &self.tls else {
-            let plain = Channel {
-                peer: None,
-                exported: [0; 32],
-            };
-            let peer = proof::accept(&mut stream, &self.identity, &self.keys, plain).await?;
-            return Ok(Link {
-                peer,
-                stream: Box::new(stream),
-            });
+            let peer = proof::accept(&mut stream, &self.identity, &self.keys, Channel::PLAIN).await?;
+            return Ok(Link::new(peer, stream));
         };
 
         let timed_out = || io::Error::new(io::ErrorKind::TimedOut, format!("no handshake within {TIMEOUT:?}"));
@@ -181,10 +171,7 @@ impl Linker {
         let exported = session.export_keying_material([0; 32], tls::EXPORTED, None);
         let channel = channel(session.peer_certificates(), exported)?;
         let peer = proof::accept(&mut stream, &self.identity, &self.keys, channel).await?;
-        Ok(Link {
-            peer,
-            stream: Box::new(stream),
-        })
+        Ok(Link::new(peer, stream))
     }
 }
 

@@ -102,17 +102,11 @@ impl Answer {
                 return Ok(Some(bytes));
             }
         }
-        if let Some(Checkout {
-            pool,
-            peer,
-            sender,
-            _permit,
-        }) = self.checkout.take()
-        {
-            let mut slots = pool.slots();
-            let slot = slots.entry(peer).or_default();
+        if let Some(checkout) = self.checkout.take() {
+            let mut slots = checkout.pool.slots();
+            let slot = slots.entry(checkout.peer).or_default();
             slot.idle.retain(|(_, since)| since.elapsed() < IDLE_TIMEOUT);
-            slot.idle.push((sender, Instant::now()));
+            slot.idle.push((checkout.sender, Instant::now()));
         }
         Ok(None)
     }
@@ -289,20 +283,13 @@ impl Pool {
         answer: http::Response<Incoming>,
     ) -> Result<Answer, RequestError> {
         let (head, body) = answer.into_parts();
-        let checkout = Checkout {
+        let checkout = Some(Checkout {
             pool: self.clone(),
             peer,
             sender,
             _permit: permit,
-        };
-        check_status(
-            Answer {
-                body,
-                checkout: Some(checkout),
-            },
-            head.status,
-        )
-        .await
+        });
+        check_status(Answer { body, checkout }, head.status).await
     }
 }
 

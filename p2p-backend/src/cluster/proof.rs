@@ -95,6 +95,14 @@ pub(super) struct Channel {
     pub(super) exported: [u8; 32],
 }
 
+impl Channel {
+    /// A connection without TLS.
+    pub(super) const PLAIN: Self = Self {
+        peer: None,
+        exported: [0; 32],
+    };
+}
+
 /// The hash of the values that the proofs cover.
 struct Transcript([u8; 32]);
 
@@ -147,13 +155,11 @@ impl Hello {
     /// Returns this node's hello, and a guard that keeps its nonce registered during the handshake.
     fn ours(identity: &Identity) -> Result<(Self, NonceGuard<'_>), ProofError> {
         let guard = identity.new_nonce().map_err(io::Error::other)?;
-        Ok((
-            Self {
-                nonce: guard.nonce,
-                peer: identity.peer(),
-            },
-            guard,
-        ))
+        let hello = Self {
+            nonce: guard.nonce,
+            peer: identity.peer(),
+        };
+        Ok((hello, guard))
     }
 
     fn bytes(&self) -> Vec<u8> {

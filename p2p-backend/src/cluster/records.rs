@@ -71,11 +71,8 @@ impl Record {
         let mut to = BytesMut::new();
         match self {
             Self::Message(text) | Self::Introduction(text) => {
-                to.extend([if matches!(self, Self::Message(_)) {
-                    MESSAGE
-                } else {
-                    INTRODUCTION
-                }]);
+                let is_message = matches!(self, Self::Message(_));
+                to.extend([if is_message { MESSAGE } else { INTRODUCTION }]);
                 to.extend(u32::try_from(text.len()).unwrap_or(u32::MAX).to_le_bytes());
                 to.extend(text);
             }

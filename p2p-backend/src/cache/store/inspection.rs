@@ -11,19 +11,12 @@ use super::Store;
 use crate::cache::index::Summary;
 use crate::cache::quota;
 
-fn describe(
-    Summary {
-        size,
-        allocated,
-        last_read,
-    }: Summary,
-    cached: u64,
-) -> CachedBlob {
+fn describe(blob: Summary, cached: u64) -> CachedBlob {
     CachedBlob {
-        size,
+        size: blob.size,
         cached,
-        used: allocated,
-        last_read: (last_read > 0).then_some(last_read / 1_000_000),
+        used: blob.allocated,
+        last_read: (blob.last_read > 0).then_some(blob.last_read / 1_000_000),
     }
 }
 

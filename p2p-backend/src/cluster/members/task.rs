@@ -181,7 +181,7 @@ impl Task {
         }
     }
 
-    fn handle_timer(&mut self, entry: Entry) {
+    fn handle_timer(&mut self, mut entry: Entry) {
         if let Some(member) = entry.suspect() {
             // foca would declare a member down even after it has refuted the suspicion.
             let suspected =
@@ -190,13 +190,8 @@ impl Task {
                 return;
             }
             if let Some(suspicion_extension) = self.tracker.suspicion_extension().filter(|_| !entry.postponed) {
-                return self.timers.set(
-                    Instant::now() + suspicion_extension,
-                    Entry {
-                        postponed: true,
-                        ..entry
-                    },
-                );
+                entry.postponed = true;
+                return self.timers.set(Instant::now() + suspicion_extension, entry);
             }
         }
         let outcome = self.foca.handle_timer(entry.timer, &mut self.runtime);
@@ -483,13 +478,8 @@ impl Task {
             if matches!(timer, Timer::RemoveDown(_)) && self.timers.len() > self.capacity / 4 {
                 after = Duration::ZERO;
             }
-            self.timers.set(
-                now + after,
-                Entry {
-                    timer,
-                    postponed: false,
-                },
-            );
+            let postponed = false;
+            self.timers.set(now + after, Entry { timer, postponed });
         }
 
         let mut changed = false;
