@@ -26,11 +26,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use nydus_control::socket::collections::HUB_AUTHORIZATION;
 
-use crate::origin::{Credential, Listener};
+use crate::origin::{Credential, Listener, secret_header};
 use crate::proxy::Proxy;
 use crate::proxy::logins::Logins;
 use crate::services::Services;
 use crate::settings::Settings;
+use crate::sources::Failure;
 use crate::sources::catalog::Catalog;
 use address::Addresses;
 use artifact::Artifacts;
@@ -103,31 +104,26 @@ pub(crate) struct Caller {
 impl Caller {
     /// Images are for pods, so their callers count as [`Listener::Pods`].
     pub(crate) fn new(headers: &http::HeaderMap, listener: Listener) -> Self {
-        let secret = |name: &str| {
-            let mut value = headers.get(name)?.clone();
-            value.set_sensitive(true);
-            Some(value)
-        };
         let credential = Credential {
-            authorization: secret(http::header::AUTHORIZATION.as_str()),
+            authorization: secret_header(headers, http::header::AUTHORIZATION),
             ..Credential::default()
         };
         Self {
             credential,
             listener,
-            for_hubs: secret(HUB_AUTHORIZATION),
+            for_hubs: secret_header(headers, HUB_AUTHORIZATION),
             platform: None,
         }
     }
 
     /// The mirror itself.
     pub(crate) fn node() -> Self {
-        Self {
-            credential: Credential::default(),
-            listener: Listener::Node,
-            for_hubs: None,
-            platform: None,
-        }
+        Self::new(&http::HeaderMap::new(), Listener::Node)
+    }
+
+    /// Returns what the caller presents to a source.
+    fn credential_for(&self, catalog: &Catalog, source: &str) -> Result<Credential, Failure> {
+        catalog.credential(source, &self.credential, self.listener)
     }
 }
 

@@ -45,10 +45,16 @@ struct Offer {
 }
 
 pub(crate) fn copy_key(key: &Digest) -> Digest {
-    Digest(blake3::derive_key("shoal documents: a peer's copy", &key.0))
+    derived_key("a peer's copy", key.0)
 }
 
-fn newest(documents: impl IntoIterator<Item = Option<Document>>) -> Option<Document> {
+/// Returns the key of the document about `subject` among those of one purpose.
+pub(crate) fn derived_key(purpose: &str, subject: impl AsRef<[u8]>) -> Digest {
+    let context = format!("shoal documents: {purpose}");
+    Digest(blake3::derive_key(&context, subject.as_ref()))
+}
+
+pub(crate) fn newest(documents: impl IntoIterator<Item = Option<Document>>) -> Option<Document> {
     // Of equal ones the last counts, and a refusal ends what was granted in the same second.
     documents
         .into_iter()
@@ -102,11 +108,7 @@ impl Documents {
         if !document.head.is_public || (document.head.is_refusal && !ends_something) || self.peers.node().is_none() {
             return;
         }
-        let offer = Offer {
-            key: key.0,
-            fetched: document.head.fetched,
-            sum: document.sum(),
-        };
+        let offer = Offer::of(key, document);
         if before.is_some_and(|before| offer.repeats(before)) {
             return;
         }
@@ -116,11 +118,7 @@ impl Documents {
     /// Stores and offers a public document, and waits up to `limit` for a home node to have it.
     pub(crate) async fn spread(self: &Arc<Self>, key: Digest, document: &Document, limit: Duration) {
         self.store(key, document).await;
-        if let Some(taken) = self.offer(&Offer {
-            key: key.0,
-            fetched: document.head.fetched,
-            sum: document.sum(),
-        }) {
+        if let Some(taken) = self.offer(&Offer::of(key, document)) {
             drop(tokio::time::timeout(limit, taken.notified()).await);
         }
     }
@@ -227,6 +225,14 @@ impl Documents {
 }
 
 impl Offer {
+    fn of(key: Digest, document: &Document) -> Self {
+        Self {
+            key: key.0,
+            fetched: document.head.fetched,
+            sum: document.sum(),
+        }
+    }
+
     fn repeats(&self, earlier: &Document) -> bool {
         earlier.head.fetched / RENEWAL == self.fetched / RENEWAL && earlier.sum() == self.sum
     }

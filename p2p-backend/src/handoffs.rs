@@ -30,9 +30,10 @@ use crate::collections::put::PutId;
 use crate::collections::reading::Reader;
 use crate::collections::writing::IDLE;
 use crate::collections::{Caller, Collections, Error, Progress};
-use crate::counters::{Metrics, ResponseLabels};
+use crate::counters::Metrics;
 use crate::proxy::CONTENT_DIGEST;
 use crate::puts::Puts;
+use crate::serve::count_response;
 use crate::serve::range::Wanted;
 use crate::services::Services;
 use crate::settings::Settings;
@@ -172,13 +173,7 @@ impl Handoffs {
             let text = format!("nydus-p2p: {error}\n");
             (error.status(), challenge, [(X_CONTENT_TYPE_OPTIONS, "nosniff")], text).into_response()
         });
-        self.metrics
-            .requests
-            .get_or_create(&ResponseLabels {
-                kind: "handoff",
-                code: answer.status().as_u16(),
-            })
-            .inc();
+        count_response(&self.metrics, "handoff", answer.status());
         answer
     }
 
@@ -302,13 +297,7 @@ impl Handoffs {
         let url = self.puts.finish_put(&upload.id, &Progress::default()).await?.url;
 
         // The mark makes the upload count toward the quota of handoffs.
-        self.ledger
-            .change(url.clone(), |record| {
-                if let Some(record) = record {
-                    record.is_handoff = true;
-                }
-            })
-            .await?;
+        self.ledger.modify(&url, |record| record.is_handoff = true).await?;
         Ok(url.trim_start_matches("put://").to_owned())
     }
 

@@ -12,7 +12,7 @@ use nydus_scheduler::{Access, Object};
 use serde::{Deserialize, Serialize};
 
 use crate::cache::document::{Document, seconds_since_1970};
-use crate::documents::Documents;
+use crate::documents::{Documents, derived_key};
 use crate::origin::split_hash;
 use crate::scope::Scopes;
 
@@ -37,14 +37,8 @@ pub(crate) const MIN_SIZE: u64 = 1 << 20;
 pub(crate) type Key = u64;
 
 pub(crate) fn key(parts: &[&[u8]]) -> Key {
-    let hash = parts.iter().fold(blake3::Hasher::new(), |mut hash, part| {
-        hash.update(part);
-        hash
-    });
-    Key::from_le_bytes(std::array::from_fn({
-        let hash = hash.finalize();
-        move |at| hash.as_bytes()[at]
-    }))
+    let hash = blake3::hash(&parts.concat());
+    Key::from_le_bytes(std::array::from_fn(|at| hash.as_bytes()[at]))
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -311,10 +305,7 @@ impl Names {
 }
 
 fn document_key() -> Digest {
-    Digest(blake3::derive_key(
-        "shoal documents: the names of blobs, version 1",
-        &[],
-    ))
+    derived_key("the names of blobs, version 1", "")
 }
 
 #[cfg(test)]

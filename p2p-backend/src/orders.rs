@@ -54,7 +54,7 @@ const WATCH_TIME: Duration = Duration::from_secs(30);
 /// For the requests to a hub that precede the preheat of a model.
 const CATCH_UP_TIME: Duration = Duration::from_secs(30);
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Order {
     /// Bytes of the whole preheat, for which the cache must have room.
     pub(crate) total: u64,
@@ -220,14 +220,10 @@ impl Worker {
     /// a part is read.
     pub(crate) async fn carry_out<F: Future<Output = Result<FetchContext, String>>>(
         self: &Arc<Self>,
-        Order {
-            total,
-            parts,
-            unless_held,
-            snapshot,
-        }: Order,
+        order: Order,
         admit: impl Fn(Part) -> F,
     ) -> Result<(), String> {
+        let Order { total, unless_held, .. } = order;
         // `total` is the size of the whole preheat. Idle data of nydusd may give way to it.
         if !self.store.space().can_keep(total) {
             let store = self.store.clone();
@@ -245,8 +241,8 @@ impl Worker {
         }
 
         // To serve a model during an outage, this node must also know the commit of its branch.
-        if let Some(snapshot) = snapshot {
-            self.catch_up(&snapshot).await;
+        if let Some(snapshot) = &order.snapshot {
+            self.catch_up(snapshot).await;
         }
 
         let take = |part: Part| {
@@ -268,7 +264,7 @@ impl Worker {
                 }
             }
         };
-        futures::stream::iter(parts)
+        futures::stream::iter(order.parts)
             .map(take)
             .buffer_unordered(CONCURRENCY)
             .try_collect()

@@ -12,7 +12,8 @@ pub(crate) mod error;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use http::HeaderValue;
+use http::header::AsHeaderName;
+use http::{HeaderMap, HeaderValue};
 use nydus_rafs::Digest;
 use nydus_registry::http::is_public_url;
 use nydus_scheduler::wire::MAX_ORIGIN;
@@ -107,6 +108,23 @@ pub(crate) fn may_be_public(registry: &str) -> bool {
         && format!("https://{registry}")
             .parse()
             .is_ok_and(|url| is_public_url(&url))
+}
+
+/// Returns the first value of a header, if it is text.
+pub(crate) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
+    headers.get(name)?.to_str().ok()
+}
+
+/// Returns the first value of a header, marked so that it is never printed.
+pub(crate) fn secret_header(headers: &HeaderMap, name: impl AsHeaderName) -> Option<HeaderValue> {
+    let mut value = headers.get(name)?.clone();
+    value.set_sensitive(true);
+    Some(value)
+}
+
+/// Parses a digest that must begin with `sha256:`.
+pub(crate) fn parse_digest(text: &str) -> Option<Digest> {
+    text.strip_prefix("sha256:")?.parse().ok()
 }
 
 /// Path components of lower-case letters and digits with `.`, `_`, `-` between them.

@@ -62,23 +62,18 @@ impl Pins {
     /// A blob from an untrusted origin has a name that is scoped to that origin.
     pub(crate) async fn scope_records(&self) {
         for record in self.ledger.records() {
-            let origin = match self.addresses.parse(&record.url, &mut Caller::node()) {
-                Ok((
-                    Address::Artifact {
-                        registry, repository, ..
-                    },
-                    _,
-                )) => Origin::Registry {
-                    registry: &registry,
-                    repo: &repository,
-                }
-                .to_string(),
-                Ok((Address::File { source, locator, .. }, _)) => Origin::Source {
-                    name: &source,
-                    locator: &locator,
-                }
-                .to_string(),
-                // Its origin has no scope, or has left the configuration.
+            // Its origin may have left the configuration.
+            let Ok((address, _)) = self.addresses.parse(&record.url, &mut Caller::node()) else {
+                continue;
+            };
+            let origin = match &address {
+                Address::Artifact {
+                    registry,
+                    repository: repo,
+                    ..
+                } => Origin::Registry { registry, repo }.to_string(),
+                Address::File { source, locator, .. } => Origin::Source { name: source, locator }.to_string(),
+                // Its origin has no scope.
                 _ => continue,
             };
             let name = |digest| self.scopes.object(&origin, Object(digest)).0.to_string();
@@ -245,13 +240,7 @@ impl Pins {
         }
 
         for item in &items {
-            self.ledger
-                .change(item.url.clone(), |record| {
-                    if let Some(record) = record {
-                        unpin(record);
-                    }
-                })
-                .await?;
+            self.ledger.modify(&item.url, unpin).await?;
         }
         let blobs = items
             .iter()
@@ -366,13 +355,7 @@ impl Pins {
             record.listed = seconds_since_1970();
             record.documents.extend(documents.iter().map(ToString::to_string));
         };
-        self.ledger
-            .change(url.to_owned(), move |record| {
-                if let Some(record) = record {
-                    note(record);
-                }
-            })
-            .await
+        self.ledger.modify(url, note).await
     }
 }
 

@@ -103,9 +103,7 @@ fn orders(listing: &Listing) -> Vec<Order> {
 
     let empty = Order {
         total: listing.size(),
-        unless_held: false,
-        snapshot: None,
-        parts: Vec::new(),
+        ..Order::default()
     };
     let mut orders = vec![Order {
         snapshot: listing.snapshot.clone(),

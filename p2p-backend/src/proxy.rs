@@ -45,11 +45,11 @@ use nydus_scheduler::port::Upstream;
 use nydus_scheduler::{AuthKeys, Object};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::counters::{Metrics, ResponseLabels};
+use crate::counters::Metrics;
 use crate::origin::{Credential, Listener, Origin};
 use crate::scope::Scopes;
 use crate::serve::conditional::{self, Precondition};
-use crate::serve::{prefetch, range};
+use crate::serve::{count_response, prefetch, range};
 use crate::services::Services;
 use crate::settings::{Settings, canonical};
 use crate::tasks::Tasks;
@@ -188,11 +188,7 @@ impl Proxy {
         }
 
         // Alerts count failures, whatever containerd is told instead.
-        let code = failed.unwrap_or(answer.status()).as_u16();
-        self.metrics
-            .requests
-            .get_or_create(&ResponseLabels { kind, code })
-            .inc();
+        count_response(&self.metrics, kind, failed.unwrap_or(answer.status()));
         answer
     }
 
@@ -258,13 +254,7 @@ impl Proxy {
             Err(_) => Err(Failure::Overloaded),
         };
         let answer = outcome.unwrap_or_else(|failure| failure.answer(false, Resource::Repository));
-        self.metrics
-            .requests
-            .get_or_create(&ResponseLabels {
-                kind: "other",
-                code: answer.status().as_u16(),
-            })
-            .inc();
+        count_response(&self.metrics, "other", answer.status());
         answer
     }
 

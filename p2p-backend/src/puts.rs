@@ -167,13 +167,7 @@ impl Puts {
     /// Names an upload, and returns when its replicas hold it.
     pub(crate) async fn finish_put(self: &Arc<Self>, id: &str, progress: &Progress) -> Result<api::Item, Error> {
         let upload = self.upload(id)?;
-        let api::Put {
-            name,
-            is_file,
-            expires,
-            replicas,
-            ..
-        } = upload.put.clone();
+        let api::Put { expires, replicas, .. } = upload.put;
         let mut sums = BTreeMap::new();
         for file in upload.listing.distinct() {
             let Some(Verification::Sums(of_file)) = Verification::of_proved(&self.writer.pin_of(file).await?) else {
@@ -197,8 +191,8 @@ impl Puts {
             })
             .collect();
         let mut index = serde_json::to_vec(&Index {
-            name,
-            is_file,
+            name: upload.put.name.clone(),
+            is_file: upload.put.is_file,
             expires,
             files,
             sums,

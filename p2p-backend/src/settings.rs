@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nydus_control::mirror_config;
+use nydus_host::ports;
 use nydus_host::space::{Limits, Share, Size};
 use nydus_host::text::{from_toml, without_userinfo};
-use nydus_host::{input, ports};
 use nydus_scheduler::FixedLimits;
 use serde::{Deserialize, Deserializer};
 
@@ -31,7 +31,7 @@ use proxy::ProxyConfig;
 use source::SourceConfig;
 
 pub(crate) use durations::{AuthTtl, Timeouts};
-pub(crate) use error::{ConfigError, PrepareError};
+pub(crate) use error::{ConfigError, PrepareError, password_in, read_secret};
 pub(crate) use nydus_control::mirror_config::canonical;
 pub(crate) use upstreams::{Mirror, Registry};
 
@@ -124,11 +124,7 @@ pub struct Settings {
 impl Settings {
     /// Reads `path`. The result is not yet [checked](Self::checked).
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let text = input::read_text(path, input::MAX_CONFIG).map_err(|source| ConfigError::Read {
-            path: path.to_owned(),
-            source,
-        })?;
-        Self::parse(&text, path)
+        Self::parse(&error::read_config(path)?, path)
     }
 
     /// Reads `text`, which came from `path`, and checks the keys that [`Self::checked`] does not.
@@ -146,10 +142,7 @@ impl Settings {
             return invalid_value("timeouts.whole_blob", reason);
         }
         let limits = Limits::new(None, file.keep_free, file.min_free);
-        file.limits = limits.map_err(|reason| ConfigError::Value {
-            key: "min_free".into(),
-            reason,
-        })?;
+        file.limits = limits.map_err(|reason| ConfigError::value("min_free", reason))?;
         if file.pod_registries && file.pod_listen.is_none() {
             return invalid_value(
                 "pod_registries",

@@ -20,8 +20,9 @@ use axum::response::Response;
 use http::Uri;
 use tokio::sync::Semaphore;
 
-use crate::counters::{Metrics, ResponseLabels};
+use crate::counters::Metrics;
 use crate::origin::Listener;
+use crate::serve::count_response;
 use crate::services::Services;
 use crate::settings::source::Kind;
 use crate::upstream::index::read_page;
@@ -126,13 +127,7 @@ impl Sources {
                     _ => failure.answer(),
                 }
             });
-        self.metrics
-            .requests
-            .get_or_create(&ResponseLabels {
-                kind,
-                code: answer.status().as_u16(),
-            })
-            .inc();
+        count_response(&self.metrics, kind, answer.status());
         answer
     }
 

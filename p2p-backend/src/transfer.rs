@@ -509,20 +509,12 @@ impl Driver {
 
     /// Records that the origin has just granted an access, and stated the size, to a front end that asked by itself.
     pub(crate) fn admit(&self, access: &Access, size: u64) {
+        let object = access.object;
         let granted = Event::Checked {
             access: access.clone(),
             verdict: Verdict::Granted,
         };
-        self.feed_all(
-            &mut self.state(),
-            [
-                Event::Sized {
-                    object: access.object,
-                    size,
-                },
-                granted,
-            ],
-        );
+        self.feed_all(&mut self.state(), [Event::Sized { object, size }, granted]);
     }
 
     /// Refuses a size other than that with which the cached object has matched its hash: that answer is about something

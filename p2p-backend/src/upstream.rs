@@ -55,7 +55,7 @@ use source::Source;
 use spool::{Spool, Spools};
 use stream::Streams;
 
-pub(crate) use answer::Answer;
+pub(crate) use answer::{Answer, content_range_of};
 
 pub(crate) use probe::Anonymous;
 
@@ -70,12 +70,9 @@ pub(crate) const DOWN_FOR: Duration = Duration::from_secs(60);
 pub(crate) const WAIT_WHILE_DOWN: Duration = Duration::from_secs(1);
 
 fn label(via: Upstream) -> SourceLabel {
-    SourceLabel {
-        source: if via == Upstream::Registry {
-            "registry"
-        } else {
-            "mirror"
-        },
+    match via {
+        Upstream::Registry => SourceLabel { source: "registry" },
+        Upstream::Mirror(_) => SourceLabel { source: "mirror" },
     }
 }
 
@@ -280,16 +277,13 @@ impl Upstreams {
             consent.map_err(|error| self.failed(via, link, call.path, UpstreamError::of(&link.name, error)))?;
         }
 
-        let body = Payload::Wire(body);
-        let registry = call.registry.to_owned();
-        let path = call.path.to_owned();
         let answer = Answer {
             status,
             headers,
             via,
-            registry,
-            path,
-            body,
+            registry: call.registry.to_owned(),
+            path: call.path.to_owned(),
+            body: Payload::Wire(body),
         };
         match part {
             Some((name, range)) if answer.ignores_range(&range) => self.spool(&name, range, answer, call).await,
@@ -304,10 +298,7 @@ impl Upstreams {
         if link.hosts.len() > 1 || hosts::of_callers(link, &self.challengers, call).is_none() {
             match self.registry(Upstream::Registry, link).open(call).await {
                 Ok(_) => return Ok(None),
-                Err(UpstreamError::Refused {
-                    status: StatusCode::UNAUTHORIZED,
-                    ..
-                }) => {}
+                Err(error) if error.is_refused_with(StatusCode::UNAUTHORIZED) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -493,17 +484,7 @@ impl Upstreams {
         }
         let link = &*self.links.get(via, call.registry)?;
         let limit = self.mirror_probe;
-        let silent = |_| {
-            self.failed(
-                via,
-                link,
-                call.path,
-                UpstreamError::Silent {
-                    by: link.name.clone(),
-                    limit,
-                },
-            )
-        };
+        let silent = |_| self.failed(via, link, call.path, UpstreamError::silent(&link.name, limit));
         tokio::time::timeout(limit, work).await.map_err(silent)?
     }
 }

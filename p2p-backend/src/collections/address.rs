@@ -19,6 +19,7 @@ use url::Url;
 
 use super::put::PutId;
 use super::{Caller, Error, spelling};
+use crate::origin::parse_digest;
 use crate::proxy::Proxy;
 use crate::proxy::request::RequestParser;
 use crate::settings::canonical;
@@ -302,9 +303,7 @@ impl Addresses {
                 // An image of this mirror stands for the collection from which it was made.
                 if self.is_own(reference.registry()) {
                     let address = self.of_image(reference.repository()).ok_or_else(|| invalid(NAMES))??;
-                    let digest = reference
-                        .digest()
-                        .and_then(|digest| digest.strip_prefix("sha256:")?.parse().ok());
+                    let digest = reference.digest().and_then(parse_digest);
                     return Ok((address.tagged(reference.tag().unwrap_or(LATEST)), digest));
                 }
                 let registry = canonical(reference.registry());

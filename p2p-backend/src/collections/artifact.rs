@@ -177,31 +177,35 @@ impl Artifacts {
         })
     }
 
-    async fn manifest(
-        &self,
-        registry: &str,
-        repository: &str,
-        revision: &str,
-        caller: &Caller,
-    ) -> Result<Bytes, Error> {
-        self.document(registry, repository, &format!("manifests/{revision}"), caller)
-            .await
+    pub(super) fn repository<'r>(&'r self, registry: &'r str, name: &'r str, caller: &'r Caller) -> Repository<'r> {
+        Repository {
+            artifacts: self,
+            registry,
+            name,
+            caller,
+        }
+    }
+}
+
+/// A repository of a registry, as one caller sees it.
+#[derive(Clone, Copy)]
+pub(super) struct Repository<'r> {
+    artifacts: &'r Artifacts,
+    registry: &'r str,
+    name: &'r str,
+    caller: &'r Caller,
+}
+
+impl Repository<'_> {
+    async fn manifest(self, revision: &str) -> Result<Bytes, Error> {
+        self.document(&format!("manifests/{revision}")).await
     }
 
     /// Returns the blobs of the signed layer indexes of an image, whichever keys they have.
-    pub(super) async fn signed_indexes(
-        &self,
-        registry: &str,
-        repo: &str,
-        digest: &str,
-        caller: &Caller,
-    ) -> Result<Vec<File>, Error> {
-        let listed = match self
-            .document(registry, repo, &format!("referrers/{digest}"), caller)
-            .await
-        {
+    pub(super) async fn signed_indexes(self, digest: &str) -> Result<Vec<File>, Error> {
+        let listed = match self.document(&format!("referrers/{digest}")).await {
             // Registries without the referrers API refuse it in many ways. Their list has the tag `sha256-HEX`.
-            Err(_) => self.manifest(registry, repo, &digest.replace(':', "-"), caller).await,
+            Err(_) => self.manifest(&digest.replace(':', "-")).await,
             listed => listed,
         };
         let mut artifacts = match listed {
@@ -212,14 +216,11 @@ impl Artifacts {
 
         let mut files = Vec::new();
         for artifact in artifacts.into_iter().rev().take(MAX_SIGNED) {
-            match self
-                .list_artifact(registry, repo, &format!("sha256:{}", object_of(&artifact)?.0), caller)
-                .await
-            {
+            match self.list(&format!("sha256:{}", object_of(&artifact)?.0)).await {
                 Err(Error::Missing(_)) => {}
                 listing => {
                     let listing = listing?;
-                    self.reader.admit_all(&listing, caller).await?;
+                    self.artifacts.reader.admit_all(&listing, self.caller).await?;
                     files.extend(listing.files);
                 }
             }
@@ -228,22 +229,20 @@ impl Artifacts {
     }
 
     /// Reads a manifest or a list of referrers through this mirror's registry front end, logged in as the caller.
-    async fn document(&self, registry: &str, repository: &str, route: &str, caller: &Caller) -> Result<Bytes, Error> {
-        let path = format!("/v2/{repository}/{route}");
+    async fn document(self, route: &str) -> Result<Bytes, Error> {
+        let Artifacts { logins, proxy, .. } = self.artifacts;
+        let theirs = self.caller.credential.authorization.as_ref();
+        let path = format!("/v2/{}/{route}", self.name);
         let mut request = http::Request::get(&path)
-            .header(REGISTRY, registry)
+            .header(REGISTRY, self.registry)
             .header(ACCEPT, &ANY_MANIFEST);
-        if let Some(authorization) = self
-            .logins
-            .log_in(registry, repository, &path, caller.credential.authorization.as_ref())
-            .await?
-        {
+        if let Some(authorization) = logins.log_in(self.registry, self.name, &path, theirs).await? {
             request = request.header(AUTHORIZATION, authorization);
         }
         let request = request
             .body(Body::empty())
             .map_err(|error| Error::Invalid(error.to_string()))?;
-        let (head, body) = Box::pin(self.proxy.clone().answer(request)).await.into_parts();
+        let (head, body) = Box::pin(proxy.clone().answer(request)).await.into_parts();
         let body = to_bytes(body, MAX_MANIFEST)
             .await
             .map_err(|error| Error::Unavailable(error.to_string()))?;
@@ -256,34 +255,21 @@ impl Artifacts {
         let error = Error::of_status(head.status, format!("the registry returned {} ({said})", head.status));
 
         // After a 401 the cached login is dropped, because the registry may have begun to ask for a token.
-        self.logins.log_out(
-            registry,
-            repository,
-            caller.credential.authorization.as_ref(),
-            error.status(),
-        );
+        logins.log_out(self.registry, self.name, theirs, error.status());
         Err(error)
     }
 
     /// Follows image indexes from `revision` down to the manifest for the caller's platform.
-    async fn choose_manifest(
-        &self,
-        registry: &str,
-        repo: &str,
-        revision: &str,
-        caller: &Caller,
-    ) -> Result<ChosenManifest, Error> {
-        let mut bytes = self.manifest(registry, repo, revision, caller).await?;
+    async fn choose_manifest(self, revision: &str) -> Result<ChosenManifest, Error> {
+        let mut bytes = self.manifest(revision).await?;
         let mut manifest = read_manifest(&bytes)?;
         let is_from_index = !manifest.manifests.is_empty();
         for _ in 0..MAX_NESTING {
             if manifest.manifests.is_empty() {
                 break;
             }
-            let best = best_entry(&manifest, caller)?;
-            bytes = self
-                .manifest(registry, repo, &format!("sha256:{}", object_of(best)?.0), caller)
-                .await?;
+            let best = best_entry(&manifest, self.caller)?;
+            bytes = self.manifest(&format!("sha256:{}", object_of(best)?.0)).await?;
             manifest = read_manifest(&bytes)?;
         }
         if !manifest.manifests.is_empty() {
@@ -304,29 +290,21 @@ impl Artifacts {
     }
 
     /// Lists the files of an OCI artifact, or the blobs of an image, under the digest of its manifest.
-    pub(super) async fn list_artifact(
-        &self,
-        registry: &str,
-        repo: &str,
-        revision: &str,
-        caller: &Caller,
-    ) -> Result<Listing, Error> {
-        let ChosenManifest {
-            bytes,
-            manifest,
-            is_from_index,
-        } = self.choose_manifest(registry, repo, revision, caller).await?;
-
+    pub(super) async fn list(self, revision: &str) -> Result<Listing, Error> {
+        let Artifacts { scopes, reader, .. } = self.artifacts;
+        let registry = self.registry;
+        let repo = self.name;
+        let caller = self.caller;
+        let chosen = self.choose_manifest(revision).await?;
         let origin = Origin::Registry { registry, repo };
-        let Manifest { config, layers, .. } = manifest;
-        let revision = format!("sha256:{}", Algorithm::Sha256.digest(&bytes));
+        let Manifest { config, layers, .. } = chosen.manifest;
+        let revision = format!("sha256:{}", Algorithm::Sha256.digest(&chosen.bytes));
         let address = Address::Artifact {
             registry: registry.to_owned(),
             repository: repo.to_owned(),
             revision,
         };
-        let access =
-            |layer: &Descriptor| object_of(layer).map(|stated| self.scopes.access(&origin.to_string(), stated));
+        let access = |layer: &Descriptor| object_of(layer).map(|stated| scopes.access(&origin.to_string(), stated));
         let file = |path: &str, layer: &Descriptor| {
             let size = layer
                 .size
@@ -341,10 +319,10 @@ impl Artifacts {
         // Without an image index, only the configuration shows whether the image is for the wanted platform.
         if let (Some(wanted), Some(config)) = (&caller.platform, &config)
             && is_image
-            && !is_from_index
+            && !chosen.is_from_index
             && config.size.is_some_and(|size| size <= MAX_MANIFEST as u64)
         {
-            let config = self.reader.read_all(&file("config", config)?, caller).await?;
+            let config = reader.read_all(&file("config", config)?, caller).await?;
             check_platform(&config, wanted)?;
         }
 
@@ -370,7 +348,7 @@ impl Artifacts {
         for (digest, blob) in blobs {
             let file = file(digest, blob)?;
             // A foreign layer may be stored outside the registry. Any other error is reported when it is read.
-            if is_foreign(blob) && matches!(Box::pin(self.reader.admit(&file, caller)).await, Err(Error::Missing(_))) {
+            if is_foreign(blob) && matches!(Box::pin(reader.admit(&file, caller)).await, Err(Error::Missing(_))) {
                 tracing::debug!(%address, digest, "passing over a foreign layer that the registry does not hold");
             } else {
                 files.push(file);

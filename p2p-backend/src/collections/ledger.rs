@@ -288,6 +288,16 @@ impl Ledger {
         Ok(self.tasks.blocking(move || ledger.change_now(&url, change)).await?)
     }
 
+    /// Changes a record, if it exists.
+    pub(crate) async fn modify(
+        self: &Arc<Self>,
+        url: &str,
+        modify: impl FnOnce(&mut Record) + Send + 'static,
+    ) -> Result<(), Error> {
+        self.change(url.to_owned(), |record| record.as_mut().map_or((), modify))
+            .await
+    }
+
     /// Changes the record of a listing, which is made if need be.
     pub(crate) async fn update(
         self: &Arc<Self>,

@@ -107,16 +107,11 @@ impl Lister {
         }
 
         // The selection is encoded as positions among all files of the repository, and `listing` may lack some.
-        let Snapshot {
-            source,
-            repository,
-            revision,
-            ..
-        } = snapshot;
-        let credential = self.catalog.credential(source, &caller.credential, caller.listener)?;
+        let revision = &snapshot.revision;
+        let credential = caller.credential_for(&self.catalog, &snapshot.source)?;
         let (_, files) = self
             .catalog
-            .list_repository(source, repository, revision, &credential)
+            .list_repository(&snapshot.source, &snapshot.repository, revision, &credential)
             .await?;
         let listed = BTreeSet::from_iter(files.iter().map(|file| &*file.path));
         let in_repository = |path: &String| {
@@ -182,7 +177,7 @@ impl Lister {
                 path,
                 ..
             } => {
-                let credential = self.catalog.credential(source, &caller.credential, caller.listener)?;
+                let credential = caller.credential_for(&self.catalog, source)?;
                 let mut missing = None;
                 // In `REVISION--WORD` the word selects files, but a branch may have `--` in its own name. So each split
                 // is tried, and the first that names something counts.
@@ -224,10 +219,11 @@ impl Lister {
                 revision,
             } => {
                 self.artifacts
-                    .list_artifact(registry, repository, revision, caller)
+                    .repository(registry, repository, caller)
+                    .list(revision)
                     .await
             }
-            Address::Put { id, path } => self.list_put(id, path).await,
+            Address::Put { id, path } => self.list_put(address, id, path).await,
             Address::File { source, locator, .. } => self.list_file(address, source, locator, caller).await,
             Address::Bucket { source, bucket, key } => self.list_key(address, source, bucket, key, caller).await,
         }
@@ -360,7 +356,8 @@ impl Lister {
         else {
             return image.clone();
         };
-        let signed = Box::pin(self.artifacts.signed_indexes(registry, repository, revision, caller)).await;
+        let repository = self.artifacts.repository(registry, repository, caller);
+        let signed = Box::pin(repository.signed_indexes(revision)).await;
         let joined = signed.and_then(|signed| {
             let all: HashMap<String, File> = signed
                 .into_iter()
@@ -383,9 +380,7 @@ impl Lister {
         let Some(snapshot) = &listing.snapshot else {
             return Ok(Vec::new());
         };
-        let credential = self
-            .catalog
-            .credential(&snapshot.source, &caller.credential, caller.listener)?;
+        let credential = caller.credential_for(&self.catalog, &snapshot.source)?;
         let source = self.catalog.named(&snapshot.source)?;
         let mut keys = Box::pin(snapshot.prepare_for_outage(source, &credential)).await?;
         keys.extend(snapshot.deliveries(source, &Vec::from_iter(listing.distinct().map(|file| file.object)))?);
@@ -400,7 +395,7 @@ impl Lister {
         prefix: &str,
         caller: &Caller,
     ) -> Result<Listing, Error> {
-        let credential = self.catalog.credential(source, &caller.credential, caller.listener)?;
+        let credential = caller.credential_for(&self.catalog, source)?;
         let (files, mut odd) = self.catalog.list_bucket(source, bucket, prefix, &credential).await?;
         let mut files: Vec<File> = files.into_iter().map(|file| File::of_source(source, file)).collect();
         odd.extend(omissions::remove_markers(&mut files));
@@ -417,7 +412,7 @@ impl Lister {
     }
 
     async fn list_file(&self, address: &Address, name: &str, locator: &str, caller: &Caller) -> Result<Listing, Error> {
-        let credential = self.catalog.credential(name, &caller.credential, caller.listener)?;
+        let credential = caller.credential_for(&self.catalog, name)?;
         let (context, size) = self
             .catalog
             .admit(name, locator, &credential, Validation::Name(Instant::now()))
@@ -432,21 +427,13 @@ impl Lister {
         Listing::single(address.clone(), File { origin, ..file })
     }
 
-    pub(crate) async fn list_put(&self, id: &PutId, path: &str) -> Result<Listing, Error> {
+    pub(crate) async fn list_put(&self, address: &Address, id: &PutId, path: &str) -> Result<Listing, Error> {
         self.ledger.require_alive(id)?;
         let (index, files) = read_index(&self.reader.read_all(&id.index(), &Caller::node()).await?)?;
         if index.expires != u64::from(id.expires) {
             return Err(Error::Missing("no such name was put".into()));
         }
-        let mut listing = Listing::below(
-            Address::Put {
-                id: *id,
-                path: path.to_owned(),
-            },
-            &index.name,
-            path,
-            files,
-        )?;
+        let mut listing = Listing::below(address.clone(), &index.name, path, files)?;
         listing.shape = if index.is_file { Shape::File } else { listing.shape };
         listing.index = Some(id.index());
         Ok(listing)

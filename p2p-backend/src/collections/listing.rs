@@ -53,23 +53,13 @@ impl File {
         }
     }
 
-    pub(super) fn of_source(
-        name: &str,
-        Listed {
-            path,
-            size,
-            object,
-            locator,
-        }: Listed,
-    ) -> Self {
+    pub(super) fn of_source(name: &str, listed: Listed) -> Self {
+        let locator = &listed.locator;
         Self::new(
-            path,
-            size,
-            object,
-            Origin::Source {
-                name,
-                locator: &locator,
-            },
+            listed.path,
+            listed.size,
+            listed.object,
+            Origin::Source { name, locator },
         )
     }
 }

@@ -85,12 +85,10 @@ impl Providers {
         );
         if is_refused
             && caller.credential.authorization.is_none()
-            && let Ok((
-                Address::Artifact {
-                    registry, repository, ..
-                },
-                _,
-            )) = self.addresses.parse(url, &mut caller.clone())
+            && let Ok((address, _)) = self.addresses.parse(url, &mut caller.clone())
+            && let Address::Artifact {
+                registry, repository, ..
+            } = address
         {
             let image = format!("{registry}/{repository}");
             if let Some(authorization) = self.ask(&image).await {

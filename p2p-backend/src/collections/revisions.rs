@@ -10,7 +10,7 @@ use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 
 use super::address::Address;
-use crate::documents::{Documents, among_members, is_due};
+use crate::documents::{Documents, among_members, derived_key, is_due};
 use crate::services::Services;
 
 /// Images of one repository; the oldest go.
@@ -20,10 +20,7 @@ const MAX_REPOSITORIES: usize = 256;
 
 fn key_of(address: &Address) -> Digest {
     let repository = address.image_repository().unwrap_or_default();
-    Digest(blake3::derive_key(
-        "shoal documents: the images of a repository",
-        repository.as_bytes(),
-    ))
+    derived_key("the images of a repository", repository)
 }
 
 fn short(digest: &Digest) -> String {

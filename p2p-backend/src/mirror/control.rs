@@ -44,6 +44,7 @@ use tokio::net::UnixListener;
 use super::features::Features;
 use super::hosts::HostsFile;
 use crate::cache::store::Inspector;
+use crate::origin::parse_digest;
 use crate::pins::Pins;
 use crate::proxy::hints;
 use crate::services::Services;
@@ -191,13 +192,8 @@ async fn replace_hosts(State(hosts): State<Arc<HostsFile>>, body: Bytes) -> Repl
 }
 
 async fn forget(State(services): State<Services>, Part(digest): Part<String>) -> Reply {
-    let digest = digest
-        .strip_prefix("sha256:")
-        .and_then(|hex| hex.parse::<Digest>().ok());
-    let digest = digest.ok_or((
-        StatusCode::BAD_REQUEST,
-        "give a digest: sha256: and 64 hex digits".into(),
-    ))?;
+    let fix = "give a digest: sha256: and 64 hex digits";
+    let digest = parse_digest(&digest).ok_or((StatusCode::BAD_REQUEST, fix.into()))?;
     Ok((StatusCode::ACCEPTED, Json(services.driver.eraser().forget(digest))).into_response())
 }
 

@@ -10,11 +10,10 @@ use base64::Engine as _;
 use http::header::{PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
 use nydus_control::listener::{Connection, is_proxied};
-use nydus_host::input;
 use nydus_registry::route::Hint;
 use url::Url;
 
-use crate::counters::{Metrics, ResponseLabels};
+use crate::counters::Metrics;
 use crate::handoffs::Handoffs;
 use crate::models::registry::ModelRegistry;
 use crate::origin::Listener;
@@ -23,8 +22,9 @@ use crate::proxy::own_realm::{self, Guarded, OwnRealm};
 use crate::proxy::prefixed::Prefixed;
 use crate::proxy::request::Refused;
 use crate::proxy::{Proxy, pods};
-use crate::settings::PrepareError;
+use crate::serve::count_response;
 use crate::settings::proxy::{ProxyConfig, Rule};
+use crate::settings::{PrepareError, password_in, read_secret};
 use crate::sources::catalog::Catalog;
 use crate::sources::{Failure, Proxied, Sources};
 use crate::upstream::source::client::FOLLOWED;
@@ -59,17 +59,8 @@ impl Password {
         let Some((user, path)) = config.username.as_ref().zip(config.password_file.as_ref()) else {
             return Ok(None);
         };
-        let read = || {
-            let text = input::read_text(path, input::MAX_CONFIG)?;
-            let password = text.lines().next().map(str::trim).filter(|line| !line.is_empty());
-            let password = password.ok_or_else(|| std::io::Error::other("its first line is empty"))?;
-            Ok(Some(Self(blake3::hash(format!("{user}:{password}").as_bytes()))))
-        };
-        read().map_err(|source| PrepareError::Password {
-            of: "[proxy]".into(),
-            path: path.clone(),
-            source,
-        })
+        let hash = |line: &str| Ok(blake3::hash(format!("{user}:{}", password_in(line)?).as_bytes()));
+        Ok(Some(Self(read_secret("[proxy]", path, hash)?)))
     }
 
     fn accepts(&self, header: &HeaderValue) -> bool {
@@ -213,7 +204,7 @@ impl Front {
         let realm = has_realm.then(|| OwnRealm::of(&request, has_login, guarded)).flatten();
         let mut answer = match realm.as_ref().and_then(|_| OwnRealm::answer(&request, has_login)) {
             Some(answer) => {
-                self.count_ping(&answer);
+                count_response(&self.metrics, "ping", answer.status());
                 answer
             }
             None if has_login => Box::pin(self.logins.answer(request, &self.proxy)).await,
@@ -234,14 +225,6 @@ impl Front {
             HeaderValue::from_static("Basic realm=\"nydus-p2p\""),
         );
         answer
-    }
-
-    fn count_ping(&self, answer: &Response) {
-        let labels = ResponseLabels {
-            kind: "ping",
-            code: answer.status().as_u16(),
-        };
-        self.metrics.requests.get_or_create(&labels).inc();
     }
 
     /// Rewrites the URL of an HTTP proxy request by the first matching rule, and finds the registry or file server that
@@ -292,11 +275,7 @@ impl Front {
     }
 
     fn refuse(&self, status: StatusCode, why: &str) -> Response {
-        let labels = ResponseLabels {
-            kind: "refused",
-            code: status.as_u16(),
-        };
-        self.metrics.requests.get_or_create(&labels).inc();
+        count_response(&self.metrics, "refused", status);
         let headers = [
             ("x-dragonfly-error-type", "proxy"),
             (X_CONTENT_TYPE_OPTIONS.as_str(), "nosniff"),

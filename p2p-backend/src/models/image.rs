@@ -48,14 +48,10 @@ impl Part {
 
     /// The keys are in their order, so that a map that keeps the order of insertion writes the same.
     fn descriptor(&self, before: &str, after: &str) -> String {
-        let Self {
-            media_type,
-            digest,
-            bytes,
-        } = self;
+        let Self { media_type, digest, .. } = self;
         format!(
             r#"{{{before}"digest":"sha256:{digest}","mediaType":"{media_type}",{after}"size":{}}}"#,
-            bytes.len()
+            self.bytes.len()
         )
     }
 }
@@ -149,17 +145,8 @@ fn bootstrap(listing: &Listing, sums: &[u8]) -> Result<(Vec<u8>, Version), Error
         tables.push(chunks);
     }
 
-    let stat = |permissions| Stat {
-        permissions,
-        ..Stat::default()
-    };
-    let node = |permissions, kind| Node {
-        stat: stat(permissions),
-        xattrs: Default::default(),
-        kind,
-        implied: false,
-    };
-    let mut tree = Tree::new(stat(0o755));
+    let node = |permissions, kind| Node::new(Stat::with_permissions(permissions), kind);
+    let mut tree = Tree::new(Stat::with_permissions(0o755));
     let mut prefetch = Vec::new();
     for file in &listing.files {
         let mut parent = Tree::ROOT;
@@ -170,30 +157,19 @@ fn bootstrap(listing: &Listing, sums: &[u8]) -> Result<(Vec<u8>, Version), Error
                 .and_then(|children| children.get(OsStr::new(folder)))
                 .copied();
             parent = known.unwrap_or_else(|| {
-                link(
-                    &mut tree,
-                    parent,
-                    folder,
-                    node(0o755, NodeKind::Directory(BTreeMap::new())),
-                )
+                let directory = node(0o755, NodeKind::Directory(BTreeMap::new()));
+                link(&mut tree, parent, folder, directory)
             });
         }
         // A path that ends with a slash is an empty directory.
         if !name.is_empty() {
-            let chunk = |index| ChunkRef {
-                blob: numbers[&file.object],
-                chunk: ChunkIndex(index as u32),
-            };
+            let chunk = |index| ChunkRef::new(numbers[&file.object], ChunkIndex(index as u32));
             let kind = NodeKind::Regular {
                 size: file.size,
                 chunks: (0..file.size.div_ceil(PIECE)).map(chunk).collect(),
             };
-            let id = link(
-                &mut tree,
-                parent,
-                name,
-                node(if file.is_executable { 0o755 } else { 0o644 }, kind),
-            );
+            let permissions = if file.is_executable { 0o755 } else { 0o644 };
+            let id = link(&mut tree, parent, name, node(permissions, kind));
             if file.size > 0 {
                 prefetch.push(id);
             }
@@ -222,15 +198,8 @@ fn chunks_of(file: &File, sums: &[u8]) -> Vec<Chunk> {
     let chunk = |(index, sum): (u32, &[u8; 32])| {
         let range = u64::from(index) * PIECE..file.size.min((u64::from(index) + 1) * PIECE);
         Chunk {
-            index: ChunkIndex(index),
-            plain: range.clone(),
-            stored: range,
-            codec: Codec::Plain,
-            encrypted: false,
-            algorithm: Algorithm::Blake3,
             digest: Some(Digest(*sum)),
-            container: None,
-            crc32: None,
+            ..Chunk::new(ChunkIndex(index), range.clone(), range, Codec::Plain, Algorithm::Blake3)
         }
     };
     (0..).zip(sums.as_chunks().0).map(chunk).collect()

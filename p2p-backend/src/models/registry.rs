@@ -7,7 +7,7 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse as _, Response};
-use http::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode};
 use nydus_control::socket::collections::{RetryAfter, concealed};
@@ -29,13 +29,13 @@ use crate::collections::listing::Listing;
 use crate::collections::reading::Reader;
 use crate::collections::revisions::{Revisions, revision_of};
 use crate::collections::{Caller, Collections, Error, Progress};
-use crate::counters::{Metrics, ResponseLabels};
-use crate::origin::{Listener, Origin, PUT_SOURCE, is_repo};
+use crate::counters::Metrics;
+use crate::origin::{Listener, Origin, PUT_SOURCE, is_repo, parse_digest};
 use crate::proxy::request::{NO_PEER, Refused, urgency};
 use crate::proxy::{CONTENT_DIGEST, Proxy, ping};
 use crate::serve::prefetch::VERIFIES;
 use crate::serve::range::Wanted;
-use crate::serve::{conditional, range};
+use crate::serve::{conditional, count_response, range};
 use crate::services::Services;
 use crate::sources::catalog::Catalog;
 use crate::transfer::context::FetchContext;
@@ -131,13 +131,7 @@ impl ModelRegistry {
             (error.status(), header.map(|header| [header]), body).into_response()
         });
 
-        self.metrics
-            .requests
-            .get_or_create(&ResponseLabels {
-                kind: "image",
-                code: answer.status().as_u16(),
-            })
-            .inc();
+        count_response(&self.metrics, "image", answer.status());
         answer
     }
 
@@ -162,9 +156,7 @@ impl ModelRegistry {
 
         // Images are for pods, so a pull may use only the shared accounts that pods may use.
         let caller = Caller::new(&request.headers, Listener::Pods);
-        let digest = reference
-            .strip_prefix("sha256:")
-            .and_then(|hex| hex.parse::<Digest>().ok());
+        let digest = parse_digest(reference);
         match (verb, digest) {
             ("manifests", None) if is_tag(reference) => {
                 self.part(&address.tagged(reference), None, &caller, request).await
@@ -317,36 +309,23 @@ impl ModelRegistry {
 
 /// Answers with a part of an image, or with the range of it that a GET asks for.
 fn part_response(part: Part, request: &Parts) -> Response {
-    let Part {
-        media_type,
-        digest,
-        bytes,
-    } = part;
-    let size = bytes.len() as u64;
+    let size = part.bytes.len() as u64;
     let mut answer = Response::new(Body::empty());
     let range = match Wanted::of(request.headers.get(RANGE).and_then(|range| range.to_str().ok()), size) {
         Wanted::Part(range) if request.method == Method::GET => {
-            *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
-            answer.headers_mut().extend(
-                format!("bytes {}-{}/{size}", range.start, range.end - 1)
-                    .parse()
-                    .ok()
-                    .map(|it| (CONTENT_RANGE, it)),
-            );
+            range::mark_partial(&mut answer, &range, size);
             range
         }
         _ => 0..size,
     };
     answer.headers_mut().extend([
-        (CONTENT_TYPE, HeaderValue::from_static(media_type)),
+        (CONTENT_TYPE, HeaderValue::from_static(part.media_type)),
         (CONTENT_LENGTH, (range.end - range.start).into()),
     ]);
-    answer.headers_mut().extend(
-        format!("sha256:{digest}")
-            .parse()
-            .ok()
-            .map(|digest| (CONTENT_DIGEST, digest)),
-    );
-    *answer.body_mut() = bytes.slice(range.start as usize..range.end as usize).into();
+    let digest = format!("sha256:{}", part.digest).parse().ok();
+    answer
+        .headers_mut()
+        .extend(digest.map(|digest| (CONTENT_DIGEST, digest)));
+    *answer.body_mut() = part.bytes.slice(range.start as usize..range.end as usize).into();
     answer
 }

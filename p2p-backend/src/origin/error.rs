@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::{HeaderValue, StatusCode};
 use nydus_control::socket::collections::RetryAfter;
 use nydus_registry::http::HttpError;
-use nydus_registry::registry::{Refusal, RegistryError};
+use nydus_registry::registry::RegistryError;
 
 /// The body of an upstream's error response.
 #[derive(Debug, PartialEq, Eq)]
@@ -77,6 +77,32 @@ pub(crate) enum UpstreamError {
 }
 
 impl UpstreamError {
+    pub(crate) fn invalid(by: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self::Invalid {
+            by: by.into(),
+            reason: reason.into(),
+        }
+    }
+
+    pub(crate) fn silent(by: impl Into<String>, limit: Duration) -> Self {
+        Self::Silent { by: by.into(), limit }
+    }
+
+    /// Returns a refusal without challenges and body.
+    pub(crate) fn refused(by: impl Into<String>, status: StatusCode) -> Self {
+        Self::Refused {
+            by: by.into(),
+            status,
+            challenges: Vec::new(),
+            body: Bytes::new(),
+        }
+    }
+
+    /// Whether the upstream has refused with this status.
+    pub(crate) fn is_refused_with(&self, wanted: StatusCode) -> bool {
+        matches!(self, Self::Refused { status, .. } if *status == wanted)
+    }
+
     /// Classifies `error` from the upstream named `by`.
     pub(crate) fn of(by: &str, error: RegistryError) -> Self {
         let by = by.to_owned();
@@ -87,37 +113,23 @@ impl UpstreamError {
                     retry_after: refusal.retry_after,
                     body: refusal.body,
                 },
-                400..500 => {
-                    let Refusal {
-                        status,
-                        challenges,
-                        body,
-                        ..
-                    } = *refusal;
-                    Self::Refused {
-                        by,
-                        status,
-                        challenges,
-                        body,
-                    }
-                }
+                400..500 => Self::Refused {
+                    by,
+                    status: refusal.status,
+                    challenges: refusal.challenges,
+                    body: refusal.body,
+                },
                 500.. => Self::Broken {
                     by,
                     status: refusal.status,
                     body: refusal.body,
                 },
-                _ => Self::Invalid {
-                    by,
-                    reason: refusal.to_string(),
-                },
+                _ => Self::invalid(by, refusal.to_string()),
             },
             RegistryError::Http(HttpError::Silent { limit, .. } | HttpError::Stalled { limit, .. }) => {
                 Self::Silent { by, limit }
             }
-            RegistryError::Http(error @ HttpError::Forbidden { .. }) => Self::Invalid {
-                by,
-                reason: error.to_string(),
-            },
+            RegistryError::Http(error @ HttpError::Forbidden { .. }) => Self::invalid(by, error.to_string()),
             // Only a registry with an entry of its own may have an address that is not public.
             RegistryError::Http(error) if error.is_not_public() => Self::Unlisted { by },
             RegistryError::Http(source) => Self::Unreachable { by, source },
@@ -134,10 +146,7 @@ impl UpstreamError {
                 by,
                 reason: format!("{error}; check its [registry.lend], or whether it redirects to a private registry"),
             },
-            other => Self::Invalid {
-                by,
-                reason: other.to_string(),
-            },
+            other => Self::invalid(by, other.to_string()),
         }
     }
 

@@ -25,7 +25,7 @@ use crate::collections::put::ORIGIN;
 use crate::collections::reading::Reader;
 use crate::collections::writing::Writer;
 use crate::collections::{Caller, Collections, Error};
-use crate::documents::{Documents, SIGNATURE, among_members, is_due};
+use crate::documents::{Documents, SIGNATURE, among_members, derived_key, is_due};
 use crate::peers::Peers;
 use crate::proxy::Proxy;
 use crate::proxy::request::RequestParser;
@@ -40,18 +40,12 @@ const URGENT: Duration = Duration::from_millis(170);
 const MAX_LAYERS: usize = 512;
 
 fn key_of(layer: &Digest) -> Digest {
-    Digest(blake3::derive_key(
-        "shoal documents: the index of a layer, version 1",
-        &layer.0,
-    ))
+    derived_key("the index of a layer, version 1", layer.0)
 }
 
 /// A quarantine ends with a restart, and this document does not.
 fn key_of_liar(signer: &Peer) -> Digest {
-    Digest(blake3::derive_key(
-        "shoal documents: the signer of a false index",
-        &signer.0,
-    ))
+    derived_key("the signer of a false index", signer.0)
 }
 
 fn digest(hex: &str) -> Result<Digest, Error> {

@@ -31,15 +31,8 @@ fn is_called(typed: &str, host: &str, address: Option<IpAddr>) -> bool {
 
 /// Every answer to an order has the name, and an empty order costs nothing.
 async fn host_of(peers: &Peers, member: &Member) -> Option<String> {
-    let order = Order {
-        total: 0,
-        parts: Vec::new(),
-        unless_held: false,
-        snapshot: None,
-    };
-    let answer = peers
-        .ask(member.peer(), ORDER, serde_json::to_vec(&order).ok()?.into(), TIMEOUT)
-        .await?;
+    let order = serde_json::to_vec(&Order::default()).ok()?;
+    let answer = peers.ask(member.peer(), ORDER, order.into(), TIMEOUT).await?;
     Some(serde_json::from_slice::<Answer>(&answer).ok()?.name)
 }
 

@@ -59,6 +59,21 @@ pub(super) struct ContentRequest {
     pub(super) can_bypass_mirror: bool,
 }
 
+impl ContentRequest {
+    /// Returns a HEAD request of the mirror itself.
+    pub(super) fn head(context: FetchContext) -> Self {
+        Self {
+            context: Arc::new(context),
+            head: true,
+            mark: None,
+            daemon: None,
+            admitted: None,
+            prefetches: false,
+            can_bypass_mirror: false,
+        }
+    }
+}
+
 /// Authorizes requests for blobs and manifests.
 #[derive(Debug)]
 pub(super) struct Admission {
@@ -274,10 +289,7 @@ impl Admission {
         let check = self.check(content, first.clone());
         if let Some(limit) = limit {
             let context = &content.context;
-            let silent = |_| UpstreamError::Silent {
-                by: context.registry().to_owned(),
-                limit,
-            };
+            let silent = |_| UpstreamError::silent(context.registry(), limit);
             let checked = tokio::time::timeout(limit, check)
                 .await
                 .unwrap_or_else(|late| Err(silent(late).into()));

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::response::Response;
-use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, IF_RANGE, RANGE};
+use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_RANGE, RANGE};
 use http::request::Parts;
-use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use http::{HeaderMap, HeaderValue, Method};
 use nydus_registry::registry::head::{
     AWAITED, CACHED, CONFIRM, EXACT_RANGES, SEED, SEED_PENDING, format_ranges, parse_ranges,
 };
@@ -25,7 +25,7 @@ use crate::orders::seeding::Seeder;
 use crate::origin::error::UpstreamError;
 use crate::origin::{Origin, split_hash};
 use crate::serve::conditional::Precondition;
-use crate::serve::range::{Wanted, begins};
+use crate::serve::range::{Wanted, begins, mark_partial};
 use crate::serve::{body, prefetch};
 use crate::services::Services;
 use crate::settings::Settings;
@@ -78,16 +78,7 @@ impl Blobs {
     /// Returns the size of a blob if the caller may read it.
     pub(crate) async fn admit_blob(&self, context: &FetchContext) -> Result<u64, Failure> {
         self.driver.wake(context.digest()).await;
-        let context = Arc::new(context.clone());
-        let content = ContentRequest {
-            context,
-            head: true,
-            mark: None,
-            daemon: None,
-            admitted: None,
-            prefetches: false,
-            can_bypass_mirror: false,
-        };
+        let content = ContentRequest::head(context.clone());
         Ok(self.admission.admit(&content, None).await?.0)
     }
 
@@ -103,18 +94,12 @@ impl Blobs {
             .clone()
             .try_acquire_owned()
             .map_err(|_| Failure::Overloaded)?;
-        let head = request.method == Method::HEAD;
-        let daemon = daemon(&request.headers);
-        let context = Arc::new(context);
-        let prefetches = prefetch::is_wanted(&request.headers, self.prefetch);
         let content = ContentRequest {
-            context,
-            head,
-            mark: None,
-            daemon,
+            head: request.method == Method::HEAD,
+            daemon: daemon(&request.headers),
             admitted: Some(size),
-            prefetches,
-            can_bypass_mirror: false,
+            prefetches: prefetch::is_wanted(&request.headers, self.prefetch),
+            ..ContentRequest::head(context)
         };
         self.blob(&content, &request.headers, permit).await
     }
@@ -182,9 +167,7 @@ impl Blobs {
         let range = match Wanted::of(asked.filter(|_| same), size) {
             Wanted::Whole => 0..size,
             Wanted::Part(range) => {
-                let value = format!("bytes {}-{}/{size}", range.start, range.end - 1);
-                response_headers.insert(CONTENT_RANGE, text(&value));
-                *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
+                mark_partial(&mut answer, &range, size);
                 range
             }
             Wanted::Unsatisfiable => {
@@ -231,10 +214,7 @@ impl Blobs {
         let context = &content.context;
         let limit = self.headers_within;
         let confirmed = tokio::time::timeout(limit, Box::pin(self.upstreams.probe().confirm(&context.call()))).await;
-        let confirmed = confirmed.map_err(|_| UpstreamError::Silent {
-            by: context.registry().to_owned(),
-            limit,
-        })?;
+        let confirmed = confirmed.map_err(|_| UpstreamError::silent(context.registry(), limit))?;
         // Peers may still have a blob that the registry has lost.
         let is_refusal = |error| Revocation::of(error, context.credential.authorization.as_ref()).is_repository();
         if let Some(error) = confirmed.as_ref().err().filter(|error| is_refusal(error)) {

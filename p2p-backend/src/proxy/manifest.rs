@@ -35,6 +35,7 @@ use crate::cache::accounting::alias_key;
 use crate::cache::store::Store;
 use crate::counters::Metrics;
 use crate::origin::error::UpstreamError;
+use crate::origin::{header_text, parse_digest};
 use crate::scope::Scopes;
 use crate::services::Services;
 use crate::settings::Settings;
@@ -262,10 +263,7 @@ impl Manifests {
                 outcome => outcome,
             }
         };
-        let silent = |_| UpstreamError::Silent {
-            by: request.call.registry.to_owned(),
-            limit: self.first_byte,
-        };
+        let silent = |_| UpstreamError::silent(request.call.registry, self.first_byte);
         tokio::time::timeout(self.first_byte, asking).await.map_err(silent)?
     }
 
@@ -319,17 +317,9 @@ impl Manifests {
 
     /// Whether the operator wants a tag to keep its digest after `error`. A pin does not say so for a rate limit.
     fn keeps_tag(&self, request: &TagRequest<'_>, error: &UpstreamError) -> bool {
-        let Question {
-            registry,
-            repository,
-            tag,
-            ..
-        } = self.question(request);
-        let is_pinned = || {
-            self.store
-                .retained()
-                .contains_key(&alias_key(&format!("oci://{registry}/{repository}:{tag}")))
-        };
+        let asked = self.question(request);
+        let url = format!("oci://{}/{}:{}", asked.registry, asked.repository, asked.tag);
+        let is_pinned = || self.store.retained().contains_key(&alias_key(&url));
         self.serves_stale_tags || (!error.is_rate_limit() && is_pinned())
     }
 
@@ -572,11 +562,8 @@ impl Manifests {
             asked,
         });
         if !resolution.is_some_and(|resolution| lock(&self.tags).note(request.key, resolution)) && age.is_some() {
-            let reason = "unreachable, and a mirror has only an outdated digest of the tag".into();
-            return Err(UpstreamError::Invalid {
-                by: request.call.registry.into(),
-                reason,
-            });
+            let reason = "unreachable, and a mirror has only an outdated digest of the tag";
+            return Err(UpstreamError::invalid(request.call.registry, reason));
         }
 
         self.driver.auth_cache(|cache, now| {
@@ -730,10 +717,8 @@ impl Manifests {
     ) -> Result<Fetched, UpstreamError> {
         let upstream = &self.upstreams;
         let mut answer = upstream.send(via, call).await?;
-        let invalid = |reason: &str| UpstreamError::Invalid {
-            by: upstream.links().name(via, call.registry).to_owned(),
-            reason: format!("{}: {reason}", call.path),
-        };
+        let by = upstream.links().name(via, call.registry);
+        let invalid = |reason: &str| UpstreamError::invalid(by, format!("{}: {reason}", call.path));
         let mut body = BytesMut::new();
         while let Some(bytes) = upstream.next(&mut answer).await? {
             if body.len() + bytes.len() > MAX_MANIFEST {
@@ -746,10 +731,7 @@ impl Manifests {
         if digest.is_some_and(|digest| *digest != found) {
             return Err(invalid("the manifest does not match its digest"));
         }
-        let stated = answer
-            .headers
-            .get(CONTENT_DIGEST)
-            .and_then(|stated| stated.to_str().ok());
+        let stated = header_text(&answer.headers, CONTENT_DIGEST);
         if stated.is_some_and(|stated| stated.starts_with("sha256:") && stated != format!("sha256:{found}")) {
             return Err(invalid("the manifest does not match the digest in its header"));
         }
@@ -784,13 +766,7 @@ impl Manifests {
 type Fetched = (Manifest, HeaderMap);
 
 fn age_of(headers: &HeaderMap) -> Option<Duration> {
-    headers
-        .get(STALE)?
-        .to_str()
-        .ok()?
-        .parse()
-        .ok()
-        .map(Duration::from_millis)
+    header_text(headers, STALE)?.parse().ok().map(Duration::from_millis)
 }
 
 fn stale_headers(age: Duration) -> HeaderMap {
@@ -828,13 +804,7 @@ pub(super) fn accepted(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 pub(super) fn digest_of(headers: &HeaderMap) -> Option<Digest> {
-    headers
-        .get(CONTENT_DIGEST)?
-        .to_str()
-        .ok()?
-        .strip_prefix("sha256:")?
-        .parse()
-        .ok()
+    parse_digest(header_text(headers, CONTENT_DIGEST)?)
 }
 
 fn descriptor_of(headers: &HeaderMap) -> Option<Descriptor> {
@@ -872,15 +842,12 @@ fn relay(upstream: &HeaderMap) -> Response {
 }
 
 fn manifest_response(manifest: &Manifest, head: bool, upstream: &HeaderMap) -> Response {
-    respond(
-        &describe(manifest),
-        if head {
-            Body::empty()
-        } else {
-            Body::from(manifest.body.clone())
-        },
-        upstream,
-    )
+    let body = if head {
+        Body::empty()
+    } else {
+        manifest.body.clone().into()
+    };
+    respond(&describe(manifest), body, upstream)
 }
 
 fn respond(descriptor: &Descriptor, body: Body, upstream: &HeaderMap) -> Response {

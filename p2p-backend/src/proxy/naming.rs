@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use http::HeaderMap;
-use nydus_rafs::Digest;
 use nydus_scheduler::{Access, Authorization};
 
 use super::ANY_MANIFEST;
@@ -11,7 +10,7 @@ use super::manifest::{Manifests, digest_of};
 use super::outage::ANONYMOUS_TOKEN;
 use super::request::{ParsedRequest, RequestParser, Target};
 use crate::names::{Names, key};
-use crate::origin::Origin;
+use crate::origin::{Origin, parse_digest};
 use crate::scope::Scopes;
 use crate::services::Services;
 use crate::tasks::Tasks;
@@ -68,10 +67,7 @@ impl Naming {
     /// It serves callers whose token the mirror has got. Their repositories have challenged no request, so the probes
     /// of `outage` pass them by.
     pub(crate) fn publish_if_public(self: &Arc<Self>, registry: &str, repo: &str, digest: &str) {
-        let Some(parsed) = digest
-            .strip_prefix("sha256:")
-            .and_then(|hex| hex.parse::<Digest>().ok())
-        else {
+        let Some(parsed) = parse_digest(digest) else {
             return;
         };
         let key = key(&[Origin::Registry { registry, repo }.to_string().as_bytes(), &parsed.0]);

@@ -136,27 +136,19 @@ impl Outages {
             } if !challenges.is_empty() => {
                 repositories.note(origin, challenges, challenger);
             }
-            UpstreamError::Busy { .. }
-            | UpstreamError::Broken { .. }
-            | UpstreamError::Unreachable { .. }
-            | UpstreamError::Silent { .. } => {
+            _ if error.says_nothing() => {
                 // A challenge holds only for the host that sent it, and the registry's hosts may have changed.
                 if let Some(known) = repositories
                     .0
                     .peek(&origin)
                     .filter(|known| known.challenger == challenger)
                 {
-                    let by = registry.clone();
-                    let status = StatusCode::UNAUTHORIZED;
-                    let challenges = known.challenges.clone();
-                    let body = Bytes::from(format!("its last challenge, repeated because {error}"));
-                    return UpstreamError::Refused {
-                        by,
-                        status,
-                        challenges,
-                        body,
-                    }
-                    .into();
+                    return Failure::from(UpstreamError::Refused {
+                        by: registry.clone(),
+                        status: StatusCode::UNAUTHORIZED,
+                        challenges: known.challenges.clone(),
+                        body: Bytes::from(format!("its last challenge, repeated because {error}")),
+                    });
                 }
             }
             _ => {}

@@ -6,12 +6,13 @@
 use axum::Json;
 use axum::extract::Request;
 use axum::response::{IntoResponse as _, Response};
-use http::header::{AUTHORIZATION, CACHE_CONTROL, HOST, WWW_AUTHENTICATE};
-use http::uri::Authority;
+use http::header::{AUTHORIZATION, CACHE_CONTROL, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use serde_json::json;
 
 use super::ping;
+use crate::origin::header_text;
+use crate::serve::base_url;
 use crate::upstream::REGISTRY;
 
 /// No repository begins with `_`.
@@ -21,9 +22,7 @@ const PREFIX: &str = "shoal-login.";
 
 /// Replaces a token of this realm with the login that it holds. Returns whether the request had one.
 pub(crate) fn take_login(headers: &mut HeaderMap) -> bool {
-    let token = headers
-        .get(AUTHORIZATION)
-        .and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
+    let token = header_text(headers, AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
     let Some(account) = token.and_then(|token| token.strip_prefix(PREFIX)) else {
         return false;
     };
@@ -71,20 +70,10 @@ impl OwnRealm {
             return None;
         }
 
-        let text = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
-        let host: Authority = request
-            .uri()
-            .authority()
-            .cloned()
-            .or_else(|| text(HOST.as_str())?.parse().ok())?;
-        let scheme = if text("x-forwarded-proto") == Some("https") {
-            "https"
-        } else {
-            "http"
-        };
+        let base = base_url(request.uri(), request.headers())?;
         // containerd tries again only if the challenge names an error.
         let error = if has_login { ",error=\"invalid_token\"" } else { "" };
-        let challenge = format!("Bearer realm=\"{scheme}://{host}{ROUTE}\",service=\"nydus-p2p\"{error}");
+        let challenge = format!("Bearer realm=\"{base}{ROUTE}\",service=\"nydus-p2p\"{error}");
         Some(Self {
             challenge: challenge.parse().ok()?,
         })
@@ -96,10 +85,7 @@ impl OwnRealm {
             "/v2" | "/v2/" if has_login => ping(),
             "/v2" | "/v2/" => StatusCode::UNAUTHORIZED.into_response(),
             ROUTE if request.method() == Method::GET => {
-                let login = request
-                    .headers()
-                    .get(AUTHORIZATION)
-                    .and_then(|value| value.to_str().ok());
+                let login = header_text(request.headers(), AUTHORIZATION);
                 let account = login.and_then(|login| login.strip_prefix("Basic ")).unwrap_or_default();
                 let token = json!({"token": format!("{PREFIX}{account}"), "expires_in": 3600});
                 ([(CACHE_CONTROL, "no-store")], Json(token)).into_response()

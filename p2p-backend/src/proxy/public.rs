@@ -16,7 +16,7 @@ use super::ANY_MANIFEST;
 use super::manifest::digest_of;
 use super::request::RequestParser;
 use crate::cache::document::{Document, Head, seconds_since_1970};
-use crate::documents::Documents;
+use crate::documents::{Documents, derived_key, newest};
 use crate::names::Names;
 use crate::scope::Scopes;
 use crate::services::Services;
@@ -34,10 +34,7 @@ pub(super) const MEDIA_TYPE: &str = "content-type";
 /// `reference` is a tag, or a digest with its `sha256:`. Records of version 1 may rest on a redirect, and are never
 /// read.
 fn key_of(origin: &str, reference: &str) -> Digest {
-    Digest(blake3::derive_key(
-        "shoal documents: public content, version 2",
-        format!("{origin} {reference}").as_bytes(),
-    ))
+    derived_key("public content, version 2", format!("{origin} {reference}"))
 }
 
 /// A tag, manifest or blob that containerd has.
@@ -168,17 +165,12 @@ impl PublicRecords {
             return Some(!before.head.is_refusal);
         }
 
-        let (accept, blob) = if content.manifest.is_some() {
-            (Some(&ANY_MANIFEST), None)
-        } else {
-            (None, Some(content.digest))
-        };
         let call = Call {
             registry: &registry,
             repo,
             path: &path,
-            accept,
-            blob,
+            accept: content.manifest.map(|_| &ANY_MANIFEST),
+            blob: content.manifest.is_none().then_some(content.digest),
             ..Call::default()
         };
         let granted = match is_refused {
@@ -235,10 +227,7 @@ impl PublicRecords {
 
     async fn newest_record(&self, key: Digest) -> Option<Document> {
         let (own, theirs) = tokio::join!(self.documents.get(key), self.documents.of_peers(key));
-        theirs
-            .into_iter()
-            .chain(own)
-            .max_by_key(|document| (document.head.fetched, document.head.is_refusal))
+        newest([theirs, own])
     }
 
     pub(super) async fn public_record(&self, origin: &str, reference: &str) -> Option<Document> {
@@ -257,14 +246,7 @@ impl PublicRecords {
             ..Head::default()
         };
         self.documents
-            .keep(
-                key_of(origin, ""),
-                &Document {
-                    head,
-                    ..Document::default()
-                },
-                None,
-            )
+            .keep(key_of(origin, ""), &Document::from(head), None)
             .await;
     }
 
@@ -292,10 +274,7 @@ fn new_record(content: &Content<'_>, is_granted: bool) -> Document {
         size: Some(content.size),
         ..Head::default()
     };
-    let mut document = Document {
-        head,
-        ..Document::default()
-    };
+    let mut document = Document::from(head);
     if let Some(text) = content.manifest.filter(|_| is_granted) {
         document.body = Bytes::copy_from_slice(text.as_bytes());
         let manifest = nydus_registry::registry::Manifest::of("", document.body.clone());

@@ -3,12 +3,13 @@
 //! A direct download shows its token once, and the mirror with every range. containerd resumes the response that ends
 //! there, but asks for a new token only if the challenge names an error, which not every registry's does.
 
+use http::HeaderMap;
 use http::header::{AUTHORIZATION, Entry, RANGE, WWW_AUTHENTICATE};
-use http::{HeaderMap, HeaderValue};
+
+use super::outage::is_bearer;
 
 pub(super) fn resumes_with_token(request: &HeaderMap) -> bool {
-    request.get(AUTHORIZATION).is_some_and(is_bearer)
-        && request.get(RANGE).is_some_and(|range| range.as_bytes().ends_with(b"-"))
+    is_bearer(request.get(AUTHORIZATION)) && request.get(RANGE).is_some_and(|range| range.as_bytes().ends_with(b"-"))
 }
 
 /// Adds the error of RFC 6750, section 3.1, to the challenges that have none.
@@ -16,7 +17,7 @@ pub(super) fn blame_token(response: &mut HeaderMap) {
     let Entry::Occupied(mut challenges) = response.entry(WWW_AUTHENTICATE) else {
         return;
     };
-    for challenge in challenges.iter_mut().filter(|challenge| is_bearer(challenge)) {
+    for challenge in challenges.iter_mut().filter(|challenge| is_bearer(Some(challenge))) {
         if let Ok(text) = challenge.to_str()
             && !text.to_ascii_lowercase().contains("error=")
             && let Ok(longer) = format!("{text},error=\"invalid_token\"").parse()
@@ -24,11 +25,4 @@ pub(super) fn blame_token(response: &mut HeaderMap) {
             *challenge = longer;
         }
     }
-}
-
-fn is_bearer(value: &HeaderValue) -> bool {
-    value
-        .as_bytes()
-        .get(..7)
-        .is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer "))
 }

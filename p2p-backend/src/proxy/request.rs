@@ -17,7 +17,7 @@ use nydus_scheduler::grid::Check;
 use nydus_scheduler::protocol::Urgency;
 
 use super::containerd::{self, Containerd};
-use crate::origin::{is_repo, may_be_public};
+use crate::origin::{header_text, is_repo, may_be_public, secret_header};
 use crate::serve::prefetch::VERIFIES;
 use crate::settings::{ANY_REGISTRY, canonical};
 use crate::upstream::{HOPS, REGISTRY};
@@ -179,17 +179,12 @@ impl RequestParser {
             return Err(Refused::Loop);
         }
 
-        let secret = |name| {
-            let mut value: HeaderValue = headers.get(name).cloned()?;
-            value.set_sensitive(true);
-            Some(value)
-        };
         Ok(ParsedRequest {
             registry,
             target,
             head,
-            authorization: secret(&AUTHORIZATION),
-            mark: secret(&MARK),
+            authorization: secret_header(headers, AUTHORIZATION),
+            mark: secret_header(headers, MARK),
             no_peer: headers.contains_key(NO_PEER),
             verifies: headers.contains_key(VERIFIES),
             daemon: daemon(headers),
@@ -239,10 +234,7 @@ impl RequestParser {
 }
 
 pub(super) fn daemon(headers: &HeaderMap) -> Option<offload::Name> {
-    headers
-        .get(offload::HEADER)
-        .and_then(|name| name.to_str().ok()?.parse().ok())
-        .map(offload::Name)
+    header_text(headers, offload::HEADER)?.parse().ok().map(offload::Name)
 }
 
 pub(crate) fn urgency(headers: &HeaderMap) -> Urgency {
@@ -255,10 +247,7 @@ pub(crate) fn urgency(headers: &HeaderMap) -> Urgency {
 
 /// Returns the ids of the mirrors that a request came through.
 pub(super) fn hops(headers: &HeaderMap) -> Vec<String> {
-    let list = headers
-        .get(HOPS)
-        .and_then(|hops| hops.to_str().ok())
-        .unwrap_or_default();
+    let list = header_text(headers, HOPS).unwrap_or_default();
     list.split(',')
         .map(|hop| hop.trim().to_owned())
         .filter(|hop| !hop.is_empty())
@@ -284,36 +273,20 @@ fn target(path: &str, query: Option<&str>) -> Option<Target> {
     }
 
     // Content with a digest other than sha256 is `Other`, which is forwarded without caching.
-    match verb {
-        "blobs" => match sha256(last) {
-            Some(digest) => Some(Target::Blob { repo, digest }),
-            None => is_foreign_digest(last).then(|| Target::Other {
-                repo,
-                path: path.to_owned(),
-            }),
-        },
-        "manifests" => match sha256(last) {
-            Some(digest) => Some(Target::Manifest { repo, digest }),
-            None if is_tag(last) => Some(Target::Tag {
-                repo,
-                tag: last.to_owned(),
-            }),
-            None => is_foreign_digest(last).then(|| Target::Other {
-                repo,
-                path: path.to_owned(),
-            }),
-        },
-        "tags" if last == "list" => Some(Target::Other {
+    let other = |repo, path| Some(Target::Other { repo, path });
+    match (verb, sha256(last)) {
+        ("blobs", Some(digest)) => Some(Target::Blob { repo, digest }),
+        ("manifests", Some(digest)) => Some(Target::Manifest { repo, digest }),
+        ("manifests", None) if is_tag(last) => Some(Target::Tag {
             repo,
-            path: with_query(path, query),
+            tag: last.to_owned(),
         }),
-        "referrers" if sha256(last).is_some() || is_foreign_digest(last) => Some(Target::Other {
+        ("blobs" | "manifests", None) if is_foreign_digest(last) => other(repo, path.to_owned()),
+        ("tags", _) if last == "list" => other(repo, with_query(path, query)),
+        ("referrers", digest) if digest.is_some() || is_foreign_digest(last) => other(repo, with_query(path, query)),
+        (_, digest) => Some(Target::Hint {
             repo,
-            path: with_query(path, query),
-        }),
-        _ => Some(Target::Hint {
-            repo,
-            digest: sha256(last)?,
+            digest: digest?,
             hint: Hint::in_path(path)?,
         }),
     }

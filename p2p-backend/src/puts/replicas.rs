@@ -151,11 +151,7 @@ impl Replicas {
         // A node that has the replica only updates its list of holders.
         if self.ledger.get(&url).is_some_and(|record| record.replica.is_some()) {
             self.ledger
-                .change(url, |record| {
-                    if let Some(record) = record {
-                        record.replica = Some(replica);
-                    }
-                })
+                .modify(&url, |record| record.replica = Some(replica))
                 .await?;
             return Ok(Answer::Done);
         }

@@ -38,12 +38,7 @@ pub(crate) fn stream(
                 Some(bytes) => Some(bytes),
                 None => {
                     let next = tokio::time::timeout(stall, reader.next()).await;
-                    let silent = || {
-                        Err(Arc::new(UpstreamError::Silent {
-                            by: "every source".into(),
-                            limit: stall,
-                        }))
-                    };
+                    let silent = || Err(Arc::new(UpstreamError::silent("every source", stall)));
                     next.unwrap_or_else(|_| silent()).map_err(|error| {
                         tracing::warn!(%error, path = reader.path(), missing = reader.left(), "response truncated");
                         std::io::Error::other(error.to_string())

@@ -2,7 +2,12 @@
 
 use std::ops::Range;
 
+use axum::response::Response;
+use http::StatusCode;
+use http::header::CONTENT_RANGE;
+
 use crate::transfer::context::ENDLESS;
+use crate::upstream::content_range_of;
 
 /// The requested part of a body.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,6 +68,12 @@ pub(crate) fn is_all(header: Option<&str>) -> bool {
 /// Whether a request wants a body of any size from some byte to its end, as a resumed download does.
 pub(crate) fn is_open_ended(header: Option<&str>) -> bool {
     begins(header).is_some_and(|range| range.end == ENDLESS)
+}
+
+/// Makes a response the answer to a request for `part`.
+pub(crate) fn mark_partial(answer: &mut Response, part: &Range<u64>, size: u64) {
+    *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
+    answer.headers_mut().insert(CONTENT_RANGE, content_range_of(part, size));
 }
 
 enum Number {

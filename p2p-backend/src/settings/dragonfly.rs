@@ -5,13 +5,13 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::path::Path;
 
-use nydus_host::input;
 use nydus_host::space::Size;
 use nydus_registry::http::authority;
 use serde_json::Value;
 use toml::Table;
 use url::Url;
 
+use super::error::read_config;
 use super::{ConfigError, Settings, canonical};
 
 const PASSWORD_FILE: &str = "/etc/nydus/proxy.password";
@@ -43,22 +43,12 @@ const REASONS: [(&[&str], &str); 6] = [
 
 /// Returns the text of a `nydus-p2p.toml` for a `dfdaemon.yaml`. Its comments name the keys that have no equivalent.
 pub fn from_dragonfly(path: &Path) -> Result<String, ConfigError> {
-    let text = input::read_text(path, input::MAX_CONFIG);
-    translate(
-        &text.map_err(|source| ConfigError::Read {
-            path: path.to_owned(),
-            source,
-        })?,
-        path,
-    )
+    translate(&read_config(path)?, path)
 }
 
 /// Translates the YAML of Dragonfly's dfdaemon, which came from `path`, into the text of a `nydus-p2p.toml`.
 pub(crate) fn translate(text: &str, path: &Path) -> Result<String, ConfigError> {
-    let wrong = |reason: String| ConfigError::Value {
-        key: path.display().to_string(),
-        reason,
-    };
+    let wrong = |reason: String| ConfigError::value(path.display().to_string(), reason);
     // The parser's message quotes lines, which may hold a password.
     let documents: Vec<Value> = serde_saphyr::from_multiple(text).map_err(|error| {
         let place = error
@@ -101,10 +91,7 @@ struct Translation {
 }
 
 fn invalid(key: &str, expected: &str) -> ConfigError {
-    ConfigError::Value {
-        key: key.into(),
-        reason: format!("give {expected}"),
-    }
+    ConfigError::value(key, format!("give {expected}"))
 }
 
 fn remove(value: &mut Value, key: &str) -> Option<Value> {

@@ -1,7 +1,9 @@
 //! Why the configuration cannot be loaded or used.
 
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 
+use nydus_host::input;
 use nydus_host::text::report;
 use nydus_registry::registry::RegistryError;
 
@@ -14,7 +16,7 @@ pub enum ConfigError {
         /// The file.
         path: PathBuf,
         /// The OS error.
-        source: std::io::Error,
+        source: io::Error,
     },
     /// The file is not TOML, or a key is unknown or of the wrong type.
     #[error(
@@ -39,9 +41,23 @@ pub enum ConfigError {
 }
 
 pub(super) fn invalid_value<T>(key: &str, reason: String) -> Result<T, ConfigError> {
-    Err(ConfigError::Value {
-        key: key.into(),
-        reason,
+    Err(ConfigError::value(key, reason))
+}
+
+impl ConfigError {
+    pub(super) fn value(key: impl Into<String>, reason: String) -> Self {
+        Self::Value {
+            key: key.into(),
+            reason,
+        }
+    }
+}
+
+/// Reads a configuration file.
+pub(super) fn read_config(path: &Path) -> Result<String, ConfigError> {
+    input::read_text(path, input::MAX_CONFIG).map_err(|source| ConfigError::Read {
+        path: path.to_owned(),
+        source,
     })
 }
 
@@ -56,7 +72,7 @@ pub enum PrepareError {
         /// The file.
         path: PathBuf,
         /// The OS error.
-        source: std::io::Error,
+        source: io::Error,
     },
     /// The client cannot be built: invalid certificates or host name.
     #[error("{of}: {source}")]
@@ -66,4 +82,27 @@ pub enum PrepareError {
         /// The cause.
         source: RegistryError,
     },
+}
+
+/// Hands the first line of a secret's file to `parse`. `of` is the entry that names the file.
+pub(crate) fn read_secret<T>(
+    of: &str,
+    path: &Path,
+    parse: impl FnOnce(&str) -> io::Result<T>,
+) -> Result<T, PrepareError> {
+    let text = input::read_text(path, input::MAX_CONFIG);
+    let parsed = text.and_then(|text| parse(text.lines().next().unwrap_or_default()));
+    parsed.map_err(|source| PrepareError::Password {
+        of: of.into(),
+        path: path.into(),
+        source,
+    })
+}
+
+/// Returns the password in the first line of its file.
+pub(crate) fn password_in(line: &str) -> io::Result<&str> {
+    match line.trim() {
+        "" => Err(io::Error::other("its first line is empty")),
+        password => Ok(password),
+    }
 }

@@ -4,9 +4,9 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use nydus_host::input;
 use serde::Deserialize;
 
+use super::error::{invalid_value, read_secret};
 use super::{ConfigError, PrepareError};
 use nydus_host::units::duration;
 
@@ -32,17 +32,13 @@ impl HandoffConfig {
             return Ok(());
         }
         let reason = format!("{:?} is out of range; give 1s to 365d", self.lifetime);
-        Err(ConfigError::Value {
-            key: "handoff.lifetime".into(),
-            reason,
-        })
+        invalid_value("handoff.lifetime", reason)
     }
 
     /// Returns the hash of the token, which compares in constant time. Blocks.
     pub(crate) fn token(&self) -> Result<blake3::Hash, PrepareError> {
-        let read = || {
-            let text = input::read_text(&self.token_file, input::MAX_CONFIG)?;
-            let token = text.lines().next().unwrap_or_default().trim();
+        read_secret("[handoff] (token_file)", &self.token_file, |line| {
+            let token = line.trim();
             if token.len() < MIN_TOKEN {
                 let fix = "make one with `openssl rand -hex 32`";
                 return Err(io::Error::other(format!(
@@ -50,12 +46,6 @@ impl HandoffConfig {
                 )));
             }
             Ok(blake3::hash(token.as_bytes()))
-        };
-        let of = "[handoff] (token_file)".to_owned();
-        read().map_err(|source| PrepareError::Password {
-            of,
-            path: self.token_file.clone(),
-            source,
         })
     }
 }

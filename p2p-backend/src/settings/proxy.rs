@@ -8,6 +8,7 @@ use serde::{Deserialize, Deserializer};
 use url::Url;
 
 use super::ConfigError;
+use super::error::invalid_value;
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -46,12 +47,7 @@ fn regex<'de, D: Deserializer<'de>>(from: D) -> Result<Regex, D::Error> {
 impl ProxyConfig {
     /// Validates the account and the redirects of the `[proxy]` section.
     pub(super) fn check(&self) -> Result<(), ConfigError> {
-        let value = |key: &str, reason: String| {
-            Err(ConfigError::Value {
-                key: format!("proxy.{key}"),
-                reason,
-            })
-        };
+        let value = |key: &str, reason: String| invalid_value(&format!("proxy.{key}"), reason);
         if self.username.is_some() != self.password_file.is_some() {
             return value(
                 "username",

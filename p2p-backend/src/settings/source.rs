@@ -87,10 +87,7 @@ impl SourceConfig {
     }
 
     fn error(&self, key: &str, reason: &str) -> ConfigError {
-        ConfigError::Value {
-            key: format!("source.{key}"),
-            reason: format!("of source {:?}: {reason}", self.name),
-        }
+        ConfigError::value(format!("source.{key}"), format!("of source {:?}: {reason}", self.name))
     }
 }
 
@@ -116,22 +113,15 @@ pub(super) fn check(sources: &[SourceConfig]) -> Result<(), ConfigError> {
 }
 
 fn check_lend(source: &SourceConfig, lend: &Lend) -> Result<(), ConfigError> {
-    let Lend {
-        username,
-        password_file,
-        s3_region,
-        role,
-        ..
-    } = lend;
-    let is_for_s3 = s3_region.is_some() && source.kind == Kind::Files;
-    if *role {
-        if !is_for_s3 || username.is_some() || password_file.is_some() {
+    let is_for_s3 = lend.s3_region.is_some() && source.kind == Kind::Files;
+    if lend.role {
+        if !is_for_s3 || lend.username.is_some() || lend.password_file.is_some() {
             let fix = "it needs kind = \"files\" and `s3_region`, and takes no `username` or `password_file`";
             return Err(source.error("lend.role", fix));
         }
-    } else if password_file.is_none() {
+    } else if lend.password_file.is_none() {
         return Err(source.error("lend.password_file", "it is missing; give it, or for S3 `role = true`"));
-    } else if s3_region.is_some() && !(is_for_s3 && username.is_some()) {
+    } else if lend.s3_region.is_some() && !(is_for_s3 && lend.username.is_some()) {
         return Err(source.error(
             "lend.s3_region",
             "it needs kind = \"files\", and the access key id as `username`",

@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use nydus_control::mirror_config::canonical;
-use nydus_host::input;
 use nydus_host::text::without_userinfo;
 use nydus_registry::credentials::Credential;
 use nydus_registry::http::Reach;
 use serde::{Deserialize, Deserializer};
 use url::Url;
 
-use super::error::{ConfigError, invalid_value};
+use super::error::{ConfigError, PrepareError, invalid_value, read_secret};
 use super::{ANY_REGISTRY, Settings, remove_repeated};
 
 /// Another `nydus-p2p`.
@@ -67,13 +66,10 @@ pub struct Account {
 }
 
 impl Account {
-    pub(crate) fn credential(&self) -> std::io::Result<Credential> {
-        let text = input::read_text(&self.password_file, input::MAX_CONFIG)?;
-        let password = text.lines().next().unwrap_or_default().to_owned();
-        Ok(Credential::Basic {
-            user: self.username.clone(),
-            password,
-        })
+    pub(crate) fn credential(&self, registry: &str) -> Result<Credential, PrepareError> {
+        let password = read_secret(registry, &self.password_file, |line| Ok(line.to_owned()))?;
+        let user = self.username.clone();
+        Ok(Credential::Basic { user, password })
     }
 }
 

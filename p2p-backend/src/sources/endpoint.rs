@@ -34,7 +34,7 @@ use crate::names::{MIN_SIZE, Names};
 use crate::origin::Credential;
 use crate::origin::error::UpstreamError;
 use crate::serve::conditional::Precondition;
-use crate::serve::range::{Wanted, is_open_ended};
+use crate::serve::range::{Wanted, is_open_ended, mark_partial};
 use crate::serve::{body, prefetch};
 use crate::services::Services;
 use crate::settings::source::Kind;
@@ -83,6 +83,17 @@ struct Opened {
     first: Option<Bytes>,
     /// Set while the reader is still before the range.
     trickle: Option<Box<Trickle>>,
+}
+
+impl Opened {
+    fn new(range: Range<u64>, reader: RangeReader) -> Self {
+        Self {
+            range,
+            reader,
+            first: None,
+            trickle: None,
+        }
+    }
 }
 
 /// Whether the request has no `If-Range`, or one that names a validator of `answer`.
@@ -237,27 +248,20 @@ impl Endpoint {
     }
 
     fn attach_body(&self, answer: &mut Response, opened: Opened, permit: OwnedSemaphorePermit) {
-        let Opened {
-            range,
-            reader,
-            first,
-            trickle,
-        } = opened;
-        answer
-            .headers_mut()
-            .insert(CONTENT_LENGTH, (range.end - range.start).into());
+        let length = opened.range.end - opened.range.start;
+        answer.headers_mut().insert(CONTENT_LENGTH, length.into());
         let stall = self.source.timeouts.stall;
         let served = self.served();
-        *answer.body_mut() = match trickle {
+        *answer.body_mut() = match opened.trickle {
             Some(trickle) => SlowResume {
-                reader,
+                reader: opened.reader,
                 trickle,
                 stall,
                 served,
                 permit,
             }
             .into_body(),
-            None => body::stream(first, reader, stall, served, permit),
+            None => body::stream(opened.first, opened.reader, stall, served, permit),
         };
     }
 
@@ -360,12 +364,7 @@ impl Endpoint {
                 None => self.reader(pin, context, range.clone()),
             },
         };
-        Opened {
-            range,
-            reader,
-            first: None,
-            trickle: None,
-        }
+        Opened::new(range, reader)
     }
 
     /// Opens a range; none if it continues a download whose beginning is wrong.
@@ -377,12 +376,7 @@ impl Endpoint {
     ) -> Result<Option<Opened>, Failure> {
         // A bounded range is no resumed download, and is not compared with the file's hash.
         if !context.whole {
-            return Ok(Some(Opened {
-                reader: self.reader(pin, context, range.clone()),
-                range,
-                first: None,
-                trickle: None,
-            }));
+            return Ok(Some(Opened::new(range.clone(), self.reader(pin, context, range))));
         }
 
         let is_wrong = || range.start > 0 && self.sent.of(&pin.digest()).is_some_and(|record| record.is_wrong);
@@ -596,13 +590,6 @@ impl Endpoint {
         };
         self.names.note_file(name, object, size, is_public);
     }
-}
-
-fn mark_partial(answer: &mut Response, range: &Range<u64>, size: u64) {
-    if let Ok(value) = format!("bytes {}-{}/{size}", range.start, range.end - 1).parse::<HeaderValue>() {
-        answer.headers_mut().insert(CONTENT_RANGE, value);
-    }
-    *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
 }
 
 /// Returns a caller's read as a request for `url`.

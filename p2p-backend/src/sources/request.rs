@@ -2,13 +2,13 @@
 
 use std::time::Instant;
 
-use http::header::{AUTHORIZATION, HOST};
+use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::{HeaderMap, Method};
 
 use super::failure::Failure;
-use crate::origin::Credential;
-use crate::serve::conditional;
+use crate::origin::{Credential, secret_header};
+use crate::serve::{base_url, conditional};
 use crate::upstream::source::path;
 use crate::upstream::source::question::Validation;
 
@@ -42,11 +42,7 @@ impl Request {
     /// Parses a request to a source. `rest` is the end of the path, after the source's name. With `lends`, a caller
     /// without a credential reads with the source's shared account.
     pub(super) fn new(parts: &Parts, rest: &str, lends: bool) -> Result<Self, Failure> {
-        let text = |name| parts.headers.get(name).and_then(|value| value.to_str().ok());
-        let mut authorization = parts.headers.get(AUTHORIZATION).cloned();
-        if let Some(value) = &mut authorization {
-            value.set_sensitive(true);
-        }
+        let authorization = secret_header(&parts.headers, AUTHORIZATION);
         let credential = Credential {
             is_lent: lends && authorization.is_none(),
             authorization,
@@ -54,16 +50,6 @@ impl Request {
         };
 
         // Links in answers must lead back to the mirror by the address that the caller has used.
-        let host = parts
-            .uri
-            .authority()
-            .cloned()
-            .or_else(|| text(HOST.as_str())?.parse().ok());
-        let scheme = if text("x-forwarded-proto") == Some("https") {
-            "https"
-        } else {
-            "http"
-        };
         let route = parts
             .uri
             .path()
@@ -80,7 +66,7 @@ impl Request {
             credential,
             arrived: Instant::now(),
             revalidates: conditional::revalidates(parts.method == Method::HEAD, &parts.headers),
-            base: host.map(|host| format!("{scheme}://{host}{route}/")),
+            base: base_url(&parts.uri, &parts.headers).map(|base| format!("{base}{route}/")),
         })
     }
 

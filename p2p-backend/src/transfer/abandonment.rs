@@ -39,13 +39,10 @@ pub(super) async fn end_abandoned_downloads(driver: Arc<Driver>) {
             tracing::debug!(digest = %object.0, piece, "slow download without a caller given up");
             let reason = "the download was slow and had no caller".into();
             // The pieces must fail, because a background fetch would claim them again if they were only released.
-            state.inflight.fail_blob(
-                &object.0,
-                &Arc::new(UpstreamError::GaveUp {
-                    by: "scheduler".into(),
-                    reason,
-                }),
-            );
+            let by = "scheduler".into();
+            state
+                .inflight
+                .fail_blob(&object.0, &Arc::new(UpstreamError::GaveUp { by, reason }));
             state.scheduler.give_up(object);
             driver.feed_all(&mut state, [Event::Tick]);
             // A registry that ignores ranges may still be sending the whole blob into a temporary file.

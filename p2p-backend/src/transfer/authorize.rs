@@ -373,12 +373,9 @@ impl Authorizer {
                 }
             }
         };
-        self.driver.feed_and_revoke_grants(
-            &mut state,
-            context,
-            probed.as_ref().err(),
-            Event::Checked { access, verdict },
-        );
+        let event = Event::Checked { access, verdict };
+        self.driver
+            .feed_and_revoke_grants(&mut state, context, probed.as_ref().err(), event);
     }
 
     /// None if pieces come without a size, or the readers have left.
@@ -422,8 +419,5 @@ pub(super) fn check_size_limit(size: u64, by: &str) -> Result<u64, UpstreamError
     let reason = || format!("a blob of {size} bytes exceeds the limit of 1 TiB; read it without the mirror");
     narrow(size.div_ceil(PIECE))
         .map(|_| size)
-        .ok_or_else(|| UpstreamError::Invalid {
-            by: by.into(),
-            reason: reason(),
-        })
+        .ok_or_else(|| UpstreamError::invalid(by, reason()))
 }

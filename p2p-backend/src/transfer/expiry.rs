@@ -30,10 +30,7 @@ impl Expiries {
     /// Takes the error of a read of the origin. A 404 does not concern the credential, and peers may still have the
     /// blob.
     pub(super) fn note(&self, access: &Access, error: &Arc<UpstreamError>) {
-        if let UpstreamError::Refused {
-            status: StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN,
-            ..
-        } = **error
+        if (error.is_refused_with(StatusCode::UNAUTHORIZED) || error.is_refused_with(StatusCode::FORBIDDEN))
             && let Some(responses) = lock(&self.0).remove(access)
         {
             responses.send_replace(Some(error.clone()));

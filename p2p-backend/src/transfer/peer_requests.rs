@@ -358,25 +358,17 @@ impl Receiver {
 
     /// Ends the current piece. A complete one is reported to the scheduler with `signed`, its attestation.
     fn end_piece(&mut self, signed: Option<SignedAttestation>) {
-        let Some(PartialPiece {
-            piece,
-            draft,
-            hash,
-            left,
-            ..
-        }) = self.coming.take()
-        else {
-            return;
-        };
+        let Some(coming) = self.coming.take() else { return };
+        let piece = coming.piece;
         let outgoing = self.outgoing;
         let object = self.object;
         // The bytes of an incomplete piece are kept, so that the next peer can resume it.
-        if left > 0 {
-            return self.driver.state().inflight.interrupt((object.0, piece), &draft);
+        if coming.left > 0 {
+            return self.driver.state().inflight.interrupt((object.0, piece), &coming.draft);
         }
 
-        let bytes = Bytes::from_owner(std::mem::take(&mut *lock(&draft)));
-        let sum = *hash.finalize().as_bytes();
+        let bytes = Bytes::from_owner(std::mem::take(&mut *lock(&coming.draft)));
+        let sum = *coming.hash.finalize().as_bytes();
         // An attestation whose signature is invalid counts as missing.
         let signed = signed.filter(|signed| signed.holds(&object.0, piece));
         let attestation = signed.map(|signed| PieceAttestation {
@@ -414,13 +406,8 @@ impl Receiver {
         self.break_off();
         tracing::trace!(outgoing = ?self.outgoing, ?end, "piece request ended");
         let mut state = self.driver.state();
-        self.driver.feed_all(
-            &mut state,
-            [Event::Ended {
-                outgoing: self.outgoing,
-                end,
-            }],
-        );
+        let outgoing = self.outgoing;
+        self.driver.feed_all(&mut state, [Event::Ended { outgoing, end }]);
         state.peer_requests.remove(&self.outgoing);
     }
 

@@ -354,10 +354,10 @@ impl RangeReader {
             .name(Upstream::Registry, self.context.registry());
         let error = match rejection {
             None => return Ok(true),
-            Some(Rejection::Prefix) => UpstreamError::Invalid {
-                by: by.into(),
-                reason: "wrong bytes of this file were sent earlier; download it from its beginning".into(),
-            },
+            Some(Rejection::Prefix) => UpstreamError::invalid(
+                by,
+                "wrong bytes of this file were sent earlier; download it from its beginning",
+            ),
             Some(Rejection::Object) => {
                 tracing::warn!(
                     upstream = by,
@@ -615,11 +615,8 @@ impl RangeReader {
             self.driver.raise_to_demand(&self.pin, piece..end);
         }
         for (number, subscription) in &self.subscriptions {
-            subscription.piece.demand(urgent_part(
-                &self.context,
-                &(self.at..self.end),
-                self.pin.extent(*number),
-            ));
+            let part = urgent_part(&self.context, &(self.at..self.end), self.pin.extent(*number));
+            subscription.piece.demand(part);
         }
     }
 
@@ -664,12 +661,8 @@ impl RangeReader {
                 ..(*self.context).clone()
             })
         });
-        self.driver.launch(
-            &self.pin,
-            registry_only.as_ref().unwrap_or(&self.context),
-            piece..until,
-            None,
-        )
+        let context = registry_only.as_ref().unwrap_or(&self.context);
+        self.driver.launch(&self.pin, context, piece..until, None)
     }
 
     fn must_prove(&self, piece: u64) -> bool {

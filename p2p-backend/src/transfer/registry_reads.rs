@@ -249,12 +249,9 @@ impl Transfer {
         });
 
         state.reads.remove(&id);
-        self.driver.feed_and_revoke_grants(
-            &mut state,
-            &self.context,
-            of_origin.as_ref(),
-            Event::ReadEnded { reading: id, end },
-        );
+        let event = Event::ReadEnded { reading: id, end };
+        self.driver
+            .feed_and_revoke_grants(&mut state, &self.context, of_origin.as_ref(), event);
         // Unfinished pieces pass to other reads that bring them too, if there are any.
         state.release(Owner::Read(id));
         drop(state);
@@ -269,13 +266,7 @@ impl Transfer {
     /// Whether the error may only mean that too many reads of the blob are open. Some servers limit concurrent
     /// requests with 403. If access is really denied, the oldest read gets that status too.
     fn is_surplus(&self, state: &DriverState, error: &UpstreamError) -> bool {
-        let is_forbidden = matches!(
-            error,
-            UpstreamError::Refused {
-                status: StatusCode::FORBIDDEN,
-                ..
-            }
-        );
+        let is_forbidden = error.is_refused_with(StatusCode::FORBIDDEN);
         let has_older_read = || {
             state
                 .reads
@@ -462,16 +453,10 @@ impl Transfer {
     }
 
     fn accept(&self, size: Option<u64>) {
-        let sized = size.map(|size| Event::Sized {
-            object: self.request.object,
-            size,
-        });
-        self.driver.feed_all(
-            &mut self.driver.state(),
-            sized.into_iter().chain([Event::ReadAccepted {
-                reading: self.request.reading,
-            }]),
-        );
+        let ReadRequest { object, reading, .. } = self.request;
+        let sized = size.map(|size| Event::Sized { object, size });
+        let events = sized.into_iter().chain([Event::ReadAccepted { reading }]);
+        self.driver.feed_all(&mut self.driver.state(), events);
         self.answered.cancel();
     }
 
@@ -502,15 +487,8 @@ impl Transfer {
     }
 
     pub(super) fn invalid(&self, reason: String) -> UpstreamError {
-        UpstreamError::Invalid {
-            by: self
-                .driver
-                .upstreams
-                .links()
-                .name(self.request.upstream, self.context.registry())
-                .into(),
-            reason,
-        }
+        let links = self.driver.upstreams.links();
+        UpstreamError::invalid(links.name(self.request.upstream, self.context.registry()), reason)
     }
 
     /// Returns the next bytes before the offset `end`.

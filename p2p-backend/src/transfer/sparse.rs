@@ -227,7 +227,8 @@ async fn read_range(
         None => read.open(range.clone(), Some(size)).await?.ok_or_else(ignored)?.1,
     };
 
-    let arrival = Arrival::begin(read.request.object, read.request.pieces.start);
+    let piece = read.request.pieces.start;
+    let arrival = Arrival::begin(read.request.object, piece);
     while body.at < range.end {
         let at = body.at;
         let bytes = read.next(&mut body, range.end).await?;
@@ -235,12 +236,7 @@ async fn read_range(
         arrival.protect_start(&read.driver, body.at - range.start);
         // The bytes are copied, because a slice would hold its connection's whole buffer for seconds. The scheduler
         // hears at once of a range's first bytes, and of later ones in steps.
-        read.deliver(
-            read.request.pieces.start,
-            at % PIECE,
-            Bytes::copy_from_slice(&bytes),
-            at == range.start,
-        );
+        read.deliver(piece, at % PIECE, Bytes::copy_from_slice(&bytes), at == range.start);
     }
     Ok(())
 }

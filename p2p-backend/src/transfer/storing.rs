@@ -188,13 +188,8 @@ impl Storer {
     fn report_lost(&self, state: &mut DriverState, UncachedPiece { pin, piece, .. }: &UncachedPiece) {
         // A later copy may have been cached.
         if !matches!(pin.look((*piece).into()), PieceLookup::Ready) {
-            self.driver.feed_all(
-                state,
-                [Event::Lost {
-                    object: Object(pin.digest()),
-                    piece: *piece,
-                }],
-            );
+            let object = Object(pin.digest());
+            self.driver.feed_all(state, [Event::Lost { object, piece: *piece }]);
         }
     }
 }

@@ -324,14 +324,10 @@ impl Checker {
 
     /// Lists how many bytes each source has supplied.
     fn describe_sources(&self, sources: &[(PieceSource, u64)]) -> String {
+        let links = self.driver.upstreams.links();
         let name = |(source, bytes): &(PieceSource, u64)| match source {
             PieceSource::Registry => format!("the registry: {bytes}"),
-            PieceSource::Mirror(index) => {
-                format!(
-                    "{}: {bytes}",
-                    self.driver.upstreams.links().name(Upstream::Mirror(*index), "")
-                )
-            }
+            PieceSource::Mirror(index) => format!("{}: {bytes}", links.name(Upstream::Mirror(*index), "")),
             PieceSource::Peer(peer) => format!("peer {peer}: {bytes}"),
             PieceSource::Earlier => format!("an earlier run: {bytes}"),
         };

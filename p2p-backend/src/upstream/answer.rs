@@ -3,9 +3,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE};
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, HeaderValue, StatusCode};
 use nydus_registry::http::Body;
 use nydus_registry::registry::head::{length, no_blob};
 use nydus_scheduler::port::Upstream;
@@ -63,28 +62,23 @@ impl Answer {
 /// Returns the answer that a registry with ranges would give for the bytes `left` of a blob of `size` bytes.
 pub(super) fn partial(size: u64, left: Range<u64>, body: Payload, call: &Call<'_>) -> Result<Answer, UpstreamError> {
     if left.is_empty() {
-        let by = call.registry.to_owned();
-        let status = StatusCode::RANGE_NOT_SATISFIABLE;
-        return Err(UpstreamError::Refused {
-            by,
-            status,
-            challenges: Vec::new(),
-            body: Bytes::new(),
-        });
+        return Err(UpstreamError::refused(call.registry, StatusCode::RANGE_NOT_SATISFIABLE));
     }
     let mut headers = HeaderMap::new();
     headers.insert(CONTENT_LENGTH, (left.end - left.start).into());
-    if let Ok(value) = format!("bytes {}-{}/{size}", left.start, left.end - 1).parse() {
-        headers.insert(CONTENT_RANGE, value);
-    }
-    let registry = call.registry.to_owned();
-    let path = call.path.to_owned();
+    headers.insert(CONTENT_RANGE, content_range_of(&left, size));
     Ok(Answer {
         status: StatusCode::PARTIAL_CONTENT,
         headers,
         via: Upstream::Registry,
-        registry,
-        path,
+        registry: call.registry.to_owned(),
+        path: call.path.to_owned(),
         body,
     })
+}
+
+/// Returns the `Content-Range` of a part that is not empty.
+pub(crate) fn content_range_of(part: &Range<u64>, size: u64) -> HeaderValue {
+    let text = format!("bytes {}-{}/{size}", part.start, part.end - 1);
+    HeaderValue::try_from(text).expect("numbers are visible ASCII")
 }

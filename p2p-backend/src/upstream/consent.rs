@@ -10,6 +10,8 @@ use nydus_registry::http::Body;
 use nydus_registry::registry::head::{content_range, is_page, length, no_blob};
 use nydus_registry::registry::{Call, Client, RegistryError};
 
+use crate::origin::header_text;
+
 const CONTENT_DIGEST: &str = "docker-content-digest";
 /// A body up to this size may be a message in place of the content, and is compared with the digest.
 pub(crate) const MAX_MESSAGE: usize = 64 << 10;
@@ -130,10 +132,7 @@ fn is_content(path: &str, bytes: &[u8]) -> bool {
 
 /// Whether the body has a type in which servers write errors. The configuration of an image may have one too.
 pub(super) fn is_message(headers: &HeaderMap) -> bool {
-    headers
-        .get(CONTENT_TYPE)
-        .and_then(|kind| kind.to_str().ok())
-        .is_some_and(is_message_type)
+    header_text(headers, CONTENT_TYPE).is_some_and(is_message_type)
 }
 
 pub(crate) fn is_message_type(kind: &str) -> bool {

@@ -127,10 +127,7 @@ impl Link {
     }
 
     pub(super) fn invalid(&self, reason: &str) -> UpstreamError {
-        UpstreamError::Invalid {
-            by: self.name.clone(),
-            reason: reason.into(),
-        }
+        UpstreamError::invalid(&self.name, reason)
     }
 }
 

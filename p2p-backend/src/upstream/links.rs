@@ -106,11 +106,7 @@ impl Links {
     fn add_registry(&mut self, settings: &Settings, registry: &Registry) -> Result<(), PrepareError> {
         let name = registry.name.clone();
         let credential = match &registry.lend {
-            Some(account) => account.credential().map_err(|source| PrepareError::Password {
-                of: name.clone(),
-                path: account.password_file.clone(),
-                source,
-            })?,
+            Some(account) => account.credential(&name)?,
             None => Credential::Anonymous,
         };
         let options = ClientOptions {
@@ -329,10 +325,7 @@ impl Links {
         match (link, &self.unlisted) {
             (Some(link), _) => Ok(link),
             (None, Some(unlisted)) if via == Upstream::Registry => unlisted.link(registry),
-            (None, _) => Err(UpstreamError::Invalid {
-                by: registry.to_owned(),
-                reason: "is not configured".into(),
-            }),
+            (None, _) => Err(UpstreamError::invalid(registry, "is not configured")),
         }
     }
 

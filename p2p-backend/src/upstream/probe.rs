@@ -68,18 +68,14 @@ impl Probe<'_> {
             // For a tag all headers are returned, because only they tell which manifest it names.
             if !call.path.contains("/sha256:") {
                 let registry = self.upstreams.registry(Upstream::Registry, link);
-                let mut answer = registry
-                    .at_hosts(&head, |host, call| async move { host.read(&call).await })
-                    .await;
+                let mut answer = registry.read_at_hosts(&head).await;
                 // A 403 is repeated with GET, because only a body tells the registry's from a firewall's.
                 if matches!(&answer, Err(RegistryError::Refused(it)) if it.status == StatusCode::FORBIDDEN) {
                     let get = Call {
                         method: Method::GET,
                         ..head.clone()
                     };
-                    answer = registry
-                        .at_hosts(&get, |host, call| async move { host.read(&call).await })
-                        .await;
+                    answer = registry.read_at_hosts(&get).await;
                 }
                 let answer = answer?;
                 // A web page, such as a login form, is no manifest.
@@ -114,9 +110,7 @@ impl Probe<'_> {
         };
         let answer = async {
             let registry = self.upstreams.registry(Upstream::Registry, link);
-            let answer = registry
-                .at_hosts(&get, |host, call| async move { host.read(&call).await })
-                .await?;
+            let answer = registry.read_at_hosts(&get).await?;
             let headers = answer.headers().clone();
             let mut body = link.client.http().body(answer);
             Ok((!link.lends && body.peek(manifest.len()).await? == Some(manifest)).then_some(headers))
@@ -188,10 +182,7 @@ impl Probe<'_> {
 
         // If the registry ignores the range, `send` keeps the whole blob for the coming read, and so learns its size.
         let answer = match self.upstreams.send(via, &first_byte(call)).await {
-            Err(UpstreamError::Refused {
-                status: StatusCode::RANGE_NOT_SATISFIABLE,
-                ..
-            }) => return Ok(None),
+            Err(error) if error.is_refused_with(StatusCode::RANGE_NOT_SATISFIABLE) => return Ok(None),
             answer => answer?,
         };
         let is_plain = answer.status == StatusCode::PARTIAL_CONTENT && !is_message(&answer.headers);

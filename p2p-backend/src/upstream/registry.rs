@@ -27,9 +27,7 @@ pub(super) struct Registry<'l> {
 impl Remote for Registry<'_> {
     fn open<'a>(&'a self, call: &'a Call<'a>) -> BoxFuture<'a, Result<reqwest::Response, UpstreamError>> {
         async move {
-            let answer = self
-                .at_hosts(call, |host, call| async move { host.read(&call).await })
-                .await;
+            let answer = self.read_at_hosts(call).await;
             answer.map_err(|error| UpstreamError::of(&self.link.name, error))
         }
         .boxed()
@@ -54,6 +52,12 @@ impl Registry<'_> {
             ask(Self { link, ..self }, call)
         })
         .await
+    }
+
+    /// Returns the first successful answer of a host.
+    pub(super) async fn read_at_hosts(self, call: &Call<'_>) -> Result<reqwest::Response, RegistryError> {
+        self.at_hosts(call, |host, call| async move { host.read(&call).await })
+            .await
     }
 
     /// Asks one host, and returns a successful response.

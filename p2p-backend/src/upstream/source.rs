@@ -138,35 +138,32 @@ impl Source {
         url
     }
 
+    /// Returns the origin of a file, as text.
+    pub(super) fn origin(&self, locator: &str) -> String {
+        let name = &self.client.name;
+        Origin::Source { name, locator }.to_string()
+    }
+
     /// Hashes a credential; none if it is anonymous. The lent account is a caller like any other, so nothing that it
     /// opens is public.
     pub(crate) fn caller(&self, credential: &Credential) -> Caller {
-        let Credential {
-            authorization,
-            query,
-            is_lent,
-            ..
-        } = credential;
-        let header = authorization.as_ref().map(HeaderValue::as_bytes);
-        let query = query.as_deref().map(str::as_bytes);
+        let header = credential.authorization.as_ref().map(HeaderValue::as_bytes);
+        let query = credential.query.as_deref().map(str::as_bytes);
+        let is_lent = credential.is_lent;
         // A header has no line break.
         let parts = [
             header.unwrap_or_default(),
             query.unwrap_or_default(),
-            &[u8::from(*is_lent)],
+            &[u8::from(is_lent)],
         ];
-        (header.is_some() || query.is_some() || *is_lent).then(|| self.shared.keys.caller(&parts.join(&b'\n')))
+        (header.is_some() || query.is_some() || is_lent).then(|| self.shared.keys.caller(&parts.join(&b'\n')))
     }
 
     /// Returns the anonymous access to the file that a document describes; none if it is not read in pieces.
     pub(crate) fn access(&self, locator: &str, document: &Document) -> Option<Access> {
         // The hash of a package is from the index, and its host may have shown a login page.
         let is_page = self.kind == Kind::PyPi && document.header(CONTENT_TYPE.as_str()).is_some_and(is_page_type);
-        let origin = Origin::Source {
-            name: &self.client.name,
-            locator,
-        }
-        .to_string();
+        let origin = self.origin(locator);
         let stated = document.object().filter(|_| !is_page)?;
         Some(self.shared.scopes.access(&origin, stated))
     }

@@ -282,10 +282,8 @@ impl Spool {
         let mut flow = self.flow.subscribe();
         let known = flow.wait_for(|flow| flow.size.is_some() || flow.end.is_some()).await;
         let flow = known.map_err(|_| gone(by))?.clone();
-        flow.size.ok_or_else(|| UpstreamError::Invalid {
-            by: by.to_owned(),
-            reason: flow.end.flatten().unwrap_or_default(),
-        })
+        let reason = flow.end.flatten().unwrap_or_default();
+        flow.size.ok_or_else(|| UpstreamError::invalid(by, reason))
     }
 
     /// Reads the next bytes of `within` from the spool file, and waits until the download has brought at least one.
@@ -304,10 +302,7 @@ impl Spool {
         };
         if got <= within.start {
             let reason = end.flatten().unwrap_or_else(|| "ended the body early".to_owned());
-            return Err(UpstreamError::Invalid {
-                by: by.to_owned(),
-                reason,
-            });
+            return Err(UpstreamError::invalid(by, reason));
         }
 
         self.touch();
@@ -325,20 +320,17 @@ impl Spool {
         });
         match reading.await {
             Ok(Ok(bytes)) => Ok(Some(bytes)),
-            Ok(Err(error)) => Err(UpstreamError::Invalid {
-                by: by.to_owned(),
-                reason: format!("cannot read the spool file: {error}"),
-            }),
+            Ok(Err(error)) => Err(UpstreamError::invalid(
+                by,
+                format!("cannot read the spool file: {error}"),
+            )),
             Err(_) => Err(gone(by)),
         }
     }
 }
 
 fn gone(by: &str) -> UpstreamError {
-    UpstreamError::Invalid {
-        by: by.to_owned(),
-        reason: "this node is shutting down".into(),
-    }
+    UpstreamError::invalid(by, "this node is shutting down")
 }
 
 #[cfg(test)]

@@ -102,14 +102,8 @@ pub(super) fn about_revision(
 
 pub(super) async fn revision(lookup: Lookup<'_>, place: Place<'_>, is_named: bool) -> Result<Response, Failure> {
     let Lookup { source, request } = lookup;
-    let document = lookup
-        .about(
-            Subject::Revision {
-                query: request.query.as_deref(),
-            },
-            place,
-        )
-        .await?;
+    let query = request.query.as_deref();
+    let document = lookup.about(Subject::Revision { query }, place).await?;
     // A download of all files follows. Not every client asks for the tree, which saves requests, and serves during an
     // outage.
     if let (true, Some(commit), Some(_)) = (is_named, commit_of(&document), document.header(SMALL)) {
@@ -187,10 +181,7 @@ fn tree_query(query: Option<&str>) -> &str {
 pub(super) async fn tree(lookup: Lookup<'_>, place: Place<'_>) -> Result<Response, Failure> {
     // A tree states no commit, so the branch is resolved first.
     let settled = Settled::of(lookup, place).await?;
-    let place = Place {
-        revision: &settled.revision,
-        ..place
-    };
+    let place = place.at(&settled.revision);
     let query = tree_query(lookup.request.query.as_deref());
 
     // During an outage, a first page is derived from the cached whole tree. Clients do without the fields that `expand`
@@ -244,10 +235,7 @@ pub(super) async fn paths_info(lookup: Lookup<'_>, place: Place<'_>, form: Bytes
 
     // The answer states no commit, so the branch is resolved first.
     let settled = Settled::of(lookup, place).await?;
-    let place = Place {
-        revision: &settled.revision,
-        ..place
-    };
+    let place = place.at(&settled.revision);
     let url = source.url(&place.api("paths-info"), request.query.as_deref());
     let kind = request.headers.get(CONTENT_TYPE).cloned();
 

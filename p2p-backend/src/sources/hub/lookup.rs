@@ -314,14 +314,7 @@ impl<'l> Lookup<'l> {
                 ];
                 let commit = branch.in_outage(&names, credential).await?;
                 match subject {
-                    Subject::File => {
-                        self.copies()
-                            .file(Place {
-                                revision: &commit,
-                                ..place
-                            })
-                            .await
-                    }
+                    Subject::File => self.copies().file(place.at(&commit)).await,
                     Subject::Revision { query } => self.copies().revision(place, &commit, query).await,
                 }
             };
@@ -334,14 +327,7 @@ impl<'l> Lookup<'l> {
             match (branch.known().await, commit_of(&document)) {
                 // A later request was answered first and has seen the branch move, so this answer is outdated.
                 (Some(State::At(newer)), Some(stated)) if newer != stated && !is_commit(place.revision) => {
-                    self.about(
-                        subject,
-                        Place {
-                            revision: &newer,
-                            ..place
-                        },
-                    )
-                    .await
+                    self.about(subject, place.at(&newer)).await
                 }
                 _ => Ok(document),
             }

@@ -134,12 +134,9 @@ pub(super) fn no_entry(tree: &[Document], commit: &str) -> Document {
     let headers = [(ERROR_CODE, NO_ENTRY), (COMMIT, commit)]
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
         .into();
-    Document {
-        head: Head {
-            status: 404,
-            headers,
-            ..derived(tree, "").head
-        },
-        ..Document::default()
-    }
+    Document::from(Head {
+        status: 404,
+        headers,
+        ..derived(tree, "").head
+    })
 }

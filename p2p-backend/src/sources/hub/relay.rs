@@ -10,7 +10,7 @@ use nydus_registry::registry::head::next_query;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::link_next;
-use crate::origin::Credential;
+use crate::origin::{Credential, header_text};
 use crate::sources::endpoint::{Endpoint, forwarded};
 use crate::sources::failure::Failure;
 use crate::sources::request::Request;
@@ -66,10 +66,7 @@ pub(super) async fn answer(
 
     // A `/raw/` path names a revision and a file as a `/resolve/` path does, so it is parsed as one.
     let as_file = request.path.replacen("/raw/", "/resolve/", 1);
-    let commit = stated
-        .get(COMMIT)
-        .and_then(|commit| commit.to_str().ok())
-        .filter(|commit| is_commit(commit));
+    let commit = header_text(&stated, COMMIT).filter(|commit| is_commit(commit));
     if let (Route::File(place), Some(_)) = (Route::of(&as_file), commit) {
         Branch::of(source, place).note(commit, &credential, asked).await;
     }

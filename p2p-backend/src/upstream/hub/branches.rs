@@ -72,22 +72,15 @@ pub(crate) struct Branch<'b> {
 }
 
 impl<'b> Branch<'b> {
-    pub(crate) fn of(
-        source: &'b Source,
-        Place {
-            kind, repo, revision, ..
-        }: Place<'b>,
-    ) -> Self {
+    pub(crate) fn of(source: &'b Source, place: Place<'b>) -> Self {
+        let revision = place.revision;
         let short = revision.strip_prefix("refs%2Fheads%2F").unwrap_or(revision);
         // The hub ignores the case of a repository's name.
-        let key = source.key(
-            &format!("branch {kind}/{}@{short}", repo.to_ascii_lowercase()),
-            &Credential::default(),
-        );
+        let name = format!("branch {}/{}@{short}", place.kind, place.repo.to_ascii_lowercase());
         Self {
             source,
             fixed: Some(revision).filter(|it| is_commit(it)),
-            key,
+            key: source.key(&name, &Credential::default()),
         }
     }
 
@@ -98,13 +91,8 @@ impl<'b> Branch<'b> {
         }
         let commit = commit.unwrap_or_default();
         let mut statements = self.source.hub.branches.lock().await;
-        if statements.note(
-            self.key.0,
-            Statement {
-                state: State::of(commit.as_bytes()),
-                asked,
-            },
-        ) {
+        let state = State::of(commit.as_bytes());
+        if statements.note(self.key.0, Statement { state, asked }) {
             let is_anonymous = self.source.caller(credential).is_none();
             let visibility = if is_anonymous {
                 Visibility::Public

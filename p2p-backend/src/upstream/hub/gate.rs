@@ -91,10 +91,7 @@ pub(super) async fn note(source: &Source, asked: Place<'_>, credential: &Credent
         None => None,
     };
     let Some(commit) = commit else { return };
-    let place = Place {
-        revision: &commit,
-        ..asked
-    };
+    let place = asked.at(&commit);
 
     if !verdict.head.is_refusal {
         // A gate leaves some files open, such as the README, so it matters whether anonymous callers were refused this

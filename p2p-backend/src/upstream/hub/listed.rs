@@ -20,6 +20,7 @@ const HEADERS: [&str; 4] = [COMMIT, "etag", "content-type", LOCATOR];
 /// The recently used pages of trees, by their keys. A download looks up each file.
 pub(super) type Pages = Mutex<VecDeque<(Digest, Arc<Page>)>>;
 
+#[derive(Default)]
 pub(super) struct Page {
     files: HashMap<String, Entry>,
     next: Option<String>,
@@ -62,15 +63,12 @@ impl Entry {
                 .map(|value| (gate::PROVED.to_owned(), value.to_owned())),
         );
         let object = object_of(&self.hash).map(|object| object.0.0);
-        Document {
-            head: Head {
-                headers,
-                object,
-                size: Some(self.size),
-                ..grant.head
-            },
-            ..Document::default()
-        }
+        Document::from(Head {
+            headers,
+            object,
+            size: Some(self.size),
+            ..grant.head
+        })
     }
 }
 
@@ -100,10 +98,7 @@ async fn page(source: &Source, key: Digest) -> Option<Arc<Page>> {
         .await
         .filter(|page| page.status().is_success())?;
     if tree::is_masked(&document) {
-        return Some(Arc::new(Page {
-            files: HashMap::new(),
-            next: None,
-        }));
+        return Some(Arc::default());
     }
     let mut pages = lock(&source.hub.pages);
     if pages.front().is_none_or(|(own, _)| *own != key) {

@@ -21,10 +21,7 @@ pub(crate) async fn note(source: &Source, place: Place<'_>, credential: &Credent
             is_refusal: true,
             ..Head::default()
         };
-        let mut refusal = Document {
-            head,
-            ..Document::default()
-        };
+        let mut refusal = Document::from(head);
         refusal.set_header(ERROR_CODE, answer.header(ERROR_CODE).map(str::to_owned));
         source.keep_lasting(&name(place), credential, refusal).await;
     }

@@ -108,31 +108,17 @@ pub(crate) fn is_commit(revision: &str) -> bool {
 impl Place<'_> {
     /// Returns the path of the file at the hub.
     pub(crate) fn locator(&self) -> String {
-        let Self {
-            kind,
-            repo,
-            revision,
-            path,
-        } = self;
-        let prefix = if *kind == MODELS {
-            String::new()
-        } else {
-            format!("{kind}/")
-        };
-        format!("{prefix}{repo}/resolve/{revision}/{path}")
+        let locator = format!("{}/resolve/{}/{}", self.repo, self.revision, self.path);
+        match self.kind {
+            MODELS => locator,
+            kind => format!("{kind}/{locator}"),
+        }
     }
 
     /// Returns the path of an API route.
     pub(crate) fn api(&self, verb: &str) -> String {
-        let Self {
-            kind,
-            repo,
-            revision,
-            path,
-        } = self;
-        format!("api/{kind}/{repo}/{verb}/{revision}/{path}")
-            .trim_end_matches('/')
-            .to_owned()
+        let route = format!("api/{}/{}/{verb}/{}/{}", self.kind, self.repo, self.revision, self.path);
+        route.trim_end_matches('/').to_owned()
     }
 
     /// Returns the root of its repository in another revision.
@@ -142,6 +128,11 @@ impl Place<'_> {
             path: "",
             ..*self
         }
+    }
+
+    /// Returns the same path at another revision.
+    pub(crate) fn at<'r>(&'r self, revision: &'r str) -> Place<'r> {
+        Place { revision, ..*self }
     }
 }
 

@@ -106,11 +106,7 @@ pub(in crate::upstream) async fn note_answer(read: FileRead<'_>, url: &Url, head
 }
 
 async fn ask(read: FileRead<'_>, peer: Peer) -> Option<Url> {
-    let origin = Origin::Source {
-        name: &read.source.client.name,
-        locator: read.locator,
-    }
-    .to_string();
+    let origin = read.source.origin(read.locator);
     let request = [&read.object.0.0, origin.as_bytes()].concat();
     let answer = read
         .source

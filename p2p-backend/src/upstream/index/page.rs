@@ -137,15 +137,13 @@ impl Rewriter<'_> {
             .strip_prefix("\u{feff}".as_bytes())
             .unwrap_or(self.original);
         for file in serde_json::from_slice::<JsonPage<'_>>(text).map_err(malformed)?.files {
-            let JsonFile {
-                url,
-                hashes,
-                metadata,
-                older_metadata,
-            } = serde_json::from_str(file.get()).map_err(malformed)?;
+            let file: JsonFile<'_> = serde_json::from_str(file.get()).map_err(malformed)?;
+            let url = file.url;
             let written: String = serde_json::from_str(url.get()).map_err(malformed)?;
-            let metadata = metadata["sha256"].as_str().or(older_metadata["sha256"].as_str());
-            if let Some(link) = self.link(base, &written, hashes["sha256"].as_str(), metadata) {
+            let metadata = file.metadata["sha256"]
+                .as_str()
+                .or(file.older_metadata["sha256"].as_str());
+            if let Some(link) = self.link(base, &written, file.hashes["sha256"].as_str(), metadata) {
                 let start = url.get().as_ptr().addr() - self.original.as_ptr().addr();
                 self.replace(start..start + url.get().len(), &Value::String(link).to_string())?;
             }

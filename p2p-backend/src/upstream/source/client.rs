@@ -9,7 +9,7 @@ use http::header::{
     ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, CONTENT_ENCODING, LOCATION, RANGE, WWW_AUTHENTICATE,
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use nydus_host::{input, text};
+use nydus_host::text;
 use nydus_registry::registry::head::{content_range, length};
 use nydus_registry::registry::{Client, is_redirect};
 use nydus_registry::store::{AccessKey, Role};
@@ -21,9 +21,9 @@ use url::Url;
 use super::s3::{S3Key, region_of};
 use crate::cache::document::{Document, Head, MAX_BODY};
 use crate::origin::error::UpstreamError;
-use crate::origin::{Credential, Listener};
-use crate::settings::PrepareError;
+use crate::origin::{Credential, Listener, header_text};
 use crate::settings::source::{Kind, Lend, SourceConfig};
+use crate::settings::{PrepareError, password_in, read_secret};
 use crate::upstream::hub::limits::{Limits, Quota};
 
 /// The headers of a source that its documents keep, and callers get.
@@ -80,10 +80,8 @@ impl Account {
             return Ok(s3_region.as_deref().map(|region| Self::Role(Role::of_process(region))));
         };
 
-        let read = || {
-            let text = input::read_text(password_file, input::MAX_CONFIG)?;
-            let password = text.lines().next().map(str::trim).filter(|line| !line.is_empty());
-            let password = password.ok_or_else(|| std::io::Error::other("its first line is empty"))?;
+        let account = |line: &str| {
+            let password = password_in(line)?;
             let header = match (username, s3_region) {
                 (Some(id), Some(region)) => return Ok(Self::S3(S3Key::new(AccessKey::new(id, password, ""), region))),
                 (Some(user), None) => {
@@ -98,12 +96,7 @@ impl Account {
             header.set_sensitive(true);
             Ok(Self::Header(header))
         };
-        let of = source.name.clone();
-        read().map(Some).map_err(|source| PrepareError::Password {
-            of,
-            path: password_file.clone(),
-            source,
-        })
+        read_secret(&source.name, password_file, account).map(Some)
     }
 }
 
@@ -165,15 +158,12 @@ pub(crate) fn describe(response: &Response) -> Document {
         let values = response.headers().get_all(*name).iter();
         values.filter_map(|value| Some(((*name).to_owned(), value.to_str().ok()?.to_owned())))
     });
-    Document {
-        head: Head {
-            status,
-            is_refusal: status >= 400,
-            headers: kept.collect(),
-            ..Head::default()
-        },
-        ..Document::default()
-    }
+    Document::from(Head {
+        status,
+        is_refusal: status >= 400,
+        headers: kept.collect(),
+        ..Head::default()
+    })
 }
 
 /// Returns where a response redirects to.
@@ -197,28 +187,19 @@ impl SourceClient {
         client: Client,
         received: Counter,
     ) -> Result<Self, PrepareError> {
-        let lends_to_pods = config.lend.as_ref().is_some_and(|lend| lend.pods);
-        let name = config.name.clone();
-        let account = Account::of(config)?;
-        // Documents are buffered in memory, so only a few large ones are received at once.
-        let large = Arc::new(Semaphore::new(MAX_LARGE));
-        let region = config
-            .lend
-            .as_ref()
-            .and_then(|lend| lend.s3_region.clone())
-            .unwrap_or_else(|| region_of(&url));
-        // The client of a hub remembers which of its rate limits are used up, and until when.
-        let limits = (config.kind == Kind::HuggingFace).then(Limits::default);
+        let region = config.lend.as_ref().and_then(|lend| lend.s3_region.clone());
         Ok(Self {
-            name,
+            name: config.name.clone(),
+            region: region.unwrap_or_else(|| region_of(&url)),
             url,
             client,
             received,
-            account,
-            lends_to_pods,
-            region,
-            large,
-            limits,
+            account: Account::of(config)?,
+            lends_to_pods: config.lend.as_ref().is_some_and(|lend| lend.pods),
+            // Documents are buffered in memory, so only a few large ones are received at once.
+            large: Arc::new(Semaphore::new(MAX_LARGE)),
+            // The client of a hub remembers which of its rate limits are used up, and until when.
+            limits: (config.kind == Kind::HuggingFace).then(Limits::default),
         })
     }
 
@@ -241,10 +222,7 @@ impl SourceClient {
     }
 
     pub(crate) fn invalid(&self, reason: impl Into<String>) -> UpstreamError {
-        UpstreamError::Invalid {
-            by: self.label(),
-            reason: reason.into(),
-        }
+        UpstreamError::invalid(self.label(), reason)
     }
 
     /// Sends a request and follows its redirects. An error status is no error here, but a hub's rate limit is.
@@ -478,14 +456,11 @@ impl SourceClient {
             ),
             // Only an empty file has no first byte.
             StatusCode::RANGE_NOT_SATISFIABLE => {
-                return Ok(Document {
-                    head: Head {
-                        status: 200,
-                        size: Some(0),
-                        ..Head::default()
-                    },
-                    ..Document::default()
-                });
+                return Ok(Document::from(Head {
+                    status: 200,
+                    size: Some(0),
+                    ..Head::default()
+                }));
             }
             _ => describe_file(&response, length(response.headers())),
         };
@@ -505,7 +480,7 @@ fn describe_file(response: &Response, size: Option<u64>) -> Document {
         document.head.status = 200;
         document.head.size = size;
         for name in [CONTENT_ENCODING, CACHE_CONTROL] {
-            let value = response.headers().get(&name).and_then(|value| value.to_str().ok());
+            let value = header_text(response.headers(), &name);
             document.set_header(name.as_str(), value.map(str::to_owned));
         }
     }

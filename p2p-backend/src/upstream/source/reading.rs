@@ -4,7 +4,6 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_MATCH, RANGE};
@@ -76,12 +75,7 @@ impl FileRead<'_> {
     }
 
     pub(in crate::upstream) fn refused(&self, status: StatusCode) -> UpstreamError {
-        UpstreamError::Refused {
-            by: self.source.client.label(),
-            status,
-            challenges: Vec::new(),
-            body: Bytes::new(),
-        }
+        UpstreamError::refused(self.source.client.label(), status)
     }
 
     /// Requests a range of the file at its remembered URL, or at one that is found without asking the hub, whose rate
