@@ -101,24 +101,16 @@ struct Outcome {
 }
 
 /// Runs a subcommand of `nydusctl cache` on a survey of this node's caches and images, and prints its outcome.
-pub(super) async fn run(
-    Options {
-        places,
-        work_dir,
-        command,
-    }: Options,
-    sock: Option<PathBuf>,
-    raw: bool,
-) -> anyhow::Result<()> {
+pub(super) async fn run(options: Options, sock: Option<PathBuf>, raw: bool) -> anyhow::Result<()> {
     let is_single = sock.is_some();
-    let places = Places::find(places, sock)?;
+    let places = Places::find(options.places, sock)?;
     let mut survey = Survey::take(&places).await;
     if !is_single {
-        survey.add_host_mounts(&work_dir).await;
+        survey.add_host_mounts(&options.work_dir).await;
     }
 
     // Pins concern only the mirror, so these commands omit the survey's minor notes.
-    let is_about_mirror = matches!(command, Command::Pin { .. } | Command::Unpin { .. });
+    let is_about_mirror = matches!(options.command, Command::Pin { .. } | Command::Unpin { .. });
     for note in survey
         .notes
         .iter()
@@ -139,11 +131,7 @@ pub(super) async fn run(
         .as_deref()
         .map(Mirror::at)
         .context("only the mirror pins; omit --no-mirror, or give --mirror-dir");
-    let Outcome {
-        text,
-        mut json,
-        failure,
-    } = match command {
+    let mut outcome = match options.command {
         Command::Ls => ls::run(&survey),
         Command::Pin {
             image,
@@ -167,10 +155,14 @@ pub(super) async fn run(
         }
     };
 
-    json["notes"] = survey.notes.iter().map(|note| note.text.as_str()).collect();
+    outcome.json["notes"] = survey.notes.iter().map(|note| note.text.as_str()).collect();
     // A closed pipe must not hide the failure.
-    let printed = terminal::output(&if raw { terminal::json(&json) } else { text });
-    match failure {
+    let printed = terminal::output(&if raw {
+        terminal::json(&outcome.json)
+    } else {
+        outcome.text
+    });
+    match outcome.failure {
         Some(failure) => bail!(failure),
         None if survey.lacks(Severity::Failed) => bail!("the result is incomplete: see the notes"),
         None => printed,

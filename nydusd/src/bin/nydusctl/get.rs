@@ -77,20 +77,11 @@ struct Download<'a> {
 
 /// Runs `nydusctl get`: downloads a file or directory through the mirror into a staging directory, and moves it to the
 /// output when it is complete.
-pub(super) async fn run(
-    Options {
-        url,
-        output,
-        digest,
-        filter,
-        login,
-        place,
-    }: Options,
-    raw: bool,
-) -> anyhow::Result<()> {
-    let mirror = login.log_in(place.mirror()?, &url).await?;
+pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
+    let Options { url, digest, .. } = options;
+    let mirror = options.login.log_in(options.place.mirror()?, &url).await?;
     let begun = Instant::now();
-    let listing = mirror::warn_of(filter.list(&mirror, &url).await?);
+    let listing = mirror::warn_of(options.filter.list(&mirror, &url).await?);
     check_names(&listing)?;
 
     // A wrong --digest fails before the download if the listing states a hash, and otherwise after it.
@@ -98,7 +89,7 @@ pub(super) async fn run(
     if let Some(wanted) = digest {
         check_stated_digest(&listing, stated.as_deref(), wanted)?;
     }
-    let staging = Staging::open(output, &listing)?;
+    let staging = Staging::open(options.output, &listing)?;
 
     // The download resumes with what an earlier run has left in the staging directory.
     let present = listing

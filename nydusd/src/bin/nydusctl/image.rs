@@ -22,16 +22,9 @@ pub(super) struct Options {
     place: Place,
 }
 
-pub(super) async fn run(
-    Options {
-        url,
-        filter,
-        login,
-        place,
-    }: Options,
-    raw: bool,
-) -> anyhow::Result<()> {
-    let Made { image, .. } = make(&place.mirror()?.with(login.credential(&url)?), url, &filter).await?;
+pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
+    let mirror = options.place.mirror()?.with(options.login.credential(&options.url)?);
+    let Made { image, .. } = make(&mirror, options.url, &options.filter).await?;
     terminal::output(&if raw {
         terminal::json(&json!(image))
     } else {

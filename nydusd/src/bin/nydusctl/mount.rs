@@ -56,31 +56,21 @@ pub(super) struct Options {
 
 /// Runs `nydusctl mount`. A URL is mounted on the host by a new nydusd. Without one, a running nydusd mounts `source`.
 pub(super) async fn run(client: impl FnOnce() -> Client, options: Options, raw: bool) -> anyhow::Result<()> {
-    let Options {
-        url,
-        dir,
-        filter,
-        config,
-        work_dir,
-        login,
-        source,
-        mountpoint,
-        kind,
-        place,
-    } = options;
-    if let Some((url, dir)) = url.zip(dir) {
-        let image = host::mount(place.mirror()?, &login, url, &filter, &dir, config, &work_dir).await?;
+    let Options { login, filter, .. } = options;
+    if let Some((url, dir)) = options.url.zip(options.dir) {
+        let mirror = options.place.mirror()?;
+        let image = host::mount(mirror, &login, url, &filter, &dir, options.config, &options.work_dir).await?;
         let text = terminal::escape(&format!("{} is mounted at {}", image.url, dir.display()));
         return terminal::output(&if raw { terminal::json(&json!(image)) } else { text });
     }
     let client = client();
-    let config = config.unwrap_or_default();
-    let [source, mountpoint, kind] = [source, mountpoint, kind].map(Option::unwrap_or_default);
+    let config = options.config.unwrap_or_default();
+    let mountpoint = options.mountpoint.unwrap_or_default();
     let text = input::read_text(&config, input::MAX_CONFIG)
         .with_context(|| format!("could not read configuration {}", config.display()))?;
     let request = MountRequest {
-        fs_type: kind,
-        source,
+        fs_type: options.kind.unwrap_or_default(),
+        source: options.source.unwrap_or_default(),
         config: text,
         prefetch_files: None,
     };

@@ -74,22 +74,12 @@ fn nodes(text: &str) -> Result<Nodes, &'static str> {
 /// Runs `nydusctl preheat`: asks the mirror to cache a URL on several nodes, and shows their progress. Fails if fewer
 /// nodes than wanted hold it in the end.
 pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
-    let Options {
-        url,
-        nodes: Nodes(nodes),
-        names,
-        zone,
-        platform,
-        index,
-        filter,
-        login,
-        place,
-        snapshotter_config,
-    } = options;
-    let indexes = index || places::indexes_plain_images(snapshotter_config)?;
+    let Options { url, names, login, .. } = options;
+    let indexes = options.index || places::indexes_plain_images(options.snapshotter_config)?;
     let image = image_of_manifest_url(&url).map(|name| format!("oci://{name}"));
-    let mirror = login.log_in(place.mirror()?, image.as_ref().unwrap_or(&url)).await?;
-    let url = filter.apply(&mirror, url).await?;
+    let mirror = options.place.mirror()?;
+    let mirror = login.log_in(mirror, image.as_ref().unwrap_or(&url)).await?;
+    let url = options.filter.apply(&mirror, url).await?;
 
     let mut screen = Screen::new();
     let show = |line| {
@@ -99,9 +89,9 @@ pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
     };
     let preheat = Preheat {
         url,
-        nodes,
-        zone,
-        platform,
+        nodes: options.nodes.0,
+        zone: options.zone,
+        platform: options.platform,
     };
     let outcome = if names.is_empty() {
         mirror.watch("/preheat", &preheat, show).await

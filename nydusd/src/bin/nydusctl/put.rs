@@ -48,16 +48,9 @@ pub(super) struct Options {
 }
 
 /// Runs `nydusctl put`: hashes a file or directory, uploads what the mirror lacks of it, and prints its URL.
-pub(super) async fn run(
-    Options {
-        path,
-        ttl,
-        replicas,
-        place,
-    }: Options,
-    raw: bool,
-) -> anyhow::Result<()> {
-    let mirror = place.mirror()?;
+pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
+    let Options { path, replicas, .. } = options;
+    let mirror = options.place.mirror()?;
     let mut found = Vec::new();
     let real = path
         .canonicalize()
@@ -90,7 +83,7 @@ pub(super) async fn run(
         .filter_map(|(file, path)| Some((file.sha256.clone()?, (path.clone(), file.size))))
         .collect();
     let files = found.into_iter().map(|(file, _)| file).collect();
-    let expires = mirror::end_of(&ttl).map_err(anyhow::Error::msg)?;
+    let expires = mirror::end_of(&options.ttl).map_err(anyhow::Error::msg)?;
     let put = Put {
         name,
         is_file,
@@ -108,13 +101,7 @@ pub(super) async fn run(
             Err(error) => match (held.get(), error.downcast_ref()) {
                 (None, _) => return Err(error),
                 // The mirror has restarted between two requests.
-                (
-                    Some(held),
-                    Some(Failure::Refused {
-                        status: StatusCode::NOT_FOUND,
-                        text,
-                    }),
-                ) => {
+                (Some(held), Some(Failure::Refused { status, text })) if *status == StatusCode::NOT_FOUND => {
                     retries
                         .pause_or_give_up(Failure::Broken(text.clone()).into(), held)
                         .await?;
@@ -182,13 +169,11 @@ fn walk(
 
     // An empty directory is listed itself, with a trailing slash.
     if found.len() == before && !prefix.is_empty() {
-        found.push((
-            File {
-                path: prefix,
-                ..File::default()
-            },
-            path.to_owned(),
-        ));
+        let folder = File {
+            path: prefix,
+            ..File::default()
+        };
+        found.push((folder, path.to_owned()));
     }
     Ok(())
 }

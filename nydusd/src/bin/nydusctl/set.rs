@@ -17,12 +17,8 @@ enum Kind {
     LogLevel,
 }
 
-pub(super) async fn run(
-    client: &Client,
-    Options {
-        kind: Kind::LogLevel,
-        value,
-    }: Options,
-) -> anyhow::Result<()> {
-    Ok(client.set_log_level(&value).await?)
+pub(super) async fn run(client: &Client, options: Options) -> anyhow::Result<()> {
+    match options.kind {
+        Kind::LogLevel => Ok(client.set_log_level(&options.value).await?),
+    }
 }

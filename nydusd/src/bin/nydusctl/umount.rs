@@ -20,19 +20,12 @@ pub(super) struct Options {
     mountpoint: Option<String>,
 }
 
-pub(super) async fn run(
-    client: impl FnOnce() -> Client,
-    Options {
-        dir,
-        work_dir,
-        mountpoint,
-    }: Options,
-) -> anyhow::Result<()> {
-    match mountpoint {
+pub(super) async fn run(client: impl FnOnce() -> Client, options: Options) -> anyhow::Result<()> {
+    match options.mountpoint {
         Some(mountpoint) => client()
             .umount(&mountpoint)
             .await
             .with_context(|| format!("could not unmount {mountpoint}")),
-        None => host::umount(&dir.unwrap_or_default(), &work_dir).await,
+        None => host::umount(&options.dir.unwrap_or_default(), &options.work_dir).await,
     }
 }

@@ -6,7 +6,7 @@ use nydus_host::space::Size;
 use serde_json::json;
 
 use super::prune::{self, Goal};
-use super::select::{self, Selection};
+use super::select;
 use super::survey::Survey;
 use super::terminal::escape;
 use super::{Outcome, ls};
@@ -72,14 +72,8 @@ pub(super) async fn pin(
 }
 
 pub(super) async fn unpin(survey: &Survey, mirror: Mirror, typed: &str) -> anyhow::Result<Outcome> {
-    let released: Released = mirror
-        .call(
-            "/cache/unpin",
-            &Named {
-                url: url_of(survey, typed)?,
-            },
-        )
-        .await?;
+    let url = url_of(survey, typed)?;
+    let released: Released = mirror.call("/cache/unpin", &Named { url }).await?;
     let lines: Vec<String> = released
         .urls
         .iter()
@@ -111,13 +105,7 @@ pub(super) async fn remove(survey: &Survey, mirror: Option<Mirror>, typed: &str)
         }
         (Err(unknown), Err(_)) if !typed.contains("://") => return Err(unknown),
         (_, Err(error)) => bail!(error),
-        (selection, Ok(released)) => (
-            selection.unwrap_or(Selection {
-                images: Vec::new(),
-                blobs: Default::default(),
-            }),
-            released,
-        ),
+        (selection, Ok(released)) => (selection.unwrap_or_default(), released),
     };
     // Blobs that other pinned or uploaded data shares are kept.
     let kept = survey

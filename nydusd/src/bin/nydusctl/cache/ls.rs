@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::UNIX_EPOCH;
 
 use nydus_control::socket::collections::Item;
-use nydus_host::space::{Limits, Size};
+use nydus_host::space::Size;
 use nydus_host::text;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ use super::terminal::{count, table};
 const MAX_BLOB_ROWS: usize = 10;
 
 /// What the caches have of some blobs, in allocated bytes; `None` for a cache that was not found.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 struct Cached {
     nydusd: Option<u64>,
     mirror: Option<u64>,
@@ -27,11 +27,7 @@ struct Cached {
 
 impl Cached {
     fn of<'a>(survey: &Survey, blobs: impl IntoIterator<Item = &'a String> + Clone) -> Self {
-        let mut cached = Self {
-            nydusd: None,
-            mirror: None,
-            last_read: None,
-        };
+        let mut cached = Self::default();
         for cache in &survey.caches {
             let used = if cache.kind == Kind::Nydusd {
                 &mut cached.nydusd
@@ -45,6 +41,14 @@ impl Cached {
             }
         }
         cached
+    }
+
+    /// Returns the columns NYDUSD, MIRROR and LAST READ.
+    fn columns(&self, now: u64) -> [String; 3] {
+        let read = self
+            .last_read
+            .map_or_else(|| "-".into(), |time| ago(now.saturating_sub(time)));
+        [bytes(self.nydusd), bytes(self.mirror), read]
     }
 }
 
@@ -312,41 +316,24 @@ fn list_items(survey: &Survey, now: u64, rows: &mut Vec<[String; 6]>) -> Vec<Val
     let folds = loose.len() > MAX_BLOB_ROWS;
 
     for item in &survey.items {
-        let Cached {
-            nydusd,
-            mirror,
-            last_read,
-        } = Cached::of(survey, &item.blobs);
-        let read = last_read.map_or_else(|| "-".into(), |time| ago(now.saturating_sub(time)));
+        let cached = Cached::of(survey, &item.blobs);
         if !(folds && is_loose(&item)) {
-            rows.push([
-                item.url.clone(),
-                bytes(Some(item.size)),
-                bytes(nydusd),
-                bytes(mirror),
-                read,
-                kept(item, now),
-            ]);
+            let [nydusd, mirror, read] = cached.columns(now);
+            let size = bytes(Some(item.size));
+            rows.push([item.url.clone(), size, nydusd, mirror, read, kept(item, now)]);
         }
         let mut json = json!(item);
-        json["nydusd"] = json!(nydusd);
-        json["mirror"] = json!(mirror);
-        json["last_read"] = json!(last_read);
+        json["nydusd"] = json!(cached.nydusd);
+        json["mirror"] = json!(cached.mirror);
+        json["last_read"] = json!(cached.last_read);
         items.push(json);
     }
 
     if folds {
-        let Cached { nydusd, mirror, .. } = Cached::of(survey, loose.iter().flat_map(|item| &item.blobs));
+        let [nydusd, mirror, _] = Cached::of(survey, loose.iter().flat_map(|item| &item.blobs)).columns(now);
         let name = format!("{} files of servers (see --raw)", loose.len());
         let size = loose.iter().map(|item| item.size).sum();
-        rows.push([
-            name,
-            bytes(Some(size)),
-            bytes(nydusd),
-            bytes(mirror),
-            "-".into(),
-            "-".into(),
-        ]);
+        rows.push([name, bytes(Some(size)), nydusd, mirror, "-".into(), "-".into()]);
     }
     items
 }
@@ -359,16 +346,14 @@ fn row(
     [containers, complete, reused]: [String; 3],
     now: u64,
 ) -> [String; 9] {
-    let last_read = cached
-        .last_read
-        .map_or_else(|| "-".into(), |time| ago(now.saturating_sub(time)));
+    let [nydusd, mirror, read] = cached.columns(now);
     [
         id.into(),
         name.into(),
         size,
-        bytes(cached.nydusd),
-        bytes(cached.mirror),
-        last_read,
+        nydusd,
+        mirror,
+        read,
         containers,
         complete,
         reused,
@@ -376,30 +361,18 @@ fn row(
 }
 
 /// Formats a cache's row of the table: its usage, its limits and the free space of its disk.
-fn cache_row(
-    Cache {
-        kind,
-        path,
-        limits,
-        disk,
-        used,
-        ..
-    }: &Cache,
-) -> [String; 7] {
-    let [quota, keep_free, min_free] = match limits {
-        Some(
-            limits @ Limits {
-                quota,
-                keep_free,
-                min_free,
-            },
-        ) => [
-            quota.map_or_else(|| "none".into(), |quota| Size(quota).to_string()),
-            keep_free.to_string(),
+fn cache_row(cache: &Cache) -> [String; 7] {
+    let disk = cache.disk;
+    let [quota, keep_free, min_free] = match cache.limits {
+        Some(limits) => [
+            limits
+                .quota
+                .map_or_else(|| "none".into(), |quota| Size(quota).to_string()),
+            limits.keep_free.to_string(),
             if limits.follows_kubelet() {
                 "auto".into()
             } else {
-                min_free.to_string()
+                limits.min_free.to_string()
             },
         ],
         None => ["?"; 3].map(String::from),
@@ -413,15 +386,9 @@ fn cache_row(
             u128::from(disk.available) * 100 / u128::from(size)
         ),
     };
-    [
-        kind.to_string(),
-        Size(*used).to_string(),
-        quota,
-        keep_free,
-        min_free,
-        free,
-        path.display().to_string(),
-    ]
+    let used = Size(cache.used).to_string();
+    let path = cache.path.display().to_string();
+    [cache.kind.to_string(), used, quota, keep_free, min_free, free, path]
 }
 
 fn bytes(bytes: Option<u64>) -> String {

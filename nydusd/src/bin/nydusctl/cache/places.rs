@@ -60,21 +60,13 @@ pub(super) enum Daemons {
 impl Places {
     /// Locates this node's daemons and mirror from the flags, then the configuration files, then the defaults.
     pub(crate) fn find(flags: Flags, sock: Option<PathBuf>) -> anyhow::Result<Self> {
-        let Flags {
-            snapshotter_config,
-            root,
-            mirror_config,
-            mirror_dir,
-            no_mirror,
-        } = flags;
-
-        let mirror = match mirror_dir {
+        let mirror = match flags.mirror_dir {
             Some(dir) => Some(dir),
-            None if no_mirror || (sock.is_some() && mirror_config.is_none()) => None,
-            None => Some(self::mirror_dir(mirror_config)?),
+            None if flags.no_mirror || (sock.is_some() && flags.mirror_config.is_none()) => None,
+            None => Some(mirror_dir(flags.mirror_config)?),
         };
 
-        let daemons = match (sock, root, snapshotter_config) {
+        let daemons = match (sock, flags.root, flags.snapshotter_config) {
             (Some(sock), None, None) => Daemons::Single(sock),
             (Some(_), ..) => anyhow::bail!("--sock names a single nydusd: omit it, or --root and --snapshotter-config"),
             // The standard configuration may be that of another snapshotter.

@@ -184,24 +184,13 @@ impl Progress<'_> {
             return self.delete(&blobs, to);
         }
 
+        let request = |blobs, unused| Prune { blobs, unused, to };
         let requests = match (scope, cache.kind) {
-            (Scope::All, _) => vec![Prune {
-                blobs: None,
-                unused: false,
-                to,
-            }],
-            (Scope::Unused(_), Kind::Nydusd) => vec![Prune {
-                blobs: None,
-                unused: true,
-                to,
-            }],
+            (Scope::All, _) => vec![request(None, false)],
+            (Scope::Unused(_), Kind::Nydusd) => vec![request(None, true)],
             _ => {
-                let request = |part: &[String]| Prune {
-                    blobs: Some(part.to_vec()),
-                    unused: false,
-                    to,
-                };
-                blobs.chunks(BLOBS_PER_REQUEST).map(request).collect()
+                let parts = blobs.chunks(BLOBS_PER_REQUEST);
+                parts.map(|part| request(Some(part.to_vec()), false)).collect()
             }
         };
 
@@ -273,8 +262,7 @@ async fn send(kind: Kind, client: &Client, request: &Prune) -> Result<Pruned, Cl
         blobs: request.blobs.clone(),
         to: request.to,
     };
-    let Pruned { freed, kept } = call(client, "/cache/prune", Some(json!(request))).await?;
-    Ok(Pruned { freed, kept })
+    call(client, "/cache/prune", Some(json!(request))).await
 }
 
 /// Kept blobs that are named for each reason.
@@ -293,14 +281,10 @@ fn report(all: &[Progress<'_>], shared: &BTreeMap<String, String>, size: Option<
         .collect();
 
     let mut caches = Vec::new();
-    for progress @ Progress {
-        cache: Cache { kind, path, .. },
-        freed,
-        kept,
-        errors,
-        ..
-    } in all
-    {
+    for progress in all {
+        let Cache { kind, path, .. } = progress.cache;
+        let Progress { kept, errors, .. } = progress;
+        let freed = progress.freed;
         let mut by_reason: BTreeMap<&String, Vec<&String>> = BTreeMap::new();
         for (blob, reason) in kept {
             by_reason.entry(reason).or_default().push(blob);
@@ -317,11 +301,7 @@ fn report(all: &[Progress<'_>], shared: &BTreeMap<String, String>, size: Option<
             }
         }
         lines.extend(errors.iter().map(|error| format!("{kind}: not pruned: {error}")));
-        lines.push(format!(
-            "{kind}: freed {}, {} left",
-            Size(*freed),
-            Size(progress.used())
-        ));
+        lines.push(format!("{kind}: freed {}, {} left", Size(freed), Size(progress.used())));
         caches.push(json!({
             "cache": kind, "path": path.to_string_lossy(), "freed": freed, "used": progress.used(), "kept": kept,
             "errors": errors,

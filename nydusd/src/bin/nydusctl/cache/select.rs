@@ -13,7 +13,7 @@ use super::terminal::escape;
 const MIN_DIGITS: usize = 6;
 const MAX_CANDIDATES: usize = 20;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Selection {
     /// Several if they have the same blobs, as one image in two namespaces does. None for a single blob.
     pub(super) images: Vec<String>,

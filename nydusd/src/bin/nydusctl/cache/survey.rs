@@ -304,12 +304,7 @@ impl Survey {
 
         // If the snapshotter does not answer, the survey notes why, and still reads the daemons and the cache
         // directory.
-        let Inventory {
-            root,
-            cache,
-            limits,
-            images,
-        } = match answer {
+        let inventory = match answer {
             Ok(inventory) => inventory,
             Err(error) => {
                 let at = root.display();
@@ -331,30 +326,18 @@ impl Survey {
         };
 
         self.answered += 1;
-        self.images.extend(images.into_iter().map(
-            |PulledImage {
-                 id,
-                 names,
-                 digests,
-                 blobs,
-                 containers,
-             }| Image {
-                id: id.to_string(),
-                names,
-                digests,
-                blobs,
-                size: None,
-                complete: None,
-                reused: None,
-                containers: Some(containers.len() as u32),
-                snapshots: containers,
-                mount: None,
-            },
-        ));
-
-        self.ask_root(&root).await;
+        self.images.extend(inventory.images.into_iter().map(|pulled| Image {
+            id: pulled.id.to_string(),
+            names: pulled.names,
+            digests: pulled.digests,
+            blobs: pulled.blobs,
+            containers: Some(pulled.containers.len() as u32),
+            snapshots: pulled.containers,
+            ..Image::default()
+        }));
+        self.ask_root(&inventory.root).await;
         // A daemon that has not answered may have other limits, or none.
-        self.read_directory(&cache, (!self.hidden_images).then_some(limits));
+        self.read_directory(&inventory.cache, (!self.hidden_images).then_some(inventory.limits));
 
         // The snapshotter has listed all images, including those of such a daemon.
         self.hidden_images = false;
@@ -418,22 +401,12 @@ impl Survey {
         thresholds: Option<ThresholdReport>,
         reused: &BTreeMap<String, u64>,
     ) {
-        let DirectoryReport {
-            path,
-            limits,
-            disk,
-            used,
-            blobs,
-            images,
-            complete,
-            ..
-        } = directory;
         let mut server = Server {
             client: Client::new(socket).with_timeout(Duration::MAX),
             blobs: BTreeSet::new(),
         };
 
-        for (mountpoint, mounted) in images {
+        for (mountpoint, mounted) in directory.images {
             // The snapshotter mounts image N at `/N`, or at `/` in the daemon `image-N`.
             // A host mount goes by the name of its directory.
             let dedicated = || {
@@ -463,29 +436,26 @@ impl Survey {
             let image = &mut self.images[at];
             image.size = Some(mounted.blobs.values().fold(0, |sum, size| sum.saturating_add(*size)));
             image.mount = Some((socket.to_owned(), mountpoint.clone()));
-            image.complete = complete.get(&mountpoint).copied();
+            image.complete = directory.complete.get(&mountpoint).copied();
             image.reused = reused.get(&mountpoint).copied();
             image.blobs.extend(mounted.blobs.keys().cloned());
             server.blobs.extend(mounted.blobs.into_keys());
         }
 
         // Several daemons may share a directory. The first describes it, and the others add their blobs and read times.
-        let Some(cache) = self.caches.iter_mut().find(|cache| cache.path == path) else {
-            let kind = Kind::Nydusd;
-            let limits = Some(limits);
-            let servers = vec![server];
+        let Some(cache) = self.caches.iter_mut().find(|cache| cache.path == directory.path) else {
             return self.caches.push(Cache {
-                kind,
-                path,
-                limits,
-                disk,
+                kind: Kind::Nydusd,
+                path: directory.path,
+                limits: Some(directory.limits),
+                disk: directory.disk,
                 thresholds,
-                used,
-                blobs,
-                servers,
+                used: directory.used,
+                blobs: directory.blobs,
+                servers: vec![server],
             });
         };
-        for (id, blob) in blobs {
+        for (id, blob) in directory.blobs {
             let known = cache.blobs.entry(id).or_insert_with(|| blob.clone());
             known.last_read = known.last_read.max(blob.last_read);
         }
@@ -504,17 +474,8 @@ impl Survey {
             }
 
             let files = nydusd::cache::usage(&path)?.into_iter();
-            let blobs: BTreeMap<_, _> = files
-                .map(|files| {
-                    (
-                        files.blob,
-                        BlobReport {
-                            used: files.bytes,
-                            last_read: None,
-                        },
-                    )
-                })
-                .collect();
+            let unread = |used| BlobReport { used, last_read: None };
+            let blobs = BTreeMap::from_iter(files.map(|files| (files.blob, unread(files.bytes))));
             let disk = Disk::of(&path)?;
             let used = blobs.values().map(|blob| blob.used).sum();
             Ok(Some(Cache {
@@ -539,40 +500,28 @@ impl Survey {
     async fn ask_mirror(&mut self, dir: &Path) {
         let client = Client::new(dir.join(socket::SOCKET));
         let at = dir.display();
-        let (severity, text) = match call(&client, "/cache", None).await.map_err(Silence::from) {
+        let answer = call::<socket::Cache>(&client, "/cache", None).await;
+        let (severity, text) = match answer.map_err(Silence::from) {
             Ok(cache) => {
-                let socket::Cache {
-                    path,
-                    limits,
-                    disk,
-                    used,
-                    blobs,
-                    sources,
-                    items,
-                    thresholds,
-                } = cache;
-                self.sources = sources;
-                self.items = items;
+                self.sources = cache.sources;
+                self.items = cache.items;
                 let report = |blob: socket::CachedBlob| BlobReport {
                     used: blob.used,
                     last_read: blob.last_read,
                 };
-                let blobs = blobs.into_iter().map(|(id, blob)| (id, report(blob))).collect();
                 let servers = vec![Server {
                     client: client.with_timeout(Duration::MAX),
                     blobs: BTreeSet::new(),
                 }];
                 self.answered += 1;
-                let kind = Kind::Mirror;
-                let limits = Some(limits);
                 return self.caches.push(Cache {
-                    kind,
-                    path,
-                    limits,
-                    disk,
-                    thresholds,
-                    used,
-                    blobs,
+                    kind: Kind::Mirror,
+                    path: cache.path,
+                    limits: Some(cache.limits),
+                    disk: cache.disk,
+                    thresholds: cache.thresholds,
+                    used: cache.used,
+                    blobs: cache.blobs.into_iter().map(|(id, blob)| (id, report(blob))).collect(),
                     servers,
                 });
             }

@@ -32,28 +32,17 @@ pub(super) async fn run(survey: &Survey, selection: Option<&Selection>) -> Outco
 
         let kind = cache.kind;
         let unit = if cache.kind == Kind::Nydusd { "chunk" } else { "piece" };
-        for Verification {
-            blob, corrupt, error, ..
-        } in files.values()
-        {
-            let of_image = || {
-                let image = survey.images.iter().find(|image| image.blobs.contains(blob));
-                image.map(|image| format!(" of {}", image.title())).unwrap_or_default()
+        for file in files.values() {
+            let subject = || {
+                let image = survey.images.iter().find(|image| image.blobs.contains(&file.blob));
+                let of_image = image.map(|image| format!(" of {}", image.title())).unwrap_or_default();
+                format!("{kind}: blob {}{of_image}", short_id(&file.blob))
             };
-            if *corrupt > 0 {
-                lines.push(format!(
-                    "{kind}: blob {}{}: {} corrupt",
-                    short_id(blob),
-                    of_image(),
-                    count(*corrupt, unit)
-                ));
+            if file.corrupt > 0 {
+                lines.push(format!("{}: {} corrupt", subject(), count(file.corrupt, unit)));
             }
-            if let Some(error) = error {
-                lines.push(format!(
-                    "{kind}: blob {}{}: not checked: {error}",
-                    short_id(blob),
-                    of_image()
-                ));
+            if let Some(error) = &file.error {
+                lines.push(format!("{}: not checked: {error}", subject()));
             }
         }
         lines.extend(errors.iter().map(|error| format!("{kind}: not checked: {error}")));
@@ -145,25 +134,15 @@ async fn request(kind: Kind, client: &Client, blobs: Vec<String>) -> Result<File
         return client.verify_cache(&Verify { blobs }).await;
     }
     let results: socket::Verified = call(client, "/cache/verify", Some(json!(Verify { blobs }))).await?;
-    let convert = |(
-        blob,
-        VerifiedBlob {
-            pieces,
-            bytes,
-            corrupt,
-            error,
-        },
-    ): (String, _)| {
-        (
-            blob.clone(),
-            Verification {
-                blob,
-                chunks: pieces,
-                bytes,
-                corrupt,
-                error,
-            },
-        )
+    let convert = |(blob, found): (String, VerifiedBlob)| {
+        let verification = Verification {
+            blob: blob.clone(),
+            chunks: found.pieces,
+            bytes: found.bytes,
+            corrupt: found.corrupt,
+            error: found.error,
+        };
+        (blob, verification)
     };
     Ok(results.into_iter().map(convert).collect())
 }

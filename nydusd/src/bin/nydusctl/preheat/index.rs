@@ -3,8 +3,8 @@
 use std::process::Stdio;
 
 use anyhow::{Context as _, ensure};
-use http_body_util::{BodyExt as _, Full};
 use hyper::Request;
+use nydus_control::client::full;
 use nydus_control::socket::plain::{Claim, Layers, MAX_INDEX};
 use nydus_control::socket::preheat::Report;
 use nydus_host::input;
@@ -26,15 +26,11 @@ struct Built {
 
 pub(super) async fn build_all(mirror: &Mirror, report: &Report) -> anyhow::Result<()> {
     for layer in &report.plain_blobs {
-        let known: Vec<Option<Claim>> = mirror
-            .call(
-                "/indexes/find",
-                &Layers {
-                    layers: vec![layer.clone()],
-                    is_urgent: false,
-                },
-            )
-            .await?;
+        let asked = Layers {
+            layers: vec![layer.clone()],
+            is_urgent: false,
+        };
+        let known: Vec<Option<Claim>> = mirror.call("/indexes/find", &asked).await?;
         // An own one that the mirror has lost is built again.
         if known
             .iter()
@@ -120,12 +116,7 @@ async fn build(mirror: &Mirror, url: &str, layer: &str) -> anyhow::Result<()> {
         Algorithm::Sha256.digest(&index),
         index.len()
     );
-    mirror
-        .send(
-            Request::put(route),
-            Full::from(index).map_err(|never| match never {}).boxed_unsync(),
-        )
-        .await?;
+    mirror.send(Request::put(route), full(index)).await?;
     terminal::note(&format!("indexed sha256:{layer}"));
     Ok(())
 }
