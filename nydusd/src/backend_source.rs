@@ -220,20 +220,15 @@ pub fn alternatives(
 ) -> Result<Vec<Alternative>, String> {
     let listed: Vec<AlternativeEntry> =
         serde_json::from_value(list).map_err(|error| format!("invalid list: {error}"))?;
-    let alternatives = listed.into_iter().map(
-        |AlternativeEntry {
-             backend,
-             blobs,
-             repository,
-             equivalents,
-         }| {
-            let blobs = blobs
-                .map(|blobs| blobs.iter().map(|blob| blob.parse()).collect::<Result<_, _>>())
-                .transpose();
-            let blobs = blobs.map_err(|error| format!("invalid list: {error}"))?;
-            Ok(Alternative::new(backend, blobs, repository.map(&credentials_of)).with_equivalents(equivalents))
-        },
-    );
+    let alternatives = listed.into_iter().map(|entry| {
+        let blobs = entry
+            .blobs
+            .map(|blobs| blobs.iter().map(|blob| blob.parse()).collect::<Result<_, _>>())
+            .transpose();
+        let blobs = blobs.map_err(|error| format!("invalid list: {error}"))?;
+        let credentials = entry.repository.map(&credentials_of);
+        Ok(Alternative::new(entry.backend, blobs, credentials).with_equivalents(entry.equivalents))
+    });
     alternatives.collect()
 }
 

@@ -49,6 +49,7 @@ pub use directory::donors::SIBLING;
 pub(crate) use directory::donors::{Donors, Wanted};
 pub(crate) use directory::eviction::{Availability, Images};
 pub use directory::usage::{Usage, list, usage};
+pub(crate) use history::Counter;
 pub(crate) use identity::Scope;
 pub(crate) use layout::{BLOCK, validate as valid_chunks};
 pub(crate) use pin::ChunkBytes;

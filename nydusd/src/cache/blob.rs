@@ -404,16 +404,15 @@ impl BlobCache {
     }
 
     fn store_in_memory(&self, chunk: Published) {
-        let Published {
-            claim,
-            bytes,
-            is_checked,
-            is_bulk,
-        } = chunk;
+        let bytes = chunk.bytes;
         // A bulk chunk may be a slice of a response, and would keep the whole response in memory.
-        let own = if is_bulk { Bytes::copy_from_slice(&bytes) } else { bytes };
-        let key = self.key(claim.chunk(), claim.identity());
-        self.shared.memory.put(key, (own, is_checked));
+        let own = if chunk.is_bulk {
+            Bytes::copy_from_slice(&bytes)
+        } else {
+            bytes
+        };
+        let key = self.key(chunk.claim.chunk(), chunk.claim.identity());
+        self.shared.memory.put(key, (own, chunk.is_checked));
     }
 
     pub(super) fn unread(&self) -> &Unread {

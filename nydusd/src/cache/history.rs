@@ -10,13 +10,13 @@ use nydus_rafs::BlobId;
 
 use super::ranges;
 
-/// Bytes since the process started.
+/// A monotonic counter.
 #[derive(Debug, Default)]
-pub(crate) struct Total(AtomicU64);
+pub(crate) struct Counter(AtomicU64);
 
-impl Total {
-    pub(crate) fn add(&self, bytes: u64) {
-        self.0.fetch_add(bytes, Ordering::Relaxed);
+impl Counter {
+    pub(crate) fn add(&self, n: u64) {
+        self.0.fetch_add(n, Ordering::Relaxed);
     }
 
     pub(crate) fn get(&self) -> u64 {
@@ -24,16 +24,17 @@ impl Total {
     }
 }
 
+/// The counters are in bytes since the process started.
 #[derive(Debug, Default)]
 pub(crate) struct History {
-    pub(crate) evicted: Total,
+    pub(crate) evicted: Counter,
     /// The part of that which went for lack of room, and not by an operator's command.
-    pub(crate) displaced: Total,
-    pub(crate) refetched: Total,
+    pub(crate) displaced: Counter,
+    pub(crate) refetched: Counter,
     /// Fetched without room in the cache.
-    pub(crate) uncached: Total,
+    pub(crate) uncached: Counter,
     /// Copied from donors.
-    pub(crate) reused: Total,
+    pub(crate) reused: Counter,
     /// The plain bytes that were ever evicted from the blobs of mounted images, merged.
     ranges: Mutex<HashMap<BlobId, Vec<Range<u64>>>>,
 }

@@ -141,17 +141,15 @@ impl Room {
         let Some(limits) = state.limits else {
             return Some(Reservation(self, 0));
         };
+        let request = Request {
+            write: bytes,
+            no_space: false,
+        };
         while state.credit < bytes {
             if limits.quota.is_some_and(|quota| quota < bytes) {
                 return None;
             }
-            self.request(
-                &mut state,
-                Request {
-                    write: bytes,
-                    no_space: false,
-                },
-            );
+            self.request(&mut state, request);
             let left = state.timeout.unwrap_or(CREDIT_TIMEOUT).saturating_sub(began.elapsed());
 
             // After one timeout, later writers do not wait either.
@@ -170,13 +168,7 @@ impl Room {
 
         // More credit is requested early, so that the next writer need not wait.
         if state.credit < state.low_credit {
-            self.request(
-                &mut state,
-                Request {
-                    write: bytes,
-                    no_space: false,
-                },
-            );
+            self.request(&mut state, request);
         }
         Some(Reservation(self, bytes))
     }
@@ -185,13 +177,11 @@ impl Room {
     pub(super) fn report_disk_full(&self, bytes: u64) {
         let mut state = self.state();
         state.credit = 0;
-        self.request(
-            &mut state,
-            Request {
-                write: bytes,
-                no_space: true,
-            },
-        );
+        let request = Request {
+            write: bytes,
+            no_space: true,
+        };
+        self.request(&mut state, request);
     }
 
     /// Returns whether fetched chunks can be cached at the moment.

@@ -189,10 +189,7 @@ fn deserialize_at<T: DeserializeOwned + Serialize>(value: &Value, at: &str) -> R
             Some((field, _)) => (join(&inner, field), "is missing".to_owned()),
             None => (inner, why),
         };
-        ConfigError::Key {
-            key: join(at, &inner),
-            why,
-        }
+        ConfigError::key(join(at, &inner), why)
     })?;
     reject_lists(at, value, &round_trip(&typed))?;
     Ok(typed)

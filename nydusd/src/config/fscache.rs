@@ -65,10 +65,7 @@ pub(super) fn renamed(error: ConfigError) -> ConfigError {
     let original = KEYS
         .iter()
         .find_map(|(name, place)| Some(format!("config.{name}{}", key.strip_prefix(place)?)));
-    ConfigError::Key {
-        key: original.unwrap_or(key),
-        why,
-    }
+    ConfigError::key(original.unwrap_or(key), why)
 }
 
 #[cfg(test)]

@@ -196,12 +196,7 @@ fn enabled() -> bool {
 impl From<V1> for V2 {
     /// Translates a version 1 document into the keys of version 2.
     fn from(v1: V1) -> Self {
-        let V1Device {
-            id,
-            backend,
-            external_backends,
-            cache,
-        } = v1.device;
+        let V1Device { backend, cache, .. } = v1.device;
 
         // A section without `enable` counts as unset.
         let prefetch = v1
@@ -218,12 +213,12 @@ impl From<V1> for V2 {
 
         Self {
             version: 2,
-            id,
+            id: v1.device.id,
             backend: Some(V2Backend {
                 tables: Map::from_iter([(backend.kind.clone(), backend.config)]),
                 kind: backend.kind,
             }),
-            external_backends,
+            external_backends: v1.device.external_backends,
             cache: Some(V2Cache {
                 kind: cache.kind,
                 compressed: cache.compressed,

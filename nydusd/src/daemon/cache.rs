@@ -284,19 +284,14 @@ impl Daemon {
                         "corrupt chunks removed from the cache: check the disk"
                     );
                 }
-                let chunks = found.chunks;
-                let bytes = found.bytes;
-                let corrupt = found.corrupt;
-                files.insert(
-                    file,
-                    Verification {
-                        blob,
-                        chunks,
-                        bytes,
-                        corrupt,
-                        error,
-                    },
-                );
+                let verification = Verification {
+                    blob,
+                    chunks: found.chunks,
+                    bytes: found.bytes,
+                    corrupt: found.corrupt,
+                    error,
+                };
+                files.insert(file, verification);
             }
         }
         Ok(files)

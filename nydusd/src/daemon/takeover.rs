@@ -55,11 +55,7 @@ impl Daemon {
     /// are retried.
     fn resume(&self, inherited: Inheritance, holder: Option<PathBuf>) -> Result<(), DaemonError> {
         let mut options = self.0.settings.session.clone();
-        let mountpoint = options.mountpoint.clone();
-        let failed = |source| DaemonError::Kernel {
-            mountpoint: mountpoint.clone(),
-            source,
-        };
+        let failed = |source| self.failed(source);
 
         let (main, requests) = inherit(&inherited.main, inherited.by_fault).map_err(failed)?;
         let noxattr = inherited.noxattr.as_ref().map(|it| inherit(it, inherited.by_fault));

@@ -104,28 +104,20 @@ impl Link {
     }
 
     /// Takes a request whose chunks are in the cache.
-    pub(super) fn note_end(
-        &mut self,
-        Sample {
-            first_byte,
-            took,
-            bytes,
-            was_full,
-        }: Sample,
-        now: Instant,
-    ) {
+    pub(super) fn note_end(&mut self, sample: Sample, now: Instant) {
+        let Sample { first_byte, took, .. } = sample;
         let is_hit = 2 * first_byte < self.latency;
         if is_hit {
             return;
         }
         // The last requests of every burst show little, and all end at once.
-        if was_full && self.decayed_at.is_none_or(|at| now >= at + self.latency) {
+        if sample.was_full && self.decayed_at.is_none_or(|at| now >= at + self.latency) {
             self.product *= DECAY;
             self.decayed_at = Some(now);
         }
         self.product = self
             .product
-            .max(bytes as f64 * seconds(first_byte.min(self.latency)) / seconds(took));
+            .max(sample.bytes as f64 * seconds(first_byte.min(self.latency)) / seconds(took));
     }
 
     /// Takes the product of an earlier start, unless a request has shown one since.

@@ -94,7 +94,7 @@ impl Fetcher {
 
     /// Counts as such progress too. Readers that take turns on a collapsed link must not fail while the line moves.
     pub(super) fn restart_deadlines(&self) {
-        *lock(&self.recovery.progress) = Some(Instant::now());
+        self.recovery.note_progress();
     }
 
     /// Runs beside a reader's fetch of `chunks`. If that fetch takes long, this gets the chunks from an equivalent

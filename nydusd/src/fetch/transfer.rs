@@ -19,7 +19,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-use super::counters::{Counter, Counters};
+use super::counters::Counters;
 use super::delays::{Delays, SLOW_ANSWER};
 use super::error::ReadError;
 use super::intake::{Decoded, Intake, MAX_SHARED};
@@ -28,7 +28,7 @@ use super::queue::{FetchPriority, FetchQueues, Permit};
 use super::reuse::Reuse;
 use super::source::ChunkSource;
 use super::stream::{Arrived, ChunkStream};
-use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, DemandSignal, Fill, Scope, WriteBatch};
+use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, Counter, DemandSignal, Fill, Scope, WriteBatch};
 use crate::trace::TRACE;
 
 /// Prefetches that decode at once while no reader waits for them. With more, the program that starts would get only a

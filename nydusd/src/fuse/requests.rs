@@ -118,13 +118,8 @@ impl Requests {
     pub(crate) fn new() -> io::Result<Self> {
         let memory = Shared::new(MAX_SLOTS + 1)?;
         memory.word(0, header::LAYOUT).store(LAYOUT, Release);
-        Ok(Self::with(
-            memory,
-            Free {
-                recycled: BinaryHeap::new(),
-                next: 1,
-            },
-        ))
+        let recycled = BinaryHeap::new();
+        Ok(Self::with(memory, Free { recycled, next: 1 }))
     }
 
     fn with(memory: Shared, free: Free) -> Self {
@@ -316,10 +311,9 @@ impl Observer {
         let deadline = self.0.word(0, header::DEADLINE).load(Acquire);
         let now = now();
         let late = |block| {
-            let unique = self.0.unique(block).load(Acquire);
+            let is_pending = is_pending(&self.0, block);
             let since = self.0.word(block, word::SINCE).load(Acquire);
-            let waits = unique != 0 && unique != self.0.word(block, word::ANSWERED).load(Acquire) && since != 0;
-            if waits {
+            if is_pending && since != 0 {
                 now.saturating_sub(since.saturating_add(deadline))
             } else {
                 0

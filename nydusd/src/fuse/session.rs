@@ -154,15 +154,10 @@ impl Session {
         namespace: Namespace,
         runtime: Handle,
     ) -> Self {
-        let Resumed {
-            device,
-            requests,
-            unanswered,
-        } = resumed;
         let (sender, ended) = watch::channel(false);
         let handles = Arc::new(Handles::new(options.mountpoint.clone()));
         let shared = Arc::new(Shared {
-            device,
+            device: resumed.device,
             filesystem: Filesystem {
                 namespace,
                 runtime,
@@ -172,9 +167,9 @@ impl Session {
             },
             options,
             buffer: mount::buffer(page_size()),
-            requests,
+            requests: resumed.requests,
             slots: Slots::default(),
-            jobs: Mutex::new(unanswered.into_iter().map(Job::Inherited).collect()),
+            jobs: Mutex::new(resumed.unanswered.into_iter().map(Job::Inherited).collect()),
             waiting: Mutex::default(),
             watcher: Condvar::new(),
             idle: AtomicUsize::new(0),

@@ -43,28 +43,15 @@ struct Root {
 impl Summary {
     /// Extracts the facts about an image that stay available while its bootstrap is unloaded.
     pub(super) fn of(bootstrap: &Bootstrap<Vec<u8>>, fingerprint: Fingerprint) -> Self {
-        let root = |Attr {
-                        ino,
-                        permissions,
-                        nlink,
-                        uid,
-                        gid,
-                        size,
-                        mtime,
-                        mtime_nsec,
-                        ..
-                    }| {
-            let has_xattrs = !bootstrap.xattrs(ino).is_ok_and(|found| found.is_empty());
-            Root {
-                permissions,
-                nlink,
-                uid,
-                gid,
-                size,
-                mtime,
-                mtime_nsec,
-                has_xattrs,
-            }
+        let root = |attr: Attr| Root {
+            permissions: attr.permissions,
+            nlink: attr.nlink,
+            uid: attr.uid,
+            gid: attr.gid,
+            size: attr.size,
+            mtime: attr.mtime,
+            mtime_nsec: attr.mtime_nsec,
+            has_xattrs: !bootstrap.xattrs(attr.ino).is_ok_and(|found| found.is_empty()),
         };
         let blobs = bootstrap.blobs().iter().map(|blob| Blob {
             id: blob.id.clone(),
@@ -93,27 +80,18 @@ impl Summary {
 
     /// Returns the attributes of an inode if it is the root.
     pub(crate) fn attr(&self, ino: Ino) -> Option<Attr> {
-        let Root {
-            permissions,
-            nlink,
-            uid,
-            gid,
-            size,
-            mtime,
-            mtime_nsec,
-            ..
-        } = self.root.filter(|_| ino == self.root())?;
+        let root = self.root.filter(|_| ino == self.root())?;
         Some(Attr {
             ino,
             kind: Kind::Directory,
-            permissions,
-            nlink,
-            uid,
-            gid,
+            permissions: root.permissions,
+            nlink: root.nlink,
+            uid: root.uid,
+            gid: root.gid,
             rdev: 0,
-            size,
-            mtime,
-            mtime_nsec,
+            size: root.size,
+            mtime: root.mtime,
+            mtime_nsec: root.mtime_nsec,
         })
     }
 

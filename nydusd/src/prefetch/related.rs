@@ -391,15 +391,9 @@ impl Follower<'_> {
 
     /// Fetches the first chunks of the [`BASICS`] and the C library, and returns them to be followed.
     async fn basics(&self) -> Result<Vec<Ino>, FollowError> {
-        let Catalog {
-            index,
-            accounts,
-            basics,
-            ..
-        } = &self.catalog;
-        let files = accounts.iter().chain(basics).copied().chain(index.c_runtime());
+        let named = self.catalog.accounts.iter().chain(&self.catalog.basics).copied();
+        let files: Vec<Ino> = named.chain(self.catalog.index.c_runtime()).collect();
         let mut ranges = Vec::new();
-        let files: Vec<Ino> = files.collect();
         for file in &files {
             ranges.extend(self.image.ranges(*file, 0..1)?);
         }

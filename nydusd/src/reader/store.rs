@@ -55,21 +55,14 @@ impl Store {
     }
 
     fn new(dir: CacheDir, runtime: Handle) -> Self {
-        let Options {
-            deadline,
-            readahead,
-            amplify,
-        } = Options::default();
-        let dir = Arc::new(dir);
-        let queues = Arc::default();
-        let counters = Arc::default();
+        let options = Options::default();
         let context = FetchContext {
-            dir,
-            queues,
+            dir: Arc::new(dir),
+            queues: Arc::default(),
             runtime,
-            counters,
-            deadline,
-            max_request: amplify,
+            counters: Arc::default(),
+            deadline: options.deadline,
+            max_request: options.amplify,
             own_scope: None,
             reuse: None,
             reused: Arc::default(),
@@ -78,24 +71,16 @@ impl Store {
         };
         Self {
             context,
-            prefetcher: Arc::new(Prefetcher::new(readahead, amplify)),
+            prefetcher: Arc::new(Prefetcher::new(options.readahead, options.amplify)),
         }
     }
 
     /// Returns a store for another image, which shares the directory and the fetch queues.
-    pub(crate) fn image(
-        &self,
-        Options {
-            deadline,
-            readahead,
-            amplify,
-        }: Options,
-        counters: Arc<Counters>,
-    ) -> Self {
+    pub(crate) fn image(&self, options: Options, counters: Arc<Counters>) -> Self {
         let context = FetchContext {
             counters,
-            deadline,
-            max_request: amplify,
+            deadline: options.deadline,
+            max_request: options.amplify,
             reuse: None,
             reused: Arc::default(),
             ledger: Arc::default(),
@@ -104,7 +89,7 @@ impl Store {
         };
         Self {
             context,
-            prefetcher: Arc::new(Prefetcher::new(readahead, amplify)),
+            prefetcher: Arc::new(Prefetcher::new(options.readahead, options.amplify)),
         }
     }
 

@@ -296,19 +296,13 @@ impl Holdings {
     /// takes to free `left` bytes in all.
     fn execute(&self, dir: &CacheDir, chosen: Vec<Candidate>, mut left: u64, outcome: &mut Outcome) {
         let mut files: BTreeMap<usize, (Vec<_>, u64)> = BTreeMap::new();
-        for Candidate {
-            holding,
-            chunk,
-            bytes,
-            is_last,
-            ..
-        } in chosen
-        {
-            let (chunks, unlisted) = files.entry(holding).or_default();
-            match chunk {
+        for candidate in chosen {
+            let bytes = candidate.bytes;
+            let (chunks, unlisted) = files.entry(candidate.holding).or_default();
+            match candidate.chunk {
                 Some(chunk) => chunks.push(chunk),
                 // The file's last candidate takes all unlisted bytes with it.
-                None if is_last && bytes <= left => *unlisted = u64::MAX,
+                None if candidate.is_last && bytes <= left => *unlisted = u64::MAX,
                 None => *unlisted = unlisted.saturating_add(bytes.min(left)),
             }
             left = left.saturating_sub(bytes);

@@ -216,15 +216,8 @@ impl Evictor {
             freed = self.evict(dir, survey, request);
             // A rise of this count tells fully downloaded images that they may have lost chunks.
             dir.history().displaced.add(freed);
-            plan = self
-                .survey(
-                    dir,
-                    Request {
-                        no_space: request.no_space && freed == 0,
-                        ..request
-                    },
-                )
-                .plan;
+            let no_space = request.no_space && freed == 0;
+            plan = self.survey(dir, Request { no_space, ..request }).plan;
         }
         if plan.any == 0 {
             self.waiting_since = None;
