@@ -15,8 +15,8 @@ use crate::kubernetes::{self, Pod, Severity};
 use crate::snapshots::Snapshots;
 use crate::snapshots::outcome::{Extent, Outcome};
 
-/// The pauses before the attempts to create an Event, in seconds.
-const ATTEMPTS: [u64; 3] = [0, 5, 30];
+/// The pauses between the attempts to create an Event, in seconds.
+const RETRIES: [u64; 2] = [5, 30];
 
 #[derive(Debug)]
 pub(crate) struct Pulls {
@@ -51,15 +51,14 @@ impl Pulls {
         let (reason, message) = describe(image, &outcome, took);
         let is_fault = outcome.reason.is_some_and(|reason| reason.is_fault());
         let severity = if is_fault { Severity::Warning } else { Severity::Normal };
-        let mut created = Ok(());
-        for pause in ATTEMPTS {
-            jobs::idle(tokio::time::sleep(Duration::from_secs(pause))).await;
-            created = kubernetes::create_event(kubeconfig, node, Some(&pod), severity, reason, &message).await;
-            if created.is_ok() {
-                break;
+        let create = || kubernetes::create_event(kubeconfig, node, Some(&pod), severity, reason, &message);
+        for pause in RETRIES {
+            if create().await.is_ok() {
+                return Ok(());
             }
+            jobs::idle(tokio::time::sleep(Duration::from_secs(pause))).await;
         }
-        created
+        create().await
     }
 }
 

@@ -347,7 +347,12 @@ impl Cri {
         .await
     }
 
-    async fn pull_with(&self, image: &str, auth: Option<message::Auth>, sandbox: Option<message::SandboxConfig>) -> Result<()> {
+    async fn pull_with(
+        &self,
+        image: &str,
+        auth: Option<message::Auth>,
+        sandbox: Option<message::SandboxConfig>,
+    ) -> Result<()> {
         let request = message::PullImage {
             image: Some(message::ImageSpec::of(image)),
             auth,

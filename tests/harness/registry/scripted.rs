@@ -101,7 +101,11 @@ async fn serve(State(inner): State<Arc<Inner>>, request: Request) -> Response {
         uri: request.uri(),
         length: length.unwrap_or(unknown),
         has_login: request.headers().contains_key(AUTHORIZATION),
-        login: request.headers().get(AUTHORIZATION).and_then(|it| it.to_str().ok()).unwrap_or_default(),
+        login: request
+            .headers()
+            .get(AUTHORIZATION)
+            .and_then(|it| it.to_str().ok())
+            .unwrap_or_default(),
     };
     let action = (inner.decide)(&info);
     match &action {

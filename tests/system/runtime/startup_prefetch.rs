@@ -322,7 +322,7 @@ async fn slow_registry_is_waited_for_once() -> Result<()> {
     }
     let names = ["first", "a/a", "b/b", "c/c"];
     let mut fixture = Fixture::new(Scratch::new("slow-registry")?, texts(&names)).await?;
-    for (seconds, is_whole) in [(0, false), (3, true)] {
+    for (seconds, is_whole) in [(0, false), (1, true), (3, true)] {
         let speed = LinkSpeed {
             round_trip: Duration::from_secs(seconds),
             ..LinkSpeed::default()

@@ -61,7 +61,10 @@ impl Api {
 
     pub(super) fn items(&self, path: &str) -> Vec<Value> {
         let objects = self.0.lock().unwrap();
-        objects.get(path).and_then(|list| list["items"].as_array().cloned()).unwrap_or_default()
+        objects
+            .get(path)
+            .and_then(|list| list["items"].as_array().cloned())
+            .unwrap_or_default()
     }
 
     fn public_key(&self) -> Option<String> {
@@ -398,7 +401,9 @@ async fn private_images_and_profiles_wait_for_a_private_repository() -> Result<(
     let _parser = indexer.start_parser()?;
     let mut signer = indexer.start_signer("signer")?;
 
-    signer.wait_until(|| indexer.says(&open, "indexed") && indexer.says(&secret, "anyone can read the index repository"))?;
+    signer.wait_until(|| {
+        indexer.says(&open, "indexed") && indexer.says(&secret, "anyone can read the index repository")
+    })?;
     ensure!(signer.log().contains("is not known to be private"), "{}", signer.log());
     ensure!(blobs_in(&site, "indexes") == 4, "only the marker and one index");
     ensure!(indexer.prune(&["--all-keys"])?.contains("deleted 0 of 1"));

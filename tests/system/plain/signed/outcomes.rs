@@ -2,9 +2,10 @@
 
 use nix::sys::signal::{Signal, kill};
 use nydus_test_support::metrics::Metrics;
+use nydus_test_support::process::suspend;
 use nydus_test_support::sources::answer::Answer;
 use nydus_tests::node::cri::Cri;
-use nydus_tests::process::{free_port, nydusify, suspend};
+use nydus_tests::process::{free_port, nydusify};
 
 use super::indexer::Api;
 use super::privacy::Guarded;
@@ -31,7 +32,12 @@ async fn each_large_pull_gives_its_pod_one_event() -> Result<()> {
     let small = site.push("small", &[noise("data", 4, MIB)?]).await?;
     let source = site.push("converted", &[noise("data", 5, 9 * MIB)?]).await?;
     let converted = format!("{source}-nydus");
-    run(&mut nydusify("convert", &source, &converted, &site.scratch.dir("work")?)?)?;
+    run(&mut nydusify(
+        "convert",
+        &source,
+        &converted,
+        &site.scratch.dir("work")?,
+    )?)?;
 
     let api = Api::default();
     api.serve(site.scratch.path()).await?;
@@ -44,8 +50,12 @@ async fn each_large_pull_gives_its_pod_one_event() -> Result<()> {
     let mut node = lone(&site, "n", &setup)?;
     let config = node.dir.join("snapshotter.toml");
     let kubeconfig = site.scratch.path().join("kubeconfig");
-    let sections = format!("[kubernetes]\nevents = true\nmin_size = '8Mi'\n[remote.auth]\nkubeconfig_path = {kubeconfig:?}");
-    std::fs::write(&config, std::fs::read_to_string(&config)?.replace("[remote.auth]", &sections))?;
+    let sections =
+        format!("[kubernetes]\nevents = true\nmin_size = '8Mi'\n[remote.auth]\nkubeconfig_path = {kubeconfig:?}");
+    std::fs::write(
+        &config,
+        std::fs::read_to_string(&config)?.replace("[remote.auth]", &sections),
+    )?;
     node.snapshotter.crash()?;
     node.restart_snapshotter()?;
     node.cri().await?;
@@ -53,10 +63,18 @@ async fn each_large_pull_gives_its_pod_one_event() -> Result<()> {
 
     kubelet.pull_for("small", &small).await?;
     for (number, (image, reason, words)) in [
-        (&signed, "PulledLazily", "loads lazily, without a startup profile; its pull took"),
+        (
+            &signed,
+            "PulledLazily",
+            "loads lazily, without a startup profile; its pull took",
+        ),
         (&next, "PulledPartlyLazily", "but for its upper 1.0 MiB"),
         (&converted, "PulledLazily", "loads lazily"),
-        (&unsigned, "PulledWhole", "Cause: no signed index is attached to it. Remedy: ask your operator"),
+        (
+            &unsigned,
+            "PulledWhole",
+            "Cause: no signed index is attached to it. Remedy: ask your operator",
+        ),
         (&unsigned, "PulledWhole", "this node had it already"),
     ]
     .into_iter()
@@ -69,7 +87,10 @@ async fn each_large_pull_gives_its_pod_one_event() -> Result<()> {
         let event = &events[number];
         let message = event["message"].as_str().unwrap_or_default();
         ensure!(message.starts_with(image) && message.contains(words), "{event}");
-        ensure!(event["reason"] == reason && event["involvedObject"]["uid"] == format!("uid-p{number}"), "{event}");
+        ensure!(
+            event["reason"] == reason && event["involvedObject"]["uid"] == format!("uid-p{number}"),
+            "{event}"
+        );
     }
     let scraped = Metrics::parse(&get(&metrics, "/v1/metrics")?)?;
     for (outcome, count) in [("lazy", 2.0), ("partly_lazy", 1.0), ("whole", 2.0)] {
@@ -99,16 +120,19 @@ async fn refused_and_stopped_snapshotter_shows_on_another_node() -> Result<()> {
     };
 
     node.cri().await?.pull(&image).await?;
-    wait::until("the refusal", || problems().contains("cannot read the index repository"))?;
+    wait::until("the refusal", || {
+        problems().contains("cannot read the index repository")
+    })?;
     guarded.set(&[("indexes/", 200)]);
     wait::until("its end", || problems() == "[]")?;
 
     suspend(node.snapshotter.pid())?;
     let noticed = wait::until("the silence", || problems().contains("snapshotter that is down"));
-    let metrics = node.mirror.metrics();
+    let counted = node
+        .mirror
+        .wait_for_metric("nydus_p2p_program_up{program=\"snapshotter\"}", 0);
     kill(node.snapshotter.pid(), Signal::SIGCONT)?;
-    noticed?;
-    ensure!(metrics?.get("nydus_p2p_program_up{program=\"snapshotter\"}").is_some());
+    noticed.and(counted)?;
     wait::until("its end", || problems() == "[]")
 }
 
@@ -126,9 +150,16 @@ async fn count_of_bytes_outlasts_a_restart_of_the_mirror() -> Result<()> {
     node.cri().await?.pull(&image).await?;
     node.settle()?;
     let before = traffic(&node)?;
-    ensure!(before["served"].as_u64() > Some(MIB) && before["since"].as_u64() > Some(0), "{before}");
+    ensure!(
+        before["served"].as_u64() > Some(MIB) && before["since"].as_u64() > Some(0),
+        "{before}"
+    );
+    node.mirror.stop()?;
     node.mirror.restart()?;
     let after = traffic(&node)?;
-    ensure!(["served", "since"].iter().all(|key| after[key] == before[key]), "{before} {after}");
+    ensure!(
+        ["served", "since"].iter().all(|key| after[key] == before[key]),
+        "{before} {after}"
+    );
     Ok(())
 }

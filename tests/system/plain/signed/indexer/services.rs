@@ -62,9 +62,11 @@ impl State {
                 Action::Refuse(StatusCode::ACCEPTED, None)
             }
             // An artifact has a tag of its own, and one of its layer.
-            (Fault::KeepsTagged, "DELETE") if std::mem::take(&mut self.deleted_tags) < 2 => {
-                Action::Explain(400, "GOOGLE_MANIFEST_DANGLING_TAG", "Manifest is still referenced by tag")
-            }
+            (Fault::KeepsTagged, "DELETE") if std::mem::take(&mut self.deleted_tags) < 2 => Action::Explain(
+                400,
+                "GOOGLE_MANIFEST_DANGLING_TAG",
+                "Manifest is still referenced by tag",
+            ),
             (Fault::DeletesNothing, "DELETE") => Action::Explain(405, "UNSUPPORTED", "The operation is unsupported."),
             _ => Action::Forward,
         }
@@ -115,9 +117,17 @@ impl Cloud {
     }
 
     fn set_accounts(&self, accounts: &[(&str, &str)]) -> Result<()> {
-        let entry = |(path, user): &(&str, &str)| (format!("{}/{path}", self.host), json!({"username": user, "password": user}));
+        let entry = |(path, user): &(&str, &str)| {
+            (
+                format!("{}/{path}", self.host),
+                json!({"username": user, "password": user}),
+            )
+        };
         let config = json!({"auths": Value::from_iter(accounts.iter().map(entry))});
-        Ok(nydus_host::private::write(&self.indexer.0.join("account.json"), config.to_string())?)
+        Ok(nydus_host::private::write(
+            &self.indexer.0.join("account.json"),
+            config.to_string(),
+        )?)
     }
 
     fn set(&self, fault: Fault) {
@@ -136,8 +146,15 @@ impl Cloud {
     }
 
     fn status(&self) -> Value {
-        let answer = Answer::to("GET", &format!("http://{}/status.json", self.node.mirror.metrics_listen), &[]);
-        answer.ok().and_then(|it| serde_json::from_str(&it.text()).ok()).unwrap_or_default()
+        let answer = Answer::to(
+            "GET",
+            &format!("http://{}/status.json", self.node.mirror.metrics_listen),
+            &[],
+        );
+        answer
+            .ok()
+            .and_then(|it| serde_json::from_str(&it.text()).ok())
+            .unwrap_or_default()
     }
 
     fn shows(&self, problem: &str) -> bool {
@@ -163,15 +180,23 @@ async fn trouble_of_the_repository_is_reported_once_and_fails_no_image() -> Resu
         (Fault::ReadOnly, "c", "that may push"),
     ] {
         cloud.set(fault);
-        let images = [cloud.push(&format!("teams/{name}")).await?, cloud.push(&format!("teams/{name}2")).await?];
+        let images = [
+            cloud.push(&format!("teams/{name}")).await?,
+            cloud.push(&format!("teams/{name}2")).await?,
+        ];
         cloud.run(&[&images[0], &images[1]]);
         signer.wait_until(|| cloud.shows(problem))?;
         ensure!(!cloud.status()["problems"].to_string().contains(&cloud.host));
         cloud.set(Fault::None);
         signer.wait_until(|| images.iter().all(|image| cloud.indexer.says(image, "indexed")) && cloud.is_healthy())?;
         let log = signer.log();
-        let warnings = log.lines().filter(|line| line.contains("WARN") && line.contains(problem));
-        ensure!(warnings.count() == 1 && !log.contains("cannot check or index"), "{fault:?}: {log}");
+        let warnings = log
+            .lines()
+            .filter(|line| line.contains("WARN") && line.contains(problem));
+        ensure!(
+            warnings.count() == 1 && !log.contains("cannot check or index"),
+            "{fault:?}: {log}"
+        );
     }
 
     drop(signer);
@@ -249,7 +274,10 @@ async fn prune_follows_the_registry_and_keeps_what_it_cannot_resolve() -> Result
     cloud.run(&[&unresolved]);
     signer.wait_until(|| cloud.indexer.says(&unresolved, "503"))?;
     let listed = cloud.indexer.prune(&["--grace=1s", "--dry-run"])?;
-    ensure!(listed.contains("would delete 1 of 2") && listed.contains("teams/kept, whose"), "{listed}");
+    ensure!(
+        listed.contains("would delete 1 of 2") && listed.contains("teams/kept, whose"),
+        "{listed}"
+    );
 
     cloud.set(Fault::DeletesNothing);
     let refusal = format!("{:?}", cloud.indexer.prune(&["--grace=1s"]));
@@ -261,7 +289,9 @@ async fn prune_follows_the_registry_and_keeps_what_it_cannot_resolve() -> Result
     drop(signer);
     cloud.set(Fault::None);
     cloud.run(&[]);
-    cloud.indexer.configure(&cloud.node, &cloud.host, &json!({"pruneAfter": "1s"}))?;
+    cloud
+        .indexer
+        .configure(&cloud.node, &cloud.host, &json!({"pruneAfter": "1s"}))?;
     let scheduled = cloud.indexer.start_signer("scheduled")?;
     wait::until("the schedule", || scheduled.log().contains("deleted 1 of 1"))
 }
