@@ -548,7 +548,7 @@ impl Cri {
     async fn is_present(&self, image: message::ImageSpec) -> Result<bool> {
         let request = message::PullImage {
             image: Some(image),
-            auth: None,
+            ..Default::default()
         };
         let status: message::Images = self.call("ImageService", "ImageStatus", request).await?;
         Ok(!status.images.is_empty())
@@ -558,7 +558,7 @@ impl Cri {
     pub async fn remove_image(&self, image: &str) -> Result<()> {
         let request = message::PullImage {
             image: Some(message::ImageSpec::of(image)),
-            auth: None,
+            ..Default::default()
         };
         let _: message::Empty = self.call("ImageService", "RemoveImage", request).await?;
         Ok(())
