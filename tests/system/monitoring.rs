@@ -200,6 +200,8 @@ async fn dashboard_and_rules_name_existing_metrics() -> Result<()> {
     site.work().await?;
     let mut scraped = Vec::new();
     for (node, snapshotter) in &site.nodes {
+        node.mirror
+            .wait_for_metric("nydus_p2p_program_up{program=\"snapshotter\"}", 1)?;
         scraped.push(node.mirror.metrics()?);
         scraped.push(Metrics::parse(&get(snapshotter, "/v1/metrics")?)?);
     }
@@ -212,7 +214,11 @@ async fn dashboard_and_rules_name_existing_metrics() -> Result<()> {
         + &std::fs::read_to_string(chart_file("alerts.yaml"))?;
     let words = texts.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let named: BTreeSet<&str> = words
-        .filter(|word| word.starts_with("nydus") || word.starts_with("snapshotter"))
+        .filter(|word| {
+            ["nydus_", "nydusd_", "snapshotter_"]
+                .iter()
+                .any(|start| word.starts_with(start))
+        })
         .collect();
     let missing: Vec<_> = named.difference(&existing).collect();
     ensure!(named.len() > 20 && missing.is_empty(), "no node has {missing:?}");

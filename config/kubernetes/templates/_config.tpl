@@ -182,7 +182,7 @@ remote:
     {{- end }}
 kubernetes:
   events: {{ include "shoal.events" . | empty | not }}
-  min_size: {{ dig "minSize" "64Mi" (.Values.indexer | default dict) | toJson }}
+  min_size: {{ dig "minSize" "64Mi" (.Values.indexer | default dict) | toJson | trimAll "\"" | quote }}
 {{- end }}
 
 {{- define "shoal.nydusdConfig" -}}

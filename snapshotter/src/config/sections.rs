@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use serde::{Deserialize, Serialize};
+use nydus_host::space::Size;
+use serde::{Deserialize, Serialize, Serializer};
 use smart_default::SmartDefault;
 
 use crate::daemons::Recovery;
@@ -24,8 +25,14 @@ pub struct Kubernetes {
     #[default(host_name())]
     pub node_name: String,
     /// The pulls of smaller images get no Event, and are not counted.
-    #[default(nydus_host::space::Size(64 << 20))]
-    pub min_size: nydus_host::space::Size,
+    #[default(Size(64 << 20))]
+    #[serde(serialize_with = "as_text")]
+    pub min_size: Size,
+}
+
+/// A value must have the type of its default, and a size has a unit.
+fn as_text<S: Serializer>(size: &Size, to: S) -> Result<S::Ok, S::Error> {
+    to.collect_str(&size.0)
 }
 
 #[derive(Debug, Clone, SmartDefault, Serialize, Deserialize)]
