@@ -372,10 +372,15 @@ impl Node {
             "\n[remote.auth]\nenable_kubelet_credential_providers = true\ncredential_provider_config = {providers:?}\n\
          credential_provider_bin_dir = '/bin'\n"
         );
+        self.add_sections(&section)
+    }
+
+    /// Restarts the snapshotter with further sections, of which the last is `[remote.auth]`.
+    pub fn add_sections(&mut self, section: &str) -> Result<()> {
         let config = self.dir.join("snapshotter.toml");
         let before = std::fs::read_to_string(&config)?;
         let (others, own) = before.split_once("[remote.auth]").unwrap_or((&before, ""));
-        std::fs::write(&config, [others, &section, own].concat())?;
+        std::fs::write(&config, [others, section, own].concat())?;
         self.snapshotter.crash()?;
         self.restart_snapshotter()?;
         let prepare = || {

@@ -143,7 +143,8 @@ pub(super) fn count_read(bytes: &Bytes) {
 
 /// Returns what a registry has answered, if that is the cause of an error.
 pub(crate) fn registry_error(error: &anyhow::Error) -> Option<&RegistryError> {
-    error.downcast_ref().and_then(LocationError::registry)
+    let of_location = || error.downcast_ref().and_then(LocationError::registry);
+    error.downcast_ref().or_else(of_location)
 }
 
 /// Returns the status of that answer.

@@ -48,16 +48,10 @@ async fn each_large_pull_gives_its_pod_one_event() -> Result<()> {
         ..trusting(&site, &[&key])
     };
     let mut node = lone(&site, "n", &setup)?;
-    let config = node.dir.join("snapshotter.toml");
     let kubeconfig = site.scratch.path().join("kubeconfig");
     let sections =
         format!("[kubernetes]\nevents = true\nmin_size = '8Mi'\n[remote.auth]\nkubeconfig_path = {kubeconfig:?}");
-    std::fs::write(
-        &config,
-        std::fs::read_to_string(&config)?.replace("[remote.auth]", &sections),
-    )?;
-    node.snapshotter.crash()?;
-    node.restart_snapshotter()?;
+    node.add_sections(&sections)?;
     node.cri().await?;
     let kubelet = Cri::connect(&node.dir.join("snap.sock"), &node.dir.join("pods")).await?;
 
