@@ -92,19 +92,14 @@ impl Client {
     }
 
     pub(crate) async fn plugins(&self) -> Result<Vec<Plugin>> {
-        Ok(self
-            .own::<Plugins>("introspection.v1.Introspection/Plugins", ())
-            .await?
-            .all)
+        let plugins: Plugins = self.own("introspection.v1.Introspection/Plugins", ()).await?;
+        Ok(plugins.all)
     }
 
     pub(crate) async fn has_snapshotter(&self, name: &str) -> Result<bool> {
         let is_it = |plugin: &Plugin| plugin.kind == "io.containerd.snapshotter.v1" && plugin.id == name;
-        Ok(self
-            .plugins()
-            .await?
-            .iter()
-            .any(|plugin| is_it(plugin) && plugin.error.is_none()))
+        let plugins = self.plugins().await?;
+        Ok(plugins.iter().any(|plugin| is_it(plugin) && plugin.error.is_none()))
     }
 
     pub(crate) async fn images(&self) -> Result<Vec<Image>> {
@@ -116,7 +111,7 @@ impl Client {
             name: name.to_owned(),
             sync: false,
         };
-        found(self.own::<()>("images.v1.Images/Delete", request).await).map(drop)
+        self.unless_gone("images.v1.Images/Delete", request).await
     }
 
     /// Returns the labels of all blobs in the content store, by digest.
@@ -126,12 +121,8 @@ impl Client {
     }
 
     pub(crate) async fn read(&self, digest: &str) -> Result<Option<Vec<u8>>> {
-        found(
-            self.connection
-                .read(&self.namespace, digest, 0)
-                .await
-                .map_err(|status| self.failed("Content/Read", &status)),
-        )
+        let read = self.connection.read(&self.namespace, digest, 0).await;
+        found(read.map_err(|status| self.failed("Content/Read", &status)))
     }
 
     /// Sets a label of a blob, if that still exists. An empty value removes the label.
@@ -143,18 +134,14 @@ impl Client {
         };
         let request = UpdateBlob {
             blob: Some(blob),
-            mask: Some(Mask {
-                paths: vec![format!("labels.{key}")],
-            }),
+            mask: mask(format!("labels.{key}")),
         };
-        found(self.own::<()>("content.v1.Content/Update", request).await).map(drop)
+        self.unless_gone("content.v1.Content/Update", request).await
     }
 
     pub(crate) async fn containers(&self) -> Result<Vec<Container>> {
-        Ok(self
-            .own::<Containers>("containers.v1.Containers/ListStream", ())
-            .await?
-            .all)
+        let containers: Containers = self.own("containers.v1.Containers/ListStream", ()).await?;
+        Ok(containers.all)
     }
 
     /// Makes a container forget its snapshot, so that it can be deleted without the snapshotter.
@@ -165,11 +152,9 @@ impl Client {
         });
         let request = UpdateContainer {
             container,
-            mask: Some(Mask {
-                paths: vec!["snapshotkey".to_owned()],
-            }),
+            mask: mask("snapshotkey".to_owned()),
         };
-        found(self.own::<()>("containers.v1.Containers/Update", request).await).map(drop)
+        self.unless_gone("containers.v1.Containers/Update", request).await
     }
 
     /// Returns the parent of each snapshot, by name.
@@ -196,60 +181,42 @@ impl Client {
         let list: snapshots::ListSnapshotsResponse =
             self.own("snapshots.v1.Snapshots/List", named(snapshotter)).await?;
         for info in list.info.iter().filter(|info| info.labels.contains_key(ROOT)) {
-            let mask = Some(Mask {
-                paths: vec![format!("labels.{ROOT}")],
-            });
             let request = UpdateSnapshot {
                 snapshotter: snapshotter.to_owned(),
                 snapshot: Some(named(&info.name)),
-                mask,
+                mask: mask(format!("labels.{ROOT}")),
             };
-            found(self.own::<()>("snapshots.v1.Snapshots/Update", request).await)?;
+            self.unless_gone("snapshots.v1.Snapshots/Update", request).await?;
         }
         Ok(())
     }
 
     /// Succeeds if a snapshotter serves this socket.
     pub(crate) async fn ping_snapshotter(&self) -> Result<()> {
-        let request = snapshots::StatSnapshotRequest {
-            snapshotter: String::new(),
-            key: LEASE.to_owned(),
-        };
-        found(self.own::<()>("snapshots.v1.Snapshots/Stat", request).await).map(drop)
+        self.snapshot("", LEASE).await.map(drop)
     }
 
     /// Calls `Prepare` or `View`, which have the same messages.
     pub(crate) async fn create(&self, method: &str, snapshotter: &str, key: &str, parent: &str) -> Result<Vec<Mount>> {
-        let snapshotter = snapshotter.to_owned();
-        let key = key.to_owned();
-        let parent = parent.to_owned();
         let request = snapshots::PrepareSnapshotRequest {
-            snapshotter,
-            key,
-            parent,
+            snapshotter: snapshotter.to_owned(),
+            key: key.to_owned(),
+            parent: parent.to_owned(),
             labels: Labels::new(),
         };
         let method = format!("snapshots.v1.Snapshots/{method}");
-        Ok(self
-            .own::<snapshots::PrepareSnapshotResponse>(&method, request)
-            .await?
-            .mounts)
+        let response: snapshots::PrepareSnapshotResponse = self.own(&method, request).await?;
+        Ok(response.mounts)
     }
 
     pub(crate) async fn commit(&self, snapshotter: &str, name: &str, key: &str, labels: Labels) -> Result<()> {
-        let snapshotter = snapshotter.to_owned();
-        let name = name.to_owned();
-        let key = key.to_owned();
-        self.own(
-            "snapshots.v1.Snapshots/Commit",
-            snapshots::CommitSnapshotRequest {
-                snapshotter,
-                name,
-                key,
-                labels,
-            },
-        )
-        .await
+        let request = snapshots::CommitSnapshotRequest {
+            snapshotter: snapshotter.to_owned(),
+            name: name.to_owned(),
+            key: key.to_owned(),
+            labels,
+        };
+        self.own("snapshots.v1.Snapshots/Commit", request).await
     }
 
     pub(crate) async fn remove_snapshot(&self, snapshotter: &str, key: &str) -> Result<()> {
@@ -257,7 +224,7 @@ impl Client {
             snapshotter: snapshotter.to_owned(),
             key: key.to_owned(),
         };
-        found(self.own::<()>("snapshots.v1.Snapshots/Remove", request).await).map(drop)
+        self.unless_gone("snapshots.v1.Snapshots/Remove", request).await
     }
 
     /// Returns a client whose snapshots are not garbage until [`Client::release`], or for a day after a kill.
@@ -265,14 +232,8 @@ impl Client {
         self.release().await?;
         let expiry = humantime::format_rfc3339_seconds(SystemTime::now() + Duration::from_secs(86_400));
         let labels = [(EXPIRY.to_owned(), expiry.to_string())].into();
-        self.own::<()>(
-            "leases.v1.Leases/Create",
-            Lease {
-                id: LEASE.to_owned(),
-                labels,
-            },
-        )
-        .await?;
+        let id = LEASE.to_owned();
+        self.own::<()>("leases.v1.Leases/Create", Lease { id, labels }).await?;
         let mut leased = self.clone();
         leased.connection.lease = Some(LEASE);
         Ok(leased)
@@ -284,7 +245,7 @@ impl Client {
             name: LEASE.to_owned(),
             sync: true,
         };
-        found(self.own::<()>("leases.v1.Leases/Delete", request).await).map(drop)
+        self.unless_gone("leases.v1.Leases/Delete", request).await
     }
 
     /// Takes a snapshotter's snapshots, except those to `keep`, out of all leases.
@@ -298,7 +259,7 @@ impl Client {
                         lease: lease.name.clone(),
                         resource: Some(resource),
                     };
-                    found(self.own::<()>("leases.v1.Leases/DeleteResource", request).await)?;
+                    self.unless_gone("leases.v1.Leases/DeleteResource", request).await?;
                 }
             }
         }
@@ -318,17 +279,15 @@ impl Client {
         const SANDBOX_NOT_READY: i32 = 1;
         let containers: CriContainers = self.call("/runtime.v1.RuntimeService/ListContainers", ()).await?;
         let sandboxes: Sandboxes = self.call("/runtime.v1.RuntimeService/ListPodSandbox", ()).await?;
-        let containers = containers
-            .all
-            .into_iter()
-            .filter(|one| one.state != CONTAINER_EXITED)
-            .map(|one| one.id);
-        let sandboxes = sandboxes
-            .all
-            .into_iter()
-            .filter(|one| one.state != SANDBOX_NOT_READY)
-            .map(|one| one.id);
-        Ok(containers.chain(sandboxes).collect())
+        let containers = containers.all.into_iter().filter(|one| one.state != CONTAINER_EXITED);
+        let sandboxes = sandboxes.all.into_iter().filter(|one| one.state != SANDBOX_NOT_READY);
+        let ids = containers.map(|one| one.id).chain(sandboxes.map(|one| one.id));
+        Ok(ids.collect())
+    }
+
+    /// Changes or removes an object, which need not exist.
+    async fn unless_gone(&self, method: &str, request: impl Message + 'static) -> Result<()> {
+        found(self.own::<()>(method, request).await).map(drop)
     }
 
     async fn own<A: Message + Default + 'static>(&self, method: &str, request: impl Message + 'static) -> Result<A> {
@@ -356,4 +315,8 @@ impl Client {
         }
         .into()
     }
+}
+
+fn mask(path: String) -> Option<Mask> {
+    Some(Mask { paths: vec![path] })
 }

@@ -8,8 +8,8 @@ use anyhow::{Context, Result, ensure};
 use nydus_snapshotter::hosts::local_pull_causes;
 use toml_edit::Item;
 
-use crate::containerd::Containerd;
 use crate::containerd::drop_ins::{self, DropIns};
+use crate::containerd::{Containerd, version_of};
 use crate::document::Document;
 use crate::files;
 use crate::files::Change;
@@ -84,11 +84,8 @@ impl ConfigPath {
     /// Returns the changes that set it, and keep CRI pulling in `mode`.
     pub(crate) fn additions(&self, containerd: &Containerd, dump: &Dump, mode: PullMode) -> Result<Vec<Change>> {
         // A drop-in cannot take a setting away.
-        let copies = self
-            .directories()
-            .into_iter()
-            .next()
-            .filter(|_| matches!(DropIns::of(containerd), Ok(None)));
+        let first = self.directories().into_iter().next();
+        let copies = first.filter(|_| matches!(DropIns::of(containerd), Ok(None)));
         refuse_older_settings(dump, copies.as_deref())
             .with_context(|| format!("{} is left as it is", containerd.config.display()))?;
         containerd.edit(drop_ins::PULLS, |files| self.add(files, containerd, dump, mode))
@@ -96,11 +93,7 @@ impl ConfigPath {
 
     /// Sets this `config_path` for CRI and the transfer service, and makes CRI pull in `mode`.
     fn add(&self, files: &mut [Document], containerd: &Containerd, dump: &Dump, mode: PullMode) -> Result<()> {
-        let version = files
-            .iter()
-            .rev()
-            .find_map(|file| file.get(&["version"])?.as_integer())
-            .unwrap_or(1);
+        let version = files.iter().rev().find_map(version_of).unwrap_or(1);
         let is_old = containerd.version.0 == 1;
 
         // A key goes into the last file that has its table. On containerd 1.x an import replaces a plugin's whole
@@ -248,11 +241,8 @@ pub(crate) fn concerns_cri(changes: &[Change]) -> Result<bool> {
     for change in changes {
         let before = parse(&change.before)?;
         let after = parse(&change.after)?;
-        if CRI_HOSTS
-            .into_iter()
-            .chain([LOCAL_PULL])
-            .any(|key| value(&before, key) != value(&after, key))
-        {
+        let mut keys = CRI_HOSTS.into_iter().chain([LOCAL_PULL]);
+        if keys.any(|key| value(&before, key) != value(&after, key)) {
             return Ok(true);
         }
     }

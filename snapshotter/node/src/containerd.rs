@@ -74,6 +74,13 @@ impl Containerd {
         Ok(if exists { Some(Self::find(node).await?) } else { None })
     }
 
+    /// Returns a distribution's containerd and the ordinary one, as far as they can be inspected.
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        let services = [Service::of_distribution("containerd"), Service::find("containerd")];
+        let services = services.into_iter().flatten().flatten();
+        services.flat_map(|service| Self::of(service, None))
+    }
+
     /// Finds the version, configuration file and socket of the containerd that `service` runs.
     pub(crate) fn of(service: Service, socket: Option<PathBuf>) -> Result<Self> {
         let printed = service::output(command(&service).arg("--version"))?;
@@ -423,19 +430,17 @@ impl Containerd {
     }
 
     pub(crate) async fn has_cri(&self) -> Result<bool> {
-        let plugins = self.client().impatient().plugins().await?;
-        Ok(plugins
-            .iter()
-            .any(|plugin| plugin.kind == "io.containerd.grpc.v1" && plugin.id == "cri" && plugin.error.is_none()))
+        Ok(self.cri_plugins().await?.any(|plugin| plugin.error.is_none()))
     }
 
     /// Returns why CRI has failed; `None` if it runs or is disabled.
     pub(crate) async fn cri_error(&self) -> Result<Option<String>> {
-        let plugins = self.client().impatient().plugins().await?;
-        let mut all = plugins
-            .into_iter()
-            .filter(|plugin| plugin.kind == "io.containerd.grpc.v1" && plugin.id == "cri");
-        Ok(all.find_map(|plugin| Some(plugin.error?.message)))
+        Ok(self.cri_plugins().await?.find_map(|plugin| Some(plugin.error?.message)))
+    }
+
+    async fn cri_plugins(&self) -> Result<impl Iterator<Item = nydus_containerd::messages::Plugin>> {
+        let plugins = self.client().impatient().plugins().await?.into_iter();
+        Ok(plugins.filter(|plugin| plugin.kind == "io.containerd.grpc.v1" && plugin.id == "cri"))
     }
 
     /// Whether its dump shows a change of Shoal's only after the distribution has generated its files anew.

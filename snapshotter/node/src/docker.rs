@@ -135,12 +135,7 @@ pub(crate) async fn ensure_independent() -> Result<()> {
     let Some(engine) = Engine::find()? else { return Ok(()) };
     // A Docker with an invalid file does not start, and one that does not answer is judged by its file.
     let is_configured = engine.settings().is_ok_and(|settings| settings.uses_snapshotter);
-    let is_running = engine
-        .info()
-        .await
-        .ok()
-        .flatten()
-        .is_some_and(|info| info.uses_snapshotter());
+    let is_running = matches!(engine.info().await, Ok(Some(info)) if info.uses_snapshotter());
     ensure!(
         !is_configured && !is_running,
         "Docker uses the snapshotter: remove its containers and images, remove \"storage-driver\" from {}, and \

@@ -60,21 +60,18 @@ impl Findings {
 
     /// Prints and forgets the findings, and returns the number of problems.
     fn print(&mut self, part: &str) -> usize {
-        let Self {
-            problems,
-            advice,
-            notes,
-        } = std::mem::take(self);
-        if problems.is_empty() && (advice.is_empty() || !notes.is_empty()) {
-            say!("{}", format!("ok       {part:<12} {}", notes.join("; ")).trim_end());
+        let found = std::mem::take(self);
+        if found.problems.is_empty() && (found.advice.is_empty() || !found.notes.is_empty()) {
+            let line = format!("ok       {part:<12} {}", found.notes.join("; "));
+            say!("{}", line.trim_end());
         }
-        for (what, fix) in &problems {
+        for (what, fix) in &found.problems {
             say!("PROBLEM  {part:<12} {what}\n{:<21} fix: {fix}", "");
         }
-        for (what, fix) in &advice {
+        for (what, fix) in &found.advice {
             say!("note     {part:<12} {what}\n{:<21} fix: {fix}", "");
         }
-        problems.len()
+        found.problems.len()
     }
 }
 
@@ -102,11 +99,8 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     host::selinux(found);
     count += found.print("kernel");
 
-    let settings = found.check(
-        node.snapshotter(),
-        format!("correct {}, or install Shoal again", node.config.display()),
-    );
-    let Some(settings) = settings else {
+    let fix = format!("correct {}, or install Shoal again", node.config.display());
+    let Some(settings) = found.check(node.snapshotter(), fix) else {
         found.print("snapshotter");
         anyhow::bail!("the other checks need the snapshotter's configuration");
     };
@@ -133,10 +127,8 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     } else {
         found.note("none, so no image is lazy");
     }
-    for problem in nydus_registry::hosts::of_node()
-        .iter()
-        .flat_map(|hosts| &hosts.problems)
-    {
+    let hosts = nydus_registry::hosts::of_node();
+    for problem in hosts.iter().flat_map(|hosts| &hosts.problems) {
         found.problem(problem, "correct that file; no restart is needed");
     }
     count += found.print("containerd");
@@ -151,12 +143,8 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     count += found.print("nydusd");
 
     let path = options.mirror_config.clone().unwrap_or(node.mirror_config());
-    let mirror = found
-        .check(
-            MirrorConfig::load(&path).map_err(Into::into),
-            format!("correct {}", path.display()),
-        )
-        .flatten();
+    let loaded = MirrorConfig::load(&path).map_err(Into::into);
+    let mirror = found.check(loaded, format!("correct {}", path.display())).flatten();
     let has_mirror = services::mirror(found, template.as_ref(), config).await;
     count += found.print("mirror");
 

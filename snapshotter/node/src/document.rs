@@ -2,7 +2,7 @@
 //!
 //! `toml_edit` alone would delete the comment above a key that goes, and respell the names of tables.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use nydus_host::text;
 use similar::{Algorithm, DiffTag, capture_diff_slices};
 use toml_edit::{DocumentMut, InlineTable, Item, Table, TableLike, Value};
@@ -165,10 +165,8 @@ fn indent_of(table: &Table) -> Option<&str> {
 }
 
 fn table_of<'a>(item: &'a mut Item, path: &[&str]) -> Result<&'a mut dyn TableLike> {
-    match item.as_table_like_mut() {
-        Some(table) => Ok(table),
-        None => bail!("cannot set {}: a part of that name is not a table", path.join(".")),
-    }
+    item.as_table_like_mut()
+        .with_context(|| format!("cannot set {}: a part of that name is not a table", path.join(".")))
 }
 
 /// Applies the difference between `printed` and `edited` to `source`. `printed` is `source` as the TOML library prints

@@ -57,15 +57,10 @@ pub(crate) fn is_draft(path: &Path) -> bool {
 
 /// Reads a file as it is, with its byte order mark; `None` if it does not exist.
 pub(crate) fn read(path: &Path) -> Result<Option<String>> {
-    match input::read(path, input::MAX_CONFIG) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        other => {
-            let bytes = other.with_context(|| format!("reading {}", path.display()))?;
-            String::from_utf8(bytes)
-                .map(Some)
-                .with_context(|| format!("{} is not UTF-8: save it as UTF-8", path.display()))
-        }
-    }
+    let bytes = input::if_exists(input::read(path, input::MAX_CONFIG));
+    let bytes = bytes.with_context(|| format!("reading {}", path.display()))?;
+    let text = bytes.map(String::from_utf8).transpose();
+    text.with_context(|| format!("{} is not UTF-8: save it as UTF-8", path.display()))
 }
 
 /// Replaces or deletes a file, durably and in one step. Keeps its owner, mode, label and a link to it; a new one gets
@@ -91,11 +86,8 @@ pub(crate) fn replace(path: &Path, text: Option<&str>, mode: u32) -> Result<()> 
             .open(&temporary)?;
         let mut fill = || {
             let old = fs::metadata(&path).ok();
-            std::os::unix::fs::fchown(
-                &file,
-                old.as_ref().map(|old| old.uid()),
-                old.as_ref().map(|old| old.gid()),
-            )?;
+            let (user, group) = old.as_ref().map(|old| (old.uid(), old.gid())).unzip();
+            std::os::unix::fs::fchown(&file, user, group)?;
             file.set_permissions(fs::Permissions::from_mode(old.map_or(mode, |old| old.mode())))?;
             crate::selinux::keep_label(&path, &file)?;
             file.write_all(text.as_bytes())?;

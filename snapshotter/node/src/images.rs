@@ -71,10 +71,8 @@ pub(crate) async fn stranded(client: &Client, snapshotter: &str) -> Result<Vec<S
     for image in images {
         let Some(target) = image.target else { continue };
         if !verdicts.contains_key(&target.digest) {
-            verdicts.insert(
-                target.digest.clone(),
-                judge(client, &blobs, &target.digest, snapshotter).await?,
-            );
+            let verdict = judge(client, &blobs, &target.digest, snapshotter).await?;
+            verdicts.insert(target.digest.clone(), verdict);
         }
         let verdict: &Stranded = &verdicts[&target.digest];
         if !verdict.holders.is_empty() {
@@ -98,21 +96,13 @@ async fn judge(client: &Client, blobs: &HashMap<String, Labels>, target: &str, s
             continue;
         }
         // An artifact need not be a manifest, and then it was not unpacked.
-        let manifest = client
-            .read(&digest)
-            .await?
-            .and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let Some(Manifest {
-            manifests,
-            config,
-            layers,
-            ..
-        }) = manifest
-        else {
+        let bytes = client.read(&digest).await?;
+        let Some(manifest) = bytes.and_then(|bytes| serde_json::from_slice::<Manifest>(&bytes).ok()) else {
             continue;
         };
-        waiting.extend(manifests.into_iter().map(|child| child.digest));
-        let Some(config) = config else { continue };
+        waiting.extend(manifest.manifests.into_iter().map(|child| child.digest));
+        let Some(config) = manifest.config else { continue };
+        let layers = manifest.layers;
 
         // The configuration has a label for each snapshotter that has unpacked the image. One that ends in `BASE`
         // covers only the lower layers.

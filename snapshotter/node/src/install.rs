@@ -61,14 +61,11 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
 
 /// Installs again. The caller holds the lock.
 pub(crate) async fn repeat(node: &Node, kubelet: bool) -> Result<()> {
-    configure(
-        node,
-        &Options {
-            kubelet,
-            ..Options::default()
-        },
-    )
-    .await
+    let options = Options {
+        kubelet,
+        ..Options::default()
+    };
+    configure(node, &options).await
 }
 
 async fn configure(node: &Node, options: &Options) -> Result<()> {
@@ -141,11 +138,8 @@ impl<'a> Plan<'a> {
         // These are the changes of kubelet's files, or `None` if only the operator can set its image endpoint.
         let endpoint = if options.kubelet {
             set_image_service(&mut file, &snapshotter, Some(&containerd.socket))?;
-            kubelet
-                .as_ref()
-                .map(|kubelet| kubelet.additions(&snapshotter.address))
-                .transpose()?
-                .flatten()
+            let additions = kubelet.as_ref().map(|kubelet| kubelet.additions(&snapshotter.address));
+            additions.transpose()?.flatten()
         } else if options.no_kubelet {
             // A kubelet that is built into another program may still depend on the image service.
             if kubelet.is_some() {
@@ -175,20 +169,13 @@ impl<'a> Plan<'a> {
 
     /// Whether containerd's restart also brings kubelet's changes into force.
     fn restarts_both(&self) -> bool {
-        self.manual_step.is_none()
-            && self
-                .kubelet
-                .as_ref()
-                .is_some_and(|kubelet| kubelet.shares_unit(&self.containerd))
+        let shares_unit = |kubelet: &Kubelet| kubelet.shares_unit(&self.containerd);
+        self.manual_step.is_none() && self.kubelet.as_ref().is_some_and(shares_unit)
     }
 
     fn print(&self) {
-        let changes = self
-            .edits
-            .changes
-            .iter()
-            .chain(&self.keychain)
-            .chain(self.kubelet_changes());
+        let changes = self.edits.changes.iter().chain(&self.keychain);
+        let changes = changes.chain(self.kubelet_changes());
         let diffs: String = changes.map(Change::diff).collect();
         say!("{}", if diffs.is_empty() { NO_CHANGE } else { diffs.trim_end() });
         if (self.manual_step.is_some() && self.edits.needs_restart) || self.endpoint.is_none() {
@@ -204,14 +191,10 @@ impl<'a> Plan<'a> {
     /// `--kubelet` makes the snapshotter kubelet's image endpoint, and `--no-kubelet` undoes that. Without either flag
     /// the endpoint stays as it is.
     async fn carry_out(&self, journal: &mut Journal) -> Result<()> {
-        let Self {
-            options,
-            snapshotter,
-            containerd,
-            ..
-        } = self;
+        let options = self.options;
+        let containerd = &self.containerd;
         retirement::cancel()?;
-        start_snapshotter(snapshotter).await?;
+        start_snapshotter(&self.snapshotter).await?;
         // This warns if containerd's proxy is not an HTTP proxy, and the snapshotter has none of its own.
         if let Some((what, fix)) = proxy::missing(&containerd.service)? {
             say!("{what}: {fix}");
@@ -273,11 +256,8 @@ impl<'a> Plan<'a> {
     /// Makes containerd use the snapshotter, and adopts its images. If they must be adopted before CRI switches, a
     /// first restart only registers the snapshotter.
     async fn switch(&self, change: &mut Transaction<'_>) -> Result<()> {
-        let Self {
-            snapshotter,
-            containerd,
-            ..
-        } = self;
+        let snapshotter = &self.snapshotter;
+        let containerd = &self.containerd;
         let client = containerd.client();
         let stage = async || containerd.running_stage(&snapshotter.root).await;
         // A containerd that does not answer is restarted. Its images are unknown until then.
@@ -299,12 +279,8 @@ impl<'a> Plan<'a> {
             change
                 .apply(&edits, Restart::Always, reaches(snapshotter, Stage::Registered))
                 .await?;
-            rest = Some(Edits::install(
-                containerd,
-                change.journal,
-                snapshotter,
-                Stage::Selected,
-            )?);
+            let edits = Edits::install(containerd, change.journal, snapshotter, Stage::Selected)?;
+            rest = Some(edits);
         }
         if reaches_snapshotter || registers_first {
             // A containerd that was wiped must first delete its earlier snapshots, whose names it would use again.

@@ -143,19 +143,12 @@ impl<Notes: Default + Serialize + DeserializeOwned> Journal<Notes> {
                 original: change.before.clone(),
                 derived: BTreeSet::new(),
             };
-            let history = self
-                .files
-                .entry(reader)
-                .or_default()
-                .entry(change.path.clone())
-                .or_insert(fresh.clone());
+            let files = self.files.entry(reader).or_default();
+            let history = files.entry(change.path.clone()).or_insert(fresh.clone());
 
             // `derived` has the texts that came from the original by our edits alone, from which it can safely be
             // restored.
-            let is_derived = change
-                .before
-                .as_ref()
-                .is_some_and(|text| history.derived.contains(text));
+            let is_derived = change.before.as_ref().is_some_and(|text| history.has_written(text));
 
             // Any other text without our settings becomes the new original.
             if !is_derived && !is_configured(change.before.as_deref()) {
@@ -168,11 +161,8 @@ impl<Notes: Default + Serialize + DeserializeOwned> Journal<Notes> {
                     .extend(after.filter(|text| Some(text) != history.original.as_ref()));
             }
 
-            let missing = change
-                .path
-                .ancestors()
-                .skip(1)
-                .take_while(|directory| !directory.exists());
+            let above = change.path.ancestors().skip(1);
+            let missing = above.take_while(|directory| !directory.exists());
             self.directories.extend(missing.map(Path::to_owned));
             self.pending.entry(reader).or_default().push(change.clone());
             self.save()?;

@@ -49,12 +49,8 @@ impl Kubelet {
 
     pub(crate) fn of(service: Service) -> Self {
         let default = Some(PathBuf::from(KUBEADM_CONFIG)).filter(|path| service.pid.is_none() && path.exists());
-        let entries = service
-            .path_flag(&["config-dir"])
-            .into_iter()
-            .flat_map(fs::read_dir)
-            .flatten()
-            .flatten();
+        let directory = service.path_flag(&["config-dir"]);
+        let entries = directory.into_iter().flat_map(fs::read_dir).flatten().flatten();
         let mut files: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
         files.retain(|path| path.extension().is_some_and(|ending| ending == "conf"));
         files.sort();
@@ -157,11 +153,9 @@ impl Kubelet {
 
     fn by_drop_in(directory: &Path, endpoint: &str) -> Result<Vec<Change>> {
         let path = directory.join(DROP_IN);
-        Ok(Vec::from_iter(Change::new(
-            &path,
-            files::read(&path)?,
-            Some(edit(EMPTY, Some(endpoint))?),
-        )))
+        let before = files::read(&path)?;
+        let after = edit(EMPTY, Some(endpoint))?;
+        Ok(Vec::from_iter(Change::new(&path, before, Some(after))))
     }
 
     fn by_edit(path: &Path, endpoint: &str) -> Result<Vec<Change>> {
@@ -187,13 +181,8 @@ impl Kubelet {
     pub(crate) async fn health(&self) -> Result<Option<String>> {
         let value = |flag: &str, key: &str, default: &str| {
             let set = self.setting(key)?.map(|(_, value)| value.to_string().replace('"', ""));
-            anyhow::Ok(
-                self.service
-                    .flag(&[flag])
-                    .map(str::to_owned)
-                    .or(set)
-                    .unwrap_or(default.to_owned()),
-            )
+            let flag = self.service.flag(&[flag]).map(str::to_owned);
+            anyhow::Ok(flag.or(set).unwrap_or(default.to_owned()))
         };
         let host = value("healthz-bind-address", "healthzBindAddress", "127.0.0.1")?;
         let address = format!("{host}:{}", value("healthz-port", "healthzPort", "10248")?);
@@ -307,17 +296,15 @@ pub(crate) async fn apply(
     if changes.is_empty() && !journal.is_pending(Reader::Kubelet) {
         return Ok(());
     }
-    let health = if let Some(kubelet) = kubelet {
-        kubelet.health().await?
-    } else {
-        None
+    let health = match kubelet {
+        Some(kubelet) => kubelet.health().await?,
+        None => None,
     };
     let restart = async |journal: &Journal| {
         reload_unit(journal)?;
-        if let Some(kubelet) = kubelet {
-            kubelet.restart(health.as_deref()).await
-        } else {
-            Ok(())
+        match kubelet {
+            Some(kubelet) => kubelet.restart(health.as_deref()).await,
+            None => Ok(()),
         }
     };
     // A restart would interrupt the containers that are starting.

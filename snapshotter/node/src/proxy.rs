@@ -31,8 +31,8 @@ pub(crate) fn missing(containerd: &Service) -> Result<Option<(&'static str, &'st
 fn variables(pid: i32) -> Result<ProxyVariables> {
     match Process::of(pid).and_then(|process| process.variables()) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(ProxyVariables::default()),
-        other => Ok(ProxyVariables::among(
-            other.with_context(|| format!("inspecting process {pid}"))?,
-        )),
+        other => other
+            .map(ProxyVariables::among)
+            .with_context(|| format!("inspecting process {pid}")),
     }
 }

@@ -131,15 +131,12 @@ pub(crate) fn verifiers(Dump(dump): &Dump) -> Result<Option<&str>> {
     let Some(directory) = dump.string(&["plugins", VERIFIER, "bin_dir"]) else {
         return Ok(None);
     };
-    let mut disabled = dump
-        .get(&["disabled_plugins"])
-        .and_then(Item::as_array)
+    let disabled = dump.get(&["disabled_plugins"]).and_then(Item::as_array);
+    let is_disabled = disabled
         .into_iter()
-        .flatten();
-    let is_off = disabled.any(|name| name.as_str() == Some(VERIFIER))
-        || dump
-            .get(&["plugins", VERIFIER, "max_verifiers"])
-            .and_then(Item::as_integer)
-            == Some(0);
+        .flatten()
+        .any(|name| name.as_str() == Some(VERIFIER));
+    let limit = dump.get(&["plugins", VERIFIER, "max_verifiers"]);
+    let is_off = is_disabled || limit.and_then(Item::as_integer) == Some(0);
     Ok((!is_off && !files::list(Path::new(directory))?.is_empty()).then_some(directory))
 }

@@ -264,10 +264,8 @@ impl<'a> Plan<'a> {
         };
         let by_request = (!may_configure).then(|| "make these changes, and restart containerd".to_owned());
         if let Some(step) = containerd.manual_step().or(by_request) {
-            return Ok(self
-                .config
-                .needs_restart
-                .then(|| format!("{}{step}", self.config.diff())));
+            let config = &self.config;
+            return Ok(config.needs_restart.then(|| format!("{}{step}", config.diff())));
         }
 
         // There is nothing to do if neither this run nor an earlier one has edited the configuration.

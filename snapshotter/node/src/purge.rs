@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 use std::{fs, io};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -44,6 +44,13 @@ const DEBIAN: &str = "/usr/lib/shoal/lifecycle";
 
 fn mounts() -> Result<Vec<Mount>> {
     mounts::list().context("reading the mount table")
+}
+
+/// Lists the mountpoints inside a directory, in the order of the mount table.
+fn mounts_below(directory: &Path) -> Result<Vec<PathBuf>> {
+    let real = directory.canonicalize().unwrap_or_else(|_| directory.to_owned());
+    let paths = mounts()?.into_iter().map(|mount| mount.path);
+    Ok(paths.filter(|path| path.starts_with(&real) && *path != real).collect())
 }
 
 /// Returns an overlay that has a layer below `root`.
@@ -118,13 +125,7 @@ fn on_units(words: &[&str]) -> Result<()> {
 /// Stops the services, and nydusd, which outlives them.
 pub(crate) async fn stop(root: &Path) -> Result<()> {
     on_units(&["stop"])?;
-    let real = root.canonicalize().unwrap_or_else(|_| root.to_owned());
-    for mountpoint in mounts()?
-        .iter()
-        .rev()
-        .map(|mount| &mount.path)
-        .filter(|path| path.starts_with(&real) && **path != real)
-    {
+    for mountpoint in mounts_below(root)?.iter().rev() {
         match umount2(mountpoint, MntFlags::MNT_DETACH) {
             // It went with another mount.
             Ok(()) | Err(nix::Error::EINVAL | nix::Error::ENOENT) => {}
@@ -148,12 +149,8 @@ pub(crate) async fn stop(root: &Path) -> Result<()> {
 
 /// Deletes the state, the configuration, the programs, the `extra` directories and that of the `journal`.
 pub(crate) fn delete(extra: &[PathBuf], journal: Option<PathBuf>) -> Result<()> {
-    for directory in extra
-        .iter()
-        .map(PathBuf::as_path)
-        .chain(STATE.map(Path::new))
-        .chain(journal.as_deref())
-    {
+    let state = STATE.map(Path::new).into_iter().chain(journal.as_deref());
+    for directory in extra.iter().map(PathBuf::as_path).chain(state) {
         remove_tree(directory)?;
     }
     log_link::remove(Path::new(log_link::DIRECTORY)).with_context(|| format!("deleting {}", log_link::DIRECTORY))?;
@@ -195,17 +192,9 @@ fn remove_file(path: &Path) -> Result<()> {
 
 /// Follows no link, so the layers of overlayfs stay. A directory that is a mountpoint stays, empty.
 fn remove_tree(path: &Path) -> Result<()> {
-    let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let inner = mounts()?
-        .into_iter()
-        .map(|mount| mount.path)
-        .find(|inner| inner.starts_with(&real) && *inner != real);
-    ensure!(
-        inner.is_none(),
-        "cannot delete {}: unmount {}",
-        path.display(),
-        inner.unwrap_or_default().display()
-    );
+    if let Some(inner) = mounts_below(path)?.first() {
+        bail!("cannot delete {}: unmount {}", path.display(), inner.display());
+    }
     match fs::remove_dir_all(path) {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ResourceBusy) => Ok(()),
         other => other.with_context(|| format!("deleting {}", path.display())),

@@ -13,6 +13,7 @@ use crate::client::Client;
 use crate::containerd::drop_ins::{self, DropIns};
 use crate::containerd::{Containerd, kinds};
 use crate::edits::Edits;
+use crate::files::Change;
 use crate::journal::{Lock, Reader};
 use crate::kubelet::{self, Kubelet};
 use crate::node::Node;
@@ -66,9 +67,7 @@ async fn edit(reader: Reader, steps: impl AsyncFnOnce(&mut Journal) -> Result<()
     } else {
         &journal.kept.containerd
     };
-    let is_being_changed = [Reader::Containerd, Reader::Kubelet]
-        .into_iter()
-        .any(|reader| journal.is_pending(reader));
+    let is_being_changed = journal.is_pending(Reader::Containerd) || journal.is_pending(Reader::Kubelet);
 
     // A run that holds the lock with pending changes is waiting for this very start, so it must not be waited for.
     if kept.is_none() || (is_being_changed && Lock::try_take().is_err()) {
@@ -165,17 +164,13 @@ fn follow_mode(containerd: &Containerd, journal: &mut Journal) -> Result<bool> {
 async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()> {
     let containerd = Containerd::of(service, None)?;
     if let Some(change) = containerd.version_change(journal)? {
-        write(&containerd, journal, |journal| {
-            journal.apply(Reader::Containerd, &[change])
-        })?;
+        apply(&containerd, journal, &[change])?;
     }
 
     // After a downgrade, CRI would not start with the settings that Shoal has written for a newer containerd.
     let outdated = containerd.unknown_settings()?;
     if !outdated.is_empty() {
-        write(&containerd, journal, |journal| {
-            journal.apply(Reader::Containerd, &outdated)
-        })?;
+        apply(&containerd, journal, &outdated)?;
     }
 
     let dump = containerd.dump()?;
@@ -239,9 +234,7 @@ fn renew_drop_in(containerd: &Containerd, journal: &mut Journal) -> Result<bool>
     };
     let renewal = drop_ins.renewal(containerd)?;
     if renewal.is_some() {
-        write(containerd, journal, |journal| {
-            journal.apply(Reader::Containerd, renewal.as_slice())
-        })?;
+        apply(containerd, journal, renewal.as_slice())?;
     }
     Ok(follow_mode(containerd, journal)? || renewal.is_some())
 }
@@ -264,6 +257,11 @@ fn write(containerd: &Containerd, journal: &mut Journal, edit: impl FnOnce(&mut 
         journal.roll_back(Reader::Containerd)?;
     }
     outcome.map(drop)
+}
+
+fn apply(containerd: &Containerd, journal: &mut Journal, changes: &[Change]) -> Result<()> {
+    let edit = |journal: &mut Journal| journal.apply(Reader::Containerd, changes);
+    write(containerd, journal, edit)
 }
 
 /// Before kubelet starts, makes the snapshotter its image endpoint again if that setting was lost.

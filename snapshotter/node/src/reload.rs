@@ -15,7 +15,7 @@ use nix::sys::stat::{major, minor};
 use toml_edit::{Item, TableLike};
 
 use crate::containerd::Containerd;
-use crate::service::{self, Service, systemctl};
+use crate::service::{self, systemctl};
 use crate::settings::Dump;
 
 /// While this file exists, the operator accepts the loss.
@@ -89,10 +89,8 @@ pub(crate) fn ensure_possible() -> Result<()> {
 pub(crate) async fn when_possible(attempt: impl AsyncFn() -> Result<()>) -> Result<()> {
     let mut reported = String::new();
     let mut outcome = attempt().await;
-    while let Some(reason) = outcome
-        .as_ref()
-        .err()
-        .and_then(|error| error.downcast_ref::<GpusInUse>())
+    while let Err(error) = &outcome
+        && let Some(reason) = error.downcast_ref::<GpusInUse>()
     {
         if reason.to_string() != reported {
             reported = reason.to_string();
@@ -109,13 +107,8 @@ pub(crate) async fn when_possible(attempt: impl AsyncFn() -> Result<()>) -> Resu
 
 /// Whether an engine of this node can use the hook. NVIDIA's operator installs it where only containerd finds it.
 fn has_hook() -> bool {
-    let services = [Service::of_distribution("containerd"), Service::find("containerd")];
     // The containers of a containerd that cannot be inspected are still found by their devices.
-    let mut dumps = services
-        .into_iter()
-        .flatten()
-        .flatten()
-        .flat_map(|service| Containerd::of(service, None)?.dump());
+    let mut dumps = Containerd::all().flat_map(|containerd| containerd.dump());
     HOOKS.into_iter().any(service::is_installed) || dumps.any(|dump| handler_that_loses_gpus(&dump).is_some())
 }
 

@@ -156,10 +156,8 @@ async fn deselect(node: &Node, journal: &mut Journal) -> Result<()> {
     let snapshotter = node.snapshotter()?;
     let containerd = Containerd::find(node).await?;
     let kubelet = Kubelet::find()?;
-    if let Some(address) = containerd
-        .dump()?
-        .other_plugin(&[&snapshotter.address, &journal.kept.socket])
-    {
+    let ours = [&*snapshotter.address, &journal.kept.socket];
+    if let Some(address) = containerd.dump()?.other_plugin(&ours) {
         bail!(
             "containerd's proxy_plugins.nydus is another product's, at {address}, and would lose its snapshots: run \
              `shoal-node mirror --off`, and purge Shoal's package instead"
@@ -295,14 +293,11 @@ async fn finish(node: &Node) -> Result<()> {
         let lock = Lock::take()?;
         if !is_under_way() {
             // Another run has ended the removal. With `--wait`, that is usually the unit.
-            say!(
-                "{}",
-                if node.config.exists() {
-                    "the removal was canceled"
-                } else {
-                    "Shoal is removed"
-                }
-            );
+            if node.config.exists() {
+                say!("the removal was canceled");
+            } else {
+                say!("Shoal is removed");
+            }
             return Ok(());
         }
         let mut journal = records::open()?;
@@ -366,10 +361,10 @@ async fn unregister(
     let mut ended = Vec::new();
     let look = remaining_user(containerd, &client, snapshotter, watch, &mut ended);
     // containerd may be restarting.
-    if let Some(reason) = look
+    let reason = look
         .await
-        .unwrap_or_else(|error| Some(format!("containerd: {error:#}")))
-    {
+        .unwrap_or_else(|error| Some(format!("containerd: {error:#}")));
+    if let Some(reason) = reason {
         return Ok(Some(reason));
     }
 
@@ -447,11 +442,8 @@ async fn living_containers(containerd: &Containerd, client: &Client, ended: &mut
     };
     let mut living = Vec::new();
     for client in client.namespaces().await? {
-        let ours = client
-            .containers()
-            .await?
-            .into_iter()
-            .filter(|one| one.snapshotter == NYDUS && !one.snapshot.is_empty());
+        let mut ours = client.containers().await?;
+        ours.retain(|one| one.snapshotter == NYDUS && !one.snapshot.is_empty());
         for container in ours {
             let label = |name| container.labels.get(name);
             // CRI forgets a container that it cannot load, and nothing would ever remove that.

@@ -197,6 +197,10 @@ pub(crate) fn property(unit: &str, name: &str) -> Result<String> {
     Ok(line.split_once('=').map_or("", |(_, value)| value).trim().to_owned())
 }
 
+pub(crate) fn is_active(unit: &str) -> Result<bool> {
+    Ok(property(unit, "ActiveState")? == "active")
+}
+
 pub(crate) fn is_disabled(unit: &str) -> Result<bool> {
     Ok(has_systemd() && property(unit, "UnitFileState")? == "disabled")
 }

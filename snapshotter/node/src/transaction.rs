@@ -148,10 +148,9 @@ async fn restart_containerd(containerd: &Containerd, had_cri: bool) -> Result<()
     } else {
         None
     };
-    let health = if let Some(kubelet) = kubelet {
-        kubelet.health().await?
-    } else {
-        None
+    let health = match kubelet {
+        Some(kubelet) => kubelet.health().await?,
+        None => None,
     };
     let is_ready = async || {
         if containerd.has_cri().await? {

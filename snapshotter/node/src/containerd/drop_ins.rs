@@ -130,11 +130,8 @@ impl DropIns {
                 hidden.extend(found.into_iter().filter(|(key, _)| has_section_of(&own, key)));
             }
         }
-        Ok(Change::new(
-            &path,
-            Some(before),
-            Some(print(hidden.into_iter().chain(own).collect())?),
-        ))
+        let after = print(hidden.into_iter().chain(own).collect())?;
+        Ok(Change::new(&path, Some(before), Some(after)))
     }
 
     /// Returns the change of the snapshotter's drop-in that leads back to `stage`.

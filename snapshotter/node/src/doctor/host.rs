@@ -51,10 +51,8 @@ pub(super) fn selinux(found: &mut Findings) {
         return;
     }
     found.note("SELinux enforces, and has denied Shoal nothing in the last ten minutes");
-    for denial in found
-        .check(selinux::denials(), "look for denials with `ausearch -m avc`")
-        .unwrap_or_default()
-    {
+    let denials = found.check(selinux::denials(), "look for denials with `ausearch -m avc`");
+    for denial in denials.unwrap_or_default() {
         let fix = "`ausearch -m avc -ts recent | audit2why` names the label, boolean or rule that is missing";
         found.problem(format!("SELinux: {denial}"), fix);
     }
@@ -106,10 +104,8 @@ fn docker_logins(found: &mut Findings) {
     paths.retain(|path| Some(path) != docker_config::path().as_ref());
     for path in [docker].into_iter().chain(paths).filter(|path| path.exists()) {
         let parse = || {
-            anyhow::Ok(text::from_json::<serde_json::Value>(input::read(
-                &path,
-                input::MAX_LIST,
-            )?)?)
+            let bytes = input::read(&path, input::MAX_LIST)?;
+            anyhow::Ok(text::from_json::<serde_json::Value>(bytes)?)
         };
         let parsed = parse().with_context(|| format!("cannot read {}", path.display()));
         found.check(parsed, "correct that file, or delete it and run `docker login`");

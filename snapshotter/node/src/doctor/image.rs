@@ -10,6 +10,7 @@ use nydus_registry::image::{Descriptor, Manifest, host_architecture};
 use nydus_registry::registry::{Reference, RegistryError};
 use nydus_registry::{Avoid, Priority, Route, RouteOptions, Served, SourceError, Urgency};
 use nydus_snapshotter::auth::keychain::Keychain;
+use nydus_snapshotter::auth::providers::Providers;
 use nydus_snapshotter::config::Config;
 use nydus_snapshotter::daemons::template;
 use nydus_snapshotter::labels::{IMAGE_REF, NYDUS_BOOTSTRAP, STARGZ_LAYER, TOC_DIGEST};
@@ -61,13 +62,8 @@ pub(super) async fn check(
     let selected = match fetched {
         Ok(Some(selected)) => selected,
         Ok(None) => {
-            return found.check(
-                Err(anyhow::anyhow!(
-                    "{image} has no image for linux/{}",
-                    host_architecture()
-                )),
-                "build it for this platform",
-            );
+            let what = format!("{image} has no image for linux/{}", host_architecture());
+            return found.check(Err(anyhow::Error::msg(what)), "build it for this platform");
         }
         Err(error) => {
             let fix = fix(&error);
@@ -75,11 +71,8 @@ pub(super) async fn check(
         }
     };
 
-    if is_private
-        && settings
-            .credential_providers()
-            .is_some_and(|providers| providers.takes_token(&image))
-    {
+    let takes_token = |providers: Providers| providers.takes_token(&image);
+    if is_private && settings.credential_providers().is_some_and(takes_token) {
         let why = "only kubelet can renew its password (tokenAttributes), and the node's own identity may not read it";
         found.notes.insert(0, format!("{image} is downloaded whole: {why}"));
         return None;
@@ -88,11 +81,7 @@ pub(super) async fn check(
     let format = format(found, &image, &selected, usable_route, node, settings).await?;
 
     // A Nydus image without files has only its bootstrap, which containerd downloads.
-    let blob = selected
-        .manifest
-        .layers
-        .iter()
-        .find(|layer| !layer.annotations.contains_key(NYDUS_BOOTSTRAP));
+    let blob = selected.manifest.layers.iter().find(|layer| !is_bootstrap(layer));
     if let Some(blob) = blob.filter(|_| !is_private) {
         match read_byte(&route, blob).await {
             Ok(served) if has_mirror && !served.from_mirror => found.note(format!(
@@ -148,16 +137,8 @@ async fn format(
     node: &Node,
     settings: &Config,
 ) -> Option<&'static str> {
-    let Selected {
-        manifest,
-        digest,
-        hides_nydus,
-    } = selected;
-    if manifest
-        .layers
-        .iter()
-        .any(|layer| layer.annotations.contains_key(NYDUS_BOOTSTRAP))
-    {
+    let Selected { manifest, digest, .. } = selected;
+    if manifest.layers.iter().any(is_bootstrap) {
         return Some("Nydus");
     }
 
@@ -174,12 +155,13 @@ async fn format(
 
     // `detects` says whether the snapshotter looks for a Nydus image beside the plain one in an image index.
     let detects = settings.experimental.enable_index_detect;
+    let forecast = async || settings.forecaster().forecast(route, image, digest, manifest).await;
     let was_pulled = saved.is_some();
     let (verdict, reason) = match saved {
         Some(NotLazy::Stored) => ("was unpacked", NotLazy::Stored),
         Some(reason) => ("was downloaded whole when this node pulled it", reason),
-        None if *hides_nydus && detects => return Some("by the Nydus image in its image index"),
-        None => match settings.forecaster().forecast(route, image, digest, manifest).await {
+        None if selected.hides_nydus && detects => return Some("by the Nydus image in its image index"),
+        None => match forecast().await {
             Ok(format) => return unless_stored(found, image, node, manifest, format).await,
             Err(reason) => ("does not load lazily, and is downloaded whole", reason),
         },
@@ -194,14 +176,7 @@ async fn format(
         reason,
         NotLazy::Unsigned | NotLazy::NotIndexed(_) | NotLazy::OtherKey(_) | NotLazy::BadSignature(_)
     );
-    if was_pulled
-        && lacked_index
-        && settings
-            .forecaster()
-            .forecast(route, image, digest, manifest)
-            .await
-            .is_ok()
-    {
+    if was_pulled && lacked_index && forecast().await.is_ok() {
         let problem = format!("{image} {verdict}, because it had no valid index then");
         found.problem(
             problem,
@@ -233,21 +208,22 @@ async fn unless_stored(
         }
         anyhow::Ok(missing.is_empty() && !has_lazy_layers(node, manifest).await?)
     };
-    match is_stored.await {
-        Ok(true) => {
-            found
-                .notes
-                .insert(0, format!("{image} is unpacked: {}", NotLazy::Stored));
-            return None;
-        }
-        Ok(false) => {}
-        // containerd has its own finding.
-        Err(error) => found.note(format!(
-            "its layers on this node were not checked: {}",
-            text::report(&*error)
-        )),
+    if is_so(found, is_stored.await) {
+        let note = format!("{image} is unpacked: {}", NotLazy::Stored);
+        found.notes.insert(0, note);
+        return None;
     }
     Some(format)
+}
+
+/// Takes an answer about the layers on this node. A failure is only noted: containerd and the snapshotter have their
+/// own findings.
+fn is_so(found: &mut Findings, answer: Result<bool>) -> bool {
+    answer.unwrap_or_else(|error| {
+        let error = text::report(&*error);
+        found.note(format!("its layers on this node were not checked: {error}"));
+        false
+    })
 }
 
 /// Why the snapshotter unpacks an eStargz image that its settings would let be lazy, and the fix.
@@ -322,22 +298,16 @@ async fn estargz_format(
 
 /// Returns whether the image has layers that are lazy on this node already, and notes why it depends on them.
 async fn reuses_lazy_layers(found: &mut Findings, node: &Node, manifest: &Manifest, reason: &NotLazy) -> bool {
-    match has_lazy_layers(node, manifest).await {
-        Ok(true) => {
-            if *reason != NotLazy::Unasked {
-                found.note(format!("without them it would not: {reason}"));
-                found.note("such layers are downloaded after its pull");
-            }
-            return true;
-        }
-        Ok(false) => {}
-        // containerd and the snapshotter have their own findings.
-        Err(error) => found.note(format!(
-            "its layers on this node were not checked: {}",
-            text::report(&*error)
-        )),
+    let reuses = is_so(found, has_lazy_layers(node, manifest).await);
+    if reuses && *reason != NotLazy::Unasked {
+        found.note(format!("without them it would not: {reason}"));
+        found.note("such layers are downloaded after its pull");
     }
-    false
+    reuses
+}
+
+fn is_bootstrap(layer: &Descriptor) -> bool {
+    layer.annotations.contains_key(NYDUS_BOOTSTRAP)
 }
 
 /// Whether a layer is eStargz.
@@ -354,9 +324,7 @@ fn report_not_lazy(
     verdict: &str,
     reason: NotLazy,
 ) {
-    let Selected {
-        manifest, hides_nydus, ..
-    } = selected;
+    let manifest = &selected.manifest;
     let is_estargz = manifest.layers.first().is_some_and(has_toc);
 
     let convert = format!("run `nydusify convert --source {image} --target-suffix=-nydus`, and use that image");
@@ -409,7 +377,7 @@ fn report_not_lazy(
             });
             return;
         }
-        NotLazy::Off if *hides_nydus => (
+        NotLazy::Off if selected.hides_nydus => (
             "containerd takes the original from an image index that has both",
             &*detect,
         ),
@@ -487,38 +455,22 @@ fn keychain(image: &Reference, settings: &Config) -> Keychain {
 fn route(image: &Reference, template: Template, settings: &Config) -> Result<Route> {
     let keychain = keychain(image, settings);
     let labels = [(IMAGE_REF.to_owned(), image.to_string())].into();
-    let filled = template::fill(
-        template,
-        0,
-        &labels,
-        &settings.root,
-        settings.remote.skip_ssl_verify,
-        &keychain,
-        None,
-    )?;
+    let skip_verify = settings.remote.skip_ssl_verify;
+    let filled = template::fill(template, 0, &labels, &settings.root, skip_verify, &keychain, None)?;
+    let config = nydusd::config::parse(&filled.text)?.config;
     let options = RouteOptions {
         deadline: READ_TIMEOUT,
         ..RouteOptions::default()
     };
-    Ok(Route::open(
-        &nydusd::config::parse(&filled.text)?.config.backend,
-        options,
-    )?)
+    Ok(Route::open(&config.backend, options)?)
 }
 
 async fn read_byte(route: &Route, layer: &Descriptor) -> Result<Served> {
     let blob = layer.sha256().context("a layer has no sha256 digest")?.into();
     // A prefetch gives up after two rounds.
-    Ok(route
-        .read_with_priority(
-            &blob,
-            0..1,
-            Urgency::Prefetch,
-            &Priority::high(),
-            Avoid::Nothing,
-            &|_| {},
-        )
-        .await?)
+    let priority = Priority::high();
+    let read = route.read_with_priority(&blob, 0..1, Urgency::Prefetch, &priority, Avoid::Nothing, &|_| {});
+    Ok(read.await?)
 }
 
 /// The manifest that containerd takes.
@@ -551,10 +503,8 @@ async fn select(target: &str, read: impl AsyncFn(&str) -> Result<Vec<u8>>) -> Re
             }));
         }
         manifest.manifests.retain(|child| {
-            child
-                .platform
-                .as_ref()
-                .is_none_or(|own| own.os == "linux" && own.architecture == host_architecture())
+            let platform = child.platform.as_ref();
+            platform.is_none_or(|own| own.os == "linux" && own.architecture == host_architecture())
         });
 
         // containerd takes the first match, and so passes over a Nydus image that is listed after it.
@@ -568,9 +518,8 @@ async fn select(target: &str, read: impl AsyncFn(&str) -> Result<Vec<u8>>) -> Re
 
 async fn from_registry(route: &Route, image: &Reference) -> Result<Option<Selected>> {
     select(image.target(), async |target| {
-        Ok(route
-            .manifest(target)
-            .await?
+        let manifest = route.manifest(target).await?;
+        Ok(manifest
             .context("the template's backend is no registry")?
             .bytes
             .to_vec())
@@ -580,11 +529,8 @@ async fn from_registry(route: &Route, image: &Reference) -> Result<Option<Select
 
 async fn from_node(node: &Node, image: &Reference) -> Result<Option<Selected>> {
     let client = Containerd::find(node).await?.client();
-    let record = client
-        .images()
-        .await?
-        .into_iter()
-        .find(|record| record.name == image.to_string());
+    let records = client.images().await?;
+    let record = records.into_iter().find(|record| record.name == image.to_string());
     let target = record
         .and_then(|record| record.target)
         .context("it is not on this node")?;

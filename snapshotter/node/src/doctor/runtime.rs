@@ -25,19 +25,13 @@ const INSTALL: &str = "run `shoal-node install`";
 /// Checks containerd's version, configuration and running state. Returns `None` if a problem ends the check early.
 pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Config) -> Option<()> {
     let containerd = found.check(Containerd::find(node).await, "run `systemctl start containerd`")?;
-    found.note(format!(
-        "{}.{}, {}",
-        containerd.version.0,
-        containerd.version.1,
-        containerd.config.display()
-    ));
+    let (major, minor) = containerd.version;
+    found.note(format!("{major}.{minor}, {}", containerd.config.display()));
     found.check(containerd.check_version(), "install a newer containerd")?;
     let journal = found.check(records::open(), INSTALL)?;
     journal_state(found, &journal);
-    if let Some((what, fix)) = found
-        .check(proxy::missing(&containerd.service), "run this command again")
-        .flatten()
-    {
+    let missing = found.check(proxy::missing(&containerd.service), "run this command again");
+    if let Some((what, fix)) = missing.flatten() {
         found.problem(what, fix);
     }
 
@@ -72,10 +66,7 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
 
 /// Reports an unfinished run, a fallback to overlayfs, and another program at the mirror's address.
 fn journal_state(found: &mut Findings, journal: &Journal) {
-    if [Reader::Containerd, Reader::Kubelet]
-        .into_iter()
-        .any(|reader| journal.is_pending(reader))
-    {
+    if journal.is_pending(Reader::Containerd) || journal.is_pending(Reader::Kubelet) {
         found.problem("a run of shoal-node has not finished", "wait for it, or repeat it");
     }
     if journal.kept.is_falling_back {
@@ -97,19 +88,11 @@ async fn running_state(
     config: &Config,
     is_configured: bool,
 ) -> Option<()> {
-    let running = containerd
-        .running_stage(&config.root)
-        .await
-        .context("it does not answer");
-    let unit = containerd
-        .service
-        .own_unit("containerd")
-        .unwrap_or("containerd")
-        .trim_end_matches(".service");
-    let running = found.check(
-        running,
-        format!("run `systemctl restart {unit}`, and read `journalctl -u {unit}`"),
-    )?;
+    let running = containerd.running_stage(&config.root).await;
+    let unit = containerd.service.own_unit("containerd").unwrap_or("containerd");
+    let unit = unit.trim_end_matches(".service");
+    let fix = format!("run `systemctl restart {unit}`, and read `journalctl -u {unit}`");
+    let running = found.check(running.context("it does not answer"), fix)?;
 
     // Only CRI selects a snapshotter for pods. Without it, a registered plugin is enough.
     let wanted = if containerd.has_cri().await.is_ok_and(|has| has) {
@@ -135,10 +118,8 @@ async fn running_state(
 }
 
 fn verifiers(found: &mut Findings, containerd: &Containerd, dump: &Dump, journal: &Journal) -> Option<()> {
-    match found.check(
-        pull_mode::idle_verifiers(containerd, dump, journal),
-        "correct that, and run this command again",
-    )? {
+    let idle = pull_mode::idle_verifiers(containerd, dump, journal);
+    match found.check(idle, "correct that, and run this command again")? {
         Some(Idle { what, fix: Some(fix) }) => found.problem(what, fix),
         Some(Idle { what, fix: None }) => found.note(what),
         None => {}

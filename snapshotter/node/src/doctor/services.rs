@@ -31,15 +31,9 @@ const RENEW_CREDENTIAL: &str = "log in again as root; on Kubernetes, pull the im
 
 /// Checks that the snapshotter answers, starts at boot, and can restart without harm to containers.
 pub(super) async fn snapshotter(found: &mut Findings, config: &Config) {
-    let answer = Client::at(&config.address)
-        .impatient()
-        .ping_snapshotter()
-        .await
-        .context("it does not answer");
-    found.check(
-        answer,
-        "run `systemctl restart nydus-snapshotter`, and read `journalctl -u nydus-snapshotter`",
-    );
+    let answer = Client::at(&config.address).impatient().ping_snapshotter().await;
+    let fix = "run `systemctl restart nydus-snapshotter`, and read `journalctl -u nydus-snapshotter`";
+    found.check(answer.context("it does not answer"), fix);
     if found.check(service::is_disabled(SNAPSHOTTER_UNIT), "read `systemctl status`") == Some(true) {
         found.problem(
             "it will not start at the next boot",
@@ -47,13 +41,9 @@ pub(super) async fn snapshotter(found: &mut Findings, config: &Config) {
         );
     }
     if config.cleanup_on_close {
-        found.problem(
-            "its restart takes the files of running containers away",
-            format!(
-                "set {}",
-                setting("cleanup_on_close = false", "snapshotter.config.cleanup_on_close=false")
-            ),
-        );
+        let setting = setting("cleanup_on_close = false", "snapshotter.config.cleanup_on_close=false");
+        let fix = format!("set {setting}");
+        found.problem("its restart takes the files of running containers away", fix);
     }
 }
 
@@ -143,22 +133,14 @@ async fn check_daemon(found: &mut Findings, daemon: &Daemon, config: &Config) {
         .await
         .ok();
     let failures: Vec<Failure> = failures.and_then(|list| text::from_json(list).ok()).unwrap_or_default();
-    for Failure {
-        cause,
-        count,
-        error,
-        age,
-        ..
-    } in failures.iter().filter(|failure| failure.age < RECENT_FAILURE)
-    {
-        let fix = match cause.as_str() {
+    for failure in failures.iter().filter(|failure| failure.age < RECENT_FAILURE) {
+        let Failure { count, error, age, .. } = failure;
+        let fix = match failure.cause.as_str() {
             "denied" => RENEW_CREDENTIAL.into(),
             _ => format!("make the registry serve the image again, and read {}", log.display()),
         };
-        found.problem(
-            format!("containers got {count} I/O errors, the last {age} s ago: {error}"),
-            fix,
-        );
+        let what = format!("containers got {count} I/O errors, the last {age} s ago: {error}");
+        found.problem(what, fix);
     }
 }
 
@@ -180,16 +162,12 @@ pub(super) async fn mirror(found: &mut Findings, template: Option<&Template>, co
         let address = format!("{}:{}", url.host_str().unwrap_or_default(), url.port().unwrap_or(80));
         // As for nydusd, a status below 500 is healthy.
         match http::get_tcp(&address, url.path()).await {
-            Err(error) if http::status(&error).is_none_or(|status| status >= 500) => found.problem(
-                format!("nydusd bypasses it: {}", text::report(&*error)),
-                format!(
-                    "{RESTART_MIRROR}; or remove it from `mirrors` in {}",
-                    setting(
-                        &config.daemon.nydusd_config.display().to_string(),
-                        "snapshotter.nydusdConfig"
-                    )
-                ),
-            ),
+            Err(error) if http::status(&error).is_none_or(|status| status >= 500) => {
+                let path = config.daemon.nydusd_config.display().to_string();
+                let place = setting(&path, "snapshotter.nydusdConfig");
+                let fix = format!("{RESTART_MIRROR}; or remove it from `mirrors` in {place}");
+                found.problem(format!("nydusd bypasses it: {}", text::report(&*error)), fix);
+            }
             _ => found.note(url),
         }
     }

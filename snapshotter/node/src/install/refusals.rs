@@ -78,15 +78,13 @@ impl Request<'_> {
 
 /// Each containerd deletes the snapshots that it does not know.
 fn refuse_second(containerd: &Containerd, journal: &Journal) -> Result<()> {
-    let served = journal
-        .kept
-        .containerd
-        .as_ref()
+    let served = journal.kept.containerd.as_ref();
+    let served = served
         .filter(|_| journal.kept.has_snapshotter)
         .and_then(|kept| kept.unit.as_ref());
     if let Some(unit) = served.filter(|unit| containerd.service.unit.as_ref() != Some(unit)) {
         ensure!(
-            service::property(unit, "ActiveState")? != "active",
+            !service::is_active(unit)?,
             "the snapshotter serves the containerd of {unit}, and cannot serve two: name that one's socket with \
              --containerd"
         );

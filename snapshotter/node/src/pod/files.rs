@@ -33,6 +33,14 @@ pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> Result<()> {
     replace().with_context(|| format!("writing {}", path.display()))
 }
 
+/// Writes a private file, or removes it if there is no text.
+pub(super) fn set(path: &Path, text: Option<&str>) -> Result<()> {
+    match text {
+        Some(text) => write(path, text.as_bytes(), 0o600),
+        None => remove(path),
+    }
+}
+
 /// Puts this program at `path`, for systemd to run. An earlier one there may be running.
 pub(super) fn copy_own_program(path: &Path) -> Result<()> {
     let draft = path.with_extension("new");

@@ -27,13 +27,8 @@ pub(super) async fn deliver(settings: &Settings) -> Result<()> {
         .transpose()
         .context("the Secret of the indexer")?;
     host::enter(move || {
-        for (name, text) in [("index.pub", key), ("index-auth.json", account)] {
-            match text {
-                Some(text) => files::write(&host::state(name), text.as_bytes(), 0o600)?,
-                None => files::remove(&host::state(name))?,
-            }
-        }
-        Ok(())
+        files::set(&host::state("index.pub"), key.as_deref())?;
+        files::set(&host::state("index-auth.json"), account.as_deref())
     })
     .await?;
 

@@ -132,17 +132,13 @@ async fn keep_up(settings: Settings, node: &str, mut courier: Courier) -> Result
 
 /// Leaves the node, and keeps it clean until the pod ends.
 async fn retire(settings: Settings) -> Result<()> {
-    let Settings {
-        containerd,
-        mirror_directory,
-        ..
-    } = settings;
+    let containerd = settings.containerd;
     host::enter(move || leave(&containerd).and_then(|()| permit_reload(false))).await?;
     say!("the node has retired");
     loop {
         // Each start of a container that mounts it makes it: the mirror's on a refused node, or a preheat that tries
         // again.
-        let directory = mirror_directory.clone();
+        let directory = settings.mirror_directory.clone();
         host::enter(move || {
             if directory.exists() {
                 crate::files::remove_if_empty(&directory)
@@ -158,12 +154,7 @@ async fn retire(settings: Settings) -> Result<()> {
 
 /// A step that an earlier pod has left waiting sees the change too.
 fn permit_reload(is_allowed: bool) -> Result<()> {
-    let permit = Path::new(reload::PERMIT);
-    if is_allowed {
-        files::write(permit, b"", 0o600)
-    } else {
-        files::remove(permit)
-    }
+    files::set(Path::new(reload::PERMIT), is_allowed.then_some(""))
 }
 
 fn set_up(settings: &Settings, node: &str) -> Result<()> {
@@ -212,10 +203,7 @@ async fn provide(settings: &Settings) -> Result<()> {
     let kubeconfig = has_access.then(api::kubeconfig).transpose()?;
     let directory = settings.mirror_directory.clone();
     host::enter(move || {
-        match kubeconfig {
-            Some(text) => files::write(&host::state("kubeconfig"), text.as_bytes(), 0o600)?,
-            None => files::remove(&host::state("kubeconfig"))?,
-        }
+        files::set(&host::state("kubeconfig"), kubeconfig.as_deref())?;
         mirror::prepare(&directory)
     })
     .await
@@ -249,28 +237,20 @@ async fn share_pulls(settings: &Settings) -> Option<String> {
         configure: false,
         ..settings.containerd.clone()
     };
-    host::enter(move || pulls::set(&selection, &containerd))
-        .await
-        .err()
-        .map(|error| text::report(&*error))
+    let outcome = host::enter(move || pulls::set(&selection, &containerd)).await;
+    outcome.err().map(|error| text::report(&*error))
 }
 
 /// Only reports lost settings: to restart containerd after each run of a configuration manager would harm more.
 async fn find_drift(settings: &Settings) -> Option<String> {
     let snapshotter = settings.snapshotter.clone().filter(|_| settings.containerd.configure)?;
     let containerd = settings.containerd.clone();
-    host::enter(move || package::check_files(&snapshotter, &containerd))
-        .await
-        .err()
-        .map(|error| text::report(&*error))
+    let outcome = host::enter(move || package::check_files(&snapshotter, &containerd)).await;
+    outcome.err().map(|error| text::report(&*error))
 }
 
 fn set_ready(ready: bool) -> Result<()> {
-    if ready {
-        files::write(Path::new(READY), b"", 0o600)
-    } else {
-        files::remove(Path::new(READY))
-    }
+    files::set(Path::new(READY), ready.then_some(""))
 }
 
 pub(super) fn ready() -> Result<()> {

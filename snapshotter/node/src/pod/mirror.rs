@@ -58,21 +58,15 @@ pub(super) fn prepare(directory: &Path) -> Result<()> {
     DIRECTORIES.add(directory)?;
     let bundle = CA_BUNDLES.iter().map(Path::new).find(|path| path.exists());
     let bundle = bundle.map(|path| fs::read(path).with_context(|| format!("reading {}", path.display())));
-    files::write(
-        &directory.join("node-ca.crt"),
-        &bundle.transpose()?.unwrap_or_default(),
-        0o644,
-    )?;
-    let servers = if_exists(fs::read(RESOLV_CONF))
-        .with_context(|| format!("reading {RESOLV_CONF}"))?
-        .unwrap_or_default();
-    files::write(&directory.join("node-resolv.conf"), &servers, 0o644)?;
+    let bundle = bundle.transpose()?.unwrap_or_default();
+    files::write(&directory.join("node-ca.crt"), &bundle, 0o644)?;
+
+    let servers = if_exists(fs::read(RESOLV_CONF)).with_context(|| format!("reading {RESOLV_CONF}"))?;
+    files::write(&directory.join("node-resolv.conf"), &servers.unwrap_or_default(), 0o644)?;
+
     if let Some(kubelet) = kubelet::current() {
-        files::write(
-            &directory.join("node-kubelet.json"),
-            &serde_json::to_vec(&*kubelet)?,
-            0o644,
-        )?;
+        let kubelet = serde_json::to_vec(&*kubelet)?;
+        files::write(&directory.join("node-kubelet.json"), &kubelet, 0o644)?;
     }
     let data = directory.join("data");
     fs::set_permissions(directory, Permissions::from_mode(0o755))

@@ -104,10 +104,9 @@ pub(super) fn install(snapshotter: &Snapshotter, containerd: &Containerd, node: 
 
     // These directories are noted on the node, so that a retirement deletes them.
     let directories = [snapshotter.cache_directory.as_deref(), root.as_deref().map(Path::new)];
-    directories
-        .into_iter()
-        .flatten()
-        .try_for_each(|directory| CACHES.add(directory))?;
+    for directory in directories.into_iter().flatten() {
+        CACHES.add(directory)?;
+    }
 
     // This installs the image's programs and this configuration, unless the node has them already.
     deployment::request(&configuration)?;
@@ -155,12 +154,8 @@ pub(super) fn follow_operator(snapshotter: &Snapshotter, containerd: &Containerd
     let stage = containerd.inspect().map_or(known, |(_, dump)| dump.stage());
     if stage > known {
         let adopted = service::output(host::command(PROGRAM).arg("adopt").args(containerd.address()));
-        say!(
-            "{}",
-            adopted
-                .context("containerd's file names the snapshotter; has it been restarted?")?
-                .trim_end()
-        );
+        let adopted = adopted.context("containerd's file names the snapshotter; has it been restarted?")?;
+        say!("{}", adopted.trim_end());
         if stage == Stage::Registered {
             host::step(Path::new(PROGRAM), &install_arguments(snapshotter, containerd))?;
         }
@@ -170,11 +165,8 @@ pub(super) fn follow_operator(snapshotter: &Snapshotter, containerd: &Containerd
 
 /// Fails if something else has rewritten the files of containerd or kubelet, or the operator has yet to change kubelet.
 pub(super) fn check_files(snapshotter: &Snapshotter, containerd: &Containerd) -> Result<()> {
-    let plan = service::output(
-        host::command(PROGRAM)
-            .args(install_arguments(snapshotter, containerd))
-            .arg("--dry-run"),
-    )?;
+    let arguments = install_arguments(snapshotter, containerd);
+    let plan = service::output(host::command(PROGRAM).args(arguments).arg("--dry-run"))?;
     let files: Vec<&str> = plan.lines().filter_map(|line| line.strip_prefix("+++ ")).collect();
     ensure!(
         plan.contains(NO_CHANGE),
@@ -256,10 +248,8 @@ fn render(files: &BTreeMap<String, Value>, node: &str, root: Option<&str>) -> Re
         _ => Ok(format!("{content:#}\n")),
     };
     let file = |(name, content): (&String, &Value)| {
-        Ok((
-            name.clone(),
-            text(name, content.clone()).with_context(|| format!("making {name} from the values"))?,
-        ))
+        let text = text(name, content.clone()).with_context(|| format!("making {name} from the values"))?;
+        Ok((name.clone(), text))
     };
     files.iter().map(file).collect()
 }

@@ -24,14 +24,11 @@ pub(super) fn set(selection: &Selection, containerd: &Containerd) -> Result<()> 
 /// Writes only the `hosts.toml` files. The `install` or `retire` that follows changes the rest within its own restart.
 /// Runs on the node.
 pub(super) fn prepare(selection: &Selection, containerd: &Containerd) -> Result<()> {
-    apply(
-        selection,
-        &Containerd {
-            configure: false,
-            ..containerd.clone()
-        },
-    )
-    .map(drop)
+    let containerd = Containerd {
+        configure: false,
+        ..containerd.clone()
+    };
+    apply(selection, &containerd).map(drop)
 }
 
 /// Restores containerd's files, and deletes the journal unless a snapshotter needs it. Runs on the node.
@@ -53,12 +50,8 @@ pub(super) fn remove(containerd: &Containerd) -> Result<()> {
 /// on the node.
 pub(super) fn set_boot_hook(is_wanted: bool) -> Result<()> {
     let journal = records::open()?;
-    let Some(unit) = journal
-        .kept
-        .containerd
-        .as_ref()
-        .and_then(|service| service.unit.clone())
-    else {
+    let containerd = journal.kept.containerd.as_ref();
+    let Some(unit) = containerd.and_then(|service| service.unit.clone()) else {
         return Ok(());
     };
     let directory = PathBuf::from(format!("/etc/systemd/system/{unit}.d"));

@@ -132,12 +132,7 @@ impl Containerd {
 
     /// Returns the node's containerd with its configuration; none if that cannot be found out. Runs on the node.
     pub(super) fn inspect(&self) -> Option<(crate::containerd::Containerd, Dump)> {
-        let services = [Service::of_distribution("containerd"), Service::find("containerd")];
-        let mut all = services
-            .into_iter()
-            .flatten()
-            .flatten()
-            .flat_map(|service| crate::containerd::Containerd::of(service, None));
+        let mut all = crate::containerd::Containerd::all();
         let found = all.find(|found| self.socket.as_ref().is_none_or(|socket| *socket == found.socket))?;
         found.dump().ok().map(|dump| (found, dump))
     }

@@ -11,7 +11,6 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::Result;
-use futures::future::LocalBoxFuture;
 use nydus_control::mirror_config::{LISTEN, MirrorConfig, canonical};
 use nydus_snapshotter::docker::HUB;
 use serde::{Deserialize, Serialize};
@@ -25,19 +24,6 @@ use crate::journal::{self, Lock, Reader};
 use crate::node::Node;
 use crate::records::Security;
 use crate::service;
-
-/// The plan for one engine.
-trait Engine {
-    fn changes(&self) -> Vec<&Change>;
-
-    /// Makes them.
-    fn apply<'a>(&'a self, journal: &'a mut Journal) -> LocalBoxFuture<'a, Result<()>>;
-
-    /// Tells the running engine of the mirror, once the request is on record.
-    fn announce(&self) -> LocalBoxFuture<'_, Result<()>> {
-        Box::pin(async { Ok(()) })
-    }
-}
 
 type Journal = journal::Journal<Notes>;
 
@@ -152,7 +138,8 @@ pub(crate) struct Plan {
     journal: Journal,
     request: Option<Request>,
     extent: Extent,
-    engines: [Box<dyn Engine>; 2],
+    for_docker: Docker,
+    for_podman: Podman,
     /// The registries that get a `hosts.toml` for Docker. containerd may read those too, so its plan writes them.
     pub(super) hosts_files: BTreeMap<String, Security>,
     pub(crate) docker: Option<Outcome>,
@@ -181,21 +168,21 @@ impl Plan {
             request,
             extent,
             hosts_files: for_docker.route.hosts_files.clone(),
-            engines: [Box::new(for_podman), Box::new(for_docker)],
+            for_docker,
+            for_podman,
             docker,
             podman,
         })
     }
 
     pub(super) fn changes(&self) -> impl Iterator<Item = &Change> {
-        self.engines.iter().rev().flat_map(|engine| engine.changes())
+        self.for_docker.changes().into_iter().chain(&self.for_podman.drop_in)
     }
 
     /// Writes the files, has the engines read them, and returns what each one does then.
     pub(crate) async fn apply(mut self) -> Result<Vec<Outcome>> {
-        for engine in &self.engines {
-            engine.apply(&mut self.journal).await?;
-        }
+        self.for_podman.apply(&mut self.journal)?;
+        self.for_docker.apply(&mut self.journal).await?;
         self.journal.remove_empty_directories()?;
         self.journal.settle(Reader::Hosts)?;
 
@@ -206,9 +193,7 @@ impl Plan {
             self.journal.pulls.docker_hosts = self.hosts_files;
             self.journal.save()?;
         }
-        for engine in &self.engines {
-            engine.announce().await?;
-        }
+        self.for_docker.announce().await?;
         Ok(self.docker.into_iter().chain(self.podman).collect())
     }
 }

@@ -101,14 +101,8 @@ pub(super) fn changes(
         names.entry(DEFAULT.into()).or_default();
     }
     for (name, server) in &names {
-        wanted.extend(file_with_mirror(
-            &operators,
-            name,
-            server.as_deref(),
-            Table::new(),
-            selection.mirror,
-            &[],
-        )?);
+        let file = file_with_mirror(&operators, name, server.as_deref(), Table::new(), selection.mirror, &[])?;
+        wanted.extend(file);
     }
 
     let mut changes = Vec::new();
@@ -140,11 +134,7 @@ fn file_with_mirror(
     let path = real(&own.cloned().unwrap_or_else(|| first.join(name)).join(FILE));
     let mut defaults = source.as_deref().map(certificates).transpose()?.unwrap_or_default();
     defaults.extend(keys);
-    let text = source
-        .as_deref()
-        .map(|source| operators.text(source))
-        .transpose()?
-        .flatten();
+    let text = source.as_deref().map_or(Ok(None), |source| operators.text(source))?;
 
     // k3s can rewrite the names of repositories, which the mirror cannot.
     if text.as_deref().is_some_and(hosts_file::rewrites) {
@@ -224,11 +214,8 @@ impl Operators<'_> {
         let portable = name
             .rsplit_once(':')
             .map_or(name.to_owned(), |(host, port)| format!("{host}_{port}_"));
-        for folder in self
-            .directories
-            .iter()
-            .flat_map(|root| [&portable, name, DEFAULT].map(|name| root.join(name)))
-        {
+        let folders = |root: &PathBuf| [&portable, name, DEFAULT].map(|name| root.join(name));
+        for folder in self.directories.iter().flat_map(folders) {
             if self.has(&folder)? {
                 return Ok(Some(folder));
             }

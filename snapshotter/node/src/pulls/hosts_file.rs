@@ -21,15 +21,13 @@ pub(super) fn rewrites(text: &str) -> bool {
     let Ok(file) = text::from_toml::<Table>(text) else {
         return false;
     };
-    let hosts = file
-        .get("host")
-        .and_then(Value::as_table)
-        .into_iter()
-        .flat_map(Table::values);
-    hosts
-        .filter_map(Value::as_table)
-        .chain([&file])
-        .any(|section| section.contains_key("rewrite"))
+    let hosts = hosts_of(&file).into_iter().flat_map(Table::values);
+    let mut sections = hosts.filter_map(Value::as_table).chain([&file]);
+    sections.any(|section| section.contains_key("rewrite"))
+}
+
+fn hosts_of(file: &Table) -> Option<&Table> {
+    file.get("host")?.as_table()
 }
 
 /// A mirror that an engine has from another setting, which the file hides.
@@ -74,7 +72,7 @@ pub(super) fn with_mirror(
 ) -> Result<String> {
     let file = text::from_toml::<Table>(text)?;
     let url = format!("http://{mirror}");
-    let hosts = file.get("host").and_then(Value::as_table);
+    let hosts = hosts_of(&file);
     if hosts.is_some_and(|hosts| hosts.keys().any(|host| host.trim_end_matches('/') == url)) {
         return Ok(text.to_owned());
     }
@@ -117,10 +115,8 @@ pub(super) fn with_mirror(
 /// Returns the entry by which containerd tries the registry between the mirror's two. It is empty where the mirror's
 /// redirect does that, and `None` if the registry's address is unknown. `file` has no other host than its `server`.
 fn own_attempt(file: &Table, registry: Option<&str>) -> Option<String> {
-    let first_host = file
-        .get("host")
-        .and_then(Value::as_table)
-        .and_then(|hosts| hosts.values().next());
+    let hosts = hosts_of(file);
+    let first_host = hosts.and_then(|hosts| hosts.values().next());
     let section = first_host.and_then(Value::as_table).unwrap_or(file);
     let has_settings = |section: &Table| OWN_SETTINGS.iter().any(|key| section.contains_key(*key));
     if !has_settings(section) && !has_settings(file) {
@@ -138,7 +134,6 @@ fn own_attempt(file: &Table, registry: Option<&str>) -> Option<String> {
         address.insert_str(0, "https://");
     }
     // The operator's own section for this host has the address as its key, so ours is spelled in another way.
-    let hosts = file.get("host").and_then(Value::as_table);
     while hosts.is_some_and(|hosts| hosts.contains_key(&address)) {
         address.push('/');
     }

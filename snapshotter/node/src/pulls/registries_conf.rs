@@ -143,11 +143,8 @@ fn other_files(directory: &Path) -> Result<Vec<PathBuf>> {
         all.extend(drop_ins(&folder)?);
     }
     // The operator's file of the same name replaces the distribution's.
-    all.retain(|file| {
-        !file
-            .strip_prefix(&vendor)
-            .is_ok_and(|name| directory.join(name).exists())
-    });
+    let is_replaced = |name: &Path| directory.join(name).exists();
+    all.retain(|file| !file.strip_prefix(&vendor).is_ok_and(is_replaced));
     Ok(all)
 }
 

@@ -15,7 +15,7 @@ use crate::journal::{Lock, Reader};
 use crate::kubelet::{self, Kubelet};
 use crate::node::Node;
 use crate::records::Journal;
-use crate::service::{self, Service};
+use crate::service::{self, Service, is_active};
 use crate::settings::Stage;
 use crate::{install, node, retirement};
 
@@ -124,11 +124,8 @@ pub(super) async fn end() -> Result<()> {
 
 async fn started_node(journal: &Journal) -> Result<Node> {
     Client::at(&journal.kept.socket).impatient().ping_snapshotter().await?;
-    for unit in [&journal.kept.containerd, &journal.kept.kubelet]
-        .into_iter()
-        .flatten()
-        .flat_map(|kept| &kept.unit)
-    {
+    let services = journal.kept.containerd.iter().chain(&journal.kept.kubelet);
+    for unit in services.flat_map(|kept| &kept.unit) {
         anyhow::ensure!(is_active(unit)?, "{unit} has not started");
     }
     if journal.kept.kubelet.is_some() {
@@ -142,8 +139,4 @@ async fn started_node(journal: &Journal) -> Result<Node> {
         containerd: Some(containerd.socket),
         ..node(journal)
     })
-}
-
-fn is_active(unit: &str) -> Result<bool> {
-    Ok(service::property(unit, "ActiveState")? == "active")
 }

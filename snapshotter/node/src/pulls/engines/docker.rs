@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::Result;
-use futures::future::LocalBoxFuture;
 use nydus_host::text;
 use nydus_snapshotter::docker::{CERTS, HUB};
 
-use super::{Engine, Extent, Journal, Outcome, Pulls, Request, list};
+use super::{Extent, Journal, Outcome, Pulls, Request, list};
 use crate::docker::{self, Info};
 use crate::files::{self, Change};
 use crate::journal::Reader;
@@ -79,11 +78,8 @@ impl Docker {
             this.announced = (extent == Extent::Requested && outcome.shared.contains(HUB)).then(|| request.url());
         }
 
-        let Route {
-            addition,
-            hub_file,
-            hosts_files,
-        } = &this.route;
+        let Route { addition, hub_file, .. } = &this.route;
+        let hosts_files = &this.route.hosts_files;
         if let Some(known) = addition.as_ref().or(earlier.docker.as_ref()) {
             let path = &known.change.path;
             let current = files::read(path)?;
@@ -106,7 +102,7 @@ impl Docker {
         Ok((this, outcome))
     }
 
-    async fn write(&self, journal: &mut Journal) -> Result<()> {
+    pub(super) async fn apply(&self, journal: &mut Journal) -> Result<()> {
         let Route { addition, hub_file, .. } = &self.route;
         // The file for Docker Hub comes before the entry in `registry-mirrors`, and goes after it.
         if hub_file.is_some() {
@@ -161,24 +157,17 @@ impl Docker {
         files::replace(path, current.as_deref(), 0o644)?;
         reloaded
     }
-}
 
-impl Engine for Docker {
-    fn changes(&self) -> Vec<&Change> {
+    pub(super) fn changes(&self) -> Vec<&Change> {
         self.daemon_json.iter().chain(&self.hub_change).collect()
     }
 
-    fn apply<'a>(&'a self, journal: &'a mut Journal) -> LocalBoxFuture<'a, Result<()>> {
-        Box::pin(self.write(journal))
-    }
-
-    fn announce(&self) -> LocalBoxFuture<'_, Result<()>> {
-        Box::pin(async {
-            match self.engine.as_ref().zip(self.announced.as_ref()) {
-                Some((engine, url)) => engine.reload(url, true).await,
-                None => Ok(()),
-            }
-        })
+    /// Tells the running engine of the mirror, once the request is on record.
+    pub(super) async fn announce(&self) -> Result<()> {
+        match self.engine.as_ref().zip(self.announced.as_ref()) {
+            Some((engine, url)) => engine.reload(url, true).await,
+            None => Ok(()),
+        }
     }
 }
 

@@ -3,10 +3,9 @@
 use std::path::Path;
 
 use anyhow::Result;
-use futures::future::LocalBoxFuture;
 use nydus_host::text;
 
-use super::{Engine, Extent, Journal, Outcome, Request};
+use super::{Extent, Journal, Outcome, Request};
 use crate::files::{self, Change};
 use crate::journal::Reader;
 use crate::pulls::registries_conf;
@@ -18,7 +17,7 @@ const FAMILY: [(&str, &str); 3] = [("podman", "podman"), ("buildah", "buildah"),
 const CRIO_UNIT: &str = "crio.service";
 
 pub(super) struct Podman {
-    drop_in: Option<Change>,
+    pub(super) drop_in: Option<Change>,
 }
 
 /// Returns the names of those that are installed.
@@ -47,36 +46,29 @@ impl Podman {
             }
             let planned = Signatures::find(Path::new("/"))
                 .and_then(|signatures| registries_conf::plan(directory, &request, &signatures));
+            let limits = &mut outcome.limits;
             let drop_in = planned.unwrap_or_else(|error| {
-                outcome
-                    .limits
-                    .push(format!("{}: correct that, and repeat this", text::report(&*error)));
+                limits.push(format!("{}: correct that, and repeat this", text::report(&*error)));
                 Default::default()
             });
             if names.len() > 1 && !drop_in.shared.is_empty() {
-                outcome.limits.push(format!("so does {}", names[1..].join(" and ")));
+                limits.push(format!("so does {}", names[1..].join(" and ")));
             }
             for (registry, file) in &drop_in.left_alone {
-                outcome
-                    .limits
-                    .push(format!("{registry} keeps its own entry in {}", file.display()));
+                limits.push(format!("{registry} keeps its own entry in {}", file.display()));
             }
             for (registry, file) in &drop_in.signed {
-                outcome.limits.push(format!(
+                limits.push(format!(
                     "{registry} is not shared, because the signatures that {} asks for would not be found at a mirror",
                     file.display()
                 ));
             }
             let explained = drop_in.shared.len() + drop_in.left_alone.len() + drop_in.signed.len();
             if request.default_registry.is_some() && request.registries.len() > explained {
-                outcome
-                    .limits
-                    .push("the mirror's default_registry keeps it from naming another".to_owned());
+                limits.push("the mirror's default_registry keeps it from naming another".to_owned());
             }
             if has_proxy() && !drop_in.shared.is_empty() {
-                outcome
-                    .limits
-                    .push("if it needs this shell's proxy, set that with `systemctl edit nydus-p2p` too".to_owned());
+                limits.push("if it needs this shell's proxy, set that with `systemctl edit nydus-p2p` too".to_owned());
             }
             (wanted, outcome.shared) = (drop_in.text, drop_in.shared);
         }
@@ -84,25 +76,14 @@ impl Podman {
         outcome.is_due = drop_in.is_some();
         Ok((Self { drop_in }, (!names.is_empty()).then_some(outcome)))
     }
-}
 
-impl Engine for Podman {
-    fn changes(&self) -> Vec<&Change> {
-        Vec::from_iter(&self.drop_in)
-    }
-
-    fn apply<'a>(&'a self, journal: &'a mut Journal) -> LocalBoxFuture<'a, Result<()>> {
-        Box::pin(async {
-            journal.apply(Reader::Hosts, self.drop_in.as_slice())?;
-            if self.drop_in.is_some()
-                && service::has_systemd()
-                && service::property(CRIO_UNIT, "ActiveState")? == "active"
-            {
-                say!("reloading CRI-O");
-                systemctl(&["reload", CRIO_UNIT])?;
-            }
-            Ok(())
-        })
+    pub(super) fn apply(&self, journal: &mut Journal) -> Result<()> {
+        journal.apply(Reader::Hosts, self.drop_in.as_slice())?;
+        if self.drop_in.is_some() && service::has_systemd() && service::is_active(CRIO_UNIT)? {
+            say!("reloading CRI-O");
+            systemctl(&["reload", CRIO_UNIT])?;
+        }
+        Ok(())
     }
 }
 

@@ -40,11 +40,8 @@ pub(super) fn addition(template: &Path) -> Result<Option<Change>> {
     let before = files::read(template)?;
     let rest = before.as_deref().map_or(BASE.to_owned(), without_import);
     let pattern = toml::Value::from(format!("{}/*.toml", directory(template).display()));
-    Ok(Change::new(
-        template,
-        before,
-        Some(format!("{IMPORTS} = [{pattern}]\n{NOTE}{rest}")),
-    ))
+    let after = format!("{IMPORTS} = [{pattern}]\n{NOTE}{rest}");
+    Ok(Change::new(template, before, Some(after)))
 }
 
 pub(crate) fn is_template(path: &Path) -> bool {
@@ -96,16 +93,10 @@ fn without_snapshotter(copy: &Document, stage: Stage) -> Result<String> {
     let mut file = copy.clone();
     settings::remove(&mut file, copy, stage)?;
     // The dump of containerd 1.x names each file, and it does not start if one is missing.
-    if let Some(imports) = file
-        .get_mut(&["imports"])
-        .and_then(Item::as_array_mut)
-        .filter(|_| stage == Stage::Absent)
-    {
-        imports.retain(|import| {
-            !import
-                .as_str()
-                .is_some_and(|path| path.ends_with(drop_ins::SNAPSHOTTER))
-        });
+    let imports = file.get_mut(&["imports"]).and_then(Item::as_array_mut);
+    if let Some(imports) = imports.filter(|_| stage == Stage::Absent) {
+        let is_ours = |path: &str| path.ends_with(drop_ins::SNAPSHOTTER);
+        imports.retain(|import| !import.as_str().is_some_and(is_ours));
     }
     Ok(file.text())
 }
