@@ -93,17 +93,30 @@ impl Containerd {
         Self(Connection::to(socket, RUNTIME_REQUEST))
     }
 
+    async fn call<A: Message + Default + 'static>(
+        &self,
+        method: &str,
+        namespace: &str,
+        request: impl Message + 'static,
+    ) -> Result<A, Status> {
+        self.0.call(&service(method), Some(namespace), request).await
+    }
+
+    /// Asks for one object by its name.
+    async fn get<A: Message + Default + 'static>(
+        &self,
+        method: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<A>, Status> {
+        unless_absent(self.call(method, namespace, named(name))).await
+    }
+
     /// Returns the content store's directory of SHA-256 blobs, unless the store is a proxy plugin.
     pub(crate) async fn blob_directory(&self) -> Result<Option<PathBuf>, Status> {
         let filters = vec![r#"type=="io.containerd.content.v1""#.to_owned()];
-        let found: Plugins = self
-            .0
-            .call(
-                &service("introspection.v1.Introspection/Plugins"),
-                None,
-                Filters { filters },
-            )
-            .await?;
+        let method = service("introspection.v1.Introspection/Plugins");
+        let found: Plugins = self.0.call(&method, None, Filters { filters }).await?;
         let root = found.all.iter().find_map(|plugin| plugin.exports.get("root"));
         Ok(root.map(|root| Path::new(root).join("blobs/sha256")))
     }
@@ -113,24 +126,15 @@ impl Containerd {
         let found: Names = self.0.call(&service("namespaces.v1.Namespaces/List"), None, ()).await?;
         let mut images = Vec::new();
         for Named { name: namespace } in found.all {
-            let found: Images = self
-                .0
-                .call(&service("images.v1.Images/List"), Some(&namespace), ())
-                .await?;
+            let found: Images = self.call("images.v1.Images/List", &namespace, ()).await?;
             images.extend(found.all.into_iter().filter_map(|record| {
-                let messages::Image {
-                    name,
-                    target,
-                    updated_at,
-                } = record;
-                Some(Image {
-                    name,
-                    target: Target {
-                        namespace: namespace.clone(),
-                        digest: target?.digest,
-                        updated_at,
-                    },
-                })
+                let target = Target {
+                    namespace: namespace.clone(),
+                    digest: record.target?.digest,
+                    updated_at: record.updated_at,
+                };
+                let name = record.name;
+                Some(Image { name, target })
             }));
         }
         Ok(images)
@@ -138,70 +142,44 @@ impl Containerd {
 
     /// Returns the digest of the index or manifest that has this name.
     pub(crate) async fn target(&self, namespace: &str, name: &str) -> Result<Option<String>, Status> {
-        let found: Option<Images> = unless_absent(self.0.call(
-            &service("images.v1.Images/Get"),
-            Some(namespace),
-            named(name),
-        ))
-        .await?;
+        let found: Option<Images> = self.get("images.v1.Images/Get", namespace, name).await?;
         Ok(found.and_then(|found| Some(found.all.into_iter().next()?.target?.digest)))
     }
 
     /// Returns the manifests in the content store, also those of pulls and imports that have not ended.
     pub(crate) async fn manifests(&self, namespace: &str) -> Result<Vec<Blob>, Status> {
         let filters = vec![r#"labels."containerd.io/gc.ref.content.config""#.to_owned()];
-        let method = service("content.v1.Content/List");
-        Ok(self
-            .0
-            .call::<Blobs>(&method, Some(namespace), Filters { filters })
-            .await?
-            .all)
+        let request = Filters { filters };
+        let found: Blobs = self.call("content.v1.Content/List", namespace, request).await?;
+        Ok(found.all)
     }
 
     /// Returns the labels of a blob; none if it is absent.
     pub(crate) async fn labels(&self, namespace: &str, digest: &str) -> Result<HashMap<String, String>, Status> {
-        Ok(self
-            .blob(namespace, digest)
-            .await?
-            .map(|blob| blob.labels)
-            .unwrap_or_default())
+        let blob = self.blob(namespace, digest).await?;
+        Ok(blob.map(|blob| blob.labels).unwrap_or_default())
     }
 
     pub(crate) async fn blob(&self, namespace: &str, digest: &str) -> Result<Option<Blob>, Status> {
-        let found: Option<Blobs> = unless_absent(self.0.call(
-            &service("content.v1.Content/Info"),
-            Some(namespace),
-            named(digest),
-        ))
-        .await?;
+        let found: Option<Blobs> = self.get("content.v1.Content/Info", namespace, digest).await?;
         Ok(found.and_then(|mut found| found.all.pop()))
     }
 
     pub(crate) async fn has_container(&self, namespace: &str, id: &str) -> Result<bool, Status> {
-        let method = service("containers.v1.Containers/Get");
-        Ok(unless_absent(self.0.call::<()>(&method, Some(namespace), named(id)))
-            .await?
-            .is_some())
+        let found: Option<()> = self.get("containers.v1.Containers/Get", namespace, id).await?;
+        Ok(found.is_some())
     }
 
     /// Returns the labels of a container or a sandbox; none if there is no such.
     pub(crate) async fn container_labels(&self, namespace: &str, id: &str) -> Result<HashMap<String, String>, Status> {
-        let method = service("containers.v1.Containers/Get");
-        let found: Option<Containers> = unless_absent(self.0.call(&method, Some(namespace), named(id))).await?;
-        Ok(found
-            .into_iter()
-            .flat_map(|found| found.all)
-            .flat_map(|container| container.labels)
-            .collect())
+        let found: Option<Containers> = self.get("containers.v1.Containers/Get", namespace, id).await?;
+        let containers = found.into_iter().flat_map(|found| found.all);
+        Ok(containers.flat_map(|container| container.labels).collect())
     }
 
     pub(crate) async fn has_blob(&self, namespace: &str, digest: &str) -> Result<bool, Status> {
-        let method = service("content.v1.Content/Info");
-        Ok(
-            unless_absent(self.0.call::<()>(&method, Some(namespace), named(digest)))
-                .await?
-                .is_some(),
-        )
+        let found: Option<()> = self.get("content.v1.Content/Info", namespace, digest).await?;
+        Ok(found.is_some())
     }
 
     /// Adds a file to the content store, which checks its digest.
@@ -233,10 +211,8 @@ impl Containerd {
         };
         let receive = async {
             let method = service("content.v1.Content/Write");
-            let mut responses = self
-                .0
-                .exchange::<_, ()>(&method, Some(namespace), ReceiverStream::new(requests))
-                .await?;
+            let requests = ReceiverStream::new(requests);
+            let mut responses = self.0.exchange::<_, ()>(&method, Some(namespace), requests).await?;
             while responses.message().await?.is_some() {}
             Ok(())
         };
@@ -260,9 +236,7 @@ impl Containerd {
             id: id.clone(),
             labels: [("containerd.io/gc.expire".to_owned(), expiry)].into(),
         };
-        self.0
-            .call::<()>(&service("leases.v1.Leases/Create"), Some(namespace), lease)
-            .await?;
+        self.call::<()>("leases.v1.Leases/Create", namespace, lease).await?;
         let resource = Resource {
             id: digest.to_owned(),
             kind: "content".to_owned(),
@@ -272,14 +246,11 @@ impl Containerd {
             lease: id.clone(),
             resource: Some(resource),
         };
-        self.0
-            .call::<()>(&service("leases.v1.Leases/AddResource"), Some(namespace), request)
+        self.call::<()>("leases.v1.Leases/AddResource", namespace, request)
             .await?;
         let outcome = work.await;
         let request = Delete { name: id, sync: false };
-        self.0
-            .call::<()>(&service("leases.v1.Leases/Delete"), Some(namespace), request)
-            .await?;
+        self.call::<()>("leases.v1.Leases/Delete", namespace, request).await?;
         Ok(outcome)
     }
 
@@ -301,10 +272,8 @@ impl Containerd {
             layer: Some(layer),
             mounts: vec![mount],
         };
-        let mut response = self
-            .0
-            .open::<Apply>(&service("diff.v1.Diff/Apply"), Some(namespace), request)
-            .await?;
+        let method = service("diff.v1.Diff/Apply");
+        let mut response = self.0.open::<Apply>(&method, Some(namespace), request).await?;
         let applied = response.message().await?.and_then(|response| response.layer);
         applied
             .map(|tar| tar.digest)
@@ -321,10 +290,8 @@ impl Containerd {
         let filters = ["create", "update"]
             .map(|verb| format!(r#"topic=="/images/{verb}""#))
             .into();
-        let mut events = self
-            .0
-            .open::<()>(&service("events.v1.Events/Subscribe"), None, Filters { filters })
-            .await?;
+        let method = service("events.v1.Events/Subscribe");
+        let mut events = self.0.open::<()>(&method, None, Filters { filters }).await?;
         while events.message().await?.is_some() {
             changed();
         }

@@ -28,7 +28,6 @@ use nydusd::api::client::Client;
 use nydusd::api::types::{DaemonState, MountRequest};
 use nydusd::config::Template;
 use nydusd::failover::HolderClient;
-use serde_json::Value;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLockReadGuard};
 use tokio_util::sync::CancellationToken;
 
@@ -66,7 +65,7 @@ use erofs::ErofsMounts;
 pub(crate) use error::ServeError;
 use locations::Locations;
 pub(crate) use lower::Lower;
-use lower::{Lowers, root_owner};
+use lower::root_owner;
 pub use process::Process;
 pub(crate) use routes::Routes;
 use template::ConfigureError;
@@ -194,14 +193,12 @@ struct Prepared {
 impl Daemons {
     /// Starts nothing; [`Daemons::begin_recovery`] finds the daemons of the previous run.
     pub(crate) fn new(layout: Layout, settings: Settings, template: Template, meta: Arc<Meta>) -> Self {
-        let Settings {
-            keychain, skip_verify, ..
-        } = &settings;
+        let keychain = &settings.keychain;
         let repositories = Arc::new(Repositories::new(meta.clone(), keychain.clone()));
         let locations = Arc::new(Locations::new(
             layout.clone(),
             template.clone(),
-            *skip_verify,
+            settings.skip_verify,
             meta.clone(),
             repositories.clone(),
         ));
@@ -227,7 +224,7 @@ impl Daemons {
             routes: Arc::new(routes),
             caches: Arc::new(CacheReports::new(meta.clone(), repositories.clone(), &template)),
             erofs: Arc::new(ErofsMounts::new(layout.clone(), meta.clone(), &template)),
-            tls_probe: TlsProbe::new(&template, *skip_verify),
+            tls_probe: TlsProbe::new(&template, settings.skip_verify),
             closing: CancellationToken::new(),
             layout,
             settings,
@@ -339,11 +336,6 @@ impl Daemons {
         }
     }
 
-    /// Returns the lower directory for a mounted image. `covered` means that local layers are stacked on the image.
-    pub(crate) async fn lower(&self, image: u64, map: Option<&IdMap>, covered: bool) -> Result<Lower, SnapshotError> {
-        self.inner.lowers().of(image, map, covered).await
-    }
-
     /// Returns the EROFS mount of the image `record`, and the owner of its root; `None` if a container is to use FUSE.
     pub(crate) async fn erofs_lower(
         &self,
@@ -351,12 +343,6 @@ impl Daemons {
         map: Option<&IdMap>,
     ) -> Result<Option<(Owner, Lower)>, SnapshotError> {
         self.inner.erofs.lower(self, record, map).await
-    }
-
-    /// Returns the backend section of the image that the daemon `name` has at `mountpoint`, with a credential that was
-    /// not rejected if there is one; `None` if there is no such image.
-    pub(crate) async fn backend(&self, name: String, mountpoint: String) -> Result<Option<Value>, SnapshotError> {
-        self.inner.credentials.renew(name, mountpoint).await
     }
 
     /// Starts the shared nydusd in the background, unless it is running.
@@ -394,11 +380,7 @@ impl Daemons {
         {
             return;
         }
-        let Some(daemon) = self
-            .inner
-            .daemon_of(image)
-            .filter(|daemon| daemon.serving(image).is_some())
-        else {
+        let Some(daemon) = self.inner.daemon_serving(image) else {
             return;
         };
         let setting = [("local_first".to_owned(), "true".to_owned())].into();
@@ -427,8 +409,7 @@ impl Daemons {
 
     /// Unmounts images whose bootstrap snapshot is gone.
     pub(crate) async fn release_orphans(&self) {
-        let meta = self.inner.meta.clone();
-        let found = blocking::spawn(move || -> Result<Vec<u64>, SnapshotError> {
+        let found = blocking::on(&self.inner.meta, |meta| {
             let mut orphans = Vec::new();
             for instance in meta.instances()? {
                 if meta.by_id(instance.id)?.is_none() {
@@ -439,13 +420,12 @@ impl Daemons {
         })
         .await;
         match found {
-            Ok(Ok(orphans)) => {
+            Ok(orphans) => {
                 for image in orphans {
                     self.release(image).await;
                 }
             }
-            Ok(Err(error)) => tracing::warn!(error = error.full_text(), "cannot list unused images"),
-            Err(error) => tracing::warn!(%error, "cannot list unused images"),
+            Err(error) => tracing::warn!(error = error.full_text(), "cannot list unused images"),
         }
     }
 
@@ -460,11 +440,7 @@ impl Daemons {
                 images.sort_unstable();
                 Report {
                     name: daemon.name.clone(),
-                    pid: state
-                        .process
-                        .as_ref()
-                        .filter(|process| process.alive())
-                        .map(|process| process.pid()),
+                    pid: state.process.filter(Process::alive).map(|process| process.pid()),
                     socket: daemon.socket.clone(),
                     mountpoint: daemon.mountpoint.clone(),
                     images,
@@ -512,10 +488,7 @@ impl Daemons {
         {
             tracing::warn!(error = error.full_text(), "cannot unmount EROFS mounts");
         }
-        let daemons: Vec<_> = {
-            let daemons = lock(&self.inner.daemons);
-            daemons.values().cloned().collect()
-        };
+        let daemons: Vec<_> = lock(&self.inner.daemons).values().cloned().collect();
         for daemon in daemons {
             let ends = || self.inner.settings.end_on_close || !self.inner.is_used(&daemon);
             if ends() {
@@ -553,13 +526,20 @@ impl Inner {
 
     /// Whether an image is recorded for the daemon; true if the database cannot be read.
     fn is_used(&self, daemon: &Daemon) -> bool {
-        match self.meta.instances() {
-            Ok(instances) => instances.iter().any(|instance| instance.daemon == daemon.name),
+        match self.images_of(daemon) {
+            Ok(images) => !images.is_empty(),
             Err(error) => {
                 tracing::warn!(error = error.full_text(), "cannot check whether nydusd is in use");
                 true
             }
         }
+    }
+
+    /// Lists the images that are recorded for a daemon.
+    fn images_of(&self, daemon: &Daemon) -> Result<Vec<u64>, SnapshotError> {
+        let mut instances = self.meta.instances()?;
+        instances.retain(|instance| instance.daemon == daemon.name);
+        Ok(instances.iter().map(|instance| instance.id).collect())
     }
 
     fn mode(&self) -> Mode {
@@ -578,18 +558,15 @@ impl Inner {
         lock(&self.daemons).get(&name).cloned()
     }
 
+    fn daemon_serving(&self, image: u64) -> Option<Arc<Daemon>> {
+        self.daemon_of(image).filter(|daemon| daemon.serving(image).is_some())
+    }
+
     /// Returns the daemon with this name, and registers it if it is new.
     fn daemon(&self, name: &str) -> Arc<Daemon> {
         let mut daemons = lock(&self.daemons);
         let new = || Arc::new(Daemon::new(name, &self.layout, self.caches.unreported.clone()));
         daemons.entry(name.to_owned()).or_insert_with(new).clone()
-    }
-
-    fn lowers(&self) -> Lowers<'_> {
-        Lowers {
-            layout: &self.layout,
-            mode: self.mode(),
-        }
     }
 
     /// Only shared mode starts and mounts ahead, because a process for every image that may never run costs too much.
@@ -659,13 +636,7 @@ impl Inner {
 
     /// Returns the snapshot keys of the containers on a daemon's images.
     fn users_of(&self, daemon: &Daemon) -> Result<Vec<String>, SnapshotError> {
-        let instances = self
-            .meta
-            .instances()?
-            .into_iter()
-            .filter(|instance| instance.daemon == daemon.name);
-        let images: Vec<u64> = instances.map(|instance| instance.id).collect();
-        Ok(self.meta.containers(&images)?.concat())
+        Ok(self.meta.containers(&self.images_of(daemon)?)?.concat())
     }
 
     /// Writes the configuration of an image and records the intent to mount it.
@@ -751,36 +722,26 @@ impl Inner {
 
     /// Mounts a prepared image in a running daemon, and records it as live.
     async fn finish(&self, daemon: &Daemon, prepared: Prepared) -> Result<Owner, ServeError> {
-        let Prepared {
-            mut instance,
-            bootstrap,
-            config,
-        } = prepared;
+        let mut instance = prepared.instance;
         let image = instance.id;
 
         // A dedicated daemon got its image on its command line.
         if daemon.serves == Scope::All {
-            request_mount(daemon, image, &bootstrap, config).await?;
+            request_mount(daemon, image, &prepared.bootstrap, prepared.config).await?;
         }
         let owner = root_owner(self.layout.rafs(image)).await?;
 
         instance.stage = Stage::Live;
-        let meta = self.meta.clone();
         let reference = instance.image.clone();
         let blobs = instance.blobs.as_ref().map_or(0, Vec::len);
-        let recorded = blocking::spawn(move || meta.set_instance(&instance)).await;
-        let recorded = match recorded {
-            Ok(written) => written.map_err(ServeError::from),
-            Err(error) => Err(ServeError::Records(error.to_string())),
-        };
-        if let Err(error) = recorded {
+        if let Err(error) = blocking::on(&self.meta, move |meta| meta.set_instance(&instance)).await {
             // The snapshot was removed meanwhile, so nothing else would unmount the image.
             if daemon.serves == Scope::All
                 && let Err(error) = daemon.client().umount(&format!("/{image}")).await
             {
                 tracing::warn!(image, %error, "cannot unmount unrecorded image");
             }
-            return Err(error);
+            return Err(error.into());
         }
         daemon.set_mounted(image, owner);
         tracing::info!(image, reference, blobs, daemon = daemon.name, "image mounted");
@@ -793,17 +754,13 @@ impl Inner {
             Ok(info) if info.state == DaemonState::Running => info.backend_collection.unwrap_or_default(),
             _ => Default::default(),
         };
-        let instances = match self.meta.instances() {
-            Ok(instances) => instances,
+        let images = match self.images_of(&daemon) {
+            Ok(images) => images,
             Err(error) => {
                 tracing::error!(error = error.full_text(), "cannot remount images");
                 return;
             }
         };
-        let images = instances
-            .into_iter()
-            .filter(|found| found.daemon == daemon.name)
-            .map(|found| found.id);
         let inner = &self;
         let daemon = &daemon;
         let present = &present;
@@ -856,11 +813,9 @@ impl Inner {
 
         daemon.lock().mounted.remove(&image);
         self.credentials.forget(image);
-        let meta = self.meta.clone();
 
         // This also marks the image's cached blobs as candidates for deletion.
-        let forgotten = blocking::spawn(move || meta.forget_instance(image)).await;
-        forgotten.map_err(|error| ServeError::Records(error.to_string()))??;
+        blocking::on(&self.meta, move |meta| meta.forget_instance(image)).await?;
 
         let config = self.layout.image_config(&daemon.name, image);
         if let Some(directory) = config.parent() {
@@ -886,11 +841,7 @@ impl Inner {
     fn remove_unrecorded_configs(&self, instances: &[Instance]) {
         // The snapshotter creates only numeric names.
         let unused = |image: &str, daemon: &str| {
-            let recorded = |id| {
-                instances
-                    .iter()
-                    .any(|instance| instance.daemon == daemon && instance.id == id)
-            };
+            let recorded = |id| instances.iter().any(|it| it.daemon == daemon && it.id == id);
             image.parse().is_ok_and(|id: u64| !recorded(id))
         };
         for daemon in directories_in(&self.layout.configurations()) {
@@ -983,12 +934,7 @@ impl Inner {
         }
 
         // The shared daemon is restarted only if it has an image.
-        let wanted = self
-            .meta
-            .instances()?
-            .iter()
-            .any(|instance| instance.daemon == daemon.name);
-        if !wanted {
+        if self.images_of(daemon)?.is_empty() {
             daemon.stop().await;
             return Ok(());
         }
@@ -1003,12 +949,8 @@ impl Inner {
     /// Starts to monitor a daemon, unless it is monitored already, and reports to its new process.
     fn watch(self: &Arc<Self>, daemon: &Arc<Daemon>) {
         daemon.report_all();
-        {
-            let mut state = daemon.lock();
-            if state.watched {
-                return;
-            }
-            state.watched = true;
+        if std::mem::replace(&mut daemon.lock().watched, true) {
+            return;
         }
         let inner = self.clone();
         let daemon = daemon.clone();
@@ -1148,12 +1090,10 @@ async fn request_mount(daemon: &Daemon, image: u64, bootstrap: &Path, config: St
         async move { client.mount(&format!("/{image}"), &request).await }
     };
     match daemon.call(mount).await {
-        Ok(()) => {}
         // An earlier request has mounted it, possibly in the previous run.
-        Err(error) if error.already_mounted() => {}
-        Err(error) => return Err(error.into()),
+        Err(error) if error.already_mounted() => Ok(()),
+        result => Ok(result?),
     }
-    Ok(())
 }
 
 fn log_removal_error(result: std::io::Result<()>, path: &Path) {

@@ -271,39 +271,27 @@ pub(crate) fn parse_complete_after(value: &str) -> Result<Option<u32>, &str> {
 /// Returns the hex part of a SHA-256 digest.
 pub(crate) fn hex_of(digest: &str) -> Option<String> {
     let hex = digest.strip_prefix("sha256:")?;
-    (hex.len() == 64
-        && hex
-            .bytes()
-            .all(|byte| byte.is_ascii_hexdigit() && !byte.is_ascii_uppercase()))
-    .then(|| hex.to_owned())
+    let is_digit = |byte: u8| byte.is_ascii_hexdigit() && !byte.is_ascii_uppercase();
+    (hex.len() == 64 && hex.bytes().all(is_digit)).then(|| hex.to_owned())
 }
 
 /// Parses the ID mapping of a user namespace, which needs both of its labels or neither.
 fn id_map(labels: &Labels) -> Result<Option<IdMap>, LabelError> {
+    let invalid = |label, value: &String| LabelError::IdMap {
+        label,
+        value: value.clone(),
+    };
     let (users, groups) = match (labels.get(UID_MAP), labels.get(GID_MAP)) {
         (None, None) => return Ok(None),
-        (Some(users), None) => {
-            return Err(LabelError::IdMap {
-                label: UID_MAP,
-                value: users.clone(),
-            });
-        }
-        (None, Some(groups)) => {
-            return Err(LabelError::IdMap {
-                label: GID_MAP,
-                value: groups.clone(),
-            });
-        }
+        (Some(users), None) => return Err(invalid(UID_MAP, users)),
+        (None, Some(groups)) => return Err(invalid(GID_MAP, groups)),
         (Some(users), Some(groups)) => (users, groups),
     };
 
     // Each label is first parsed alone, so that the error names the faulty one.
     for (label, value) in [(UID_MAP, users), (GID_MAP, groups)] {
         if Owners::parse(value, value).is_none() {
-            return Err(LabelError::IdMap {
-                label,
-                value: value.clone(),
-            });
+            return Err(invalid(label, value));
         }
     }
     let (root_user, root_group) = Owners::parse(users, groups).expect("each is a mapping").root();

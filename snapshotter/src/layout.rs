@@ -35,8 +35,7 @@
 //! `snapshots/` contains no mounts, because it is mounted as a whole in `ids/`.
 
 use std::fs;
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use nydus_control::address::LIMIT as SOCKET_PATH_LIMIT;
@@ -262,16 +261,10 @@ pub(crate) fn replace_file(path: &Path, text: &str) -> io::Result<()> {
         return Ok(());
     }
     let directory = path.parent().expect("the path has a parent");
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    private::create_dir(directory)?;
     // The rename is atomic: a kill leaves the old file or the new one.
     let fresh = path.with_extension("json.new");
-    let mut file = fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&fresh)?;
-    file.write_all(text.as_bytes())?;
+    private::write(&fresh, text)?;
     fs::rename(&fresh, path)
 }
 

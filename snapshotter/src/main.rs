@@ -94,12 +94,8 @@ fn open_log(directory: Option<&Path>, level: tracing::Level) -> Result<()> {
                 return Ok(());
             }
             let file = opened.with_context(|| format!("opening the log {}", path.display()))?;
-            registry
-                .with(
-                    log.with_writer(std::sync::Mutex::new(OneLine::new(file)))
-                        .with_filter(filter),
-                )
-                .init();
+            let writer = std::sync::Mutex::new(OneLine::new(file));
+            registry.with(log.with_writer(writer).with_filter(filter)).init();
             private::tighten(&path);
         }
     }

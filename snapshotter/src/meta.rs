@@ -98,22 +98,13 @@ impl Meta {
         labels: &Labels,
         make: impl FnOnce(u64) -> Result<()>,
     ) -> Result<Record> {
-        self.write(|txn| {
+        self.db.write(|txn| {
             let parent_id = committed_parent(txn, parent)?;
             if exists(txn, key)? {
                 return Err(SnapshotError::AlreadyExists(key.to_owned()));
             }
             let id = next_id(txn)?;
-            let now = now();
-            let record = Record {
-                id,
-                kind,
-                parent: parent.to_owned(),
-                labels: labels.clone(),
-                created: now,
-                updated: now,
-                usage: None,
-            };
+            let record = Record::new(id, kind, parent, labels);
             put(txn, key, &record)?;
             link(txn, parent_id, id)?;
             make(id)?;
@@ -137,7 +128,7 @@ impl Meta {
         labels: &Labels,
         make: impl FnOnce(u64) -> Result<()>,
     ) -> Result<Option<u64>> {
-        self.write(|txn| {
+        self.db.write(|txn| {
             let parent_id = committed_parent(txn, parent)?;
             let removed = match get(txn, leftover)? {
                 Some(record) if record.kind == Kind::Active => {
@@ -165,16 +156,8 @@ impl Meta {
                 }
             }
             let id = next_id(txn)?;
-            let now = now();
-            let record = Record {
-                id,
-                kind: Kind::Committed,
-                parent: parent.to_owned(),
-                labels: labels.clone(),
-                created: now,
-                updated: now,
-                usage: (labels::content(labels) == labels::Content::Data).then(Usage::default),
-            };
+            let mut record = Record::new(id, Kind::Committed, parent, labels);
+            record.usage = (labels::content(labels) == labels::Content::Data).then(Usage::default);
             put(txn, &name, &record)?;
             link(txn, parent_id, id)?;
             make(id)?;
@@ -187,11 +170,11 @@ impl Meta {
     /// # Errors
     /// `AlreadyExists` for the name, `NotFound` for the key, `FailedPrecondition` when it is a view or committed.
     pub(crate) fn commit(&self, name: &str, key: &str, labels: &Labels) -> Result<Record> {
-        self.write(|txn| {
+        self.db.write(|txn| {
             if exists(txn, name)? {
                 return Err(SnapshotError::AlreadyExists(name.to_owned()));
             }
-            let mut record = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
+            let mut record = require(txn, key)?;
             if record.kind != Kind::Active {
                 return Err(SnapshotError::FailedPrecondition(format!(
                     "snapshot {key:?} is not active"
@@ -214,7 +197,7 @@ impl Meta {
     /// `NotFound`, or `FailedPrecondition` if the snapshot has a child.
     pub(crate) fn remove(&self, key: &str) -> Result<Record> {
         self.db.write_reserved(|txn| {
-            let record = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
+            let record = require(txn, key)?;
             let based = txn
                 .open_table(CHILDREN)?
                 .range((record.id, 0)..=(record.id, u64::MAX))?
@@ -241,8 +224,8 @@ impl Meta {
     /// # Errors
     /// `NotFound`, or `InvalidArgument` for an immutable field.
     pub(crate) fn update(&self, key: &str, wanted: &Labels, fields: &[String]) -> Result<Record> {
-        self.write(|txn| {
-            let mut record = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
+        self.db.write(|txn| {
+            let mut record = require(txn, key)?;
             let is_pulled = record.kind == Kind::Committed && record.labels.contains_key(labels::TARGET);
             let fixed: &[&str] = if is_pulled || record.labels.contains_key(labels::STARGZ_LAYER) {
                 &labels::PROVENANCE
@@ -284,8 +267,8 @@ impl Meta {
 
     /// Replaces the labels of a layer whose kind has changed. Its usage is measured again.
     pub(crate) fn relabel(&self, key: &str, labels: Labels) -> Result<Record> {
-        self.write(|txn| {
-            let mut record = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
+        self.db.write(|txn| {
+            let mut record = require(txn, key)?;
             if let Some(blob) = labels::data_blob(&record.labels) {
                 txn.open_table(GARBAGE)?.insert(blob.as_str(), ())?;
             }
@@ -299,8 +282,8 @@ impl Meta {
     /// Gives a layer without a parent new layers below it, with these labels, the lowest first. Their names begin with
     /// [`HIDDEN`]. `make` receives the ID of each. Does nothing if the layer has a parent.
     pub(crate) fn insert_below(&self, key: &str, layers: Vec<Labels>, make: impl Fn(u64) -> Result<()>) -> Result<()> {
-        self.write(|txn| {
-            let mut top = get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))?;
+        self.db.write(|txn| {
+            let mut top = require(txn, key)?;
             if !top.parent.is_empty() {
                 return Ok(());
             }
@@ -308,15 +291,12 @@ impl Meta {
             for labels in layers {
                 let id = next_id(txn)?;
                 let name = format!("{HIDDEN}{id:020}");
-                put(
-                    txn,
-                    &name,
-                    &Record {
-                        id,
-                        labels,
-                        ..top.clone()
-                    },
-                )?;
+                let record = Record {
+                    id,
+                    labels,
+                    ..top.clone()
+                };
+                put(txn, &name, &record)?;
                 link(txn, parent_id.replace(id), id)?;
                 make(id)?;
                 top.parent = name;
@@ -328,7 +308,7 @@ impl Meta {
 
     /// Stores the disk usage of a committed snapshot, if it still exists.
     pub(crate) fn measured(&self, id: u64, usage: Usage) -> Result<()> {
-        self.write(|txn| {
+        self.db.write(|txn| {
             let Some(name) = txn.open_table(NAMES)?.get(id)?.map(|name| name.value().to_owned()) else {
                 return Ok(());
             };
@@ -349,8 +329,7 @@ impl Meta {
     /// `NotFound`.
     pub(crate) fn stat(&self, key: &str) -> Result<Record> {
         self.db.read(|txn| {
-            let table = txn.open_table(SNAPSHOTS)?;
-            let found = table.get(key)?.map(|value| decode(key, value.value())).transpose()?;
+            let found = find(&txn.open_table(SNAPSHOTS)?, key)?;
             found.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))
         })
     }
@@ -369,8 +348,7 @@ impl Meta {
             let mut found = Vec::new();
             for key in keys {
                 // It may have been removed meanwhile.
-                if let Some(value) = table.get(key.as_str())? {
-                    let record = decode(&key, value.value())?;
+                if let Some(record) = find(&table, &key)? {
                     found.push((key, record));
                 }
             }
@@ -420,25 +398,15 @@ impl Meta {
     ///
     /// # Errors
     /// `NotFound` for a missing parent, `InvalidArgument` for one that is not committed.
-    pub(crate) fn ancestors(&self, parent: &str) -> Result<Vec<(Ancestor, Record)>> {
+    pub(crate) fn ancestors(&self, parent: &str) -> Result<Vec<Record>> {
         self.db.read(|txn| {
             let table = txn.open_table(SNAPSHOTS)?;
             let mut chain = Vec::new();
             let mut name = parent.to_owned();
             while !name.is_empty() {
-                let record: Record = match table.get(name.as_str())? {
-                    Some(value) => decode(&name, value.value())?,
-                    None => return Err(SnapshotError::NotFound(name)),
-                };
-                if record.kind != Kind::Committed {
-                    return Err(SnapshotError::InvalidArgument(format!(
-                        "parent {name:?} is not a committed snapshot"
-                    )));
-                }
-                // Only the kind of layer matters; an ancestor's ID mapping no longer applies.
-                let content = labels::content(&record.labels);
+                let record = committed(&table, &name)?;
                 name = record.parent.clone();
-                chain.push((Ancestor { id: record.id, content }, record));
+                chain.push(record);
             }
             Ok(chain)
         })
@@ -459,10 +427,9 @@ impl Meta {
                         let Some(key) = names.get(row?.0.value().1)? else {
                             continue;
                         };
-                        let Some(value) = snapshots.get(key.value())? else {
+                        let Some(record) = find(&snapshots, key.value())? else {
                             continue;
                         };
-                        let record: Record = decode(key.value(), value.value())?;
                         if record.kind != Kind::Committed {
                             keys.push(key.value().to_owned());
                         } else if !labels::content(&record.labels).is_image() {
@@ -481,7 +448,7 @@ impl Meta {
     /// # Errors
     /// `NotFound` if its bootstrap snapshot was removed.
     pub(crate) fn set_instance(&self, instance: &Instance) -> Result<()> {
-        self.write(|txn| {
+        self.db.write(|txn| {
             if txn.open_table(NAMES)?.get(instance.id)?.is_none() {
                 return Err(SnapshotError::NotFound(instance.id.to_string()));
             }
@@ -518,10 +485,7 @@ impl Meta {
             let Some(name) = txn.open_table(NAMES)?.get(id)?.map(|name| name.value().to_owned()) else {
                 return Ok(None);
             };
-            txn.open_table(SNAPSHOTS)?
-                .get(name.as_str())?
-                .map(|value| decode(&name, value.value()))
-                .transpose()
+            find(&txn.open_table(SNAPSHOTS)?, &name)
         })
     }
 
@@ -548,23 +512,23 @@ impl Meta {
     pub(crate) fn flush(&self) -> Result<()> {
         self.db.flush()
     }
-
-    fn write<T>(&self, work: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
-        self.db.write(work)
-    }
 }
 
 fn committed_parent(txn: &WriteTransaction, parent: &str) -> Result<Option<u64>> {
     if parent.is_empty() {
         return Ok(None);
     }
-    let record = get(txn, parent)?.ok_or_else(|| SnapshotError::NotFound(parent.to_owned()))?;
+    Ok(Some(committed(&txn.open_table(SNAPSHOTS)?, parent)?.id))
+}
+
+fn committed(snapshots: &impl ReadableTable<&'static str, &'static [u8]>, parent: &str) -> Result<Record> {
+    let record = find(snapshots, parent)?.ok_or_else(|| SnapshotError::NotFound(parent.to_owned()))?;
     if record.kind != Kind::Committed {
         return Err(SnapshotError::InvalidArgument(format!(
             "parent {parent:?} is not a committed snapshot"
         )));
     }
-    Ok(Some(record.id))
+    Ok(record)
 }
 
 fn exists(txn: &WriteTransaction, key: &str) -> Result<bool> {
@@ -572,8 +536,15 @@ fn exists(txn: &WriteTransaction, key: &str) -> Result<bool> {
 }
 
 fn get(txn: &WriteTransaction, key: &str) -> Result<Option<Record>> {
-    let table = txn.open_table(SNAPSHOTS)?;
-    table.get(key)?.map(|value| decode(key, value.value())).transpose()
+    find(&txn.open_table(SNAPSHOTS)?, key)
+}
+
+fn require(txn: &WriteTransaction, key: &str) -> Result<Record> {
+    get(txn, key)?.ok_or_else(|| SnapshotError::NotFound(key.to_owned()))
+}
+
+fn find(snapshots: &impl ReadableTable<&'static str, &'static [u8]>, key: &str) -> Result<Option<Record>> {
+    snapshots.get(key)?.map(|value| decode(key, value.value())).transpose()
 }
 
 fn put(txn: &Transaction<'_>, key: &str, record: &Record) -> Result<()> {

@@ -312,16 +312,11 @@ impl Repositories {
         let Some(containerd) = self.client().await else {
             return Ok(None);
         };
-        containerd
-            .has_container(namespace, id)
-            .await
-            .map(Some)
-            .map_err(|status| {
-                SnapshotError::Unavailable(format!(
-                    "cannot ask containerd about container {id}: {}",
-                    status.message()
-                ))
-            })
+        let found = containerd.has_container(namespace, id).await;
+        found.map(Some).map_err(|status| {
+            let why = status.message();
+            SnapshotError::Unavailable(format!("cannot ask containerd about container {id}: {why}"))
+        })
     }
 
     /// Scans once; concurrent callers share a scan that began after their call.
@@ -372,11 +367,7 @@ impl Repositories {
             Vec::from_iter(address.and_then(|address| address.configured.clone().map(Candidate::Socket)));
         if candidates.is_empty() {
             candidates.extend(caller.map(|pid| Candidate::Process(pid, GUESS_TIMEOUTS.0)));
-            candidates.extend(
-                recorded
-                    .iter()
-                    .map(|location| Candidate::Socket(location.socket.clone())),
-            );
+            candidates.extend(recorded.clone().map(|location| Candidate::Socket(location.socket)));
             candidates.extend(address.and_then(|address| address.fallback.clone().map(Candidate::Socket)));
             if recorded.is_none() {
                 candidates.extend(caller.map(|pid| Candidate::Process(pid, GUESS_TIMEOUTS.1)));
@@ -468,17 +459,12 @@ impl Repositories {
         names: &HashMap<&String, Vec<&(&Image, Reference)>>,
     ) -> Result<(), ScanError> {
         let mut changed = Vec::new();
-        for LazySnapshot {
-            id,
-            chain,
-            repositories: before,
-            ..
-        } in snapshots
-        {
+        for snapshot in snapshots {
+            let before = &snapshot.repositories;
             let mut repositories = before.clone();
             let mut positions: HashMap<String, usize> =
                 before.iter().map(|known| known.name.clone()).zip(0..).collect();
-            for (image, reference) in names.get(chain).into_iter().flatten() {
+            for (image, reference) in names.get(&snapshot.chain).into_iter().flatten() {
                 let name = reference.name();
                 if let Some(&position) = positions.get(&name) {
                     let known = &mut repositories[position];
@@ -495,7 +481,7 @@ impl Repositories {
                 }
             }
             if repositories != *before {
-                changed.push((*id, repositories));
+                changed.push((snapshot.id, repositories));
             }
         }
         if !changed.is_empty() {
@@ -517,14 +503,10 @@ impl Repositories {
 /// Groups the names of images by the digest of their index or manifest.
 fn names_by_digest(images: &[Image]) -> HashMap<&str, Vec<Name>> {
     let mut by_digest: HashMap<&str, Vec<Name>> = HashMap::new();
-    for Image {
-        name,
-        target: Target { digest, .. },
-    } in images
-    {
-        by_digest.entry(digest).or_default().push(Name {
-            name: name.clone(),
-            digest: digest.clone(),
+    for image in images {
+        by_digest.entry(&image.target.digest).or_default().push(Name {
+            name: image.name.clone(),
+            digest: image.target.digest.clone(),
         });
     }
     by_digest

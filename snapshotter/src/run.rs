@@ -18,7 +18,7 @@ use tokio_stream::wrappers::UnixListenerStream;
 use crate::api::authority::Connection;
 use crate::api::events;
 use crate::api::grpc::Service;
-use crate::api::image_service::{self, ImageService};
+use crate::api::image_service::{self, ImageService, Versioned};
 use crate::api::image_sizes::ImageSizes;
 use crate::api::metrics::Metrics;
 use crate::api::pulls::Pulls;
@@ -61,27 +61,19 @@ pub async fn serve(config: Config) -> Result<()> {
     let mut interrupt = signal(SignalKind::interrupt()).context("catching SIGINT")?;
 
     let components = start_components(config).await?;
-    let Components {
-        config,
-        daemons,
-        snapshots,
-        ..
-    } = &components;
+    let config = &components.config;
+    let daemons = &components.daemons;
+    let snapshots = &components.snapshots;
 
     let activated = server::activated_listener(&config.address, sockets).context("using the socket from systemd")?;
     let owned = activated.is_none();
+    let owner = SocketOwner {
+        user: config.uid,
+        group: config.gid,
+    };
     let listener = match activated {
         Some(listener) => listener,
-        None => {
-            server::bind(
-                &config.address,
-                SocketOwner {
-                    user: config.uid,
-                    group: config.gid,
-                },
-            )
-            .await?
-        }
+        None => server::bind(&config.address, owner).await?,
     };
     // Recovery continues in the background: containerd drops images from CRI's list if the snapshotter is unreachable,
     // and plain images need no nydusd.
@@ -92,8 +84,8 @@ pub async fn serve(config: Config) -> Result<()> {
     notify_ready();
 
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let v1 = image_service::<false>(&components);
-    let alpha = image_service::<true>(&components);
+    let v1 = components.image_service.clone().map(Versioned::<false>);
+    let alpha = components.image_service.clone().map(Versioned::<true>);
     let router = tonic::transport::Server::builder().add_service(service);
     let connections = UnixListenerStream::new(listener).map(|accepted| {
         if let Ok(stream) = &accepted {
@@ -142,12 +134,9 @@ pub async fn serve(config: Config) -> Result<()> {
 /// The running components that serve containerd's calls.
 struct Components {
     config: Config,
-    keychain: Keychain,
     daemons: Daemons,
     snapshots: Snapshots,
-    sizes: Arc<ImageSizes>,
-    refusals: Arc<Refusals>,
-    pulls: Arc<Pulls>,
+    image_service: Option<ImageService>,
     metrics: Arc<Metrics>,
 }
 
@@ -202,8 +191,8 @@ async fn start_components(mut config: Config) -> Result<Components> {
         cache.clone(),
         snapshots::Options {
             indexer: config.experimental.enable_stargz.then_some(indexer),
-            plain: Some(plain.clone()),
-            watcher: Some(hosts),
+            plain: plain.clone(),
+            watcher: hosts,
             helper: config.mount_helper().map(str::to_owned),
             lazy_docker_pulls: config.image.lazy_docker_pulls,
             sync_remove: config.snapshot.sync_remove,
@@ -219,43 +208,30 @@ async fn start_components(mut config: Config) -> Result<Components> {
         metrics: metrics.clone(),
         cache,
     };
-    let sizes = Arc::new(ImageSizes::new(sources.clone(), snapshots.clone()));
-    let refusals = Arc::new(Refusals::new(sources.clone()));
     let pulls = Arc::new(Pulls {
         sources: sources.clone(),
         snapshots: snapshots.clone(),
         min_size: config.kubernetes.min_size.0,
         events: event_target.clone(),
     });
-    tokio::spawn(crate::api::reports::keep_sending(
-        sources.clone(),
-        plain,
-        mirror.clone(),
-    ));
+    let image_service = config.image_service().map(|socket| ImageService {
+        containerd: image_service::connect(socket.to_owned()),
+        keychain,
+        snapshots: snapshots.clone(),
+        sizes: Arc::new(ImageSizes::new(sources.clone(), snapshots.clone())),
+        refusals: Arc::new(Refusals::new(sources.clone())),
+        pulls,
+    });
+    let reporting = crate::api::reports::keep_sending(sources.clone(), plain, mirror.clone());
+    tokio::spawn(reporting);
     tokio::spawn(crate::api::refuted::watch(sources.clone(), event_target));
     serve_http_apis(&config, sources, metrics_listener, system_listener).await?;
     Ok(Components {
         config,
-        keychain,
         daemons,
         snapshots,
-        sizes,
-        refusals,
-        pulls,
+        image_service,
         metrics,
-    })
-}
-
-/// Returns the proxy of one version of CRI's image service, if the proxy is enabled.
-fn image_service<const ALPHA: bool>(components: &Components) -> Option<ImageService<ALPHA>> {
-    let socket = components.config.image_service()?.to_owned();
-    Some(ImageService {
-        containerd: image_service::connect(socket),
-        keychain: components.keychain.clone(),
-        snapshots: components.snapshots.clone(),
-        sizes: components.sizes.clone(),
-        refusals: components.refusals.clone(),
-        pulls: components.pulls.clone(),
     })
 }
 
@@ -321,11 +297,8 @@ async fn serve_http_apis(
     // This socket opens before any nydusd starts, because its first read may need a new credential.
     serve_own_socket(sources.clone()).await?;
     if let Some((listener, address)) = metrics_listener.zip(config.metrics.address.clone()) {
-        tokio::spawn(server::serve_metrics(
-            listener,
-            address,
-            system_api::metrics(sources.clone()),
-        ));
+        let router = system_api::metrics(sources.clone());
+        tokio::spawn(server::serve_metrics(listener, address, router));
     }
     if let Some(listener) = system_listener {
         tokio::spawn(axum::serve(listener, system_api::system(sources)).into_future());
@@ -366,9 +339,7 @@ async fn start_recovery(daemons: &Daemons, snapshots: &Snapshots) {
 /// Starts the tasks that fetch skipped layers for the images and runtime handlers that need them whole.
 fn start_layer_fetches(snapshots: &Snapshots) {
     jobs::spawn(snapshots.placeholders().clone().keep_filling());
-    if let Some(bases) = snapshots.bases() {
-        jobs::spawn(bases.clone().keep_fetching());
-    }
+    jobs::spawn(snapshots.bases().clone().keep_fetching());
     jobs::spawn(snapshots.removals().clone().keep_tidying());
     jobs::spawn(snapshots.backfill().clone().run(snapshots.repositories().changes()));
 }
@@ -391,11 +362,8 @@ async fn bind_system(config: &Config) -> Result<Option<tokio::net::UnixListener>
         user: system.uid,
         group: system.gid,
     };
-    Ok(Some(
-        server::bind(&system.address, owner)
-            .await
-            .context("serving system.address")?,
-    ))
+    let listener = server::bind(&system.address, owner).await;
+    listener.map(Some).context("serving system.address")
 }
 
 async fn bind_metrics(config: &Config) -> Result<Option<tokio::net::TcpListener>> {
@@ -425,20 +393,21 @@ fn daemon_settings(config: &Config, nydusd: PathBuf, work_dir: &Path, keychain: 
 
 /// Loads nydusd's configuration template, and warns of its likely mistakes.
 fn load_template(config: &Config) -> Result<Template> {
-    let mut template = Template::load(&config.daemon.nydusd_config).with_context(|| {
+    let path = &config.daemon.nydusd_config;
+    let mut template = Template::load(path).with_context(|| {
         format!(
             "loading the nydusd template {} (set by --nydusd-config)",
-            config.daemon.nydusd_config.display()
+            path.display()
         )
     })?;
     if template::has_unscoped_credential(&template) {
         tracing::warn!(
-            file = %config.daemon.nydusd_config.display(),
+            file = %path.display(),
             "the nydusd template has a credential but no `host`, so it may be sent to every registry: add its `host`"
         );
     }
     for key in template.resolve().context("reading the nydusd template")?.ignored {
-        tracing::warn!(key, file = %config.daemon.nydusd_config.display(), "unknown key in the nydusd template");
+        tracing::warn!(key, file = %path.display(), "unknown key in the nydusd template");
     }
     // Upstream's templates lack the key, and their images would depend on the registry for ever.
     if template.backend_type().is_some_and(BackendKind::is_remote) {
@@ -454,10 +423,12 @@ fn prepare_root(config: &mut Config) -> Result<Layout> {
         log_link::remove(&config.root).with_context(|| format!("emptying {}", log_link::DIRECTORY))?;
     }
     refuse_foreign_root(&config.root)?;
-    private_directory(&config.root)?;
+    let root = config.root.display();
+    nydus_host::private::create_dir(&config.root).with_context(|| format!("creating {root}"))?;
     nydus_host::private::check_dir(&config.root);
     // The mount table has resolved paths, and a symlink may be changed later.
-    config.root = canonical(&config.root)?;
+    let resolved = config.root.canonicalize();
+    config.root = resolved.with_context(|| format!("resolving {root}"))?;
     config::check_root(&config.root).context("the root is a symbolic link to an unusable path")?;
     let layout = Layout::new(&config.root);
     layout
@@ -501,15 +472,6 @@ async fn trim_heap_periodically() {
     }
 }
 
-fn private_directory(path: &Path) -> Result<()> {
-    nydus_host::private::create_dir(path).with_context(|| format!("creating {}", path.display()))
-}
-
-fn canonical(path: &Path) -> Result<PathBuf> {
-    path.canonicalize()
-        .with_context(|| format!("resolving {}", path.display()))
-}
-
 /// The upstream snapshotter has another database format, but the same snapshot directories.
 fn refuse_foreign_root(root: &Path) -> Result<()> {
     for file in ["metadata.db", "nydus.db"] {
@@ -545,9 +507,7 @@ fn indexer(
     keychain: &Keychain,
 ) -> Result<Indexer> {
     let scratch = layout.index();
-    if let Err(error) = if_exists(fs::remove_dir_all(&scratch)) {
-        return Err(error).with_context(|| format!("clearing {}", scratch.display()));
-    }
+    if_exists(fs::remove_dir_all(&scratch)).with_context(|| format!("clearing {}", scratch.display()))?;
     let name = &config.daemon.nydusimage_path;
     let builder = programs::companion(name);
     if builder.is_none() && *name != Config::default().daemon.nydusimage_path {

@@ -26,7 +26,6 @@ pub(crate) mod plan;
 mod pulls;
 mod readability;
 mod removals;
-mod runtime_settings;
 mod skipping;
 mod volumes;
 mod walks;
@@ -58,7 +57,7 @@ use admission::Admission;
 use backfill::Backfill;
 use bases::Bases;
 use cache::Cache;
-use directories::{Directories, OverlayWorkDir};
+use directories::Directories;
 use downloads::Downloads;
 pub(crate) use downloads::downloaded_usage;
 use estargz::Indexer;
@@ -72,7 +71,6 @@ use plan::Skip;
 use pulls::Pulls;
 use readability::Probes;
 use removals::Removals;
-use runtime_settings::RuntimeSettings;
 use skipping::Skipper;
 use walks::Walks;
 
@@ -96,7 +94,7 @@ struct Inner {
     daemons: Daemons,
     cache: Arc<Cache>,
     plain: Option<Arc<PlainImages>>,
-    runtime: RuntimeSettings,
+    watcher: Arc<Watcher>,
     /// The type of mounts on lazy images, if it is not `overlay`.
     helper: Option<String>,
     directories: Directories,
@@ -105,9 +103,9 @@ struct Inner {
     probes: Arc<Probes>,
     pulls: Pulls,
     placeholders: Arc<Placeholders>,
-    admission: Option<Arc<Admission>>,
+    admission: Arc<Admission>,
     downloads: Arc<Downloads>,
-    bases: Option<Arc<Bases>>,
+    bases: Arc<Bases>,
     removals: Arc<Removals>,
     walks: Walks,
     /// Serializes the removal of directory trees in request order. [`Snapshots::cleanup`] queues behind pending
@@ -117,13 +115,12 @@ struct Inner {
     sync_remove: bool,
 }
 
-/// The optional parts of [`Snapshots`].
-#[derive(Default)]
+/// The settings and further parts of [`Snapshots`].
 pub(crate) struct Options {
     /// If `None`, eStargz layers are unpacked.
     pub(crate) indexer: Option<Indexer>,
-    pub(crate) plain: Option<Arc<PlainImages>>,
-    pub(crate) watcher: Option<Arc<Watcher>>,
+    pub(crate) plain: Arc<PlainImages>,
+    pub(crate) watcher: Arc<Watcher>,
     /// The program that mounts the overlays on lazy images.
     pub(crate) helper: Option<String>,
     /// `image.lazy_docker_pulls`.
@@ -144,16 +141,9 @@ impl Snapshots {
         always_volatile: bool,
         daemons: Daemons,
         cache: Arc<Cache>,
-        Options {
-            indexer,
-            plain,
-            watcher,
-            helper,
-            lazy_docker_pulls,
-            sync_remove,
-        }: Options,
+        options: Options,
     ) -> Self {
-        let runtime = RuntimeSettings(watcher);
+        let Options { plain, watcher, .. } = options;
         let directories = Directories {
             layout: layout.clone(),
             meta: meta.clone(),
@@ -166,8 +156,8 @@ impl Snapshots {
             layout: layout.clone(),
             meta: meta.clone(),
             daemons: daemons.clone(),
-            runtime: runtime.clone(),
-            lazy_docker_pulls,
+            watcher: watcher.clone(),
+            lazy_docker_pulls: options.lazy_docker_pulls,
             turns: Turns::default(),
         };
         let skipper = Skipper {
@@ -175,39 +165,24 @@ impl Snapshots {
             meta: meta.clone(),
             directories: directories.clone(),
             daemons: daemons.clone(),
-            indexer,
+            indexer: options.indexer,
             plain: plain.clone(),
-            runtime: runtime.clone(),
+            watcher: watcher.clone(),
             backfill: Arc::new(backfill),
-            needs_whole_images: helper.is_some(),
+            needs_whole_images: options.helper.is_some(),
         };
         let placeholders = Arc::new(Placeholders::new(directories.clone(), images.clone()));
-        let admission = plain.clone().map(|plain| Admission {
+        let admission = Admission {
             layout: layout.clone(),
             meta: meta.clone(),
             daemons: daemons.clone(),
-            plain,
+            plain: plain.clone(),
             placeholders: placeholders.clone(),
-        });
-        let downloads = Arc::new(Downloads::new(
-            layout.clone(),
-            meta.clone(),
-            daemons.clone(),
-            plain.clone(),
-        ));
-        let bases = plain
-            .clone()
-            .map(|plain| {
-                Bases::new(
-                    layout.clone(),
-                    meta.clone(),
-                    daemons.clone(),
-                    plain,
-                    downloads.clone(),
-                    runtime.clone(),
-                )
-            })
-            .map(Arc::new);
+        };
+        let downloads = Downloads::new(layout.clone(), meta.clone(), daemons.clone(), plain.clone());
+        let downloads = Arc::new(downloads);
+        let bases = Arc::new(Bases::new(downloads.clone(), watcher.clone()));
+        let probes = Probes::new(layout.clone(), meta.clone(), cache.clone(), daemons.routes().clone());
         let removals = Removals {
             daemons: daemons.clone(),
             cache: cache.clone(),
@@ -218,30 +193,25 @@ impl Snapshots {
 
         let inner = Inner {
             skipper: Arc::new(skipper),
-            probes: Arc::new(Probes::new(
-                layout.clone(),
-                meta.clone(),
-                cache.clone(),
-                daemons.routes().clone(),
-            )),
+            probes: Arc::new(probes),
             pulls: Pulls::new(daemons.repositories().clone()),
             placeholders,
-            admission: admission.map(Arc::new),
+            admission: Arc::new(admission),
             downloads,
             bases,
             removals: Arc::new(removals),
-            helper: helper.map(|program| format!("fuse.{program}")),
+            helper: options.helper.map(|program| format!("fuse.{program}")),
             walks: Walks::default(),
             removal_lock: Mutex::default(),
-            sync_remove,
+            sync_remove: options.sync_remove,
             meta,
             layout,
             overlay,
             always_volatile,
             daemons,
             cache,
-            plain,
-            runtime,
+            plain: Some(plain),
+            watcher,
             directories,
             images,
         };
@@ -252,8 +222,8 @@ impl Snapshots {
         &self.inner.downloads
     }
 
-    pub(crate) fn bases(&self) -> Option<&Arc<Bases>> {
-        self.inner.bases.as_ref()
+    pub(crate) fn bases(&self) -> &Arc<Bases> {
+        &self.inner.bases
     }
 
     pub(crate) fn removals(&self) -> &Arc<Removals> {
@@ -285,18 +255,18 @@ impl Snapshots {
         kind: Kind,
         key: String,
         parent: String,
-        labels: Labels,
+        mut labels: Labels,
         gone: CancellationToken,
     ) -> Result<Vec<Mount>> {
         let Inner { skipper, images, .. } = &*self.inner;
         check_not_empty("key", &key)?;
-        self.inner.runtime.refresh().await;
-        let mut labels = labels;
+        // containerd may have got a new host, or have restarted with other settings, a moment ago.
+        self.inner.watcher.refresh().await;
 
         // Labels may come from an image's annotations, so containerd must confirm the repository that they name.
         let origin = self.confirm_labels(&key, &mut labels).await;
         let is_confirmed = origin.is_some();
-        self.inner.runtime.note_pull(&key, &labels).await;
+        self.note_docker_pull(&key, &labels).await;
         let layer = self.layer_of(&parent, &labels).await?;
 
         // A pulled layer tells the keychain that the pull's secret was accepted.
@@ -318,7 +288,7 @@ impl Snapshots {
         let is_on_plain = top.is_some_and(|top| labels::is_skipped(&top.labels));
         let skips = plan::skips(kind, &layer, &lineage.ancestors(), is_on_plain);
         if !matches!(skips[..], [Skip::Data { .. }]) {
-            self.refuse_taken(&key).await?;
+            self.refuse_taken(&key)?;
         }
 
         // The probe tests whether nydusd can read a Nydus image's blobs, so that the pull fails instead of a container.
@@ -348,9 +318,7 @@ impl Snapshots {
         // child, so it is enough to do that for containers and views.
         if kind == Kind::View || layer.target.is_none() {
             lineage = self.admit(&key, &parent, lineage).await?;
-            if let Some(bases) = self.bases() {
-                bases.yield_to_start();
-            }
+            self.bases().yield_to_start();
         }
 
         let chain = lineage.lower_layers(kind)?;
@@ -366,12 +334,7 @@ impl Snapshots {
         self.with_inner(move |inner| {
             let owner = inner.directories.root_owner(layer.id_map.as_ref(), &chain, served)?;
             let set_up = |id: u64| -> Result<()> {
-                let work_dir = if kind == Kind::Active {
-                    OverlayWorkDir::Create
-                } else {
-                    OverlayWorkDir::Omit
-                };
-                inner.directories.make_directories(id, work_dir, owner)?;
+                inner.directories.make_directories(id, kind, owner)?;
                 // Marker files tell later calls whether the snapshot is on EROFS, has a confirmed repository, or stands
                 // on placeholders.
                 inner.directories.mark_lower(id, lower.as_ref())?;
@@ -399,6 +362,16 @@ impl Snapshots {
             inner.mounts(&record, &layer, &chain, lower.as_ref())
         })
         .await
+    }
+
+    /// Catches up with Docker, whose way to a registry may depend on its address.
+    async fn note_docker_pull(&self, key: &str, labels: &Labels) {
+        let watcher = &self.inner.watcher;
+        if namespace_of(key).is_some_and(|namespace| watcher.is_dockers(namespace))
+            && let Some(image) = labels::reference(labels)
+        {
+            watcher.note_docker_pull(&image.registry().to_lowercase()).await;
+        }
     }
 
     /// Cleans the caller's labels. Returns the origin of a pulled layer if it is confirmed.
@@ -438,7 +411,7 @@ impl Snapshots {
     /// # Errors
     /// `NotFound`, `FailedPrecondition` for a committed snapshot, or the error of [`Daemons::serve`].
     pub(crate) async fn mounts(&self, key: String) -> Result<Vec<Mount>> {
-        self.inner.runtime.refresh().await;
+        self.inner.watcher.refresh().await;
         let owned_key = key.clone();
         let record = self.with_inner(move |inner| inner.meta.stat(&owned_key)).await?;
         if record.kind == Kind::Committed {
@@ -451,17 +424,11 @@ impl Snapshots {
         let lineage = self.lineage(&record.parent).await?;
         let chain = lineage.lower_layers(record.kind)?;
         let mut layer = requested.clone();
-        let Inner {
-            daemons,
-            runtime,
-            images,
-            ..
-        } = &*self.inner;
+        let Inner { watcher, images, .. } = &*self.inner;
 
         // CRI copies an image's volumes from these mounts and the runtime then maps their IDs, so the copy must be
         // unmapped.
-        if layer.id_map.is_some() && volumes::may_fill_volumes(daemons.repositories(), &runtime.current(), &key).await?
-        {
+        if layer.id_map.is_some() && volumes::may_fill_volumes(self.repositories(), &watcher.runtime(), &key).await? {
             layer.id_map = None;
         }
 
@@ -482,11 +449,10 @@ impl Snapshots {
 
         // A power cut or a reboot may have taken the directories and the ID-mapped mounts.
         self.with_inner(move |inner| {
-            inner
-                .directories
-                .restore_directories(&record, &requested, &chain, served)?;
-            inner.directories.mark_lower(record.id, lower.as_ref())?;
-            inner.directories.mount_idmapped(record.id, &layer, &chain)?;
+            let directories = &inner.directories;
+            directories.restore_directories(&record, &requested, &chain, served)?;
+            directories.mark_lower(record.id, lower.as_ref())?;
+            directories.mount_idmapped(record.id, &layer, &chain)?;
             // overlayfs refuses directories that were once mounted `volatile` until its marker is removed.
             overlay::forget_volatile(&inner.layout.upper(record.id), &inner.layout.work(record.id))
                 .map_err(SnapshotError::io("clearing", inner.layout.work(record.id)))?;
@@ -515,7 +481,7 @@ impl Snapshots {
     }
 
     /// Fails if the snapshot `key` exists. The transaction checks this again; the early check avoids a needless mount.
-    async fn refuse_taken(&self, key: &str) -> Result<()> {
+    fn refuse_taken(&self, key: &str) -> Result<()> {
         match self.stat(key) {
             Ok(_) => Err(SnapshotError::AlreadyExists(key.to_owned())),
             Err(SnapshotError::NotFound(_)) => Ok(()),
@@ -528,8 +494,7 @@ impl Snapshots {
         // Unpacked raw tars may uncover another image.
         while let Some(image) = plan::chain(&lineage.ancestors()).image {
             self.inner.downloads.unfinished().check_downloaded(image).await?;
-            let Some(admission) = &self.inner.admission else { break };
-            if !admission.admit(namespace_of(key), &lineage).await? {
+            if !self.inner.admission.admit(namespace_of(key), &lineage).await? {
                 break;
             }
             lineage = self.lineage(parent).await?;
@@ -543,9 +508,8 @@ impl Snapshots {
     /// # Errors
     /// If it has the bootstrap of an image that nydusd cannot read, or lacks the one that was announced. See also
     /// [`Meta::commit`].
-    pub(crate) async fn commit(&self, name: String, key: String, labels: Labels) -> Result<()> {
+    pub(crate) async fn commit(&self, name: String, key: String, mut labels: Labels) -> Result<()> {
         check_not_empty("name", &name)?;
-        let mut labels = labels;
 
         // Only the snapshotter may set this label.
         labels.remove(labels::STARGZ_LAYER);
@@ -578,8 +542,8 @@ impl Snapshots {
 
         // Some clients unpack an image after recording it, so the search for lazy layers below ordinary images runs
         // again.
-        if let Some(bases) = self.bases().filter(|_| !record.labels.contains_key(labels::TARGET)) {
-            bases.look_again();
+        if !record.labels.contains_key(labels::TARGET) {
+            self.bases().look_again();
         }
         self.measure_in_background(record.id);
         Ok(())
@@ -609,17 +573,12 @@ impl Snapshots {
         drop(self.inner.probes.take(&key));
         let remove = move |inner: &Inner| {
             // The removal reports a key that is unknown.
-            let repositories = inner
-                .meta
-                .stat(&key)
-                .ok()
-                .map(|record| inner.meta.repository_names(&record));
+            let known = inner.meta.stat(&key).ok();
+            let repositories = known.map(|record| inner.meta.repository_names(&record));
             let record = inner.meta.remove(&key)?;
             if record.kind == Kind::Committed {
-                inner
-                    .removals
-                    .pending
-                    .add(repositories.transpose()?.unwrap_or_default());
+                let repositories = repositories.transpose()?.unwrap_or_default();
+                inner.removals.pending.add(repositories);
             }
             Ok(record)
         };
@@ -642,7 +601,7 @@ impl Snapshots {
             Ok(())
         })
         .await?;
-        let is_awaited = self.inner.sync_remove || self.inner.runtime.current().overlayfs.sync_remove;
+        let is_awaited = self.inner.sync_remove || self.inner.watcher.runtime().overlayfs.sync_remove;
         let snapshots = self.clone();
         let freed = jobs::spawn(async move {
             if let Err(error) = snapshots.free_space(record.id, content, is_awaited).await {
@@ -660,16 +619,11 @@ impl Snapshots {
 
     /// Deletes the directory of a removed snapshot and, for a lazy layer, the cached blobs that no image uses.
     async fn free_space(&self, id: u64, content: Content, is_awaited: bool) -> Result<()> {
-        let Inner {
-            removal_lock,
-            cache,
-            meta,
-            ..
-        } = &*self.inner;
+        let Inner { cache, meta, .. } = &*self.inner;
         if content != Content::Files && !is_awaited {
             cache.reclaim_soon(meta);
         }
-        let guard = removal_lock.lock().await;
+        let guard = self.inner.removal_lock.lock().await;
         self.with_inner(move |inner| {
             inner.directories.discard_or_warn(id);
             Ok(())
@@ -697,13 +651,8 @@ impl Snapshots {
     /// # Errors
     /// See [`Meta::update`].
     pub(crate) async fn update(&self, key: String, labels: Labels, fields: Vec<String>) -> Result<Record> {
-        self.with_inner(move |inner| {
-            inner
-                .meta
-                .update(&key, &labels, &fields)
-                .map(|record| inner.shown(record))
-        })
-        .await
+        let updated = self.with_inner(move |inner| inner.meta.update(&key, &labels, &fields));
+        Ok(self.inner.shown(updated.await?))
     }
 
     /// Returns the snapshots that match one of the filters, sorted by key.
@@ -744,10 +693,8 @@ impl Snapshots {
             (Kind::Committed, Some(stored)) => stored,
             (Kind::Committed, None) => self.measured(record.id).await?,
             (Kind::Active | Kind::View, _) => {
-                self.inner
-                    .walks
-                    .join(record.id, self.with_inner(move |inner| inner.walk(record.id)))
-                    .await?
+                let walk = self.with_inner(move |inner| inner.walk(record.id));
+                self.inner.walks.join(record.id, walk).await?
             }
         };
         if let Some(blob) = labels::data_blob(&record.labels) {
@@ -761,10 +708,8 @@ impl Snapshots {
 
     /// Measures a committed snapshot. Concurrent callers share one walk.
     async fn measured(&self, id: u64) -> Result<Usage> {
-        self.inner
-            .walks
-            .join(id, self.with_inner(move |inner| inner.measure(id)))
-            .await
+        let measure = self.with_inner(move |inner| inner.measure(id));
+        self.inner.walks.join(id, measure).await
     }
 
     /// Removes unreferenced directories, mounts and cached blobs. Their space is free when it returns.
@@ -816,7 +761,7 @@ impl Inner {
             record.parent.clear();
         }
         // This follows overlayfs's `upperdir_label`. A lazy layer gets no label, because no directory has its files.
-        if self.runtime.current().overlayfs.upperdir_label && labels::content(&record.labels) == Content::Files {
+        if self.watcher.runtime().overlayfs.upperdir_label && labels::content(&record.labels) == Content::Files {
             let upper = self.layout.upper(record.id).to_string_lossy().into_owned();
             record.labels.insert(labels::UPPER_DIRECTORY.to_owned(), upper);
         }
@@ -879,10 +824,7 @@ impl Inner {
     /// The labels are the same then, but the parent is a separate snapshot whose root belongs to the namespace's root.
     fn is_mapped(&self, parent: &str, map: &IdMap) -> Result<bool> {
         let ancestors = self.meta.ancestors(parent)?;
-        let Some((_, record)) = ancestors
-            .first()
-            .filter(|(_, record)| !record.labels.contains_key(labels::TARGET))
-        else {
+        let Some(record) = ancestors.first().filter(|it| !it.labels.contains_key(labels::TARGET)) else {
             return Ok(false);
         };
         let root = (map.root_user, map.root_group);
@@ -898,11 +840,8 @@ impl Inner {
             id_map: layer.id_map.as_ref(),
         };
         let mut mounts = mounts::on(subject, chain, image, &self.layout, self.overlay);
-        mounts::add_options(
-            &mut mounts,
-            self.runtime.current().overlayfs.mount_options,
-            image.is_some(),
-        );
+        let configured = self.watcher.runtime().overlayfs.mount_options;
+        mounts::add_options(&mut mounts, configured, image.is_some());
         if let Some((kind, id)) = self.helper.as_deref().zip(chain.image.filter(|_| image.is_some())) {
             if !chain.base.is_empty() {
                 return Err(SnapshotError::Image(
@@ -935,10 +874,8 @@ impl Inner {
 /// Waits briefly for an unmount, so that a starting or unresponsive nydusd does not block containerd. A later cleanup
 /// removes what stays mounted.
 async fn wait_for_release(release: impl Future<Output = ()> + Send + 'static) {
-    if tokio::time::timeout(RELEASE_TIMEOUT, jobs::spawn(release))
-        .await
-        .is_err()
-    {
+    let release = jobs::spawn(release);
+    if tokio::time::timeout(RELEASE_TIMEOUT, release).await.is_err() {
         tracing::warn!("unmounting unused images is slow; continuing in the background");
     }
 }

@@ -88,11 +88,8 @@ pub(crate) async fn report(daemons: Daemons, meta: Arc<Meta>, kubeconfig: PathBu
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let before = std::mem::take(&mut reported);
-        for failed in failed_reads(&daemons)
-            .await
-            .into_iter()
-            .filter(|failed| failed.age < RECENT_FAILURE)
-        {
+        let failures = failed_reads(&daemons).await;
+        for failed in failures.into_iter().filter(|failed| failed.age < RECENT_FAILURE) {
             let state = (failed.image.clone(), failed.cause.clone(), failed.count);
             // A pod that has come since the last failure is not concerned.
             if !before.contains(&state)
@@ -109,21 +106,17 @@ pub(crate) async fn report(daemons: Daemons, meta: Arc<Meta>, kubeconfig: PathBu
 
 /// Queues an Event about failed reads for the Node, and one for each pod on the image's layers.
 async fn add_events(outbox: &mut Outbox, failed: &FailedReads, daemons: &Daemons, meta: &Arc<Meta>) -> Result<()> {
-    let FailedReads {
-        image,
-        snapshots,
-        cause,
-        count,
-        error,
-        ..
-    } = failed;
-    let whole = format!("Containers of {image} got I/O errors ({cause}, {count} so far): {error}");
+    let cause = &failed.cause;
+    let whole = format!(
+        "Containers of {} got I/O errors ({cause}, {} so far): {}",
+        failed.image, failed.count, failed.error
+    );
     outbox.add(None, failed, whole.clone());
 
     let Some(containerd) = daemons.repositories().client().await else {
         return Ok(());
     };
-    let ids = snapshots.clone();
+    let ids = failed.snapshots.clone();
     let (keys, is_shared) = blocking::on(meta, move |meta| {
         let mut is_shared = false;
         for id in &ids {

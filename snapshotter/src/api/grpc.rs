@@ -82,12 +82,8 @@ impl Service {
         // Dropped when the caller disconnects.
         let _waiting = gone.clone().drop_guard();
         let call = async move { snapshots.create(kind, key, parent, labels, gone).await };
-        Ok(self
-            .run(span, Some(Operation::Prepare), call)
-            .await?
-            .into_iter()
-            .map(to_wire)
-            .collect())
+        let mounts = self.run(span, Some(Operation::Prepare), call).await?;
+        Ok(mounts.into_iter().map(to_wire).collect())
     }
 }
 
@@ -109,11 +105,8 @@ impl ctd::Snapshotter for Service {
         let name = requested.name.clone();
         let span = tracing::debug_span!("update", name);
         let labels = requested.labels.into_iter().collect();
-        let call = async move {
-            snapshots
-                .update(requested.name, labels, fields.unwrap_or_default())
-                .await
-        };
+        let fields = fields.unwrap_or_default();
+        let call = async move { snapshots.update(requested.name, labels, fields).await };
         Ok(info(name, self.run(span, None, call).await?))
     }
 
@@ -131,13 +124,8 @@ impl ctd::Snapshotter for Service {
     async fn mounts(&self, key: String) -> Result<Vec<WireMount>> {
         let snapshots = self.snapshots.clone();
         let span = tracing::info_span!("mounts", key);
-        let mounts = self
-            .run(
-                span,
-                Some(Operation::Mounts),
-                async move { snapshots.mounts(key).await },
-            )
-            .await?;
+        let call = async move { snapshots.mounts(key).await };
+        let mounts = self.run(span, Some(Operation::Mounts), call).await?;
         Ok(mounts.into_iter().map(to_wire).collect())
     }
 
@@ -160,12 +148,8 @@ impl ctd::Snapshotter for Service {
     async fn remove(&self, key: String) -> Result<()> {
         let snapshots = self.snapshots.clone();
         let span = tracing::info_span!("remove", key);
-        self.run(
-            span,
-            Some(Operation::Remove),
-            async move { snapshots.remove(key).await },
-        )
-        .await
+        let call = async move { snapshots.remove(key).await };
+        self.run(span, Some(Operation::Remove), call).await
     }
 
     async fn clear(&self) -> Result<()> {
@@ -178,12 +162,10 @@ impl ctd::Snapshotter for Service {
     async fn list(&self, _snapshotter: String, filters: Vec<String>) -> Result<Self::InfoStream> {
         let snapshots = self.snapshots.clone();
         let span = tracing::debug_span!("list", ?filters);
-        let found = self
-            .run(span, None, async move { snapshots.list(filters).await })
-            .await?;
-        Ok(Box::pin(futures::stream::iter(
-            found.into_iter().map(|(name, record)| Ok(info(name, record))),
-        )))
+        let call = async move { snapshots.list(filters).await };
+        let found = self.run(span, None, call).await?;
+        let infos = found.into_iter().map(|(name, record)| Ok(info(name, record)));
+        Ok(Box::pin(futures::stream::iter(infos)))
     }
 }
 

@@ -16,13 +16,13 @@ use base64::engine::general_purpose::STANDARD;
 use futures::future::maybe_done;
 use nydus_registry::registry::Reference;
 use prost::Message;
+use tonic::Status;
 use tonic::body::BoxBody;
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
 use tonic::codegen::{Body as _, BoxFuture, Context, Poll, Service};
 use tonic::server::NamedService;
 use tonic::transport::{Body, Channel, Endpoint, Uri};
-use tonic::{Code, Status};
 
 use super::image_sizes::{self, ImageSizes};
 use super::pulls::Pulls;
@@ -108,7 +108,7 @@ struct Auth {
 
 /// The image service of CRI v1, or of v1alpha2 if `ALPHA`. The fields used here are the same in both.
 #[derive(Debug, Clone)]
-pub(crate) struct ImageService<const ALPHA: bool> {
+pub(crate) struct ImageService {
     pub(crate) containerd: Channel,
     pub(crate) keychain: Keychain,
     pub(crate) snapshots: Snapshots,
@@ -117,11 +117,15 @@ pub(crate) struct ImageService<const ALPHA: bool> {
     pub(crate) pulls: Arc<Pulls>,
 }
 
-impl NamedService for ImageService<false> {
+/// The service under its name in CRI's `v1`, or in `v1alpha2`.
+#[derive(Debug, Clone)]
+pub(crate) struct Versioned<const ALPHA: bool>(pub(crate) ImageService);
+
+impl NamedService for Versioned<false> {
     const NAME: &'static str = "runtime.v1.ImageService";
 }
 
-impl NamedService for ImageService<true> {
+impl NamedService for Versioned<true> {
     const NAME: &'static str = "runtime.v1alpha2.ImageService";
 }
 
@@ -131,7 +135,7 @@ pub(crate) fn connect(socket: PathBuf) -> Channel {
     Endpoint::from_static("http://containerd").connect_with_connector_lazy(connector)
 }
 
-impl<const ALPHA: bool> Service<Request<Body>> for ImageService<ALPHA> {
+impl<const ALPHA: bool> Service<Request<Body>> for Versioned<ALPHA> {
     type Response = Response<BoxBody>;
     type Error = Infallible;
     type Future = BoxFuture<Self::Response, Infallible>;
@@ -141,7 +145,7 @@ impl<const ALPHA: bool> Service<Request<Body>> for ImageService<ALPHA> {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let own = self.clone();
+        let own = self.0.clone();
         let call = async move {
             let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
             let response = forward(&own, request).await?;
@@ -192,14 +196,8 @@ fn absent_image() -> Response<BoxBody> {
 fn body_of(bytes: Vec<u8>, trailers: HeaderMap) -> BoxBody {
     let (mut sender, body) = Body::channel();
     tokio::spawn(async move {
-        if let Err(error) = async {
-            sender
-                .send_data(bytes.into())
-                .await
-                .and(sender.send_trailers(trailers).await)
-        }
-        .await
-        {
+        let sent = sender.send_data(bytes.into()).await;
+        if let Err(error) = sent.and(sender.send_trailers(trailers).await) {
             tracing::debug!(%error, "the caller of the image service is gone");
         }
     });
@@ -207,17 +205,7 @@ fn body_of(bytes: Vec<u8>, trailers: HeaderMap) -> BoxBody {
 }
 
 /// Passes a call of kubelet on to containerd, and offers the secret of a pull to the keychain.
-async fn forward<const ALPHA: bool>(
-    service: &ImageService<ALPHA>,
-    request: Request<Body>,
-) -> Result<Response<BoxBody>, Status> {
-    let ImageService {
-        keychain,
-        snapshots,
-        refusals,
-        pulls,
-        ..
-    } = service;
+async fn forward(service: &ImageService, request: Request<Body>) -> Result<Response<BoxBody>, Status> {
     let (parts, mut body) = request.into_parts();
     let bytes = read_request(&mut body).await?;
     let pulled = if parts.uri.path().ends_with("/PullImage") {
@@ -240,12 +228,13 @@ async fn forward<const ALPHA: bool>(
 
     if let Some((image, secret, PodMetadata { name, uid, namespace })) = pulled {
         let began = SystemTime::now();
-        let offer = keychain.offer(&namespace, &image, secret.unwrap_or(PullSecret::ANONYMOUS));
-        let response = pull(snapshots, &image, offer, &call).await?;
+        let secret = secret.unwrap_or(PullSecret::ANONYMOUS);
+        let offer = service.keychain.offer(&namespace, &image, secret);
+        let response = pull(&service.snapshots, &image, offer, &call).await?;
         if !is_error(&response) {
-            refusals.note_pull(pod.as_deref(), &image);
+            service.refusals.note_pull(pod.as_deref(), &image);
             let owner = Some(Pod { namespace, name, uid }).filter(|pod| !pod.name.is_empty());
-            pulls.clone().note(image, owner, began);
+            service.pulls.clone().note(image, owner, began);
         }
         return Ok(response);
     }
@@ -255,17 +244,12 @@ async fn forward<const ALPHA: bool>(
     };
 
     // An image with an unfinished download or a refused secret is reported as absent, so that kubelet pulls it again.
-    if snapshots
-        .downloads()
-        .unfinished()
-        .is_marked(&image)
-        .await
-        .map_err(failure)?
-    {
+    let unfinished = service.snapshots.downloads().unfinished();
+    if unfinished.is_marked(&image).await.map_err(failure)? {
         return Ok(absent_image());
     }
     if let Some(pod) = pod
-        && refusals.must_pull(&pod, &image).await
+        && service.refusals.must_pull(&pod, &image).await
     {
         return Ok(absent_image());
     }
@@ -275,12 +259,10 @@ async fn forward<const ALPHA: bool>(
 async fn read_request(body: &mut Body) -> Result<Vec<u8>, Status> {
     let mut bytes = Vec::new();
     while let Some(chunk) = body.data().await {
-        bytes.extend_from_slice(&chunk.map_err(|error| Status::new(Code::Cancelled, error.to_string()))?);
+        bytes.extend_from_slice(&chunk.map_err(|error| Status::cancelled(error.to_string()))?);
         if bytes.len() > MAX_REQUEST {
-            return Err(Status::new(
-                Code::ResourceExhausted,
-                format!("request exceeds {MAX_REQUEST} bytes"),
-            ));
+            let message = format!("request exceeds {MAX_REQUEST} bytes");
+            return Err(Status::resource_exhausted(message));
         }
     }
     Ok(bytes)
@@ -380,10 +362,9 @@ impl Call {
         let failed = |error: tonic::transport::Error| {
             let cause = std::error::Error::source(&error).map_or_else(String::new, |cause| format!(": {cause}"));
             let key = "remote.auth.image_service_address";
-            Status::new(
-                Code::Unavailable,
-                format!("containerd's image service ({key}) is unreachable: {error}{cause}"),
-            )
+            Status::unavailable(format!(
+                "containerd's image service ({key}) is unreachable: {error}{cause}"
+            ))
         };
         futures::future::poll_fn(|context| channel.poll_ready(context))
             .await
@@ -405,18 +386,14 @@ fn decode<M: Message + Default>(frame: &[u8]) -> Option<M> {
 
 /// Returns the image and the credential of a pull, and its pod.
 fn pull_request(frame: &[u8]) -> Option<(Reference, Option<PullSecret>, PodMetadata)> {
-    let PullImage {
-        image,
-        auth,
-        sandbox_config,
-    } = decode(frame)?;
-    let reference = image?.image.parse().ok()?;
-    let secret = auth.and_then(secret);
+    let request: PullImage = decode(frame)?;
+    let reference = request.image?.image.parse().ok()?;
+    let secret = request.auth.and_then(secret);
     if secret.is_some() {
         tracing::debug!(image = %reference, "pull secret received from kubelet");
     }
-    let pod = sandbox_config.and_then(|config| config.metadata).unwrap_or_default();
-    Some((reference, secret, pod))
+    let pod = request.sandbox_config.and_then(|config| config.metadata);
+    Some((reference, secret, pod.unwrap_or_default()))
 }
 
 fn secret(auth: Auth) -> Option<PullSecret> {

@@ -121,10 +121,8 @@ fn parts(sources: &Sources, layers: HashMap<String, BTreeSet<String>>) -> Result
                 (Some(blob), _) => {
                     blobs.push(blob);
                     parts.insert(Part::Downloaded(record.id));
-                    sizes.insert(
-                        Part::Downloaded(record.id),
-                        downloaded_usage(&sources.layout, record)?.size,
-                    );
+                    let downloaded = downloaded_usage(&sources.layout, record)?;
+                    sizes.insert(Part::Downloaded(record.id), downloaded.size);
                 }
                 // It was loaded from an archive, so containerd has all that the manifest lists.
                 (None, Some(instance)) if instance.image.is_none() => continue 'images,

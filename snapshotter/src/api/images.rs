@@ -81,12 +81,8 @@ pub(super) fn list(sources: &Sources, mut names: HashMap<u64, BTreeSet<Name>>) -
 
         // The bootstrap's own layer is listed too, because the mirror may have cached it.
         if labels::content(&labels) == Content::Bootstrap {
-            blobs.extend(
-                labels
-                    .get(labels::LAYER_DIGEST)
-                    .and_then(|id| id.strip_prefix("sha256:"))
-                    .map(str::to_owned),
-            );
+            let digest = labels.get(labels::LAYER_DIGEST);
+            blobs.extend(digest.and_then(|id| id.strip_prefix("sha256:")).map(str::to_owned));
         }
         images.push(Image {
             id,

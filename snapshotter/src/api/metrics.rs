@@ -176,17 +176,11 @@ fn register_usage(registry: &mut Registry, daemons: &[Report], cache: &Cache, pr
 fn register_deletions(registry: &mut Registry, cache: &Cache) {
     // The encoder appends `_total` to the names of counters.
     let (deleted, failed) = cache.counts();
-    registry.register(
-        "snapshotter_cache_blobs_deleted",
-        "Cache files deleted",
-        ConstCounter::new(deleted),
-    );
+    let help = "Cache files deleted";
+    registry.register("snapshotter_cache_blobs_deleted", help, ConstCounter::new(deleted));
     let help = "Cache files that could not be deleted";
-    registry.register(
-        "snapshotter_cache_blob_deletion_errors",
-        help,
-        ConstCounter::new(failed),
-    );
+    let failed = ConstCounter::new(failed);
+    registry.register("snapshotter_cache_blob_deletion_errors", help, failed);
 }
 
 fn register_memory(registry: &mut Registry, daemons: &[Report]) {
@@ -207,91 +201,58 @@ fn label_value(text: &str) -> String {
 }
 
 fn register_completeness(registry: &mut Registry, complete: &BTreeMap<String, Completeness>) {
-    let gauges = Family::<_, Gauge>::default();
-    let blocked = Family::<_, Gauge>::default();
-    for (image, state) in complete {
-        let labels = [("image", label_value(image))];
-        gauges
-            .get_or_create(&labels)
-            .set((*state == Completeness::Complete).into());
-        blocked
-            .get_or_create(&labels)
-            .set((*state == Completeness::Blocked).into());
-    }
-    registry.register(
-        "nydusd_image_cannot_complete",
-        "1 if the completion of an image in use has failed",
-        blocked,
-    );
-    registry.register(
-        "nydusd_image_complete",
-        "1 if the node's cache has all of a mounted image",
-        gauges,
-    );
+    let gauges = |wanted: Completeness| {
+        let family = Family::<_, Gauge>::default();
+        for (image, state) in complete {
+            let labels = [("image", label_value(image))];
+            family.get_or_create(&labels).set((*state == wanted).into());
+        }
+        family
+    };
+
+    let help = "1 if the completion of an image in use has failed";
+    registry.register("nydusd_image_cannot_complete", help, gauges(Completeness::Blocked));
+    let help = "1 if the node's cache has all of a mounted image";
+    registry.register("nydusd_image_complete", help, gauges(Completeness::Complete));
 }
 
 fn register_failures(registry: &mut Registry, failures: &[FailedReads]) {
     let failed = Family::<_, Counter>::default();
-    for FailedReads {
-        image, cause, count, ..
-    } in failures
-    {
-        failed
-            .get_or_create(&[("image", label_value(image)), ("cause", label_value(cause))])
-            .inc_by(*count);
+    for reads in failures {
+        let labels = [
+            ("image", label_value(&reads.image)),
+            ("cause", label_value(&reads.cause)),
+        ];
+        failed.get_or_create(&labels).inc_by(reads.count);
     }
-    registry.register(
-        "nydusd_failed_reads",
-        "Reads that gave a container an I/O error",
-        failed,
-    );
+    let help = "Reads that gave a container an I/O error";
+    registry.register("nydusd_failed_reads", help, failed);
 }
 
 fn register_cache(registry: &mut Registry, reports: &[(String, CacheReport)]) {
-    let mut register = |name: &str, help: &str, value: fn(&DirectoryReport) -> u64| {
+    let by_daemon = |value: &dyn Fn(&CacheReport) -> u64| {
         let family = Family::<_, Counter>::default();
         for (daemon, report) in reports {
-            family
-                .get_or_create(&[("daemon_id", daemon.clone())])
-                .inc_by(report.directories.iter().map(value).sum());
+            let labels = [("daemon_id", daemon.clone())];
+            family.get_or_create(&labels).inc_by(value(report));
         }
-        registry.register(name, help, family);
+        family
     };
-    register(
-        "nydusd_cache_evicted_bytes",
-        "Disk space freed by eviction and pruning",
-        |dir| dir.evicted_bytes,
-    );
-    register(
-        "nydusd_cache_refetched_bytes",
-        "Data fetched again after its eviction",
-        |dir| dir.refetched_bytes,
-    );
-    register(
-        "nydusd_cache_uncached_bytes",
-        "Data fetched but not cached, for lack of room",
-        |dir| dir.uncached_bytes,
-    );
+    let sum = |value: fn(&DirectoryReport) -> u64| by_daemon(&|report| report.directories.iter().map(value).sum());
 
-    let reused = Family::<_, Counter>::default();
-    for (daemon, report) in reports {
-        reused
-            .get_or_create(&[("daemon_id", daemon.clone())])
-            .inc_by(report.reused_bytes);
-    }
-    registry.register(
-        "nydusd_cache_reused_bytes",
-        "Data copied from another version of an image instead of fetched",
-        reused,
-    );
+    let help = "Disk space freed by eviction and pruning";
+    registry.register("nydusd_cache_evicted_bytes", help, sum(|dir| dir.evicted_bytes));
+    let help = "Data fetched again after its eviction";
+    registry.register("nydusd_cache_refetched_bytes", help, sum(|dir| dir.refetched_bytes));
+    let help = "Data fetched but not cached, for lack of room";
+    registry.register("nydusd_cache_uncached_bytes", help, sum(|dir| dir.uncached_bytes));
+    let help = "Data copied from another version of an image instead of fetched";
+    registry.register("nydusd_cache_reused_bytes", help, by_daemon(&|it| it.reused_bytes));
 
     let directories = reports.iter().flat_map(|(_, report)| &report.directories);
     if let Some(quota) = directories.filter_map(|directory| directory.limits.quota).min() {
-        registry.register(
-            "nydusd_cache_quota_bytes",
-            "Quota of the node's chunk cache",
-            ConstGauge::new(quota),
-        );
+        let help = "Quota of the node's chunk cache";
+        registry.register("nydusd_cache_quota_bytes", help, ConstGauge::new(quota));
     }
 }
 

@@ -61,8 +61,7 @@ pub(crate) async fn watch(sources: Sources, events: Option<(PathBuf, String)>) {
 
 /// Returns the images that a mirror has made from checksums which proved false, with their containers.
 async fn check(sources: &Sources, mirrors: &mut HashMap<String, Client>) -> anyhow::Result<Vec<(String, Vec<String>)>> {
-    let meta = sources.meta.clone();
-    let instances = blocking::spawn(move || meta.instances()).await??;
+    let instances = blocking::on(&sources.meta, |meta| meta.instances()).await?;
     let names = instances
         .iter()
         .filter_map(|instance| instance.image.as_ref()?.parse::<Reference>().ok());

@@ -104,17 +104,15 @@ pub(crate) fn activated_listener(
     path: &Path,
     sockets: Vec<std::os::unix::net::UnixListener>,
 ) -> io::Result<Option<UnixListener>> {
-    let path_of = |socket: &std::os::unix::net::UnixListener| {
-        Ok::<_, io::Error>(socket.local_addr()?.as_pathname().map(Path::to_path_buf))
-    };
     let mut others = Vec::new();
     for socket in sockets {
-        let at = path_of(&socket)?.unwrap_or_default();
-        if at == path
-            || at
-                .canonicalize()
-                .is_ok_and(|at| path.canonicalize().is_ok_and(|path| path == at))
-        {
+        let at = socket
+            .local_addr()?
+            .as_pathname()
+            .map(Path::to_path_buf)
+            .unwrap_or_default();
+        let is_path = |resolved: PathBuf| path.canonicalize().is_ok_and(|path| path == resolved);
+        if at == path || at.canonicalize().is_ok_and(is_path) {
             socket.set_nonblocking(true)?;
             return UnixListener::from_std(socket).map(Some);
         }

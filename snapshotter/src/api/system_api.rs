@@ -99,7 +99,7 @@ async fn show_backend(
     Query(query): Query<BTreeMap<String, String>>,
 ) -> Response {
     let mountpoint = query.get("mountpoint").cloned().unwrap_or_default();
-    image_response(daemons.backend(id, mountpoint).await)
+    image_response(daemons.credentials().renew(id, mountpoint).await)
 }
 
 #[derive(Deserialize)]
@@ -127,12 +127,9 @@ async fn show_credential(
     Path(id): Path<String>,
     Query(query): Query<CredentialQuery>,
 ) -> Response {
-    image_response(
-        daemons
-            .credentials()
-            .credential(id, query.mountpoint, query.repository, query.refused)
-            .await,
-    )
+    let credentials = daemons.credentials();
+    let found = credentials.credential(id, query.mountpoint, query.repository, query.refused);
+    image_response(found.await)
 }
 
 #[derive(Deserialize)]
@@ -146,12 +143,8 @@ async fn show_candidates(
     Path(id): Path<String>,
     Query(query): Query<CandidatesQuery>,
 ) -> Response {
-    image_response(
-        daemons
-            .credentials()
-            .candidates_at(id, query.mountpoint, query.repository)
-            .await,
-    )
+    let credentials = daemons.credentials();
+    image_response(credentials.candidates_at(id, query.mountpoint, query.repository).await)
 }
 
 fn image_response(result: Result<Option<Value>, SnapshotError>) -> Response {
@@ -173,10 +166,8 @@ async fn upgrade(State(sources): State<Sources>, body: Bytes) -> Response {
     let request: UpgradeRequest = match nydus_host::text::from_json(&body) {
         Ok(request) => request,
         Err(error) => {
-            return error_response(
-                StatusCode::BAD_REQUEST,
-                &format!("invalid body, expected {{\"nydusd_path\": PATH}}: {error}"),
-            );
+            let message = format!("invalid body, expected {{\"nydusd_path\": PATH}}: {error}");
+            return error_response(StatusCode::BAD_REQUEST, &message);
         }
     };
     match sources.daemons.upgrade(&request.nydusd_path).await {
@@ -191,14 +182,11 @@ async fn show_metrics(State(sources): State<Sources>) -> Response {
         failures::failed_reads(&sources.daemons)
     );
     let text = blocking::spawn(move || {
-        let complete = sources
-            .daemons
-            .caches()
-            .completeness(&counters)
-            .unwrap_or_else(|error| {
-                tracing::warn!(error = error.full_text(), "cannot name the complete images");
-                Default::default()
-            });
+        let complete = sources.daemons.caches().completeness(&counters);
+        let complete = complete.unwrap_or_else(|error| {
+            tracing::warn!(error = error.full_text(), "cannot name the complete images");
+            Default::default()
+        });
         sources.metrics.text(
             &sources.daemons.report(),
             &counters,
@@ -216,8 +204,7 @@ async fn show_metrics(State(sources): State<Sources>) -> Response {
 }
 
 async fn show_daemons(State(sources): State<Sources>) -> Response {
-    let list = blocking::spawn(move || daemons(&sources)).await;
-    match list {
+    match blocking::spawn(move || daemons(&sources)).await {
         Ok(list) => axum::Json(list).into_response(),
         Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
     }

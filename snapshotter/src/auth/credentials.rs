@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use nydus_host::sync::lock;
@@ -77,10 +77,7 @@ pub(super) fn lookup_with_timeout(
     lookup: impl FnOnce(&str) -> Option<ResolvedCredential> + Send + 'static,
 ) -> Option<ResolvedCredential> {
     static OVERDUE: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    fn overdue() -> MutexGuard<'static, BTreeSet<String>> {
-        lock(&OVERDUE)
-    }
-    if overdue().contains(registry) {
+    if lock(&OVERDUE).contains(registry) {
         return None;
     }
     let (sender, receiver) = mpsc::channel();
@@ -93,7 +90,7 @@ pub(super) fn lookup_with_timeout(
         let found = lookup(&name);
 
         // The flag is set under the lock, so that the caller cannot mark a finished lookup as overdue.
-        let mut overdue = overdue();
+        let mut overdue = lock(&OVERDUE);
         done_flag.store(true, Ordering::Relaxed);
         overdue.remove(&name);
         drop(overdue);
@@ -101,7 +98,7 @@ pub(super) fn lookup_with_timeout(
         drop(sender.send(found));
     });
     receiver.recv_timeout(timeout).unwrap_or_else(|_| {
-        let mut overdue = overdue();
+        let mut overdue = lock(&OVERDUE);
         if !done.load(Ordering::Relaxed) {
             tracing::warn!(
                 registry,
@@ -116,7 +113,7 @@ pub(super) fn lookup_with_timeout(
 
 /// Takes `REGISTRY/REPOSITORY`.
 pub(super) fn ask_docker(registry: &str) -> Answer {
-    let answer = match Credential::from_docker_config(registry) {
+    let mut answer = match Credential::from_docker_config(registry) {
         Ok(credential) => Answer::issued(Vec::from_iter(resolve(credential))),
         Err(error) => {
             tracing::warn!(registry, %error, "cannot read credentials from Docker's configuration");
@@ -129,14 +126,10 @@ pub(super) fn ask_docker(registry: &str) -> Answer {
     let path = std::env::var_os("PATH");
     let is_installed = |program: &String| find_program(program.as_ref(), None, path.as_deref()).is_some();
     let has_helper = docker_config::helpers::programs(registry).iter().any(is_installed);
-    if has_helper {
-        answer
-    } else {
-        Answer {
-            outlook: Outlook::Settled,
-            ..answer
-        }
+    if !has_helper {
+        answer.outlook = Outlook::Settled;
     }
+    answer
 }
 
 pub(crate) fn resolve(credential: Credential) -> Option<ResolvedCredential> {

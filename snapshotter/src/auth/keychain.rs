@@ -296,13 +296,8 @@ impl Keychain {
     /// [`PullSecret::ANONYMOUS`].
     pub(crate) fn stored(&self, image: &Reference) -> Vec<PullSecret> {
         let pulled = lock(&self.pulled);
-        pulled
-            .stored
-            .get(&image.name())
-            .into_iter()
-            .flatten()
-            .map(|(_, secret)| secret.clone())
-            .collect()
+        let stored = pulled.stored.get(&image.name()).into_iter().flatten();
+        stored.map(|(_, secret)| secret.clone()).collect()
     }
 
     /// Returns the secrets to record for the repository of `image`, whose record has `recorded`. Those may be from

@@ -55,9 +55,8 @@ where
 }
 
 async fn next_question(mirror: &Client) -> Result<Option<Question>> {
-    Ok(serde_json::from_slice(
-        &mirror.call(Method::POST, "/providers/question", Bytes::new()).await?.1,
-    )?)
+    let (_, body) = mirror.call(Method::POST, "/providers/question", Bytes::new()).await?;
+    Ok(serde_json::from_slice(&body)?)
 }
 
 /// The mirror gets an answer also if `issuing` fails, so that its caller does not wait.
@@ -72,17 +71,12 @@ async fn answer(
         Some(ResolvedCredential::Token(token)) => Some(format!("Bearer {token}")),
         None => None,
     };
-    mirror
-        .call(
-            Method::POST,
-            "/providers/answer",
-            serde_json::to_vec(&Answer {
-                id,
-                authorization,
-                has_failed: issued.is_err(),
-            })?
-            .into(),
-        )
-        .await?;
+    let answer = Answer {
+        id,
+        authorization,
+        has_failed: issued.is_err(),
+    };
+    let body = serde_json::to_vec(&answer)?;
+    mirror.call(Method::POST, "/providers/answer", body.into()).await?;
     issued.map(drop)
 }

@@ -147,14 +147,8 @@ impl Lookups {
             let _job = job;
             let began = Instant::now();
             let answer = run();
-            lock(&own.runs).insert(
-                key,
-                Run::Ended {
-                    began,
-                    ended: Instant::now(),
-                    answer,
-                },
-            );
+            let ended = Instant::now();
+            lock(&own.runs).insert(key, Run::Ended { began, ended, answer });
             own.ended.notify_all();
         });
     }

@@ -124,9 +124,8 @@ impl Providers {
     /// Describes each provider, or says why it cannot run.
     pub fn check(&self) -> Vec<Result<String, ProvidersError>> {
         let Configuration { providers, problems } = Configuration::read(&self.config);
-        let describe = |Provider {
-                            name, token_attributes, ..
-                        }| {
+        let describe = |provider: Provider| {
+            let name = provider.name;
             let path = self.programs.join(&name);
             match path.metadata() {
                 Err(source) => Err(ProvidersError::Read { path, source }),
@@ -134,17 +133,14 @@ impl Providers {
                     path,
                     why: "it is not executable".to_owned(),
                 }),
-                Ok(_) if token_attributes.is_some() => Ok(format!(
+                Ok(_) if provider.token_attributes.is_some() => Ok(format!(
                     "{name} (takes a service account's token, so its images may be downloaded whole)"
                 )),
                 Ok(_) => Ok(name),
             }
         };
-        providers
-            .into_iter()
-            .map(describe)
-            .chain(problems.into_iter().map(Err))
-            .collect()
+        let problems = problems.into_iter().map(Err);
+        providers.into_iter().map(describe).chain(problems).collect()
     }
 
     /// Returns the credential for an image, `host/repository` with an optional suffix. Blocks while providers run.
@@ -181,32 +177,23 @@ impl Providers {
     pub(super) fn unrenewable(&self) -> Unrenewable {
         let mut providers = Configuration::read(&self.config).providers;
         providers.retain(|provider| provider.token_attributes.is_some());
-        Unrenewable {
-            patterns: providers
-                .into_iter()
-                .flat_map(|provider| provider.match_images)
-                .collect(),
-        }
+        let patterns = providers.into_iter().flat_map(|it| it.match_images).collect();
+        Unrenewable { patterns }
     }
 
     /// Returns the providers of an image.
     pub(super) fn matching(&self, image: &str) -> Vec<Provider> {
-        let Configuration {
-            mut providers,
-            problems,
-        } = Configuration::read(&self.config);
-        let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
+        let mut configuration = Configuration::read(&self.config);
+        let problems: Vec<String> = configuration.problems.iter().map(ToString::to_string).collect();
         let logged = std::mem::replace(&mut *lock(&self.logged_problems), problems.clone());
         for why in problems.iter().filter(|why| !logged.contains(why)) {
             tracing::warn!(why, "skipping a kubelet credential provider");
         }
-        providers.retain(|provider| {
-            provider
-                .match_images
-                .iter()
-                .any(|pattern| matches_image(pattern, image))
-        });
-        providers
+        let is_match = |pattern: &String| matches_image(pattern, image);
+        configuration
+            .providers
+            .retain(|it| it.match_images.iter().any(is_match));
+        configuration.providers
     }
 
     /// Runs a provider although its last response is cached: a password may end before that does.
@@ -309,13 +296,9 @@ fn run(
     let mut command = Command::new(program);
     command.args(provider.args.iter().flatten());
     command.envs(environment.of_kubelet());
-    command.envs(
-        provider
-            .env
-            .iter()
-            .flatten()
-            .map(|Variable { name, value }| (name, value.as_deref().unwrap_or_default())),
-    );
+    for Variable { name, value } in provider.env.iter().flatten() {
+        command.env(name, value.as_deref().unwrap_or_default());
+    }
     let request =
         serde_json::json!({ "apiVersion": provider.api_version, "kind": "CredentialProviderRequest", "image": image });
     let output = input::run(&mut command, request.to_string().as_bytes(), RUN_TIMEOUT);

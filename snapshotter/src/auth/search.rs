@@ -152,11 +152,8 @@ pub(crate) fn latest(
     let (mut all, outlook) = keychain.all_fresh(image, timeout);
     let limit = all.len() + LATEST_STORED;
     let suspects = Vec::from_iter(pulls.iter().map(ResolvedCredential::from));
-    for stored in keychain
-        .candidates(image, pulls, &suspects)
-        .iter()
-        .map(ResolvedCredential::from)
-    {
+    let candidates = keychain.candidates(image, pulls, &suspects);
+    for stored in candidates.iter().map(ResolvedCredential::from) {
         if all.len() < limit && !all.contains(&stored) {
             all.push(stored);
         }

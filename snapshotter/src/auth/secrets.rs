@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
@@ -55,16 +55,12 @@ struct Entry {
 }
 
 impl Secrets {
-    fn lock(&self) -> MutexGuard<'_, HashMap<Key, Accounts>> {
-        lock(&self.0)
-    }
-
     /// Returns the accounts for `image` in two lists: the likely successors of the `rejected` credentials, and the
     /// others. Each wrong one costs a read a second, so those of the same Secret come first, then those of the same
     /// user, then the most specific.
     pub(crate) fn find(&self, image: &Reference, rejected: &[ResolvedCredential]) -> [Vec<PullSecret>; 2] {
         let name = image.name();
-        let all = self.lock();
+        let all = lock(&self.0);
         let mut found = Vec::new();
         let has_user = |name: &str| {
             rejected
@@ -95,7 +91,7 @@ impl Secrets {
             );
             BTreeMap::new()
         });
-        let mut all = self.lock();
+        let mut all = lock(&self.0);
         let known = all.entry(key.clone()).or_default();
         let old = std::mem::replace(&mut known.current, current);
         let replaced = old
@@ -156,7 +152,7 @@ impl Secrets {
                     secret.metadata.resource_version
                 }
                 WatchEvent::Deleted(secret) => {
-                    self.lock().remove(&key(kind, &secret));
+                    lock(&self.0).remove(&key(kind, &secret));
                     secret.metadata.resource_version
                 }
                 WatchEvent::Bookmark(bookmark) => Some(bookmark.metadata.resource_version),
@@ -177,7 +173,7 @@ impl Secrets {
             present.extend(list.items.iter().map(|secret| self.update(kind, secret)));
             page.continue_token = list.metadata.continue_.filter(|token| !token.is_empty());
             if page.continue_token.is_none() {
-                self.lock().retain(|key, _| key.0 != kind || present.contains(key));
+                lock(&self.0).retain(|key, _| key.0 != kind || present.contains(key));
                 tracing::info!(kind, count = present.len(), "watching pull Secrets");
                 return Ok(list.metadata.resource_version.unwrap_or_default());
             }
@@ -213,12 +209,10 @@ fn accounts(secret: &Secret) -> Option<BTreeMap<String, PullSecret>> {
             secret: entry.password?,
         }),
     };
-    Some(
-        entries
-            .into_iter()
-            .filter_map(|(server, entry)| Some((of_server(&server), account(entry)?)))
-            .collect(),
-    )
+    let accounts = entries
+        .into_iter()
+        .filter_map(|(server, entry)| Some((of_server(&server), account(entry)?)));
+    Some(accounts.collect())
 }
 
 #[cfg(test)]

@@ -29,25 +29,16 @@ fn main() -> ExitCode {
 }
 
 fn run(args: impl Iterator<Item = OsString>) -> Result<()> {
-    let Request {
-        source,
-        target,
-        options,
-    } = Request::parse(args)?;
-    let target = std::path::absolute(&target).with_context(|| format!("finding {}", target.display()))?;
-    let Options { flags, data, directory } = Options::parse(&options)?;
+    let request = Request::parse(args)?;
+    let target = std::path::absolute(&request.target);
+    let target = target.with_context(|| format!("finding {}", request.target.display()))?;
+    let Options { flags, data, directory } = Options::parse(&request.options)?;
     if let Some(directory) = &directory {
         std::env::set_current_dir(directory)
             .with_context(|| format!("changing to directory {}", directory.display()))?;
     }
-    mount(
-        Some(source.as_str()),
-        &target,
-        Some("overlay"),
-        flags,
-        Some(data.as_str()),
-    )
-    .with_context(|| format!("mounting an overlay on {} with {data}", target.display()))
+    mount(Some(&*request.source), &target, Some("overlay"), flags, Some(&*data))
+        .with_context(|| format!("mounting an overlay on {} with {data}", target.display()))
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -58,11 +49,10 @@ struct Request {
 }
 
 impl Request {
-    fn parse(args: impl Iterator<Item = OsString>) -> Result<Self> {
+    fn parse(mut args: impl Iterator<Item = OsString>) -> Result<Self> {
         let usage = "usage: nydus-overlayfs overlay TARGET -o OPTIONS";
         let mut positional = Vec::new();
         let mut options = Vec::new();
-        let mut args = args;
         while let Some(arg) = args.next() {
             match arg.to_str() {
                 Some("-o") => {
@@ -120,14 +110,11 @@ impl Options {
 
         // The kernel reads one page of options, so longer ones get lower directories relative to their common parent.
         let joined = data.join(",");
-        if joined.len() < PAGE_SIZE {
-            return Ok(Self {
-                flags,
-                data: joined,
-                directory: None,
-            });
-        }
-        let (data, directory) = relative(data);
+        let (data, directory) = if joined.len() < PAGE_SIZE {
+            (joined, None)
+        } else {
+            relative(data)
+        };
         if data.len() >= PAGE_SIZE {
             bail!(
                 "the options take {} bytes, and the kernel reads {}: this image has too many layers",

@@ -8,6 +8,8 @@ use nydus_host::processes::Process;
 
 /// `__SO_ACCEPTCON` in the flags of `/proc/net/unix`.
 const LISTENING: &str = "00010000";
+/// How the names of containerd's other sockets end.
+const OTHERS: [&str; 3] = [".ttrpc", "/debug.sock", "/nri.sock"];
 
 /// Whether `pid` is a containerd, and not another client such as kubelet.
 pub(crate) fn is_containerd(pid: i32) -> bool {
@@ -38,16 +40,9 @@ fn candidates(table: &str, inodes: &HashSet<u64>) -> Vec<PathBuf> {
     {
         return vec![path.into()];
     }
-    let is_other = |path: &&str| {
-        [".ttrpc", "/debug.sock", "/nri.sock"]
-            .iter()
-            .any(|ending| path.ends_with(ending))
-    };
-    paths
-        .into_iter()
-        .filter(|path| !is_other(path))
-        .map(PathBuf::from)
-        .collect()
+    let is_other = |path: &str| OTHERS.iter().any(|ending| path.ends_with(ending));
+    let own = paths.into_iter().filter(|path| !is_other(path));
+    own.map(PathBuf::from).collect()
 }
 
 #[cfg(test)]

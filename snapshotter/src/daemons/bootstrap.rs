@@ -103,19 +103,13 @@ fn locate(upper: &Path) -> Result<PathBuf, BootstrapError> {
 /// Whether an unpacked layer has a file that begins as a bootstrap, at one of the paths of a bootstrap.
 pub(crate) fn is_present(upper: &Path) -> Result<bool, BootstrapError> {
     // Each layer is asked at every start, and almost none has such a path.
-    if PATHS.iter().all(|path| {
-        upper
-            .join(path)
-            .symlink_metadata()
-            .is_err_and(|error| is_the_layers_fault(&error))
-    }) {
+    let is_absent = |path: PathBuf| path.symlink_metadata().is_err_and(|error| is_the_layers_fault(&error));
+    if PATHS.iter().all(|path| is_absent(upper.join(path))) {
         return Ok(false);
     }
     match find(upper) {
         Ok(_) => Ok(true),
-        Err(BootstrapError::Io { path, source }) if !is_the_layers_fault(&source) => {
-            Err(BootstrapError::Io { path, source })
-        }
+        Err(error) if matches!(&error, BootstrapError::Io { source, .. } if !is_the_layers_fault(source)) => Err(error),
         Err(_) => Ok(false),
     }
 }

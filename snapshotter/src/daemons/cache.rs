@@ -92,10 +92,8 @@ impl CacheReports {
     pub(crate) fn complete_after(&self, image: u64) -> Result<Option<u32>, SnapshotError> {
         let wishes = self.meta.sharers(image)?.complete_after;
         if wishes.is_empty() {
-            let labelled = self
-                .meta
-                .by_id(image)?
-                .and_then(|record| labels::complete_after(&record.labels)?.ok());
+            let record = self.meta.by_id(image)?;
+            let labelled = record.and_then(|record| labels::complete_after(&record.labels)?.ok());
             return Ok(labelled.unwrap_or(self.complete_after));
         }
         let time = |wish: &Option<String>| {
@@ -235,16 +233,13 @@ pub(crate) async fn all_counters(daemons: Vec<Report>) -> Vec<(String, CacheRepo
         .into_iter()
         .filter(|daemon| daemon.pid.is_some())
         .map(|daemon| async move {
-            let report = counters(&Client::new(daemon.socket).with_timeout(SCRAPE_TIMEOUT)).await;
+            let client = Client::new(daemon.socket).with_timeout(SCRAPE_TIMEOUT);
+            // Without the files: in dedicated mode, every daemon would list the same directory.
+            let report = client.get::<CacheReport>("/api/v1/cache?contents=false").await;
             let report = report.inspect_err(|error| tracing::debug!(daemon = daemon.name, %error, "no cache metrics"));
             Some((daemon.name, report.ok()?))
         });
     futures::future::join_all(calls).await.into_iter().flatten().collect()
-}
-
-/// Asks for a report without the files: in dedicated mode, every daemon would list the same directory.
-async fn counters(client: &Client) -> Result<CacheReport, ClientError> {
-    client.get("/api/v1/cache?contents=false").await
 }
 
 /// The limits come last, so that a lower quota evicts by the current numbers.

@@ -79,7 +79,7 @@ impl Credentials {
 
     /// Returns the backend section of the image that the daemon `name` has at `mountpoint`, with a credential that was
     /// not rejected if there is one; `None` if there is no such image.
-    pub(super) async fn renew(self: &Arc<Self>, name: String, mountpoint: String) -> Result<Option<Value>> {
+    pub(crate) async fn renew(self: &Arc<Self>, name: String, mountpoint: String) -> Result<Option<Value>> {
         let mut backoff = Backoff::new();
         let renewal = loop {
             let asked = (name.clone(), mountpoint.clone());
@@ -127,13 +127,9 @@ impl Credentials {
             return Ok(None);
         };
         let mut template = self.mounted_template(name, image)?;
-        if let Some(Renewal {
-            reference,
-            search,
-            found,
-        }) = renewal
-        {
-            match found {
+        if let Some(renewal) = renewal {
+            let reference = renewal.reference;
+            match renewal.found {
                 Some(found) => {
                     template::set_credential(&mut template, &found);
                     // A full disk must not fail the read.
@@ -142,11 +138,11 @@ impl Credentials {
                     }
                     tracing::info!(image, %reference, "rejected pull credential replaced");
                 }
-                None => tracing::warn!(image, %reference, "{}", search.failure()),
+                None => tracing::warn!(image, %reference, "{}", renewal.search.failure()),
             }
 
             // The next renewal continues this search, and so skips the rejected credentials.
-            lock(&self.rejected).insert(image, search);
+            lock(&self.rejected).insert(image, renewal.search);
         }
         // nydusd asks only for pull credentials, so the key of a store is not handed out.
         let table = template
@@ -216,17 +212,10 @@ impl Credentials {
     }
 
     /// Changes nothing. Blocks while helpers and providers run.
-    pub(super) fn candidates(
-        &self,
-        RemoteSource { reference, secret, .. }: RemoteSource,
-        timeout: Duration,
-    ) -> Result<Value> {
+    pub(super) fn candidates(&self, remote: RemoteSource, timeout: Duration) -> Result<Value> {
+        let RemoteSource { reference, secret, .. } = remote;
         let pulls = secret.into_iter().chain(self.pulls_of(&reference)?).collect();
-        let section = |credential: &ResolvedCredential| {
-            let mut template = self.locations.template_for(&reference);
-            template::set_credential(&mut template, credential);
-            json!({"type": "registry", "config": template.backend_table()})
-        };
+        let section = |credential| self.section(&reference, Some(credential));
         let (found, patience) = search::latest(&self.keychain, &reference, pulls, timeout);
         Ok(json!({"sections": Vec::from_iter(found.iter().map(section)), "patience": patience.as_secs()}))
     }
@@ -271,25 +260,23 @@ impl Credentials {
     }
 
     /// Records a choice, and returns its backend section.
-    fn record_choice(
-        &self,
-        Choice {
-            image,
-            reference,
-            search,
-            current,
-            has_failed,
-        }: Choice,
-    ) -> Value {
-        let key = (image, reference.name());
-        if has_failed {
-            tracing::warn!(image, repository = key.1, "{}", search.failure());
+    fn record_choice(&self, choice: Choice) -> Value {
+        let key = (choice.image, choice.reference.name());
+        if choice.has_failed {
+            tracing::warn!(image = key.0, repository = key.1, "{}", choice.search.failure());
         }
-        let mut template = self.locations.template_for(&reference);
-        if let Some(current) = &current {
-            template::set_credential(&mut template, current);
+
+        let section = self.section(&choice.reference, choice.current.as_ref());
+        lock(&self.tried).insert(key, (choice.search, choice.current));
+        section
+    }
+
+    /// Returns the backend section with which nydusd reads a repository.
+    fn section(&self, reference: &Reference, credential: Option<&ResolvedCredential>) -> Value {
+        let mut template = self.locations.template_for(reference);
+        if let Some(credential) = credential {
+            template::set_credential(&mut template, credential);
         }
-        lock(&self.tried).insert(key, (search, current));
         json!({"type": "registry", "config": template.backend_table()})
     }
 
@@ -299,16 +286,10 @@ impl Credentials {
         let name = reference.name();
         for (_, record) in self.meta.list()? {
             if labels::content(&record.labels).is_image() {
-                let recorded = self
-                    .meta
-                    .repositories(record.id)?
-                    .into_iter()
-                    .filter(|recorded| recorded.name == name);
-                pulls.extend(
-                    recorded
-                        .flat_map(Repository::into_secrets)
-                        .map(|secret| (record.created, secret)),
-                );
+                let mut recorded = self.meta.repositories(record.id)?;
+                recorded.retain(|recorded| recorded.name == name);
+                let secrets = recorded.into_iter().flat_map(Repository::into_secrets);
+                pulls.extend(secrets.map(|secret| (record.created, secret)));
             }
             let Ok(layer) = labels::parse(&record.labels) else {
                 continue;

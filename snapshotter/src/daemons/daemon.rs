@@ -20,6 +20,7 @@ use nix::unistd::Pid;
 use nydus_control::address::Address;
 use nydus_control::launch::{self, Launch, Service};
 use nydus_control::timeouts::RUNTIME_REQUEST;
+use nydus_host::input::if_exists;
 use nydus_host::mounts::is_mounted;
 use nydus_host::private;
 use nydus_host::sync::lock;
@@ -280,12 +281,8 @@ impl Daemon {
                 .map_err(|error| ServeError::io("unmounting", &self.mountpoint)(error.into()))?;
             tracing::info!(path = %self.mountpoint.display(), "detaching stale mount");
         }
-        match fs::remove_file(&self.socket) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(ServeError::io("removing", &self.socket)(error))
-            }
-            _ => Ok(()),
-        }
+        if_exists(fs::remove_file(&self.socket)).map_err(ServeError::io("removing", &self.socket))?;
+        Ok(())
     }
 
     /// Returns the process behind a daemon's socket, if it is usable.

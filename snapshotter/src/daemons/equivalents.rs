@@ -34,7 +34,7 @@ pub(super) fn of(meta: &Meta, layout: &Layout, record: &Record) -> Result<Equiva
         return Ok(Equivalents::new());
     }
     let below = meta.ancestors(&record.parent)?;
-    let snapshots = Vec::from_iter(below.iter().rev().map(|(_, below)| below).chain([record]));
+    let snapshots = Vec::from_iter(below.iter().rev().chain([record]));
 
     // `listed` says where each blob can be read, and `digests` has all known blobs of each layer, the lowest first.
     let mut listed = BTreeSet::new();
@@ -54,32 +54,25 @@ pub(super) fn of(meta: &Meta, layout: &Layout, record: &Record) -> Result<Equiva
         is_converted = layers.len() == top + 1 && layers[top].claim.is_none();
         let repositories = meta.repositories(snapshot.id)?;
         for (position, layer) in (0..=top).zip(layers) {
-            let SkippedLayer {
-                digest,
-                size,
-                chunks,
-                claim,
-                ..
-            } = layer;
             let blob_in = |repository| LayerBlob {
                 position,
-                digest: digest.clone(),
-                size,
+                digest: layer.digest.clone(),
+                size: layer.size,
                 repository,
             };
 
             // nydusd reads attached blobs here: recompressed `chunks`, or a Nydus image. A copy of the image in another
             // repository may lack them, so its plain layer is listed.
-            if chunks.is_some() || claim.is_none() {
+            if layer.chunks.is_some() || layer.claim.is_none() {
                 for copy in &repositories {
                     listed.insert(blob_in(Some(copy.name.clone())));
                 }
             }
             // The signature ties the chunks to this layer, so the image may read it in the content store.
-            if chunks.is_some() {
+            if layer.chunks.is_some() {
                 listed.insert(blob_in(None));
             }
-            digests[position].extend(chunks);
+            digests[position].extend(layer.chunks);
             listed.insert(blob_in(Some(image.name())));
         }
     }
@@ -105,19 +98,13 @@ fn by_repository(
     converted: Option<Vec<String>>,
 ) -> Equivalents {
     let mut found = Equivalents::new();
-    for LayerBlob {
-        position,
-        digest,
-        size,
-        repository,
-    } in listed
-    {
-        let others = digests[position].iter().chain(converted.iter().flatten());
-        let replaces = Vec::from_iter(others.filter(|other| **other != digest).cloned());
+    for blob in listed {
+        let others = digests[blob.position].iter().chain(converted.iter().flatten());
+        let replaces = Vec::from_iter(others.filter(|other| **other != blob.digest).cloned());
         if !replaces.is_empty() {
-            found.entry(repository).or_default().push(Equivalent {
-                blob: digest,
-                size,
+            found.entry(blob.repository).or_default().push(Equivalent {
+                blob: blob.digest,
+                size: blob.size,
                 replaces,
             });
         }

@@ -5,7 +5,7 @@
 use std::collections::{HashMap, HashSet};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
@@ -55,10 +55,6 @@ impl ErofsMounts {
             needed: Mutex::default(),
             logged: Mutex::default(),
         }
-    }
-
-    fn needed(&self) -> MutexGuard<'_, HashMap<PathBuf, Instant>> {
-        lock(&self.needed)
     }
 
     fn log_refusal(&self, image: u64, reason: String) {
@@ -122,11 +118,7 @@ impl ErofsMounts {
         if !was_mounted {
             daemons.serve(record).await?;
         }
-        let Some(daemon) = daemons
-            .inner
-            .daemon_of(image)
-            .filter(|daemon| daemon.serving(image).is_some())
-        else {
+        let Some(daemon) = daemons.inner.daemon_serving(image) else {
             return Ok(was_mounted);
         };
         let request = ErofsRequest {
@@ -149,7 +141,7 @@ impl ErofsMounts {
 
     /// Keeps a mountpoint from the sweep for a while, and returns whether it is mounted. Blocks.
     fn reserve(&self, directory: &Path) -> io::Result<bool> {
-        self.needed().insert(directory.to_owned(), Instant::now());
+        lock(&self.needed).insert(directory.to_owned(), Instant::now());
         private::create_dir(directory).and_then(|()| is_mounted(directory))
     }
 
@@ -203,20 +195,14 @@ impl ErofsMounts {
         let mut directories = HashSet::new();
         for key in self.meta.containers(&[image])?.concat() {
             // It may just have been removed.
-            let Some(record) = self
-                .meta
-                .stat(&key)
-                .ok()
-                .filter(|it| self.layout.erofs_mark(it.id).exists())
-            else {
+            let record = self.meta.stat(&key).ok();
+            let Some(record) = record.filter(|it| self.layout.erofs_mark(it.id).exists()) else {
                 continue;
             };
             let map = labels::parse(&record.labels).ok().and_then(|layer| layer.id_map);
             directories.insert(self.layout.erofs().join(image.to_string()));
-            directories.extend(
-                map.and_then(|map| self.view(image, &map))
-                    .map(|(_, directory)| directory),
-            );
+            let view = map.and_then(|map| self.view(image, &map));
+            directories.extend(view.map(|(_, directory)| directory));
         }
         Ok(self.meta.by_id(image)?.map(|_| directories))
     }
@@ -245,7 +231,7 @@ impl ErofsMounts {
             if let std::collections::hash_map::Entry::Vacant(unknown) = images.entry(image) {
                 unknown.insert(in_use(image)?);
             }
-            let mut needed = self.needed();
+            let mut needed = lock(&self.needed);
             let last = needed.entry(directory.clone()).or_insert_with(Instant::now);
             match &images[&image] {
                 Some(used) if used.contains(&directory) && !stacked.contains(&directory) => *last = Instant::now(),

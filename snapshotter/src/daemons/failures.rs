@@ -62,33 +62,23 @@ pub(crate) async fn failed_reads(daemons: &Daemons) -> Vec<FailedReads> {
 /// Sums the failures by image name and cause. Two snapshots have one name after a tag has moved.
 fn by_image(meta: &Meta, failures: Vec<(String, Failure)>) -> Result<Vec<FailedReads>, SnapshotError> {
     let mut all = BTreeMap::new();
-    for (
-        daemon,
-        Failure {
-            mountpoint,
-            cause,
-            count,
-            error,
-            age,
-        },
-    ) in failures
-    {
-        let Some((instance, _)) = image_at(meta, &daemon, &mountpoint)? else {
+    for (daemon, failure) in failures {
+        let Some((instance, _)) = image_at(meta, &daemon, &failure.mountpoint)? else {
             continue;
         };
         let image = instance.image.unwrap_or_else(|| format!("snapshot {}", instance.id));
         let new = FailedReads {
             image: image.clone(),
             snapshots: Vec::new(),
-            cause: cause.clone(),
+            cause: failure.cause.clone(),
             count: 0,
-            error,
-            age,
+            error: failure.error,
+            age: failure.age,
         };
-        let known = all.entry((image, cause)).or_insert(new);
+        let known = all.entry((image, failure.cause)).or_insert(new);
         known.snapshots.push(instance.id);
-        known.count += count;
-        known.age = known.age.min(age);
+        known.count += failure.count;
+        known.age = known.age.min(failure.age);
     }
     Ok(all.into_values().collect())
 }

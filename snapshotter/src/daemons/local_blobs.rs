@@ -37,12 +37,8 @@ pub(super) fn resolve_source(
     {
         return Ok((template::with_local_backend(&template, local.table)?, Labels::new()));
     }
-    let repository = meta
-        .repositories(image)?
-        .into_iter()
-        .next()
-        .ok_or(ConfigureError::NoReference)?;
-    Ok((template, repository.into_labels()))
+    let first = meta.repositories(image)?.into_iter().next();
+    Ok((template, first.ok_or(ConfigureError::NoReference)?.into_labels()))
 }
 
 /// Returns the template with a local backend if all `blobs` of the image were downloaded, and else unchanged.
@@ -67,7 +63,7 @@ pub(super) fn prefer_downloaded(
 
 /// Whether containerd's content store has one of an image's `blobs`, or its snapshot has kept one from there.
 pub(super) fn is_any_stored(meta: &Meta, layout: &Layout, image: u64, blobs: &[String]) -> Result<bool> {
-    let Some(store) = meta.containerd()?.and_then(|location| location.blobs) else {
+    let Some(store) = meta.content_store()? else {
         return Ok(false);
     };
     Ok([store, layout.blobs(image)]
@@ -85,21 +81,16 @@ pub(super) struct LocalBlobs {
 impl LocalBlobs {
     /// Finds the blobs that were downloaded into the layers of an image.
     pub(super) fn downloaded(meta: &Meta, layout: &Layout, image: &Record) -> Result<Option<Self>> {
-        let layers = meta
-            .ancestors(&image.parent)?
-            .into_iter()
-            .map(|(layer, _)| layer.id)
-            .chain([image.id]);
+        let below = meta.ancestors(&image.parent)?;
+        let layers = below.iter().chain([image]).map(|layer| layer.id);
         let mut directories = Vec::new();
         let mut blobs = Vec::new();
         for directory in layers.map(|layer| layout.downloads(layer)).filter(|path| path.is_dir()) {
             let entries = fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
             let entries = entries.map_err(SnapshotError::io("listing", &directory))?;
-            blobs.extend(
-                entries
-                    .iter()
-                    .map(|entry| entry.file_name().to_string_lossy().into_owned()),
-            );
+            for entry in entries {
+                blobs.push(entry.file_name().to_string_lossy().into_owned());
+            }
             directories.push(directory.to_string_lossy().into_owned());
         }
         Ok(directories.split_first().map(|(first, others)| Self {
@@ -111,7 +102,7 @@ impl LocalBlobs {
     /// Finds `blobs` in containerd's content store, if its location is known, and hard-links them into the image's
     /// snapshot: containerd deletes them with the image's name, even under a running container.
     pub(super) fn link(meta: &Meta, layout: &Layout, image: u64, blobs: &[String]) -> Result<Option<Self>> {
-        let Some(store) = meta.containerd()?.and_then(|location| location.blobs) else {
+        let Some(store) = meta.content_store()? else {
             return Ok(None);
         };
         let links = layout.blobs(image);
@@ -139,11 +130,8 @@ impl LocalBlobs {
 }
 
 fn unless_exists(made: io::Result<()>) -> io::Result<()> {
-    made.or_else(|error| {
-        if error.kind() == io::ErrorKind::AlreadyExists {
-            Ok(())
-        } else {
-            Err(error)
-        }
-    })
+    match made {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        made => made,
+    }
 }

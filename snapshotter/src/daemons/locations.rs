@@ -148,11 +148,9 @@ impl Locations {
             .as_ref()
             .map(Reference::name)
             .filter(|_| !self.template.has_store());
-        for RemoteSource {
-            reference, mut blobs, ..
-        } in self.trusted_remotes(record)?
-        {
-            let repository = Some(reference.name());
+        for remote in self.trusted_remotes(record)? {
+            let mut blobs = remote.blobs;
+            let repository = Some(remote.reference.name());
             let equivalents = equivalents.remove(&repository).unwrap_or_default();
             if repository == mounted {
                 if equivalents.is_empty() {
@@ -162,7 +160,7 @@ impl Locations {
             } else if let Some(blobs) = &mut blobs {
                 blobs.extend(equivalents.iter().map(|layer| layer.blob.clone()));
             }
-            let mut template = self.template_for(&reference);
+            let mut template = self.template_for(&remote.reference);
             template::remove_credential(&mut template);
             sections.push(json!({
                 "type": "registry",
@@ -178,11 +176,8 @@ impl Locations {
     /// Returns the section of containerd's content store, if that has blobs of the image, or some of these
     /// `equivalents`.
     fn local_section(&self, record: &Record, mut equivalents: Vec<Equivalent>) -> Result<Option<Value>> {
-        let mut blobs = self
-            .meta
-            .instance(record.id)?
-            .and_then(|instance| instance.blobs)
-            .unwrap_or_default();
+        let instance = self.meta.instance(record.id)?;
+        let mut blobs = instance.and_then(|instance| instance.blobs).unwrap_or_default();
         if labels::content(&record.labels) == Content::Bootstrap {
             // Chunk tables may be blobs of their own.
             let outline = self.outline(record.id);
@@ -212,10 +207,8 @@ impl Locations {
     }
 
     pub(super) fn remote(&self, record: &Record, repository: &str) -> Result<Option<RemoteSource>> {
-        Ok(self
-            .remotes(record)?
-            .into_iter()
-            .find(|remote| remote.reference.name() == repository))
+        let mut remotes = self.remotes(record)?.into_iter();
+        Ok(remotes.find(|remote| remote.reference.name() == repository))
     }
 
     /// As [`Self::remotes`]. Data that nothing verifies comes only from the registry of the first pull, because any
@@ -223,11 +216,8 @@ impl Locations {
     fn trusted_remotes(&self, record: &Record) -> Result<Vec<RemoteSource>> {
         let mut remotes = self.remotes(record)?;
         let first = self.meta.first_repository(record)?;
-        let is_trusted = |remote: &RemoteSource| {
-            first
-                .as_ref()
-                .is_some_and(|first| first.registry() == remote.reference.registry())
-        };
+        let registry = first.as_ref().map(Reference::registry);
+        let is_trusted = |remote: &RemoteSource| registry == Some(remote.reference.registry());
         if !remotes.iter().all(is_trusted) && self.outline(record.id).is_unverified {
             remotes.retain(is_trusted);
         }
@@ -242,7 +232,7 @@ impl Locations {
         let mut layers = vec![record.clone()];
         let indexed = labels::content(&record.labels) == Content::Indexed;
         if indexed {
-            layers.extend(self.meta.ancestors(&record.parent)?.into_iter().map(|(_, layer)| layer));
+            layers.extend(self.meta.ancestors(&record.parent)?);
         }
         let of_indexes = self.index_remote(&layers)?;
         let mut remotes: Vec<RemoteSource> = Vec::new();

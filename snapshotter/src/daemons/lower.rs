@@ -7,10 +7,9 @@ use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydusd::fuse::identity::{EMPTY_DIRECTORY, fits_xino};
 use nydusd::fuse::noxattr;
 
-use super::{Mode, Owner, ServeError};
+use super::{Daemons, Mode, Owner, ServeError};
 use crate::blocking;
 use crate::labels::IdMap;
-use crate::layout::Layout;
 use crate::status::SnapshotError;
 
 /// The lower directory of a mounted image.
@@ -24,22 +23,16 @@ pub(crate) struct Lower {
     pub(crate) empty: Option<PathBuf>,
 }
 
-/// The directories in which nydusd shows its images.
-pub(super) struct Lowers<'l> {
-    pub(super) layout: &'l Layout,
-    pub(super) mode: Mode,
-}
-
-impl Lowers<'_> {
+impl Daemons {
     /// Returns the lower directory for a mounted image. `covered` means that local layers are stacked on the image.
-    pub(super) async fn of(&self, image: u64, map: Option<&IdMap>, covered: bool) -> Result<Lower, SnapshotError> {
+    pub(crate) async fn lower(&self, image: u64, map: Option<&IdMap>, covered: bool) -> Result<Lower, SnapshotError> {
         let mut lower = self.directory(image, map).await?;
-        if self.mode == Mode::Dedicated {
+        if self.inner.mode() == Mode::Dedicated {
             return Ok(lower);
         }
 
         // nydusd's second connection has an image only if it has no extended attributes, and is never asked for any.
-        let mut root = self.layout.mounts();
+        let mut root = self.inner.layout.mounts();
         let within = lower.directory.strip_prefix(&root).expect("an image is in the mount");
         match stat(root.join(noxattr::DIRECTORY).join(within)).await {
             Ok(_) => {
@@ -65,7 +58,7 @@ impl Lowers<'_> {
 
     /// Returns the directory of a mounted image, ID-mapped if there is a user namespace.
     async fn directory(&self, image: u64, map: Option<&IdMap>) -> Result<Lower, SnapshotError> {
-        let layout = self.layout;
+        let layout = &self.inner.layout;
         let mut directory = layout.rafs(image);
         if let Some(map) = map {
             self.ensure_id_mapped(image, map).await?;
@@ -81,15 +74,15 @@ impl Lowers<'_> {
     }
 
     /// Checks that a mounted image is available with the ID mapping of a user namespace.
-    pub(super) async fn ensure_id_mapped(&self, image: u64, map: &IdMap) -> Result<(), SnapshotError> {
+    async fn ensure_id_mapped(&self, image: u64, map: &IdMap) -> Result<(), SnapshotError> {
         let other =
             "remove \"remap-ids\" from the capabilities of containerd's proxy plugin, so that containerd maps the IDs";
-        if self.mode == Mode::Dedicated {
+        if self.inner.mode() == Mode::Dedicated {
             return Err(SnapshotError::Unimplemented(format!(
                 "a dedicated nydusd cannot map IDs into a user namespace: set daemon_mode to \"shared\", or {other}"
             )));
         }
-        let Some(place) = self.layout.mapped(image, map) else {
+        let Some(place) = self.inner.layout.mapped(image, map) else {
             return Err(SnapshotError::Unimplemented(format!(
                 "the user namespace has too many ID ranges: {other}"
             )));

@@ -57,11 +57,7 @@ impl Routes {
         let mut template = template::with_registry_backend(&self.template)?;
         template::set_repository(&mut template, image, self.settings.skip_verify);
         template::set_credential(&mut template, &secret.into());
-        let options = RouteOptions {
-            deadline: RUNTIME_REQUEST,
-            ..RouteOptions::default()
-        };
-        let route = Route::open(&template.resolve()?.config.backend, options)?;
+        let route = route_within(&template, RUNTIME_REQUEST)?;
         tokio::time::timeout(RUNTIME_REQUEST, Box::pin(route.manifest(image.target()))).await??;
         Ok(())
     }
@@ -93,13 +89,8 @@ impl Routes {
         options: RouteOptions,
     ) -> Result<Route> {
         let routes = self.clone();
-        let open = move || {
-            let Settings {
-                skip_verify, keychain, ..
-            } = &routes.settings;
-            repository.route(&routes.template, *skip_verify, keychain, options)
-        };
-        blocking::spawn(open).await?
+        let skip_verify = self.settings.skip_verify;
+        blocking::run(move || repository.route(&routes.template, skip_verify, routes.keychain(), options)).await
     }
 
     /// Whether kubelet has sent a password for `image` that may be a service account's. Blocks.
@@ -130,26 +121,17 @@ impl Routes {
     async fn is_renewable(self: &Arc<Self>, image: Reference, blob: &str) -> Result<bool> {
         let mut template = self.locations.template_for(&image);
         let ask = move |routes: &Self| {
-            let keychain = &routes.settings.keychain;
-            Ok(keychain
-                .unrenewable()
-                .contains(&image)
-                .then(|| keychain.provided_for_mount(&image)))
+            let is_unrenewable = routes.unrenewable().contains(&image);
+            Ok(is_unrenewable.then(|| routes.keychain().provided_for_mount(&image)))
         };
         let Some(provided) = blocking::on(self, ask).await? else {
             return Ok(true);
         };
         let Some(credential) = provided else { return Ok(false) };
         template::set_credential(&mut template, &credential);
-        let options = RouteOptions {
-            deadline: IDENTITY_TIMEOUT,
-            ..RouteOptions::default()
-        };
-        let route = Route::open(&template.resolve()?.config.backend, options)?;
-        Ok(matches!(
-            route.probe(&blob.parse()?, &|| ()).await,
-            Readability::Readable
-        ))
+        let route = route_within(&template, IDENTITY_TIMEOUT)?;
+        let found = route.probe(&blob.parse()?, &|| ()).await;
+        Ok(matches!(found, Readability::Readable))
     }
 
     /// Opens the route to all sources of a snapshot.
@@ -169,26 +151,17 @@ impl Routes {
         options: RouteOptions,
     ) -> Result<Route> {
         // If the image is mounted, its configuration file has a credential for labels that lack one.
-        let instance = snapshot
-            .map(|record| self.meta.instance(record.id))
-            .transpose()?
-            .flatten();
+        let instance = snapshot.map_or(Ok(None), |record| self.meta.instance(record.id))?;
         let earlier = instance.map(|instance| self.layout.image_config(&instance.daemon, instance.id));
-        let Settings {
-            work_dir,
-            skip_verify,
-            keychain,
-            ..
-        } = &self.settings;
 
         // The snapshot ID 0 is a dummy, because only the backend of the result is used.
         let filled = template::fill(
             template,
             0,
             labels,
-            work_dir,
-            *skip_verify,
-            keychain,
+            &self.settings.work_dir,
+            self.settings.skip_verify,
+            &self.settings.keychain,
             earlier.as_deref(),
         )?;
         let filled = Template::parse(&filled.text)?;
@@ -203,11 +176,8 @@ impl Routes {
                 let routes = self.clone();
                 let record = record.clone();
                 async move {
-                    let list = routes
-                        .locations
-                        .alternatives(record.clone())
-                        .await
-                        .map_err(|error| error.full_text())?;
+                    let list = routes.locations.alternatives(record.clone()).await;
+                    let list = list.map_err(|error| error.full_text())?;
                     backend_source::alternatives(list.into(), |name| {
                         routes.clone().credentials_of(record.clone(), name)
                     })
@@ -225,10 +195,8 @@ impl Routes {
 
     fn credentials_of(self: Arc<Self>, record: Record, repository: String) -> CredentialSource {
         self.credential_source(None, move |routes| {
-            routes
-                .locations
-                .remote(&record, &repository)?
-                .context("the image was removed")
+            let remote = routes.locations.remote(&record, &repository)?;
+            remote.context("the image was removed")
         })
     }
 
@@ -271,11 +239,16 @@ impl Routes {
     }
 }
 
+fn route_within(template: &Template, deadline: Duration) -> Result<Route> {
+    let options = RouteOptions {
+        deadline,
+        ..RouteOptions::default()
+    };
+    Ok(Route::open(&template.resolve()?.config.backend, options)?)
+}
+
 async fn look_up<T: Send + 'static>(lookup: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T, String> {
-    blocking::spawn(lookup)
-        .await
-        .map_err(|error| error.to_string())?
-        .map_err(|error| format!("{error:#}"))
+    blocking::run(lookup).await.map_err(|error| format!("{error:#}"))
 }
 
 /// Tries credentials apart from nydusd and other routes, under a number that no image has.
@@ -296,11 +269,8 @@ impl Reader {
     }
 
     fn next_section(&self, remote: RemoteSource) -> Result<Value> {
-        Ok(self.routes.credentials.next_credential(
-            self.number,
-            remote,
-            self.has_asked.swap(true, Ordering::Relaxed),
-        )?)
+        let refused = self.has_asked.swap(true, Ordering::Relaxed);
+        Ok(self.routes.credentials.next_credential(self.number, remote, refused)?)
     }
 }
 

@@ -150,11 +150,7 @@ pub(crate) fn set_repository(
     if skip_verify {
         template.set_backend("skip_verify", true);
     }
-    let scheme = template
-        .backend("scheme")
-        .and_then(|scheme| scheme.as_str())
-        .filter(|scheme| !scheme.is_empty());
-    let registry = format!("{}://{host}", scheme.unwrap_or("https"));
+    let registry = format!("{}://{host}", backend_text(template, "scheme").unwrap_or("https"));
     template.set_mirror_header(MIRROR_HEADER, &registry, false);
     foreign
 }
@@ -217,24 +213,18 @@ fn authenticate(
 const CREDENTIAL_KEYS: [&str; 2] = ["auth", "registry_token"];
 
 fn credential_fields(template: &Template) -> [Option<String>; 2] {
-    let text = |key| {
-        template
-            .backend(key)?
-            .as_str()
-            .filter(|text| !text.is_empty())
-            .map(str::to_owned)
-    };
-    CREDENTIAL_KEYS.map(text)
+    CREDENTIAL_KEYS.map(|key| backend_text(template, key).map(str::to_owned))
+}
+
+/// Returns a text of the backend's table, unless it is empty.
+pub(super) fn backend_text<'t>(template: &'t Template, key: &str) -> Option<&'t str> {
+    template.backend(key)?.as_str().filter(|text| !text.is_empty())
 }
 
 /// Removes and returns the template's credential if the template names another registry than `host`, which must not
 /// receive it.
 fn take_foreign_credential(template: &mut Template, host: &str) -> Option<[Option<String>; 2]> {
-    let own = template
-        .backend("host")?
-        .as_str()
-        .filter(|host| !host.is_empty())
-        .map(host_of)?;
+    let own = host_of(backend_text(template, "host")?);
     let foreign = credential_fields(template);
     if own == host_of(host) || foreign == [None, None] {
         return None;
@@ -246,11 +236,7 @@ fn take_foreign_credential(template: &mut Template, host: &str) -> Option<[Optio
 /// Whether the template has a credential but no `host`. It is then sent to the registry of every image that has no
 /// other.
 pub fn has_unscoped_credential(template: &Template) -> bool {
-    let named = template
-        .backend("host")
-        .and_then(|host| host.as_str())
-        .is_some_and(|host| !host.is_empty());
-    !named && credential_fields(template) != [None, None]
+    backend_text(template, "host").is_none() && credential_fields(template) != [None, None]
 }
 
 /// Writes a credential into the backend section.
@@ -269,7 +255,7 @@ pub(crate) fn set_credential(template: &mut Template, found: &ResolvedCredential
 
 /// Reads the credential of the backend section.
 pub fn credential(template: &Template) -> Option<ResolvedCredential> {
-    let text = |key| template.backend(key)?.as_str().filter(|text| !text.is_empty());
+    let text = |key| backend_text(template, key);
     match (text("auth").map(Credential::from_auth), text("registry_token")) {
         (Some(Ok(Credential::Basic { user, password })), _) => Some(ResolvedCredential::Basic { user, password }),
         (_, token) => token.map(|token| ResolvedCredential::Token(token.to_owned())),

@@ -18,7 +18,7 @@ use nydus_registry::http::{Pools, Timeouts, Tls};
 use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, Scheme, headers};
 use nydusd::config::Template;
 
-use crate::daemons::template::MIRROR_HEADER;
+use crate::daemons::template::{MIRROR_HEADER, backend_text};
 use crate::jobs;
 use crate::labels::{self, Labels};
 
@@ -47,12 +47,6 @@ impl TlsProbe {
     /// Creates a probe that detects registries without TLS. It is disabled if `template` allows plain HTTP or uses a
     /// proxy.
     pub(crate) fn new(template: &Template, skip_verify: bool) -> Self {
-        let text = |key: &str| {
-            template
-                .backend(key)
-                .and_then(|value| value.as_str())
-                .unwrap_or_default()
-        };
         let skip_verify = skip_verify || template.backend("skip_verify").is_some_and(|value| *value == true);
         // nydusd reports an invalid list at the mount.
         let mirrors = template
@@ -64,7 +58,7 @@ impl TlsProbe {
             .and_then(|proxy| proxy.get("url")?.as_str())
             .unwrap_or_default();
         let enabled = template.backend_type() == Some(BackendKind::Registry)
-            && text("scheme") != "http"
+            && backend_text(template, "scheme") != Some("http")
             && !skip_verify
             && proxy.is_empty();
         Self {

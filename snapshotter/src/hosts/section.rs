@@ -87,11 +87,7 @@ fn section(address: &str, table: &dyn TableLike, folder: &Path) -> Result<Sectio
 fn set_capabilities(host: &mut Host, table: &dyn TableLike) -> Result<()> {
     let capabilities = strings(get(table, "capabilities")).context("`capabilities` must be a list of strings")?;
     if !capabilities.is_empty() {
-        let has = |wanted| {
-            capabilities
-                .iter()
-                .any(|capability| capability.eq_ignore_ascii_case(wanted))
-        };
+        let has = |wanted| capabilities.iter().any(|it| it.eq_ignore_ascii_case(wanted));
         host.pulls = has("pull");
         host.resolves = has("pull") && has("resolve");
     }
@@ -128,11 +124,8 @@ fn files(table: &dyn TableLike, folder: &Path) -> Result<Vec<CertificateFile>> {
         .into_iter()
         .map(|path| CertificateFile::Authority(folder.join(path)))
         .collect();
-    for client in get(table, "client")
-        .and_then(Item::as_value)
-        .map(list)
-        .unwrap_or_default()
-    {
+    let clients = get(table, "client").and_then(Item::as_value);
+    for client in clients.map(list).unwrap_or_default() {
         let paths: Vec<_> = list(client).into_iter().map(Value::as_str).collect();
         let pair = match paths[..] {
             [Some(both)] | [Some(both), Some("")] => [both, both],
@@ -152,11 +145,9 @@ fn headers(table: &dyn TableLike) -> Result<Vec<(String, String)>> {
     for (name, item) in table.as_table_like().context("`header` must be a table")?.iter() {
         let values = strings(Some(item)).with_context(|| format!("the header {name:?} must be a string or a list"))?;
         if !IGNORED_HEADERS.contains(&&*name.to_ascii_lowercase()) {
-            headers.extend(
-                values
-                    .into_iter()
-                    .map(|value| (name.to_owned(), value.trim().to_owned())),
-            );
+            for value in values {
+                headers.push((name.to_owned(), value.trim().to_owned()));
+            }
         }
     }
     Ok(headers)

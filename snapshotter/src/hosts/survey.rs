@@ -255,13 +255,13 @@ impl Survey {
             // A typing error ends new pulls, and must not end the containers that run.
             hosts = self.earlier.registries.get(name).cloned().unwrap_or_default();
             let is_used = |name: &String| hosts.iter().any(|host| host.certificates.authorities.contains(name));
-            self.hosts.bundles.extend(
-                self.earlier
-                    .bundles
-                    .clone()
-                    .into_iter()
-                    .filter(|(name, _)| is_used(name)),
-            );
+            let used = self
+                .earlier
+                .bundles
+                .clone()
+                .into_iter()
+                .filter(|(name, _)| is_used(name));
+            self.hosts.bundles.extend(used);
             vec![Section::default()]
         });
         // containerd 1.x takes a file without hosts for none, and so reads the certificates beside it.

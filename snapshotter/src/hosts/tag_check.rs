@@ -49,9 +49,8 @@ pub async fn serve(data_dir: PathBuf, view: impl Fn() -> View) {
 }
 
 async fn next_question(mirror: &Client) -> Result<Option<(u64, Question)>> {
-    Ok(serde_json::from_slice(
-        &mirror.call(Method::POST, "/witness/question", Bytes::new()).await?.1,
-    )?)
+    let (_, body) = mirror.call(Method::POST, "/witness/question", Bytes::new()).await?;
+    Ok(serde_json::from_slice(&body)?)
 }
 
 async fn answer(mirror: Client, id: u64, question: Question, view: View) {
@@ -68,17 +67,9 @@ async fn answer(mirror: Client, id: u64, question: Question, view: View) {
 
 /// Whether containerd has pulled the tag since, past the mirror. An old digest would then replace a newer one.
 async fn may_have_newer_digest(containerd: &Containerd, question: &Question) -> bool {
-    let Question {
-        registry,
-        repository,
-        tag,
-        digest,
-        recorded,
-        ..
-    } = question;
-    let name = format!("{registry}/{repository}:{tag}");
+    let name = format!("{}/{}:{}", question.registry, question.repository, question.tag);
     let is_newer = |image: &Image| {
-        image.name == name && image.target.digest != *digest && image.target.updated() > Some(*recorded)
+        image.name == name && image.target.digest != question.digest && image.target.updated() > Some(question.recorded)
     };
     match containerd.images().await {
         Ok(images) => images.iter().any(is_newer),
@@ -137,16 +128,12 @@ async fn head(
     };
     let client = registry::Client::for_host(&question.registry, host, options)?;
     let path = format!("v2/{}/manifests/{}", question.repository, question.tag);
+    let url = client.url(&path).await?;
     let call = Call {
         headers,
         who,
         patience: Some(PATIENCE),
-        ..Call::new(
-            Method::HEAD,
-            client.url(&path).await?,
-            &question.repository,
-            Access::Pull,
-        )
+        ..Call::new(Method::HEAD, url, &question.repository, Access::Pull)
     };
     Ok(client.call(&call).await?.status())
 }

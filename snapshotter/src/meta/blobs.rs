@@ -5,6 +5,8 @@ use std::collections::HashSet;
 use nydus_host::sync::lock;
 use redb::ReadableTable;
 
+use super::catalog::Catalog;
+
 use super::{GARBAGE, Meta, Result};
 
 impl Meta {
@@ -17,11 +19,12 @@ impl Meta {
     /// Runs `delete` unless `blob` is in use. An image that is recorded meanwhile is mounted only afterwards.
     pub(crate) fn unless_used<T>(&self, blob: &str, delete: impl FnOnce() -> T) -> Result<Option<T>> {
         let _deleting = lock(&self.deleting);
-        let is_used = self.db.catalog(|catalog| {
+        let is_used = |catalog: &Catalog| {
             catalog
                 .used_blobs()
                 .is_none_or(|mut used| used.any(|used| used == blob))
-        })?;
+        };
+        let is_used = self.db.catalog(is_used)?;
         Ok((!is_used).then(delete))
     }
 
@@ -36,11 +39,8 @@ impl Meta {
     /// Removes from the garbage the blobs that are `gone`, and those that are in use.
     pub(crate) fn forget_garbage(&self, gone: &HashSet<String>) -> Result<()> {
         self.db.write_reserved(|txn| {
-            let used = txn.catalog(|catalog| {
-                catalog
-                    .used_blobs()
-                    .map(|used| HashSet::<String>::from_iter(used.cloned()))
-            })?;
+            let used: Option<HashSet<String>> =
+                txn.catalog(|catalog| Some(catalog.used_blobs()?.cloned().collect()))?;
             let used = used.unwrap_or_default();
             txn.open_table(GARBAGE)?
                 .retain(|blob, ()| !gone.contains(blob) && !used.contains(blob))?;

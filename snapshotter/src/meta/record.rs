@@ -50,6 +50,19 @@ pub(crate) struct Record {
 }
 
 impl Record {
+    pub(super) fn new(id: u64, kind: Kind, parent: &str, labels: &Labels) -> Self {
+        let now = super::now();
+        Self {
+            id,
+            kind,
+            parent: parent.to_owned(),
+            labels: labels.clone(),
+            created: now,
+            updated: now,
+            usage: None,
+        }
+    }
+
     /// Returns the time of the creation or commit.
     pub(crate) fn created_at(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_nanos(self.created)

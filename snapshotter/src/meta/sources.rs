@@ -126,13 +126,11 @@ pub(crate) struct Location {
 impl Meta {
     /// Returns the repository that an image is mounted from; none for one that was only loaded.
     pub(crate) fn first_repository(&self, record: &Record) -> Result<Option<Reference>> {
-        match labels::reference(&record.labels) {
-            None => Ok(self
-                .repositories(record.id)?
-                .first()
-                .and_then(|first| first.name.parse().ok())),
-            labelled => Ok(labelled),
+        if let Some(labelled) = labels::reference(&record.labels) {
+            return Ok(Some(labelled));
         }
+        let recorded = self.repositories(record.id)?;
+        Ok(recorded.first().and_then(|first| first.name.parse().ok()))
     }
 
     /// Returns the names of all repositories from which a layer may have been read lazily.
@@ -140,13 +138,9 @@ impl Meta {
         if !labels::content(&record.labels).is_image() {
             return Ok(Vec::new());
         }
-        let recorded = self
-            .repositories(record.id)?
-            .into_iter()
-            .map(|repository| repository.name);
-        Ok(recorded
-            .chain(labels::reference(&record.labels).as_ref().map(Reference::name))
-            .collect())
+        let recorded = self.repositories(record.id)?.into_iter().map(|it| it.name);
+        let labelled = labels::reference(&record.labels).as_ref().map(Reference::name);
+        Ok(recorded.chain(labelled).collect())
     }
 
     /// Returns the recorded repositories of a snapshot, in the order in which they were found.
@@ -180,7 +174,7 @@ impl Meta {
         what: &str,
         rows: &[(u64, impl Serialize)],
     ) -> Result<()> {
-        self.write(|txn| {
+        self.db.write(|txn| {
             let names = txn.open_table(NAMES)?;
             let mut table = txn.open_table(table)?;
             for (id, row) in rows {
@@ -202,8 +196,13 @@ impl Meta {
         })
     }
 
+    /// Returns the directory of containerd's blobs, if it is known.
+    pub(crate) fn content_store(&self) -> Result<Option<PathBuf>> {
+        Ok(self.containerd()?.and_then(|location| location.blobs))
+    }
+
     pub(crate) fn set_containerd(&self, location: &Location) -> Result<()> {
-        self.write(|txn| {
+        self.db.write(|txn| {
             txn.open_table(CONTAINERD)?
                 .insert(LOCATION, encode("containerd's location", location)?.as_slice())?;
             Ok(())

@@ -100,36 +100,21 @@ pub(crate) async fn read(containerd: &Containerd, namespace: &str, digest: &str)
         let Some(bytes) = containerd.document(namespace, &digest, MAX_MANIFEST).await? else {
             continue;
         };
-        let Some(Manifest {
-            manifests,
-            config,
-            layers,
-            ..
-        }) = parse(&digest, &bytes)
-        else {
+        let Some(manifest) = parse::<Manifest>(&digest, &bytes) else {
             is_unreadable = true;
             continue;
         };
-        waiting.extend(
-            manifests
-                .into_iter()
-                .map(|child| child.digest)
-                .filter(|digest| !digest.is_empty()),
-        );
+        let children = manifest.manifests.into_iter().map(|child| child.digest);
+        waiting.extend(children.filter(|digest| !digest.is_empty()));
+        let Some(config) = manifest.config.filter(|config| !config.digest.is_empty()) else {
+            continue;
+        };
+        let document = containerd.document(namespace, &config.digest, MAX_CONFIGURATION);
+        let Some(bytes) = document.await? else { continue };
 
-        let Some(config) = config.filter(|config| !config.digest.is_empty()) else {
-            continue;
-        };
-        let Some(bytes) = containerd
-            .document(namespace, &config.digest, MAX_CONFIGURATION)
-            .await?
-        else {
-            continue;
-        };
-        let mut diff_ids = parse::<Configuration>(&config.digest, &bytes)
-            .unwrap_or_default()
-            .rootfs
-            .diff_ids;
+        let configuration: Configuration = parse(&config.digest, &bytes).unwrap_or_default();
+        let mut diff_ids = configuration.rootfs.diff_ids;
+        let layers = manifest.layers;
         let is_image = IMAGE_CONFIGS.contains(&config.media_type.as_str());
         let room = MAX_LAYERS - found.len();
         // An image counts as unreadable if it may have layers that the result lacks.

@@ -116,11 +116,8 @@ impl Repositories {
         let (namespace, digest) = image.target.content();
         let labels = async { Ok::<_, ScanError>(self.containerd().await?.labels(namespace, digest).await?) };
         let labels = labels.await.map_err(|error| {
-            SnapshotError::Unavailable(format!(
-                "cannot ask containerd about {}: {}",
-                image.name,
-                full_text(&error)
-            ))
+            let why = full_text(&error);
+            SnapshotError::Unavailable(format!("cannot ask containerd about {}: {why}", image.name))
         })?;
         Ok(super::was_pulled(&reference.name(), reference, &labels))
     }
@@ -129,13 +126,8 @@ impl Repositories {
     fn spawn_listing(self: &Arc<Self>, since: Instant) -> JoinHandle<Listed> {
         let this = self.clone();
         jobs::spawn(async move {
-            match this
-                .list(since)
-                .await
-                .inspect_err(|error| this.warn_once(error))
-                .as_deref()
-                .map_err(Arc::as_ref)
-            {
+            let listed = this.list(since).await.inspect_err(|error| this.warn_once(error));
+            match listed.as_deref().map_err(Arc::as_ref) {
                 Ok(listing) => Ok(listing.images.clone()),
                 Err(ScanError::NoSocket | ScanError::Process(_) | ScanError::Connect { .. }) => Err(Unlisted::Absent),
                 Err(ScanError::Call(_) | ScanError::Records(_)) => Err(Unlisted::Failing),
@@ -150,11 +142,8 @@ impl Repositories {
             return outcome.clone();
         }
         let began = Instant::now();
-        let outcome = self
-            .describe(&mut lister.described)
-            .await
-            .map(Arc::new)
-            .map_err(Arc::new);
+        let outcome = self.describe(&mut lister.described).await;
+        let outcome = outcome.map(Arc::new).map_err(Arc::new);
         if outcome.is_err() {
             *lock(&self.connection) = None;
         }
@@ -172,16 +161,10 @@ impl Repositories {
 
         // CRI also records each image under its ID. That record counts only if the image has no other name.
         let is_id = |image: &Image| image.name.starts_with("sha256:");
-        let named: HashSet<_> = records
-            .iter()
-            .filter(|image| !is_id(image))
-            .map(|image| image.target.content())
-            .collect();
-        let listed = Vec::from_iter(
-            records
-                .iter()
-                .filter(|image| !is_id(image) || !named.contains(&image.target.content())),
-        );
+        let named = records.iter().filter(|image| !is_id(image));
+        let named: HashSet<_> = named.map(|image| image.target.content()).collect();
+        let counts = |image: &&Image| !is_id(image) || !named.contains(&image.target.content());
+        let listed = Vec::from_iter(records.iter().filter(counts));
         let current: HashSet<&Target> = listed.iter().map(|image| &image.target).collect();
         described.retain(|target, _| current.contains(target));
 

@@ -35,13 +35,13 @@ impl Origin {
 
     /// Names it in a message.
     pub(crate) fn name(&self) -> String {
-        let loaded = || {
-            format!(
+        match &self.image {
+            Some(image) => image.to_string(),
+            None => format!(
                 "the loaded manifest {}",
-                self.layers.first().map_or("", |layer| &layer.manifest)
-            )
-        };
-        self.image.as_ref().map_or_else(loaded, ToString::to_string)
+                self.layers.first().map_or("", |it| &it.manifest)
+            ),
+        }
     }
 
     pub(crate) fn position(&self, chain_id: &str) -> Option<usize> {
@@ -73,17 +73,12 @@ impl Origin {
     /// Returns the labels that say where one of its layers comes from.
     pub(crate) fn labels_of(&self, layer: &Description) -> Labels {
         let mut labels = Labels::from([(labels::MANIFEST_DIGEST.to_owned(), layer.manifest.clone())]);
-        labels.extend(
-            self.image
-                .as_ref()
-                .map(|image| (labels::IMAGE_REF.to_owned(), image.to_string())),
-        );
-        labels.extend(
-            layer
-                .blob
-                .as_ref()
-                .map(|blob| (labels::LAYER_DIGEST.to_owned(), format!("sha256:{blob}"))),
-        );
+        if let Some(image) = &self.image {
+            labels.insert(labels::IMAGE_REF.to_owned(), image.to_string());
+        }
+        if let Some(blob) = &layer.blob {
+            labels.insert(labels::LAYER_DIGEST.to_owned(), format!("sha256:{blob}"));
+        }
         labels
     }
 }
@@ -154,33 +149,24 @@ pub(crate) async fn of_layer(
 ) -> Result<Vec<Origin>, Status> {
     let mut found = Vec::new();
     let mut listed = HashSet::new();
-    for ScannedImage {
-        name, target, layers, ..
-    } in images.iter().filter(|image| image.target.namespace == namespace)
-    {
+    for image in images.iter().filter(|image| image.target.namespace == namespace) {
+        let layers = &image.layers;
         listed.extend(layers.iter().map(|layer| layer.manifest.clone()));
         if layers.iter().any(|layer| layer.chain_id == chain_id) {
-            found.extend(of_image(containerd, namespace, name, &target.digest, layers).await?);
+            found.extend(of_image(containerd, namespace, &image.name, &image.target.digest, layers).await?);
         }
     }
     for manifest in containerd.manifests(namespace).await? {
         if !listed.contains(&manifest.digest) {
-            let layers = descriptions::read(containerd, namespace, &manifest.digest)
-                .await?
-                .layers;
-            let mut names = Vec::from_iter(
-                pulled
-                    .iter()
-                    .filter(|image| was_pulled(&image.name(), image, &manifest.labels))
-                    .cloned()
-                    .map(Some),
-            );
+            let described = descriptions::read(containerd, namespace, &manifest.digest).await?;
+            let is_source = |image: &&Reference| was_pulled(&image.name(), image, &manifest.labels);
+            let mut names = Vec::from_iter(pulled.iter().filter(is_source).cloned().map(Some));
             if names.is_empty() {
                 names.push(first_repository(&manifest.labels));
             }
             found.extend(names.into_iter().map(|image| Origin {
                 image,
-                layers: layers.clone(),
+                layers: described.layers.clone(),
             }));
         }
     }

@@ -51,18 +51,13 @@ impl Repositories {
             }
 
             let labels = containerd.labels(&image.target.namespace, &image.target.digest).await?;
-            let is_pulled = image
-                .name
-                .parse()
-                .is_ok_and(|reference| was_pulled(&image.name, &reference, &labels));
+            let reference = image.name.parse();
+            let is_pulled = reference.is_ok_and(|reference| was_pulled(&image.name, &reference, &labels));
             // A pulled manifest may name any blob, so it gives no access to the content store.
             let is_loaded = !labels.keys().any(|key| key.starts_with(PULLED_FROM));
             for (id, shared) in unrecorded.into_iter().filter(|_| is_pulled || is_loaded) {
-                found
-                    .entry(id)
-                    .or_default()
-                    .blobs
-                    .extend(blobs(shared, repository.as_ref().filter(|_| is_pulled)));
+                let blobs = blobs(shared, repository.as_ref().filter(|_| is_pulled));
+                found.entry(id).or_default().blobs.extend(blobs);
             }
         }
 

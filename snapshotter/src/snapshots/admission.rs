@@ -88,10 +88,7 @@ impl Admission {
         let needs_images =
             !unconfirmed.is_empty() || layers.iter().any(|layer| layer.claim.basis() != Basis::RemovedKey);
         let fails_without = |layer: &Unproved| {
-            matches!(
-                decide(layer.claim.basis(), layer.verdict.as_ref(), Testimony::Failing),
-                Decision::TryAgain
-            )
+            decide(layer.claim.basis(), layer.verdict.as_ref(), Testimony::Failing) == Decision::TryAgain
         };
         let images = if layers.iter().any(fails_without) {
             self.daemons.repositories().current_images_patiently().await
@@ -245,13 +242,8 @@ impl Admission {
             return Ok(true);
         };
         let is_stored = move |this: &Self| {
-            Ok(this
-                .daemons
-                .locations()
-                .outline(id)
-                .layers
-                .iter()
-                .any(|blob| store.join(blob).exists()))
+            let outline = this.daemons.locations().outline(id);
+            Ok(outline.layers.iter().any(|blob| store.join(blob).exists()))
         };
         blocking::on(self, is_stored).await
     }
@@ -272,10 +264,8 @@ impl Admission {
                 )
             }
             (_, Testimony::Contradicted) => {
-                format!(
-                    "it is described otherwise by {}",
-                    list(&parties.differing).unwrap_or_default()
-                )
+                let others = list(&parties.differing).unwrap_or_default();
+                format!("it is described otherwise by {others}")
             }
             (_, Testimony::Unreadable) => "the documents of an image in the namespace cannot be read".to_owned(),
             (_, Testimony::Failing | Testimony::Absent) => "containerd does not list its images".to_owned(),
@@ -315,12 +305,8 @@ impl Admission {
             let Some(own) = labels::reference(&link.record.labels).as_ref().map(Reference::name) else {
                 continue;
             };
-            if !self
-                .meta
-                .repositories(link.record.id)?
-                .iter()
-                .any(|recorded| recorded.name == own)
-            {
+            let recorded = self.meta.repositories(link.record.id)?;
+            if !recorded.iter().any(|recorded| recorded.name == own) {
                 found.push(link.clone());
             }
         }
@@ -418,11 +404,8 @@ fn is_in(namespace: Option<&str>, (of_image, _): (&str, &str)) -> bool {
 /// Returns the lazy layers that a container reads, with their places: the nearest image, and below an eStargz layer
 /// those from which its bootstrap was built.
 fn lazy_layers(lineage: &Lineage) -> impl Iterator<Item = (usize, &Link)> {
-    let lazy = lineage
-        .0
-        .iter()
-        .enumerate()
-        .skip_while(|(_, link)| !link.content().is_image());
+    let links = lineage.0.iter().enumerate();
+    let lazy = links.skip_while(|(_, link)| !link.content().is_image());
     let mut has_ended = false;
     lazy.take_while(move |(_, link)| {
         let is_estargz = link.content() == Content::Indexed && !labels::is_skipped(&link.record.labels);
@@ -447,11 +430,8 @@ pub(super) async fn unreadable_base(
     error: anyhow::Error,
 ) -> SnapshotError {
     let images = repositories.current_images().await.unwrap_or_default();
-    let holders = record
-        .labels
-        .get(labels::TARGET)
-        .map(|chain_id| holders(&images, chain_id))
-        .unwrap_or_default();
+    let chain_id = record.labels.get(labels::TARGET);
+    let holders = chain_id.map(|id| holders(&images, id)).unwrap_or_default();
     SnapshotError::Unavailable(format!(
         "cannot get the files of a base layer that was skipped for {} ({}): {TRY_AGAIN} {}",
         pulled_for(record),

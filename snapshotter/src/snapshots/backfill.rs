@@ -17,13 +17,13 @@ use nydus_host::text;
 use nydus_registry::{Route, RouteOptions};
 use tokio::sync::watch;
 
-use super::RuntimeSettings;
 use super::downloads::CONCURRENT_BLOBS;
 use super::estargz::TempBootstrap;
 use super::whole_blob::fetch;
 use crate::blocking;
 use crate::containerd::{CRI_NAMESPACE, Containerd, namespace_of};
 use crate::daemons::Daemons;
+use crate::hosts::Watcher;
 use crate::jobs;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
@@ -41,7 +41,7 @@ pub(crate) struct Backfill {
     pub(super) layout: Layout,
     pub(super) meta: Arc<Meta>,
     pub(super) daemons: Daemons,
-    pub(super) runtime: RuntimeSettings,
+    pub(super) watcher: Arc<Watcher>,
     pub(super) lazy_docker_pulls: bool,
     /// The blobs that are being stored.
     pub(super) turns: Turns<String>,
@@ -54,7 +54,7 @@ impl Backfill {
     }
 
     fn keeps_whole(&self, namespace: &str) -> bool {
-        !self.lazy_docker_pulls && self.runtime.is_docker_namespace(namespace)
+        !self.lazy_docker_pulls && self.watcher.is_dockers(namespace)
     }
 
     /// Downloads the data layers of the Nydus image that Docker pulls as `key`. containerd cannot, because it unpacks
@@ -118,8 +118,8 @@ impl Backfill {
 
     /// Downloads the skipped layers of the images that need them. Tries all layers, and returns the first failure.
     async fn backfill(&self, containerd: &Containerd) -> Result<()> {
-        self.runtime.refresh().await;
-        let has_handler = self.runtime.current().foreign_handler.is_some();
+        self.watcher.refresh().await;
+        let has_handler = self.watcher.runtime().foreign_handler.is_some();
         let is_for_handler = |namespace: &str| has_handler && namespace == CRI_NAMESPACE;
         let images = self.daemons.repositories().scanned_images().await?;
         let images = Vec::from_iter(images.iter().filter(|image| {
@@ -211,11 +211,8 @@ pub(super) async fn is_missed(containerd: &Containerd, namespace: &str, manifest
         return Ok(false);
     }
     // With `discard_unpacked_layers` no label of the manifest holds the layer, so containerd would delete it again.
-    Ok(containerd
-        .labels(namespace, manifest)
-        .await?
-        .values()
-        .any(|held| *held == digest))
+    let labels = containerd.labels(namespace, manifest).await?;
+    Ok(labels.values().any(|held| *held == digest))
 }
 
 /// Downloads a layer into the content store.
@@ -230,7 +227,6 @@ pub(super) async fn store_layer(
     let path = scratch.path().join(blob);
     fetch(route, &blob.parse()?, &path).await?;
     let file = tokio::fs::File::open(&path).await?;
-    Ok(containerd
-        .write_blob(namespace, &format!("sha256:{blob}"), file)
-        .await?)
+    let digest = format!("sha256:{blob}");
+    Ok(containerd.write_blob(namespace, &digest, file).await?)
 }

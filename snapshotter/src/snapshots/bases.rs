@@ -24,10 +24,10 @@ use super::backfill::{RETRY_DELAYS, is_missed, store_layer};
 use super::downloads::Downloads;
 use super::lineage::is_chain_id;
 use super::plain::{self, NotLazy, PlainImages};
-use super::runtime_settings::RuntimeSettings;
 use crate::blocking;
 use crate::containerd::{Containerd, Target};
 use crate::daemons::Daemons;
+use crate::hosts::Watcher;
 use crate::jobs;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
@@ -61,7 +61,7 @@ pub(crate) struct Bases {
     daemons: Daemons,
     plain: Arc<PlainImages>,
     downloads: Arc<Downloads>,
-    runtime: RuntimeSettings,
+    watcher: Arc<Watcher>,
     outdated: Notify,
     started: Notify,
     last_start: Mutex<Option<Instant>>,
@@ -87,21 +87,14 @@ impl Base {
 }
 
 impl Bases {
-    pub(super) fn new(
-        layout: Layout,
-        meta: Arc<Meta>,
-        daemons: Daemons,
-        plain: Arc<PlainImages>,
-        downloads: Arc<Downloads>,
-        runtime: RuntimeSettings,
-    ) -> Self {
+    pub(super) fn new(downloads: Arc<Downloads>, watcher: Arc<Watcher>) -> Self {
         Self {
-            layout,
-            meta,
-            daemons,
-            plain,
+            layout: downloads.layout.clone(),
+            meta: downloads.meta.clone(),
+            daemons: downloads.daemons.clone(),
+            plain: downloads.plain.clone(),
             downloads,
-            runtime,
+            watcher,
             outdated: Notify::new(),
             started: Notify::new(),
             last_start: Mutex::default(),
@@ -234,10 +227,8 @@ impl Bases {
     /// Does nothing for an image that was removed, has never had a registry, or is meant to be lazy.
     async fn fetch(&self, containerd: &Containerd, base: &Base, is_first_try: bool) -> Result<()> {
         // Images with a common base take turns, so that it is downloaded once.
-        let _turn = self
-            .turns
-            .take((base.image.registry().to_owned(), base.layers[0].chain_id.clone()))
-            .await;
+        let key = (base.image.registry().to_owned(), base.layers[0].chain_id.clone());
+        let _turn = self.turns.take(key).await;
         let repositories = self.daemons.repositories();
         let images = if is_first_try {
             repositories.scanned_images().await?
@@ -295,7 +286,7 @@ impl Bases {
 
     /// Whether the image is on the signed base of its own repository. Docker must be able to export all its images.
     async fn is_version_of_base(&self, base: &Base) -> Result<bool> {
-        if self.runtime.is_docker_namespace(&base.target.namespace) {
+        if self.watcher.is_dockers(&base.target.namespace) {
             return Ok(false);
         }
         let image = base.image.clone();
@@ -312,13 +303,11 @@ impl Bases {
             .into_iter()
             .find(|repository| repository.name == base.image.name());
         let mut labels = own.map(Repository::into_labels).unwrap_or_default();
-        labels.extend(
-            Origin {
-                image: Some(base.image.clone()),
-                layers: Arc::default(),
-            }
-            .labels_of(layer),
-        );
+        let origin = Origin {
+            image: Some(base.image.clone()),
+            layers: Arc::default(),
+        };
+        labels.extend(origin.labels_of(layer));
         labels.insert(labels::TARGET.to_owned(), layer.chain_id.clone());
         Ok(labels)
     }
@@ -352,10 +341,8 @@ impl Bases {
         let store = self.daemons.repositories().blob_directory().await?;
         let mut stored = Vec::new();
         for blob in &layers {
-            if containerd
-                .has_blob(&base.target.namespace, &format!("sha256:{blob}"))
-                .await?
-            {
+            let digest = format!("sha256:{blob}");
+            if containerd.has_blob(&base.target.namespace, &digest).await? {
                 stored.extend(store.as_ref().map(|store| store.join(blob)));
             }
         }
@@ -383,10 +370,8 @@ impl Bases {
     async fn is_detected(&self, top: &Record) -> Result<bool> {
         let layout = self.layout.clone();
         let record = top.clone();
-        Ok(labels::is_skipped(&top.labels)
-            && blocking::spawn(move || plain::detected(&layout, &record))
-                .await??
-                .is_some())
+        let detected = move || plain::detected(&layout, &record);
+        Ok(labels::is_skipped(&top.labels) && blocking::spawn(detected).await??.is_some())
     }
 }
 
@@ -422,12 +407,8 @@ fn find(meta: &Meta, images: &[ScannedImage]) -> Result<Vec<Base>, SnapshotError
     for image in images {
         let has_indexed = |layers: &&[Description]| layers.iter().any(|layer| indexed.contains(&layer.chain_id));
         for layers in by_manifest(&image.layers).filter(has_indexed) {
-            for key in layers
-                .last()
-                .and_then(|top| keys.get(&*top.chain_id))
-                .into_iter()
-                .flatten()
-            {
+            let tops = layers.last().and_then(|top| keys.get(&*top.chain_id));
+            for key in tops.into_iter().flatten() {
                 // The topmost layer alone tells most images that are lazy by themselves.
                 let chain = match meta.stat(key) {
                     Ok(top) if layers.last().is_some_and(|layer| is_own(&top, layer)) => continue,
@@ -435,11 +416,7 @@ fn find(meta: &Meta, images: &[ScannedImage]) -> Result<Vec<Base>, SnapshotError
                     Err(error) => Err(error),
                 };
                 match chain {
-                    Ok(chain) => bases.extend(base_of(
-                        image,
-                        layers,
-                        chain.into_iter().rev().map(|(_, record)| record).collect(),
-                    )),
+                    Ok(chain) => bases.extend(base_of(image, layers, chain.into_iter().rev().collect())),
                     // It was removed meanwhile.
                     Err(SnapshotError::NotFound(_)) => {}
                     Err(error) => return Err(error),

@@ -100,11 +100,8 @@ impl Cache {
         let modified = self.directory.metadata().and_then(|found| found.modified()).ok();
         listing.take_if(|listing| listing.modified != modified || listing.taken.elapsed() > LISTING_LIFETIME);
         let listing = listing.get_or_insert_with(|| {
-            let files = self
-                .blobs(cache::list)
-                .into_iter()
-                .map(|files| (files.blob, files.files))
-                .collect();
+            let blobs = self.blobs(cache::list).into_iter();
+            let files = blobs.map(|files| (files.blob, files.files)).collect();
             Listing {
                 taken: Instant::now(),
                 modified,
@@ -113,13 +110,8 @@ impl Cache {
         });
         let mut usage = Usage::default();
         // A file may have been deleted since it was listed.
-        for found in listing
-            .files
-            .get(blob)
-            .into_iter()
-            .flatten()
-            .filter_map(|path| path.symlink_metadata().ok())
-        {
+        let files = listing.files.get(blob).into_iter().flatten();
+        for found in files.filter_map(|path| path.symlink_metadata().ok()) {
             usage += Usage {
                 size: found.blocks() * 512,
                 inodes: 1,

@@ -20,13 +20,6 @@ use crate::meta::{Kind, Meta, Record};
 use crate::snapshots::mounts::Chain;
 use crate::status::SnapshotError;
 
-/// Whether a snapshot gets overlayfs's work directory, which only a writable one needs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum OverlayWorkDir {
-    Create,
-    Omit,
-}
-
 #[derive(Debug, Clone)]
 pub(super) struct Directories {
     pub(super) layout: Layout,
@@ -38,14 +31,15 @@ impl Directories {
     ///
     /// They are not synced, because on ext4 that would wait for all recently unpacked files. After a power cut
     /// [`Self::restore_directories`] recreates them.
-    pub(super) fn make_directories(&self, id: u64, work_dir: OverlayWorkDir, owner: Option<Owner>) -> Result<()> {
+    pub(super) fn make_directories(&self, id: u64, kind: Kind, owner: Option<Owner>) -> Result<()> {
         let top = self.layout.snapshot(id);
         // An uncommitted transaction may have left a directory with this ID.
         remove_tree(&top)?;
         make_directory(&top, 0o700)?;
         let upper = self.layout.upper(id);
         make_directory(&upper, 0o755)?;
-        if work_dir == OverlayWorkDir::Create {
+        // Only a writable snapshot needs overlayfs's work directory.
+        if kind == Kind::Active {
             let work = self.layout.work(id);
             make_directory(&work, 0o711)?;
             // Overlayfs creates this directory itself. If the disk is full it mounts read-only instead, and the
@@ -78,13 +72,8 @@ impl Directories {
             id = record.id,
             "snapshot directories missing, possibly after a power cut; recreating them"
         );
-        let work_dir = if writable {
-            OverlayWorkDir::Create
-        } else {
-            OverlayWorkDir::Omit
-        };
         let owner = self.root_owner(layer.id_map.as_ref(), chain, served)?;
-        self.make_directories(record.id, work_dir, owner)
+        self.make_directories(record.id, record.kind, owner)
     }
 
     /// Records whether a snapshot is on EROFS.
@@ -193,27 +182,11 @@ impl Directories {
     }
 
     pub(super) fn move_to_trash_or_warn(&self, id: u64) {
-        if let Err(error) = self.move_to_trash(id) {
-            tracing::warn!(
-                id,
-                error = error.full_text(),
-                "cannot delete the files of a removed snapshot"
-            );
-        }
-    }
-
-    pub(super) fn discard(&self, id: u64) -> Result<()> {
-        remove_tree(&self.move_to_trash(id)?)
+        warn_if_left(id, self.move_to_trash(id).map(drop));
     }
 
     pub(super) fn discard_or_warn(&self, id: u64) {
-        if let Err(error) = self.discard(id) {
-            tracing::warn!(
-                id,
-                error = error.full_text(),
-                "cannot delete the files of a removed snapshot"
-            );
-        }
+        warn_if_left(id, self.move_to_trash(id).and_then(|trash| remove_tree(&trash)));
     }
 
     /// Removes directories without a record.
@@ -225,12 +198,8 @@ impl Directories {
         orphans.extend(names.iter().filter_map(|name| name.parse::<u64>().ok()));
         orphans.retain(|id| !recorded.contains(id));
 
-        let mut trash = Vec::from_iter(
-            names
-                .iter()
-                .filter(|name| name.starts_with("rm-"))
-                .map(|name| snapshots.join(name)),
-        );
+        let trash = names.iter().filter(|name| name.starts_with("rm-"));
+        let mut trash = Vec::from_iter(trash.map(|name| snapshots.join(name)));
         for id in orphans {
             // The ID of a snapshot that is being created, or whose creation has failed, may yet be recorded.
             if id < next {
@@ -268,6 +237,13 @@ impl Directories {
         for id in self.idmapped() {
             self.unmount_idmapped_or_warn(id);
         }
+    }
+}
+
+fn warn_if_left(id: u64, outcome: Result<()>) {
+    if let Err(error) = outcome {
+        let error = error.full_text();
+        tracing::warn!(id, error, "cannot delete the files of a removed snapshot");
     }
 }
 

@@ -50,17 +50,17 @@ struct Needed {
 
 #[derive(Debug)]
 pub(crate) struct Downloads {
-    layout: Layout,
-    meta: Arc<Meta>,
-    daemons: Daemons,
-    plain: Option<Arc<PlainImages>>,
+    pub(super) layout: Layout,
+    pub(super) meta: Arc<Meta>,
+    pub(super) daemons: Daemons,
+    pub(super) plain: Arc<PlainImages>,
     unfinished: Arc<Unfinished>,
     /// The files that are being downloaded.
     turns: Turns<PathBuf>,
 }
 
 impl Downloads {
-    pub(super) fn new(layout: Layout, meta: Arc<Meta>, daemons: Daemons, plain: Option<Arc<PlainImages>>) -> Self {
+    pub(super) fn new(layout: Layout, meta: Arc<Meta>, daemons: Daemons, plain: Arc<PlainImages>) -> Self {
         let unfinished = Arc::new(Unfinished::new(layout.clone(), meta.clone(), daemons.clone()));
         Self {
             layout,
@@ -107,12 +107,8 @@ impl Downloads {
         let images = self.daemons.repositories().require_images().await?;
         let is_pulled =
             |other: &&ScannedImage| cri_name(other).is_some_and(|name| record_name(&name) == record_name(image));
-        let layers = images
-            .iter()
-            .find(is_pulled)
-            .context("containerd does not list it")?
-            .layers
-            .clone();
+        let pulled = images.iter().find(is_pulled).context("containerd does not list it")?;
+        let layers = pulled.layers.clone();
         let Some(sample) = layers.iter().find_map(|layer| layer.blob.clone()) else {
             return Ok(());
         };
@@ -126,22 +122,14 @@ impl Downloads {
             for new in tops.iter().filter(|top| top.created_at() >= began) {
                 self.unfinished.hold_containers(new.id).await?;
             }
-            self.download_tops(&labels, &tops).await?;
+            let routes = self.daemons.routes();
+            let route = routes.route_for_pull(&labels, RouteOptions::default()).await?;
+            for top in &tops {
+                self.download_top(&route, top, &[]).await?;
+            }
         }
         for top in tops {
             self.unfinished.release_containers(top.id).await?;
-        }
-        Ok(())
-    }
-
-    async fn download_tops(self: &Arc<Self>, labels: &Labels, tops: &[Record]) -> anyhow::Result<()> {
-        let route = self
-            .daemons
-            .routes()
-            .route_for_pull(labels, RouteOptions::default())
-            .await?;
-        for top in tops {
-            self.download_top(&route, top, &[]).await?;
         }
         Ok(())
     }
@@ -154,8 +142,8 @@ impl Downloads {
         top: &Record,
         stored: &[PathBuf],
     ) -> anyhow::Result<()> {
-        if let Some(plain) = self.plain.as_ref().filter(|_| labels::is_skipped(&top.labels)) {
-            plain.complete(top, None).await?;
+        if labels::is_skipped(&top.labels) {
+            self.plain.complete(top, None).await?;
         }
         let this = self.clone();
         let record = top.clone();
@@ -192,10 +180,8 @@ impl Downloads {
         let directory = self.layout.downloads(snapshot);
         let kept = directory.join(&blob);
         let _turn = self.turns.take(kept.clone()).await;
-        if tokio::fs::try_exists(&kept)
-            .await
-            .map_err(SnapshotError::io("inspecting", &kept))?
-        {
+        let exists = tokio::fs::try_exists(&kept).await;
+        if exists.map_err(SnapshotError::io("inspecting", &kept))? {
             return Ok(());
         }
 
@@ -259,17 +245,11 @@ impl Downloads {
     /// Blocks.
     fn with_owners(&self, top: &Record, blobs: Vec<String>) -> Result<Vec<Needed>> {
         let mut owners = HashMap::new();
-        for (_, layer) in self.meta.ancestors(&top.parent)? {
-            let original = layer
-                .labels
-                .get(ORIGINAL_LAYER)
-                .and_then(|digest| labels::hex_of(digest));
-            owners.extend(
-                labels::data_blob(&layer.labels)
-                    .into_iter()
-                    .chain(original)
-                    .map(|blob| (blob, layer.id)),
-            );
+        for layer in self.meta.ancestors(&top.parent)? {
+            let original = layer.labels.get(ORIGINAL_LAYER).and_then(|it| labels::hex_of(it));
+            for blob in labels::data_blob(&layer.labels).into_iter().chain(original) {
+                owners.insert(blob, layer.id);
+            }
         }
         Ok(blobs
             .into_iter()
@@ -291,11 +271,8 @@ async fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 fn cri_name(image: &ScannedImage) -> Option<Reference> {
-    image
-        .name
-        .parse()
-        .ok()
-        .filter(|_| image.target.namespace == CRI_NAMESPACE)
+    let is_cris = image.target.namespace == CRI_NAMESPACE;
+    image.name.parse().ok().filter(|_| is_cris)
 }
 
 /// Returns what the downloaded blobs of a snapshot take. Blocks.

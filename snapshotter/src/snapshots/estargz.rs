@@ -149,29 +149,16 @@ impl Indexer {
             })?;
 
             let mut command = tokio::process::Command::new(builder);
-            command.args([
-                "create",
-                "--log-level",
-                "warn",
-                "--type",
-                "estargztoc-ref",
-                "--blob-id",
-                &table.layer,
-            ]);
-            command
-                .arg("--blob-data-size")
-                .arg(format!("{data_size:x}"))
-                .arg("--bootstrap")
-                .arg(temp.bootstrap());
+            command.args(["create", "--log-level", "warn", "--type", "estargztoc-ref"]);
+            command.arg("--blob-id").arg(&table.layer);
+            command.arg("--blob-data-size").arg(format!("{data_size:x}"));
+            command.arg("--bootstrap").arg(temp.bootstrap());
             command.arg("-D").arg(&temp.directory);
             if let Some(below) = below {
                 command.arg("--parent-bootstrap").arg(below);
             }
-            command
-                .arg(&toc)
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .kill_on_drop(true);
+            command.arg(&toc);
+            command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true);
 
             let output = command.output().await.map_err(|source| IndexError::Io {
                 path: builder.clone(),
@@ -199,10 +186,8 @@ impl Indexer {
             let Some(table) = labels::table(&labels) else {
                 return (count, None);
             };
-            match self
-                .index(&table, &labels, below.as_ref().map(TempBootstrap::bootstrap))
-                .await
-            {
+            let parent = below.as_ref().map(TempBootstrap::bootstrap);
+            match self.index(&table, &labels, parent).await {
                 Ok(bootstrap) => below = Some(bootstrap),
                 Err(error) => return (count, Some(error)),
             }

@@ -81,15 +81,12 @@ impl Filters {
 
 impl Condition {
     fn holds(&self, subject: Subject<'_>) -> bool {
-        let value = match self.field.split_first() {
-            Some((first, rest)) => match first.as_str() {
-                "kind" => Some(subject.kind),
-                "name" => Some(subject.name),
-                "parent" => Some(subject.parent),
-                "labels" => subject.labels.get(&rest.join(".")).map(String::as_str),
-                _ => None,
-            },
-            None => None,
+        let value = match &self.field[..] {
+            [first, ..] if first == "kind" => Some(subject.kind),
+            [first, ..] if first == "name" => Some(subject.name),
+            [first, ..] if first == "parent" => Some(subject.parent),
+            [first, rest @ ..] if first == "labels" => subject.labels.get(&rest.join(".")).map(String::as_str),
+            _ => None,
         };
         match &self.test {
             Operator::Present => value.is_some(),
@@ -147,35 +144,26 @@ impl Parser<'_> {
     }
 
     fn name(&mut self) -> Result<String, &'static str> {
-        if self.rest.starts_with(['"', '`']) {
-            return self.quoted();
-        }
-        let end = self
-            .rest
-            .find(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == '-'))
-            .unwrap_or(self.rest.len());
-        if end == 0 {
-            return Err("a field's name is missing");
-        }
-        let (name, rest) = self.rest.split_at(end);
-        self.rest = rest;
-        Ok(name.to_owned())
+        let ends = |c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == '-');
+        self.word(ends, "a field's name is missing")
     }
 
     fn value(&mut self) -> Result<String, &'static str> {
+        self.word(|c| c == ',' || c.is_whitespace(), "a value is missing")
+    }
+
+    /// Reads a quoted text, or else up to the first character that `ends` it.
+    fn word(&mut self, ends: fn(char) -> bool, missing: &'static str) -> Result<String, &'static str> {
         if self.rest.starts_with(['"', '`']) {
             return self.quoted();
         }
-        let end = self
-            .rest
-            .find(|c: char| c == ',' || c.is_whitespace())
-            .unwrap_or(self.rest.len());
-        if end == 0 {
-            return Err("a value is missing");
+
+        let (word, rest) = self.rest.split_at(self.rest.find(ends).unwrap_or(self.rest.len()));
+        if word.is_empty() {
+            return Err(missing);
         }
-        let (value, rest) = self.rest.split_at(end);
         self.rest = rest;
-        Ok(value.to_owned())
+        Ok(word.to_owned())
     }
 
     /// Parses a string in the format of Go's `%q`.

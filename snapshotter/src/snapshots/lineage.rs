@@ -89,13 +89,11 @@ impl Lineage {
     }
 
     pub(super) fn ancestors(&self) -> Vec<Ancestor> {
-        self.0
-            .iter()
-            .map(|link| Ancestor {
-                id: link.record.id,
-                content: link.content(),
-            })
-            .collect()
+        let ancestor = |link: &Link| Ancestor {
+            id: link.record.id,
+            content: link.content(),
+        };
+        self.0.iter().map(ancestor).collect()
     }
 
     pub(super) fn records(&self) -> Vec<Record> {
@@ -107,7 +105,7 @@ impl Lineage {
 pub(super) fn links(meta: &Meta, parent: &str) -> Result<Vec<Link>> {
     let mut links = Vec::new();
     let mut key = parent.to_owned();
-    for (_, record) in meta.ancestors(parent)? {
+    for record in meta.ancestors(parent)? {
         let key = std::mem::replace(&mut key, record.parent.clone());
         links.push(Link {
             chain_id: chain_id(&key, &record).to_owned(),
@@ -149,11 +147,8 @@ pub(super) fn names_any_layer(upper: &Path, below: &[Link]) -> bool {
 /// its digest is its diff ID.
 pub(super) fn has_layer(layers: &[Link], blob: &str) -> bool {
     (0..layers.len()).rev().any(|at| {
-        let ids = layers
-            .get(at + 1)
-            .map(|parent| parent.chain_id.clone())
-            .into_iter()
-            .chain([format!("sha256:{blob}")]);
+        let parent = layers.get(at + 1).map(|parent| parent.chain_id.clone());
+        let ids = parent.into_iter().chain([format!("sha256:{blob}")]);
         chain(ids.collect()).last() == Some(&layers[at].chain_id)
     })
 }

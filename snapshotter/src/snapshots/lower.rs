@@ -25,7 +25,7 @@ pub(super) enum Use<'l> {
 #[derive(Debug, Clone)]
 pub(super) struct LazyImages {
     pub(super) daemons: Daemons,
-    pub(super) plain: Option<Arc<PlainImages>>,
+    pub(super) plain: Arc<PlainImages>,
 }
 
 impl LazyImages {
@@ -46,11 +46,11 @@ impl LazyImages {
         // A container that has been on FUSE must stay there, because EROFS would misread overlayfs's saved file
         // handles.
         let mut may_use_erofs = purpose != Use::Again { was_on_erofs: false };
-        if let Some(plain) = self.plain.as_ref().filter(|_| labels::is_skipped(&record.labels)) {
-            let new = if let Use::New(labels) = purpose {
-                Some(labels)
-            } else {
-                None
+        if labels::is_skipped(&record.labels) {
+            let plain = &self.plain;
+            let new = match purpose {
+                Use::New(labels) => Some(labels),
+                Use::Again { .. } => None,
             };
 
             // The kernel must not parse a layer index from another node before this node has verified it.

@@ -65,7 +65,6 @@ pub(crate) fn on(
     layout: &Layout,
     overlay: Overlay,
 ) -> Vec<Mount> {
-    let mut options = Vec::new();
     let upper = |id| match subject.id_map {
         Some(_) => layout.upper_for(subject.id, id),
         None => layout.upper(id),
@@ -80,13 +79,14 @@ pub(crate) fn on(
     lowers.extend(chain.base.iter().map(|id| text(&upper(*id))));
 
     match (&lowers[..], active) {
-        ([], _) => return vec![bind(text(&layout.upper(subject.id)), active, options)],
-        ([only], false) if image.is_none() => return vec![bind(only.clone(), false, options)],
+        ([], _) => return vec![bind(text(&layout.upper(subject.id)), active)],
+        ([only], false) if image.is_none() => return vec![bind(only.clone(), false)],
         // An overlay without an upper directory needs two lower ones; the snapshot's own is empty.
         ([_], false) => lowers.push(text(&layout.upper(subject.id))),
         _ => {}
     }
 
+    let mut options = Vec::new();
     if overlay.index_off {
         options.push("index=off".to_owned());
     }
@@ -128,13 +128,12 @@ pub(super) fn add_options(mounts: &mut [Mount], mut configured: Vec<String>, is_
     }
 }
 
-fn bind(source: String, writable: bool, mut options: Vec<String>) -> Mount {
-    options.push(if writable { "rw" } else { "ro" }.to_owned());
-    options.push("rbind".to_owned());
+fn bind(source: String, writable: bool) -> Mount {
+    let access = if writable { "rw" } else { "ro" };
     Mount {
         kind: "bind".to_owned(),
         source,
-        options,
+        options: vec![access.to_owned(), "rbind".to_owned()],
     }
 }
 

@@ -124,15 +124,9 @@ impl Placeholders {
         labels: &Labels,
         pull: Option<Origin>,
     ) -> Result<()> {
-        let (containerd, namespace) = self.containerd(namespace, parent).await?;
+        let need = self.need(namespace, parent, false).await?;
         let image = pull.as_ref().and_then(|origin| origin.image.as_ref());
         let handover = image.and_then(|image| lock(&self.pulls).get(&record_name(image))?.upgrade());
-        let need = Need {
-            containerd,
-            namespace,
-            top: parent.clone(),
-            reads_data: false,
-        };
         let fill = self.spawn_fill(need, pull.map(|origin| (origin, labels.clone())));
 
         // An open Prepare holds up containerd's garbage collection. So if the pull came through the image service, this
@@ -149,28 +143,21 @@ impl Placeholders {
 
     /// Fills the layers of an image of raw tars. `top` is the layer below its bootstrap.
     pub(super) async fn fill_raw_tars(self: &Arc<Self>, namespace: Option<&str>, top: &Link) -> Result<()> {
-        let (containerd, namespace) = self.containerd(namespace, top).await?;
-        let need = Need {
-            containerd,
-            namespace,
-            top: top.clone(),
-            reads_data: true,
-        };
+        let need = self.need(namespace, top, true).await?;
         wait(top, self.spawn_fill(need, None), PATIENCE).await
     }
 
-    async fn containerd(&self, namespace: Option<&str>, top: &Link) -> Result<(Containerd, String)> {
-        let found = self
-            .daemons
-            .repositories()
-            .client_patiently()
-            .await
-            .zip(namespace.map(str::to_owned));
-        found.ok_or_else(|| {
-            SnapshotError::Image(failure(
-                top,
-                "only containerd can unpack it, so check containerd.address",
-            ))
+    async fn need(&self, namespace: Option<&str>, top: &Link, reads_data: bool) -> Result<Need> {
+        let containerd = self.daemons.repositories().client_patiently().await;
+        let Some((containerd, namespace)) = containerd.zip(namespace) else {
+            let why = "only containerd can unpack it, so check containerd.address";
+            return Err(SnapshotError::Image(failure(top, why)));
+        };
+        Ok(Need {
+            containerd,
+            namespace: namespace.to_owned(),
+            top: top.clone(),
+            reads_data,
         })
     }
 
@@ -188,11 +175,8 @@ impl Placeholders {
             match this.all_origins(&need, own).await {
                 Ok(origins) => {
                     let is_new = |origin: &Origin| Some(origin.identity()) != tried;
-                    let others = origins
-                        .into_iter()
-                        .filter(is_new)
-                        .map(|origin| (origin, Labels::new()))
-                        .collect();
+                    let others = origins.into_iter().filter(is_new);
+                    let others = others.map(|origin| (origin, Labels::new())).collect();
                     let race = this.race(&need, others, &mut failures);
                     // A pull whose own source has failed must not wait for another tenant's slow one without end.
                     let has_served = match tried {
@@ -215,22 +199,14 @@ impl Placeholders {
 
     /// `own` is the image of the pull that has the need.
     async fn all_origins(&self, need: &Need, own: Option<Reference>) -> Result<Vec<Origin>> {
-        let Need {
-            containerd,
-            namespace,
-            top,
-            ..
-        } = need;
         let mut pulled = Vec::from_iter(own);
-        let is_running = |(_, handover): &(&String, &Weak<Handover>)| handover.strong_count() > 0;
-        pulled.extend(
-            lock(&self.pulls)
-                .iter()
-                .filter(is_running)
-                .filter_map(|(name, _)| name.parse().ok()),
-        );
+        for (name, handover) in lock(&self.pulls).iter() {
+            if handover.strong_count() > 0 {
+                pulled.extend(name.parse::<Reference>().ok());
+            }
+        }
         let images = self.daemons.repositories().require_images().await?;
-        origins::of_layer(containerd, namespace, &top.chain_id, &images, &pulled)
+        origins::of_layer(&need.containerd, &need.namespace, &need.top.chain_id, &images, &pulled)
             .await
             .map_err(unanswered)
     }
@@ -265,11 +241,9 @@ impl Placeholders {
     pub(crate) fn await_pull(&self, image: &Reference) -> AwaitedPull {
         let mut pulls = lock(&self.pulls);
         pulls.retain(|_, handover| handover.strong_count() > 0);
-        let handover = pulls
-            .get(&record_name(image))
-            .and_then(Weak::upgrade)
-            .unwrap_or_default();
-        pulls.insert(record_name(image), Arc::downgrade(&handover));
+        let name = record_name(image);
+        let handover = pulls.get(&name).and_then(Weak::upgrade).unwrap_or_default();
+        pulls.insert(name, Arc::downgrade(&handover));
         // A fill that has ended before this pull says nothing about it.
         let awaited = lock(&handover).clone().filter(|fill| fill.peek().is_some());
         AwaitedPull { handover, awaited }
@@ -373,15 +347,13 @@ impl Placeholders {
         };
         let images = self.daemons.repositories().scanned_images().await?;
         let earlier = std::mem::take(tried);
-        for ScannedImage {
-            name, target, layers, ..
-        } in images.iter().filter(ends_in_one)
-        {
+        for image in images.iter().filter(ends_in_one) {
+            let target = &image.target;
             if !tried.insert(target.clone()) || earlier.contains(target) {
                 continue;
             }
             let namespace = target.namespace.clone();
-            let origins = origins::of_image(containerd, &namespace, name, &target.digest, layers)
+            let origins = origins::of_image(containerd, &namespace, &image.name, &target.digest, &image.layers)
                 .await
                 .map_err(unanswered)?;
             let this = self.clone();
@@ -401,17 +373,11 @@ impl Placeholders {
 
 /// Names the first sources that have failed, each with its reason.
 fn summarize(failures: &[(String, String)]) -> String {
-    let reasons = Vec::from_iter(
-        failures
-            .iter()
-            .take(MAX_NAMED)
-            .map(|(name, why)| format!("from {name}: {why}")),
-    );
-    if reasons.is_empty() {
-        "no image of the namespace has it".to_owned()
-    } else {
-        reasons.join("; ")
+    if failures.is_empty() {
+        return "no image of the namespace has it".to_owned();
     }
+    let named = failures.iter().take(MAX_NAMED);
+    Vec::from_iter(named.map(|(name, why)| format!("from {name}: {why}"))).join("; ")
 }
 
 async fn wait(top: &Link, fill: Fill, patience: Duration) -> Result<()> {

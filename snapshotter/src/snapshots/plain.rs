@@ -346,15 +346,10 @@ impl PlainImages {
         base: &Record,
     ) -> Result<(), NotLazy> {
         if self.options.cluster_index && labels::is_skipped(&base.labels) {
-            let layout = self.layout.clone();
-            let base = base.clone();
-            let layers = blocking::run(move || stack::layers_of(&layout, &base)).await?;
+            let layers = stack::read_layers(&self.layout, base).await?;
             // The indexes of other nodes serve every image that has their layers.
-            if layers
-                .iter()
-                .flat_map(|layer| &layer.claim)
-                .any(|claim| claim.signer.is_some())
-            {
+            let mut claims = layers.iter().flat_map(|layer| &layer.claim);
+            if claims.any(|claim| claim.signer.is_some()) {
                 return Ok(());
             }
         }
@@ -396,10 +391,8 @@ impl PlainImages {
         }
 
         // A registry that has timed out repeatedly is not waited for again.
-        if lock(&self.unreachable)
-            .get(image.registry())
-            .is_some_and(|(_, times)| *times > 1)
-        {
+        let timeouts = lock(&self.unreachable).get(image.registry()).map(|(_, times)| *times);
+        if timeouts.is_some_and(|times| times > 1) {
             return Err(NotLazy::Unreachable);
         }
 

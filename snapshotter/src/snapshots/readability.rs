@@ -140,11 +140,8 @@ impl Probe {
     /// Goes on after its pull has passed, so that the next one waits if the repository can no longer be read.
     async fn note_late_refusal(self, history: Arc<Mutex<History>>) {
         let mut findings = self.findings.subscribe();
-        if findings
-            .wait_for(Findings::is_settled)
-            .await
-            .is_ok_and(|findings| !findings.refusals(false).is_empty())
-        {
+        let settled = findings.wait_for(Findings::is_settled);
+        if settled.await.is_ok_and(|findings| !findings.refusals(false).is_empty()) {
             lock(&history).note(&self.image, false);
             tracing::warn!(
                 image = %self.image,
@@ -296,10 +293,8 @@ impl Probes {
         let probe = |digest: String| async {
             let blob: BlobId = digest.parse()?;
             // A blob that is on this node needs no request.
-            if blocking::on(&self, move |this| this.remote_blobs([digest].into()))
-                .await?
-                .is_empty()
-            {
+            let remote = blocking::on(&self, move |this| this.remote_blobs([digest].into()));
+            if remote.await?.is_empty() {
                 findings.send_modify(|findings| findings.remote -= 1);
                 return Ok(());
             }
@@ -322,7 +317,7 @@ impl Probes {
 
     /// Returns those of `blobs` that neither nydusd's cache nor containerd's content store has. Blocks.
     fn remote_blobs(&self, mut blobs: BTreeSet<String>) -> Result<BTreeSet<String>> {
-        let store = self.meta.containerd()?.and_then(|location| location.blobs);
+        let store = self.meta.content_store()?;
         blobs
             .retain(|blob| self.cache.usage(blob).inodes == 0 && !store.iter().any(|store| store.join(blob).is_file()));
         Ok(blobs)

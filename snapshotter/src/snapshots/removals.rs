@@ -25,7 +25,7 @@ const DELAY: Duration = Duration::from_secs(2);
 pub(crate) struct Removals {
     pub(super) daemons: Daemons,
     pub(super) cache: Arc<Cache>,
-    pub(super) bases: Option<Arc<Bases>>,
+    pub(super) bases: Arc<Bases>,
     /// Signals that a layer was removed.
     pub(super) removed: Notify,
     pub(super) pending: Pending,
@@ -89,9 +89,7 @@ impl Removals {
             if let Err(error) = self.withdraw_offers().await {
                 tracing::warn!(error = error.full_text(), "cannot tidy up after removed images");
             }
-            if let Some(bases) = &self.bases {
-                bases.look_again();
-            }
+            self.bases.look_again();
         }
     }
 

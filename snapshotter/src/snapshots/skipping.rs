@@ -3,17 +3,18 @@
 use std::sync::Arc;
 
 use super::backfill::Backfill;
-use super::directories::{Directories, OverlayWorkDir, make_directory};
+use super::directories::{Directories, make_directory};
 use super::estargz::{Indexer, TempBootstrap};
 use super::lineage::Lineage;
 use super::plain::{NotLazy, PlainImages, Staged};
 use super::plan::Skip;
-use super::{Result, RuntimeSettings, pulls};
+use super::{Result, pulls};
 use crate::blocking;
 use crate::daemons::{Daemons, bootstrap};
+use crate::hosts::Watcher;
 use crate::labels::{self, Labels};
 use crate::layout::Layout;
-use crate::meta::Meta;
+use crate::meta::{Kind, Meta};
 use crate::status::{SnapshotError, full_text};
 
 /// What takes the place of a layer's files.
@@ -33,8 +34,8 @@ pub(super) struct Skipper {
     pub(super) daemons: Daemons,
     /// If `None`, eStargz layers are unpacked.
     pub(super) indexer: Option<Indexer>,
-    pub(super) plain: Option<Arc<PlainImages>>,
-    pub(super) runtime: RuntimeSettings,
+    pub(super) plain: Arc<PlainImages>,
+    pub(super) watcher: Arc<Watcher>,
     pub(super) backfill: Arc<Backfill>,
     /// Whether each bootstrap must have all files of its image, because a virtual machine may mount it alone.
     pub(super) needs_whole_images: bool,
@@ -43,14 +44,14 @@ pub(super) struct Skipper {
 impl Skipper {
     /// Returns why no ordinary layer with these labels is skipped, whatever index it has.
     async fn veto(self: &Arc<Self>, labels: &Labels) -> Option<NotLazy> {
-        if let Some(handler) = self.runtime.current().foreign_handler {
+        if let Some(handler) = self.watcher.runtime().foreign_handler {
             return Some(NotLazy::ForeignHandler(handler));
         }
         // containerd fetches all layers above one that is unpacked, so one stored layer is no reason.
         let remaining = labels.get(labels::REMAINING_LAYERS)?.split(',');
         let remaining: Vec<String> = remaining.map(labels::hex_of).collect::<Option<_>>()?;
         let stored = blocking::on(self, move |this| {
-            let store = this.meta.containerd()?.and_then(|location| location.blobs);
+            let store = this.meta.content_store()?;
             Ok(store.is_some_and(|store| remaining.iter().all(|blob| store.join(blob).is_file())))
         });
         match stored.await {
@@ -81,7 +82,6 @@ impl Skipper {
                 Some((target, Skipped::Estargz(bootstrap)))
             }
             Skip::Plain { target } => {
-                let plain = self.plain.as_ref()?;
                 let veto = self.veto(labels).await;
                 let parent = lineage.0.first().map(|link| &link.record);
                 let base = if self.needs_whole_images {
@@ -89,7 +89,7 @@ impl Skipper {
                 } else {
                     lineage.unpacked_base()
                 };
-                let (staged, position) = plain.stage(labels, parent, &base, veto).await?;
+                let (staged, position) = self.plain.stage(labels, parent, &base, veto).await?;
                 Some((target, Skipped::Plain(staged, position)))
             }
         }
@@ -157,11 +157,7 @@ impl Skipper {
             if let Some(id) = leftover {
                 this.directories.discard_or_warn(id);
             }
-            Ok(made
-                .filter(|_| is_top)
-                .map(|id| this.meta.by_id(id))
-                .transpose()?
-                .flatten())
+            made.filter(|_| is_top).map_or(Ok(None), |id| this.meta.by_id(id))
         });
 
         // The topmost lazy layer of a plain image is mounted at once, so that its first container need not wait.
@@ -175,7 +171,7 @@ impl Skipper {
     }
 
     fn place(&self, id: u64, skipped: &Skipped, is_confirmed: bool) -> Result<()> {
-        self.directories.make_directories(id, OverlayWorkDir::Omit, None)?;
+        self.directories.make_directories(id, Kind::Committed, None)?;
         if is_confirmed && !matches!(skipped, Skipped::Data) {
             pulls::mark_confirmed(&self.layout, id)?;
         }

@@ -3,7 +3,7 @@
 //! containerd polls the usage of every snapshot, even while the previous call is still running.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use nydus_host::sync::lock;
 use tokio::sync::OnceCell;
@@ -18,18 +18,14 @@ pub(super) struct Walks(Mutex<HashMap<u64, Arc<OnceCell<Usage>>>>);
 impl Walks {
     /// Joins the running walk of the snapshot `id`, or starts `walk`.
     pub(super) async fn join(&self, id: u64, walk: impl Future<Output = Result<Usage>>) -> Result<Usage> {
-        let running = Arc::clone(self.lock().entry(id).or_default());
+        let running = Arc::clone(lock(&self.0).entry(id).or_default());
         let found = running.get_or_try_init(|| walk).await.copied();
         // Later callers need a fresh result.
-        let mut all = self.lock();
+        let mut all = lock(&self.0);
         if all.get(&id).is_some_and(|known| Arc::ptr_eq(known, &running)) {
             all.remove(&id);
         }
         found
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Arc<OnceCell<Usage>>>> {
-        lock(&self.0)
     }
 }
 
@@ -60,6 +56,6 @@ mod tests {
         let sizes: Vec<u64> = all.into_iter().map(|usage| usage.expect("walked").size).collect();
         assert_eq!(sizes, [1, 1, 2, 1]);
         assert_eq!(call(1).await.expect("walked").size, 3);
-        assert!(walks.lock().is_empty());
+        assert!(lock(&walks.0).is_empty());
     }
 }

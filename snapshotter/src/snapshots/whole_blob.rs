@@ -30,6 +30,7 @@ pub(super) async fn fetch_sized(route: &Route, blob: &BlobId, size: u64, path: &
 
 /// Writes a blob to `path`, and returns whether it has its digest. `avoid` names the sources that are not to be used.
 async fn copy(route: &Route, blob: &BlobId, size: u64, avoid: Avoid, path: &Path) -> anyhow::Result<bool> {
+    let failed = |error| SnapshotError::io("writing", path)(error);
     let file = File::create(path).map_err(SnapshotError::io("creating", path))?;
     let mut file = BufWriter::with_capacity(WRITE, tokio::fs::File::from_std(file));
     let mut hasher = Sha256::default();
@@ -43,35 +44,24 @@ async fn copy(route: &Route, blob: &BlobId, size: u64, avoid: Avoid, path: &Path
         {
             streamed += bytes.len() as u64;
             hasher.update(&bytes);
-            file.write_all(&bytes)
-                .await
-                .map_err(SnapshotError::io("writing", path))?;
+            file.write_all(&bytes).await.map_err(failed)?;
         }
     }
 
     // Whatever the stream has not delivered is read in ranges.
     let read = |start: u64| {
-        route.read_from(
-            blob,
-            start..size.min(start.saturating_add(READ)),
-            Urgency::Demand,
-            avoid,
-        )
+        let range = start..size.min(start.saturating_add(READ));
+        route.read_from(blob, range, Urgency::Demand, avoid)
     };
     let mut parts = futures::stream::iter((streamed..size).step_by(READ as usize))
         .map(read)
         .buffered(CONCURRENT_READS);
     while let Some(part) = parts.try_next().await? {
         hasher.update(&part.bytes);
-        file.write_all(&part.bytes)
-            .await
-            .map_err(SnapshotError::io("writing", path))?;
+        file.write_all(&part.bytes).await.map_err(failed)?;
     }
 
-    file.flush().await.map_err(SnapshotError::io("writing", path))?;
-    file.get_ref()
-        .sync_all()
-        .await
-        .map_err(SnapshotError::io("writing", path))?;
+    file.flush().await.map_err(failed)?;
+    file.get_ref().sync_all().await.map_err(failed)?;
     Ok(Some(hasher.finish()) == blob.digest())
 }

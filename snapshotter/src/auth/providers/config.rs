@@ -118,13 +118,8 @@ impl File {
 
 impl Provider {
     fn check(&self) -> Result<(), String> {
-        let Self {
-            name,
-            api_version,
-            match_images,
-            default_cache_duration,
-            ..
-        } = self;
+        let name = &self.name;
+        let api_version = &self.api_version;
         if name.is_empty() || name == "." || name == ".." || name.contains([' ', '/']) {
             return Err(format!(
                 "invalid provider `name` {name:?}: use a file name without a path"
@@ -138,10 +133,10 @@ impl Provider {
                 "provider {name} has the unknown `apiVersion` {api_version:?}: use {API_GROUP}v1"
             ));
         }
-        if match_images.is_empty() {
+        if self.match_images.is_empty() {
             return Err(format!("`matchImages` of provider {name} is empty"));
         }
-        let duration = parse_duration("defaultCacheDuration", default_cache_duration);
+        let duration = parse_duration("defaultCacheDuration", &self.default_cache_duration);
         duration.map(drop).map_err(|why| format!("provider {name}: {why}"))
     }
 }

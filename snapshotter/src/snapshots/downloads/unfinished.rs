@@ -51,11 +51,8 @@ impl Unfinished {
     pub(super) async fn mark(self: &Arc<Self>, image: &Reference) -> Result<()> {
         let _turn = self.marking.lock().await;
         let images = self.daemons.repositories().require_images().await?;
-        let present: HashSet<_> = images
-            .iter()
-            .filter_map(cri_name)
-            .map(|name| self.mark_of(&name))
-            .collect();
+        let names = images.iter().filter_map(cri_name);
+        let present: HashSet<_> = names.map(|name| self.mark_of(&name)).collect();
         let mark = self.mark_of(image);
         if present.contains(&mark) {
             return Ok(());
@@ -121,11 +118,8 @@ impl Unfinished {
             if this.meta.repositories(top)?.iter().any(is_renewable) {
                 return Ok(());
             }
-            match this
-                .meta
-                .by_id(top)?
-                .and_then(|record| labels::reference(&record.labels))
-            {
+            let record = this.meta.by_id(top)?;
+            match record.and_then(|record| labels::reference(&record.labels)) {
                 Some(image) if unrenewable.contains(&image) => Err(SnapshotError::Image(format!(
                     "the download of {image} has not ended: wait for its pull, or pull it again if that has failed"
                 ))),

@@ -19,11 +19,10 @@ use crate::blocking;
 use crate::containerd::Containerd;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
-use crate::meta::Kind;
-use crate::meta::Meta;
+use crate::meta::{Kind, Meta};
 use crate::repositories::Description;
 use crate::repositories::origins::Origin;
-use crate::snapshots::directories::{Directories, OverlayWorkDir, make_directory};
+use crate::snapshots::directories::{Directories, make_directory};
 use crate::snapshots::estargz::TempBootstrap;
 use crate::snapshots::lineage::{self, Lineage, Link};
 use crate::snapshots::lower::{LazyImages, Use};
@@ -135,7 +134,7 @@ impl Filler {
         let key = link.key.clone();
         let insert = move |this: &Self| {
             this.meta.insert_below(&key, layers, |id| {
-                this.directories.make_directories(id, OverlayWorkDir::Omit, None)
+                this.directories.make_directories(id, Kind::Committed, None)
             })
         };
         Ok(blocking::on(self, insert).await?)
@@ -144,18 +143,12 @@ impl Filler {
     /// Downloads a layer unless containerd has it, has containerd unpack it, and puts the files into the placeholder.
     /// Also succeeds if another source has filled the placeholder meanwhile, or it was removed.
     async fn fill_one(self: &Arc<Self>, link: &Link, layer: &Description, source: &LayerSource) -> Result<()> {
-        let LayerSource {
-            containerd,
-            namespace,
-            origin,
-            ..
-        } = source;
+        let containerd = &source.containerd;
+        let namespace = &source.namespace;
+        let image = source.origin.image.as_ref();
         let id = link.record.id;
-        let (blob, size) = layer
-            .blob
-            .clone()
-            .zip(layer.size)
-            .context("its manifest lacks a layer's digest or size")?;
+        let described = layer.blob.clone().zip(layer.size);
+        let (blob, size) = described.context("its manifest lacks a layer's digest or size")?;
         let digest = format!("sha256:{blob}");
 
         // This serves only as a temporary directory, which is deleted on drop.
@@ -164,15 +157,9 @@ impl Filler {
 
         // The lock is for this source alone, so that one tenant's slow registry does not hold up another's.
         let download = async {
-            let turn = self
-                .sources
-                .take((id, origin.image.as_ref().map(Reference::name), blob.clone()))
-                .await;
+            let turn = self.sources.take((id, image.map(Reference::name), blob.clone())).await;
             if self.is_placeholder(id).await? && !containerd.has_blob(namespace, &digest).await? {
-                let image = origin
-                    .image
-                    .as_ref()
-                    .with_context(|| format!("containerd lacks its layer {digest}"))?;
+                let image = image.with_context(|| format!("containerd lacks its layer {digest}"))?;
                 tracing::info!(
                     %image,
                     layer = blob,
@@ -303,26 +290,21 @@ impl Filler {
 
 /// Returns a mount that writes to `files`: an overlay on `lowers`, or a bind mount if there are none.
 fn writable_mount(files: &Path, work: &Path, lowers: &[PathBuf]) -> Mount {
-    let text = |path: &PathBuf| path.to_string_lossy().into_owned();
-    let files = text(&files.to_owned());
-    if lowers.is_empty() {
-        let options = vec!["rw".to_owned(), "rbind".to_owned()];
-        return Mount {
-            r#type: "bind".to_owned(),
-            source: files,
-            options,
-            ..Mount::default()
-        };
-    }
-    let lowers = Vec::from_iter(lowers.iter().map(text)).join(":");
-    let options = vec![
-        format!("workdir={}", work.to_string_lossy()),
-        format!("upperdir={files}"),
-        format!("lowerdir={lowers}"),
-    ];
+    let files = files.to_string_lossy().into_owned();
+    let (kind, source, options) = if lowers.is_empty() {
+        ("bind", files, vec!["rw".to_owned(), "rbind".to_owned()])
+    } else {
+        let lowers = Vec::from_iter(lowers.iter().map(|path| path.to_string_lossy())).join(":");
+        let options = vec![
+            format!("workdir={}", work.to_string_lossy()),
+            format!("upperdir={files}"),
+            format!("lowerdir={lowers}"),
+        ];
+        ("overlay", "overlay".to_owned(), options)
+    };
     Mount {
-        r#type: "overlay".to_owned(),
-        source: "overlay".to_owned(),
+        r#type: kind.to_owned(),
+        source,
         options,
         ..Mount::default()
     }

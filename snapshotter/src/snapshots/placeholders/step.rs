@@ -31,15 +31,9 @@ pub(super) enum Step {
 /// announces one as a bootstrap, those below it are not needed.
 pub(super) fn next(visible: &[Link], manifest: &[Description]) -> Step {
     let mut step = Step::Done;
-    for (layer, link) in visible
-        .iter()
-        .enumerate()
-        .filter(|(_, link)| link.content() == Content::Data)
-    {
-        let Some(position) = manifest
-            .iter()
-            .position(|described| described.chain_id == link.chain_id)
-        else {
+    let links = visible.iter().enumerate();
+    for (layer, link) in links.filter(|(_, link)| link.content() == Content::Data) {
+        let Some(position) = manifest.iter().position(|it| it.chain_id == link.chain_id) else {
             return Step::Lacking { layer };
         };
         if link.record.parent.is_empty() && position > 0 {

@@ -88,16 +88,10 @@ impl PlainImages {
 
     /// Writes the files of a bootstrap layer into `output`.
     pub(super) async fn extract(&self, route: &Route, digest: &str, size: u64, output: &Path) -> Result<()> {
-        let blob = (route, digest, size, Urgency::Demand);
-        run(
-            self.command("extract")?
-                .arg("--output")
-                .arg(output)
-                .args(["--digest", digest]),
-            &[blob],
-        )
-        .await
-        .map(drop)
+        let mut command = self.command("extract")?;
+        command.arg("--output").arg(output).args(["--digest", digest]);
+        run(&mut command, &[(route, digest, size, Urgency::Demand)]).await?;
+        Ok(())
     }
 
     /// Returns the first difference, unless `layers` have this chain ID and the files of `bootstrap`.

@@ -1,7 +1,6 @@
 //! Checks the bootstrap of an eStargz layer, of a detected image or of a removed key against its chain ID, by reading
 //! all layers up to it.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -42,12 +41,10 @@ impl Verdict {
     /// Blocks.
     pub(crate) fn read(layout: &Layout, id: u64) -> Result<Option<Self>, SnapshotError> {
         let path = Self::path(layout, id);
-        match input::read(&path, input::MAX_STATE) {
-            // A file that a crash has cut short only repeats the check.
-            Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(SnapshotError::io("reading", &path)(error)),
-        }
+        let bytes = input::if_exists(input::read(&path, input::MAX_STATE));
+        let bytes = bytes.map_err(SnapshotError::io("reading", &path))?;
+        // A file that a crash has cut short only repeats the check.
+        Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
     }
 }
 
@@ -85,10 +82,16 @@ impl PlainImages {
         let route = self.daemons.routes().route(&record, within(READ_TIMEOUT)).await?;
         let own = self.clone();
         let blobs = blocking::run(move || blobs_of(&own.meta, &own.layout, record)).await?;
-        let difference = self
-            .compare_any_copies(&route, &blobs, &directory.join(bootstrap::PATH), &chain_id)
-            .await?;
-        let verdict = difference.map_or(Verdict::Matches, Verdict::Differs);
+        let bootstrap = directory.join(bootstrap::PATH);
+        let brief = Finder::brief();
+        let mut outcome = self.compare_copies(&route, &blobs, &bootstrap, &chain_id, &brief).await;
+        if outcome.is_err() && brief.has_timed_out() {
+            let finder = Finder::patient();
+            outcome = self
+                .compare_copies(&route, &blobs, &bootstrap, &chain_id, &finder)
+                .await;
+        }
+        let verdict = outcome?.map_or(Verdict::Matches, Verdict::Differs);
         let path = Verdict::path(&self.layout, id);
         let json = serde_json::to_vec(&verdict)?;
         blocking::run(move || private::write(&path, json).with_context(|| format!("writing {}", path.display())))
@@ -96,29 +99,8 @@ impl PlainImages {
         Ok(verdict)
     }
 
-    /// Returns the first difference between the layers `blobs` and a bootstrap.
-    async fn compare_any_copies(
-        &self,
-        route: &Route,
-        blobs: &[String],
-        bootstrap: &Path,
-        chain_id: &str,
-    ) -> Result<Option<String>> {
-        let brief = Finder::brief();
-        match self
-            .compare_found_copies(route, blobs, bootstrap, chain_id, &brief)
-            .await
-        {
-            Err(_) if brief.has_timed_out() => {
-                self.compare_found_copies(route, blobs, bootstrap, chain_id, &Finder::patient())
-                    .await
-            }
-            outcome => outcome,
-        }
-    }
-
-    /// The same with the copies that `finder` finds.
-    async fn compare_found_copies(
+    /// Returns the first difference between a bootstrap and the copies of the layers `blobs` that `finder` finds.
+    async fn compare_copies(
         &self,
         route: &Route,
         blobs: &[String],
@@ -127,11 +109,10 @@ impl PlainImages {
         finder: &Finder,
     ) -> Result<Option<String>> {
         let compare = |copies: Vec<LayerCopy>| async move {
-            let layers = Vec::from_iter(
-                copies
-                    .iter()
-                    .map(|copy| (&copy.route, &*copy.digest, copy.size, Urgency::Demand)),
-            );
+            let layers = copies
+                .iter()
+                .map(|it| (&it.route, &*it.digest, it.size, Urgency::Demand));
+            let layers = Vec::from_iter(layers);
             match self.compare(&layers, chain_id, bootstrap).await? {
                 // A blob that another image names for the layer may itself be false, so a difference from it is no
                 // verdict.
@@ -143,10 +124,8 @@ impl PlainImages {
         };
 
         // The first attempt reads the image's own blobs.
-        let own = join_all(Vec::from_iter(
-            blobs.iter().map(|blob| finder.at(route.clone(), blob.clone())),
-        ))
-        .await;
+        let lookups = Vec::from_iter(blobs.iter().map(|blob| finder.at(route.clone(), blob.clone())));
+        let own = join_all(lookups).await;
         let mut candidates = Vec::from_iter(own.iter().map(|copy| Vec::from_iter(copy.iter().cloned())));
         let (mut outcome, tried) = match own.into_iter().collect() {
             Ok(copies) => (compare(copies).await, 1),
@@ -178,16 +157,11 @@ impl PlainImages {
 /// Returns the blobs of the layers up to a snapshot's, lowest first. Blocks.
 fn blobs_of(meta: &Meta, layout: &Layout, record: Record) -> Result<Vec<String>> {
     if labels::is_skipped(&record.labels) {
-        return Ok(layers_of(layout, &record)?
-            .into_iter()
-            .map(|layer| layer.digest)
-            .collect());
+        let layers = layers_of(layout, &record)?;
+        return Ok(layers.into_iter().map(|layer| layer.digest).collect());
     }
-    let below = meta
-        .ancestors(&record.parent)?
-        .into_iter()
-        .rev()
-        .map(|(_, below)| below);
+
+    let below = meta.ancestors(&record.parent)?.into_iter().rev();
     below
         .chain([record])
         .map(|record| labels::indexed_blob(&record.labels).context("a layer has no digest"))

@@ -77,11 +77,8 @@ impl Finder {
         let (same, equivalent) = tokio::join!(same, equivalent);
         let log =
             |error: &anyhow::Error| tracing::debug!(digest, error = text::report(&**error), "a source lacks a layer");
-        Ok(same
-            .into_iter()
-            .chain(equivalent)
-            .filter_map(|copy| copy.inspect_err(log).ok())
-            .collect())
+        let copies = same.into_iter().chain(equivalent);
+        Ok(copies.filter_map(|copy| copy.inspect_err(log).ok()).collect())
     }
 }
 
@@ -119,11 +116,10 @@ impl PlainImages {
         finder: &Finder,
     ) -> Result<Built> {
         let digest = &job.layer.digest;
-        let mut outcome = async {
-            self.index_copy(job, &finder.at(route.clone(), digest.clone()).await?)
-                .await
-        }
-        .await;
+        let mut outcome = match finder.at(route.clone(), digest.clone()).await {
+            Ok(own) => self.index_copy(job, &own).await,
+            Err(error) => Err(error),
+        };
         if outcome.is_err() {
             for copy in unlisted.into_iter().chain(finder.others(route, digest).await?) {
                 let Err(error) = &outcome else { break };

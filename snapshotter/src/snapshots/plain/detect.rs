@@ -123,23 +123,16 @@ async fn listed_candidates(
     pulled: &Pulled,
     reference: &Reference,
 ) -> Result<Vec<Candidate>> {
-    let wanted = options.index_detect && reference.target() != pulled.digest;
-    let index = if wanted {
-        route.manifest(reference.target()).await?
-    } else {
-        None
-    };
+    if !options.index_detect || reference.target() == pulled.digest {
+        return Ok(Vec::new());
+    }
+    let index = route.manifest(reference.target()).await?;
     let Some(index) = index.filter(|index| index.is_index()) else {
         return Ok(Vec::new());
     };
-    let listed = beside(
-        serde_json::from_slice::<Manifest>(&index.bytes)?.manifests,
-        &pulled.digest,
-    );
-    Ok(listed
-        .into_iter()
-        .map(|manifest| (manifest, Some(index.digest.clone())))
-        .collect())
+    let manifests = serde_json::from_slice::<Manifest>(&index.bytes)?.manifests;
+    let listed = beside(manifests, &pulled.digest).into_iter();
+    Ok(listed.map(|manifest| (manifest, Some(index.digest.clone()))).collect())
 }
 
 /// Returns the referrers of the pulled manifest that may be Nydus images, the highest revision first.

@@ -71,10 +71,8 @@ impl Lookup {
             (_, Ok(Some(found))) => Ok(found),
             (Err(error), _) | (_, Err(error)) if !unsigned.downcast_ref().is_some_and(NotLazy::is_fault) => {
                 let cause = text::report(&*error);
-                Err(NotLazy::Failed(format!(
-                    "{unsigned}; the search among its other versions has failed: {cause}"
-                ))
-                .into())
+                let why = format!("{unsigned}; the search among its other versions has failed: {cause}");
+                Err(NotLazy::Failed(why).into())
             }
             _ => Err(unsigned),
         }

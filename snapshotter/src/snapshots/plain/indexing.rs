@@ -38,13 +38,8 @@ pub(super) struct Queue {
 impl Queue {
     pub(super) fn new() -> (Self, mpsc::Receiver<Waiting>) {
         let (sender, receiver) = mpsc::channel(MAX_WAITING);
-        (
-            Self {
-                sender,
-                known: Mutex::default(),
-            },
-            receiver,
-        )
+        let known = Mutex::default();
+        (Self { sender, known }, receiver)
     }
 
     fn push(&self, digest: String, file: File) {
@@ -71,15 +66,13 @@ impl PlainImages {
     /// Queues the layer of a snapshot that was just committed. The cluster's index has not served, if it has one.
     pub(crate) async fn index_unpacked(&self, record: &Record) {
         let is_wanted = self.options.cluster_index && labels::content(&record.labels) == Content::Files;
-        let digest = record
-            .labels
-            .get(labels::LAYER_DIGEST)
-            .filter(|_| is_wanted)
-            .and_then(|it| labels::hex_of(it));
-        let Some(digest) = digest else { return };
-        let meta = self.meta.clone();
+        let digest = record.labels.get(labels::LAYER_DIGEST).filter(|_| is_wanted);
+        let Some(digest) = digest.and_then(|it| labels::hex_of(it)) else {
+            return;
+        };
+
         // Not through containerd's API, which waits for this commit.
-        let store = blocking::run(move || Ok(meta.containerd()?.and_then(|location| location.blobs))).await;
+        let store = blocking::on(&self.meta, |meta| meta.content_store()).await;
         if let Ok(Some(store)) = store
             && let Some(file) = open_gzip(&store, &digest).await
         {
@@ -92,13 +85,8 @@ impl PlainImages {
     pub(crate) async fn index_if_unknown(&self, digest: &str, store: &Path) -> Result<()> {
         if self.options.cluster_index
             && let Some(file) = open_gzip(store, digest).await
-            && self
-                .mirror
-                .find(vec![digest.to_owned()], IndexLookup::Background)
-                .await?
-                .iter()
-                .flatten()
-                .all(|claim| claim.signer.is_none() && !claim.is_held)
+            && let known = self.mirror.claim_of(digest, IndexLookup::Background).await?
+            && known.iter().all(|claim| claim.signer.is_none() && !claim.is_held)
         {
             self.queue.push(digest.to_owned(), file);
         }
@@ -124,11 +112,8 @@ impl PlainImages {
 
     /// Returns false if the layer can have no index.
     async fn index(&self, layer: &str, file: File) -> Result<bool> {
-        let known = self
-            .mirror
-            .find(vec![layer.to_owned()], IndexLookup::Background)
-            .await?;
-        if known.iter().flatten().any(|claim| claim.is_held) {
+        let known = self.mirror.claim_of(layer, IndexLookup::Background).await?;
+        if known.is_some_and(|claim| claim.is_held) {
             return Ok(true);
         }
         let scratch = TempBootstrap::new(&self.tools.scratch)?;

@@ -11,7 +11,7 @@ use nydus_registry::image::{Configuration, Descriptor, Manifest};
 use nydus_registry::registry::MAX_MANIFEST;
 use serde::de::DeserializeOwned;
 
-use super::stack::Layer;
+use super::stack::{Layer, chain_ids};
 use crate::labels::{self, Labels};
 use crate::names::chain;
 
@@ -51,20 +51,16 @@ impl Pulled {
         let label = |key: &str| labels.get(key).with_context(|| format!("the label {key} is missing"));
         let digest = label(labels::MANIFEST_DIGEST)?.clone();
         let manifest: Manifest = document(store, &digest)?;
-        let config = manifest
-            .config
-            .as_ref()
-            .context("its manifest names no configuration")?;
+        let config = manifest.config.as_ref();
+        let config = config.context("its manifest names no configuration")?;
         let config: serde_json::Value = document(store, &config.digest)?;
 
         // Shoal's own image, which must not be lazy, is recognized by its environment.
         let is_shoal = config["config"]["Env"]
             .as_array()
             .is_some_and(|all| all.iter().any(|one| one == OWN_PATH));
-        let diff_ids = serde_json::from_value::<Configuration>(config)
-            .context("reading its configuration")?
-            .rootfs
-            .diff_ids;
+        let config: Configuration = serde_json::from_value(config).context("reading its configuration")?;
+        let diff_ids = config.rootfs.diff_ids;
         ensure!(
             diff_ids.len() == manifest.layers.len(),
             "its manifest and its configuration differ in their layers"
@@ -118,13 +114,7 @@ impl Pulled {
 
     /// Marks the lowest layers as the unpacked base, if they have these chain IDs.
     pub(super) fn rest_on(&mut self, base: &[String]) {
-        let ids = chain(
-            self.layers
-                .iter()
-                .map(|layer| format!("sha256:{}", layer.diff_id))
-                .collect(),
-        );
-        if ids[..self.position].starts_with(base) {
+        if chain_ids(&self.layers)[..self.position].starts_with(base) {
             for layer in &mut self.layers[..base.len()] {
                 layer.is_unpacked = true;
             }

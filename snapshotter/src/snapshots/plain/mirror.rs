@@ -58,9 +58,8 @@ impl Mirror {
     }
 
     async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
-        Ok(serde_json::from_slice(
-            &self.call(Method::POST, path, json(body)?).await?,
-        )?)
+        let answer = self.call(Method::POST, path, json(body)?).await?;
+        Ok(serde_json::from_slice(&answer)?)
     }
 
     pub(super) async fn set_registries(&self, registries: &BTreeSet<String>) -> Result<()> {
@@ -79,20 +78,17 @@ impl Mirror {
         tokio::time::timeout(LOOKUP_TIMEOUT, self.call(Method::GET, &path, Bytes::new())).await?
     }
 
-    /// Returns what the cluster knows of each layer.
-    pub(crate) async fn find(&self, layers: Vec<String>, lookup: IndexLookup) -> Result<Vec<Option<Claim>>> {
-        self.find_at("/indexes/find", layers, lookup).await
+    /// Returns the mirror's claim for the index of a layer, if it has one.
+    pub(crate) async fn claim_of(&self, layer: &str, lookup: IndexLookup) -> Result<Option<Claim>> {
+        let claims = self.find_at("/indexes/find", vec![layer.to_owned()], lookup).await?;
+        Ok(claims.into_iter().flatten().next())
     }
 
-    /// The same for a pull from `registry`. An index has file contents, so not every registry that names a layer gets
-    /// it.
+    /// Returns what the cluster knows of each layer, for a pull from `registry`. An index has file contents, so not
+    /// every registry that names a layer gets it.
     pub(crate) async fn find_for_pull(&self, layers: Vec<String>, registry: &str) -> Result<Vec<Option<Claim>>> {
-        self.find_at(
-            &format!("/indexes/find?registry={registry}"),
-            layers,
-            IndexLookup::Urgent,
-        )
-        .await
+        let route = format!("/indexes/find?registry={registry}");
+        self.find_at(&route, layers, IndexLookup::Urgent).await
     }
 
     async fn find_at(&self, route: &str, layers: Vec<String>, lookup: IndexLookup) -> Result<Vec<Option<Claim>>> {

@@ -17,7 +17,7 @@ use nydus_registry::Urgency;
 
 use super::copies::IndexJob;
 use super::mirror::IndexLookup;
-use super::stack::{Layer, READ_TIMEOUT, index_in, layers_of};
+use super::stack::{Layer, READ_TIMEOUT, index_in, layers_of, read_layers};
 use super::{PlainImages, within};
 use crate::blocking;
 use crate::jobs;
@@ -53,11 +53,8 @@ fn write_verdict(layout: &Layout, id: u64, verdict: &str) -> Result<()> {
 /// Marks all snapshots that rest on a false index, and returns their containers by image. Blocks.
 fn condemn(meta: &Meta, layout: &Layout, lie: &Claim) -> Result<Vec<(String, Vec<String>)>> {
     let mut found = Vec::new();
-    for (_, record) in meta
-        .list()?
-        .into_iter()
-        .filter(|(_, record)| labels::is_skipped(&record.labels))
-    {
+    let records = meta.list()?.into_iter().map(|(_, record)| record);
+    for record in records.filter(|record| labels::is_skipped(&record.labels)) {
         // It may just have been removed.
         if layers_of(layout, &record).is_ok_and(|layers| foreign(&layers).any(|(_, claim)| claim.sha256 == lie.sha256))
         {
@@ -81,22 +78,17 @@ impl PlainImages {
             PROVED => return Ok(true),
             REFUTED if !is_new => return Ok(false),
             REFUTED => {
+                let image = record.labels.get(labels::IMAGE_REF);
                 return Err(SnapshotError::Image(format!(
                     "a node of the cluster has signed a false layer index for a layer of {}: remove its \
                      containers and all images with that layer, and pull them again",
-                    record
-                        .labels
-                        .get(labels::IMAGE_REF)
-                        .map_or("this image", String::as_str)
+                    image.map_or("this image", String::as_str)
                 )));
             }
             _ => {}
         }
-        let layout = self.layout.clone();
-        let own = record.clone();
-        let is_own = blocking::run(move || Ok(foreign(&layers_of(&layout, &own)?).next().is_none()))
-            .await
-            .unwrap_or(false);
+        let layers = read_layers(&self.layout, record).await;
+        let is_own = layers.is_ok_and(|layers| foreign(&layers).next().is_none());
 
         // This queues the snapshot for verification in the background.
         if !is_own {
@@ -114,12 +106,8 @@ impl PlainImages {
                 "cannot list the images whose layer indexes are to be checked"
             );
         }
-        let after = self
-            .tools
-            .template
-            .extensions()
-            .complete_after
-            .map(|seconds| Duration::from_secs(seconds.into()));
+        let after = self.tools.template.extensions().complete_after;
+        let after = after.map(|seconds| Duration::from_secs(seconds.into()));
         loop {
             jobs::idle(tokio::time::sleep(POLL_INTERVAL)).await;
             self.expire_pulls_and_outages();
@@ -151,20 +139,12 @@ impl PlainImages {
     }
 
     async fn find_unproved(&self) -> Result<()> {
-        let meta = self.meta.clone();
-        let mounted = blocking::run(move || {
-            Ok(meta
-                .instances()?
-                .iter()
-                .map(|it| meta.by_id(it.id))
-                .collect::<Result<Vec<_>, _>>()?)
+        let mounted = blocking::on(&self.meta, |meta| {
+            let records = meta.instances()?.into_iter().map(|it| meta.by_id(it.id));
+            records.collect::<Result<Vec<_>, _>>()
         });
-        for record in mounted
-            .await?
-            .into_iter()
-            .flatten()
-            .filter(|record| labels::is_skipped(&record.labels))
-        {
+        let mounted = mounted.await?.into_iter().flatten();
+        for record in mounted.filter(|record| labels::is_skipped(&record.labels)) {
             self.has_only_verified_indexes(&record, false).await?;
         }
         Ok(())
@@ -193,17 +173,13 @@ impl PlainImages {
     /// Builds each index that came from another node again, and compares the two. Records the image as proved if all
     /// are equal, and otherwise refutes the first that differs.
     async fn prove(&self, record: Record) -> Result<()> {
-        let layout = self.layout.clone();
-        let own = record.clone();
         let snapshot = self.layout.snapshot(record.id);
-        if tokio::fs::read(snapshot.join(VERDICT))
-            .await
-            .is_ok_and(|verdict| verdict == REFUTED.as_bytes())
-        {
+        let verdict = tokio::fs::read(snapshot.join(VERDICT)).await;
+        if verdict.is_ok_and(|verdict| verdict == REFUTED.as_bytes()) {
             return Ok(());
         }
 
-        let layers = blocking::run(move || layers_of(&layout, &own)).await?;
+        let layers = read_layers(&self.layout, &record).await?;
         let mut seen = BTreeSet::new();
         let route = self.daemons.routes().route(&record, within(READ_TIMEOUT)).await?;
         let unproved = Vec::from_iter(foreign(&layers).filter(|(layer, _)| seen.insert(&layer.digest)));
@@ -256,15 +232,8 @@ impl PlainImages {
     /// Whether the mirror knows the claimed index as one that this node has built itself.
     async fn has_built_same_index(&self, layer: &Layer, claim: &Claim) -> bool {
         // Without the mirror the layer is read from the registry.
-        let known = self
-            .mirror
-            .find(vec![layer.digest.clone()], IndexLookup::Urgent)
-            .await
-            .unwrap_or_default();
-        known
-            .iter()
-            .flatten()
-            .any(|own| own.signer.is_none() && own.sha256 == claim.sha256)
+        let known = self.mirror.claim_of(&layer.digest, IndexLookup::Urgent).await;
+        matches!(known, Ok(Some(own)) if own.signer.is_none() && own.sha256 == claim.sha256)
     }
 
     /// Handles a layer index that has proved false: marks the snapshots that use it, has the mirror quarantine its

@@ -38,11 +38,8 @@ struct Pulled {
 impl Pulled {
     async fn send(&self, mirror: &Mirror) -> Result<()> {
         mirror.set_registries(&self.registries).await?;
-        mirror
-            .set_pulls(&Vec::from_iter(
-                self.recent.values().filter(|pull| is_recent(pull.time)),
-            ))
-            .await
+        let recent = Vec::from_iter(self.recent.values().filter(|pull| is_recent(pull.time)));
+        mirror.set_pulls(&recent).await
     }
 }
 
@@ -127,15 +124,13 @@ async fn pulled_from(containerd: &Containerd, manifests: &mut Manifests) -> Resu
         let repository = reference.repository().to_owned();
         let place = format!("{registry}/{repository}");
         if pulled.recent.get(&place).is_none_or(|other| other.time < time) {
-            pulled.recent.insert(
-                place,
-                Pull {
-                    registry,
-                    repository,
-                    digest: target.digest,
-                    time,
-                },
-            );
+            let pull = Pull {
+                registry,
+                repository,
+                digest: target.digest,
+                time,
+            };
+            pulled.recent.insert(place, pull);
         }
     }
     Ok(pulled)

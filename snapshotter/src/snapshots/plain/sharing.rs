@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -155,13 +155,8 @@ impl Sharing {
                 // The mirror answers whether it needs the checksums of the blob's pieces. Only then is the file read
                 // for them.
                 if self.mirror.share_blob(&blob).await? {
-                    let sums = blocking::spawn(move || sums(&path)).await??;
-                    self.mirror
-                        .share_blob(&StoredBlob {
-                            sums: Some(sums),
-                            ..blob
-                        })
-                        .await?;
+                    let sums = Some(blocking::spawn(move || sums(&path)).await??);
+                    self.mirror.share_blob(&StoredBlob { sums, ..blob }).await?;
                 }
                 anyhow::Ok(())
             };
@@ -243,10 +238,7 @@ fn sums(path: &Path) -> io::Result<Vec<[u8; 32]>> {
 fn respond(meta: &Meta, request: Request) -> io::Result<Vec<u8>> {
     let (Request::List { blob, .. } | Request::Read { blob, .. }) = &request;
     let digest: Digest = blob.parse().map_err(io::Error::other)?;
-    let store: Option<PathBuf> = meta
-        .containerd()
-        .map_err(io::Error::other)?
-        .and_then(|location| location.blobs);
+    let store = meta.content_store().map_err(io::Error::other)?;
     let file = match input::open(&store.ok_or(io::ErrorKind::Unsupported)?.join(digest.to_string())) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         file => Some(file?),

@@ -176,10 +176,8 @@ pub(super) async fn stage(
     let staged = Staged::signed(&images.tools.scratch, layers, &found.signers).await?;
     let mut missing = claims_of(layers);
     for (held, path) in held_indexes(images, parent).await? {
-        if missing
-            .get(&held.layer)
-            .is_some_and(|wanted| wanted.sha256 == held.sha256)
-        {
+        let wanted = missing.get(&held.layer);
+        if wanted.is_some_and(|wanted| wanted.sha256 == held.sha256) {
             tokio::fs::hard_link(&path, staged.index(&held.layer))
                 .await
                 .with_context(|| format!("linking {}", path.display()))?;
@@ -212,18 +210,10 @@ pub(super) async fn stage(
             .await
             .with_context(|| format!("its signed indexes have not arrived within {limit:?}"))?
     };
-    let list = fetch_hint(
-        route,
-        found.startup_files,
-        startup_files_in(staged.path()),
-        "list of startup files",
-    );
-    let profile = fetch_hint(
-        route,
-        found.profile,
-        staged.image().join(profile::FILE_NAME),
-        "startup profile",
-    );
+    let list = startup_files_in(staged.path());
+    let list = fetch_hint(route, found.startup_files, list, "list of startup files");
+    let profile = staged.image().join(profile::FILE_NAME);
+    let profile = fetch_hint(route, found.profile, profile, "startup profile");
     let fetch = async {
         tokio::try_join!(fetch, list, profile)
             .map(drop)
@@ -269,10 +259,8 @@ async fn fetch_hint(route: &Route, hint: Option<Blob>, path: PathBuf, name: &str
         return Ok(());
     };
     let partial = path.with_extension("partial");
-    match promptly(Box::pin(fetch_sized(route, &digest.into(), size, &partial)))
-        .await
-        .flatten()
-    {
+    let fetched = promptly(Box::pin(fetch_sized(route, &digest.into(), size, &partial))).await;
+    match fetched.flatten() {
         Ok(()) => tokio::fs::rename(partial, &path)
             .await
             .with_context(|| format!("writing {}", path.display()))?,
@@ -287,11 +275,8 @@ async fn fetch_hint(route: &Route, hint: Option<Blob>, path: PathBuf, name: &str
 pub(super) async fn forecast(lookup: &Lookup, pulled: &Pulled, image: &Reference) -> Result<&'static str> {
     let (found, apart) = lookup.find_lowest(pulled, image).await?;
     let route = apart.map_or(&lookup.route, |apart| &apart.route);
-    let checks = Vec::from_iter(
-        claims_of(&found.layers)
-            .into_values()
-            .map(|claim| check_index(route, claim)),
-    );
+    let claims = claims_of(&found.layers).into_values();
+    let checks = Vec::from_iter(claims.map(|claim| check_index(route, claim)));
     let indexes = futures::stream::iter(checks)
         .buffer_unordered(CONCURRENCY)
         .try_collect::<()>();
@@ -365,14 +350,8 @@ async fn find_attached(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> Re
         let Candidates { mut digests, other_key } = Candidates::among(&listed, keys);
         // The list under the fallback tag keeps only one of two that were added at once.
         digests.extend(others.iter().filter(|_| other_key.is_some()).cloned());
-        first_signed(
-            &digests,
-            other_key.map_or(NotLazy::Unsigned, NotLazy::OtherKey),
-            keys,
-            route,
-            pulled,
-        )
-        .await
+        let absent = other_key.map_or(NotLazy::Unsigned, NotLazy::OtherKey);
+        first_signed(&digests, absent, keys, route, pulled).await
     });
     // The list knows all keys, and so has the better reason.
     match select(tagged, listed).await {
@@ -438,11 +417,7 @@ pub(super) fn signed(layer: &Layer, artifact: &Manifest, keys: &[PublicKey]) -> 
         .iter()
         .find_map(by_key)
         .ok_or_else(|| NotLazy::BadSignature(layer.digest.clone()))?;
-    let Statement {
-        diff_id, index, chunks, ..
-    } = statement;
-
-    let diff_id = diff_id.to_string();
+    let diff_id = statement.diff_id.to_string();
     // In a forecast, the layer has no diff ID to compare.
     if !layer.diff_id.is_empty() && layer.diff_id != diff_id {
         return Err(NotLazy::Failed(format!(
@@ -450,20 +425,19 @@ pub(super) fn signed(layer: &Layer, artifact: &Manifest, keys: &[PublicKey]) -> 
             layer.digest
         )));
     }
-    let sha256 = index.digest.to_string();
 
     // `signer` names another node whose index needs verifying. A publisher's index counts as this node's own.
     let claim = Claim {
         layer: layer.digest.clone(),
         diff_id,
-        sha256,
-        size: index.size,
+        sha256: statement.index.digest.to_string(),
+        size: statement.index.size,
         signer: None,
         is_held: false,
     };
     let layer = Layer {
         claim: Some(claim),
-        chunks: chunks.map(|chunks| chunks.digest.to_string()),
+        chunks: statement.chunks.map(|chunks| chunks.digest.to_string()),
         ..layer.clone()
     };
     Ok((layer, signer))

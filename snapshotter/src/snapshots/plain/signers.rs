@@ -11,7 +11,7 @@ use nydus_registry::signed_index::PublicKey;
 use super::Options;
 use super::manifest::Pulled;
 use super::signed::Lookup;
-use super::stack::{Layer, layers_of};
+use super::stack::{Layer, layers_of, read_layers};
 use crate::blocking;
 use crate::labels;
 use crate::layout::Layout;
@@ -65,12 +65,7 @@ pub(crate) fn assume(layout: &Layout, record: &Record, options: &Options) -> Res
     if keys.is_empty() && !options.cluster_index {
         keys.insert(UNKNOWN.to_owned());
     }
-    let may_be_signed = |layer: &Layer| {
-        layer
-            .claim
-            .as_ref()
-            .is_some_and(|claim| claim.signer.is_none() && !claim.is_held)
-    };
+    let may_be_signed = |layer: &Layer| matches!(&layer.claim, Some(claim) if claim.signer.is_none() && !claim.is_held);
     if !layers_of(layout, record)?.iter().all(may_be_signed) {
         keys.clear();
     }
@@ -81,15 +76,10 @@ pub(crate) fn assume(layout: &Layout, record: &Record, options: &Options) -> Res
 /// the same layer indexes that it uses.
 pub(super) async fn renew(layout: &Layout, record: &Record, lookup: &Lookup) -> Result<()> {
     ensure!(!lookup.keys.is_empty(), "the node has no key");
-    let digest = record
-        .labels
-        .get(labels::MANIFEST_DIGEST)
-        .context("its manifest is not known")?
-        .clone();
+    let digest = record.labels.get(labels::MANIFEST_DIGEST);
+    let digest = digest.context("its manifest is not known")?.clone();
     let path = path(layout, record.id);
-    let layout = layout.clone();
-    let record = record.clone();
-    let layers = blocking::run(move || layers_of(&layout, &record)).await?;
+    let layers = read_layers(layout, record).await?;
     let pulled = Pulled {
         digest,
         plain: layers.len(),

@@ -97,14 +97,8 @@ fn image_directory(layout: &Layout, id: u64) -> Result<PathBuf, SnapshotError> {
 
 /// Returns the blobs that nydusd reads for these layers, each once.
 pub(super) fn blobs_of(layers: &[Layer]) -> Vec<String> {
-    BTreeSet::from_iter(
-        layers
-            .iter()
-            .map(|layer| layer.chunks.as_ref().unwrap_or(&layer.digest)),
-    )
-    .into_iter()
-    .cloned()
-    .collect()
+    let blobs = layers.iter().map(|it| it.chunks.as_ref().unwrap_or(&it.digest));
+    BTreeSet::from_iter(blobs).into_iter().cloned().collect()
 }
 
 pub(super) fn index_in(directory: &Path, layer: &str) -> PathBuf {
@@ -123,6 +117,13 @@ pub(super) fn layers_of(layout: &Layout, record: &Record) -> Result<Vec<Layer>> 
     Ok(layers)
 }
 
+/// Runs [`layers_of`] on a blocking thread.
+pub(super) async fn read_layers(layout: &Layout, record: &Record) -> Result<Vec<Layer>> {
+    let layout = layout.clone();
+    let record = record.clone();
+    blocking::run(move || layers_of(&layout, &record)).await
+}
+
 /// Returns all layers that were skipped with a snapshot's, and its position. Blocks.
 fn image_of(layout: &Layout, record: &Record) -> Result<(Vec<Layer>, usize)> {
     let path = layout.skipped_layers(record.id);
@@ -137,10 +138,8 @@ fn image_of(layout: &Layout, record: &Record) -> Result<(Vec<Layer>, usize)> {
     }
     let ids = chain_ids(&layers);
     let own = ids.iter().position(|id| Some(id) == record.labels.get(labels::TARGET));
-    Ok((
-        layers,
-        own.with_context(|| format!("{} lacks the snapshot's layer", path.display()))?,
-    ))
+    let own = own.with_context(|| format!("{} lacks the snapshot's layer", path.display()))?;
+    Ok((layers, own))
 }
 
 /// A skipped layer that has the bootstrap of a Nydus image.
@@ -157,11 +156,8 @@ pub(crate) fn detected(layout: &Layout, record: &Record) -> Result<Option<Detect
         return Ok(None);
     }
     let path = layout.snapshot(record.id).join(FOUND_IN);
-    let index = match input::read(&path, input::MAX_STATE) {
-        Ok(digest) => Some(String::from_utf8_lossy(&digest).into_owned()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => return Err(SnapshotError::io("reading", &path)(error)),
-    };
+    let digest = input::if_exists(input::read(&path, input::MAX_STATE)).map_err(SnapshotError::io("reading", &path))?;
+    let index = digest.map(|digest| String::from_utf8_lossy(&digest).into_owned());
     Ok(Some(Detected { index }))
 }
 
@@ -232,12 +228,8 @@ impl Staged {
                 files.push(entry.path());
             }
         }
-        try_join_all(
-            files
-                .into_iter()
-                .map(|path| blocking::run(move || Ok(fs::File::open(path)?.sync_data()?))),
-        )
-        .await?;
+        let sync = |path: PathBuf| blocking::run(move || Ok(fs::File::open(path)?.sync_data()?));
+        try_join_all(files.into_iter().map(sync)).await?;
         Ok(self)
     }
 
@@ -299,9 +291,7 @@ impl PlainImages {
 
     /// Returns a bootstrap with all files of the skipped layer `record`, if its own lacks those of the base.
     pub(super) async fn whole_image(&self, record: &Record) -> Result<Option<Staged>> {
-        let layout = self.layout.clone();
-        let own = record.clone();
-        let mut layers = blocking::run(move || layers_of(&layout, &own)).await?;
+        let mut layers = read_layers(&self.layout, record).await?;
         if base_of(&layers) == 0 {
             return Ok(None);
         }
@@ -316,13 +306,8 @@ impl PlainImages {
 
     /// Returns a layer of the image that is being pulled with these labels. containerd lists that only afterwards.
     async fn copy_in_pull(&self, labels: &Labels, position: usize) -> Result<LayerCopy> {
-        let layer = self
-            .pulled(labels)
-            .await?
-            .layers
-            .into_iter()
-            .nth(position)
-            .context("its manifest is too short")?;
+        let layers = self.pulled(labels).await?.layers;
+        let layer = layers.into_iter().nth(position).context("its manifest is too short")?;
         Ok(LayerCopy {
             route: self.route(labels, READ_TIMEOUT).await?,
             digest: layer.digest,
@@ -333,10 +318,8 @@ impl PlainImages {
     /// Gives a plain layer whose download was skipped its own bootstrap, so that another image can stand on it. Missing
     /// layer indexes are built first, which reads those layers whole.
     async fn make_bootstrap(self: &Arc<Self>, record: Record, pull: Option<Labels>, directory: &Path) -> Result<()> {
-        let layout = self.layout.clone();
-        let own = record.clone();
         let snapshot = self.layout.snapshot(record.id);
-        let mut layers = blocking::run(move || layers_of(&layout, &own)).await?;
+        let mut layers = read_layers(&self.layout, &record).await?;
         let staged = Staged::new(&self.tools.scratch, &layers).await?;
         for (position, layer) in layers.iter_mut().enumerate() {
             let index = index_in(&snapshot, &layer.digest);
