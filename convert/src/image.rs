@@ -13,11 +13,11 @@ pub mod inspect;
 pub mod merge;
 pub mod optimize;
 pub(crate) mod output;
-#[cfg(test)]
-mod properties;
 pub mod report;
 pub(crate) mod rewrite;
 pub mod stat;
+#[cfg(test)]
+mod tests;
 pub mod unpack;
 mod verity;
 

@@ -505,6 +505,4 @@ fn until_nul(mut bytes: Vec<u8>) -> Vec<u8> {
 }
 
 #[cfg(test)]
-pub(crate) mod builder;
-#[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -314,12 +314,8 @@ impl Account {
 
     /// Returns the size up to which `data` may fill the cache however little is free.
     fn minimum(&self, data: Data) -> u64 {
-        let Space {
-            disk,
-            thresholds,
-            others,
-        } = self.space;
-        let all = self.own.plus(others);
+        let Space { disk, thresholds, .. } = self.space;
+        let all = self.own.plus(self.space.others);
         let without_caches = disk.available.saturating_add(all.used);
         let can_avert_pressure = thresholds.eviction > 0 && without_caches >= thresholds.eviction;
         if !(self.limits.follows_kubelet() && can_avert_pressure) {
@@ -483,7 +479,5 @@ fn unwritten_bytes() -> u64 {
     <procfs::Meminfo as procfs::Current>::current().map_or(0, |memory| memory.dirty + memory.writeback)
 }
 
-#[cfg(test)]
-mod model;
 #[cfg(test)]
 mod tests;

@@ -2,7 +2,7 @@ use nydus_rafs::Kind;
 
 use super::*;
 use crate::tar::Archive;
-use crate::tar::builder::{Item, TarBuilder, item};
+use crate::tar::tests::builder::{Item, TarBuilder, item};
 
 pub(crate) fn layer(rules: Rules, items: impl IntoIterator<Item = Item>) -> Result<Layer, LayerError> {
     let tar = TarBuilder::of(items);
@@ -68,7 +68,7 @@ fn missing_parents_are_implied_until_listed() {
 
 #[test]
 fn global_header_clears_its_path() {
-    let global = |name: &str| item(name, b'g').body(crate::tar::builder::record(b"comment", b"x"));
+    let global = |name: &str| item(name, b'g').body(crate::tar::tests::builder::record(b"comment", b"x"));
     let items = || {
         [
             item("f", b'0'),

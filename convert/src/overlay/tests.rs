@@ -1,7 +1,7 @@
 use super::*;
 use crate::layer::tests::{layer, listing};
 use crate::layer::{Rules, acl as list};
-use crate::tar::builder::{Item, item};
+use crate::tar::tests::builder::{Item, item};
 
 fn merged(layers: &[&[Item]]) -> Merged {
     let rules = |index| if index == 0 { Rules::Lowest } else { Rules::Upper };

@@ -1,6 +1,8 @@
+pub(crate) mod builder;
+
 use proptest::prelude::*;
 
-use super::builder::{Item, TarBuilder, item, sealed};
+use self::builder::{Item, TarBuilder, item, sealed};
 use super::*;
 
 fn read_all(bytes: &[u8]) -> Result<Vec<(Entry, Vec<u8>)>, TarError> {

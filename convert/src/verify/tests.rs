@@ -11,7 +11,7 @@ use crate::layer::{Layer, Rules};
 use crate::overlay::{self, Merged};
 use crate::pack::{BodyDigest, Packer, Pool};
 use crate::recipe::Recipe;
-use crate::tar::builder::{Item, TarBuilder, item};
+use crate::tar::tests::builder::{Item, TarBuilder, item};
 
 struct Image {
     boot: Vec<u8>,

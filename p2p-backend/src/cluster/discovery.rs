@@ -1,8 +1,5 @@
 //! Peer discovery: static seeds, DNS names that are resolved periodically, and mDNS.
 
-#[cfg(test)]
-mod dns;
-
 use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
@@ -137,10 +134,12 @@ fn with_port(seed: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    mod dns;
+
     use hickory_resolver::config::{NameServerConfig, ResolverConfig};
     use hickory_resolver::net::runtime::TokioRuntimeProvider;
 
-    use super::dns::{Record, answer};
+    use self::dns::{Record, answer};
     use super::*;
 
     #[test]

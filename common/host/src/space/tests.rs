@@ -1,3 +1,5 @@
+mod model;
+
 use super::*;
 
 const GIB: u64 = 1 << 30;

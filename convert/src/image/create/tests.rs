@@ -4,7 +4,7 @@ use nydus_rafs::{Algorithm, Bootstrap, Compressor, NodeKind, Tree};
 
 use super::*;
 use crate::image::{check, merge};
-use crate::tar::builder::{TarBuilder, item};
+use crate::tar::tests::builder::{TarBuilder, item};
 
 pub(crate) fn request(source: Source, path: &Path, out: &Path) -> Request {
     Request {

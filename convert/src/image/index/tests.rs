@@ -5,7 +5,7 @@ use nydus_rafs::Algorithm;
 use super::*;
 use crate::layer::Rules;
 use crate::layer::reference::Reading;
-use crate::tar::builder::{TarBuilder, item};
+use crate::tar::tests::builder::{TarBuilder, item};
 use crate::zran::Spacing;
 
 fn gzip(tar: &[u8]) -> Vec<u8> {

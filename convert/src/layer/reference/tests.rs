@@ -3,7 +3,7 @@ use std::io::Write as _;
 use nydus_rafs::Verified;
 
 use super::*;
-use crate::tar::builder::{TarBuilder, item};
+use crate::tar::tests::builder::{TarBuilder, item};
 
 fn layer() -> Vec<u8> {
     let big: Vec<u8> = (0..50_000_u32)

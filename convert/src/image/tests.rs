@@ -15,7 +15,7 @@ use super::{merge, open, unpack};
 use crate::layer::{BodyId, LayerBuilder, Rules};
 use crate::recipe::Recipe;
 use crate::tar::Archive;
-use crate::tar::builder::{Item, TarBuilder, item};
+use crate::tar::tests::builder::{Item, TarBuilder, item};
 
 /// Attributes, xattrs, kind without chunks, contents, and the first path of the same node.
 type PathInfo = (

@@ -3,7 +3,7 @@
 
 use fastrand::Rng;
 
-use super::*;
+use crate::space::*;
 
 const SEEDS: u64 = 400;
 const STEPS: u32 = 150;

@@ -1,7 +1,7 @@
 //! Builds tars for tests, block by block.
 
-use super::BLOCK;
-pub(crate) use super::write::record;
+use crate::tar::BLOCK;
+pub(crate) use crate::tar::write::record;
 
 #[derive(Debug, Default)]
 pub(crate) struct TarBuilder {
