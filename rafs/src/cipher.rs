@@ -41,10 +41,7 @@ impl Cipher {
     /// Decrypts `stored` and removes any padding.
     pub(crate) fn decrypt(&self, stored: &[u8]) -> Result<Vec<u8>, DecodeError> {
         if stored.len() < 16 {
-            return Err(DecodeError::Length {
-                wanted: 16,
-                found: stored.len(),
-            });
+            return Err(DecodeError::length(16, stored.len()));
         }
         let (data, tweak) = self.key.split_at(16);
         let cipher = |key: &[u8]| Aes128::new_from_slice(key).map_err(|source| DecodeError::invalid("AES-XTS", source));

@@ -79,10 +79,7 @@ pub(crate) fn decode(codec: Codec, stored: &[u8], plain_len: usize) -> Result<Ve
         Codec::Zran { .. } | Codec::Batch { .. } => return Err(DecodeError::Member),
     };
     if plain.len() != plain_len {
-        return Err(DecodeError::Length {
-            wanted: plain_len,
-            found: plain.len(),
-        });
+        return Err(DecodeError::length(plain_len, plain.len()));
     }
     Ok(plain)
 }
@@ -91,10 +88,7 @@ pub(crate) fn decode(codec: Codec, stored: &[u8], plain_len: usize) -> Result<Ve
 pub fn decode_zstd_into(stored: &[u8], plain: &mut [u8]) -> Result<(), DecodeError> {
     let found = with_zstd(|context| context.decompress_to_buffer(stored, plain))?;
     if found != plain.len() {
-        return Err(DecodeError::Length {
-            wanted: plain.len(),
-            found,
-        });
+        return Err(DecodeError::length(plain.len(), found));
     }
     Ok(())
 }

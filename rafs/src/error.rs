@@ -63,6 +63,10 @@ pub enum DecodeError {
 }
 
 impl DecodeError {
+    pub(crate) fn length(wanted: usize, found: usize) -> Self {
+        Self::Length { wanted, found }
+    }
+
     pub(crate) fn invalid(codec: &'static str, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
         let source = source.into();
         Self::Invalid { codec, source }

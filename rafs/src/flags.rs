@@ -37,11 +37,8 @@ impl Flags {
     pub(crate) fn check_v5(self, at: u64) -> Result<Self, FormatError> {
         let unknown = self.0 & !KNOWN;
         if unknown != 0 {
-            return Err(invalid(
-                "superblock flags",
-                at,
-                format!("bits {unknown:#x} are unknown"),
-            ));
+            let why = format!("bits {unknown:#x} are unknown");
+            return Err(invalid("superblock flags", at, why));
         }
         Ok(self)
     }

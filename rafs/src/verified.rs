@@ -117,10 +117,8 @@ impl Decoder {
         };
         let start = offset as usize;
         let part = whole.get(start..start.saturating_add(len));
-        part.map(<[u8]>::to_vec).ok_or(DecodeError::Length {
-            wanted: len,
-            found: whole.len().saturating_sub(start),
-        })
+        part.map(<[u8]>::to_vec)
+            .ok_or(DecodeError::length(len, whole.len().saturating_sub(start)))
     }
 }
 

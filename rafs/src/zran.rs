@@ -39,10 +39,7 @@ pub(crate) fn inflate(point: &Point, stored: &[u8]) -> Result<Vec<u8>, DecodeErr
         }
     }
     if plain.len() != wanted {
-        return Err(DecodeError::Length {
-            wanted: wanted - skip,
-            found: plain.len().saturating_sub(skip),
-        });
+        return Err(DecodeError::length(wanted - skip, plain.len().saturating_sub(skip)));
     }
     plain.drain(..skip);
     Ok(plain)

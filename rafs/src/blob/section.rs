@@ -131,12 +131,8 @@ pub fn read_bootstrap(blob: &mut (impl Read + Seek)) -> Result<Vec<u8>, SectionE
         let stored = read_range(blob, &entry.stored)?;
         // The declared size is untrusted and must not cause a large allocation.
         if entry.plain_size > stored.len() as u64 * 4096 {
-            return Err(invalid(
-                "table of contents",
-                entry.stored.start,
-                "the bootstrap's compression ratio is implausible",
-            )
-            .into());
+            let why = "the bootstrap's compression ratio is implausible";
+            return Err(invalid("table of contents", entry.stored.start, why).into());
         }
         let plain =
             codec::decode(entry.codec, &stored, entry.plain_size as usize).map_err(|source| SectionError::Decode {

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
+use zerocopy::FromZeros as _;
 use zerocopy::IntoBytes;
 
 use super::format::{
@@ -287,14 +288,11 @@ fn unpack<'s>(
 }
 
 fn decrypt<'a>(cipher: Option<&Cipher>, stored: &'a [u8]) -> Result<Cow<'a, [u8]>, FormatError> {
-    Ok(match cipher {
-        Some(cipher) => Cow::Owned(
-            cipher
-                .decrypt(stored)
-                .map_err(|error| invalid("chunk table", 0, error.to_string()))?,
-        ),
-        None => Cow::Borrowed(stored),
-    })
+    let Some(cipher) = cipher else {
+        return Ok(Cow::Borrowed(stored));
+    };
+    let plain = cipher.decrypt(stored).map(Cow::Owned);
+    plain.map_err(|error| invalid("chunk table", 0, error.to_string()))
 }
 
 /// Equal sizes mean that the data is stored uncompressed.
@@ -327,11 +325,8 @@ impl TableHeader {
             at: location.stored.start.into(),
             stored_size: (location.stored.end - location.stored.start).into(),
             plain_size: location.plain_size.into(),
-            contexts_at: 0.into(),
-            contexts_size: 0.into(),
-            context_count: 0.into(),
-            reserved: [0; 4032],
             magic_again: TABLE_MAGIC.into(),
+            ..Self::new_zeroed()
         }
     }
 

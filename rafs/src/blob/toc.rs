@@ -90,11 +90,8 @@ impl Toc {
     pub fn parse(bytes: &[u8]) -> Result<Self, FormatError> {
         let view = View(bytes);
         if !view.len().is_multiple_of(128) {
-            return Err(invalid(
-                "table of contents",
-                0,
-                format!("size {} is not a multiple of 128", view.len()),
-            ));
+            let why = format!("size {} is not a multiple of 128", view.len());
+            return Err(invalid("table of contents", 0, why));
         }
         let mut entries = Vec::new();
         for (index, entry) in view
@@ -115,11 +112,8 @@ impl Toc {
                 ZSTD => Codec::Zstd,
                 LZ4_BLOCK => Codec::Lz4Block,
                 flags => {
-                    return Err(invalid(
-                        "table of contents",
-                        at,
-                        format!("compression {flags:#x} is unknown"),
-                    ));
+                    let why = format!("compression {flags:#x} is unknown");
+                    return Err(invalid("table of contents", at, why));
                 }
             };
             let start = entry.stored_at.get();

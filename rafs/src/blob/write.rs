@@ -63,18 +63,13 @@ impl Form {
     }
 
     fn features(self) -> u32 {
-        let headers = if self.tar_headers() {
-            features::HAS_TAR_HEADER
-        } else {
-            0
+        let beside_headers = match self {
+            Self::Plain => return features::CAP_TAR_TOC,
+            Self::Toc => features::HAS_TOC | features::INLINED_CHUNK_DIGEST,
+            Self::Inline => features::INLINED_FS_META,
+            Self::InlineToc => features::HAS_TOC | features::INLINED_CHUNK_DIGEST | features::INLINED_FS_META,
         };
-        let toc = if self.toc() {
-            features::HAS_TOC | features::INLINED_CHUNK_DIGEST
-        } else {
-            0
-        };
-        let inline = if self.inline() { features::INLINED_FS_META } else { 0 };
-        features::CAP_TAR_TOC | headers | toc | inline
+        features::CAP_TAR_TOC | features::HAS_TAR_HEADER | beside_headers
     }
 }
 
@@ -281,14 +276,7 @@ impl<W: Write> BlobWriter<W> {
         let mut toc = Toc::default();
         let form = self.options.form;
         if self.chunks.is_empty() {
-            return Ok(Sealed {
-                out: self.out,
-                form,
-                info: None,
-                chunks: self.chunks,
-                toc,
-                toc_bytes: None,
-            });
+            return Ok(Sealed::empty(self.out, form));
         }
 
         let out = &mut self.out;

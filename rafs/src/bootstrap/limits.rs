@@ -37,11 +37,8 @@ pub fn read(input: impl Read, size: u64) -> io::Result<Vec<u8>> {
 
 pub(crate) fn check_size(size: u64) -> Result<(), FormatError> {
     if size > MAX_SIZE {
-        return Err(invalid(
-            "bootstrap",
-            0,
-            format!("it has {size} bytes, and the limit is {MAX_SIZE}"),
-        ));
+        let why = format!("it has {size} bytes, and the limit is {MAX_SIZE}");
+        return Err(invalid("bootstrap", 0, why));
     }
     Ok(())
 }

@@ -2,7 +2,6 @@
 
 use std::borrow::Borrow;
 use std::ffi::{OsStr, OsString};
-use std::fmt;
 use std::ops::Deref;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::Path;
@@ -13,7 +12,8 @@ use smallvec::SmallVec;
 const INLINE_LEN: usize = 16;
 
 /// The name of an entry; any bytes.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, derive_more::Debug)]
+#[debug("{:?}", &**self)]
 pub struct Name(SmallVec<[u8; INLINE_LEN]>);
 
 impl Deref for Name {
@@ -40,12 +40,6 @@ impl AsRef<OsStr> for Name {
 impl AsRef<Path> for Name {
     fn as_ref(&self) -> &Path {
         Path::new(&**self)
-    }
-}
-
-impl fmt::Debug for Name {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&**self, f)
     }
 }
 

@@ -45,11 +45,8 @@ impl Reading {
                 let child = match nodes.get(&entry.ino) {
                     // Files may have hard links, but a directory with two names could form a cycle.
                     Some(&known) if tree.children(known).is_some() => {
-                        return Err(invalid(
-                            "directory",
-                            dir.0,
-                            format!("{:?} has a second name", entry.ino),
-                        ));
+                        let why = format!("{:?} has a second name", entry.ino);
+                        return Err(invalid("directory", dir.0, why));
                     }
                     Some(&known) => known,
                     None => {

@@ -57,10 +57,8 @@ impl V5Layout {
             prefetch: (superblock.prefetch_at.get(), u64::from(superblock.prefetch_len.get())),
         };
         if layout.inode_count > layout.inode_table.1 {
-            return bad(
-                24,
-                format!("{} inodes in a table of {}", layout.inode_count, layout.inode_table.1),
-            );
+            let why = format!("{} inodes in a table of {}", layout.inode_count, layout.inode_table.1);
+            return bad(24, why);
         }
 
         // These reads only check that the tables lie within the file.
@@ -105,11 +103,8 @@ fn read_blobs(bytes: View<'_>, superblock: &Super, flags: Flags) -> Result<Vec<B
             .ok()
             .and_then(|name| name.parse().ok());
         let Some(id) = name else {
-            return Err(invalid(
-                "blob table",
-                at,
-                format!("blob {} has an invalid ID", blobs.len()),
-            ));
+            let why = format!("blob {} has an invalid ID", blobs.len());
+            return Err(invalid("blob table", at, why));
         };
         let mut info = BlobInfo::new(id, flags.compressor(), flags.algorithm());
         info.prefetch_size = u32::from_le_bytes([words[4], words[5], words[6], words[7]]);
@@ -123,11 +118,8 @@ fn read_blobs(bytes: View<'_>, superblock: &Super, flags: Flags) -> Result<Vec<B
             None => info.features = features::V5_WITHOUT_EXTENDED_TABLE,
         }
         if info.stored_size > 1 << 40 || info.plain_size > 1 << 44 || info.chunk_count > 1 << 24 {
-            return Err(invalid(
-                "extended blob table",
-                superblock.extended_at.get(),
-                "the blob is too large",
-            ));
+            let why = "the blob is too large";
+            return Err(invalid("extended blob table", superblock.extended_at.get(), why));
         }
         if blobs.len() >= usize::from(u16::MAX) {
             return Err(invalid("blob table", at, "it has too many blobs"));
@@ -231,20 +223,14 @@ impl<'a> Image<'a> {
     fn directory(self, ino: Ino) -> Result<(Ino, Range<u64>), FormatError> {
         let found = self.inode(ino.0)?;
         if found.kind != Kind::Directory {
-            return Err(invalid(
-                "inode",
-                found.at,
-                format!("expected a directory, found {:?}", found.kind),
-            ));
+            let why = format!("expected a directory, found {:?}", found.kind);
+            return Err(invalid("inode", found.at, why));
         }
         let first = u64::from(found.inode.child_index.get());
         let count = u64::from(found.inode.child_count.get());
         if count > 0 && (first == 0 || first + count - 1 > self.layout.inode_table.1) {
-            return Err(invalid(
-                "inode",
-                found.at + 92,
-                format!("children {first} to {} are missing", first + count),
-            ));
+            let why = format!("children {first} to {} are missing", first + count);
+            return Err(invalid("inode", found.at + 92, why));
         }
         let parent = if ino == V5Layout::ROOT {
             ino
@@ -316,11 +302,8 @@ impl<'a> Image<'a> {
     pub(crate) fn readlink(self, ino: Ino) -> Result<OsString, FormatError> {
         let found = self.inode(ino.0)?;
         if found.kind != Kind::Symlink {
-            return Err(invalid(
-                "inode",
-                found.at,
-                format!("expected a symbolic link, found {:?}", found.kind),
-            ));
+            let why = format!("expected a symbolic link, found {:?}", found.kind);
+            return Err(invalid("inode", found.at, why));
         }
         Ok(OsString::from_vec(found.symlink.to_vec()))
     }
@@ -336,11 +319,8 @@ impl<'a> Image<'a> {
                 .position(|&byte| byte == 0)
                 .filter(|&split| split > 0 && at + 4 + size <= end);
             let Some(split) = split else {
-                return Err(invalid(
-                    "extended attribute",
-                    at,
-                    "it has no name, or exceeds the inode's attribute area",
-                ));
+                let why = "it has no name, or exceeds the inode's attribute area";
+                return Err(invalid("extended attribute", at, why));
             };
             pairs.push((OsString::from_vec(pair[..split].to_vec()), pair[split + 1..].to_vec()));
             at += 4 + size;
@@ -399,11 +379,8 @@ impl<'a> Image<'a> {
                 .ok()
                 .filter(|&blob| usize::from(blob) < blobs.len());
             let Some(blob) = blob else {
-                return Err(invalid(
-                    "chunk record",
-                    at,
-                    format!("there is no blob {}", record.blob_index),
-                ));
+                let why = format!("there is no blob {}", record.blob_index);
+                return Err(invalid("chunk record", at, why));
             };
             // Records are found by dividing the offset, which is right only if every chunk but the last is full.
             let plain_at = record.plain_offset.get();

@@ -12,6 +12,8 @@
 use zerocopy::little_endian::{I64, U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use crate::metadata::Kind;
+
 pub(crate) const SUPER_AT: u64 = 1024;
 pub(crate) const RAFS_SUPER_AT: u64 = 1152;
 pub(crate) const DEVICES_AT: u64 = 1408;
@@ -196,3 +198,24 @@ const _: () = {
     assert!(SUPER_AT + 128 == RAFS_SUPER_AT && RAFS_SUPER_AT + 256 == DEVICES_AT);
     assert!(DEVICES_SLOT as u64 * 128 == DEVICES_AT);
 };
+
+/// The file types in directory entries, from code 1 on.
+const KINDS: [Kind; 7] = [
+    Kind::Regular,
+    Kind::Directory,
+    Kind::CharDevice,
+    Kind::BlockDevice,
+    Kind::Fifo,
+    Kind::Socket,
+    Kind::Symlink,
+];
+
+impl Kind {
+    pub(super) fn from_code(code: u8) -> Option<Self> {
+        KINDS.get(usize::from(code.checked_sub(1)?)).copied()
+    }
+
+    pub(super) fn code(self) -> u8 {
+        1 + KINDS.iter().take_while(|kind| **kind != self).count() as u8
+    }
+}

@@ -67,11 +67,8 @@ impl<'a> Image<'a> {
             let start = u64::from(slot.mapped_block.get()) << bits;
             if start < end {
                 let at = DEVICES_AT + 128 * index as u64 + 68;
-                return Err(invalid(
-                    "device slot",
-                    at,
-                    format!("byte {start} overlaps the preceding structure"),
-                ));
+                let why = format!("byte {start} overlaps the preceding structure");
+                return Err(invalid("device slot", at, why));
             }
             end = start + (blob.plain_size >> bits << bits);
             ranges.push(start..end);
@@ -92,13 +89,9 @@ impl<'a> Image<'a> {
             return Err(invalid("inode", at, format!("format {format:#x} is unknown")));
         }
 
-        let InodeFields {
-            mode,
-            xattr_count,
-            union,
-            len,
-            mut attr,
-        } = self.inode_fields(ino, at, format)?;
+        let fields = self.inode_fields(ino, at, format)?;
+        let InodeFields { mode, union, .. } = fields;
+        let mut attr = fields.attr;
 
         attr.kind = Kind::from_mode(u32::from(mode))
             .ok_or_else(|| invalid("inode", at + 4, format!("mode {mode:#o} has no file type")))?;
@@ -111,11 +104,10 @@ impl<'a> Image<'a> {
         }
 
         // The extended attributes follow. Their count is 1 for the header of 12 bytes, plus 1 for every 4 bytes.
-        let start = at + len;
-        let area = if xattr_count == 0 {
-            0
-        } else {
-            12 + 4 * (u64::from(xattr_count) - 1)
+        let start = at + fields.len;
+        let area = match fields.xattr_count {
+            0 => 0,
+            count => 12 + 4 * (u64::from(count) - 1),
         };
         self.bytes.bytes("extended attributes", start, area)?;
         Ok(Inode {
@@ -206,18 +198,12 @@ impl<'a> Image<'a> {
     /// Checks the type and layout of an inode, and that its size fits the bootstrap, before its blocks are counted.
     fn check_flat(self, inode: &Inode, kind: Kind) -> Result<(), FormatError> {
         if inode.kind != kind {
-            return Err(invalid(
-                "inode",
-                inode.at,
-                format!("found {:?}, expected {kind:?}", inode.kind),
-            ));
+            let why = format!("found {:?}, expected {kind:?}", inode.kind);
+            return Err(invalid("inode", inode.at, why));
         }
         if inode.layout != FLAT_PLAIN && inode.layout != FLAT_INLINE {
-            return Err(invalid(
-                "inode",
-                inode.at,
-                format!("data layout {} of a {kind:?}", inode.layout),
-            ));
+            let why = format!("data layout {} of a {kind:?}", inode.layout);
+            return Err(invalid("inode", inode.at, why));
         }
         if inode.attr.size > self.bytes.len() {
             return Err(self.bytes.truncated("directory or symbolic link", inode.at));
@@ -278,18 +264,12 @@ impl<'a> Image<'a> {
             let value_len = u64::from(entry.value_len.get());
             let end = at + 4 + name_len + value_len;
             if end > inode.xattrs.end {
-                return Err(invalid(
-                    "extended attribute",
-                    at,
-                    "reaches beyond its inode's attributes",
-                ));
+                let why = "reaches beyond its inode's attributes";
+                return Err(invalid("extended attribute", at, why));
             }
             let Some((_, prefix)) = XATTR_PREFIXES.iter().find(|(code, _)| *code == entry.prefix) else {
-                return Err(invalid(
-                    "extended attribute",
-                    at,
-                    format!("prefix {} is unknown", entry.prefix),
-                ));
+                let why = format!("prefix {} is unknown", entry.prefix);
+                return Err(invalid("extended attribute", at, why));
             };
             let mut name = prefix.to_vec();
             name.extend_from_slice(self.bytes.bytes("extended attribute", at + 4, name_len)?);

@@ -6,6 +6,7 @@ use std::ffi::OsStr;
 use std::io::{Read, Seek, Write};
 use std::os::unix::ffi::OsStrExt;
 
+use zerocopy::FromZeros as _;
 use zerocopy::IntoBytes;
 
 use super::format::*;
@@ -14,7 +15,7 @@ use crate::blob::format::features;
 use crate::chunk::Compressor;
 use crate::digest::Digest;
 use crate::flags::Flags;
-use crate::metadata::{BlobInfo, Kind};
+use crate::metadata::BlobInfo;
 use crate::record::ChunkRecord;
 use crate::tree::{ChunkRef, Node, NodeId, NodeKind, Tree};
 use crate::write::input::{Chunks, Options, WriteError, xattr_name};
@@ -156,7 +157,6 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             format: (EXTENDED | placement.layout << 1).into(),
             xattr_count: xattr_count(node)?.into(),
             mode: (node.kind.kind().mode() as u16 | node.stat.permissions & 0o7777).into(),
-            reserved: 0.into(),
             size: size.into(),
             union: u32::try_from(union).map_err(|_| WriteError::TooMany("blocks"))?.into(),
             number: placement.number.get().into(),
@@ -165,7 +165,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             mtime: node.stat.mtime.into(),
             mtime_nsec: node.stat.mtime_nsec.into(),
             nlink: links.into(),
-            reserved2: [0; 16],
+            ..ExtendedInode::new_zeroed()
         };
         let at = self.layout.meta + placement.at();
         self.put(at, inode.as_bytes())?;
@@ -222,7 +222,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
                 let dirent = Dirent {
                     nid: self.placement(child).nid().into(),
                     name_at: (name_at as u16).into(),
-                    kind: kind_code(self.tree.node(child).kind.kind()),
+                    kind: self.tree.node(child).kind.kind().code(),
                     reserved: 0,
                 };
                 data.extend_from_slice(dirent.as_bytes());
@@ -407,24 +407,16 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
         let blocks: u64 = blobs.iter().map(|blob| blob.plain_size >> self.bits).sum();
         let erofs = ErofsSuper {
             magic: MAGIC.into(),
-            checksum: 0.into(),
             feature_compat: COMPAT_RAFS.into(),
             block_bits: self.bits,
-            ext_slots: 0,
             root_nid: self.root.into(),
             inos: (self.placements.visited.len() as u64).into(),
-            build_time: 0.into(),
-            build_time_nsec: 0.into(),
             blocks: u32::try_from(blocks).map_err(|_| WriteError::TooMany("blocks"))?.into(),
             meta_block: ((self.layout.meta >> self.bits) as u32).into(),
-            xattr_block: 0.into(),
-            uuid: [0; 16],
-            volume: [0; 16],
             feature_incompat: INCOMPAT.into(),
-            union: 0.into(),
             extra_devices: (blobs.len() as u16).into(),
             device_slot: DEVICES_SLOT.into(),
-            reserved: [0; 38],
+            ..ErofsSuper::new_zeroed()
         };
         self.put(SUPER_AT, erofs.as_bytes())?;
 
@@ -442,8 +434,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
             chunk_table_size: self.record_bytes.into(),
             prefetch_at: self.layout.prefetch.into(),
             prefetch_size: prefetch.into(),
-            padding: 0.into(),
-            reserved: [0; 200],
+            ..RafsSuper::new_zeroed()
         };
         self.put(RAFS_SUPER_AT, rafs.as_bytes())?;
         Ok(())
@@ -478,14 +469,7 @@ fn xattr_area(node: &Node) -> Result<Vec<u8>, WriteError> {
     if node.xattrs.is_empty() {
         return Ok(area);
     }
-    area.extend_from_slice(
-        XattrHeader {
-            reserved: 0.into(),
-            shared_count: 0,
-            reserved2: [0; 7],
-        }
-        .as_bytes(),
-    );
+    area.extend_from_slice(XattrHeader::new_zeroed().as_bytes());
     for (name, value) in &node.xattrs {
         let (prefix, suffix) = xattr_name(name, value)?;
         let entry = XattrEntry {
@@ -499,19 +483,6 @@ fn xattr_area(node: &Node) -> Result<Vec<u8>, WriteError> {
         area.resize(area.len().next_multiple_of(4), 0);
     }
     Ok(area)
-}
-
-/// Returns the EROFS `file_type` code.
-fn kind_code(kind: Kind) -> u8 {
-    match kind {
-        Kind::Regular => 1,
-        Kind::Directory => 2,
-        Kind::CharDevice => 3,
-        Kind::BlockDevice => 4,
-        Kind::Fifo => 5,
-        Kind::Socket => 6,
-        Kind::Symlink => 7,
-    }
 }
 
 impl BlobEntry {

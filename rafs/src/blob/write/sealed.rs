@@ -79,14 +79,7 @@ impl<W: Write> Sealed<W> {
         let mut out = Hashing::new(out);
         let mut toc = Toc::default();
         if chunks.is_empty() {
-            return Ok(Self {
-                out,
-                form,
-                info: None,
-                chunks,
-                toc,
-                toc_bytes: None,
-            });
+            return Ok(Self::empty(out, form));
         }
 
         // The chunks of a gzip layer are read through seek points, which this feature announces.
@@ -122,6 +115,17 @@ impl<W: Write> Sealed<W> {
             toc,
             toc_bytes,
         })
+    }
+
+    pub(super) fn empty(out: Hashing<W>, form: Form) -> Self {
+        Self {
+            out,
+            form,
+            info: None,
+            chunks: Vec::new(),
+            toc: Toc::default(),
+            toc_bytes: None,
+        }
     }
 
     /// Returns the blob's entry for the bootstrap; `None` if it has no chunks.

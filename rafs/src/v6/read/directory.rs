@@ -91,11 +91,8 @@ impl<'a> DirectoryBlock<'a> {
         let first: &Dirent = View(bytes).read("directory block", 0)?;
         let names_at = u64::from(first.name_at.get());
         if names_at == 0 || names_at % 12 != 0 {
-            return Err(invalid(
-                "directory",
-                inode_at,
-                format!("names cannot begin at {names_at}"),
-            ));
+            let why = format!("names cannot begin at {names_at}");
+            return Err(invalid("directory", inode_at, why));
         }
         let dirents = View(bytes).array("directory block", 0, names_at / 12)?;
         Ok(Self {
@@ -186,21 +183,5 @@ impl<'a> Iterator for Entries<'a> {
             self.block = None;
         }
         step
-    }
-}
-
-impl Kind {
-    /// Returns the type for an EROFS `file_type` code.
-    fn from_code(code: u8) -> Option<Self> {
-        Some(match code {
-            1 => Self::Regular,
-            2 => Self::Directory,
-            3 => Self::CharDevice,
-            4 => Self::BlockDevice,
-            5 => Self::Fifo,
-            6 => Self::Socket,
-            7 => Self::Symlink,
-            _ => return None,
-        })
     }
 }

@@ -114,25 +114,19 @@ fn check_erofs(bytes: View<'_>, erofs: &ErofsSuper, flags: Flags) -> Result<(), 
         return bad(8, "it is not marked as a RAFS image".into());
     }
     if erofs.block_bits != expected_bits {
-        return bad(
-            12,
-            format!("blocks of 2^{} bytes, expected 2^{expected_bits}", erofs.block_bits),
-        );
+        let why = format!("blocks of 2^{} bytes, expected 2^{expected_bits}", erofs.block_bits);
+        return bad(12, why);
     }
     if erofs.ext_slots != 0 || erofs.xattr_block.get() != 0 || erofs.union.get() != 0 {
         return bad(13, "extension slots and shared attributes are not expected".into());
     }
     if erofs.feature_incompat.get() != INCOMPAT {
-        return bad(
-            80,
-            format!("features {:#x}, expected {INCOMPAT:#x}", erofs.feature_incompat),
-        );
+        let why = format!("features {:#x}, expected {INCOMPAT:#x}", erofs.feature_incompat);
+        return bad(80, why);
     }
     if erofs.device_slot.get() != DEVICES_SLOT {
-        return bad(
-            88,
-            format!("devices at slot {}, expected {DEVICES_SLOT}", erofs.device_slot),
-        );
+        let why = format!("devices at slot {}, expected {DEVICES_SLOT}", erofs.device_slot);
+        return bad(88, why);
     }
     if erofs.inos.get() == 0 {
         return bad(16, "no inodes".into());
@@ -177,18 +171,12 @@ fn read_blobs(
         let at = at + 256 * index as u64;
         if entry.id != slot.id {
             // Kernel and daemon would read different blobs for one file.
-            return Err(invalid(
-                "device slot",
-                DEVICES_AT + 128 * index as u64,
-                "names another blob than the blob table",
-            ));
+            let why = "names another blob than the blob table";
+            return Err(invalid("device slot", DEVICES_AT + 128 * index as u64, why));
         }
         if entry.index.get() as usize != index || entry.chunk_size != rafs.chunk_size {
-            return Err(invalid(
-                "blob table entry",
-                at + 64,
-                "index or chunk size differ from what is expected",
-            ));
+            let why = "index or chunk size differ from what is expected";
+            return Err(invalid("blob table entry", at + 64, why));
         }
         blobs.push(entry.info(at, flags)?);
     }
@@ -216,6 +204,11 @@ impl BlobEntry {
 
         let table = self.table_location(at)?;
         let cipher = self.parse_cipher(at)?;
+        // An encrypted blob uses these two fields for its key and half of its IV.
+        let (meta_digest, meta_size) = match cipher {
+            Some(_) => ([0; 32], [0; 8]),
+            None => (self.meta_digest, self.meta_size),
+        };
         Ok(BlobInfo {
             id,
             stored_size: self.stored_size.get(),
@@ -227,17 +220,8 @@ impl BlobEntry {
             table,
             toc_size: self.toc_size.get(),
             toc_digest: Digest(self.toc_digest),
-            // An encrypted blob uses the next two fields for its key and half of its IV.
-            meta_digest: if cipher.is_some() {
-                Digest([0; 32])
-            } else {
-                Digest(self.meta_digest)
-            },
-            meta_size: if cipher.is_some() {
-                0
-            } else {
-                u64::from_le_bytes(self.meta_size)
-            },
+            meta_digest: Digest(meta_digest),
+            meta_size: u64::from_le_bytes(meta_size),
             cipher,
             prefetch_size: 0,
         })
