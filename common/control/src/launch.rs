@@ -77,20 +77,15 @@ impl Launch {
         service: &Service<'_>,
         stop_holder: impl Future<Output = ()>,
     ) -> Result<Child, Error> {
-        let Service {
-            socket,
-            log,
-            log_rotation,
-            start_timeout,
-        } = *service;
+        let Service { socket, log, .. } = *service;
         let output = private::options().create(true).append(true).open(log);
         let output = output.map_err(|error| Error::Log {
             path: log.to_owned(),
             error,
         })?;
         self.0.arg("--apisock").arg(socket).arg("--log-file").arg(log);
-        if log_rotation > 0 {
-            self.0.arg("--log-rotation-size").arg(log_rotation.to_string());
+        if service.log_rotation > 0 {
+            self.0.arg("--log-rotation-size").arg(service.log_rotation.to_string());
         }
         let mut child = self.0.stdout(output.try_clone()?).stderr(output).spawn()?;
 
@@ -105,12 +100,12 @@ impl Launch {
             if is_running(socket).await {
                 return Ok(child);
             }
-            if started.elapsed() >= start_timeout {
+            if started.elapsed() >= service.start_timeout {
                 stop_holder.await;
                 let ended = child.kill().await;
                 tracing::debug!(?ended, "killing nydusd, which did not become ready");
                 return Err(Error::Timeout {
-                    after: start_timeout,
+                    after: service.start_timeout,
                     log: last_line(log),
                 });
             }

@@ -160,9 +160,10 @@ impl Kubelet {
 }
 
 /// What this process knows of kubelet.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 struct Watch {
     search: Search,
+    #[default(Instant::now())]
     began: Instant,
     looked: Option<Instant>,
     /// When it was last found.
@@ -170,15 +171,6 @@ struct Watch {
 }
 
 impl Watch {
-    fn new() -> Self {
-        Self {
-            search: Search::default(),
-            began: Instant::now(),
-            looked: None,
-            found: None,
-        }
-    }
-
     fn is_due(&self) -> bool {
         // At a boot, kubelet starts after the caches.
         let is_host = self.found.is_none() && self.began.elapsed() > RESTART_TIME;
@@ -203,7 +195,7 @@ impl Watch {
 pub fn current() -> Option<Arc<Kubelet>> {
     static WATCH: Mutex<Option<Watch>> = Mutex::new(None);
     let mut watch = lock(&WATCH);
-    let watch = watch.get_or_insert_with(Watch::new);
+    let watch = watch.get_or_insert_default();
     if watch.is_due() {
         watch.look();
     }

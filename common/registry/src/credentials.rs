@@ -244,7 +244,8 @@ pub mod docker_config {
         creds_store: Option<String>,
     }
 
-    #[derive(Default, Deserialize)]
+    #[derive(Default, Deserialize, derive_more::Debug)]
+    #[debug("Entry {{ .. }}")]
     #[serde(default)]
     struct Entry {
         auth: Option<String>,
@@ -252,12 +253,6 @@ pub mod docker_config {
         password: Option<String>,
         identitytoken: Option<String>,
         registrytoken: Option<String>,
-    }
-
-    impl std::fmt::Debug for Entry {
-        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            f.debug_struct("Entry").finish_non_exhaustive()
-        }
     }
 
     impl Entry {

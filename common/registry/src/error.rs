@@ -145,25 +145,19 @@ impl Failure {
                 source: Box::new(source),
                 advice: if is_registry { REGISTRY_MISSING } else { STORE_MISSING },
             },
-            Self::Unavailable(source) => {
-                let advice = advice(&source);
-                SourceError::Unavailable {
-                    place,
-                    blob,
-                    source: Box::new(source),
-                    advice,
-                }
-            }
-            Self::Deadline(last) => {
-                let advice = last.as_ref().map_or("", advice);
-                SourceError::Deadline {
-                    place,
-                    blob,
-                    after,
-                    last: last.map(Box::new),
-                    advice,
-                }
-            }
+            Self::Unavailable(source) => SourceError::Unavailable {
+                place,
+                blob,
+                advice: advice(&source),
+                source: Box::new(source),
+            },
+            Self::Deadline(last) => SourceError::Deadline {
+                place,
+                blob,
+                after,
+                advice: last.as_ref().map_or("", advice),
+                last: last.map(Box::new),
+            },
         }
     }
 }

@@ -42,6 +42,7 @@ use nydus_host::sync::lock;
 use reqwest::header::{HeaderMap, HeaderValue};
 use reqwest::{Method, Request, Response, StatusCode, Url};
 use rustls::{ClientConfig, RootCertStore};
+use tower::util::{MapFutureLayer, MapResultLayer};
 
 pub use body::Body;
 pub use bulk::{BULK, Bulk};
@@ -212,12 +213,9 @@ struct Inner {
 impl Http {
     /// Creates a client. `contents` holds the PEM text of each of the options' `ca_cert_files`.
     fn new(
+        pools: &Pools,
         options: HttpOptions,
         contents: &[Vec<u8>],
-        certificates: &Certificates,
-        inherited: &ProxyVariables,
-        is_public_only: bool,
-        mirror_port: MirrorPort,
         socket: Option<PathBuf>,
     ) -> Result<Self, HttpError> {
         // A process has one provider; the first one installed wins, and any will do.
@@ -225,12 +223,9 @@ impl Http {
 
         let mut authorities = RootCertStore::empty();
         for (path, pem) in options.tls.ca_cert_files.iter().zip(contents) {
-            authorities::read(pem, &mut authorities).map_err(|reason| HttpError::Certificates {
-                path: path.clone(),
-                reason,
-            })?;
+            authorities::read(pem, &mut authorities).map_err(|reason| HttpError::certificates(path, reason))?;
         }
-        authorities.add_parsable_certificates(certificates.roots().map_err(HttpError::Client)?);
+        authorities.add_parsable_certificates(pools.certificates.roots().map_err(HttpError::Client)?);
         let config = |skip_verify| {
             authorities::config(authorities.clone(), skip_verify).map_err(|error| HttpError::Client(error.to_string()))
         };
@@ -238,10 +233,10 @@ impl Http {
         // A tunnel's proxy is always verified, and is shown no client certificate.
         let proxy_tls = config(false)?;
         let mut tls = config(options.tls.skip_verify)?;
-        tls.client_auth_cert_resolver = certificates.resolver().map_err(HttpError::Client)?;
+        tls.client_auth_cert_resolver = pools.certificates.resolver().map_err(HttpError::Client)?;
 
         let proxied = matches!(options.proxy, Proxy::Url(_));
-        let environment = Environment::of_process().inheriting(inherited);
+        let environment = Environment::of_process().inheriting(&pools.inherited);
         let http = Self(Arc::new(Inner {
             options,
             tls,
@@ -249,8 +244,8 @@ impl Http {
             lanes: Arc::default(),
             precedence: Precedence::default(),
             environment,
-            is_public_only,
-            mirror_port,
+            is_public_only: pools.is_public_only,
+            mirror_port: pools.mirror_port,
             socket,
             local_hosts: Mutex::default(),
         }));
@@ -266,15 +261,7 @@ impl Http {
             proxy: Proxy::Direct,
             ..HttpOptions::default()
         };
-        Self::new(
-            options,
-            &[],
-            &Certificates::default(),
-            &ProxyVariables::default(),
-            false,
-            MirrorPort::default(),
-            Some(socket),
-        )
+        Self::new(&Pools::default(), options, &[], Some(socket))
     }
 
     /// Returns the timeouts.
@@ -436,13 +423,7 @@ impl Http {
 
         // A client for public addresses uses no proxy, because it could not check what the proxy connects to.
         if self.0.is_public_only && (kind.is_proxied() || !is_public_url(url)) {
-            let reason = public::NOT_PUBLIC.to_owned();
-            return Err(HttpError::Connect {
-                host: authority(url),
-                proxy: None,
-                reason,
-                slow: false,
-            });
+            return Err(blocked(url, public::NOT_PUBLIC));
         }
 
         // A remote host (`own`) must not direct this client to a service on this machine. `Kind::Remote` also refuses
@@ -452,7 +433,7 @@ impl Http {
             && !self.is_local(own).await
         {
             if resolver::names_this_machine(url) {
-                return Err(loopback_refusal(url));
+                return Err(blocked(url, resolver::TO_LOOPBACK));
             }
             kind = Kind::Remote;
         }
@@ -470,7 +451,7 @@ impl Http {
     ) -> Result<Response, E> {
         let is_guarded = self.0.options.reach != Reach::Everywhere && !self.is_from_loopback(&redirect);
         drop(redirect);
-        let refusal = || Err(loopback_refusal(url).into());
+        let refusal = || Err(blocked(url, resolver::TO_LOOPBACK).into());
         if is_guarded && resolver::names_this_machine(url) {
             return refusal();
         }
@@ -561,18 +542,22 @@ impl Http {
             proxy, timeouts, reach, ..
         } = &self.0.options;
         // For the `Remote` kinds, the resolver refuses names that resolve to this machine.
+        let resolver = Resolver {
+            turn: Arc::default(),
+            reach: *reach,
+            is_public_only: self.0.is_public_only,
+            is_remote_only: kind.fresh() == Kind::RemoteFresh,
+        };
+        let port = self.0.mirror_port;
         let mut builder = reqwest::Client::builder()
             .user_agent(agent())
             .redirect(reqwest::redirect::Policy::none())
             .referer(false)
             .connect_timeout(timeouts.connect)
-            .dns_resolver(Arc::new(Resolver::new(
-                *reach,
-                self.0.is_public_only,
-                kind.fresh() == Kind::RemoteFresh,
-            )))
-            .connector_layer(steps::RecordConnect)
-            .connector_layer(self.0.mirror_port)
+            .dns_resolver(Arc::new(resolver))
+            // Records the time that connecting takes.
+            .connector_layer(MapFutureLayer::new(|connecting| step(Step::Connection, connecting)))
+            .connector_layer(MapResultLayer::new(move |connection| port.admit(connection)))
             .tcp_nodelay(true)
             .tcp_keepalive(Duration::from_secs(15))
             // A dead connection must be detected while there is still time to retry on another.
@@ -605,11 +590,11 @@ impl Http {
     }
 }
 
-fn loopback_refusal(url: &Url) -> HttpError {
+fn blocked(url: &Url, reason: &str) -> HttpError {
     HttpError::Connect {
         host: authority(url),
         proxy: None,
-        reason: resolver::TO_LOOPBACK.to_owned(),
+        reason: reason.to_owned(),
         slow: false,
     }
 }

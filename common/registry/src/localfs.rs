@@ -46,15 +46,8 @@ impl LocalFs {
 
     /// Reads exactly the bytes `stored`.
     pub(crate) async fn read(&self, blob: &BlobId, stored: Range<u64>) -> Result<Bytes, SourceError> {
-        let this = self.clone();
-        let id = blob.clone();
-        let reading = tokio::task::spawn_blocking(move || {
-            let (file, path) = this.find(&id)?;
-            let failed = |reason: String| SourceError::File {
-                path: path.clone(),
-                blob: id.clone(),
-                reason,
-            };
+        self.with_file(blob, move |file, path, id| {
+            let failed = |reason: String| unreadable(path, id, reason);
             // Checks the length before allocating.
             let size = file.metadata().map_err(|error| failed(error.to_string()))?.len();
             if stored.start > stored.end || stored.end > size {
@@ -70,24 +63,31 @@ impl LocalFs {
             file.read_exact_at(&mut bytes, stored.start)
                 .map_err(|error| failed(error.to_string()))?;
             Ok(Bytes::from(bytes))
-        });
-        joined(reading.await, self, blob)
+        })
+        .await
     }
 
     /// Returns the size of a blob.
     pub(crate) async fn size(&self, blob: &BlobId) -> Result<u64, SourceError> {
+        let size = |file: File, path: &Path, id: &BlobId| {
+            Ok(file.metadata().map_err(|error| unreadable(path, id, error))?.len())
+        };
+        self.with_file(blob, size).await
+    }
+
+    /// Opens the blob and runs `work` on a thread that may block.
+    async fn with_file<T: Send + 'static>(
+        &self,
+        blob: &BlobId,
+        work: impl FnOnce(File, &Path, &BlobId) -> Result<T, SourceError> + Send + 'static,
+    ) -> Result<T, SourceError> {
         let this = self.clone();
         let id = blob.clone();
-        let asking = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
             let (file, path) = this.find(&id)?;
-            let meta = file.metadata();
-            meta.map(|meta| meta.len()).map_err(|error| SourceError::File {
-                path,
-                blob: id,
-                reason: error.to_string(),
-            })
+            work(file, &path, &id)
         });
-        joined(asking.await, self, blob)
+        task.await.map_err(|error| unreadable(self.place(), blob, error))?
     }
 
     /// Opens the configured blob file, or the blob in the first directory that has it. Reports the first error.
@@ -116,26 +116,16 @@ impl LocalFs {
             }
         }
         let (path, reason) = first.unwrap_or_else(|| (self.place().to_owned(), "it is empty".to_owned()));
-        Err(SourceError::File {
-            path,
-            blob: blob.clone(),
-            reason,
-        })
+        Err(unreadable(&path, blob, reason))
     }
 }
 
-fn joined<T>(
-    outcome: Result<Result<T, SourceError>, tokio::task::JoinError>,
-    from: &LocalFs,
-    blob: &BlobId,
-) -> Result<T, SourceError> {
-    outcome.unwrap_or_else(|error| {
-        Err(SourceError::File {
-            path: from.place().to_owned(),
-            blob: blob.clone(),
-            reason: error.to_string(),
-        })
-    })
+fn unreadable(path: &Path, blob: &BlobId, reason: impl ToString) -> SourceError {
+    SourceError::File {
+        path: path.to_owned(),
+        blob: blob.clone(),
+        reason: reason.to_string(),
+    }
 }
 
 #[cfg(test)]

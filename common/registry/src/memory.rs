@@ -73,12 +73,10 @@ impl Memory {
             stored: stored.clone(),
             size: all.len() as u64,
         };
-        let start = usize::try_from(stored.start).map_err(|_| outside())?;
-        let end = usize::try_from(stored.end).map_err(|_| outside())?;
-        if start > end || end > all.len() {
+        if stored.start > stored.end || stored.end > all.len() as u64 {
             return Err(outside());
         }
-        let mut bytes = all.slice(start..end);
+        let mut bytes = all.slice(stored.start as usize..stored.end as usize);
         match fault {
             Fault::WrongByte(at) if at < bytes.len() => {
                 let mut wrong = bytes.to_vec();

@@ -1,7 +1,9 @@
 //! The counters behind nydusd's backend metrics.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::Mutex;
 use std::time::Duration;
+
+use nydus_host::sync::lock;
 
 /// Upper bounds in milliseconds of the latency buckets; the last bucket has none.
 pub(crate) const LATENCY_BOUNDS: [u64; 7] = [1, 20, 50, 100, 500, 1000, 2000];
@@ -10,17 +12,7 @@ pub(crate) const SIZE_BOUNDS: [u64; 7] = [1 << 10, 4 << 10, 16 << 10, 64 << 10, 
 
 /// Counters of one route, supplied and read by the metrics exporter.
 #[derive(Debug, Default)]
-pub struct Counters {
-    reads: AtomicU64,
-    errors: AtomicU64,
-    asked: AtomicU64,
-    latency_total: AtomicU64,
-    latency: [AtomicU64; 8],
-    sizes: [AtomicU64; 8],
-    latency_sizes: [[AtomicU64; 8]; 8],
-    from_mirrors: AtomicU64,
-    from_origin: AtomicU64,
-}
+pub struct Counters(Mutex<Snapshot>);
 
 /// A snapshot of the counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -51,39 +43,29 @@ impl Counters {
         let millis = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
         let latency = LATENCY_BOUNDS.partition_point(|bound| millis > *bound);
         let size = SIZE_BOUNDS.partition_point(|bound| bytes >= *bound);
-        self.reads.fetch_add(1, Relaxed);
-        self.errors.fetch_add(u64::from(!ok), Relaxed);
-        self.asked.fetch_add(bytes, Relaxed);
-        self.latency_total.fetch_add(millis, Relaxed);
-        self.latency[latency].fetch_add(1, Relaxed);
-        self.sizes[size].fetch_add(1, Relaxed);
-        self.latency_sizes[latency][size].fetch_add(1, Relaxed);
+        let mut counts = lock(&self.0);
+        counts.reads += 1;
+        counts.errors += u64::from(!ok);
+        counts.asked = counts.asked.wrapping_add(bytes);
+        counts.latency_total += millis;
+        counts.latency[latency] += 1;
+        counts.sizes[size] += 1;
+        counts.latency_sizes[latency][size] += 1;
     }
 
     /// Counts bytes that arrived.
     pub(crate) fn arrived(&self, bytes: u64, from_mirror: bool) {
+        let mut counts = lock(&self.0);
         if from_mirror {
-            &self.from_mirrors
+            counts.from_mirrors += bytes;
         } else {
-            &self.from_origin
+            counts.from_origin += bytes;
         }
-        .fetch_add(bytes, Relaxed);
     }
 
     /// Returns all counters.
     pub fn snapshot(&self) -> Snapshot {
-        let row = |row: &[AtomicU64; 8]| std::array::from_fn(|index| row[index].load(Relaxed));
-        Snapshot {
-            reads: self.reads.load(Relaxed),
-            errors: self.errors.load(Relaxed),
-            asked: self.asked.load(Relaxed),
-            latency_total: self.latency_total.load(Relaxed),
-            latency: row(&self.latency),
-            sizes: row(&self.sizes),
-            latency_sizes: std::array::from_fn(|index| row(&self.latency_sizes[index])),
-            from_mirrors: self.from_mirrors.load(Relaxed),
-            from_origin: self.from_origin.load(Relaxed),
-        }
+        *lock(&self.0)
     }
 }
 

@@ -36,7 +36,7 @@ pub use auth::{Challenge, challenges};
 pub use blob::{BlobRequest, BlobStream, Progress};
 pub use error::{Refusal, RegistryError};
 pub use manifest::{MAX_MANIFEST, Manifest};
-pub use push::{Mounted, Upload};
+pub use push::{Mounted, Payload, Upload};
 pub use reference::{Reference, is_tag};
 
 use crate::credentials::Credential;
@@ -163,18 +163,13 @@ impl Client {
     /// file or proxy.
     pub fn new(host: &str, options: ClientOptions) -> Result<Self, RegistryError> {
         let host = host_of(host);
-        let token_proxy = match &options.proxy {
-            Proxy::Url(_) => Proxy::Direct,
-            other => other.clone(),
-        };
         let http = options.pools.get(options.http())?;
-        let token_http = if token_proxy == options.proxy {
-            http.clone()
-        } else {
-            options.pools.get(HttpOptions {
-                proxy: token_proxy,
+        let token_http = match options.proxy {
+            Proxy::Url(_) => options.pools.get(HttpOptions {
+                proxy: Proxy::Direct,
                 ..options.http()
-            })?
+            })?,
+            Proxy::Environment | Proxy::Direct => http.clone(),
         };
         let identity = Identity::new(
             token_http,
@@ -192,13 +187,8 @@ impl Client {
             None => options.pools.get(options.http())?,
         };
         let identity = Identity::new(http.clone(), Credential::Anonymous, Arc::clone(&options.traffic), true);
-        Self::assemble(
-            &crate::http::authority(&objects.root),
-            http,
-            Arc::new(identity),
-            options,
-            Some(objects),
-        )
+        let host = crate::http::authority(&objects.root);
+        Self::assemble(&host, http, Arc::new(identity), options, Some(objects))
     }
 
     /// Creates a client that reaches `host` through a local program at `socket`, which gets `headers`.
@@ -243,21 +233,15 @@ impl Client {
     /// Returns a client of the same host and connections with another credential.
     pub fn as_user(&self, credential: Credential) -> Result<Self, RegistryError> {
         let Inner {
-            host,
-            scheme,
-            http,
-            traffic,
-            ..
+            host, http, traffic, ..
         } = &*self.0;
-        let identity = Identity::new(http.clone(), credential, Arc::clone(traffic), *scheme != Scheme::Http);
+        let tls_only = self.0.scheme != Scheme::Http;
+        let identity = Identity::new(http.clone(), credential, Arc::clone(traffic), tls_only);
         let options = ClientOptions {
-            scheme: *scheme,
+            scheme: self.0.scheme,
             traffic: Arc::clone(traffic),
-            ..ClientOptions::default()
-        };
-        let options = ClientOptions {
             headers: self.0.headers.clone(),
-            ..options
+            ..ClientOptions::default()
         };
         Ok(Self::assemble(host, http.clone(), Arc::new(identity), options, None)?
             .at(self.0.endpoint.clone())
@@ -384,8 +368,7 @@ impl Client {
     /// Sends `GET /v2/`, which checks that the registry is reachable and accepts the credential.
     pub async fn ping(&self) -> Result<(), RegistryError> {
         let url = self.url("v2/").await?;
-        let mut call = Call::new(Method::GET, url, "", Access::Pull);
-        call.headers = HeaderMap::new();
+        let call = Call::new(Method::GET, url, "", Access::Pull);
         let response = self.call(&call).await?;
         self.expect(&Method::GET, response, &[StatusCode::OK]).await.map(drop)
     }
@@ -394,6 +377,12 @@ impl Client {
     pub async fn url(&self, path: &str) -> Result<Url, RegistryError> {
         let base = self.0.base.get_or_try_init(|| self.find_base()).await?;
         self.0.endpoint.url(base, path)
+    }
+
+    /// Returns the URL of a repository's blob, manifest or list of referrers.
+    async fn url_of(&self, repository: &str, kind: &str, target: &str) -> Result<Url, RegistryError> {
+        let path = format!("v2/{}/{kind}/{}", name(repository)?, name(target)?);
+        self.url(&path).await
     }
 
     /// Decides between HTTPS and plain HTTP, probing the host if the settings allow both, and returns its base URL.

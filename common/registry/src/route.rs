@@ -154,6 +154,17 @@ struct Reply {
     from_mirror: bool,
 }
 
+impl Reply {
+    /// Returns a reply that came through no mirror.
+    fn direct(response: SourceResponse, source: Arc<str>) -> Self {
+        Self {
+            response,
+            source,
+            from_mirror: false,
+        }
+    }
+}
+
 enum Backend {
     LocalFs(LocalFs),
     Memory(Memory),
@@ -227,23 +238,14 @@ impl Route {
 
     /// Returns the host of its registry or store; none for local blobs.
     pub fn host(&self) -> Option<&str> {
-        if let Backend::Remote(sources) = &self.0.backend {
-            Some(&sources.host)
-        } else {
-            None
-        }
+        Some(&self.remote()?.host)
     }
 
     /// Returns whether reads go to a mirror that fetches whole pieces for a few bytes; assumed until a response shows
     /// otherwise.
     pub fn fetches_whole_pieces(&self) -> bool {
-        let Backend::Remote(sources) = &self.0.backend else {
-            return false;
-        };
-        let chosen = sources.choose(Avoid::Nothing);
-        chosen
-            .first()
-            .is_some_and(|source| source.is_mirror() && !source.exact_ranges.load(Ordering::Relaxed))
+        self.first_mirror()
+            .is_some_and(|source| !source.exact_ranges.load(Ordering::Relaxed))
     }
 
     /// Replaces the credential; reads in flight finish with the old one.
@@ -366,28 +368,22 @@ impl Route {
                 ignores_ranges: false,
             });
         }
-        match self.request_any(blob, request, urgency, is_valid).await? {
-            Reply {
-                response: SourceResponse::Bytes { bytes, ignores_ranges },
-                source,
-                from_mirror,
-            } => Ok(Served {
-                bytes,
-                source,
-                from_mirror,
-                ignores_ranges,
-            }),
-            _ => unreachable!("bytes were requested"),
-        }
+        let reply = self.request_any(blob, request, urgency, is_valid).await?;
+        let SourceResponse::Bytes { bytes, ignores_ranges } = reply.response else {
+            unreachable!("bytes were requested")
+        };
+        Ok(Served {
+            bytes,
+            source: reply.source,
+            from_mirror: reply.from_mirror,
+            ignores_ranges,
+        })
     }
 
     /// Returns the size of blob `blob` as stored.
     pub async fn size(&self, blob: &BlobId) -> Result<u64, SourceError> {
-        match self
-            .request_any(blob, &SourceRequest::Size, Urgency::Demand, &|_| true)
-            .await?
-            .response
-        {
+        let asking = self.request_any(blob, &SourceRequest::Size, Urgency::Demand, &|_| true);
+        match asking.await?.response {
             SourceResponse::Size(size) => Ok(size),
             _ => unreachable!("the size was asked for"),
         }
@@ -396,12 +392,10 @@ impl Route {
     /// Streams all of `blob`: for sources that ignore ranges ([`Served::ignores_ranges`]), and for callers that need
     /// the whole blob. Opening is retried like a read; a broken stream is not.
     pub async fn stream(&self, blob: &BlobId, urgency: Urgency) -> Result<WholeBlob, SourceError> {
-        let Reply {
-            response, from_mirror, ..
-        } = self
-            .request_any(blob, &SourceRequest::Whole { urgency }, urgency, &|_| true)
-            .await?;
-        match response {
+        let request = SourceRequest::Whole { urgency };
+        let reply = self.request_any(blob, &request, urgency, &|_| true).await?;
+        let from_mirror = reply.from_mirror;
+        match reply.response {
             SourceResponse::Whole(stream) => Ok(WholeBlob::from_registry(
                 self.clone(),
                 blob.clone(),
@@ -423,11 +417,7 @@ impl Route {
     ) -> Result<Reply, SourceError> {
         let began = Instant::now();
         let length = request.length();
-        let size = |size| Reply {
-            response: SourceResponse::Size(size),
-            source: self.place().into(),
-            from_mirror: false,
-        };
+        let size = |size| Reply::direct(SourceResponse::Size(size), self.place().into());
         let local = match (&self.0.backend, request) {
             (Backend::Remote(sources), _) => {
                 let reply = self.read_with_retry(sources, blob, request, urgency, deadline).await;
@@ -469,33 +459,29 @@ impl Route {
         self.0.options.counters.attempt(length, began.elapsed(), local.is_ok());
         let bytes = local.inspect_err(|error| self.log(blob, error, urgency))?;
         self.0.options.counters.arrived(length, false);
-        Ok(Reply {
-            response: SourceResponse::Bytes {
-                bytes,
-                ignores_ranges: false,
-            },
-            source: self.place().into(),
-            from_mirror: false,
-        })
+        Ok(Reply::direct(SourceResponse::exact(bytes), self.place().into()))
     }
 
     /// Returns the sources of a registry: only those have manifests and hints.
     fn registry(&self) -> Option<&Sources> {
-        let Backend::Remote(sources) = &self.0.backend else {
-            return None;
-        };
-        (sources.kind == BackendKind::Registry).then_some(sources)
+        self.remote().filter(|sources| sources.kind == BackendKind::Registry)
+    }
+
+    fn remote(&self) -> Option<&Sources> {
+        match &self.0.backend {
+            Backend::Remote(sources) => Some(sources),
+            Backend::LocalFs(_) | Backend::Memory(_) => None,
+        }
     }
 
     /// Returns whether reads go to a mirror first.
     pub fn uses_mirror(&self) -> bool {
-        let Backend::Remote(sources) = &self.0.backend else {
-            return false;
-        };
-        sources
-            .choose(Avoid::Nothing)
-            .first()
-            .is_some_and(|source| source.is_mirror())
+        self.first_mirror().is_some()
+    }
+
+    fn first_mirror(&self) -> Option<Arc<source::RouteSource>> {
+        let first = self.remote()?.choose(Avoid::Nothing).into_iter().next();
+        first.filter(|source| source.is_mirror())
     }
 
     fn budget(&self, urgency: Urgency) -> Duration {

@@ -92,14 +92,10 @@ impl Blob {
 
 impl Statement {
     fn message(&self) -> String {
-        let Self {
-            layer,
-            diff_id,
-            index,
-            chunks,
-        } = self;
+        let Self { layer, diff_id, .. } = self;
         let line = |name, Blob { digest, size }| format!("{name} sha256:{digest} {size}\n");
-        let blobs = line("index", *index) + &chunks.map(|chunks| line("chunks", chunks)).unwrap_or_default();
+        let chunks = self.chunks.map(|chunks| line("chunks", chunks));
+        let blobs = line("index", self.index) + &chunks.unwrap_or_default();
         format!("shoal layer index 1\nlayer sha256:{layer}\ndiff-id sha256:{diff_id}\n{blobs}")
     }
 

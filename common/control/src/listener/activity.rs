@@ -25,10 +25,12 @@ pub(super) struct Activity {
     state: Mutex<State>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 struct State {
+    #[default(Phase::Head)]
     phase: Phase,
     /// The last progress. Further bytes of an unfinished head are none.
+    #[default(Instant::now())]
     since: Instant,
     requests: usize,
     /// The end of a response may wait in hyper's buffer after its request is over.
@@ -54,18 +56,10 @@ impl State {
 
 impl Activity {
     pub(super) fn new(from: IpAddr) -> Self {
-        let state = State {
-            phase: Phase::Head,
-            since: Instant::now(),
-            requests: 0,
-            is_write_blocked: false,
-            first_read: None,
-            socket: None,
-        };
         Self {
             from,
             displaced: CancellationToken::new(),
-            state: Mutex::new(state),
+            state: Mutex::default(),
         }
     }
 

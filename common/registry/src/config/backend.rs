@@ -143,22 +143,13 @@ pub struct Store {
 impl Store {
     /// Returns the settings that it shares with a registry.
     pub(crate) fn connection(&self) -> Registry {
-        let Self {
-            skip_verify,
-            ca_cert_files,
-            timeout,
-            connect_timeout,
-            proxy,
-            mirrors,
-            ..
-        } = self.clone();
         Registry {
-            skip_verify,
-            ca_cert_files,
-            timeout,
-            connect_timeout,
-            proxy,
-            mirrors,
+            skip_verify: self.skip_verify,
+            ca_cert_files: self.ca_cert_files.clone(),
+            timeout: self.timeout,
+            connect_timeout: self.connect_timeout,
+            proxy: self.proxy.clone(),
+            mirrors: self.mirrors.clone(),
             ..Registry::default()
         }
     }

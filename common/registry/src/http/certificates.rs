@@ -70,19 +70,15 @@ impl CertificateFile {
 impl Certificates {
     /// Reads, checks and adds a file of CA certificates, or a client certificate with its key.
     pub fn add(&mut self, file: &CertificateFile) -> Result<(), HttpError> {
-        let unusable = |path: &Path, reason: String| HttpError::Certificates {
-            path: path.to_owned(),
-            reason,
-        };
         let read = |path: &Path| match input::read(path, input::MAX_LIST) {
             Ok(bytes) => Ok(String::from_utf8_lossy(&bytes)
                 .trim_start_matches('\u{feff}')
                 .to_owned()),
-            Err(error) => Err(unusable(path, error.to_string())),
+            Err(error) => Err(HttpError::certificates(path, error)),
         };
         match file {
             CertificateFile::Authority(path) => {
-                let found = chain(&read(path)?).map_err(|reason| unusable(path, reason))?;
+                let found = chain(&read(path)?).map_err(|reason| HttpError::certificates(path, reason))?;
                 self.authorities.extend(found.iter().map(hex::encode));
             }
             CertificateFile::Client([path, key]) => {
@@ -91,7 +87,7 @@ impl Certificates {
                 } else {
                     format!("{}\n{}", read(path)?, read(key)?)
                 };
-                client(&pem).map_err(|reason| unusable(path, reason))?;
+                client(&pem).map_err(|reason| HttpError::certificates(path, reason))?;
                 self.clients.push(pem);
             }
         }

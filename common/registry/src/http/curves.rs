@@ -7,6 +7,7 @@ use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
 use p521::elliptic_curve::sec1::ToSec1Point as _;
 use ring::digest::{self, SHA256, SHA384, SHA512};
 use ring::rand::{SecureRandom as _, SystemRandom};
+use rustls::SignatureScheme::{ECDSA_NISTP256_SHA256, ECDSA_NISTP384_SHA384};
 use rustls::crypto::{ActiveKeyExchange, CryptoProvider, SharedSecret, SupportedKxGroup};
 use rustls::pki_types::alg_id::{ECDSA_P256, ECDSA_P384, ECDSA_P521, ECDSA_SHA256, ECDSA_SHA384, ECDSA_SHA512};
 use rustls::pki_types::{AlgorithmIdentifier, InvalidSignature, PrivateKeyDer, SignatureVerificationAlgorithm};
@@ -17,46 +18,11 @@ const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
 
 /// A scheme of TLS 1.3 means its first algorithm. In TLS 1.2 it names only the hash, so a key on any curve may use it.
 static ALGORITHMS: [(SignatureScheme, Ecdsa); 5] = [
-    (
-        SCHEME,
-        Ecdsa {
-            curve: Curve::P521,
-            hash: &SHA512,
-            id: ECDSA_SHA512,
-        },
-    ),
-    (
-        SCHEME,
-        Ecdsa {
-            curve: Curve::P384,
-            hash: &SHA512,
-            id: ECDSA_SHA512,
-        },
-    ),
-    (
-        SCHEME,
-        Ecdsa {
-            curve: Curve::P256,
-            hash: &SHA512,
-            id: ECDSA_SHA512,
-        },
-    ),
-    (
-        SignatureScheme::ECDSA_NISTP384_SHA384,
-        Ecdsa {
-            curve: Curve::P521,
-            hash: &SHA384,
-            id: ECDSA_SHA384,
-        },
-    ),
-    (
-        SignatureScheme::ECDSA_NISTP256_SHA256,
-        Ecdsa {
-            curve: Curve::P521,
-            hash: &SHA256,
-            id: ECDSA_SHA256,
-        },
-    ),
+    (SCHEME, Ecdsa::new(Curve::P521, &SHA512, ECDSA_SHA512)),
+    (SCHEME, Ecdsa::new(Curve::P384, &SHA512, ECDSA_SHA512)),
+    (SCHEME, Ecdsa::new(Curve::P256, &SHA512, ECDSA_SHA512)),
+    (ECDSA_NISTP384_SHA384, Ecdsa::new(Curve::P521, &SHA384, ECDSA_SHA384)),
+    (ECDSA_NISTP256_SHA256, Ecdsa::new(Curve::P521, &SHA256, ECDSA_SHA256)),
 ];
 
 /// ring's algorithms, and after them these.
@@ -92,6 +58,12 @@ struct Ecdsa {
     curve: Curve,
     hash: &'static digest::Algorithm,
     id: AlgorithmIdentifier,
+}
+
+impl Ecdsa {
+    const fn new(curve: Curve, hash: &'static digest::Algorithm, id: AlgorithmIdentifier) -> Self {
+        Self { curve, hash, id }
+    }
 }
 
 impl Curve {

@@ -134,16 +134,9 @@ impl Exemption {
     /// Parses one entry of `NO_PROXY`: `*`, a CIDR network, or an address or domain with an optional port.
     fn parse(entry: &str) -> Option<Self> {
         let entry = entry.trim().to_lowercase();
-        if entry == "*" {
-            return Some(Self {
-                hosts: Hosts::All,
-                port: None,
-            });
-        } else if let Ok(network) = entry.parse() {
-            return Some(Self {
-                hosts: Hosts::Network(network),
-                port: None,
-            });
+        let network = entry.parse().ok().map(Hosts::Network);
+        if let Some(hosts) = (entry == "*").then_some(Hosts::All).or(network) {
+            return Some(Self { hosts, port: None });
         }
 
         // An IPv6 address has colons of its own, so it has a port only in the form `[address]:port`.

@@ -1,7 +1,7 @@
 //! HTTP transport errors.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Why a response is missing or incomplete.
@@ -80,6 +80,13 @@ const TLS_MISMATCH: &str = "it refused the TLS handshake";
 impl HttpError {
     pub(crate) fn is_tls_mismatch(&self) -> bool {
         matches!(self, Self::Connect { reason, .. } if reason == TLS_MISMATCH)
+    }
+
+    pub(super) fn certificates(path: &Path, reason: impl ToString) -> Self {
+        Self::Certificates {
+            path: path.to_owned(),
+            reason: reason.to_string(),
+        }
     }
 
     /// Returns whether the host answered a TLS handshake in plain text. A retry cannot help.

@@ -1,14 +1,11 @@
 //! Closes each new connection to a mirror's port on loopback that a stranger holds, before its first request.
 
 use std::sync::Once;
-use std::task::{Context, Poll};
 
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use http::Extensions;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpInfo};
 use nydus_control::mirror_port::{self, Distrust};
-use tower::{BoxError, Layer, Service};
+use tower::BoxError;
 
 use super::resolver::is_this_machine;
 
@@ -21,6 +18,13 @@ pub(super) struct MirrorPort {
 }
 
 impl MirrorPort {
+    /// Passes a new connection on, unless a stranger holds the mirror's port at its other end.
+    pub(super) fn admit<C: Connection>(self, connection: Result<C, BoxError>) -> Result<C, BoxError> {
+        let connection = connection?;
+        self.check(&connection.connected())?;
+        Ok(connection)
+    }
+
     fn check(self, connected: &Connected) -> Result<(), Distrust> {
         let mut extras = Extensions::new();
         connected.get_extras(&mut extras);
@@ -43,44 +47,5 @@ impl MirrorPort {
             }
             outcome => outcome,
         }
-    }
-}
-
-impl<S> Layer<S> for MirrorPort {
-    type Service = Checking<S>;
-
-    fn layer(&self, connector: S) -> Checking<S> {
-        Checking { connector, port: *self }
-    }
-}
-
-#[derive(Debug, Clone)]
-pub(super) struct Checking<S> {
-    connector: S,
-    port: MirrorPort,
-}
-
-impl<S, R> Service<R> for Checking<S>
-where
-    S: Service<R, Error = BoxError>,
-    S::Response: Connection,
-    S::Future: Send + 'static,
-{
-    type Response = S::Response;
-    type Error = BoxError;
-    type Future = BoxFuture<'static, Result<S::Response, BoxError>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
-        self.connector.poll_ready(context)
-    }
-
-    fn call(&mut self, target: R) -> Self::Future {
-        let port = self.port;
-        let check = move |connection: Result<S::Response, BoxError>| {
-            let connection = connection?;
-            port.check(&connection.connected())?;
-            Ok(connection)
-        };
-        self.connector.call(target).map(check).boxed()
     }
 }

@@ -14,10 +14,10 @@ use super::{Certificates, Http, HttpError, HttpOptions, Inner, MirrorPort, Proxy
 #[debug("Pools(..)")]
 pub struct Pools {
     all: Arc<Mutex<HashMap<PoolKey, Weak<Inner>>>>,
-    is_public_only: bool,
-    certificates: Arc<Certificates>,
-    inherited: Arc<ProxyVariables>,
-    mirror_port: MirrorPort,
+    pub(super) is_public_only: bool,
+    pub(super) certificates: Arc<Certificates>,
+    pub(super) inherited: Arc<ProxyVariables>,
+    pub(super) mirror_port: MirrorPort,
 }
 
 /// Includes the contents of the certificate files, so that a renewed file gets a new pool.
@@ -78,10 +78,7 @@ impl Pools {
     pub(crate) fn get(&self, options: HttpOptions) -> Result<Http, HttpError> {
         let mut contents = Vec::new();
         for path in &options.tls.ca_cert_files {
-            let unread = |error: std::io::Error| HttpError::Certificates {
-                path: path.clone(),
-                reason: error.to_string(),
-            };
+            let unread = |error| HttpError::certificates(path, error);
             contents.push(input::read_named(path, input::MAX_LIST).map_err(unread)?);
         }
         let key = (
@@ -95,16 +92,8 @@ impl Pools {
         if let Some(pool) = all.get(&key).and_then(Weak::upgrade) {
             return Ok(Http(pool));
         }
-        let (options, contents, certificates, inherited, mirror_port) = key.clone();
-        let http = Http::new(
-            options,
-            &contents,
-            &certificates,
-            &inherited,
-            self.is_public_only,
-            mirror_port,
-            None,
-        )?;
+        let (options, contents, ..) = &key;
+        let http = Http::new(self, options.clone(), contents, None)?;
         all.retain(|_, pool| pool.strong_count() > 0);
         all.insert(key, Arc::downgrade(&http.0));
         Ok(http)

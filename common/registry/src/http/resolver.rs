@@ -74,21 +74,10 @@ fn is_link_local(address: IpAddr) -> bool {
 /// The system resolver, with round-robin within each address family.
 #[derive(Debug, Default)]
 pub(super) struct Resolver {
-    turn: Arc<AtomicUsize>,
-    reach: Reach,
-    is_public_only: bool,
-    is_remote_only: bool,
-}
-
-impl Resolver {
-    pub(super) fn new(reach: Reach, is_public_only: bool, is_remote_only: bool) -> Self {
-        Self {
-            turn: Arc::default(),
-            reach,
-            is_public_only,
-            is_remote_only,
-        }
-    }
+    pub(super) turn: Arc<AtomicUsize>,
+    pub(super) reach: Reach,
+    pub(super) is_public_only: bool,
+    pub(super) is_remote_only: bool,
 }
 
 impl Resolve for Resolver {

@@ -3,13 +3,10 @@
 //! Only requests that run within [`Steps::of`] are recorded; the others pay one task-local lookup.
 
 use std::future::Future;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
 use std::time::Instant;
 
 use nydus_host::sync::lock;
-use tower::{Layer, Service};
 
 tokio::task_local! {
     static CURRENT: Steps;
@@ -53,37 +50,4 @@ pub(crate) async fn step<F: Future>(step: Step, work: F) -> F::Output {
         lock(&steps.0).push((step, began, Instant::now()));
     });
     done
-}
-
-/// A layer that records the connect phase.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct RecordConnect;
-
-impl<S> Layer<S> for RecordConnect {
-    type Service = Connecting<S>;
-
-    fn layer(&self, connector: S) -> Connecting<S> {
-        Connecting(connector)
-    }
-}
-
-#[derive(Debug, Clone)]
-pub(super) struct Connecting<S>(S);
-
-impl<S, R> Service<R> for Connecting<S>
-where
-    S: Service<R>,
-    S::Future: Send + 'static,
-{
-    type Response = S::Response;
-    type Error = S::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<S::Response, S::Error>> + Send>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.0.poll_ready(context)
-    }
-
-    fn call(&mut self, target: R) -> Self::Future {
-        Box::pin(step(Step::Connection, self.0.call(target)))
-    }
 }

@@ -22,9 +22,9 @@ use nydus_host::sync::lock;
 use nydus_rafs::Algorithm;
 use reqwest::{Response, Url};
 
-use super::head::{self, BodyError, BodyPlan};
+use super::head::{self, BodyError};
 use super::redirect::is_redirect;
-use super::{AuthIdentity, Call, Client, MAX_CACHED, RegistryError, name};
+use super::{AuthIdentity, Call, Client, MAX_CACHED, RegistryError};
 use crate::http::{Body, Bulk, loggable};
 
 /// Called whenever bytes of a response arrive, with all bytes so far.
@@ -222,10 +222,7 @@ impl Client {
         } else {
             "without telling the size of the blob"
         };
-        stream.total().ok_or_else(|| RegistryError::Form {
-            url: stream.url.clone(),
-            reason: reason.to_owned(),
-        })
+        stream.total().ok_or_else(|| RegistryError::form(&stream.url, reason))
     }
 
     /// Returns whether the registry stores a blob, so that a push may skip it: from HEAD, or from a GET of the first
@@ -259,15 +256,11 @@ impl Client {
     }
 
     async fn stated_size(&self, call: &Call<'_>) -> Result<Option<u64>, RegistryError> {
-        let response = self.call(call).await?;
-        let response = self.follow(call, response).await?;
+        let response = self.call_and_follow(call).await?;
         let response = self.expect(&call.method, response, &[StatusCode::OK]).await?;
         if head::is_page(response.headers()) {
             let url = loggable(response.url());
-            return Err(RegistryError::Form {
-                url,
-                reason: "with a web page where a blob was asked for".to_owned(),
-            });
+            return Err(RegistryError::form(url, "with a web page where a blob was asked for"));
         }
         Ok(head::length(response.headers()))
     }
@@ -348,13 +341,11 @@ impl Client {
     pub async fn fetch(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
         let key = target_key(call);
         if let Some(target) = self.0.targets.get(&key).filter(|_| !call.revalidate) {
-            match self
-                .call(&Call {
-                    url: target.clone(),
-                    ..call.clone()
-                })
-                .await
-            {
+            let direct = Call {
+                url: target.clone(),
+                ..call.clone()
+            };
+            match self.call(&direct).await {
                 Ok(response) if is_as_asked(call, &response) => return Ok(response),
                 // The target is still valid.
                 Ok(response) if response.status() == StatusCode::TOO_MANY_REQUESTS => {
@@ -446,10 +437,7 @@ impl Client {
     ) -> Result<Call<'c>, RegistryError> {
         let url = match self.objects() {
             Some(objects) => objects.url(digest.strip_prefix("sha256:").unwrap_or(digest)),
-            None => {
-                self.url(&format!("v2/{}/blobs/{}", name(repository)?, name(digest)?))
-                    .await?
-            }
+            None => self.url_of(repository, "blobs", digest).await?,
         };
         let mut call = Call::new(method, url, repository, self.access());
         // Some registries fetch or scan a whole blob before they answer, so its first byte may take longer.
@@ -482,12 +470,7 @@ impl Client {
             response.content_length(),
             request.range.as_ref(),
         );
-        let BodyPlan {
-            skip,
-            left,
-            total,
-            ignores_ranges,
-        } = match body {
+        let plan = match body {
             Ok(plan) => plan,
             Err(BodyError::Form(reason)) => return Err(RegistryError::Form { url, reason }),
             Err(BodyError::Short { want, have }) => return Err(RegistryError::Short { url, want, have }),
@@ -498,11 +481,11 @@ impl Client {
             exact_ranges: response.headers().contains_key(head::EXACT_RANGES),
             body: self.0.http.body(response),
             url,
-            skip,
-            left,
-            want: left,
-            total,
-            ignores_ranges,
+            skip: plan.skip,
+            left: plan.left,
+            want: plan.left,
+            total: plan.total,
+            ignores_ranges: plan.ignores_ranges,
         })
     }
 }
@@ -510,10 +493,7 @@ impl Client {
 /// Returns whether an error may only mean that HEAD is unsupported: object stores refuse it with a signature for GET,
 /// and other hosts lack it.
 fn is_head_unsupported(error: &RegistryError) -> bool {
-    match error {
-        RegistryError::Refused(refusal) => matches!(refusal.status.as_u16(), 400 | 401 | 403 | 405 | 406 | 501),
-        _ => false,
-    }
+    matches!(error, RegistryError::Refused(_)) && matches!(error.code(), Some(400 | 401 | 403 | 405 | 406 | 501))
 }
 
 /// Whether a response looks like the blob or its range, and not like an error page that a redirect has led to.

@@ -147,6 +147,18 @@ impl RegistryError {
         Self::TooLarge { url, what, limit }
     }
 
+    pub(crate) fn form(url: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self::Form {
+            url: url.into(),
+            reason: reason.into(),
+        }
+    }
+
+    pub(super) fn redirect(from: &url::Url, reason: &'static str) -> Self {
+        let url = crate::http::loggable(from);
+        Self::Redirect { url, reason }
+    }
+
     /// Returns the status of the registry's or token service's response, if any.
     pub fn status(&self) -> Option<StatusCode> {
         match self {
@@ -154,6 +166,11 @@ impl RegistryError {
             Self::Token { source, .. } => source.status(),
             _ => None,
         }
+    }
+
+    /// Returns [`Self::status`] as a number, for patterns.
+    pub(crate) fn code(&self) -> Option<u16> {
+        self.status().map(u16::from)
     }
 
     /// Returns the `Retry-After` delay, if any.

@@ -226,7 +226,7 @@ pub fn content_range(headers: &HeaderMap) -> Option<(Range<u64>, Option<u64>)> {
     is_valid.then_some((first..end, total))
 }
 
-fn text(headers: &HeaderMap, name: HeaderName) -> &str {
+pub(super) fn text(headers: &HeaderMap, name: HeaderName) -> &str {
     headers
         .get(name)
         .and_then(|value: &HeaderValue| value.to_str().ok())
@@ -237,18 +237,15 @@ fn text(headers: &HeaderMap, name: HeaderName) -> &str {
 /// Parses `Retry-After`, which is a number of seconds or a date.
 pub fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = text(headers, RETRY_AFTER);
-    match text.parse::<u64>() {
-        // Capped at one day.
-        Ok(seconds) => Some(Duration::from_secs(seconds.min(86_400))),
+    let wait = match text.parse::<u64>() {
+        Ok(seconds) => Duration::from_secs(seconds),
         Err(_) => {
             let date = httpdate::parse_http_date(text).ok()?;
-            Some(
-                date.duration_since(now)
-                    .unwrap_or_default()
-                    .min(Duration::from_secs(86_400)),
-            )
+            date.duration_since(now).unwrap_or_default()
         }
-    }
+    };
+    // Capped at one day.
+    Some(wait.min(Duration::from_secs(86_400)))
 }
 
 /// Returns the query of the link to the next page.

@@ -144,7 +144,7 @@ impl Client {
 
 /// Whether another credential may help. ECR refuses an expired password with 403, and OAuth an expired grant with 400.
 pub fn is_denial(error: &RegistryError) -> bool {
-    match error.status().map(|status| status.as_u16()) {
+    match error.code() {
         Some(401 | 403) => true,
         Some(400) => matches!(error, RegistryError::Token { .. }),
         _ => false,

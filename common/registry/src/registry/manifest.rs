@@ -68,22 +68,14 @@ impl Client {
     /// Fetches a manifest or index by tag or digest. Fails if it does not match the digest or exceeds [`MAX_MANIFEST`].
     pub async fn manifest(&self, repository: &str, target: &str) -> Result<Manifest, RegistryError> {
         let call = self.manifest_call(Method::GET, repository, target).await?;
-        let response = self.call(&call).await?;
-        let response = self.follow(&call, response).await?;
+        let response = self.call_and_follow(&call).await?;
         let response = self.expect(&call.method, response, &[StatusCode::OK]).await?;
         let url = loggable(response.url());
-        let stated = response
-            .headers()
-            .get(CONTENT_TYPE)
-            .and_then(|value| value.to_str().ok())
-            .unwrap_or("")
-            .to_owned();
+        let stated = super::head::text(response.headers(), CONTENT_TYPE).to_owned();
         let bytes = self.document(&url, response).await?;
         let digest = checked_digest(&url, target, &bytes)?;
-        let media_type = media_type(&stated, &bytes).ok_or_else(|| RegistryError::Form {
-            url,
-            reason: "with a body that contains no manifest".to_owned(),
-        })?;
+        let media_type = media_type(&stated, &bytes)
+            .ok_or_else(|| RegistryError::form(url, "with a body that contains no manifest"))?;
         Ok(Manifest {
             bytes,
             media_type,
@@ -102,8 +94,7 @@ impl Client {
     /// Checks whether a manifest exists; returns its digest if the response has one.
     pub async fn has_manifest(&self, repository: &str, target: &str) -> Result<Option<Option<String>>, RegistryError> {
         let call = self.manifest_call(Method::HEAD, repository, target).await?;
-        let response = self.call(&call).await?;
-        let response = self.follow(&call, response).await?;
+        let response = self.call_and_follow(&call).await?;
         if response.status() == StatusCode::NOT_FOUND {
             return Ok(None);
         }
@@ -122,8 +113,7 @@ impl Client {
             access: Access::Pull,
             ..self.manifest_call(Method::DELETE, repository, digest).await?
         };
-        let response = self.call(&call).await?;
-        let response = self.follow(&call, response).await?;
+        let response = self.call_and_follow(&call).await?;
         let done = [
             StatusCode::ACCEPTED,
             StatusCode::OK,
@@ -148,10 +138,10 @@ impl Client {
             let Some(next) = next else { return Ok(all) };
             query = next;
         }
-        Err(RegistryError::Form {
-            url: format!("{}/{repository}", self.host()),
-            reason: format!("with more than {MAX_TAG_PAGES} pages of tags"),
-        })
+        Err(RegistryError::form(
+            format!("{}/{repository}", self.host()),
+            format!("with more than {MAX_TAG_PAGES} pages of tags"),
+        ))
     }
 
     /// Returns tags, and the query of their next page.
@@ -163,8 +153,7 @@ impl Client {
         let mut url = self.url(&format!("v2/{}/tags/list", name(repository)?)).await?;
         url.set_query(Some(query));
         let call = Call::new(Method::GET, url, repository, self.access());
-        let response = self.call(&call).await?;
-        let response = self.follow(&call, response).await?;
+        let response = self.call_and_follow(&call).await?;
         if response.status() == StatusCode::NOT_FOUND {
             return Ok((Vec::new(), None));
         }
@@ -172,10 +161,8 @@ impl Client {
         let url = loggable(response.url());
         let next = super::head::next_query(response.headers());
         let bytes = self.document(&url, response).await?;
-        let list: List = serde_json::from_slice(&bytes).map_err(|error| RegistryError::Form {
-            url,
-            reason: format!("with an invalid tag list: {error}"),
-        })?;
+        let list: List = serde_json::from_slice(&bytes)
+            .map_err(|error| RegistryError::form(url, format!("with an invalid tag list: {error}")))?;
         Ok((list.tags.unwrap_or_default(), next))
     }
 
@@ -188,9 +175,7 @@ impl Client {
         digest: &str,
         artifact_type: Option<&str>,
     ) -> Result<Vec<Descriptor>, RegistryError> {
-        let mut url = self
-            .url(&format!("v2/{}/referrers/{}", name(repository)?, name(digest)?))
-            .await?;
+        let mut url = self.url_of(repository, "referrers", digest).await?;
         if let Some(kind) = artifact_type {
             url.query_pairs_mut().append_pair("artifactType", kind);
         }
@@ -205,10 +190,9 @@ impl Client {
             // The list is bounded and only its last page may be empty, so that a registry cannot page forever.
             let is_sound = |(page, next): &Page| all.len() < MAX_REFERRERS && (next.is_none() || !page.is_empty());
             let reason = format!("with a broken page, or more than {MAX_REFERRERS} referrers");
-            let page = page.filter(is_sound).ok_or_else(|| RegistryError::Form {
-                url: loggable(&url),
-                reason,
-            })?;
+            let page = page
+                .filter(is_sound)
+                .ok_or_else(|| RegistryError::form(loggable(&url), reason))?;
             all.extend(page.0);
             next = page.1;
         }
@@ -220,9 +204,7 @@ impl Client {
 
     /// Returns whether the registry itself lists the referrers of `digest`, so that they need no tag.
     pub async fn has_referrers_api(&self, repository: &str, digest: &str) -> Result<bool, RegistryError> {
-        let url = self
-            .url(&format!("v2/{}/referrers/{}", name(repository)?, name(digest)?))
-            .await?;
+        let url = self.url_of(repository, "referrers", digest).await?;
         Ok(self.referrers_page(repository, url).await?.is_some())
     }
 
@@ -233,8 +215,7 @@ impl Client {
             ACCEPT,
             HeaderValue::from_static("application/vnd.oci.image.index.v1+json"),
         );
-        let response = self.call(&call).await?;
-        let response = self.follow(&call, response).await?;
+        let response = self.call_and_follow(&call).await?;
         match response.status().as_u16() {
             200 => {}
             400 | 404 | 405 | 406 | 501 => return Ok(None),
@@ -260,9 +241,7 @@ impl Client {
         repository: &'c str,
         target: &str,
     ) -> Result<Call<'c>, RegistryError> {
-        let url = self
-            .url(&format!("v2/{}/manifests/{}", name(repository)?, name(target)?))
-            .await?;
+        let url = self.url_of(repository, "manifests", target).await?;
         let mut call = Call::new(method, url, repository, self.access());
         call.headers.insert(ACCEPT, HeaderValue::from_static(ACCEPTED));
         Ok(call)

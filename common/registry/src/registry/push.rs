@@ -8,15 +8,17 @@
 //! from the one in its URL, and a restart loses all sessions. The upload then starts over. Either way the caller
 //! retries, since it owns the data; [`RegistryError::is_transient`] says whether to.
 
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::{Stream, TryStreamExt as _};
+use futures::{TryStream, TryStreamExt as _};
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, LOCATION, RANGE};
 use http::{HeaderValue, Method, StatusCode};
 use nydus_rafs::Algorithm;
 use reqwest::{Request, Response, Url};
+use tower::BoxError;
 
 use super::login::is_denial;
 use super::{Access, Call, Client, RegistryError, name};
@@ -54,6 +56,11 @@ pub struct Upload {
     min_part: u64,
 }
 
+/// A stream of bytes to upload.
+pub trait Payload: TryStream<Ok = Bytes, Error: Into<BoxError> + Send> + Send + 'static {}
+
+impl<S: TryStream<Ok = Bytes, Error: Into<BoxError> + Send> + Send + 'static> Payload for S {}
+
 impl Client {
     /// Mounts a blob of the repository `from` into `repository`. If the registry declines, returns [`Mounted::Upload`].
     pub async fn mount_blob(&self, repository: &str, digest: &str, from: &str) -> Result<Mounted, RegistryError> {
@@ -66,12 +73,7 @@ impl Client {
             Ok(response) if response.status() == StatusCode::CREATED => Ok(Mounted::Done),
             Ok(response) => Ok(Mounted::Upload(self.session(repository, access, &response)?)),
             // No access to `from`, or mounts are unsupported; an upload may still work.
-            Err(error)
-                if matches!(
-                    error.status().map(|status| status.as_u16()),
-                    Some(400 | 401 | 403 | 404 | 405)
-                ) =>
-            {
+            Err(error) if matches!(error.code(), Some(400 | 401 | 403 | 404 | 405)) => {
                 Ok(Mounted::Upload(self.start_upload(repository).await?))
             }
             Err(error) => Err(error),
@@ -158,9 +160,7 @@ impl Client {
         media_type: &str,
         bytes: Bytes,
     ) -> Result<Response, RegistryError> {
-        let url = self
-            .url(&format!("v2/{}/manifests/{}", name(repository)?, name(target)?))
-            .await?;
+        let url = self.url_of(repository, "manifests", target).await?;
         let mut call = Call::new(Method::PUT, url, repository, Access::Push);
         let kind = HeaderValue::try_from(media_type).map_err(|_| RegistryError::Name(media_type.to_owned()))?;
         call.headers.insert(CONTENT_TYPE, kind);
@@ -185,10 +185,7 @@ impl Client {
         // A login page answers 200, and has stored nothing.
         if call.method == Method::PUT && response.status() == StatusCode::OK && *response.url() != call.url {
             let reason = "an upload to a page that does not confirm it: is a login page in between?";
-            return Err(RegistryError::Redirect {
-                url: loggable(&call.url),
-                reason,
-            });
+            return Err(RegistryError::redirect(&call.url, reason));
         }
         self.expect(&call.method, response, wanted).await
     }
@@ -223,19 +220,12 @@ impl Client {
 
 /// Returns whether the PUT that failed with `error` may succeed without a body.
 fn may_refuse_body(error: &RegistryError) -> bool {
-    matches!(
-        error.status().map(|status| status.as_u16()),
-        Some(400 | 405 | 413 | 415 | 416 | 501)
-    )
+    matches!(error.code(), Some(400 | 405 | 413 | 415 | 416 | 501))
 }
 
 /// Returns whether a new session may succeed after `error`.
 pub(crate) fn is_lost_session(error: &RegistryError) -> bool {
-    error.is_transient()
-        || matches!(
-            error.status().map(|status| status.as_u16()),
-            Some(401 | 404 | 410 | 416)
-        )
+    error.is_transient() || matches!(error.code(), Some(401 | 404 | 410 | 416))
 }
 
 impl Upload {
@@ -252,12 +242,7 @@ impl Upload {
     /// Queries how many bytes arrived before an interruption, so that the rest can be sent as a [`Self::part`]. After
     /// an error that is not transient, the session is lost.
     pub async fn resume(&mut self) -> Result<u64, RegistryError> {
-        let call = Call::new(
-            Method::GET,
-            self.location.clone(),
-            &self.repository,
-            self.access.clone(),
-        );
+        let call = self.call(Method::GET);
         let known = [StatusCode::NO_CONTENT, StatusCode::OK, StatusCode::ACCEPTED];
         let response = self.client.exchange(&call, &known).await?;
         let range = response
@@ -265,11 +250,8 @@ impl Upload {
             .get(RANGE)
             .and_then(|range| range.to_str().ok())
             .and_then(received_bytes);
-        let reason = || "an upload status request without a valid `Range`".to_owned();
-        let received_bytes = range.ok_or_else(|| RegistryError::Form {
-            url: loggable(response.url()),
-            reason: reason(),
-        })?;
+        let reason = "an upload status request without a valid `Range`";
+        let received_bytes = range.ok_or_else(|| RegistryError::form(loggable(response.url()), reason))?;
         if response.headers().contains_key(LOCATION) {
             self.location = next_location(&response)?;
         }
@@ -291,35 +273,23 @@ impl Upload {
     ///
     /// `length` is sent as `Content-Length` if known; otherwise the body is chunked. After an error, [`Self::resume`]
     /// returns how much arrived.
-    pub async fn stream<S, E>(&mut self, length: Option<u64>, bytes: S) -> Result<(), RegistryError>
-    where
-        S: Stream<Item = Result<Bytes, E>> + Send + 'static,
-        E: Into<Box<dyn std::error::Error + Send + Sync>> + Send + 'static,
-    {
+    pub async fn stream(&mut self, length: Option<u64>, bytes: impl Payload) -> Result<(), RegistryError> {
         self.patch(length, None, bytes).await
     }
 
     /// Sends the next `length` bytes as one part, for registries that do not accept a whole blob at once.
-    pub async fn part<S, E>(&mut self, length: u64, bytes: S) -> Result<(), RegistryError>
-    where
-        S: Stream<Item = Result<Bytes, E>> + Send + 'static,
-        E: Into<Box<dyn std::error::Error + Send + Sync>> + Send + 'static,
-    {
+    pub async fn part(&mut self, length: u64, bytes: impl Payload) -> Result<(), RegistryError> {
         let last = (self.sent + length).saturating_sub(1);
         let range = HeaderValue::try_from(format!("{}-{last}", self.sent)).expect("digits and a sign are a header");
         self.patch(Some(length), Some(range), bytes).await
     }
 
-    async fn patch<S, E>(
+    async fn patch(
         &mut self,
         length: Option<u64>,
         range: Option<HeaderValue>,
-        bytes: S,
-    ) -> Result<(), RegistryError>
-    where
-        S: Stream<Item = Result<Bytes, E>> + Send + 'static,
-        E: Into<Box<dyn std::error::Error + Send + Sync>> + Send + 'static,
-    {
+        bytes: impl Payload,
+    ) -> Result<(), RegistryError> {
         let mut call = self.step(Method::PATCH, length);
         call.headers.extend(range.map(|range| (CONTENT_RANGE, range)));
         let (response, sent) = self.send(&call, bytes).await?;
@@ -350,30 +320,25 @@ impl Upload {
 
     /// Like [`Self::finish`], with a stream of `length` bytes. As the only step, it is the protocol's monolithic
     /// upload.
-    pub async fn finish_with<S, E>(&self, digest: &str, length: u64, bytes: S) -> Result<(), RegistryError>
-    where
-        S: Stream<Item = Result<Bytes, E>> + Send + 'static,
-        E: Into<Box<dyn std::error::Error + Send + Sync>> + Send + 'static,
-    {
+    pub async fn finish_with(&self, digest: &str, length: u64, bytes: impl Payload) -> Result<(), RegistryError> {
         let (response, _) = self.send(&self.last_step(digest, length), bytes).await?;
         self.client.expect(&Method::PUT, response, &CLOSED).await.map(drop)
     }
 
     /// Cancels the upload, so that the registry can free it at once.
     pub async fn cancel(self) {
-        let call = Call::new(
-            Method::DELETE,
-            self.location.clone(),
-            &self.repository,
-            self.access.clone(),
-        );
+        let call = self.call(Method::DELETE);
         if let Err(error) = self.client.exchange(&call, &CLOSED).await {
             tracing::debug!(%error, "an upload could not be cancelled; the registry will time it out");
         }
     }
 
+    fn call(&self, method: Method) -> Call<'_> {
+        Call::new(method, self.location.clone(), &self.repository, self.access.clone())
+    }
+
     fn step(&self, method: Method, length: Option<u64>) -> Call<'_> {
-        let mut call = Call::new(method, self.location.clone(), &self.repository, self.access.clone());
+        let mut call = self.call(method);
         call.headers
             .insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
         call.headers
@@ -389,20 +354,17 @@ impl Upload {
     }
 
     /// Sends `call` once, with `bytes` as its body. Also returns their number.
-    async fn send<S, E>(&self, call: &Call<'_>, bytes: S) -> Result<(Response, u64), RegistryError>
-    where
-        S: Stream<Item = Result<Bytes, E>> + Send + 'static,
-        E: Into<Box<dyn std::error::Error + Send + Sync>> + Send + 'static,
-    {
-        let moved = Progress::default();
+    async fn send(&self, call: &Call<'_>, bytes: impl Payload) -> Result<(Response, u64), RegistryError> {
+        // The bytes that the connection has taken.
+        let moved = Arc::new(AtomicU64::new(0));
         let watched = moved.clone();
         // The client reports an error of the stream as a connection error, so it is recorded separately.
         let failed = Arc::new(OnceLock::new());
         let failing = Arc::clone(&failed);
         let bytes = bytes
-            .inspect_ok(move |piece| watched.add(piece.len()))
+            .inspect_ok(move |piece| _ = watched.fetch_add(piece.len() as u64, Relaxed))
             .map_err(move |error| {
-                let error = error.into();
+                let error: BoxError = error.into();
                 failing.get_or_init(|| error.to_string());
                 error
             });
@@ -412,36 +374,22 @@ impl Upload {
         client.0.traffic.count_request();
         match (send_until_stalled(&client.0.http, request, &moved).await, failed.get()) {
             (Err(_), Some(reason)) => Err(RegistryError::Source(reason.clone())),
-            (response, _) => Ok((response?, moved.total())),
+            (response, _) => Ok((response?, moved.load(Relaxed))),
         }
     }
 }
 
-/// Bytes that were handed to the connection.
-#[derive(Debug, Clone, Default)]
-struct Progress(Arc<std::sync::atomic::AtomicU64>);
-
-impl Progress {
-    fn add(&self, bytes: usize) {
-        self.0.fetch_add(bytes as u64, std::sync::atomic::Ordering::Relaxed);
-    }
-
-    fn total(&self) -> u64 {
-        self.0.load(std::sync::atomic::Ordering::Relaxed)
-    }
-}
-
 /// Sends a request with a long body, and fails when it makes no progress.
-async fn send_until_stalled(http: &Http, request: Request, moved: &Progress) -> Result<Response, RegistryError> {
+async fn send_until_stalled(http: &Http, request: Request, moved: &AtomicU64) -> Result<Response, RegistryError> {
     let host = crate::http::authority(request.url());
     let sending = http.send_within(request, Duration::from_secs(86_400));
     tokio::pin!(sending);
-    let mut before = moved.total();
+    let mut before = moved.load(Relaxed);
     loop {
         tokio::select! {
             outcome = &mut sending => return Ok(outcome?),
             () = tokio::time::sleep(STALL_TIMEOUT) => {
-                let now = moved.total();
+                let now = moved.load(Relaxed);
                 if now == before {
                     return Err(crate::http::HttpError::Stalled { host, limit: STALL_TIMEOUT }.into());
                 }
@@ -464,10 +412,7 @@ fn received_bytes(range: &str) -> Option<u64> {
 }
 
 fn next_location(response: &Response) -> Result<Url, RegistryError> {
-    let wrong = |reason| RegistryError::Redirect {
-        url: loggable(response.url()),
-        reason,
-    };
+    let wrong = |reason| RegistryError::redirect(response.url(), reason);
     let location = response
         .headers()
         .get(LOCATION)

@@ -8,7 +8,7 @@ use http::{Method, StatusCode};
 use reqwest::{Request, Response, Url};
 
 use super::{Call, Client, RegistryError, Traffic, base_url};
-use crate::http::{Http, PATIENCE, loggable};
+use crate::http::{Http, PATIENCE};
 
 /// Redirects followed for one request; S3 in front of a CDN needs two, so ten is a loop.
 const MAX_HOPS: usize = 10;
@@ -37,16 +37,18 @@ impl Client {
         Err(too_many_hops(&call.url))
     }
 
+    pub(super) async fn call_and_follow(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
+        let response = self.call(call).await?;
+        self.follow(call, response).await
+    }
+
     /// Sends a caller's request to the registry's token service, without the client's credential or headers.
     pub async fn relay_to_token_service(&self, request: Request) -> Result<Response, RegistryError> {
         ask_token_service(self.http(), self.traffic(), &self.url("v2/").await?, request).await
     }
 
     fn next_hop(&self, response: &Response) -> Result<Url, RegistryError> {
-        let wrong = |reason| RegistryError::Redirect {
-            url: loggable(response.url()),
-            reason,
-        };
+        let wrong = |reason| RegistryError::redirect(response.url(), reason);
         let mut next = location(response)?;
         if let Some(scheme) = &self.0.blob_url_scheme {
             next.set_scheme(scheme)
@@ -102,10 +104,7 @@ pub(super) async fn ask_token_service(
 }
 
 fn location(response: &Response) -> Result<Url, RegistryError> {
-    let wrong = |reason| RegistryError::Redirect {
-        url: loggable(response.url()),
-        reason,
-    };
+    let wrong = |reason| RegistryError::redirect(response.url(), reason);
     let location = response
         .headers()
         .get(LOCATION)
@@ -119,10 +118,7 @@ fn location(response: &Response) -> Result<Url, RegistryError> {
 }
 
 fn too_many_hops(url: &Url) -> RegistryError {
-    RegistryError::Redirect {
-        url: loggable(url),
-        reason: "in a loop, or too often",
-    }
+    RegistryError::redirect(url, "in a loop, or too often")
 }
 
 /// Whether `status` asks for the same request at another URL. 303 asks for a GET, which cannot stand for a write.

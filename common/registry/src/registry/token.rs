@@ -56,11 +56,6 @@ pub(super) struct TokenKey {
 }
 
 #[derive(Default)]
-struct Slot {
-    held: tokio::sync::Mutex<Held>,
-}
-
-#[derive(Default)]
 struct Held {
     token: Option<Token>,
     failed: Option<(Instant, RegistryError)>,
@@ -90,7 +85,7 @@ struct State {
     static_refused: bool,
     /// When tokens were last dropped on suspicion.
     dropped: Option<Instant>,
-    slots: HashMap<TokenKey, Arc<Slot>>,
+    slots: HashMap<TokenKey, Arc<tokio::sync::Mutex<Held>>>,
     /// Token services that do not support POST.
     get_only: HashSet<Url>,
 }
@@ -173,7 +168,7 @@ impl Identity {
     pub(super) fn refuse(&self, key: &TokenKey, text: &str) {
         let slot = lock(&self.state).slots.get(key).cloned();
         // A locked slot is being renewed already.
-        if let Some(mut held) = slot.as_ref().and_then(|slot| slot.held.try_lock().ok())
+        if let Some(mut held) = slot.as_ref().and_then(|slot| slot.try_lock().ok())
             && held.token.as_ref().is_some_and(|token| token.text == text)
         {
             held.token = None;
@@ -183,7 +178,7 @@ impl Identity {
     /// Drops the tokens that may have expired when a request was `sent`. Returns whether any were dropped since then.
     pub(super) fn drop_old_tokens(&self, sent: Instant) -> bool {
         let state = &mut *lock(&self.state);
-        for mut held in state.slots.values().filter_map(|slot| slot.held.try_lock().ok()) {
+        for mut held in state.slots.values().filter_map(|slot| slot.try_lock().ok()) {
             if held.token.take_if(|token| token.since + MIN_LIFETIME < sent).is_some() {
                 state.dropped = Some(Instant::now());
             }
@@ -201,7 +196,7 @@ impl Identity {
     ) -> Result<String, RegistryError> {
         let called_at = Instant::now();
         let slot = Arc::clone(lock(&self.state).slots.entry(key.clone()).or_default());
-        let mut held = slot.held.lock().await;
+        let mut held = slot.lock().await;
         let now = Instant::now();
         if let Some(token) = held.token.as_ref().filter(|token| now < token.renew) {
             return Ok(token.text.clone());
@@ -297,20 +292,10 @@ impl Identity {
     async fn post(&self, key: &TokenKey, challenger: &Url, credential: &Credential) -> Result<Token, RegistryError> {
         let form = form(key, credential);
         let mut request = Request::new(Method::POST, key.realm.clone());
-        let headers = request.headers_mut();
-        headers.insert(
-            http::header::CONTENT_TYPE,
-            HeaderValue::from_static("application/x-www-form-urlencoded"),
-        );
-        headers.insert(ACCEPT, HeaderValue::from_static("application/json"));
-        // Some services look only at the header, and would give an anonymous token for the form alone.
-        if let Some(basic) = credential.basic_header() {
-            headers.insert(AUTHORIZATION, secret(&basic)?);
-        }
+        let kind = HeaderValue::from_static("application/x-www-form-urlencoded");
+        request.headers_mut().insert(http::header::CONTENT_TYPE, kind);
         *request.body_mut() = Some(form.into());
-        let http = self.hosts.prepare(&mut request).unwrap_or_else(|| self.http.clone());
-        let response = Box::pin(ask_token_service(&http, &self.traffic, challenger, request)).await?;
-        self.read(Method::POST, response).await
+        self.ask(request, challenger, credential).await
     }
 
     /// Requests a token with GET, as in Docker's token protocol. A password is sent as basic authentication.
@@ -330,10 +315,20 @@ impl Identity {
             }
         }
 
-        let mut request = Request::new(Method::GET, url);
+        self.ask(Request::new(Method::GET, url), challenger, credential).await
+    }
+
+    async fn ask(
+        &self,
+        mut request: Request,
+        challenger: &Url,
+        credential: &Credential,
+    ) -> Result<Token, RegistryError> {
+        let method = request.method().clone();
         request
             .headers_mut()
             .insert(ACCEPT, HeaderValue::from_static("application/json"));
+        // Some services look only at the header, and would give an anonymous token for the form alone.
         if let Some(basic) = credential.basic_header() {
             request.headers_mut().insert(AUTHORIZATION, secret(&basic)?);
         }
@@ -341,7 +336,7 @@ impl Identity {
         // The settings of a configured host, such as its headers and certificates, may apply to this service too.
         let http = self.hosts.prepare(&mut request).unwrap_or_else(|| self.http.clone());
         let response = Box::pin(ask_token_service(&http, &self.traffic, challenger, request)).await?;
-        self.read(Method::GET, response).await
+        self.read(method, response).await
     }
 
     /// Turns the response of a token service into a token or an error.
@@ -362,10 +357,7 @@ impl Identity {
             })));
         }
 
-        let form = |reason: &str| RegistryError::Form {
-            url: url.clone(),
-            reason: reason.to_owned(),
-        };
+        let form = |reason: &str| RegistryError::form(&url, reason);
         if !whole && body.len() >= MAX_RESPONSE {
             return Err(RegistryError::too_large(&url, "a token", MAX_RESPONSE as u64));
         }

@@ -262,22 +262,17 @@ impl Alternatives {
         let mut layers = Vec::new();
         let mut others = Vec::new();
         for alternative in found {
-            let Alternative {
-                config,
-                blobs,
-                credentials,
-                equivalents,
-            } = alternative;
+            let config = alternative.config;
             let other = match known.others.iter().find(|(other, _)| other.config == config) {
                 Some((kept, _)) => kept.clone(),
                 None => Arc::new(Other {
                     config,
-                    credentials,
+                    credentials: alternative.credentials,
                     route: OnceCell::new(),
                 }),
             };
-            layers.extend(equivalents.into_iter().map(|layer| (other.clone(), layer)));
-            others.push((other, blobs));
+            layers.extend(alternative.equivalents.into_iter().map(|layer| (other.clone(), layer)));
+            others.push((other, alternative.blobs));
         }
         known.others = others;
         known.equivalents = layers;
@@ -296,14 +291,12 @@ impl Other {
                 }
                 None => None,
             };
-            Route::open(
-                &self.config,
-                RouteOptions {
-                    credential,
-                    renewal: self.credentials.clone(),
-                    ..options.clone()
-                },
-            )
+            let options = RouteOptions {
+                credential,
+                renewal: self.credentials.clone(),
+                ..options.clone()
+            };
+            Route::open(&self.config, options)
         };
         let opened = self.route.get_or_try_init(open).await;
         opened.inspect_err(|error| tracing::warn!(%error, "skipping another source of the image"))

@@ -137,15 +137,12 @@ impl Sources {
                 return Ok(());
             }
 
-            let failures =
-                errors
-                    .into_iter()
-                    .map(|error| match (&error, error.status().map(|status| status.as_u16())) {
-                        (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)) => Failure::Denied(error),
-                        _ if refusal::is_denial(&error) => Failure::Denied(error),
-                        (_, Some(404 | 410)) => Failure::Missing(error),
-                        _ => Failure::Unavailable(error),
-                    });
+            let failures = errors.into_iter().map(|error| match (&error, error.code()) {
+                (RegistryError::Token { .. }, Some(400..=499)) | (_, Some(401 | 403)) => Failure::Denied(error),
+                _ if refusal::is_denial(&error) => Failure::Denied(error),
+                (_, Some(404 | 410)) => Failure::Missing(error),
+                _ => Failure::Unavailable(error),
+            });
 
             // A denial takes precedence over other failures, because a newer credential may overcome it.
             let rank = |failure: &Failure| match failure {

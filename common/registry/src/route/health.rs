@@ -26,7 +26,7 @@ pub(super) enum FailureCost {
 }
 
 /// The health of one source. The caller supplies the time.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Health {
     limit: u32,
     interval: Duration,
@@ -59,10 +59,7 @@ impl Health {
         Self {
             limit: limit.max(1),
             interval,
-            failures: 0,
-            down: None,
-            relapses: 0,
-            pause: None,
+            ..Self::default()
         }
     }
 

@@ -113,14 +113,12 @@ impl Sources {
 
         // The search goes on for a while, because a lagging credential program may yet issue a better credential.
         let has_given_up = began.elapsed() >= patience;
-        missing.insert(
-            blob.clone(),
-            Search {
-                began,
-                tried: Instant::now(),
-                has_given_up,
-            },
-        );
+        let search = Search {
+            began,
+            tried: Instant::now(),
+            has_given_up,
+        };
+        missing.insert(blob.clone(), search);
         if has_given_up {
             ControlFlow::Break(())
         } else {

@@ -11,7 +11,7 @@ use super::RouteOptions;
 use super::health::Health;
 use super::host::HostAccess;
 use super::source::{Common, Kind, RouteSource};
-use crate::config::{Mirror, Proxy as ProxyConfig, Registry, parse_url};
+use crate::config::{Mirror, Registry, parse_url};
 use crate::credentials::Credential;
 use crate::hosts::{Host, Hosts, is_same_host};
 use crate::http::{Proxy, authority, is_loopback};
@@ -262,26 +262,18 @@ fn open_proxy(
     options: ClientOptions,
     common: &Arc<Common>,
 ) -> Result<RouteSource, String> {
-    let ProxyConfig {
-        url,
-        ping_url,
-        fallback,
-        check_interval,
-        check_pause_elapsed,
-        use_http,
-        ..
-    } = &config.proxy;
-    let parsed = parse_url(url).map_err(|error| format!("`url`: {error}"))?;
-    let ping = match ping_url.as_str() {
+    let proxy = &config.proxy;
+    let parsed = parse_url(&proxy.url).map_err(|error| format!("`url`: {error}"))?;
+    let ping = match proxy.ping_url.as_str() {
         "" => None,
         text => Some(parse_url(text).map_err(|error| format!("`ping_url`: {error}"))?),
     };
 
-    let scheme = if *use_http { Scheme::Http } else { options.scheme };
+    let scheme = if proxy.use_http { Scheme::Http } else { options.scheme };
     // A proxy that can read the requests has the place of a mirror. Any other only carries TLS to the registry.
     let is_store_plain = origin
         .objects()
-        .map(|objects| *use_http || objects.root.scheme() != "https");
+        .map(|objects| proxy.use_http || objects.root.scheme() != "https");
     let is_tunnel = !is_store_plain.unwrap_or(scheme != Scheme::Https) && !options.tls.skip_verify;
     let pools = if is_tunnel {
         options.pools.clone()
@@ -296,7 +288,7 @@ fn open_proxy(
     };
     let client = match origin.objects().cloned() {
         Some(mut objects) => {
-            if *use_http {
+            if proxy.use_http {
                 objects
                     .root
                     .set_scheme("http")
@@ -313,12 +305,12 @@ fn open_proxy(
         name: format!("proxy {}", crate::http::loggable(&parsed).trim_end_matches('/')).into(),
         client,
         ping,
-        refusal_is_final: !fallback,
+        refusal_is_final: !proxy.fallback,
         is_registry: is_tunnel,
         // Probes of a proxy that is down stop after this long without reads.
-        pause: Duration::from_secs(*check_pause_elapsed),
+        pause: Duration::from_secs(proxy.check_pause_elapsed),
         // The proxy is marked down after five connection failures in a row, or one timeout.
-        health: Mutex::new(Health::new(5, Duration::from_secs(*check_interval))),
+        health: Mutex::new(Health::new(5, Duration::from_secs(proxy.check_interval))),
         probing: Mutex::new(false),
         logged_refusal: AtomicBool::new(false),
         exact_ranges: AtomicBool::new(false),

@@ -64,21 +64,16 @@ impl Route {
         let deadline = began + self.0.options.deadline;
         loop {
             let credentials = sources.credentials_seen();
-            let Refusals {
-                failures,
-                hiding,
-                login_at,
-            } = match timeout_at(deadline, sources.refusals(blob, on_failure)).await {
+            let refusals = match timeout_at(deadline, sources.refusals(blob, on_failure)).await {
                 Ok(Ok(refusals)) => refusals,
                 Ok(Err(other)) => return other,
                 Err(_) => return Readability::Unknown,
             };
 
             // A denial takes precedence over other failures, because a newer credential may overcome it.
-            let Some(failure) = failures
-                .into_iter()
-                .min_by_key(|failure| !matches!(failure, Failure::Denied(_)))
-            else {
+            let login_at = refusals.login_at;
+            let failures = refusals.failures.into_iter();
+            let Some(failure) = failures.min_by_key(|failure| !matches!(failure, Failure::Denied(_))) else {
                 return Readability::Unknown;
             };
 
@@ -87,7 +82,7 @@ impl Route {
             let may_renew = matches!(failure, Failure::Denied(_)) && login_at.is_none();
             // The hosts in `hiding` have answered 404, perhaps only to an expired password, so `uncover` tries others.
             if (may_renew && sources.has_newer_credential(credentials, deadline).await)
-                || sources.uncover(blob, &hiding, credentials, deadline).await
+                || sources.uncover(blob, &refusals.hiding, credentials, deadline).await
             {
                 continue;
             }

@@ -155,14 +155,7 @@ impl Route {
             .ok()?;
         sources.end_outage();
         self.0.options.counters.arrived(request.length(), false);
-        Some(Reply {
-            response: SourceResponse::Bytes {
-                bytes,
-                ignores_ranges: false,
-            },
-            source: Arc::clone(source.name()),
-            from_mirror: false,
-        })
+        Some(Reply::direct(SourceResponse::exact(bytes), Arc::clone(source.name())))
     }
 
     /// Tries each chosen source once per round, with a backoff between the rounds.

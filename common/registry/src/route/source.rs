@@ -148,6 +148,16 @@ pub(super) enum SourceResponse {
     Whole(Box<BlobStream>),
 }
 
+impl SourceResponse {
+    /// Returns bytes from a source that serves ranges.
+    pub(super) fn exact(bytes: Bytes) -> Self {
+        Self::Bytes {
+            bytes,
+            ignores_ranges: false,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Mirror,
@@ -267,21 +277,15 @@ impl RouteSource {
                 }
 
                 let mut stream = match client.blob(repository, &digest, &blob_request).await {
-                    Err(
-                        short @ RegistryError::Short {
-                            have: step @ MIN_STEP..,
-                            ..
-                        },
-                    ) if self.refusal_is_final => {
+                    Err(short @ RegistryError::Short { have: step, .. })
+                        if step >= MIN_STEP && self.refusal_is_final =>
+                    {
                         // The host may limit the length of its responses, so the range is read in steps of the length
                         // that it has sent. If that fails too, the blob itself is too short, and the first error is
                         // reported.
                         let bytes =
                             Box::pin(client.blob_range_in_steps(repository, &digest, range.clone(), step)).await;
-                        return Ok(SourceResponse::Bytes {
-                            bytes: bytes.map_err(|_| short)?,
-                            ignores_ranges: false,
-                        });
+                        return bytes.map(SourceResponse::exact).map_err(|_| short);
                     }
                     stream => stream?,
                 };
@@ -397,7 +401,7 @@ impl RouteSource {
 
     /// Logs once that a mirror refuses this repository; reads would otherwise bypass it unnoticed.
     fn log_refusal(&self, error: &RegistryError) {
-        let refused = match (error, error.status().map(|status| status.as_u16())) {
+        let refused = match (error, error.code()) {
             (_, Some(400..=403 | 405..=407)) => true,
             // Shoal's mirror returns this for a registry that it is not configured for.
             (RegistryError::Refused(refusal), Some(502)) => {

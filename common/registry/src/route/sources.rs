@@ -279,18 +279,15 @@ impl Sources {
 
     /// Returns how long all sources of `request` remain paused, and the response of the first to resume.
     pub(super) fn pause(&self, request: &SourceRequest<'_>, now: Instant) -> (Duration, Option<RegistryError>) {
-        let mut shortest: Option<(Instant, RegistryError)> = None;
+        let mut pauses = Vec::new();
         for source in self.admitted(request) {
-            let health = lock(&source.health);
-            let Some(pause) = health.paused(now) else {
+            let Some(pause) = lock(&source.health).paused(now).cloned() else {
                 return (Duration::ZERO, None);
             };
-            if shortest.as_ref().is_none_or(|(until, _)| pause.until < *until) {
-                shortest = Some((pause.until, pause.response.clone()));
-            }
+            pauses.push(pause);
         }
-        match shortest {
-            Some((until, response)) => (until.duration_since(now), Some(response)),
+        match pauses.into_iter().min_by_key(|pause| pause.until) {
+            Some(pause) => (pause.until.duration_since(now), Some(pause.response)),
             None => (Duration::ZERO, None),
         }
     }

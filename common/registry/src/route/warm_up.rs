@@ -5,7 +5,7 @@ use futures::future::join_all;
 use nydus_rafs::BlobId;
 
 use super::source::SourceRequest;
-use super::{Avoid, Backend, Route};
+use super::{Avoid, Route};
 
 /// A warm-up follows the registry's redirects for at most this many blobs, the largest ones, because each takes a
 /// connection of its own.
@@ -15,9 +15,7 @@ impl Route {
     /// Prepares the first reads of `blobs`, which are given with their sizes in the registry.
     /// It tries once, and a failure does not mark the mirror or registry as unhealthy.
     pub async fn warm_up(&self, mut blobs: Vec<(BlobId, u64)>) {
-        let Backend::Remote(sources) = &self.0.backend else {
-            return;
-        };
+        let Some(sources) = self.remote() else { return };
         let Some(source) = sources.choose(Avoid::Nothing).into_iter().next() else {
             return;
         };

@@ -65,16 +65,12 @@ impl WholeBlob {
                     self.route.counters().arrived(length, self.from_mirror);
                     Ok(piece)
                 }
-                Err(source) => {
-                    let advice = error::advice(&source);
-                    let source = Box::new(source);
-                    Err(SourceError::Unavailable {
-                        place: self.route.place(),
-                        blob: self.blob.clone(),
-                        source,
-                        advice,
-                    })
-                }
+                Err(source) => Err(SourceError::Unavailable {
+                    place: self.route.place(),
+                    blob: self.blob.clone(),
+                    advice: error::advice(&source),
+                    source: Box::new(source),
+                }),
             },
             From::Pieces { at, size, .. } if *at >= *size => Ok(None),
             From::Pieces { at, size, urgency } => {

@@ -58,8 +58,15 @@ pub enum StoreError {
     },
 }
 
+impl StoreError {
+    fn file(action: &'static str, path: &Path, cause: io::Error) -> Self {
+        let path = path.to_owned();
+        Self::File { action, path, cause }
+    }
+}
+
 fn advice(error: &RegistryError) -> &'static str {
-    match (error, error.status().map(|status| status.as_u16())) {
+    match (error, error.code()) {
         (RegistryError::Token { .. }, _) => "; check the role and its token",
         _ if refusal::has_code(error, "NoSuchBucket") => "; check `bucket_name`, or create the bucket",
         (_, Some(404)) => "; check `bucket_name` and `object_prefix`",
@@ -166,11 +173,7 @@ impl Bucket {
             Place::Directory(dir) => match input::open(&dir.join(name)) {
                 Ok((_, size)) => Ok(Some(size)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-                Err(cause) => Err(StoreError::File {
-                    action: "read",
-                    path: dir.join(name),
-                    cause,
-                }),
+                Err(cause) => Err(StoreError::file("read", &dir.join(name), cause)),
             },
             Place::Remote(remote) => remote
                 .size(name)
@@ -210,22 +213,15 @@ impl Bucket {
     /// Stores a file as an object, which appears whole or not at all. `progress` gets the size of each part that has
     /// been stored.
     pub async fn put(&self, name: &str, file: &Path, progress: &(dyn Fn(u64) + Sync)) -> Result<(), StoreError> {
-        let unread = |cause| StoreError::File {
-            action: "read",
-            path: file.to_owned(),
-            cause,
-        };
-        let (opened, size) = input::open(file).map_err(unread)?;
+        let (opened, size) = input::open(file).map_err(|cause| StoreError::file("read", file, cause))?;
         match self.checked(name)? {
             Place::Directory(dir) => {
                 let path = dir.join(name);
                 let target = path.clone();
                 let copied = blocking(move || copy(opened, &target)).await;
-                copied.map(|()| progress(size)).map_err(|cause| StoreError::File {
-                    action: "write",
-                    path,
-                    cause,
-                })
+                copied
+                    .map(|()| progress(size))
+                    .map_err(|cause| StoreError::file("write", &path, cause))
             }
             Place::Remote(remote) => remote.upload(name, file, size, progress).await,
         }
@@ -295,11 +291,7 @@ pub(super) async fn read_range(path: &Path, range: Range<u64>) -> Result<Bytes, 
         let mut bytes = vec![0; usize::try_from(range.end.saturating_sub(range.start)).map_err(io::Error::other)?];
         file.read_exact_at(&mut bytes, range.start).map(|()| bytes.into())
     });
-    read.await.map_err(|cause| StoreError::File {
-        action: "read",
-        path: path.to_owned(),
-        cause,
-    })
+    read.await.map_err(|cause| StoreError::file("read", path, cause))
 }
 
 fn copy(mut from: File, to: &Path) -> io::Result<()> {

@@ -114,10 +114,7 @@ impl Remote {
     }
 
     fn without(&self, name: &str, what: &str) -> RegistryError {
-        RegistryError::Form {
-            url: loggable(&self.objects.url(name)),
-            reason: format!("without {what}"),
-        }
+        RegistryError::form(loggable(&self.objects.url(name)), format!("without {what}"))
     }
 
     async fn request(&self, method: Method, name: &str, query: &str, body: Bytes) -> Result<Answer, RegistryError> {
@@ -161,10 +158,7 @@ impl Remote {
             ));
         }
         if !is_whole {
-            return Err(RegistryError::Form {
-                url,
-                reason: "with an incomplete or oversized body".to_owned(),
-            });
+            return Err(RegistryError::form(url, "with an incomplete or oversized body"));
         }
         Ok((headers, text))
     }

@@ -193,14 +193,11 @@ impl Chain {
             None => self.variable("AWS_CONTAINER_AUTHORIZATION_TOKEN").map(str::to_owned),
         };
         let request = request(Method::GET, at.clone(), AUTHORIZATION, token.as_deref())?;
-        let answer = ask(
-            request,
-            HttpOptions {
-                proxy: Proxy::Direct,
-                ..HttpOptions::default()
-            },
-        )
-        .await;
+        let options = HttpOptions {
+            proxy: Proxy::Direct,
+            ..HttpOptions::default()
+        };
+        let answer = ask(request, options).await;
         answer
             .and_then(|json| role_key(&at, &json))
             .map(Some)
@@ -246,13 +243,7 @@ impl Chain {
             let session = match session.await {
                 Ok(token) => Some(token),
                 // Version 1 of the service has no sessions.
-                Err(error)
-                    if error
-                        .status()
-                        .is_some_and(|status| matches!(status.as_u16(), 403..=405)) =>
-                {
-                    None
-                }
+                Err(error) if matches!(error.code(), Some(403..=405)) => None,
                 Err(error) => return Err(error),
             };
             let session = session.as_deref().map(str::trim);
@@ -361,10 +352,7 @@ async fn ask(request: Request, options: HttpOptions) -> Result<String, RegistryE
         return Err(refusal::refused(method, url, status, body));
     }
     let text = String::from_utf8(body.into()).ok().filter(|_| is_whole);
-    text.ok_or_else(|| RegistryError::Form {
-        url,
-        reason: "with an incomplete or oversized body".to_owned(),
-    })
+    text.ok_or_else(|| RegistryError::form(url, "with an incomplete or oversized body"))
 }
 
 fn role_key(url: &Url, json: &str) -> Result<AccessKey, RegistryError> {
@@ -373,10 +361,7 @@ fn role_key(url: &Url, json: &str) -> Result<AccessKey, RegistryError> {
 }
 
 fn temporary_key(url: &Url, token: &str, field: impl Fn(&str) -> Option<String>) -> Result<AccessKey, RegistryError> {
-    let without = |name: &str| RegistryError::Form {
-        url: loggable(url),
-        reason: format!("without a valid `{name}`"),
-    };
+    let without = |name: &str| RegistryError::form(loggable(url), format!("without a valid `{name}`"));
     let required = |name: &str| field(name).filter(|text| !text.is_empty()).ok_or_else(|| without(name));
     let key = AccessKey::new(
         &required("AccessKeyId")?,
