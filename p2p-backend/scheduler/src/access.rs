@@ -132,6 +132,26 @@ struct Grant {
     public: Option<Object>,
 }
 
+impl Grant {
+    /// Returns a grant that counts only while the registry does not answer.
+    fn stale(size: u64, now: Time, expiry: Time) -> Self {
+        Self {
+            size: Some(size),
+            fresh_until: now,
+            expiry,
+            public: None,
+        }
+    }
+
+    fn saved(&self, key: [u8; 32], now: Time) -> Option<SavedGrant> {
+        Some(SavedGrant {
+            key,
+            size: self.size?,
+            left: self.expiry.since(now),
+        })
+    }
+}
+
 /// The grants of one node.
 #[derive(Debug)]
 pub struct AuthCache {
@@ -145,48 +165,26 @@ pub struct AuthCache {
 
 impl AuthCache {
     pub(crate) fn new(config: &Config) -> Self {
-        let &Config {
-            grant: private,
-            public,
-            grace,
-            ..
-        } = config;
         Self {
             keys: AuthKeys([0; 32]),
             grants: BTreeMap::new(),
             changed: false,
-            private,
-            public,
-            grace,
+            private: config.grant,
+            public: config.public,
+            grace: config.grace,
         }
     }
 
     /// Starts with the keys and grants of an earlier process. These are never fresh.
     pub fn restore(&mut self, keys: AuthKeys, saved: &[SavedGrant], now: Time) {
-        let grant = |&SavedGrant { key, size, left }| {
-            (
-                key,
-                Grant {
-                    size: Some(size),
-                    fresh_until: now,
-                    expiry: now + self.grace.min(left),
-                    public: None,
-                },
-            )
-        };
+        let grant = |&SavedGrant { key, size, left }| (key, Grant::stale(size, now, now + self.grace.min(left)));
         self.keys = keys;
         self.grants = saved.iter().take(MAX_GRANTS).map(grant).collect();
     }
 
     /// Returns the grants to store, if they changed since the last call.
     pub fn take_changes(&mut self, now: Time) -> Option<Vec<SavedGrant>> {
-        let saved = |(key, grant): (&_, &Grant)| {
-            Some(SavedGrant {
-                key: *key,
-                size: grant.size?,
-                left: grant.expiry.since(now),
-            })
-        };
+        let saved = |(key, grant): (&_, &Grant)| grant.saved(*key, now);
         std::mem::take(&mut self.changed).then(|| self.grants.iter().filter_map(saved).collect())
     }
 
@@ -234,28 +232,24 @@ impl AuthCache {
     pub(crate) fn grant_for(&mut self, access: &Access, size: Option<u64>, limit: Duration, now: Time) {
         let public = access.caller.is_none().then_some(access.object);
         let lasts = limit.min(if public.is_some() { self.public } else { self.private });
-        self.insert(
-            access,
-            Grant {
-                size,
-                fresh_until: now + lasts.min(self.private),
-                expiry: now + lasts + self.grace,
-                public,
-            },
-        );
+        let grant = Grant {
+            size,
+            fresh_until: now + lasts.min(self.private),
+            expiry: now + lasts + self.grace,
+            public,
+        };
+        self.insert(access, grant);
     }
 
     /// Extends a caller's grant to the mark of its credential, as a stale one: during an outage that credential gets no
     /// token.
     pub fn extend_to_mark(&mut self, access: &Access, mark: [u8; 32], now: Time) {
         if let Some(&grant) = self.find(access).filter(|grant| grant.public.is_none()) {
-            self.insert(
-                &access.by(Some(mark)),
-                Grant {
-                    fresh_until: now,
-                    ..grant
-                },
-            );
+            let grant = Grant {
+                fresh_until: now,
+                ..grant
+            };
+            self.insert(&access.by(Some(mark)), grant);
         }
     }
 
@@ -277,12 +271,8 @@ impl AuthCache {
     /// Adds a size that was confirmed after the grant.
     pub(crate) fn confirm_size(&mut self, access: &Access, size: u64) {
         for key in [self.keys.slot(access), self.keys.slot(&access.by(None))] {
-            if let Some(Grant {
-                size: unconfirmed @ None,
-                ..
-            }) = self.grants.get_mut(&key)
-            {
-                *unconfirmed = Some(size);
+            if let Some(grant) = self.grants.get_mut(&key).filter(|grant| grant.size.is_none()) {
+                grant.size = Some(size);
                 self.changed = true;
             }
         }
@@ -309,36 +299,18 @@ impl AuthCache {
             self.grants.remove(slot);
         }
         if self.grants.len() < MAX_GRANTS {
-            self.grants.insert(
-                first,
-                Grant {
-                    size: Some(0),
-                    fresh_until: now,
-                    expiry: now + self.grace,
-                    public: None,
-                },
-            );
+            self.grants.insert(first, Grant::stale(0, now, now + self.grace));
         }
     }
 
     /// Returns the caller's own grant, for [`Self::put_back`].
     pub fn copy(&self, access: &Access, now: Time) -> Option<SavedGrant> {
-        let grant = self.find(access)?;
-        Some(SavedGrant {
-            key: self.keys.slot(access),
-            size: grant.size?,
-            left: grant.expiry.since(now),
-        })
+        self.find(access)?.saved(self.keys.slot(access), now)
     }
 
     /// Restores a grant as a stale one, if it has been removed.
     pub fn put_back(&mut self, SavedGrant { key, size, left }: SavedGrant, now: Time) {
-        self.grants.entry(key).or_insert(Grant {
-            size: Some(size),
-            fresh_until: now,
-            expiry: now + left,
-            public: None,
-        });
+        self.grants.entry(key).or_insert(Grant::stale(size, now, now + left));
     }
 
     /// Removes every grant. Their keys do not tell to which registry they belong.

@@ -174,15 +174,10 @@ impl Clock {
     /// Returns whether a peer is to be passed over, because of its debt or its repeated pauses. If the peer is silent
     /// now, that pause is recorded.
     pub(crate) fn judge(&self, cx: &Context, peers: &mut Peers, awaited: AwaitedPeer) -> bool {
-        let AwaitedPeer {
-            peer,
-            asked,
-            is_only_source,
-            grace,
-        } = awaited;
+        let peer = awaited.peer;
         let patience = self.patience(cx);
         let heard = peers.health.last_ran(&peer);
-        let silence = cx.now.since(heard.max(asked));
+        let silence = cx.now.since(heard.max(awaited.asked));
 
         // The limits of a pause grow with `measured`, the part of the patience that is due to the network and to `lag`,
         // the lateness of this node's own timers.
@@ -202,11 +197,11 @@ impl Clock {
 
         // Without a comparison, the pace is only a guess. A peer is judged by that guess only if no other transfer is
         // open that could correct it.
-        let has_yardstick = self.can_compare(cx, peers) || is_only_source;
+        let has_yardstick = self.can_compare(cx, peers) || awaited.is_only_source;
         // Peers that are late together probably have a common cause, so the debt that each may reach is multiplied by
         // their number.
         let late_peers = peers.lateness.debtors(patience / 2).max(1) as u32;
-        !may_be_pausing && has_yardstick && peers.lateness.debt(&peer) >= patience * late_peers + grace
+        !may_be_pausing && has_yardstick && peers.lateness.debt(&peer) >= patience * late_peers + awaited.grace
     }
 }
 

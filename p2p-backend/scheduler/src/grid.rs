@@ -209,15 +209,20 @@ impl Pieces {
     /// Returns the pieces whose bits are set; pieces beyond [`MAX_PIECES`] are left out.
     pub(crate) fn from_words(mut words: Vec<u64>) -> Self {
         words.truncate(MAX_PIECES as usize / 64);
-        while words.last() == Some(&0) {
-            words.pop();
-        }
-        Self { words }
+        let mut pieces = Self { words };
+        pieces.trim();
+        pieces
     }
 
     /// Returns the bitmap as words of 64 pieces each. The last word is never zero.
     pub(crate) fn words(&self) -> &[u64] {
         &self.words
+    }
+
+    fn trim(&mut self) {
+        while self.words.last() == Some(&0) {
+            self.words.pop();
+        }
     }
 
     /// Whether the set contains `piece`.
@@ -246,9 +251,7 @@ impl Pieces {
         let had = self.has(piece);
         if had {
             self.words[piece as usize / 64] &= !(1 << (piece % 64));
-            while self.words.last() == Some(&0) {
-                self.words.pop();
-            }
+            self.trim();
         }
         had
     }
@@ -272,9 +275,7 @@ impl Pieces {
         {
             *last &= (1 << (end % 64)) - 1;
         }
-        while self.words.last() == Some(&0) {
-            self.words.pop();
-        }
+        self.trim();
         self
     }
 

@@ -206,14 +206,12 @@ impl Uploads {
         };
         request.queued = request.queued.or(at.mask());
         request.waiting = request.waiting.without(at.mask());
-        self.queue.push(
-            Upload {
-                incoming,
-                at,
-                to: request.scope.peer,
-            },
-            request.urgency,
-        );
+        let upload = Upload {
+            incoming,
+            at,
+            to: request.scope.peer,
+        };
+        self.queue.push(upload, request.urgency);
     }
 
     /// Moves all requests that wait for a piece into the upload queue, because the piece can be sent now.

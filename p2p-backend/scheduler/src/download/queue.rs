@@ -294,16 +294,11 @@ impl Downloads {
         let Some(queue) = self.blobs.get_mut(&at.object) else {
             return;
         };
-        let Some(Download {
-            attempts,
-            priority,
-            for_peers: false,
-            ..
-        }) = queue.downloads.get_mut(&at.piece)
-        else {
-            return;
-        };
-        if priority.rank < UNORDERED {
+        if let Some(download) = queue.downloads.get_mut(&at.piece)
+            && !download.for_peers
+            && download.priority.rank < UNORDERED
+        {
+            let attempts = &mut download.attempts;
             attempts.holder_busy = most_steps.min(attempts.holder_busy + 1);
             attempts.not_before = now + piece_time * 2 * attempts.holder_busy;
             queue.scarce_until = now + RETRY.max(piece_time * 8);

@@ -148,28 +148,22 @@ impl RegistryReads {
 
     /// Counts the pieces of a blob that wait for an earlier one of the same read.
     pub(crate) fn queued(&self, object: Object) -> usize {
-        let reads = self.open.values().filter(|read| read.request.object == object);
+        let reads = self.iter().filter(|read| read.request.object == object);
         reads.map(|read| read.request.pieces.len().saturating_sub(1)).sum()
     }
 
     /// Counts those that were begun only because peers were late.
     pub(crate) fn fallbacks(&self) -> usize {
-        self.open
-            .values()
-            .filter(|read| read.cause == ReadCause::Fallback)
-            .count()
+        self.iter().filter(|read| read.cause == ReadCause::Fallback).count()
     }
 
     pub(crate) fn prefetching(&self) -> usize {
-        self.open
-            .values()
-            .filter(|read| read.urgency == Urgency::Prefetch)
-            .count()
+        self.iter().filter(|read| read.urgency == Urgency::Prefetch).count()
     }
 
     /// Whether a piece can be streamed to peers while it arrives.
     pub(crate) fn is_streaming(&self, at: Place) -> bool {
-        let mut reads = self.open.values().filter(|read| read.request.object == at.object);
+        let mut reads = self.iter().filter(|read| read.request.object == at.object);
         reads.any(|read| read.receiving() == Some(at.piece) && read.provenance.is_trusted())
     }
 }

@@ -114,15 +114,13 @@ impl Lateness {
             None => 0,
         };
         let weight = if is_long { LONG_PAUSE } else { SHORT_PAUSE };
-        self.pauses.insert(
-            peer,
-            Pause {
-                began,
-                noticed: now,
-                weight,
-                earlier,
-            },
-        );
+        let pause = Pause {
+            began,
+            noticed: now,
+            weight,
+            earlier,
+        };
+        self.pauses.insert(peer, pause);
     }
 
     /// Whether a peer has paused so often in a row (two long or three short pauses) that it is to be passed over.
@@ -139,14 +137,12 @@ impl Lateness {
             .get(&peer)
             .filter(|_| !is_bulk || self.was_just_passed_over(&peer, now));
         let length = last.map_or(first, |last| (last.length * 2).clamp(first, MAX_BACKOFF));
-        self.backoffs.insert(
-            peer,
-            Backoff {
-                until: now + length,
-                length,
-                is_recalled: false,
-            },
-        );
+        let backoff = Backoff {
+            until: now + length,
+            length,
+            is_recalled: false,
+        };
+        self.backoffs.insert(peer, backoff);
         self.debts.remove(&peer);
     }
 

@@ -51,14 +51,12 @@ impl UnconfirmedPeers {
                 self.entries.remove(&oldest);
             }
         }
-        self.entries.insert(
-            peer,
-            Entry {
-                at: now,
-                by,
-                met: false,
-            },
-        );
+        let entry = Entry {
+            at: now,
+            by,
+            met: false,
+        };
+        self.entries.insert(peer, entry);
     }
 
     pub(crate) fn met(&mut self, peer: &Peer) {
