@@ -45,7 +45,7 @@ use writing::Writer;
 pub(crate) use error::Error;
 
 /// What models, puts, pins, preheat and plain images are built from. Each keeps the parts that it uses.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Collections {
     pub(crate) addresses: Arc<Addresses>,
     pub(crate) lister: Arc<Lister>,

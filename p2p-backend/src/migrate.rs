@@ -82,24 +82,18 @@ fn migrate(services: &Services, data_dir: &Path, inferred: &mut Vec<Digest>) -> 
 
 /// Renames the packages that an earlier release has cached under their sha256 to names that are scoped to their links.
 fn move_packages(services: &Services) {
-    let Services {
-        store,
-        documents,
-        names,
-        scopes,
-        ..
-    } = services;
+    let store = &services.store;
     // For each cached blob, the objects that its documents now stand for, and whether each is public.
     let mut claims = BTreeMap::<Object, BTreeMap<Object, bool>>::new();
-    for document in documents.disk().files() {
+    for document in services.documents.disk().files() {
         let Some(stated) = document.object().filter(|stated| store.has(&stated.0)) else {
             continue;
         };
-        let object = scopes.object_of(&document).unwrap_or(stated);
+        let object = services.scopes.object_of(&document).unwrap_or(stated);
         *claims.entry(stated).or_default().entry(object).or_default() |= document.head.is_public;
     }
 
-    let others = names.blobs_of(|name| !name.starts_with(PACKAGES));
+    let others = services.names.blobs_of(|name| !name.starts_with(PACKAGES));
     let mut moved = 0;
     for (stated, objects) in claims {
         // An index can state any hash, and it is unknown which link delivered the bytes. So a blob moves only if it is
@@ -145,17 +139,11 @@ fn expire_guesses(services: &Services) {
 /// Records that the LFS files which an earlier release has cached came from the repositories that list them. Without
 /// such a record a file is not served during an outage of the hub. Returns the keys of the new records.
 fn infer_deliveries(services: &Services) -> Vec<Digest> {
-    let Services {
-        store,
-        documents,
-        names,
-        sources,
-        ..
-    } = services;
+    let store = &services.store;
 
     // Only LFS files need a record: a tree can list an LFS hash whose content the repository never had.
     let mut files = BTreeMap::<Object, Vec<Document>>::new();
-    for document in documents.disk().files() {
+    for document in services.documents.disk().files() {
         if let Some(object) = document
             .object()
             .filter(|it| deliveries::needs_delivery(*it) && store.has(&it.0))
@@ -165,7 +153,7 @@ fn infer_deliveries(services: &Services) -> Vec<Digest> {
     }
 
     // The display names show which other images and models use each blob.
-    let names = names.all();
+    let names = services.names.all();
     let mut names_of = HashMap::<Key, Vec<&Name>>::new();
     for name in &names {
         for blob in name.blobs.keys() {
@@ -183,7 +171,10 @@ fn infer_deliveries(services: &Services) -> Vec<Digest> {
         }
         // Only metadata that the earlier release derived from a tree is in doubt, and not the hub's own answers.
         for file in files.iter().filter(|file| listed::is_guessed(file)) {
-            let source = sources.iter().find(|source| source.client.name == file.head.source);
+            let source = services
+                .sources
+                .iter()
+                .find(|source| source.client.name == file.head.source);
             if let (Some(source), Some(Route::File(place))) = (source, file.header(LOCATOR).map(Route::of)) {
                 keys.extend(deliveries::infer(source, place, object));
             }

@@ -22,12 +22,9 @@ use nydus_scheduler::protocol::Urgency;
 use tokio::sync::watch;
 
 use crate::cache::store::Store;
-use crate::collections::address::{Address, Addresses};
-use crate::collections::ledger::{Ledger, PeerSums};
-use crate::collections::lister::Lister;
+use crate::collections::address::Address;
+use crate::collections::ledger::PeerSums;
 use crate::collections::listing::{Listing, Shape};
-use crate::collections::reading::Reader;
-use crate::collections::revisions::Revisions;
 use crate::collections::{Caller, Collections, Error, Progress, choice, spelling};
 use crate::documents::{Documents, SIGNATURE, among_members, is_due};
 use crate::peers::Peers;
@@ -68,11 +65,7 @@ pub(crate) struct Models {
     documents: Arc<Documents>,
     peers: Arc<Peers>,
     tasks: Tasks,
-    addresses: Arc<Addresses>,
-    lister: Arc<Lister>,
-    reader: Arc<Reader>,
-    ledger: Arc<Ledger>,
-    revisions: Arc<Revisions>,
+    collections: Collections,
     trusts_sums: bool,
     /// By the listing's id.
     running: Mutex<HashMap<Digest, Arc<Proof>>>,
@@ -88,11 +81,7 @@ impl Models {
             documents: services.documents.clone(),
             peers: services.peers.clone(),
             tasks: services.tasks.clone(),
-            addresses: collections.addresses.clone(),
-            lister: collections.lister.clone(),
-            reader: collections.reader.clone(),
-            ledger: collections.ledger.clone(),
-            revisions: collections.revisions.clone(),
+            collections: collections.clone(),
             trusts_sums,
             running: Mutex::default(),
             callers: Mutex::default(),
@@ -118,7 +107,7 @@ impl Models {
                 let address = listing
                     .address
                     .at(&format!("{}--{}", listing.address.revision(), choice::ALL));
-                let all = self.lister.list(&address, caller).await?;
+                let all = self.collections.lister.list(&address, caller).await?;
                 Ok((Box::pin(self.image_of(&all, caller, wanted, progress)).await?, all))
             }
             image => Ok((image?, listing.clone())),
@@ -148,7 +137,7 @@ impl Models {
         // A manifest or a tree can name any blob, and a blob's checksums suffice to read it from nydusd's cache. So the
         // caller must be authorized for every file.
         if let Address::Artifact { .. } | Address::Hub { .. } = listing.address {
-            Box::pin(self.reader.admit_all(listing, caller)).await?;
+            Box::pin(self.collections.reader.admit_all(listing, caller)).await?;
         }
 
         // The image needs the checksum of every piece. Reading all files for them is the last resort.
@@ -165,7 +154,7 @@ impl Models {
 
         // Later requests name only a digest, and must find the revision by it.
         let parts: Vec<Digest> = image.parts().map(|part| part.digest).collect();
-        self.revisions.note_image(&listing.address, &parts).await;
+        self.collections.revisions.note_image(&listing.address, &parts).await;
         match wanted.filter(|wanted| image.part(wanted).is_none()) {
             None => Ok(image),
             Some(wanted) => Err(Error::Missing(format!(
@@ -226,7 +215,7 @@ impl Models {
         };
 
         // A peer that has once signed false checksums is not believed again.
-        let records = self.ledger.records();
+        let records = self.collections.ledger.records();
         if records
             .iter()
             .flat_map(|record| &record.claims)
@@ -237,6 +226,7 @@ impl Models {
 
         // The checksums are verified later in the background. Without a record, a restart would forget that.
         let noted = self
+            .collections
             .ledger
             .update(listing, move |record| {
                 record.claims.insert(claim);
@@ -256,6 +246,7 @@ impl Models {
     fn note_reader(&self, listing: &Listing, caller: &Caller) {
         if caller.credential.authorization.is_some()
             && self
+                .collections
                 .ledger
                 .get(&listing.url())
                 .is_some_and(|record| record.awaits_proof())
@@ -309,7 +300,7 @@ impl Models {
             }
 
             let outcome = tokio::select! {
-                outcome = own.reader.prove(&listing, &caller, urgency, &task.progress) => outcome,
+                outcome = own.collections.reader.prove(&listing, &caller, urgency, &task.progress) => outcome,
                 () = abandoned() => Err(Error::Unavailable("no pull waits for it any more".into())),
             };
             match &outcome {
@@ -371,7 +362,7 @@ impl Models {
     /// Starts or continues the proof of a listing with a pending claim.
     pub(crate) async fn follow_claim(self: &Arc<Self>, url: &str) -> Result<(), Error> {
         let mut caller = lock(&self.callers).get(url).cloned().unwrap_or_else(Caller::node);
-        let listing = self.lister.recall(url, &mut caller).await?;
+        let listing = self.collections.lister.recall(url, &mut caller).await?;
         match self.known_sums(&listing).await {
             Some(sums) => self.distrust_false_signers(&listing, &sums).await,
             None => drop(self.start_proof(&listing, &caller, Urgency::Prefetch)),
@@ -383,7 +374,7 @@ impl Models {
     /// peers that signed others.
     async fn distrust_false_signers(self: &Arc<Self>, listing: &Arc<Listing>, sums: &Bytes) {
         let url = listing.url();
-        let Some(record) = self.ledger.get(&url).filter(|record| record.awaits_proof()) else {
+        let Some(record) = self.collections.ledger.get(&url).filter(|record| record.awaits_proof()) else {
             return;
         };
         let Ok(image) = self.build(listing, sums.clone()).await else {
@@ -409,7 +400,7 @@ impl Models {
         }
 
         // Confirmed claims are dropped. False ones stay on record, to identify their images and their signers.
-        let judged = self.ledger.update(listing, move |record| {
+        let judged = self.collections.ledger.update(listing, move |record| {
             let claims = std::mem::take(&mut record.claims)
                 .into_iter()
                 .filter(|claim| claim.layer != layer);
@@ -432,7 +423,7 @@ impl Models {
         let address = &listing.address;
         let mut name = format!(
             "{}/{}",
-            self.addresses.listen,
+            self.collections.addresses.listen,
             address.image_repository().unwrap_or_default()
         );
         if let Address::Hub { revision, .. } = address {
@@ -461,7 +452,7 @@ impl Models {
         progress: &Progress,
     ) -> Result<api::Image, Error> {
         let address = &listing.address;
-        let wanted = self.addresses.parse(url, &mut caller.clone())?.1;
+        let wanted = self.collections.addresses.parse(url, &mut caller.clone())?.1;
         let reference = match (listing.shape, address) {
             (Shape::Layers { bootstrap: Some(_) }, _) => listing.url().replacen("oci://", "", 1),
             _ => {
@@ -474,14 +465,14 @@ impl Models {
         Ok(api::Image {
             url: listing.url(),
             reference,
-            mirror: self.addresses.listen.to_string(),
+            mirror: self.collections.addresses.listen.to_string(),
         })
     }
 
     /// Returns the tar with the bootstrap of the image at a URL.
     pub(crate) async fn layer(self: &Arc<Self>, url: &str, caller: &mut Caller) -> Result<Bytes, Error> {
-        let wanted = self.addresses.parse(url, caller)?.1;
-        let listing = self.lister.resolve(url, caller).await?;
+        let wanted = self.collections.addresses.parse(url, caller)?.1;
+        let listing = self.collections.lister.resolve(url, caller).await?;
         let Shape::Layers {
             bootstrap: Some(bootstrap),
         } = listing.shape
@@ -502,7 +493,7 @@ impl Models {
                 listing.address
             ))
         })?;
-        let layer = self.reader.read_all(file, caller).await?;
+        let layer = self.collections.reader.read_all(file, caller).await?;
 
         // A layer without gzip's magic number is a plain tar.
         if !layer.starts_with(b"\x1f\x8b") {

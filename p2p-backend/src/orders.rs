@@ -18,21 +18,16 @@ use nydus_scheduler::wire::MAX_ORIGIN;
 use nydus_scheduler::{Access, Object, Peer};
 use serde::{Deserialize, Serialize};
 
-use crate::cache::store::Store;
 use crate::cluster::{DocumentRequest, PeerRoute};
-use crate::names::Names;
 use crate::origin::{Origin, shortened, split_hash};
-use crate::peers::{Peers, host_name};
+use crate::peers::host_name;
 use crate::scope;
 use crate::scope::Scopes;
 use crate::services::Services;
 use crate::settings::source::Kind;
 use crate::sources::Snapshot;
-use crate::tasks::Tasks;
-use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::filling::Fill;
-use crate::upstream::Upstreams;
 use crate::upstream::source::Source;
 
 pub(crate) const ORDER: PeerRoute = DocumentRequest::Preheat.route();
@@ -134,27 +129,13 @@ impl Order {
 /// Carries out orders: those of this node, and those of other members.
 #[derive(Debug)]
 pub(crate) struct Worker {
-    driver: Arc<Driver>,
-    store: Arc<Store>,
-    upstreams: Arc<Upstreams>,
-    names: Arc<Names>,
-    scopes: Arc<Scopes>,
-    peers: Arc<Peers>,
-    sources: Vec<Arc<Source>>,
-    tasks: Tasks,
+    services: Services,
 }
 
 impl Worker {
     pub(crate) fn new(services: &Services) -> Arc<Self> {
         Arc::new(Self {
-            tasks: services.tasks.clone(),
-            driver: services.driver.clone(),
-            store: services.store.clone(),
-            upstreams: services.upstreams.clone(),
-            names: services.names.clone(),
-            scopes: services.scopes.clone(),
-            peers: services.peers.clone(),
-            sources: services.sources.clone(),
+            services: services.clone(),
         })
     }
 
@@ -168,8 +149,10 @@ impl Worker {
     pub(crate) async fn answer_order(self: Arc<Self>, from: Peer, body: Bytes) -> Option<Bytes> {
         let outcome = match Order::decode(&body) {
             Some(order) => {
-                self.carry_out(order.scoped(&self.scopes), |part| self.clone().accept(from, part))
-                    .await
+                self.carry_out(order.scoped(&self.services.scopes), |part| {
+                    self.clone().accept(from, part)
+                })
+                .await
             }
             None => Err("it does not understand the request; check that both run the same release".into()),
         };
@@ -187,7 +170,7 @@ impl Worker {
         let mut seen = Instant::now();
         while begin.elapsed() < WATCH_TIME {
             tokio::time::sleep(WATCH_INTERVAL).await;
-            let has_demand = self.driver.has_demand();
+            let has_demand = self.services.driver.has_demand();
             match (has_demand, known) {
                 (true, true) => seen = Instant::now(),
                 (true, false) => return true,
@@ -206,12 +189,12 @@ impl Worker {
             origin: part.origin.as_str().into(),
         };
         let context = FetchContext::new(access).ok_or("the origin of a blob is malformed")?;
-        self.driver.wake(context.digest()).await;
-        if self.driver.claim_size(from, part.object(), part.size) != Some(part.size) {
+        self.services.driver.wake(context.digest()).await;
+        if self.services.driver.claim_size(from, part.object(), part.size) != Some(part.size) {
             return Err(format!("it knows sha256:{} with another size", context.digest()));
         }
         if let Origin::Registry { .. } = Origin::parse(&part.origin) {
-            self.names.note_blob(&context.access, part.size);
+            self.services.names.note_blob(&context.access, part.size);
         }
         Ok(context)
     }
@@ -225,16 +208,17 @@ impl Worker {
     ) -> Result<(), String> {
         let Order { total, unless_held, .. } = order;
         // `total` is the size of the whole preheat. Idle data of nydusd may give way to it.
-        if !self.store.space().can_keep(total) {
-            let store = self.store.clone();
-            self.tasks
+        if !self.services.store.space().can_keep(total) {
+            let store = self.services.store.clone();
+            self.services
+                .tasks
                 .blocking(move || store.space().displace_idle_data(total))
                 .await;
         }
-        if !self.store.space().can_keep(total) {
-            let fix = self.store.space().remedy(total);
+        if !self.services.store.space().can_keep(total) {
+            let fix = self.services.store.space().remedy(total);
             let total = Size(total);
-            let room = Size(self.store.space().room());
+            let room = Size(self.services.store.space().room());
             return Err(format!(
                 "no room for {total} in a cache of {room}, of which a tenth is a reserve; {fix}"
             ));
@@ -275,10 +259,10 @@ impl Worker {
     async fn catch_up(&self, snapshot: &Snapshot) {
         let is_named =
             |source: &&Arc<Source>| source.client.name == snapshot.source && source.kind == Kind::HuggingFace;
-        let Some(source) = self.sources.iter().find(is_named) else {
+        let Some(source) = self.services.sources.iter().find(is_named) else {
             return;
         };
-        let asking = Box::pin(snapshot.catch_up(source, !self.peers.wants_proof()));
+        let asking = Box::pin(snapshot.catch_up(source, !self.services.peers.wants_proof()));
         let error = match tokio::time::timeout(CATCH_UP_TIME, asking).await {
             Ok(Ok(())) => return,
             Ok(Err(failure)) => failure.to_string(),
@@ -293,7 +277,7 @@ impl Worker {
 
     async fn take_unheld(self: &Arc<Self>, part: &Part, context: FetchContext) -> Result<(), String> {
         let pieces = part.pieces.clone().unwrap_or_default();
-        let unheld = Vec::from_iter(pieces.filter(|piece| !self.driver.has_holder(part.object(), *piece)));
+        let unheld = Vec::from_iter(pieces.filter(|piece| !self.services.driver.has_holder(part.object(), *piece)));
         for run in Vec::from_iter(unheld.chunk_by(|one, next| one + 1 == *next)) {
             let pieces = Some(run[0]..run[0] + run.len() as u64);
             self.take(&Part { pieces, ..part.clone() }, context.clone()).await?;
@@ -311,6 +295,7 @@ impl Worker {
             ..context
         });
         let pin = self
+            .services
             .store
             .pin(context.digest(), part.size)
             .ok_or("a blob is being read with another size")?;
@@ -318,7 +303,7 @@ impl Worker {
         // The blob may be cached under another name than its digest, which is therefore recorded.
         pin.note_stated(context.stated_digest());
         let pieces = part.pieces.clone().unwrap_or_default();
-        let limit = self.upstreams.whole_blob();
+        let limit = self.services.upstreams.whole_blob();
 
         // Cached pieces count as just used, so that they are not evicted to make room for the rest.
         for piece in pieces.clone() {
@@ -327,7 +312,8 @@ impl Worker {
 
         match tokio::time::timeout(
             limit * 2,
-            self.driver
+            self.services
+                .driver
                 .filler()
                 .fill_range(&pin, &context, pieces, Fill::Awaited, || true),
         )
@@ -346,9 +332,9 @@ impl Worker {
 
     async fn confirm(self: &Arc<Self>, part: &Part) -> Result<(), String> {
         let digest = part.object().0;
-        self.driver.wake(digest).await;
-        match self.store.pin_if_awake(&digest) {
-            Some(pin) if self.driver.checker().is_whole(&pin).await => Ok(()),
+        self.services.driver.wake(digest).await;
+        match self.services.store.pin_if_awake(&digest) {
+            Some(pin) if self.services.driver.checker().is_whole(&pin).await => Ok(()),
             _ => Err(format!(
                 "sha256:{digest} was evicted meanwhile, or did not match its hash (see its log); run the preheat again"
             )),

@@ -10,6 +10,7 @@
 //!
 //! The file is replaced whole and not synced: a lost one costs authorization checks, a torn one fails its checksum.
 
+use crate::cache::document::unix_seconds;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -64,17 +65,11 @@ impl AuthCacheFile {
     }
 }
 
-fn seconds(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs()
-}
-
 fn encode(secret: &[u8; 32], entries: &[SavedGrant], now: SystemTime) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEAD + entries.len() * ENTRY + SUM);
     bytes.extend_from_slice(MAGIC);
     bytes.extend_from_slice(secret);
-    bytes.extend_from_slice(&seconds(now).to_le_bytes());
+    bytes.extend_from_slice(&unix_seconds(now).to_le_bytes());
     for SavedGrant { key, size, left } in entries {
         bytes.extend_from_slice(key);
         bytes.extend_from_slice(&size.to_le_bytes());
@@ -92,7 +87,7 @@ fn decode(body: &[u8], now: SystemTime) -> Option<([u8; 32], Vec<SavedGrant>)> {
     let (secret, rest) = rest.split_first_chunk::<32>()?;
     let (written, rest) = rest.split_first_chunk::<8>()?;
     // A clock that was set back counts as no elapsed time; the caller caps the remaining lifetimes.
-    let passed = Duration::from_secs(seconds(now).saturating_sub(u64::from_le_bytes(*written)));
+    let passed = Duration::from_secs(unix_seconds(now).saturating_sub(u64::from_le_bytes(*written)));
     let entry = |bytes: &[u8]| -> Option<SavedGrant> {
         let (key, rest) = bytes.split_first_chunk::<32>()?;
         let (size, left) = rest.split_first_chunk::<8>()?;

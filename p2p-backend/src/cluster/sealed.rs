@@ -248,16 +248,14 @@ impl Opener {
                 }
 
                 let prefix = header[..NUMBER_AT].try_into().expect("49 bytes");
-                self.senders.insert(
-                    peer,
-                    Sender {
-                        boot,
-                        prefix,
-                        key,
-                        highest: number,
-                        seen: 1,
-                    },
-                );
+                let sender = Sender {
+                    boot,
+                    prefix,
+                    key,
+                    highest: number,
+                    seen: 1,
+                };
+                self.senders.insert(peer, sender);
                 Ok((peer, text))
             }
         }

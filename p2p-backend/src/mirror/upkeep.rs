@@ -6,44 +6,29 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 
-use crate::cache::store::{Caretaker, Condition, Store};
-use crate::documents::Documents;
-use crate::peers::Peers;
+use crate::cache::store::{Caretaker, Condition};
 use crate::services::Services;
-use crate::tasks::Tasks;
-use crate::transfer::Driver;
-use crate::upstream::Upstreams;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The periodic work on the data directory.
 #[derive(Debug)]
 pub(crate) struct Upkeep {
-    driver: Arc<Driver>,
-    store: Arc<Store>,
-    upstreams: Arc<Upstreams>,
-    documents: Arc<Documents>,
-    peers: Arc<Peers>,
-    tasks: Tasks,
+    services: Services,
     lost_data_dir: Notify,
 }
 
 impl Upkeep {
     pub(crate) fn new(services: &Services) -> Arc<Self> {
         Arc::new(Self {
-            driver: services.driver.clone(),
-            store: services.store.clone(),
-            upstreams: services.upstreams.clone(),
-            documents: services.documents.clone(),
-            peers: services.peers.clone(),
-            tasks: services.tasks.clone(),
+            services: services.clone(),
             lost_data_dir: Notify::new(),
         })
     }
 
     pub(super) fn start(self: &Arc<Self>) {
-        self.tasks.spawn_service(self.clone().tend_store());
-        self.tasks.spawn_service(self.clone().follow_daemons());
+        self.services.tasks.spawn_service(self.clone().tend_store());
+        self.services.tasks.spawn_service(self.clone().follow_daemons());
     }
 
     /// Waits until the data directory is gone and cannot be made again.
@@ -54,7 +39,7 @@ impl Upkeep {
     async fn tend_store(self: Arc<Self>) {
         let mut interval = tokio::time::interval(INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut condition = if self.store.owns_data_dir() {
+        let mut condition = if self.services.store.owns_data_dir() {
             Condition::Intact
         } else {
             Condition::Unusable
@@ -63,6 +48,7 @@ impl Upkeep {
             interval.tick().await;
             let own = self.clone();
             condition = self
+                .services
                 .tasks
                 .spawn_blocking(move || own.tend_once(condition))
                 .await
@@ -79,26 +65,33 @@ impl Upkeep {
             tokio::time::sleep(INTERVAL).await;
             let own = self.clone();
             let follow = move || {
-                Caretaker::of(&own.store).follow_daemons(|digest, pieces| own.driver.advertise_again(digest, pieces));
+                Caretaker::of(&own.services.store)
+                    .follow_daemons(|digest, pieces| own.services.driver.advertise_again(digest, pieces));
             };
             // It fails only when the runtime shuts down.
-            drop(self.tasks.spawn_blocking(follow).await);
+            drop(self.services.tasks.spawn_blocking(follow).await);
         }
     }
 
     fn tend_once(&self, before: Condition) -> Condition {
-        let condition = Caretaker::of(&self.store).run_upkeep(before);
-        self.upstreams
-            .close_idle(condition != Condition::Intact || self.store.space().used() > self.store.space().room());
+        let condition = Caretaker::of(&self.services.store).run_upkeep(before);
+        self.services.upstreams.close_idle(
+            condition != Condition::Intact || self.services.store.space().used() > self.services.store.space().room(),
+        );
         if condition == Condition::Restored {
-            self.documents.disk().load();
+            self.services.documents.disk().load();
         }
-        self.documents.disk().trim();
-        if let Some(identity) = self.peers.identity().filter(|_| condition == Condition::Restored) {
+        self.services.documents.disk().trim();
+        if let Some(identity) = self
+            .services
+            .peers
+            .identity()
+            .filter(|_| condition == Condition::Restored)
+        {
             if let Err(error) = identity.save_again() {
                 tracing::warn!(%error, "could not save the node identity; the next start makes a new one");
             }
-            self.driver.save_again();
+            self.services.driver.save_again();
         }
         condition
     }

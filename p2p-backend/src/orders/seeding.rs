@@ -96,7 +96,7 @@ impl Seeder {
 
     /// Makes sure that some node of the cluster holds `ranges` of a blob, for an outage of its registry.
     async fn fetch(&self, ranges: &[Range<u64>], context: &FetchContext, size: u64) -> Result<(), String> {
-        let Worker { driver, store, .. } = &*self.worker;
+        let Services { driver, store, .. } = &self.worker.services;
         let digest = context.stated_digest();
         for pieces in groups(ranges, size) {
             if store
@@ -136,7 +136,7 @@ impl Seeder {
     /// Has another node fetch a group as its home.
     async fn order(&self, group: u32, part: &Part) -> Result<(), String> {
         let home = self.peers.home(part.object(), group).ok_or("this node is its home")?;
-        if self.worker.driver.slow_peers().contains(&home.peer()) {
+        if self.worker.services.driver.slow_peers().contains(&home.peer()) {
             return Err("its home node is slow".into());
         }
         let order = Order {

@@ -66,14 +66,12 @@ struct Probes {
 impl Repositories {
     fn note(&mut self, origin: String, challenges: &[HeaderValue], challenger: Option<HeaderValue>) {
         let probes = self.0.remove(&origin).and_then(|known| known.probes);
-        self.0.insert(
-            origin,
-            Repository {
-                challenges: challenges.to_vec(),
-                challenger,
-                probes,
-            },
-        );
+        let repository = Repository {
+            challenges: challenges.to_vec(),
+            challenger,
+            probes,
+        };
+        self.0.insert(origin, repository);
     }
 
     fn probes(&mut self, access: &Access) -> Option<&mut Probes> {

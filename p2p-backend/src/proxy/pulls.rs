@@ -71,14 +71,12 @@ impl Pulls {
             Some(UpstreamError::Refused { status, .. }) if matches!(status.as_u16(), 401 | 403 | 404) => Cause::Login,
             _ => Cause::Failed(failure.to_string()),
         };
-        lock(&self.refusals).insert(
-            place,
-            Refusal {
-                at: SystemTime::now(),
-                cause,
-                is_for_blob,
-            },
-        );
+        let refusal = Refusal {
+            at: SystemTime::now(),
+            cause,
+            is_for_blob,
+        };
+        lock(&self.refusals).insert(place, refusal);
     }
 
     /// Returns none if the mirror has served the pull, or was not running yet.

@@ -146,15 +146,13 @@ impl Requester {
             receiver.end(end);
         });
 
-        state.peer_requests.insert(
-            outgoing,
-            PeerRequest {
-                to,
-                object,
-                task,
-                arrived: HashMap::new(),
-            },
-        );
+        let request = PeerRequest {
+            to,
+            object,
+            task,
+            arrived: HashMap::new(),
+        };
+        state.peer_requests.insert(outgoing, request);
     }
 
     /// Whether a registry read overlaps the request.

@@ -43,13 +43,11 @@ impl ConnectChecks {
             Some(last) => last.connect_time,
             None => Duration::ZERO,
         };
-        checks.insert(
-            registry.to_owned(),
-            Check {
-                began: Instant::now(),
-                connect_time,
-            },
-        );
+        let check = Check {
+            began: Instant::now(),
+            connect_time,
+        };
+        checks.insert(registry.to_owned(), check);
         Some(PROMPT + 2 * connect_time)
     }
 

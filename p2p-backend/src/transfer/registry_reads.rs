@@ -145,14 +145,12 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
         reported: Mutex::new(Instant::now()),
         answered: answered.clone(),
     };
-    state.reads.insert(
-        id,
-        Read {
-            task: driver.tasks.spawn(transfer.run(first)),
-            request,
-            answered,
-        },
-    );
+    let read = Read {
+        task: driver.tasks.spawn(transfer.run(first)),
+        request,
+        answered,
+    };
+    state.reads.insert(id, read);
 }
 
 /// Gives `context` the credential, hops and flags of the local readers that want the first piece of `request`.

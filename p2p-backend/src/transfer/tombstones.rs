@@ -17,6 +17,7 @@ use nydus_rafs::Digest;
 use nydus_registry::overview::Delivery;
 
 use super::Driver;
+use crate::cache::document::unix_seconds;
 use crate::cluster::Audience;
 use nydus_scheduler::Object;
 use nydus_scheduler::port::Event;
@@ -24,7 +25,7 @@ use nydus_scheduler::port::Event;
 /// How often the removal of a blob in use is retried.
 const UNLINK_RETRY: Duration = Duration::from_secs(1);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Tombstones {
     path: PathBuf,
     /// Each with its lifetime in seconds from when it was recorded.
@@ -37,20 +38,11 @@ pub(super) struct Tombstones {
     own: Mutex<HashSet<Digest>>,
 }
 
-fn seconds(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs()
-}
-
 impl Tombstones {
     pub(super) fn new(dir: &Path) -> Self {
         Self {
             path: dir.join("forgotten"),
-            kept: Mutex::default(),
-            writing: Mutex::default(),
-            active: Mutex::default(),
-            own: Mutex::default(),
+            ..Self::default()
         }
     }
 
@@ -85,7 +77,7 @@ impl Tombstones {
             let left = end
                 .parse::<u64>()
                 .ok()?
-                .checked_sub(seconds(now))
+                .checked_sub(unix_seconds(now))
                 .filter(|left| *left > 0)?;
             Some((Object(digest.parse().ok()?), Duration::from_secs(left)))
         };
@@ -96,7 +88,7 @@ impl Tombstones {
     pub(super) fn write(&self, now: SystemTime) {
         let _alone = lock(&self.writing);
         let forgotten = self.kept().clone();
-        let line = |(object, left): &(Object, u32)| format!("{} {}\n", object.0, seconds(now) + u64::from(*left));
+        let line = |(object, left): &(Object, u32)| format!("{} {}\n", object.0, unix_seconds(now) + u64::from(*left));
         let text: String = forgotten.iter().map(line).collect();
         if let Err(error) = private::replace(&self.path, text) {
             tracing::warn!(

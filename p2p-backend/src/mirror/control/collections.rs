@@ -227,14 +227,11 @@ async fn pin(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
 }
 
 async fn preheat(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
-    begin_preheat(
-        own,
-        &headers,
-        PreheatNodes {
-            preheat: parse(&body)?,
-            names: Vec::new(),
-        },
-    )
+    let nodes = PreheatNodes {
+        preheat: parse(&body)?,
+        names: Vec::new(),
+    };
+    begin_preheat(own, &headers, nodes)
 }
 
 async fn preheat_nodes(State(own): Own, headers: HeaderMap, body: Bytes) -> Reply {
