@@ -167,15 +167,13 @@ fn build(
     let dir = scratch_dir("nydusify-optimize-", work_dir).context("--work-dir")?;
     let output = dir.path().join("bootstrap");
 
-    optimize::optimize(
-        image,
-        &optimize::Request {
-            backend,
-            hot: files,
-            blob_dir: dir.path(),
-            output: &output,
-        },
-    )?;
+    let request = optimize::Request {
+        backend,
+        hot: files,
+        blob_dir: dir.path(),
+        output: &output,
+    };
+    optimize::optimize(image, &request)?;
 
     // The new blob, if one was written, follows those that the image had.
     let bootstrap = std::fs::read(&output).context("reading the bootstrap back")?;

@@ -61,20 +61,18 @@ pub(super) struct V1Cache {
     pub(super) config: Option<FileCache>,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, smart_default::SmartDefault)]
+#[serde(default)]
 pub(super) struct V1Prefetch {
-    #[serde(default)]
     pub(super) enable: Option<bool>,
-    #[serde(default = "eight")]
+    #[default(eight())]
     pub(super) threads_count: usize,
-    #[serde(default = "one_mebibyte")]
+    #[default(one_mebibyte())]
     pub(super) merging_size: u64,
-    #[serde(default)]
     pub(super) bandwidth_rate: u32,
     // As upstream: true in version 1, false in version 2.
-    #[serde(default = "enabled")]
+    #[default(true)]
     pub(super) prefetch_all: bool,
-    #[serde(default)]
     pub(super) stream_prefetch: bool,
 }
 
@@ -187,10 +185,6 @@ fn one_mebibyte() -> u64 {
 
 fn eight() -> usize {
     8
-}
-
-fn enabled() -> bool {
-    true
 }
 
 impl From<V1> for V2 {

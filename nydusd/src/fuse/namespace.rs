@@ -485,14 +485,12 @@ impl Namespace {
                 .ok_or(TreeError::Missing)?;
             let instance = table.mounts.get(&of).cloned().ok_or(TreeError::Missing)?;
             let index = table.allocate(&instance).ok_or(TreeError::Full)?;
-            table.views.insert(
-                index,
-                View {
-                    of,
-                    name: name.to_owned(),
-                    owners: Arc::new(owners),
-                },
-            );
+            let view = View {
+                of,
+                name: name.to_owned(),
+                owners: Arc::new(owners),
+            };
+            table.views.insert(index, view);
             Ok((table.view(name).ok_or(TreeError::Missing)?, Vec::new()))
         });
         made.ok()

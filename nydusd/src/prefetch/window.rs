@@ -87,15 +87,13 @@ impl Windows {
             }
             None => {
                 self.streams.truncate(MAX_STREAMS - 1);
-                self.streams.insert(
-                    0,
-                    Stream {
-                        first: read.start,
-                        next: read.end,
-                        mark: read.end,
-                        until: read.end,
-                    },
-                );
+                let stream = Stream {
+                    first: read.start,
+                    next: read.end,
+                    mark: read.end,
+                    until: read.end,
+                };
+                self.streams.insert(0, stream);
                 (read.end, false)
             }
         };

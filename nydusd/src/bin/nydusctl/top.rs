@@ -84,14 +84,10 @@ pub(super) async fn run(Options { once, places }: Options, sock: Option<PathBuf>
     let mut now = sample(&places, mirror.as_ref()).await;
     if once || raw || !io::stdout().is_terminal() {
         let images = now.images.iter().map(|(image, cached)| {
-            let Image {
-                names,
-                size,
-                complete,
-                containers,
-                ..
-            } = image;
-            json!({"names": names, "size": size, "cached": cached, "complete": complete, "containers": containers})
+            json!({
+                "names": image.names, "size": image.size, "cached": cached,
+                "complete": image.complete, "containers": image.containers,
+            })
         });
         let images: Vec<_> = images.collect();
         let all = json!({
@@ -149,23 +145,14 @@ fn section<const N: usize>(
 
 /// Renders one screen of `nydusctl top`: notes, the cluster, failed reads and this node's images.
 fn draw(sample: &Sample, earlier: Option<&Cluster>, most: usize) -> String {
-    let Sample {
-        cluster,
-        unshared,
-        images,
-        failures,
-        notes,
-    } = sample;
-
-    let unshared = unshared
-        .explain(has_chart())
-        .into_iter()
-        .map(|(what, fix)| [what, fix.to_owned()]);
+    let reasons = sample.unshared.explain(has_chart());
+    let unshared = reasons.into_iter().map(|(what, fix)| [what, fix.to_owned()]);
     let unshared = section(["NOT COUNTED ABOVE", "FIX"], unshared, 0..0, most);
-    let notes: String = notes.iter().map(|note| format!("Note: {}\n", escape(note))).collect();
+    let note = |note: &String| format!("Note: {}\n", escape(note));
+    let notes: String = sample.notes.iter().map(note).collect();
 
     let unknown = |known: Option<String>| known.unwrap_or_else(|| "-".into());
-    let images = images.iter().map(|(image, cached)| {
+    let images = sample.images.iter().map(|(image, cached)| {
         let complete = image.complete.map(|is| if is { "yes" } else { "no" }.to_owned());
         let size = image.size.map(|size| Size(size).to_string());
         let containers = image.containers.map(|it| it.to_string());
@@ -184,11 +171,9 @@ fn draw(sample: &Sample, earlier: Option<&Cluster>, most: usize) -> String {
         most,
     );
 
-    let cluster = cluster
-        .as_ref()
-        .map(|cluster| draw_cluster(cluster, earlier, !failures.is_empty(), most))
-        .unwrap_or_default();
-    let failures = failures.iter().map(|it| {
+    let draw = |cluster| draw_cluster(cluster, earlier, !sample.failures.is_empty(), most);
+    let cluster = sample.cluster.as_ref().map(draw).unwrap_or_default();
+    let failures = sample.failures.iter().map(|it| {
         [
             it.count.to_string(),
             format!("{} s ago", it.age),
