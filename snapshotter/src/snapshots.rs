@@ -93,7 +93,7 @@ struct Inner {
     always_volatile: bool,
     daemons: Daemons,
     cache: Arc<Cache>,
-    plain: Option<Arc<PlainImages>>,
+    plain: Arc<PlainImages>,
     watcher: Arc<Watcher>,
     /// The type of mounts on lazy images, if it is not `overlay`.
     helper: Option<String>,
@@ -210,7 +210,7 @@ impl Snapshots {
             always_volatile,
             daemons,
             cache,
-            plain: Some(plain),
+            plain,
             watcher,
             directories,
             images,
@@ -535,10 +535,8 @@ impl Snapshots {
         }
 
         // An unpacked layer keeps the reason why it is not lazy, for `doctor`, and may be indexed for other nodes.
-        if let Some(plain) = &self.inner.plain {
-            plain.save_reason(&record).await;
-            plain.index_unpacked(&record).await;
-        }
+        self.inner.plain.save_reason(&record).await;
+        self.inner.plain.index_unpacked(&record).await;
 
         // Some clients unpack an image after recording it, so the search for lazy layers below ordinary images runs
         // again.

@@ -60,13 +60,11 @@ impl Snapshots {
             else {
                 continue;
             };
-            if let Some(plain) = &self.inner.plain {
-                if outcome.reason.is_none() && outcome.extent != Extent::Lazy {
-                    outcome.reason = plain.reason_of(&layers[0].manifest, image).await;
-                }
-                if !outcome.has_profile && outcome.extent != Extent::Whole {
-                    outcome.has_profile = plain.cluster_has_profile(image).await;
-                }
+            if outcome.reason.is_none() && outcome.extent != Extent::Lazy {
+                outcome.reason = self.inner.plain.reason_of(&layers[0].manifest, image).await;
+            }
+            if !outcome.has_profile && outcome.extent != Extent::Whole {
+                outcome.has_profile = self.inner.plain.cluster_has_profile(image).await;
             }
             return Ok(Some(outcome));
         }
