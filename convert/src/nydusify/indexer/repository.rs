@@ -82,12 +82,14 @@ impl Signer<'_> {
         let troubles = &mut self.knowledge().troubles;
         match trouble {
             Some((advice, reason)) => {
-                if troubles.insert(ability, advice) != Some(advice) {
+                if !troubles.values().any(|known| *known == advice) {
                     tracing::warn!(reason, "{advice}");
                 }
+                troubles.insert(ability, advice);
             }
             None => {
-                if let Some(advice) = troubles.remove(&ability).filter(|advice| *advice != UNEXAMINED) {
+                let ended = troubles.remove(&ability).filter(|advice| *advice != UNEXAMINED);
+                if let Some(advice) = ended.filter(|advice| !troubles.values().any(|known| known == advice)) {
                     tracing::info!("this has ended: {advice}");
                 }
             }
