@@ -75,7 +75,7 @@ fn describe(image: &Reference, outcome: &Outcome, took: Duration) -> (&'static s
         Extent::Whole => ("PulledWhole", "is not lazy".to_owned()),
     };
     let time = if outcome.was_there {
-        "this node had it already".to_owned()
+        "this node had its layers already".to_owned()
     } else {
         format!("its pull took {:.1} s", took.as_secs_f64())
     };

@@ -204,6 +204,14 @@ impl PlainImages {
         let last = std::mem::replace(&mut pull.last, labels.get(labels::TARGET).cloned());
         let goes_on = last.is_some() && last.as_ref() == parent.and_then(|parent| parent.labels.get(labels::TARGET));
         if goes_on && pull.staged.is_none() {
+            // Without a reason so far, the layer below was the last one with an index.
+            let layer = labels
+                .get(labels::LAYER_DIGEST)
+                .and_then(|digest| labels::hex_of(digest));
+            pull.reason.get_or_insert(match layer {
+                Some(layer) if !self.options.uses_signatures() => NotLazy::NoIndex(layer),
+                _ => NotLazy::OnlyLower,
+            });
             return None;
         }
 

@@ -62,6 +62,8 @@ pub enum NotLazy {
     NotIndexed(String),
     #[error("the index repository {0}: {1}")]
     IndexRepository(String, String),
+    #[error("only its lower layers have an index")]
+    OnlyLower,
 }
 
 impl From<anyhow::Error> for NotLazy {
@@ -91,6 +93,10 @@ impl NotLazy {
             Self::Off | Self::Unsigned | Self::NotGzip(_) | Self::OtherKey(_) | Self::BadSignature(_) => {
                 "ask your operator for Shoal's indexer, sign it with `nydusify index` and a key of the nodes, or convert \
                  it with `nydusify convert`"
+            }
+            Self::OnlyLower => {
+                "before a rollout, wait for this version's index with `nydusify indexer request`, or make it with \
+                 `nydusify index`"
             }
             Self::ForeignHandler(_) => "convert it with `nydusify convert`",
             Self::Unrenewable => "let the identity of the nodes read it",

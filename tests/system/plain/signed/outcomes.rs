@@ -27,7 +27,11 @@ async fn each_large_pull_gives_its_pod_one_event() -> Result<()> {
     let base = noise("data", 1, 9 * MIB)?;
     let signed = push_version(&site, "app", "1", std::slice::from_ref(&base)).await?;
     key.index(&signed)?;
-    let next = push_version(&site, "app", "2", &[base, noise("top", 2, MIB)?]).await?;
+    let later = push_version(&site, "app", "2", &[base, noise("top", 2, MIB)?]).await?;
+    // This one has a base that the node lacks.
+    let base = noise("data", 6, 9 * MIB)?;
+    key.index(&push_version(&site, "other", "1", std::slice::from_ref(&base)).await?)?;
+    let next = push_version(&site, "other", "2", &[base, noise("top", 7, MIB)?]).await?;
     let unsigned = site.push("unsigned", &[noise("data", 3, 9 * MIB)?]).await?;
     let small = site.push("small", &[noise("data", 4, MIB)?]).await?;
     let source = site.push("converted", &[noise("data", 5, 9 * MIB)?]).await?;
@@ -62,14 +66,19 @@ async fn each_large_pull_gives_its_pod_one_event() -> Result<()> {
             "PulledLazily",
             "loads lazily, without a startup profile; its pull took",
         ),
-        (&next, "PulledPartlyLazily", "but for its upper 1.0 MiB"),
+        (&later, "PulledPartlyLazily", "but for its upper 1.0 MiB"),
+        (
+            &next,
+            "PulledPartlyLazily",
+            "Cause: only its lower layers have an index. Remedy: before a rollout",
+        ),
         (&converted, "PulledLazily", "loads lazily"),
         (
             &unsigned,
             "PulledWhole",
             "Cause: no signed index is attached to it. Remedy: ask your operator",
         ),
-        (&unsigned, "PulledWhole", "this node had it already"),
+        (&unsigned, "PulledWhole", "this node had its layers already"),
     ]
     .into_iter()
     .enumerate()
@@ -87,7 +96,7 @@ async fn each_large_pull_gives_its_pod_one_event() -> Result<()> {
         );
     }
     let scraped = Metrics::parse(&get(&metrics, "/v1/metrics")?)?;
-    for (outcome, count) in [("lazy", 2.0), ("partly_lazy", 1.0), ("whole", 2.0)] {
+    for (outcome, count) in [("lazy", 2.0), ("partly_lazy", 2.0), ("whole", 2.0)] {
         let name = format!("snapshotter_pull_duration_seconds_count{{outcome=\"{outcome}\",profile=\"false\"}}");
         ensure!(scraped.get(&name) == Some(count), "{name}: {scraped:?}");
     }
