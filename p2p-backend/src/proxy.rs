@@ -448,6 +448,7 @@ impl Proxy {
                 head: parsed.head,
                 mark,
                 daemon: parsed.daemon,
+                is_snapshotter: request::is_snapshotter(headers),
                 admitted: None,
                 prefetches: prefetch::is_wanted(headers, self.prefetch),
                 can_bypass_mirror: parsed.can_bypass_mirror(),

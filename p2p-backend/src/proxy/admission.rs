@@ -51,6 +51,8 @@ pub(super) struct ContentRequest {
     pub(super) mark: Option<[u8; 32]>,
     /// The caller, if it is this node's nydusd.
     pub(super) daemon: Option<Name>,
+    /// The caller downloads what a node without Shoal would have on its disk already.
+    pub(super) is_snapshotter: bool,
     /// The size, if another front end has admitted the caller.
     pub(super) admitted: Option<u64>,
     /// A range has the rest of the blob fetched.
@@ -67,6 +69,7 @@ impl ContentRequest {
             head: true,
             mark: None,
             daemon: None,
+            is_snapshotter: false,
             admitted: None,
             prefetches: false,
             can_bypass_mirror: false,

@@ -275,6 +275,11 @@ impl Blobs {
             }
         }
 
+        // nydusd has read these bytes before, and they must not count as saved.
+        let cached = content.is_snapshotter.then(|| self.store.ranges(&context.digest()));
+        let overlap = |held: Range<u64>| held.end.min(range.end).saturating_sub(held.start.max(range.start));
+        let repeated = cached.into_iter().flatten().map(overlap).sum();
+
         let prefetches = content.prefetches && range.end - range.start < size;
         let limit = if content.context.whole {
             self.upstreams.whole_blob()
@@ -310,6 +315,7 @@ impl Blobs {
             reader,
             self.stall,
             vec![self.metrics.served.clone()],
+            repeated,
             permit,
         ))
     }

@@ -237,6 +237,10 @@ pub(super) fn daemon(headers: &HeaderMap) -> Option<offload::Name> {
     header_text(headers, offload::HEADER)?.parse().ok().map(offload::Name)
 }
 
+pub(super) fn is_snapshotter(headers: &HeaderMap) -> bool {
+    header_text(headers, "user-agent").is_some_and(|agent| agent.starts_with("containerd-nydus-grpc/"))
+}
+
 pub(crate) fn urgency(headers: &HeaderMap) -> Urgency {
     // Dragonfly takes 0 for no priority.
     match headers.get(PRIORITY).map(HeaderValue::as_bytes) {

@@ -20,20 +20,22 @@ pub(crate) async fn first_bytes(
     tokio::time::timeout(limit, reader.next()).await.unwrap_or(Ok(None))
 }
 
-/// Streams `first` and the rest of `reader`, adds the bytes to the counters `served`, and holds `permit` until the end.
+/// Streams `first` and the rest of `reader`, adds all but `repeated` of the bytes to the counters `served`, and holds
+/// `permit` until the end.
 /// It breaks off after `stall` without bytes, so that the caller tries another source.
 pub(crate) fn stream(
     first: Option<Bytes>,
     reader: RangeReader,
     stall: Duration,
     served: Vec<Counter>,
+    repeated: u64,
     permit: OwnedSemaphorePermit,
 ) -> Body {
     // Prefetch and long reads may be queued behind other pieces, and so get more time.
     let stall = reader.patience().map_or(stall, |patience| patience.max(stall));
     Body::from_stream(stream::try_unfold(
-        (first, reader, served, permit),
-        move |(first, mut reader, served, permit)| async move {
+        (first, reader, served, repeated, permit),
+        move |(first, mut reader, served, repeated, permit)| async move {
             let next = match first {
                 Some(bytes) => Some(bytes),
                 None => {
@@ -46,10 +48,11 @@ pub(crate) fn stream(
                 }
             };
             Ok::<_, std::io::Error>(next.map(|bytes| {
+                let length = bytes.len() as u64;
                 for counter in served.iter() {
-                    counter.inc_by(bytes.len() as u64);
+                    counter.inc_by(length.saturating_sub(repeated));
                 }
-                (bytes, (None, reader, served, permit))
+                (bytes, (None, reader, served, repeated.saturating_sub(length), permit))
             }))
         },
     ))

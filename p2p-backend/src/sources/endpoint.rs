@@ -261,7 +261,7 @@ impl Endpoint {
                 permit,
             }
             .into_body(),
-            None => body::stream(opened.first, opened.reader, stall, served, permit),
+            None => body::stream(opened.first, opened.reader, stall, served, 0, permit),
         };
     }
 

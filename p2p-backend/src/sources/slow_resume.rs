@@ -147,7 +147,7 @@ impl SlowResume {
                 .compare(hashed.ok_or(io::ErrorKind::UnexpectedEof)?, self.reader.left())?;
             if !first.is_empty() {
                 return Ok((
-                    body::stream(Some(first), self.reader, self.stall, self.served, self.permit),
+                    body::stream(Some(first), self.reader, self.stall, self.served, 0, self.permit),
                     None,
                 ));
             }

@@ -79,6 +79,36 @@ async fn base_is_downloaded_once_and_only_for_an_ordinary_image() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn base_that_was_read_lazily_does_not_count_as_served_again() -> Result<()> {
+    let Some(mut site) = Site::new("base-saved")? else {
+        return Ok(());
+    };
+    let key = key(&site, "key")?;
+    let node = site.join(&trusting(&site, &[&key]))?;
+    let signed = push_on_base(&site, "signed").await?;
+    pull_signed(&node, &key, &signed).await?;
+    check_reads(&node, &signed)?;
+    node.settle()?;
+    let saved = || {
+        let origin = node
+            .mirror
+            .metric("nydus_p2p_source_bytes_total{source=\"registry\"}")?;
+        anyhow::Ok(
+            node.mirror
+                .metric("nydus_p2p_served_bytes_total")?
+                .saturating_sub(origin),
+        )
+    };
+    let before = saved()?;
+
+    node.cri().await?.pull(&push_on_base(&site, "ordinary").await?).await?;
+    await_log(&node, FETCHED, 1)?;
+    let after = saved()?;
+    ensure!(after < before + MIB, "{before} {after}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn ordinary_image_survives_an_outage() -> Result<()> {
     for case in ["same", "bare", "discarded", "chunks", "lost", "ctr"] {
         let Some(site) = Site::new("base-outage")? else {
