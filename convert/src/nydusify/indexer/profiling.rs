@@ -9,6 +9,7 @@ use nydus_registry::registry::Reference;
 use tokio::time::sleep;
 
 use super::records::repository_id;
+use super::repository::is_push;
 use super::signer::{STEP_PAUSE, Signer};
 use super::{HOUR, Time, now};
 
@@ -23,10 +24,15 @@ impl Signer<'_> {
             sleep(STEP_PAUSE).await;
             let next = self.knowledge().catalog.take_next_to_profile(now());
             let Some((name, digest)) = next else { continue };
+            let Err(error) = self.profile(&name, &digest).await else {
+                continue;
+            };
+            // Its tags may have become immutable, for example.
+            if is_push(&error) {
+                self.hold(&error);
+            }
             // A failure is rarely that of one image, and each image has many turns.
-            if let Err(error) = self.profile(&name, &digest).await
-                && now() >= reported + HOUR
-            {
+            if now() >= reported + HOUR {
                 reported = now();
                 tracing::warn!(reason = text::report(&*error), "cannot attach a startup profile");
             }

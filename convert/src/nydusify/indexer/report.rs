@@ -79,11 +79,13 @@ impl Report {
             });
         }
         lines.sort_by_key(|line| line.state);
+        let mut troubles = Vec::from_iter(troubles.values().map(ToString::to_string));
+        troubles.dedup();
         Self {
             key_id: key_id.to_owned(),
             surveyed: catalog.surveyed,
             unresolved,
-            troubles: troubles.values().map(ToString::to_string).collect(),
+            troubles,
             records: records.clone(),
             lines,
         }

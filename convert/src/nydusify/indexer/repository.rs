@@ -62,7 +62,7 @@ pub(super) fn advice(error: &Error) -> &'static str {
     }
 }
 
-fn is_push(error: &Error) -> bool {
+pub(super) fn is_push(error: &Error) -> bool {
     matches!(registry_error(error), Some(RegistryError::Refused(it)) if ![Method::GET, Method::HEAD].contains(&it.method))
 }
 

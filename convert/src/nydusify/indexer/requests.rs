@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::catalog::Answer;
 use super::cluster::{Cluster, canonical};
+use super::repository::Ability;
 use super::signer::{Signer, report_change};
 use super::{HOUR, Time, now};
 
@@ -84,10 +85,16 @@ impl Signer<'_> {
             if !is_open {
                 continue;
             }
-            let answer = self
+            let mut answer = self
                 .knowledge()
                 .catalog
                 .request(&canonical(&request.image), is_new, now());
+            // A push that waits for room has not ended, and so has given its image no reason.
+            if let Answer::Waiting(reason) = &mut answer
+                && let Some(advice) = self.knowledge().troubles.get(&Ability::Push)
+            {
+                *reason = (*advice).to_owned();
+            }
             if request.answer.replace(answer.clone()) != Some(answer) {
                 write(&self.cluster, id, Some(&request)).await?;
             }

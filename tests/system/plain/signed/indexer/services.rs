@@ -20,6 +20,8 @@ enum Fault {
     Full,
     /// Harbor's 412 for a tag that a rule protects. The marker's exists by then.
     Immutable,
+    /// ECR's 400 with `imageTagMutability`, while no tag is new.
+    Frozen,
     /// Artifact Registry keeps a manifest that has a tag (`GOOGLE_MANIFEST_DANGLING_TAG`).
     KeepsTagged,
     /// GHCR answers each deletion with 405 (skopeo#1880).
@@ -29,7 +31,8 @@ enum Fault {
 
 struct State {
     fault: Fault,
-    /// Each user, whose password is its name, with the beginning of the repositories that it may use.
+    /// Each user, whose password is its name, with the beginning of the repositories that it may use. The empty
+    /// name stands for anyone.
     rights: Vec<(&'static str, &'static str)>,
     deleted_tags: usize,
 }
@@ -39,7 +42,8 @@ impl State {
         let path = request.uri.path().trim_start_matches("/v2/");
         let encoded = |user| base64::engine::general_purpose::STANDARD.encode(format!("{user}:{user}"));
         let has_right = |(user, prefix): &(&str, &str)| {
-            request.login == format!("Basic {}", encoded(user.to_string())) && path.starts_with(prefix)
+            (user.is_empty() || request.login == format!("Basic {}", encoded(user.to_string())))
+                && path.starts_with(prefix)
         };
         if !self.rights.iter().any(has_right) {
             let challenge = ("www-authenticate", "Basic realm=\"test\"".to_owned());
@@ -57,6 +61,7 @@ impl State {
             (Fault::Immutable, "PUT") if path.ends_with("/shoal-marker") => {
                 Action::Explain(412, "PRECONDITION", "configured as immutable")
             }
+            (Fault::Frozen, "PUT") if is_tag => Action::Explain(400, "TAG_INVALID", "The image tag already exists"),
             (Fault::KeepsTagged, "DELETE") if is_tag => {
                 self.deleted_tags += 1;
                 Action::Refuse(StatusCode::ACCEPTED, None)
@@ -187,6 +192,15 @@ async fn trouble_of_the_repository_is_reported_once_and_fails_no_image() -> Resu
         cloud.run(&[&images[0], &images[1]]);
         signer.wait_until(|| cloud.shows(problem))?;
         ensure!(!cloud.status()["problems"].to_string().contains(&cloud.host));
+        if fault == Fault::Full {
+            let is_told = || {
+                cloud
+                    .indexer
+                    .request(&images[0], "3s")
+                    .is_err_and(|error| error.to_string().contains(problem))
+            };
+            signer.wait_until(is_told)?;
+        }
         cloud.set(Fault::None);
         signer.wait_until(|| images.iter().all(|image| cloud.indexer.says(image, "indexed")) && cloud.is_healthy())?;
         let log = signer.log();
@@ -205,6 +219,39 @@ async fn trouble_of_the_repository_is_reported_once_and_fails_no_image() -> Resu
     cloud.run(&[&image]);
     let mut signer = cloud.indexer.start_signer("restarted")?;
     signer.wait_until(|| cloud.shows("immutable tags") && cloud.indexer.says(&image, "indexed"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: the indexer surveys the cluster every ten seconds"]
+async fn tags_that_become_immutable_are_noticed_at_the_next_profile() -> Result<()> {
+    let Some(cloud) = Cloud::start("indexer-frozen", Fault::None).await? else {
+        return Ok(());
+    };
+    cloud.state.lock().unwrap().rights.push(("", ""));
+    let layers = [shell()?, noise("data", 1, 9 * MIB)?];
+    cloud.site.push("teams/app", &layers).await?;
+    let image = format!("{}/teams/app:1", cloud.host);
+    cloud.run(&[&image]);
+    cloud
+        .indexer
+        .configure(&cloud.node, &cloud.host, &json!({"allowPublic": true}))?;
+    let mut signer = cloud.indexer.start_signer("signer")?;
+    signer.wait_until(|| cloud.indexer.says(&image, "indexed") && cloud.is_healthy())?;
+
+    cloud.set(Fault::Frozen);
+    std::fs::write(
+        cloud.indexer.0.join("index.pub"),
+        cloud.api.public_key().context("no public key")?,
+    )?;
+    pull_lazily(&cloud.node, &image, &layers[1]).await?;
+    output(&cloud.node, &image, "cat /data | wc -c")?;
+    let ready = run(Command::new("date").args(["-u", "-d", "1 second", "+%FT%TZ"]))?;
+    let condition = json!({"type": "Ready", "status": "True", "lastTransitionTime": ready.trim()});
+    cloud.api.set(
+        PODS,
+        json!([{"spec": spec(&[&image]), "status": {"conditions": [condition]}}]),
+    );
+    signer.wait_until(|| cloud.shows("immutable tags"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
