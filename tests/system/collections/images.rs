@@ -443,18 +443,19 @@ fn next_revision_costs_a_later_node_its_changed_tensor() -> Result<()> {
         .run(&["image", &format!("hf://o/m@{commit}")])?
         .replace(&first.host, &later.host);
     later.run(&["mount", &image, "new"])?;
-    ensure_tree(&later.dir.join("new"), &files)?;
-    let mut reused = 0;
-    for state in later.entries("mounts") {
-        let socket = format!("mounts/{state}/api.sock");
-        let listed = run(Command::new(bin("nydusctl")?)
-            .current_dir(&later.dir)
-            .args(["cache", "ls", "--raw", "--sock", &socket]))?;
-        reused += serde_json::from_str::<Value>(&listed)?["images"][0]["reused"]
-            .as_u64()
-            .context("no reused bytes")?;
-    }
-    // Three chunks differ, and a first read does not wait long for the scan.
-    ensure!(reused >= 28 * MIB, "{reused} bytes were reused");
-    Ok(())
+    // Three chunks differ. A read would not wait for a late scan of the cache, so the files are read afterwards.
+    later.mirror.until("the copies from the old revision", || {
+        let mut reused = 0;
+        for state in later.entries("mounts") {
+            let socket = format!("mounts/{state}/api.sock");
+            let listed = run(Command::new(bin("nydusctl")?)
+                .current_dir(&later.dir)
+                .args(["cache", "ls", "--raw", "--sock", &socket]))?;
+            reused += serde_json::from_str::<Value>(&listed)?["images"][0]["reused"]
+                .as_u64()
+                .context("no reused bytes")?;
+        }
+        anyhow::Ok(reused >= 29 * MIB)
+    })?;
+    ensure_tree(&later.dir.join("new"), &files)
 }
