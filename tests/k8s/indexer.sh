@@ -95,13 +95,13 @@ scene_indexer() {
   await is_clean
 }
 
-# release TAG: pushes a version of `weekly`, which differs from the others in a top layer of 2 MiB.
-release() {
+# push_weekly TAG: pushes a version of `weekly`, which differs from the others in a top layer of 2 MiB.
+push_weekly() {
   rm -rf top; mkdir top
   head -c 2M /dev/urandom >top/code
   lab push "weekly:$1" "$K8S_STATE/images/busybox" base top
 }
-roll_out() { kubectl set image deployment/weekly "main=$registry/weekly:$1"; kubectl rollout status --timeout=300s deployment/weekly | tail -1; }
+roll_out_weekly() { kubectl set image deployment/weekly "main=$registry/weekly:$1"; kubectl rollout status --timeout=300s deployment/weekly | tail -1; }
 # as_account NAME CMD...: with the token of that service account.
 as_account() {
   kubectl config view --raw --flatten >account.conf
@@ -124,7 +124,7 @@ scene_releases() {
   chart --set "indexer.repository=$registry/weekly-indexes,indexer.allowPublic=true"
   await has_index_key
 
-  release 1
+  push_weekly 1
   kubectl create serviceaccount pipeline
   fails 'bind the Role shoal-indexer-requester' as_account pipeline "${request[@]}" "$registry/weekly:1"
   page guides/indexer 'Let a pipeline wait for the index' 1
@@ -134,11 +134,11 @@ scene_releases() {
   deploy weekly "$registry/weekly:1" "md5sum -c /sum && $idle"
   await says 'attached a startup profile' indexer_log
 
-  for version in {2..10}; do release "$version"; roll_out "$version"; done
+  for version in {2..10}; do push_weekly "$version"; roll_out_weekly "$version"; done
   # The repository is followed by now.
-  release 11
+  push_weekly 11
   await says "indexed +0 +$registry/weekly:11" indexer_status
-  roll_out 11
+  roll_out_weekly 11
   sent=$(($(sent_by 5000 weekly) + $(sent_by 5000 weekly-indexes)))
   plain=$((${#nodes[@]} * (100 + 11 * 2) << 20))
   echo "the registry has sent $((sent >> 20)) MiB; plain containerd needs $((plain >> 20))"
@@ -151,7 +151,7 @@ scene_releases() {
   kubectl -n shoal delete pods --field-selector spec.nodeName=n3 --force --grace-period=0
   lab replace n3
   await is_one_cluster; rolled_out; await has_index_key
-  release 12
+  push_weekly 12
   once n3 "$registry/weekly:12"
   says 'read lazily.*/weekly:12.*of another version' on n3 'journalctl -u nydus-snapshotter'
   same 1 "$(on n3 'find /var/lib/containerd/*.nydus/snapshots -name startup.profile | wc -l')"

@@ -22,6 +22,8 @@ source tests/k8s/harmless.sh
 source tests/k8s/serving.sh
 source tests/k8s/aging.sh
 source tests/k8s/indexer.sh
+twice=$(grep -hoE '^\w+\(\)' $(sed -n 's/^source //p' tests/k8s/run.sh) | sort | uniq -d)
+[ -z "$twice" ] || { echo "two files of scenes define $twice: rename one" >&2; exit 1; }
 
 mapfile -t labs < <(grep '^[^#]' tests/k8s/labs.txt)
 has_word() { [[ " ${*:2} " = *" $1 "* ]]; }
