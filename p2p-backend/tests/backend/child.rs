@@ -18,23 +18,8 @@ pub(crate) async fn run(name: &str, variables: &[(&str, &str)]) -> Output {
     finish(Command::new(std::env::current_exe().unwrap()), name, variables).await
 }
 
-/// Like [`run`], with `hosts` as `/etc/hosts`. Returns `None` if no mount namespace is available.
-pub(crate) async fn run_with_hosts(name: &str, hosts: &Path, variables: &[(&str, &str)]) -> Option<Output> {
-    let inside = |script: &str| {
-        let mut command = Command::new("unshare");
-        command.args(["--mount", "--propagation", "private", "sh", "-c", script]);
-        command
-    };
-    let possible = inside("mount --bind /etc/hosts /etc/hosts").output().await;
-    if !possible.is_ok_and(|done| done.status.success()) {
-        return None;
-    }
-    let mut command = inside("mount --bind \"$0\" /etc/hosts && exec \"$@\"");
-    command.arg(hosts).arg(std::env::current_exe().unwrap());
-    Some(finish(command, name, variables).await)
-}
-
-/// Like [`run_with_hosts`], in a network of its own that has only loopback, and `address` on that.
+/// Like [`run`], with `hosts` as `/etc/hosts`, in a network of its own that has only loopback, and `address` on that.
+/// Returns `None` if no namespace is available.
 pub(crate) async fn run_in_network(name: &str, hosts: &Path, address: &str) -> Option<Output> {
     let inside = || {
         let mut command = Command::new("unshare");

@@ -1,6 +1,7 @@
 //! DNS names that do not resolve, change, or have unresponsive addresses.
 //!
-//! Each test reruns in a mount namespace with its own `/etc/hosts`, so that the system resolver is used.
+//! Each test reruns in a mount namespace with its own `/etc/hosts`, so that the system resolver is used. It has
+//! its own network too, so that a port that is free on one address is free on all.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -20,9 +21,9 @@ async fn has_private_hosts(name: &str) -> bool {
         return true;
     }
     let hosts = tempfile::NamedTempFile::new().unwrap();
-    match child::run_with_hosts(&format!("dns::{name}"), hosts.path(), &[]).await {
+    match child::run_in_network(&format!("dns::{name}"), hosts.path(), "127.0.0.2/8").await {
         Some(output) => child::succeeded(&output),
-        None => needs::skip("a mount namespace"),
+        None => needs::skip("a network namespace"),
     }
     false
 }
@@ -148,14 +149,8 @@ async fn failed_or_changed_name_is_resolved_again() {
 #[tokio::test]
 async fn name_of_metadata_service_is_blocked() {
     // In a network of its own, so that a broken guard reaches nothing.
-    if !child::is_child() {
-        let hosts = tempfile::NamedTempFile::new().unwrap();
-        return match child::run_in_network("dns::name_of_metadata_service_is_blocked", hosts.path(), "127.0.0.2/8")
-            .await
-        {
-            Some(output) => child::succeeded(&output),
-            None => needs::skip("a network namespace"),
-        };
+    if !has_private_hosts("name_of_metadata_service_is_blocked").await {
+        return;
     }
     let server = good().await;
     let options = ClientOptions {
