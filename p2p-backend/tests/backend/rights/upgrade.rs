@@ -211,10 +211,18 @@ async fn released_node_is_upgraded_and_is_a_peer() {
             "{origin:?}"
         );
     }
+    // Old nodes may have fetched the liar's object for the new node, which they refute under the ID of its scope.
+    let refutes_layer = |line: &str| line.contains("digest mismatch") && line.contains(DIGEST.as_str());
+    assert!(!old.iter().any(|node| node.log().lines().any(refutes_layer)));
     for node in all() {
+        // The liar is a repository of this registry, and a peer may still have its pieces. Then one answer breaks off.
+        let path = format!(
+            "GET /v2/honest/blobs/{}?ns=registry.test HTTP/1.0\r\n{OWNER}\r\n",
+            *DIGEST
+        );
+        super::exchange(node, &path);
         read_unlisted(node);
         assert!(Way::Package.opens(node, Origin::Portal, OWNER));
     }
     assert!(all().all(|node| node.metric("nydus_p2p_swarm_quarantines_total") == 0));
-    assert!(old.iter().all(|node| node.metric("nydus_p2p_refuted_blobs_total") == 0));
 }
