@@ -29,3 +29,5 @@ mod reader;
 pub mod server;
 mod sys;
 mod trace;
+
+pub use prefetch::save_shared_profile;

@@ -47,6 +47,7 @@ pub(crate) use image::Image;
 pub(crate) use metrics::History;
 pub use metrics::PrefetchMetrics;
 use profile::shared::SharedProfile;
+pub use profile::shared::save_shared_profile;
 use readahead::{Miss, ReadAhead};
 use recorder::Recorder;
 use related::Access;

@@ -61,6 +61,7 @@ use challenged::Challenged;
 use containerd::Containerd;
 use failure::{Failure, Resource};
 use hints::Hints;
+use lookahead::Announcements;
 use manifest::Manifests;
 use naming::Naming;
 use outage::Outages;
@@ -96,6 +97,7 @@ pub(crate) struct Proxy {
     pub(crate) realms: Realms,
     pub(crate) stale: Arc<StaleTags>,
     pub(crate) pulls: Pulls,
+    pub(crate) announcements: Announcements,
     manifests: Arc<Manifests>,
     outages: Arc<Outages>,
     hints: Arc<Hints>,
@@ -142,6 +144,7 @@ impl Proxy {
             outages,
             stale,
             pulls: Pulls::new(),
+            announcements: Announcements::new(),
             upstreams: services.upstreams.clone(),
             scopes: services.scopes.clone(),
             metrics: services.metrics.clone(),

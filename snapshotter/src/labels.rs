@@ -111,7 +111,7 @@ pub struct IdMap {
 }
 
 /// The credential of a pull.
-#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, derive_more::Debug)]
 #[debug("PullSecret {{ user: {:?}, .. }}", self.user)]
 pub struct PullSecret {
     /// Empty if the secret is a bearer token.

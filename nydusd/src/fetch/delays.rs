@@ -1,7 +1,6 @@
 //! What the readers of an image and the watch for a [slow registry](crate::prefetch) tell each other.
 
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use nydus_host::sync::lock;
@@ -14,17 +13,18 @@ pub(crate) const LATE_ANSWER: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(crate) struct Delays {
+    /// A reader has waited for another [`SLOW_ANSWER`].
     stalled: Notify,
-    /// How often a reader has waited for another [`SLOW_ANSWER`].
-    waits: AtomicU32,
     /// The time that the registry takes for an answer, while the image is fetched whole.
     delay: Mutex<Duration>,
 }
 
 impl Delays {
-    /// Waits until the long waits of readers add up to another [`LATE_ANSWER`].
-    pub(crate) async fn stalled(&self) {
-        self.stalled.notified().await;
+    /// Waits until the long waits of readers add up to `time`.
+    pub(crate) async fn stalled(&self, time: Duration) {
+        for _ in 0..time.div_duration_f64(SLOW_ANSWER).round() as u32 {
+            self.stalled.notified().await;
+        }
     }
 
     pub(crate) fn set(&self, delay: Duration) {
@@ -40,11 +40,7 @@ impl Delays {
     pub(super) async fn watch_reader<T>(&self) -> T {
         loop {
             tokio::time::sleep(SLOW_ANSWER).await;
-            let waits = self.waits.fetch_add(1, Ordering::Relaxed) + 1;
-            if SLOW_ANSWER * waits >= LATE_ANSWER {
-                self.waits.store(0, Ordering::Relaxed);
-                self.stalled.notify_waiters();
-            }
+            self.stalled.notify_waiters();
         }
     }
 

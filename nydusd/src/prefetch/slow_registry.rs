@@ -31,7 +31,7 @@ pub(super) async fn watch(blobs: Vec<Arc<Fetcher>>, route: Route) {
     let size: f64 = blobs.iter().map(|blob| blob.info.stored_size as f64).sum();
     let least = Duration::from_secs_f64(size / BYTES_PER_SECOND).clamp(SLOW_ANSWER, LATE_ANSWER);
     loop {
-        idle(delays.stalled()).await;
+        idle(delays.stalled(least)).await;
         let delay = idle(route.time_registry(first.id())).await;
         if let Some(delay) = delay.filter(|delay| *delay >= least) {
             tracing::info!(

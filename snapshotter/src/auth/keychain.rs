@@ -284,6 +284,14 @@ impl Keychain {
             .or_else(|| self.find(image))
     }
 
+    /// Returns the secret of the pulls that are running for the repository of `image`, if they agree on it.
+    pub(crate) fn offered_for(&self, image: &Reference) -> Option<PullSecret> {
+        let pulled = lock(&self.pulled);
+        let mut pulls = pulled.offered.iter().filter(|pull| pull.image.name() == image.name());
+        let secret = &pulls.next()?.secret;
+        pulls.all(|other| other.secret == *secret).then(|| secret.clone())
+    }
+
     /// Whether kubelet has sent a secret for `image`, which may yet be refused.
     pub(crate) fn has_secret(&self, image: &Reference) -> bool {
         let is_offered = lock(&self.pulled)

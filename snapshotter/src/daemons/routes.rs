@@ -1,6 +1,7 @@
 //! The routes for the snapshotter's own reads. They have the settings, credentials and sources that nydusd has for the
 //! same image.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -50,6 +51,10 @@ impl Routes {
 
     pub(crate) fn keychain(&self) -> &Keychain {
         &self.settings.keychain
+    }
+
+    pub(crate) fn cache_dir(&self) -> &Path {
+        &self.settings.work_dir
     }
 
     /// Fails unless the manifest of `image` can be read with `secret`. No other credential is tried.

@@ -14,6 +14,8 @@ pub(crate) struct Summary {
     pub(crate) kind: Kind,
     pub(crate) content: Content,
     pub(crate) chain_id: String,
+    /// The digest of the layer that it was pulled as, in hex.
+    pub(crate) layer: Option<String>,
     /// See [`labels::data_blob`].
     blob: Option<String>,
 }
@@ -25,6 +27,10 @@ impl Summary {
             kind: record.kind,
             content: labels::content(&record.labels),
             chain_id: chain_id(key, record).to_owned(),
+            layer: record
+                .labels
+                .get(labels::LAYER_DIGEST)
+                .and_then(|it| labels::hex_of(it)),
             blob: labels::data_blob(&record.labels),
         }
     }

@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | `manifest` | reads the image that is being pulled from containerd's content store |
 //! | `signed` | stages it from the indexes that its publisher has signed |
+//! | `ahead` | looks for them before the first Prepare |
 //! | `apart` | reads such indexes from the index repository |
 //! | `earlier` | finds such indexes for its lower layers, if only other versions have any |
 //! | `signers` | remembers the keys that have signed a skipped layer |
@@ -23,6 +24,7 @@
 //! | `registries` | tells the mirror which registries those images are from |
 //! | `mirror` | the calls of the mirror's control socket |
 
+mod ahead;
 mod apart;
 mod builder;
 mod check;
@@ -47,7 +49,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
-use futures::future::try_join_all;
+use futures::future::{FutureExt as _, try_join_all};
 use nydus_host::sync::lock;
 use nydus_host::text;
 use nydus_rafs::{BlobId, profile};
@@ -119,6 +121,7 @@ pub(crate) struct PlainImages {
     daemons: Daemons,
     /// Each with the time of its last call.
     pulls: Mutex<HashMap<PullKey, (Instant, SharedPull)>>,
+    searches: ahead::Searches,
     /// When a read of each registry has last timed out, and how many have.
     unreachable: Mutex<HashMap<String, (Instant, u32)>>,
     /// When the index repository has last failed, unless it has answered since.
@@ -146,8 +149,8 @@ type PullKey = (String, String);
 type SharedPull = Arc<tokio::sync::Mutex<Pull>>;
 
 impl PlainImages {
-    /// Starts the tasks that index layers, and that verify the indexes of other nodes. Verification goes on even if all
-    /// options are off.
+    /// Starts the tasks that index layers, verify the indexes of other nodes, and look ahead of pulls. They go on even if
+    /// all options are off.
     pub(crate) fn start(
         options: Options,
         tools: Indexer,
@@ -168,6 +171,7 @@ impl PlainImages {
             meta,
             daemons,
             pulls: Mutex::default(),
+            searches: ahead::Searches::default(),
             unreachable: Mutex::default(),
             index_failure: Mutex::default(),
             merges: Turns::default(),
@@ -176,6 +180,7 @@ impl PlainImages {
         });
         jobs::spawn(own.clone().keep_indexing(layers));
         jobs::spawn(own.clone().keep_proving());
+        jobs::spawn(own.clone().keep_looking_ahead());
         own
     }
 
@@ -510,21 +515,16 @@ fn pull_key(labels: &Labels) -> Option<PullKey> {
 }
 
 /// Fails unless nydusd will be able to read all `blobs`, and in ranges: containerd's credentials and CAs do not reach
-/// it.
+/// it. It reads from the first, which should be small.
 async fn check_readable(route: &Route, blobs: Vec<String>) -> Result<()> {
     let blobs: Vec<BlobId> = blobs.iter().map(|blob| blob.parse()).collect::<Result<_, _>>()?;
     let Some(first) = blobs.first() else { return Ok(()) };
     // In an outage the mirror answers for blobs that no node may have. A download then fails at the pull, and not in
     // the container.
     let sizes = try_join_all(Vec::from_iter(blobs.iter().map(|blob| route.size(blob))));
-    let (sizes, ()) = tokio::try_join!(sizes, route.confirm(first))?;
     // Only a read follows the redirect to the registry's storage.
-    let Some((_, smallest)) = sizes.into_iter().zip(&blobs).filter(|(size, _)| *size > 2).min() else {
-        return Ok(());
-    };
-    let served = route
-        .read_from(smallest, 1..2, nydus_registry::Urgency::Demand, Default::default())
-        .await?;
-    anyhow::ensure!(!served.ignores_ranges, "its registry ignores ranges");
+    let read = route.read_from(first, 1..2, nydus_registry::Urgency::Demand, Default::default());
+    let (sizes, (), served) = tokio::try_join!(sizes, route.confirm(first), read.map(Ok))?;
+    anyhow::ensure!(sizes[0] <= 2 || !served?.ignores_ranges, "its registry ignores ranges");
     Ok(())
 }

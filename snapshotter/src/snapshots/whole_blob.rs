@@ -35,7 +35,8 @@ async fn copy(route: &Route, blob: &BlobId, size: u64, avoid: Avoid, path: &Path
     let mut file = BufWriter::with_capacity(WRITE, tokio::fs::File::from_std(file));
     let mut hasher = Sha256::default();
     let mut streamed = 0;
-    if avoid == Avoid::Nothing {
+    // A mirror would ask for the first piece alone, to learn the size. A range tells it.
+    if avoid == Avoid::Nothing && size > READ {
         // One request, as containerd makes, outlasts a password that ends meanwhile.
         let mut stream = route.stream(blob, Urgency::Demand).await?;
         let note = |error: &SourceError| tracing::info!(%blob, %error, "a broken download goes on in ranges");

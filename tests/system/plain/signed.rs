@@ -1,5 +1,6 @@
 //! A publisher signs the indexes of plain layers.
 
+mod ahead;
 mod apart;
 mod bases;
 mod forgeries;

@@ -6,6 +6,7 @@
 //! | `GET /indexes/content/START/END` | a [`Claim`] | these bytes of the index; the caller checks its sha256 |
 //! | `PUT /indexes/LAYER/DIFF_ID/SHA256/SIZE` | the index that this node has built | 204 |
 //! | `POST /indexes/refute` | a [`Claim`] | 204 |
+//! | `POST /pulls/next` | | the next [`Announcement`], or `null`. It is polled as for [`providers`](super::providers) |
 //! | `POST /store/epoch` | | a number that changes with each start of the mirror, and each prune |
 //! | `POST /store/blobs` | [`StoredBlob`] | whether the mirror needs its `sums` |
 //! | `POST /store/images` | [`StoredImage`] | whether the registry has answered |
@@ -22,6 +23,16 @@ pub struct Layers {
     pub layers: Vec<String>,
     /// A pull waits for the answer.
     pub is_urgent: bool,
+}
+
+/// The mirror has just given the manifest of an image to containerd.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Announcement {
+    /// `REGISTRY/REPOSITORY@DIGEST`.
+    pub image: String,
+    pub manifest: String,
+    /// It has a bootstrap.
+    pub is_converted: bool,
 }
 
 /// A node's word about the index of a layer.

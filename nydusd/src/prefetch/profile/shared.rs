@@ -3,6 +3,8 @@
 //! The cluster's profile is kept in a file of its own, so that no other caller of a mirror can displace what this node
 //! has recorded.
 
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -88,6 +90,12 @@ pub(crate) async fn learn(image: &Arc<Image>) -> bool {
     blocking(move || save(&profiles, &repository, &runs))
         .await
         .unwrap_or(false)
+}
+
+/// Saves the cluster's `profile` of a repository in the `cache` directory, ahead of a mount. Blocks.
+pub fn save_shared_profile(cache: &Path, repository: &str, profile: &[u8]) -> io::Result<()> {
+    let runs = decode(profile).ok_or(io::ErrorKind::InvalidData)?;
+    Profiles::below(cache).write(&name(repository), &runs)
 }
 
 fn save(profiles: &Profiles, repository: &str, runs: &[Run]) -> bool {

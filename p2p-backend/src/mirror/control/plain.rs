@@ -25,6 +25,7 @@ pub(super) fn routes(services: &Services, features: Arc<Features>) -> Router {
         .route("/indexes/content/{start}/{end}", get(content))
         .route("/indexes/{layer}/{diff_id}/{sha256}/{size}", put(publish))
         .route("/indexes/refute", post(refute))
+        .route("/pulls/next", post(next_pull))
         .route("/store/blobs", post(share_blob).with_state(ContentStore::new(services)))
         .route("/store/images", post(share_image))
         .with_state(features)
@@ -42,6 +43,10 @@ async fn find(State(own): Own, Query(pull): Query<Pull>, body: Bytes) -> Reply {
             .await?,
     )
     .into_response())
+}
+
+async fn next_pull(State(own): Own) -> Reply {
+    Ok(Json(own.proxy.announcements.next().await).into_response())
 }
 
 async fn content(State(own): Own, Path((start, end)): Path<(u64, u64)>, mut request: Parts, body: Bytes) -> Reply {

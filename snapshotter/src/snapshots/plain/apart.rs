@@ -3,7 +3,6 @@
 //! Any manifest can name any layer, and the index repository asks nobody's right to it. So an index from there counts
 //! only once the image's own registry has granted the pull each layer.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
@@ -16,7 +15,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::manifest::Pulled;
 use super::signed::{MAX_TAGS, Signed, first_signed};
-use super::stack::Layer;
+use super::stack::{Layer, smallest_first};
 use super::{NotLazy, READ_TIMEOUT, check_readable};
 use crate::daemons::index_repository::IndexRepository;
 
@@ -73,10 +72,10 @@ impl Apart {
 
     /// Fails unless the registry of `image` grants each layer, and this repository has their recompressed chunks.
     pub(super) async fn check(&self, image: &Route, layers: &[Layer]) -> Result<()> {
-        let originals = BTreeSet::from_iter(layers.iter().map(|layer| layer.digest.clone()));
-        let chunks = BTreeSet::from_iter(layers.iter().filter_map(|layer| layer.chunks.clone()));
-        let has_chunks = self.transfer(check_readable(&self.route, Vec::from_iter(chunks)), &[]);
-        tokio::try_join!(check_readable(image, Vec::from_iter(originals)), has_chunks).map(drop)
+        let originals = smallest_first(layers, |layer| Some(&layer.digest));
+        let chunks = smallest_first(layers, |layer| layer.chunks.as_ref());
+        let has_chunks = self.transfer(check_readable(&self.route, chunks), &[]);
+        tokio::try_join!(check_readable(image, originals), has_chunks).map(drop)
     }
 
     fn too_slow(&self) -> anyhow::Error {

@@ -17,6 +17,7 @@ use nydus_registry::signed_index::related::{Release, landmarks};
 use nydus_registry::signed_index::{Blob, image_of};
 use tokio::time::{Instant, timeout_at};
 
+use super::ahead::Search;
 use super::apart::Apart;
 use super::manifest::Pulled;
 use super::signed::{Lookup, MAX_TAGS, Signed, signed};
@@ -28,10 +29,15 @@ use crate::jobs;
 const PEER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 impl Lookup {
-    /// Returns what [`Self::find`] does, or else the lowest layers that other versions have signed. Without enough of
+    /// Returns what [`Self::finish`] does, or else the lowest layers that other versions have signed. Without enough of
     /// those, it fails as that does.
-    pub(super) async fn find_lowest(&self, pulled: &Pulled, image: &Reference) -> Result<(Signed, Option<&Apart>)> {
-        let unsigned = match self.find(pulled).await {
+    pub(super) async fn find_lowest(
+        &self,
+        search: Option<Search>,
+        pulled: &Pulled,
+        image: &Reference,
+    ) -> Result<(Signed, Option<&Apart>)> {
+        let unsigned = match self.finish(search, pulled).await {
             Ok(found) => return Ok(found),
             Err(error) => error,
         };

@@ -8,7 +8,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use axum::body::Bytes;
 use axum::http::Method;
 use nydus_control::client::{Client, Error};
-use nydus_control::socket::plain::{Claim, Layers, StoredBlob, StoredImage};
+use nydus_control::socket::plain::{Announcement, Claim, Layers, StoredBlob, StoredImage};
+use nydus_control::socket::providers::POLL_LIMIT;
 use nydus_control::socket::unshared::Pull;
 use nydus_rafs::{Algorithm, Sha256};
 use serde::Serialize;
@@ -70,6 +71,11 @@ impl Mirror {
 
     pub(super) async fn set_pulls(&self, pulls: &[&Pull]) -> Result<()> {
         self.call(Method::PUT, "/status/pulls", json(&pulls)?).await.map(drop)
+    }
+
+    /// Waits for containerd to get the manifest of an image from the mirror.
+    pub(super) async fn next_pull(&self) -> Result<Option<Announcement>> {
+        tokio::time::timeout(2 * POLL_LIMIT, self.post("/pulls/next", &())).await?
     }
 
     /// Returns the cluster's startup profile of `REGISTRY/REPOSITORY`, or nothing.

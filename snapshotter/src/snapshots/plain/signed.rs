@@ -21,6 +21,7 @@ use nydus_registry::signed_index::{Blob, Candidates, PublicKey, StartupFiles, St
 use nydus_registry::{Route, SourceError, Urgency};
 use tokio::time::Instant;
 
+use super::ahead::Search;
 use super::apart::Apart;
 use super::cluster::claims_of;
 use super::manifest::Pulled;
@@ -85,6 +86,14 @@ impl Signed {
     }
 }
 
+/// The manifest of an artifact that a search has found.
+#[derive(Debug)]
+pub(super) struct Artifact {
+    bytes: Bytes,
+    /// Whether it is in the index repository.
+    is_apart: bool,
+}
+
 /// Where the artifact of an image is looked for, and whose signatures count.
 pub(super) struct Lookup {
     pub(super) keys: Vec<PublicKey>,
@@ -127,6 +136,29 @@ impl Lookup {
         }
     }
 
+    /// As [`Self::find`], for an image whose diff IDs are not known yet.
+    pub(super) async fn find_artifact(&self, pulled: &Pulled) -> Result<Artifact> {
+        let (signed, apart) = self.find(pulled).await?;
+        Ok(Artifact {
+            bytes: signed.artifact,
+            is_apart: apart.is_some(),
+        })
+    }
+
+    /// As [`Self::find`], with the outcome of a search that has begun earlier.
+    pub(super) async fn finish(&self, search: Option<Search>, pulled: &Pulled) -> Result<(Signed, Option<&Apart>)> {
+        let Some(search) = search else {
+            return self.find(pulled).await;
+        };
+        let artifact = search.await??;
+        let signed = verified(artifact.bytes, &self.keys, pulled)?;
+        if !artifact.is_apart {
+            return Ok((signed, None));
+        }
+        let apart = self.apart.as_ref().context("the index repository cannot be opened")?;
+        Ok((signed.apart(), Some(apart)))
+    }
+
     /// Fails unless nydusd can read the data of these layers, and may do so.
     async fn check(&self, signed: &Signed, apart: Option<&Apart>) -> Result<()> {
         if let Some(apart) = apart {
@@ -158,7 +190,8 @@ pub(super) async fn stage(
     );
 
     let lookup = images.lookup(images.route(labels, TRANSFER_TIMEOUT).await?).await?;
-    let (found, apart) = lookup.find_lowest(pulled, image).await?;
+    let search = images.take_search(image, labels, pulled)?;
+    let (found, apart) = lookup.find_lowest(search, pulled, image).await?;
     let route = apart.map_or(&lookup.route, |apart| &apart.route);
     let layers = &found.layers;
     let remaining = pulled.remaining(layers.len());
@@ -273,7 +306,7 @@ async fn fetch_hint(route: &Route, hint: Option<Blob>, path: PathBuf, name: &str
 
 /// Fails as [`stage`] would on a node without the image's layers, but stores nothing. Returns by what it is lazy.
 pub(super) async fn forecast(lookup: &Lookup, pulled: &Pulled, image: &Reference) -> Result<&'static str> {
-    let (found, apart) = lookup.find_lowest(pulled, image).await?;
+    let (found, apart) = lookup.find_lowest(None, pulled, image).await?;
     let route = apart.map_or(&lookup.route, |apart| &apart.route);
     let claims = claims_of(&found.layers).into_values();
     let checks = Vec::from_iter(claims.map(|claim| check_index(route, claim)));

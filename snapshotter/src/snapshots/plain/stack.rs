@@ -97,8 +97,13 @@ fn image_directory(layout: &Layout, id: u64) -> Result<PathBuf, SnapshotError> {
 
 /// Returns the blobs that nydusd reads for these layers, each once.
 pub(super) fn blobs_of(layers: &[Layer]) -> Vec<String> {
-    let blobs = layers.iter().map(|it| it.chunks.as_ref().unwrap_or(&it.digest));
-    BTreeSet::from_iter(blobs).into_iter().cloned().collect()
+    smallest_first(layers, |layer| layer.chunks.as_ref().or(Some(&layer.digest)))
+}
+
+/// Returns the distinct blobs that `pick` gives, that of the smallest layer first.
+pub(super) fn smallest_first(layers: &[Layer], pick: impl Fn(&Layer) -> Option<&String>) -> Vec<String> {
+    let blobs = BTreeSet::from_iter(layers.iter().filter_map(|layer| Some((layer.size, pick(layer)?))));
+    blobs.into_iter().map(|(_, blob)| blob.clone()).collect()
 }
 
 pub(super) fn index_in(directory: &Path, layer: &str) -> PathBuf {

@@ -1,0 +1,58 @@
+//! What a node requests while containerd still reads an image's configuration.
+
+use nydus_rafs::profile;
+use nydus_tests::node::cache::has_profile;
+use nydus_tests::node::cri::Cri;
+use nydus_tests::registry::basic_auth::{BasicAuthProxy, USER};
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn artifact_and_profile_are_requested_before_the_first_prepare_and_only_then() -> Result<()> {
+    let Some(mut site) = Site::new("signed-ahead")? else {
+        return Ok(());
+    };
+    let key = key(&site, "key")?;
+    let layers = [shell()?, noise("data", 1, 9 * MIB)?];
+    key.index(&site.push("app", &layers).await?)?;
+    let proxy = BasicAuthProxy::start(&site.registry.host, Some("right")).await?;
+    let setup = Setup {
+        registry: proxy.host.clone(),
+        image_service: true,
+        direct: false,
+        ..trusting(&site, &[&key])
+    };
+    let [first, second] = site.cluster([&setup; 2])?;
+    let image = format!("{}/app:1", proxy.host);
+    let pull = async |node: &Node| {
+        node.cri().await?;
+        let kubelet = Cri::connect(&node.dir.join("snap.sock"), &node.dir.join("pods")).await?;
+        kubelet.pull_as(&image, USER, "right").await
+    };
+    let searches = || proxy.paths().iter().filter(|path| path.ends_with(".index")).count();
+
+    pull(&first).await?;
+    ensure!(!has(&first, &layers[1])?, "{}", first.snapshotter.log());
+    let of_one_pull = searches();
+    let manifest: Value = serde_json::from_slice(&client(&site)?.manifest("app", "1").await?.bytes)?;
+    let layer = manifest["layers"][0]["digest"].as_str().context("no layer")?;
+    let shared = reqwest::Client::new()
+        .put(format!(
+            "{}/v2/app/profiles/{layer}?ns={}",
+            first.mirror.url(),
+            proxy.host
+        ))
+        .basic_auth(USER, Some("right"))
+        .body(profile::encode(&[vec![[1; 8]]]));
+    shared.send().await?.error_for_status()?;
+
+    // Without its configuration, the pull never reaches a Prepare.
+    let configuration = manifest["config"]["digest"].as_str().context("no configuration")?;
+    delete_blob(&site, "app", configuration)?;
+    ensure!(pull(&second).await.is_err());
+    until(&second, || Ok(has_profile(&second.dir.join("cache/profiles"))))?;
+    second.settle()?;
+    ensure!(of_one_pull > 0 && searches() == 2 * of_one_pull, "{:?}", proxy.paths());
+    ensure!(proxy.wrong_logins() == 0);
+    Ok(())
+}
