@@ -11,6 +11,14 @@ pub(crate) const SLOW_ANSWER: Duration = Duration::from_millis(500);
 /// With these, that of any image is.
 pub(crate) const LATE_ANSWER: Duration = Duration::from_secs(2);
 
+/// Returns how long a read waits for a mirror before it goes to a registry with this `delay`; `None` for no limit.
+///
+/// A mirror fetches a few pieces at a time, and waits for each. But a read that leaves it after its registry has begun
+/// to answer has the bytes sent twice.
+pub(super) fn patience_with_mirror(delay: Duration) -> Option<Duration> {
+    (delay >= LATE_ANSWER + 2 * SLOW_ANSWER).then_some(LATE_ANSWER)
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Delays {
     /// A reader has waited for another [`SLOW_ANSWER`].
@@ -47,5 +55,16 @@ impl Delays {
     /// Waits until no answer is due any longer. To ask again before that would only begin the wait anew.
     pub(super) async fn overdue(&self) {
         tokio::time::sleep(2 * self.get()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mirror_is_left_only_before_its_registry_answers() {
+        let patience = [1.7, 2.5, 8.0].map(|seconds| patience_with_mirror(Duration::from_secs_f64(seconds)));
+        assert_eq!(patience, [None, None, Some(LATE_ANSWER)]);
     }
 }

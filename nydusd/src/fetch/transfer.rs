@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
 use super::counters::Counters;
-use super::delays::{Delays, LATE_ANSWER};
+use super::delays::{Delays, patience_with_mirror};
 use super::error::ReadError;
 use super::intake::{Decoded, Intake, MAX_SHARED};
 use super::ledger::Ledger;
@@ -149,8 +149,8 @@ impl Transfer<'_> {
         Ok(fetched)
     }
 
-    /// With a slow registry, each request is as patient as a reader's. From a second for each answer on, a mirror gets
-    /// only the time to send what its cluster has: it would fetch the rest a few pieces at a time, and wait for each.
+    /// With a slow registry, each request is as patient as a reader's. A mirror may get only the time to send
+    /// what its cluster has.
     async fn read(&self, stored: Range<u64>, progress: Progress<'_>) -> Result<Served, SourceError> {
         let delay = self.context.delays.get();
         let urgency = if delay.is_zero() { self.urgency } else { Urgency::Demand };
@@ -158,10 +158,10 @@ impl Transfer<'_> {
             self.source
                 .read(self.blob, stored.clone(), urgency, &self.priority, avoid, progress)
         };
-        if delay < LATE_ANSWER / 2 || !self.source.uses_mirror() {
+        let Some(patience) = patience_with_mirror(delay).filter(|_| self.source.uses_mirror()) else {
             return read(Avoid::Nothing).await;
-        }
-        match tokio::time::timeout(LATE_ANSWER, read(Avoid::Nothing)).await {
+        };
+        match tokio::time::timeout(patience, read(Avoid::Nothing)).await {
             Ok(outcome) => outcome,
             Err(_) => read(Avoid::Mirrors).await,
         }
