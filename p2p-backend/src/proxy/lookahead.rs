@@ -1,13 +1,16 @@
 //! Uses the time in which containerd reads an image's configuration: fetches the bootstrap of a Nydus image, and tells
 //! the snapshotter of the pull. That saves it a round trip.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use http::header::RANGE;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use nydus_control::socket::plain::Announcement;
 use nydus_control::socket::providers::POLL_LIMIT;
-use nydus_registry::image::Manifest;
+use nydus_host::lru::Lru;
+use nydus_host::sync::lock;
+use nydus_rafs::Digest;
+use nydus_registry::image::{Descriptor, Manifest, Platform, host_architecture};
 use nydus_registry::registry::head::AWAITED;
 use tokio::sync::broadcast;
 
@@ -18,18 +21,38 @@ use crate::origin::Origin;
 const BOOTSTRAP: &str = "containerd.io/snapshot/nydus-bootstrap";
 /// Those that may come before the waiting snapshotter has got the first.
 const MAX_ANNOUNCEMENTS: usize = 16;
+const MAX_FOREIGN: usize = 4096;
 
 /// Only a snapshotter that is waiting hears of a pull. Otherwise it learns of it at the first Prepare.
 #[derive(Debug)]
-pub(crate) struct Announcements(broadcast::Sender<Announcement>);
+pub(crate) struct Announcements {
+    sender: broadcast::Sender<Announcement>,
+    /// The manifests that an index has listed for other platforms. `ctr` reads those too, but unpacks none.
+    foreign: Mutex<Lru<Digest, (), MAX_FOREIGN>>,
+}
 
 impl Announcements {
     pub(super) fn new() -> Self {
-        Self(broadcast::Sender::new(MAX_ANNOUNCEMENTS))
+        Self {
+            sender: broadcast::Sender::new(MAX_ANNOUNCEMENTS),
+            foreign: Mutex::default(),
+        }
+    }
+
+    fn note_platforms(&self, index: &Manifest) {
+        let is_foreign = |platform: &Platform| platform.os != "linux" || platform.architecture != host_architecture();
+        let others = index
+            .manifests
+            .iter()
+            .filter(|entry| entry.platform.as_ref().is_some_and(is_foreign));
+        let mut foreign = lock(&self.foreign);
+        for digest in others.filter_map(Descriptor::sha256) {
+            foreign.insert(digest, ());
+        }
     }
 
     pub(crate) async fn next(&self) -> Option<Announcement> {
-        let next = tokio::time::timeout(POLL_LIMIT, self.0.subscribe().recv()).await;
+        let next = tokio::time::timeout(POLL_LIMIT, self.sender.subscribe().recv()).await;
         next.ok()?.ok()
     }
 }
@@ -62,7 +85,7 @@ impl Proxy {
         });
     }
 
-    /// Announces the manifest of an image, and returns its bootstrap if it has one.
+    /// Announces the manifest of an image for this platform, and returns its bootstrap if it has one.
     fn announce(&self, parsed: &ParsedRequest, answer: &HeaderMap) -> Option<Target> {
         let is_manifest = matches!(parsed.target, Target::Manifest { .. } | Target::Tag { .. });
         if !is_manifest || parsed.head || parsed.containerd.is_none() {
@@ -72,7 +95,12 @@ impl Proxy {
         let registry = parsed.registry.as_deref()?;
         let origin = Origin::Registry { registry, repo }.to_string();
         let kept = self.manifests.kept_manifest(&origin, manifest::digest_of(answer)?)?;
-        let top = serde_json::from_slice::<Manifest>(&kept.body).ok()?.layers.pop()?;
+        let manifest = serde_json::from_slice::<Manifest>(&kept.body).ok()?;
+        self.announcements.note_platforms(&manifest);
+        if lock(&self.announcements.foreign).contains_key(&kept.digest) {
+            return None;
+        }
+        let top = manifest.layers.last()?;
         let bootstrap = top.annotation(BOOTSTRAP).and(top.sha256());
         let announcement = Announcement {
             image: format!("{registry}/{repo}@sha256:{}", kept.digest),
@@ -80,7 +108,7 @@ impl Proxy {
             is_converted: bootstrap.is_some(),
         };
         // It fails only if nobody listens.
-        drop(self.announcements.0.send(announcement));
+        drop(self.announcements.sender.send(announcement));
         Some(Target::Blob {
             repo: repo.to_owned(),
             digest: bootstrap?,

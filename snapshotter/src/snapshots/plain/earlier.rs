@@ -43,10 +43,8 @@ impl Lookup {
         };
         let is_absent = match unsigned.downcast_ref() {
             Some(NotLazy::Unsigned | NotLazy::NotIndexed(_) | NotLazy::OtherKey(_)) => true,
-            // The image's own repository may have what is needed although the index repository fails.
-            Some(NotLazy::Failed(_) | NotLazy::IndexRepository(..)) => {
-                self.apart.is_some() && Instant::now() < self.deadline
-            }
+            // Tags may lead to what is needed although the index repository or the list of referrers fails.
+            Some(NotLazy::Failed(_) | NotLazy::IndexRepository(..)) => Instant::now() < self.deadline,
             _ => false,
         };
         if !is_absent || pulled.remaining(pulled.layers.len()) < MIN_REMAINING {
@@ -93,10 +91,6 @@ impl Lookup {
     ) -> Result<Option<Signed>> {
         // A search that ends at the deadline by itself keeps what it has found.
         let searched = timeout_at(self.deadline, search).await.unwrap_or(Ok(Vec::new()))?;
-        ensure!(
-            !searched.is_empty() || Instant::now() < self.deadline,
-            "the registry has not answered within {READ_TIMEOUT:?}"
-        );
         let parse = |bytes: Bytes| Some((serde_json::from_slice::<Manifest>(&bytes).ok()?, bytes));
         let mut artifacts = Vec::from_iter(searched.into_iter().filter_map(parse));
         artifacts.sort_by_cached_key(|(artifact, _)| Reverse(release.bytes_signed_by(artifact)));
@@ -111,6 +105,10 @@ impl Lookup {
         let nearest = artifacts
             .first()
             .filter(|_| pulled.remaining(layers.len()) >= MIN_REMAINING);
+        ensure!(
+            nearest.is_some() || Instant::now() < self.deadline,
+            "it has not ended within {READ_TIMEOUT:?}"
+        );
         Ok(nearest.map(|(nearest, bytes)| {
             let mut signed = Signed::new(layers, nearest, bytes.clone(), image_of(nearest), &self.keys);
             signed.is_of_other_version = true;

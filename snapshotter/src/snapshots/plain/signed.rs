@@ -386,7 +386,11 @@ async fn find_attached(keys: &[PublicKey], route: &Route, pulled: &Pulled) -> Re
         let absent = other_key.map_or(NotLazy::Unsigned, NotLazy::OtherKey);
         first_signed(&digests, absent, keys, route, pulled).await
     });
-    // The list knows all keys, and so has the better reason.
+    // The list knows all keys, and so has the better reason. If it alone fails, the search among other versions goes on.
+    let reason = |of_list: anyhow::Error, of_tag: anyhow::Error| match of_tag.downcast_ref() {
+        Some(NotLazy::Unsigned) => NotLazy::from(of_list).into(),
+        _ => reason(of_list, of_tag),
+    };
     match select(tagged, listed).await {
         Either::Left((Ok(found), _)) | Either::Right((Ok(found), _)) => Ok(found),
         Either::Left((Err(of_tag), listed)) => listed.await.map_err(|of_list| reason(of_list, of_tag)),
@@ -404,7 +408,7 @@ fn reason(better: anyhow::Error, other: anyhow::Error) -> anyhow::Error {
 }
 
 async fn promptly<T>(request: impl Future<Output = T>) -> Result<T> {
-    let late = || format!("its registry has not answered the request for signed indexes within {READ_TIMEOUT:?}");
+    let late = || format!("its registry has not answered the requests for signed indexes within {READ_TIMEOUT:?}");
     tokio::time::timeout(READ_TIMEOUT, request).await.with_context(late)
 }
 

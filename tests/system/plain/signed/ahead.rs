@@ -1,10 +1,12 @@
 //! What a node requests while containerd still reads an image's configuration.
 
 use nydus_rafs::profile;
+use nydus_registry::image::host_architecture;
 use nydus_tests::node::cache::has_profile;
 use nydus_tests::node::cri::Cri;
 use nydus_tests::registry::basic_auth::{BasicAuthProxy, USER};
 
+use super::releases::push_version;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -54,5 +56,44 @@ async fn artifact_and_profile_are_requested_before_the_first_prepare_and_only_th
     second.settle()?;
     ensure!(of_one_pull > 0 && searches() == 2 * of_one_pull, "{:?}", proxy.paths());
     ensure!(proxy.wrong_logins() == 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn artifacts_of_other_platforms_are_not_requested() -> Result<()> {
+    let Some(mut site) = Site::new("signed-ahead-platforms")? else {
+        return Ok(());
+    };
+    let key = key(&site, "key")?;
+    let client = client(&site)?;
+    let mut manifests = Vec::new();
+    for (seed, architecture) in [(1, host_architecture()), (2, "s390x")] {
+        push_version(&site, "app", architecture, &[noise("data", seed, 9 * MIB)?]).await?;
+        let image = client.manifest("app", architecture).await?;
+        let platform = json!({"os": "linux", "architecture": architecture});
+        manifests.push(json!({"mediaType": image.media_type, "digest": image.digest, "size": image.bytes.len(), "platform": platform}));
+    }
+    let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": manifests});
+    client
+        .put_manifest("app", "all", INDEX, index.to_string().into())
+        .await?;
+    let proxy = BasicAuthProxy::start(&site.registry.host, None).await?;
+    let node = site.join(&Setup {
+        registry: proxy.host.clone(),
+        ..trusting(&site, &[&key])
+    })?;
+
+    let mut fetch = node.containerd.ctr();
+    fetch.args(["content", "fetch", "--all-platforms", "--hosts-dir"]);
+    run(fetch
+        .arg(node.containerd.dir.join("certs.d"))
+        .arg(format!("{}/app:all", proxy.host)))?;
+    let is_sought = |manifest: &Value| {
+        let path = format!("/v2/app/referrers/{}", manifest["digest"].as_str().unwrap());
+        proxy.paths().contains(&path)
+    };
+    until(&node, || Ok(is_sought(&manifests[0])))?;
+    node.settle()?;
+    ensure!(!is_sought(&manifests[1]));
     Ok(())
 }

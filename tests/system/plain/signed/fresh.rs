@@ -254,6 +254,7 @@ async fn failure_of_one_place_spares_the_other_and_is_named() -> Result<()> {
     push_version(&site, "app", "2", &new).await?;
     for (name, refused, message) in [
         ("indexes", "/v2/indexes/", OF_OTHER),
+        ("referrers", "/referrers/", OF_OTHER),
         ("tags", "/app/tags/", "the search among its other versions has failed"),
     ] {
         let decide = move |request: &RequestInfo<'_>| match request.uri.path().contains(refused) {
@@ -263,7 +264,10 @@ async fn failure_of_one_place_spares_the_other_and_is_named() -> Result<()> {
         let host = ScriptedRegistry::start(&site.registry.host, decide).await?.host;
         let setup = Setup {
             registry: host.clone(),
-            image_section: format!("index_repository = '{host}/indexes'"),
+            image_section: match name {
+                "referrers" => String::new(),
+                _ => format!("index_repository = '{host}/indexes'"),
+            },
             ..trusting(&site, &[&key])
         };
         let node = lone(&site, name, &setup)?;
