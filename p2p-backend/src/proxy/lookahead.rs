@@ -15,7 +15,7 @@ use nydus_registry::registry::head::AWAITED;
 use tokio::sync::broadcast;
 
 use super::request::{ParsedRequest, Target};
-use super::{Proxy, manifest};
+use super::{Proxy, manifest, text};
 use crate::origin::Origin;
 
 const BOOTSTRAP: &str = "containerd.io/snapshot/nydus-bootstrap";
@@ -60,7 +60,7 @@ impl Announcements {
 impl Proxy {
     /// `answer` has the headers of a successful response. containerd reads only the manifests that it lacks.
     pub(super) fn look_ahead(self: &Arc<Self>, parsed: &ParsedRequest, answer: &HeaderMap) {
-        let Some(target) = self.announce(parsed, answer) else {
+        let Some((target, range)) = self.announce(parsed, answer) else {
             return;
         };
         let Ok(permit) = self.requests.clone().try_acquire_owned() else {
@@ -73,7 +73,7 @@ impl Proxy {
             ..parsed.clone()
         };
         let headers = HeaderMap::from_iter([
-            (RANGE, HeaderValue::from_static("bytes=0-")),
+            (RANGE, range),
             (HeaderName::from_static(AWAITED), HeaderValue::from_static("1")),
         ]);
         let own = self.clone();
@@ -85,8 +85,8 @@ impl Proxy {
         });
     }
 
-    /// Announces the manifest of an image for this platform, and returns its bootstrap if it has one.
-    fn announce(&self, parsed: &ParsedRequest, answer: &HeaderMap) -> Option<Target> {
+    /// Announces the manifest of an image for this platform, and returns its bootstrap with the range of all its bytes.
+    fn announce(&self, parsed: &ParsedRequest, answer: &HeaderMap) -> Option<(Target, HeaderValue)> {
         let is_manifest = matches!(parsed.target, Target::Manifest { .. } | Target::Tag { .. });
         if !is_manifest || parsed.head || parsed.containerd.is_none() {
             return None;
@@ -109,9 +109,11 @@ impl Proxy {
         };
         // It fails only if nobody listens.
         drop(self.announcements.sender.send(announcement));
-        Some(Target::Blob {
+        let target = Target::Blob {
             repo: repo.to_owned(),
             digest: bootstrap?,
-        })
+        };
+        // Without its end, the first piece would be requested alone, to learn the size.
+        Some((target, text(&format!("bytes=0-{}", top.size?.checked_sub(1)?))))
     }
 }
