@@ -153,7 +153,8 @@ async fn bootstrap_is_fetched_when_containerd_reads_its_manifest() {
     for (annotation, is_fetched) in [("other", false), ("containerd.io/snapshot/nydus-bootstrap", true)] {
         let content = random_bytes(3 * MIB, annotation.len() as u64);
         let path = origin.blob("a", &content);
-        let layer = serde_json::json!({"digest": path.rsplit('/').next(), "annotations": {annotation: "true"}});
+        let digest = path.rsplit('/').next();
+        let layer = serde_json::json!({"digest": digest, "size": content.len(), "annotations": {annotation: "true"}});
         origin.manifest(
             "a",
             "1",
