@@ -107,7 +107,7 @@ impl Proxy {
             manifest: String::from_utf8_lossy(&kept.body).into_owned(),
             is_converted: bootstrap.is_some(),
         };
-        // It fails only if nobody listens.
+        // The send fails only if no snapshotter is polling.
         drop(self.announcements.sender.send(announcement));
         let target = Target::Blob {
             repo: repo.to_owned(),
