@@ -39,7 +39,7 @@ async fn send(sources: &Sources, plain: &PlainImages, mirror: &Client) -> Result
 
     // Each start needs the database, so a snapshotter that cannot read it stays silent.
     blocking::on(&sources.meta, Meta::containerd).await?;
-    let trouble = Box::pin(plain.lacks_index_repository())
+    let trouble = Box::pin(plain.lookups.lacks_index_repository())
         .await
         .then_some((REPOSITORY.into(), NO_INDEXES.into()));
     let report = Report {

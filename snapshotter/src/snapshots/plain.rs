@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | `manifest` | reads the image that is being pulled from containerd's content store |
 //! | `signed` | stages it from the indexes that its publisher has signed |
+//! | `lookups` | prepares the searches for those |
 //! | `ahead` | looks for them before the first Prepare |
 //! | `apart` | reads such indexes from the index repository |
 //! | `earlier` | finds such indexes for its lower layers, if only other versions have any |
@@ -33,6 +34,7 @@ mod copies;
 mod detect;
 mod earlier;
 mod indexing;
+mod lookups;
 mod manifest;
 pub(crate) mod mirror;
 mod next_release;
@@ -69,13 +71,13 @@ use crate::meta::{Meta, Record};
 use crate::names::record_name;
 use crate::status::SnapshotError;
 use crate::turns::Turns;
-use apart::Apart;
+use ahead::Ahead;
 pub(super) use check::Verdict;
+use lookups::Lookups;
 use manifest::Pulled;
 use mirror::Mirror;
 pub(crate) use reason::Forecaster;
 pub use reason::NotLazy;
-use signed::Lookup;
 pub(super) use signers::assume as assume_signers;
 pub(super) use stack::{Detected, Staged, detected, unpacked_below};
 
@@ -85,8 +87,6 @@ const MIN_REMAINING: u64 = 8 << 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the images of a registry that nydusd has twice failed to reach are unpacked without another try.
 const UNREACHABLE: Duration = Duration::from_secs(300);
-/// Between two tries of an index repository that has failed.
-const PROBE_PAUSE: Duration = Duration::from_secs(45);
 /// A pull without a call for this long has ended.
 const ABANDONED: Duration = Duration::from_secs(600);
 
@@ -121,11 +121,10 @@ pub(crate) struct PlainImages {
     daemons: Daemons,
     /// Each with the time of its last call.
     pulls: Mutex<HashMap<PullKey, (Instant, SharedPull)>>,
-    searches: ahead::Searches,
+    pub(crate) lookups: Arc<Lookups>,
+    ahead: Arc<Ahead>,
     /// When a read of each registry has last timed out, and how many have.
     unreachable: Mutex<HashMap<String, (Instant, u32)>>,
-    /// When the index repository has last failed, unless it has answered since.
-    index_failure: Mutex<Option<Instant>>,
     /// The snapshots whose bootstrap is being made or checked.
     merges: Turns<u64>,
     queue: indexing::Queue,
@@ -163,6 +162,8 @@ impl PlainImages {
             daemons.locations().set_index_repository(repository);
         }
         let (queue, layers) = indexing::Queue::new();
+        let lookups = Arc::new(Lookups::new(options.clone(), daemons.clone()));
+        let ahead = Ahead::start(lookups.clone(), mirror.clone(), meta.clone(), daemons.clone());
         let own = Arc::new(Self {
             options,
             tools,
@@ -171,16 +172,15 @@ impl PlainImages {
             meta,
             daemons,
             pulls: Mutex::default(),
-            searches: ahead::Searches::default(),
+            lookups,
+            ahead,
             unreachable: Mutex::default(),
-            index_failure: Mutex::default(),
             merges: Turns::default(),
             queue,
             unproved: proof::Unproved::default(),
         });
         jobs::spawn(own.clone().keep_indexing(layers));
         jobs::spawn(own.clone().keep_proving());
-        jobs::spawn(own.clone().keep_looking_ahead());
         own
     }
 
@@ -227,7 +227,7 @@ impl PlainImages {
         let is_on_lazy = parent.is_some_and(|parent| labels::content(&parent.labels) != Content::Files);
         log_not_lazy(&image, &reason, is_on_lazy);
         if matches!(reason, NotLazy::IndexRepository(..)) {
-            *lock(&self.index_failure) = Some(Instant::now());
+            self.lookups.note_index_failure();
         }
         pull.reason = Some(reason.clone());
 
@@ -285,27 +285,6 @@ impl PlainImages {
         runs.iter().any(|run| profile::suits(run, host_architecture()))
     }
 
-    /// Whether the index repository has failed a pull, and fails still.
-    pub(crate) async fn lacks_index_repository(&self) -> bool {
-        let failure = *lock(&self.index_failure);
-        let Some((failed, repository)) = failure.zip(self.options.index_repository.as_ref()) else {
-            return false;
-        };
-        if failed.elapsed() < PROBE_PAUSE {
-            return true;
-        }
-        let probe = async { self.open_apart(repository).await?.probe().await };
-        let fails = probe.await.is_err();
-        *lock(&self.index_failure) = fails.then(Instant::now);
-        fails
-    }
-
-    async fn open_apart(&self, repository: &IndexRepository) -> Result<Apart> {
-        let routes = self.daemons.routes();
-        let opening = routes.route_to_indexes(repository.clone(), within(signed::TRANSFER_TIMEOUT));
-        Apart::open(repository, opening).await
-    }
-
     /// Keeps the reason for which a layer that was just committed has been unpacked.
     pub(super) async fn save_reason(&self, record: &Record) {
         let Some(key) = pull_key(&record.labels) else { return };
@@ -331,7 +310,7 @@ impl PlainImages {
     pub(super) async fn is_signed_again(&self, record: &Record) -> bool {
         let renew = async {
             let route = self.daemons.routes().route(record, within(READ_TIMEOUT)).await?;
-            signers::renew(&self.layout, record, &self.lookup(route).await?).await
+            signers::renew(&self.layout, record, &self.lookups.along(route).await?).await
         };
         let image = record.labels.get(labels::IMAGE_REF);
         let log = |error: &anyhow::Error| {
@@ -372,7 +351,7 @@ impl PlainImages {
         let route = self.route(labels, READ_TIMEOUT).await?;
         let mut reason = NotLazy::Off;
         if self.options.uses_signatures() {
-            let lookup = self.lookup(route.clone()).await?;
+            let lookup = self.lookups.along(route.clone()).await?;
             let Err(error) = Box::pin(lookup.find(&pulled)).await else {
                 return Ok(());
             };
@@ -462,22 +441,6 @@ impl PlainImages {
             .collect();
         drop(ended);
         lock(&self.unreachable).retain(|_, (since, _)| since.elapsed() < UNREACHABLE);
-    }
-
-    /// Prepares the search for the artifact of the image that `route` leads to.
-    async fn lookup(&self, route: Route) -> Result<Lookup> {
-        let options = self.options.clone();
-        let keys = blocking::run(move || Ok(options.keys())).await?;
-        let mut apart = None;
-        if let Some(repository) = &self.options.index_repository {
-            // The image may have an artifact of its own.
-            let warn = |error: &anyhow::Error| {
-                tracing::warn!(error = text::report(&**error), "cannot open the index repository");
-                *lock(&self.index_failure) = Some(Instant::now());
-            };
-            apart = self.open_apart(repository).await.inspect_err(warn).ok();
-        }
-        Ok(Lookup::new(&self.options, keys, route, apart))
     }
 
     /// Opens the route that nydusd will have for an image with these labels.

@@ -15,10 +15,14 @@ use nydus_registry::registry::Reference;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use super::lookups::Lookups;
 use super::manifest::Pulled;
-use super::signed::{Artifact, TRANSFER_TIMEOUT};
-use super::{MIN_REMAINING, PlainImages, READ_TIMEOUT};
+use super::mirror::Mirror;
+use super::signed::Artifact;
+use super::{MIN_REMAINING, READ_TIMEOUT, within};
+use crate::daemons::Daemons;
 use crate::labels::{self, Labels, PullSecret};
+use crate::meta::Meta;
 use crate::{blocking, jobs};
 
 /// A search that has begun before its pull's first Prepare.
@@ -27,22 +31,32 @@ pub(super) type Search = JoinHandle<Result<Artifact>>;
 /// The repository, the manifest's digest, and the pull's secret: a registry may hide an artifact from another caller.
 type SearchKey = (String, String, Option<PullSecret>);
 
-/// The recent searches, each with the time when it began. That of a pull which has reached its first Prepare is `None`.
-#[derive(Debug, Default)]
-pub(super) struct Searches(Mutex<ByKey>);
-type ByKey = HashMap<SearchKey, (Instant, Option<Search>)>;
+/// Each search with the time when it began. That of a pull which has reached its first Prepare is `None`.
+type Searches = HashMap<SearchKey, (Instant, Option<Search>)>;
 
-impl Searches {
-    /// Forgets those that are so old that an artifact may have been pushed since.
-    fn recent(&self) -> MutexGuard<'_, ByKey> {
-        let mut searches = lock(&self.0);
-        searches.retain(|_, (began, _)| began.elapsed() < READ_TIMEOUT);
-        searches
-    }
+#[derive(Debug)]
+pub(super) struct Ahead {
+    lookups: Arc<Lookups>,
+    mirror: Mirror,
+    meta: Arc<Meta>,
+    daemons: Daemons,
+    searches: Mutex<Searches>,
 }
 
-impl PlainImages {
-    pub(super) async fn keep_looking_ahead(self: Arc<Self>) {
+impl Ahead {
+    pub(super) fn start(lookups: Arc<Lookups>, mirror: Mirror, meta: Arc<Meta>, daemons: Daemons) -> Arc<Self> {
+        let own = Arc::new(Self {
+            lookups,
+            mirror,
+            meta,
+            daemons,
+            searches: Mutex::default(),
+        });
+        jobs::spawn(own.clone().keep_looking());
+        own
+    }
+
+    async fn keep_looking(self: Arc<Self>) {
         loop {
             match jobs::idle(self.mirror.next_pull()).await {
                 Ok(Some(pull)) => {
@@ -64,7 +78,7 @@ impl PlainImages {
         }
     }
 
-    async fn look_ahead(self: Arc<Self>, pull: Announcement) -> Result<()> {
+    async fn look_ahead(&self, pull: Announcement) -> Result<()> {
         let image: Reference = pull.image.parse()?;
         let pulled = Pulled::of_manifest(image.target(), &serde_json::from_str(&pull.manifest)?)?;
         let mut labels = Labels::from([(labels::IMAGE_REF.to_owned(), pull.image)]);
@@ -73,7 +87,7 @@ impl PlainImages {
             labels.insert(labels::PULL_USER.to_owned(), offered.user);
             labels.insert(labels::PULL_SECRET.to_owned(), offered.secret);
         }
-        if self.options.uses_signatures() && !pull.is_converted && self.lacks_much_of(&pulled)? {
+        if self.lookups.options.uses_signatures() && !pull.is_converted && self.lacks_much_of(&pulled)? {
             self.begin_search(&image, labels.clone(), pulled)?;
         }
         self.learn_profile(&image, &labels).await
@@ -86,23 +100,30 @@ impl PlainImages {
         Ok(missing.fold(0, |sum, layer| layer.size.saturating_add(sum)) >= MIN_REMAINING)
     }
 
-    fn begin_search(self: &Arc<Self>, image: &Reference, labels: Labels, pulled: Pulled) -> Result<()> {
+    fn begin_search(&self, image: &Reference, labels: Labels, pulled: Pulled) -> Result<()> {
         let key = self.search_key(image, &labels, &pulled)?;
-        let this = self.clone();
+        let lookups = self.lookups.clone();
         let search = async move {
-            let lookup = this.lookup(this.route(&labels, TRANSFER_TIMEOUT).await?).await?;
+            let lookup = lookups.for_pull(&labels).await?;
             Box::pin(lookup.find_artifact(&pulled)).await
         };
         let begin = || (Instant::now(), Some(jobs::spawn(search)));
-        self.searches.recent().entry(key).or_insert_with(begin);
+        self.recent_searches().entry(key).or_insert_with(begin);
         Ok(())
     }
 
     /// Returns the search for a pull's artifact, if one has begun. None begins for it later.
     pub(super) fn take_search(&self, image: &Reference, labels: &Labels, pulled: &Pulled) -> Result<Option<Search>> {
         let key = self.search_key(image, labels, pulled)?;
-        let taken = self.searches.recent().insert(key, (Instant::now(), None));
+        let taken = self.recent_searches().insert(key, (Instant::now(), None));
         Ok(taken.and_then(|(_, search)| search))
+    }
+
+    /// Forgets those that are so old that an artifact may have been pushed since.
+    fn recent_searches(&self) -> MutexGuard<'_, Searches> {
+        let mut searches = lock(&self.searches);
+        searches.retain(|_, (began, _)| began.elapsed() < READ_TIMEOUT);
+        searches
     }
 
     fn search_key(&self, image: &Reference, labels: &Labels, pulled: &Pulled) -> Result<SearchKey> {
@@ -117,7 +138,8 @@ impl PlainImages {
         if profile.is_empty() {
             return Ok(());
         }
-        let repository = self.route(labels, READ_TIMEOUT).await?.place();
+        let route = self.daemons.routes().route_for_pull(labels, within(READ_TIMEOUT));
+        let repository = route.await?.place();
         let cache = self.daemons.routes().cache_dir().to_owned();
         blocking::run(move || Ok(nydusd::save_shared_profile(&cache, &repository, &profile)?)).await
     }

@@ -189,8 +189,8 @@ pub(super) async fn stage(
         NotLazy::Small
     );
 
-    let lookup = images.lookup(images.route(labels, TRANSFER_TIMEOUT).await?).await?;
-    let search = images.take_search(image, labels, pulled)?;
+    let lookup = images.lookups.for_pull(labels).await?;
+    let search = images.ahead.take_search(image, labels, pulled)?;
     let (found, apart) = lookup.find_lowest(search, pulled, image).await?;
     let route = apart.map_or(&lookup.route, |apart| &apart.route);
     let layers = &found.layers;
