@@ -4,6 +4,7 @@ use nydus_rafs::profile;
 use nydus_registry::image::host_architecture;
 use nydus_tests::node::cache::has_profile;
 use nydus_tests::node::cri::Cri;
+use nydus_tests::process::nydusify;
 use nydus_tests::registry::basic_auth::{BasicAuthProxy, USER};
 
 use super::releases::push_version;
@@ -96,4 +97,44 @@ async fn artifacts_of_other_platforms_are_not_requested() -> Result<()> {
     node.settle()?;
     ensure!(!is_sought(&manifests[1]));
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn index_repository_is_asked_before_the_first_prepare_and_grants_no_layer() -> Result<()> {
+    let Some(mut site) = Site::new("signed-ahead-apart")? else {
+        return Ok(());
+    };
+    let key = key(&site, "key")?;
+    let layers = [shell()?, noise("data", 1, 9 * MIB)?];
+    let image = site.push("app", &layers).await?;
+    let own = Registry::start(&site.scratch.dir("own")?)?;
+    key.index_with(&image, &["--allow-public", "--to", &format!("{}/indexes", own.host)])?;
+    let indexes = BasicAuthProxy::start(&own.host, None).await?;
+    let setup = Setup {
+        image_section: format!("index_repository = '{}/indexes'", indexes.host),
+        direct: false,
+        ..trusting(&site, &[&key])
+    };
+    let [first, second] = site.cluster([&setup; 2])?;
+    let searches = || indexes.paths().iter().filter(|path| path.ends_with(".index")).count();
+
+    first.cri().await?.pull(&image).await?;
+    ensure!(!has(&first, &layers[1])?, "{}", first.snapshotter.log());
+    ensure!(searches() == 1, "{:?}", indexes.paths());
+
+    // The same manifest, in a repository that lacks a layer, and then the configuration too.
+    let copy = image.replace("/app:", "/thief:");
+    run(&mut nydusify("copy", &image, &copy, &site.scratch.path().join("work"))?)?;
+    let manifest: Value = serde_json::from_slice(&client(&site)?.manifest("thief", "1").await?.bytes)?;
+    let delete = |blob: &Value| delete_blob(&site, "thief", blob["digest"].as_str().context("no digest")?);
+    delete(&manifest["layers"][1])?;
+    ensure!(second.cri().await?.pull(&copy).await.is_err());
+    ensure!(!second.snapshotter.log().contains(LAZY), "{}", second.snapshotter.log());
+    ensure!(searches() == 2, "{:?}", indexes.paths());
+
+    // This pull never reaches a Prepare.
+    delete(&manifest["config"])?;
+    let third = site.join(&setup)?;
+    ensure!(third.cri().await?.pull(&copy).await.is_err());
+    until(&third, || Ok(searches() == 3))
 }
