@@ -10,6 +10,7 @@ mod bases;
 pub(crate) mod cache;
 mod directories;
 mod downloads;
+mod early;
 pub mod estargz;
 pub(crate) mod filter;
 mod helper;
@@ -183,6 +184,8 @@ impl Snapshots {
         let downloads = Arc::new(downloads);
         let bases = Arc::new(Bases::new(downloads.clone(), watcher.clone()));
         let probes = Probes::new(layout.clone(), meta.clone(), cache.clone(), daemons.routes().clone());
+        let probes = Arc::new(probes);
+        plain::Ahead::start(&plain, probes.clone());
         let removals = Removals {
             daemons: daemons.clone(),
             cache: cache.clone(),
@@ -193,7 +196,7 @@ impl Snapshots {
 
         let inner = Inner {
             skipper: Arc::new(skipper),
-            probes: Arc::new(probes),
+            probes,
             pulls: Pulls::new(daemons.repositories().clone()),
             placeholders,
             admission: Arc::new(admission),

@@ -9,7 +9,7 @@
 //! | `manifest` | reads the image that is being pulled from containerd's content store |
 //! | `signed` | stages it from the indexes that its publisher has signed |
 //! | `lookups` | prepares the searches for those |
-//! | `ahead` | looks for them before the first Prepare |
+//! | `ahead` | begins a pull's requests before its first Prepare |
 //! | `apart` | reads such indexes from the index repository |
 //! | `earlier` | finds such indexes for its lower layers, if only other versions have any |
 //! | `signers` | remembers the keys that have signed a skipped layer |
@@ -50,7 +50,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, bail};
 use futures::future::{FutureExt as _, try_join_all};
 use nydus_host::sync::lock;
 use nydus_host::text;
@@ -71,7 +71,7 @@ use crate::meta::{Meta, Record};
 use crate::names::record_name;
 use crate::status::SnapshotError;
 use crate::turns::Turns;
-use ahead::Ahead;
+pub(super) use ahead::Ahead;
 pub(super) use check::Verdict;
 use lookups::Lookups;
 use manifest::Pulled;
@@ -122,7 +122,6 @@ pub(crate) struct PlainImages {
     /// Each with the time of its last call.
     pulls: Mutex<HashMap<PullKey, (Instant, SharedPull)>>,
     pub(crate) lookups: Arc<Lookups>,
-    ahead: Arc<Ahead>,
     /// When a read of each registry has last timed out, and how many have.
     unreachable: Mutex<HashMap<String, (Instant, u32)>>,
     /// The snapshots whose bootstrap is being made or checked.
@@ -148,8 +147,7 @@ type PullKey = (String, String);
 type SharedPull = Arc<tokio::sync::Mutex<Pull>>;
 
 impl PlainImages {
-    /// Starts the tasks that index layers, verify the indexes of other nodes, and look ahead of pulls. They go on even if
-    /// all options are off.
+    /// Starts the tasks that index layers, and verify the indexes of other nodes. They go on even if all options are off.
     pub(crate) fn start(
         options: Options,
         tools: Indexer,
@@ -163,7 +161,6 @@ impl PlainImages {
         }
         let (queue, layers) = indexing::Queue::new();
         let lookups = Arc::new(Lookups::new(options.clone(), daemons.clone()));
-        let ahead = Ahead::start(lookups.clone(), mirror.clone(), meta.clone(), daemons.clone());
         let own = Arc::new(Self {
             options,
             tools,
@@ -173,7 +170,6 @@ impl PlainImages {
             daemons,
             pulls: Mutex::default(),
             lookups,
-            ahead,
             unreachable: Mutex::default(),
             merges: Turns::default(),
             queue,
@@ -481,13 +477,19 @@ fn pull_key(labels: &Labels) -> Option<PullKey> {
 /// it. It reads from the first, which should be small.
 async fn check_readable(route: &Route, blobs: Vec<String>) -> Result<()> {
     let blobs: Vec<BlobId> = blobs.iter().map(|blob| blob.parse()).collect::<Result<_, _>>()?;
-    let Some(first) = blobs.first() else { return Ok(()) };
-    // In an outage the mirror answers for blobs that no node may have. A download then fails at the pull, and not in
-    // the container.
-    let sizes = try_join_all(Vec::from_iter(blobs.iter().map(|blob| route.size(blob))));
+    let Some((first, others)) = blobs.split_first() else {
+        return Ok(());
+    };
+    let sizes = try_join_all(Vec::from_iter(others.iter().map(|blob| route.size(blob))));
     // Only a read follows the redirect to the registry's storage.
     let read = route.read_from(first, 1..2, nydus_registry::Urgency::Demand, Default::default());
-    let (sizes, (), served) = tokio::try_join!(sizes, route.confirm(first), read.map(Ok))?;
-    anyhow::ensure!(sizes[0] <= 2 || !served?.ignores_ranges, "its registry ignores ranges");
-    Ok(())
+    // In an outage the mirror answers for blobs that no node may have. A download then fails at the pull, and not in
+    // the container.
+    let (_, (), served) = tokio::try_join!(sizes, route.confirm(first), read.map(Ok))?;
+    // Its size is asked for only now: a mirror would have the read wait for that answer.
+    if served.as_ref().is_ok_and(|served| !served.ignores_ranges) || route.size(first).await? <= 2 {
+        return Ok(());
+    }
+    served?;
+    bail!("its registry ignores ranges")
 }

@@ -1,11 +1,11 @@
 //! Fails the pull of a Nydus image that nydusd could not read.
 //!
-//! Each blob is probed from the Prepare of its layer on. The commit of the bootstrap waits a little until one blob is
-//! found, and takes the results that are there.
+//! Each blob is probed from the Prepare of its layer on, or from the mirror's announcement of the pull. The commit of
+//! the bootstrap waits a little until one blob is found, and takes the results that are there.
 
 mod history;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,7 @@ use nydus_host::sync::lock;
 use nydus_host::text;
 use nydus_rafs::BlobId;
 use nydus_registry::http::Pools;
+use nydus_registry::image::Descriptor;
 use nydus_registry::registry::Reference;
 use nydus_registry::route::Readability;
 use nydus_registry::{RouteOptions, SourceError};
@@ -24,6 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Result;
 use super::cache::Cache;
+use super::early::Early;
 use crate::blocking;
 use crate::daemons::{Routes, bootstrap};
 use crate::jobs;
@@ -55,6 +57,7 @@ pub(super) struct Probes {
     meta: Arc<Meta>,
     cache: Arc<Cache>,
     routes: Arc<Routes>,
+    early: Early<Probe>,
     /// Those that await the next layer, by image and by the chain ID of the last, each with the time of that.
     growing: Mutex<HashMap<(String, String), (Instant, Probe)>>,
     /// By the key of the bootstrap's active snapshot.
@@ -70,6 +73,7 @@ pub(super) struct Probe {
     began: Instant,
     wait: Wait,
     findings: watch::Sender<Findings>,
+    blobs: HashSet<String>,
     queue: mpsc::UnboundedSender<String>,
     _task: AbortOnDropHandle<()>,
 }
@@ -120,10 +124,11 @@ impl Findings {
 }
 
 impl Probe {
-    fn add(&self, layer: &Labels) {
+    fn add(&mut self, layer: &Labels) {
         let blob = layer
             .get(ORIGINAL_LAYER)
-            .map_or_else(|| labels::data_blob(layer), |digest| labels::hex_of(digest));
+            .map_or_else(|| labels::data_blob(layer), |digest| labels::hex_of(digest))
+            .filter(|blob| self.blobs.insert(blob.clone()));
         self.findings.send_modify(|findings| {
             // The task has logged why it has ended.
             findings.remote += usize::from(blob.is_some_and(|blob| self.queue.unbounded_send(blob).is_ok()));
@@ -177,6 +182,7 @@ impl Probes {
             layout,
             meta,
             cache,
+            early: Early::new(routes.clone()),
             routes,
             growing,
             running,
@@ -215,6 +221,22 @@ impl Probes {
         refusals
     }
 
+    /// Probes all data layers of an image whose pull has not reached its first Prepare.
+    pub(super) fn begin_early(self: &Arc<Self>, image: &Reference, labels: &Labels, layers: &[Descriptor]) {
+        let begin = || {
+            let mut probe = self.start_probe(image.clone(), labels);
+            for layer in layers {
+                let mut labels = Labels::from_iter(layer.annotations.clone());
+                labels.insert(labels::LAYER_DIGEST.to_owned(), layer.digest.clone());
+                probe.add(&labels);
+            }
+            probe
+        };
+        if self.routes.reads_registries() {
+            self.early.begin(labels, begin);
+        }
+    }
+
     /// Extends the probe of a pull by the layer with these `labels`. Returns it if that is the bootstrap.
     pub(super) fn probe(self: &Arc<Self>, labels: &Labels, ancestors: &[Record]) -> Option<Probe> {
         let content = labels::content(labels);
@@ -227,7 +249,16 @@ impl Probes {
         let earlier = ancestors
             .first()
             .and_then(|parent| growing.remove(&key(&parent.labels)?));
-        let probe = earlier.map_or_else(|| self.start_probe(image, labels, ancestors), |(_, probe)| probe);
+        let start = || {
+            let early = self.early.take(labels);
+            let mut probe = early.unwrap_or_else(|| self.start_probe(image.clone(), labels));
+            probe.image = image;
+            for layer in ancestors {
+                probe.add(&layer.labels);
+            }
+            probe
+        };
+        let mut probe = earlier.map_or_else(start, |(_, probe)| probe);
         if content == Content::Bootstrap {
             probe.queue.close_channel();
             return Some(probe);
@@ -237,8 +268,8 @@ impl Probes {
         None
     }
 
-    /// Starts a task that tests whether nydusd can read an image's blobs: those of `ancestors`, and those added later.
-    fn start_probe(self: &Arc<Self>, image: Reference, labels: &Labels, ancestors: &[Record]) -> Probe {
+    /// Starts a task that tests whether nydusd can read the blobs that are added to the probe.
+    fn start_probe(self: &Arc<Self>, image: Reference, labels: &Labels) -> Probe {
         let (queue, blobs) = mpsc::unbounded();
         let findings = watch::Sender::<Findings>::default();
         let probing = self.clone().probe_blobs(labels.clone(), blobs, findings.clone());
@@ -263,18 +294,15 @@ impl Probes {
 
         // Earlier probes decide how the pull waits for this one.
         let wait = lock(&self.history).wait_for(&image);
-        let probe = Probe {
+        Probe {
             image,
             began: Instant::now(),
             wait,
             findings,
+            blobs: HashSet::new(),
             queue,
             _task: AbortOnDropHandle::new(task),
-        };
-        for layer in ancestors {
-            probe.add(&layer.labels);
         }
-        probe
     }
 
     /// Tests for each of `blobs` whether nydusd can read it, and publishes the results in `findings`.

@@ -1,59 +1,47 @@
-//! Looks for an image's artifact and its cluster's profile while containerd still reads its configuration.
+//! Begins a pull's requests while containerd still reads the image's configuration: the search for an artifact or the
+//! probe of a Nydus image's blobs, and the cluster's profile.
 //!
 //! The mirror announces each manifest that it gives to containerd. That is a round trip before the first Prepare, and
 //! several if the registry wants a token.
 
-use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::collections::HashSet;
+use std::sync::Arc;
 
 use anyhow::Result;
 use nydus_control::socket::plain::Announcement;
 use nydus_control::socket::providers::RETRY_PAUSE;
-use nydus_host::sync::lock;
 use nydus_host::text;
+use nydus_registry::image::Manifest;
 use nydus_registry::registry::Reference;
-use tokio::task::JoinHandle;
-use tokio::time::Instant;
 
 use super::lookups::Lookups;
 use super::manifest::Pulled;
 use super::mirror::Mirror;
-use super::signed::Artifact;
-use super::{MIN_REMAINING, READ_TIMEOUT, within};
-use crate::daemons::Daemons;
-use crate::labels::{self, Labels, PullSecret};
+use super::{MIN_REMAINING, PlainImages, READ_TIMEOUT, within};
+use crate::daemons::Routes;
+use crate::labels::{self, Labels};
 use crate::meta::Meta;
+use crate::snapshots::readability::Probes;
 use crate::{blocking, jobs};
 
-/// A search that has begun before its pull's first Prepare.
-pub(super) type Search = JoinHandle<Result<Artifact>>;
-
-/// The repository, the manifest's digest, and the pull's secret: a registry may hide an artifact from another caller.
-type SearchKey = (String, String, Option<PullSecret>);
-
-/// Each search with the time when it began. That of a pull which has reached its first Prepare is `None`.
-type Searches = HashMap<SearchKey, (Instant, Option<Search>)>;
-
-#[derive(Debug)]
-pub(super) struct Ahead {
+pub(in crate::snapshots) struct Ahead {
     lookups: Arc<Lookups>,
+    probes: Arc<Probes>,
     mirror: Mirror,
     meta: Arc<Meta>,
-    daemons: Daemons,
-    searches: Mutex<Searches>,
+    routes: Arc<Routes>,
 }
 
 impl Ahead {
-    pub(super) fn start(lookups: Arc<Lookups>, mirror: Mirror, meta: Arc<Meta>, daemons: Daemons) -> Arc<Self> {
-        let own = Arc::new(Self {
-            lookups,
-            mirror,
-            meta,
-            daemons,
-            searches: Mutex::default(),
-        });
-        jobs::spawn(own.clone().keep_looking());
-        own
+    pub(in crate::snapshots) fn start(images: &PlainImages, probes: Arc<Probes>) {
+        let own = Self {
+            lookups: images.lookups.clone(),
+            probes,
+            mirror: images.mirror.clone(),
+            meta: images.meta.clone(),
+            routes: images.daemons.routes().clone(),
+        };
+        jobs::spawn(Arc::new(own).keep_looking());
     }
 
     async fn keep_looking(self: Arc<Self>) {
@@ -80,15 +68,23 @@ impl Ahead {
 
     async fn look_ahead(&self, pull: Announcement) -> Result<()> {
         let image: Reference = pull.image.parse()?;
-        let pulled = Pulled::of_manifest(image.target(), &serde_json::from_str(&pull.manifest)?)?;
-        let mut labels = Labels::from([(labels::IMAGE_REF.to_owned(), pull.image)]);
+        let manifest: Manifest = serde_json::from_str(&pull.manifest)?;
+        let mut labels = Labels::from([
+            (labels::IMAGE_REF.to_owned(), pull.image),
+            (labels::MANIFEST_DIGEST.to_owned(), image.target().to_owned()),
+        ]);
         // The registry has just given containerd the manifest for it.
-        if let Some(offered) = self.daemons.routes().keychain().offered_for(&image) {
+        if let Some(offered) = self.routes.keychain().offered_for(&image) {
             labels.insert(labels::PULL_USER.to_owned(), offered.user);
             labels.insert(labels::PULL_SECRET.to_owned(), offered.secret);
         }
-        if self.lookups.options.uses_signatures() && !pull.is_converted && self.lacks_much_of(&pulled)? {
-            self.begin_search(&image, labels.clone(), pulled)?;
+        if pull.is_converted {
+            self.probes.begin_early(&image, &labels, &manifest.layers);
+        } else if self.lookups.options.uses_signatures() {
+            let pulled = Pulled::of_manifest(image.target(), &manifest)?;
+            if self.lacks_much_of(&pulled)? {
+                self.lookups.search_early(&labels, pulled);
+            }
         }
         self.learn_profile(&image, &labels).await
     }
@@ -100,47 +96,14 @@ impl Ahead {
         Ok(missing.fold(0, |sum, layer| layer.size.saturating_add(sum)) >= MIN_REMAINING)
     }
 
-    fn begin_search(&self, image: &Reference, labels: Labels, pulled: Pulled) -> Result<()> {
-        let key = self.search_key(image, &labels, &pulled)?;
-        let lookups = self.lookups.clone();
-        let search = async move {
-            let lookup = lookups.for_pull(&labels).await?;
-            Box::pin(lookup.find_artifact(&pulled)).await
-        };
-        let begin = || (Instant::now(), Some(jobs::spawn(search)));
-        self.recent_searches().entry(key).or_insert_with(begin);
-        Ok(())
-    }
-
-    /// Returns the search for a pull's artifact, if one has begun. None begins for it later.
-    pub(super) fn take_search(&self, image: &Reference, labels: &Labels, pulled: &Pulled) -> Result<Option<Search>> {
-        let key = self.search_key(image, labels, pulled)?;
-        let taken = self.recent_searches().insert(key, (Instant::now(), None));
-        Ok(taken.and_then(|(_, search)| search))
-    }
-
-    /// Forgets those that are so old that an artifact may have been pushed since.
-    fn recent_searches(&self) -> MutexGuard<'_, Searches> {
-        let mut searches = lock(&self.searches);
-        searches.retain(|_, (began, _)| began.elapsed() < READ_TIMEOUT);
-        searches
-    }
-
-    fn search_key(&self, image: &Reference, labels: &Labels, pulled: &Pulled) -> Result<SearchKey> {
-        let of_kubelet = || self.daemons.routes().keychain().find_for_pull(image);
-        let secret = labels::parse(labels)?.secret.or_else(of_kubelet);
-        Ok((image.name(), pulled.digest.clone(), secret))
-    }
-
     /// Puts the cluster's profile where nydusd finds it at the mount.
     async fn learn_profile(&self, image: &Reference, labels: &Labels) -> Result<()> {
         let profile = self.mirror.profile(&image.name()).await?;
         if profile.is_empty() {
             return Ok(());
         }
-        let route = self.daemons.routes().route_for_pull(labels, within(READ_TIMEOUT));
-        let repository = route.await?.place();
-        let cache = self.daemons.routes().cache_dir().to_owned();
+        let repository = self.routes.route_for_pull(labels, within(READ_TIMEOUT)).await?.place();
+        let cache = self.routes.cache_dir().to_owned();
         blocking::run(move || Ok(nydusd::save_shared_profile(&cache, &repository, &profile)?)).await
     }
 }

@@ -17,8 +17,8 @@ use nydus_registry::signed_index::related::{Release, landmarks};
 use nydus_registry::signed_index::{Blob, image_of};
 use tokio::time::{Instant, timeout_at};
 
-use super::ahead::Search;
 use super::apart::Apart;
+use super::lookups::Search;
 use super::manifest::Pulled;
 use super::signed::{Lookup, MAX_TAGS, Signed, signed};
 use super::stack::Layer;

@@ -1,27 +1,34 @@
 //! Prepares the searches for signed indexes, and knows whether the index repository fails.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use nydus_host::sync::lock;
 use nydus_host::text;
 use nydus_registry::Route;
+use tokio::task::JoinHandle;
 
 use super::apart::Apart;
-use super::signed::{Lookup, TRANSFER_TIMEOUT};
+use super::manifest::Pulled;
+use super::signed::{Artifact, Lookup, TRANSFER_TIMEOUT};
 use super::{Options, within};
-use crate::blocking;
 use crate::daemons::Daemons;
 use crate::daemons::index_repository::IndexRepository;
 use crate::labels::Labels;
+use crate::snapshots::early::Early;
+use crate::{blocking, jobs};
 
 /// Between two tries of an index repository that has failed.
 const PROBE_PAUSE: Duration = Duration::from_secs(45);
 
+/// A search that has begun before its pull's first Prepare.
+pub(super) type Search = JoinHandle<Result<Artifact>>;
+
 #[derive(Debug)]
 pub(crate) struct Lookups {
     pub(super) options: Options,
+    pub(super) searches: Early<Search>,
     daemons: Daemons,
     /// When the index repository has last failed, unless it has answered since.
     index_failure: Mutex<Option<Instant>>,
@@ -31,9 +38,17 @@ impl Lookups {
     pub(super) fn new(options: Options, daemons: Daemons) -> Self {
         Self {
             options,
+            searches: Early::new(daemons.routes().clone()),
             daemons,
             index_failure: Mutex::default(),
         }
+    }
+
+    pub(super) fn search_early(self: &Arc<Self>, labels: &Labels, pulled: Pulled) {
+        let this = self.clone();
+        let own = labels.clone();
+        let search = async move { Box::pin(this.for_pull(&own).await?.find_artifact(&pulled)).await };
+        self.searches.begin(labels, || jobs::spawn(search));
     }
 
     /// Prepares the search for the artifact of the image with these labels.

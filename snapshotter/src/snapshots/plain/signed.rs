@@ -21,9 +21,9 @@ use nydus_registry::signed_index::{Blob, Candidates, PublicKey, StartupFiles, St
 use nydus_registry::{Route, SourceError, Urgency};
 use tokio::time::Instant;
 
-use super::ahead::Search;
 use super::apart::Apart;
 use super::cluster::claims_of;
+use super::lookups::Search;
 use super::manifest::Pulled;
 use super::signers::Signers;
 use super::stack::{Layer, Staged, base_of, blobs_of, index_in, layers_of, startup_files_in};
@@ -190,7 +190,7 @@ pub(super) async fn stage(
     );
 
     let lookup = images.lookups.for_pull(labels).await?;
-    let search = images.ahead.take_search(image, labels, pulled)?;
+    let search = images.lookups.searches.take(labels);
     let (found, apart) = lookup.find_lowest(search, pulled, image).await?;
     let route = apart.map_or(&lookup.route, |apart| &apart.route);
     let layers = &found.layers;

@@ -138,3 +138,55 @@ async fn index_repository_is_asked_before_the_first_prepare_and_grants_no_layer(
     ensure!(third.cri().await?.pull(&copy).await.is_err());
     until(&third, || Ok(searches() == 3))
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blobs_of_a_converted_image_are_probed_before_the_first_prepare() -> Result<()> {
+    let Some(mut site) = Site::new("converted-ahead")? else {
+        return Ok(());
+    };
+    let source = site.push("source", &[shell()?, noise("data", 1, MIB)?]).await?;
+    let target = source.replace("/source:", "/app:");
+    run(&mut nydusify(
+        "convert",
+        &source,
+        &target,
+        &site.scratch.path().join("work"),
+    )?)?;
+    let proxy = BasicAuthProxy::start(&site.registry.host, None).await?;
+    let setup = Setup {
+        registry: proxy.host.clone(),
+        direct: false,
+        ..trusting(&site, &[])
+    };
+    let [first, second] = site.cluster([&setup; 2])?;
+    let image = format!("{}/app:1", proxy.host);
+    let manifest: Value = serde_json::from_slice(&client(&site)?.manifest("app", "1").await?.bytes)?;
+    let data = manifest["layers"][1]["digest"].as_str().context("no layer")?;
+    let probes = || proxy.paths().iter().filter(|path| path.ends_with(data)).count();
+
+    // Without its configuration, the pull never reaches a Prepare.
+    let configuration = manifest["config"]["digest"].as_str().context("no configuration")?;
+    delete_blob(&site, "app", configuration)?;
+    ensure!(first.cri().await?.pull(&image).await.is_err());
+    until(&first, || Ok(probes() > 0))?;
+
+    // The early probe refuses a pull as the ordinary one does.
+    run(&mut nydusify(
+        "convert",
+        &source,
+        &target,
+        &site.scratch.path().join("work"),
+    )?)?;
+    for layer in &manifest["layers"].as_array().context("no layers")?[..2] {
+        delete_blob(&site, "app", layer["digest"].as_str().context("no digest")?)?;
+    }
+    let refusal = second
+        .cri()
+        .await?
+        .pull(&image)
+        .await
+        .err()
+        .context("the pull has passed")?;
+    ensure!(format!("{refusal:#}").contains("nydusd"), "{refusal:#}");
+    Ok(())
+}
