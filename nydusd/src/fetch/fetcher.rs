@@ -287,6 +287,12 @@ impl Fetcher {
         Ok(fetched.into_iter().flatten().chain(valid).chain(reused).collect())
     }
 
+    /// Whether a prefetch also stores the chunks that arrive with its own. Beside a profile, hashing and writing those
+    /// only delays the start, if a mirror keeps their bytes.
+    pub(crate) fn takes_whole_segments(&self, cause: Cause) -> bool {
+        cause != Cause::Profile || !self.source.uses_mirror()
+    }
+
     /// Also claims the chunks that arrive in the same bytes of a gzip layer or a batch. Each would fetch those again.
     fn with_rest_of_segments(&self, cached: &CachedBlob, mut claims: Vec<Claim>, signal: &DemandSignal) -> Vec<Claim> {
         let mut segment = 0..0;
@@ -409,7 +415,10 @@ impl Fetcher {
         self.copy_from_donors(&group, class).await;
 
         let signal = DemandSignal::new(priority.clone());
-        let claims = self.claim_for_prefetch(cached, group, &signal).await;
+        let mut claims = self.claim_for_prefetch(cached, group, &signal).await;
+        if self.takes_whole_segments(cause) {
+            claims = self.with_rest_of_segments(cached, claims, &signal);
+        }
         let span = cached.span(claims.iter().map(Claim::at));
         let deadline = self.context.deadline;
         // Readers may have fetched chunks in its middle while the request was queued.
@@ -445,7 +454,7 @@ impl Fetcher {
         }
     }
 
-    /// Claims the chunks of `group` that must be fetched, and those that arrive with them.
+    /// Claims the chunks of `group` that must be fetched.
     async fn claim_for_prefetch(
         self: &Arc<Self>,
         cached: &CachedBlob,
@@ -467,7 +476,7 @@ impl Fetcher {
                 .await
                 .unwrap_or_default();
         }
-        self.with_rest_of_segments(cached, claims, signal)
+        claims
     }
 
     /// Returns whether a donor is known to have a chunk. Never waits.

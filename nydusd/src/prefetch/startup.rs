@@ -14,7 +14,7 @@ use super::forecast::Forecast;
 use super::large_files;
 use super::profile::{self, ChunkKey};
 use super::recorder::MAX_DURATION;
-use crate::cache::ranges;
+use crate::cache::{CachedBlob, ranges};
 use crate::fetch::{Cause, ChunkRef, ChunkRequest, FetchPriority, Permit, merge};
 
 /// Candidates for the gap within a request, in KiB; the largest that adds at most [`OVERHEAD_PERCENT`] is used. A
@@ -35,6 +35,7 @@ pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, cause: Caus
     // The forecast maps a reader's miss to its request, so that the stream can jump there.
     forecast.expect(request_numbers(&requests));
 
+    let listed = &HashSet::<_>::from_iter(wanted.iter().map(|(blob, at)| (Arc::as_ptr(blob).addr(), *at)));
     let failures = &Failures::default();
     let places = requests
         .iter()
@@ -62,7 +63,14 @@ pub(crate) async fn stream(wanted: &[ChunkRef], forecast: &Forecast, cause: Caus
         let is_bulk = blob
             .try_cached()
             .is_some_and(|cached| large_files::is_expected(forecast, cached, chunks.start));
-        let fetch = blob.prefetch_group(chunks.collect(), cause, Some(permit));
+        let takes_all = blob.takes_whole_segments(cause);
+        let is_taken = |at: &usize| {
+            let is_in_segment = |cached: &CachedBlob| cached.layout.chunk(*at).container.is_some();
+            takes_all
+                || listed.contains(&(Arc::as_ptr(&blob).addr(), *at))
+                || !blob.try_cached().is_some_and(is_in_segment)
+        };
+        let fetch = blob.prefetch_group(chunks.filter(is_taken).collect(), cause, Some(permit));
         let outcome = if is_bulk {
             Bulk::fixed().of(fetch).await
         } else {

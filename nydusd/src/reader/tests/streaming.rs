@@ -1,6 +1,8 @@
 //! Startup prefetch, related files and their share of the link.
 
 use futures::FutureExt;
+use nydus_rafs::blob::table::Point;
+use nydus_rafs::{Codec, Container};
 use nydus_registry::Urgency;
 use tokio::sync::Semaphore;
 
@@ -29,6 +31,49 @@ fn gated() -> Fake {
 fn advance(fixture: &Fixture, future: &mut (impl Future + Unpin)) {
     let _runtime = fixture.runtime().enter();
     assert!((0..100).all(|_| (&mut *future).now_or_never().is_none()));
+}
+
+#[test]
+fn profile_leaves_the_rest_of_a_segment_to_the_mirror() {
+    let mut sample = Sample::packed_by(&[Compressor::None], 7, &[4096; 4]);
+    let mut stored = Vec::new();
+    let mut deflate = flate2::read::DeflateEncoder::new(&sample.plain[..], flate2::Compression::fast());
+    std::io::copy(&mut deflate, &mut stored).unwrap();
+    sample.info.stored_size = stored.len() as u64;
+    sample.stored = stored.into();
+    let container = Arc::new(Container::Point(Point {
+        stored: 0..sample.info.stored_size,
+        plain_at: 0,
+        plain_size: 4 * 4096,
+        dictionary: Vec::new(),
+        byte: 0,
+        bits: 0,
+    }));
+    for (chunk, offset) in sample.chunks.iter_mut().zip((0..).step_by(4096)) {
+        chunk.stored = 0..sample.info.stored_size;
+        chunk.codec = Codec::Zran { context: 0, offset };
+        chunk.container = Some(container.clone());
+    }
+    for (cause, whole_pieces, stored) in [
+        (Cause::Profile, true, &[0, 2][..]),
+        (Cause::Profile, false, &[0, 1, 2, 3]),
+        (Cause::Table, true, &[0, 1, 2, 3]),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let fake = Fake {
+            whole_pieces,
+            ..Fake::default()
+        };
+        let fixture = Fixture::new(dir.path(), exact(), fake);
+        let blob = fixture.open(&sample);
+        let wanted = chunks(&blob, [2, 0]);
+        let stream = startup::stream(&wanted, &fixture.store.prefetcher.forecast, cause, 0);
+        fixture.runtime().block_on(stream);
+        let ready = |at: &usize| blob.is_ready(sample.chunks[*at].plain.clone());
+        assert_eq!(Vec::from_iter((0..4).filter(ready)), stored);
+        assert_eq!(of(&fixture, Urgency::Prefetch).len(), 1);
+        sample.check(&blob, 0..sample.len());
+    }
 }
 
 #[test]
