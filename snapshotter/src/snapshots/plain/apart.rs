@@ -25,11 +25,12 @@ const MIN_RATE: u64 = 1 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One pull's use of the index repository.
+#[derive(Debug)]
 pub(super) struct Apart {
     name: String,
     pub(super) route: Route,
     /// When the pull stops waiting for the repository, unless indexes keep arriving.
-    deadline: Instant,
+    pub(super) deadline: Instant,
 }
 
 impl Apart {

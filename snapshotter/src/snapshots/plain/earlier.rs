@@ -18,9 +18,8 @@ use nydus_registry::signed_index::{Blob, image_of};
 use tokio::time::{Instant, timeout_at};
 
 use super::apart::Apart;
-use super::lookups::Search;
 use super::manifest::Pulled;
-use super::signed::{Lookup, MAX_TAGS, Signed, signed};
+use super::signed::{Artifact, Lookup, MAX_TAGS, Signed, signed};
 use super::stack::Layer;
 use super::{MIN_REMAINING, NotLazy, READ_TIMEOUT};
 use crate::jobs;
@@ -33,11 +32,11 @@ impl Lookup {
     /// those, it fails as that does.
     pub(super) async fn find_lowest(
         &self,
-        search: Option<Search>,
+        early: Option<Result<Artifact>>,
         pulled: &Pulled,
         image: &Reference,
     ) -> Result<(Signed, Option<&Apart>)> {
-        let unsigned = match self.finish(search, pulled).await {
+        let unsigned = match self.finish(early, pulled).await {
             Ok(found) => return Ok(found),
             Err(error) => error,
         };

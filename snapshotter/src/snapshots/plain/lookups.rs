@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use super::apart::Apart;
 use super::manifest::Pulled;
 use super::signed::{Artifact, Lookup, TRANSFER_TIMEOUT};
-use super::{Options, within};
+use super::{Options, READ_TIMEOUT, within};
 use crate::daemons::Daemons;
 use crate::daemons::index_repository::IndexRepository;
 use crate::labels::Labels;
@@ -23,12 +23,12 @@ use crate::{blocking, jobs};
 const PROBE_PAUSE: Duration = Duration::from_secs(45);
 
 /// A search that has begun before its pull's first Prepare.
-pub(super) type Search = JoinHandle<Result<Artifact>>;
+type Search = JoinHandle<Result<(Lookup, Result<Artifact>)>>;
 
 #[derive(Debug)]
 pub(crate) struct Lookups {
     pub(super) options: Options,
-    pub(super) searches: Early<Search>,
+    searches: Early<Search>,
     daemons: Daemons,
     /// When the index repository has last failed, unless it has answered since.
     index_failure: Mutex<Option<Instant>>,
@@ -47,12 +47,30 @@ impl Lookups {
     pub(super) fn search_early(self: &Arc<Self>, labels: &Labels, pulled: Pulled) {
         let this = self.clone();
         let own = labels.clone();
-        let search = async move { Box::pin(this.for_pull(&own).await?.find_artifact(&pulled)).await };
+        let search = async move {
+            let lookup = this.open(&own).await?;
+            let found = Box::pin(lookup.find_artifact(&pulled)).await;
+            Ok((lookup, found))
+        };
         self.searches.begin(labels, || jobs::spawn(search));
     }
 
-    /// Prepares the search for the artifact of the image with these labels.
-    pub(super) async fn for_pull(&self, labels: &Labels) -> Result<Lookup> {
+    /// Returns the lookup for the pull with these labels, and the outcome of its early search if it has had one. It then
+    /// goes on with the connections and tokens of that.
+    pub(super) async fn for_pull(&self, labels: &Labels) -> Result<(Lookup, Option<Result<Artifact>>)> {
+        let Some(search) = self.searches.take(labels) else {
+            return Ok((self.open(labels).await?, None));
+        };
+        let deadline = tokio::time::Instant::now() + READ_TIMEOUT;
+        let (mut lookup, found) = search.await??;
+        lookup.deadline = deadline;
+        if let Some(apart) = &mut lookup.apart {
+            apart.deadline = deadline;
+        }
+        Ok((lookup, Some(found)))
+    }
+
+    async fn open(&self, labels: &Labels) -> Result<Lookup> {
         let route = self.daemons.routes().route_for_pull(labels, within(TRANSFER_TIMEOUT));
         self.along(route.await?).await
     }

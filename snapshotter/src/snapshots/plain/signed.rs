@@ -23,7 +23,6 @@ use tokio::time::Instant;
 
 use super::apart::Apart;
 use super::cluster::claims_of;
-use super::lookups::Search;
 use super::manifest::Pulled;
 use super::signers::Signers;
 use super::stack::{Layer, Staged, base_of, blobs_of, index_in, layers_of, startup_files_in};
@@ -95,6 +94,7 @@ pub(super) struct Artifact {
 }
 
 /// Where the artifact of an image is looked for, and whose signatures count.
+#[derive(Debug)]
 pub(super) struct Lookup {
     pub(super) keys: Vec<PublicKey>,
     /// To the image's repository.
@@ -146,17 +146,20 @@ impl Lookup {
     }
 
     /// As [`Self::find`], with the outcome of a search that has begun earlier.
-    pub(super) async fn finish(&self, search: Option<Search>, pulled: &Pulled) -> Result<(Signed, Option<&Apart>)> {
-        let Some(search) = search else {
+    pub(super) async fn finish(
+        &self,
+        early: Option<Result<Artifact>>,
+        pulled: &Pulled,
+    ) -> Result<(Signed, Option<&Apart>)> {
+        let Some(early) = early else {
             return self.find(pulled).await;
         };
-        let artifact = search.await??;
+        let artifact = early?;
         let signed = verified(artifact.bytes, &self.keys, pulled)?;
-        if !artifact.is_apart {
-            return Ok((signed, None));
-        }
-        let apart = self.apart.as_ref().context("the index repository cannot be opened")?;
-        Ok((signed.apart(), Some(apart)))
+        Ok(match self.apart.as_ref().filter(|_| artifact.is_apart) {
+            Some(apart) => (signed.apart(), Some(apart)),
+            None => (signed, None),
+        })
     }
 
     /// Fails unless nydusd can read the data of these layers, and may do so.
@@ -189,9 +192,8 @@ pub(super) async fn stage(
         NotLazy::Small
     );
 
-    let lookup = images.lookups.for_pull(labels).await?;
-    let search = images.lookups.searches.take(labels);
-    let (found, apart) = lookup.find_lowest(search, pulled, image).await?;
+    let (lookup, early) = images.lookups.for_pull(labels).await?;
+    let (found, apart) = lookup.find_lowest(early, pulled, image).await?;
     let route = apart.map_or(&lookup.route, |apart| &apart.route);
     let layers = &found.layers;
     let remaining = pulled.remaining(layers.len());

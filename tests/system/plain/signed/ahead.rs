@@ -6,6 +6,7 @@ use nydus_tests::node::cache::has_profile;
 use nydus_tests::node::cri::Cri;
 use nydus_tests::process::nydusify;
 use nydus_tests::registry::basic_auth::{BasicAuthProxy, USER};
+use nydus_tests::registry::scripted::{Action, ScriptedRegistry};
 
 use super::releases::push_version;
 use super::*;
@@ -189,4 +190,51 @@ async fn blobs_of_a_converted_image_are_probed_before_the_first_prepare() -> Res
         .context("the pull has passed")?;
     ensure!(format!("{refusal:#}").contains("nydusd"), "{refusal:#}");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn search_among_other_versions_keeps_the_login_of_the_early_search() -> Result<()> {
+    let Some(mut site) = Site::new("signed-ahead-login")? else {
+        return Ok(());
+    };
+    let key = key(&site, "key")?;
+    let base = noise("data", 1, 9 * MIB)?;
+    key.index(&push_version(&site, "app", "1", &[shell()?, base.clone()]).await?)?;
+    push_version(&site, "app", "2", &[shell()?, base.clone(), noise("top", 2, MIB)?]).await?;
+    let client = client(&site)?;
+    let tags = client.tags("app").await?;
+    let tag = tags.iter().find(|tag| tag.ends_with(".index")).context("no artifact")?;
+    let artifact: Value = serde_json::from_slice(&client.manifest("app", tag).await?.bytes)?;
+    // That search begins with this blob.
+    let marker = artifact["config"]["digest"]
+        .as_str()
+        .context("no configuration")?
+        .to_owned();
+    let (seen, logins) = std::sync::mpsc::channel();
+    let registry = ScriptedRegistry::start(&site.registry.host, move |request| {
+        if request.uri.path().ends_with(&marker) {
+            seen.send(request.has_login).expect("the test still runs");
+        }
+        if request.has_login {
+            return Action::Forward;
+        }
+        let challenge = ("www-authenticate", "Basic realm=\"test\"".to_owned());
+        Action::Refuse(reqwest::StatusCode::UNAUTHORIZED, Some(challenge))
+    })
+    .await?;
+    let node = site.join(&Setup {
+        registry: registry.host.clone(),
+        image_service: true,
+        direct: false,
+        ..trusting(&site, &[&key])
+    })?;
+
+    node.cri().await?;
+    let kubelet = Cri::connect(&node.dir.join("snap.sock"), &node.dir.join("pods")).await?;
+    kubelet
+        .pull_as(&format!("{}/app:2", registry.host), USER, "any")
+        .await?;
+    ensure!(!has(&node, &base)?, "{}", node.snapshotter.log());
+    ensure!(logins.try_recv()?, "the search has had to log in again");
+    node.settle()
 }
