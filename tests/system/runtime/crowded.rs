@@ -140,6 +140,10 @@ async fn leave_no_file(dedicated: bool) -> Result<()> {
         job("other", Form::Signed).await?;
     }
     let before = files(&node.dir)?;
+    // The base's daemon may at any time copy chunks from that of the first image, and marks the base's blob for it.
+    let is_mark_of_base = |file: &PathBuf| {
+        file.extension().is_some_and(|it| it == "reused") && before.contains(&file.with_extension("blob.data"))
+    };
 
     for (name, form) in [("first", Form::Converted), ("second", Form::Signed)] {
         let image = job(name, form).await?;
@@ -150,7 +154,8 @@ async fn leave_no_file(dedicated: bool) -> Result<()> {
     node.snapshotter.crash()?;
     node.restart_snapshotter()?;
     wait::until_ok("the end of their files", || {
-        let left = Vec::from_iter(files(&node.dir)?.difference(&before).cloned());
+        let mut left = files(&node.dir)?;
+        left.retain(|file| !before.contains(file) && !is_mark_of_base(file));
         ensure!(left.is_empty(), "{left:?}");
         Ok(())
     })?;
