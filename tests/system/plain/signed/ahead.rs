@@ -230,11 +230,19 @@ async fn search_among_other_versions_keeps_the_login_of_the_early_search() -> Re
     })?;
 
     node.cri().await?;
+    // A route that has been opened before the node knows containerd's hosts is opened again, and logs in again.
+    let has_hosts =
+        || std::fs::read_to_string(node.dir.join("snap/socket/hosts.json")).map(|it| it.contains(&registry.host));
+    until(&node, || Ok(has_hosts()?))?;
     let kubelet = Cri::connect(&node.dir.join("snap.sock"), &node.dir.join("pods")).await?;
     kubelet
         .pull_as(&format!("{}/app:2", registry.host), USER, "any")
         .await?;
     ensure!(!has(&node, &base)?, "{}", node.snapshotter.log());
-    ensure!(logins.try_recv()?, "the search has had to log in again");
+    ensure!(
+        logins.try_recv()?,
+        "the search has had to log in again: {}",
+        node.snapshotter.log()
+    );
     node.settle()
 }
