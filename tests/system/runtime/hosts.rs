@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use nydus_test_support::authority::Authority;
 use nydus_test_support::registry::MockRegistry;
 use nydus_test_support::wait;
+use nydus_tests::cluster::noise;
 use nydus_tests::image::{self, Layer, rawtar};
 use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::containerd::custom_binaries;
@@ -66,7 +67,16 @@ impl Site {
 
     /// Pushes `REPOSITORY:plain`, with content of its own.
     async fn push(&self, repository: &str) -> Result<()> {
-        let layer = |file: usize| Layer::of(&[rawtar::file(file.to_string(), format!("{repository} {file}"))]);
+        self.push_padded(repository, 0).await
+    }
+
+    /// Each layer also gets so many bytes that do not compress.
+    async fn push_padded(&self, repository: &str, padding: usize) -> Result<()> {
+        let layer = |file: usize| {
+            let mut files = vec![rawtar::file(file.to_string(), format!("{repository} {file}"))];
+            files.extend((padding > 0).then(|| rawtar::file(format!("{file}.padding"), noise(file as u64, padding))));
+            Layer::of(&files)
+        };
         let layers = (0..FILES).map(layer).collect::<Result<Vec<_>>>()?;
         image::push(
             &image::client(&self.registry.host)?,

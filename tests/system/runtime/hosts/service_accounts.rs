@@ -86,14 +86,15 @@ async fn image_is_absent_until_a_pull_gets_every_byte() -> Result<()> {
     let mut site = Site::start(false).await?;
     site.add_provider().await?;
     let corrupt = MockRegistry::start();
-    corrupt.answer_any_digest(&vec![7; 100_000]);
+    corrupt.answer_any_digest(&vec![7; 6 << 20]);
     let _host = site
         .private_host(Rules {
             redirect: Some(corrupt.url()),
             ..Rules::default()
         })
         .await?;
-    site.push("app").await?;
+    // A blob of up to 4 MiB is one range, and so one request anyway.
+    site.push_padded("app", 5 << 20).await?;
     let refusal = format!("{:#}", site.mount(NAME, "app").await.expect_err("it is damaged"));
     assert!(
         refusal.contains("damaged") && refusal.contains("own identity"),
