@@ -109,18 +109,31 @@ pids() { on_all "for name in $*; do pidof \$name; done"; }
 
 # The chart
 
-rolled_out() { local set; for set in node mirror; do kubectl -n shoal rollout status --timeout=400s "daemonset/shoal-$set" | tail -1; done; }
+# `rollout status` would wait ten seconds more, because a restarted kubelet calls each pod ready at first. The pods' own word is exact.
+rolled_out() { PATIENCE=400 await are_pods_current; await are_installers_ready; kubectl -n shoal rollout status --timeout=400s daemonset/shoal-mirror >/dev/null; }
+are_pods_current() {
+  kubectl -n shoal get daemonset shoal-node -o json | jq -e '.status.observedGeneration == .metadata.generation and
+    (.status | .desiredNumberScheduled as $all | [.updatedNumberScheduled, .numberReady] == [$all, $all])'
+}
+are_installers_ready() {
+  local pods pod
+  pods=$(kubectl -n shoal get pods -l app.kubernetes.io/component=node -o json | jq -r '.items[].metadata | select(.deletionTimestamp | not).name' | grep .)
+  for pod in $pods; do kubectl -n shoal exec "$pod" -- shoal-node pod ready; done
+}
 metric() { on "$1" "curl -fsS 127.0.0.1:4002/metrics" | awk -v name="nydus_p2p_$2" '$1 == name { sum = $2 } END { print sum + 0 }'; }
 is_one_cluster() { local node; for node in "${nodes[@]}"; do [ "$(metric "$node" swarm_members)" = ${#nodes[@]} ] || return; done; }
 # chart [FLAG...]: installs or upgrades, on all nodes at once, with default values but for the flags.
 chart() {
   helm upgrade --install shoal config/kubernetes -n shoal --create-namespace --reset-values \
     --set "image=$registry/shoal:1,maxUnavailable=100%" "$@" >/dev/null
+  rm -f "$K8S_STATE/altered"
   rolled_out
   await is_one_cluster
 }
+# altered: the scene leaves a release that the next one cannot take as it is. Most apply their own values anyway.
+altered() { touch "$K8S_STATE/altered"; }
 is_installed() { helm status shoal -n shoal >/dev/null 2>&1; }
-installed() { is_installed || chart; }
+installed() { if [ -e "$K8S_STATE/altered" ] || ! is_installed; then chart; fi; }
 readers() { installed; [ -n "$(pods_of reader)" ] || { lazy reader 32; deploy reader "$registry/reader:1-nydus" "$reader"; }; }
 
 node_files() {
@@ -139,7 +152,11 @@ cleaned() {
   await is_clean
   diff "$K8S_STATE/prepared" <(node_files)
 }
-uninstalled() { if is_installed; then helm uninstall shoal -n shoal --timeout 10m; fi; cleaned; }
+uninstalled() {
+  if is_installed; then helm uninstall shoal -n shoal --timeout 10m; fi
+  rm -f "$K8S_STATE/altered"
+  cleaned
+}
 
 # Besides its image and its caches, Shoal takes the size of its programs and at most 8 MiB more of each node.
 has_one_copy() {

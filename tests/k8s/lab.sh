@@ -20,8 +20,8 @@ STATE=${K8S_STATE:-/tmp/shoal-k8s}; LAB=${STATE##*/}; CP=10.88.0.1
 KUBE=$K8S_TOOLS/kube; CTD_BIN=$K8S_TOOLS/roots/${CTD:-2.4}/usr/bin
 SERVERS=$(realpath -m "${SERVERS:-${CARGO_TARGET_DIR:-$HERE/../../target}/servers}")
 export K8S_TOOLS SERVERS CTD_BIN KUBE STATE CP PATH=/usr/sbin:/usr/bin:$PATH:$KUBE/bin:$SERVERS/usr/bin KUBECONFIG=$STATE/admin.conf
-# Kubernetes's programs have small heaps, and would collect them all the time.
-export GOGC=400
+# Kubernetes's programs have small heaps, and would collect them all the time. With more threads, they spend much on waking them.
+[ "${1:-}" = tools ] || export GOGC=400 GOMAXPROCS=1
 [ "${1:-}" = tools ] || unset HTTP_PROXY HTTPS_PROXY ALL_PROXY http_proxy https_proxy all_proxy
 
 await() { # await SECONDS CMD…: asks twice a second only, since kubectl is costly

@@ -201,16 +201,16 @@ scene_wiped() {
 # The installer refuses such a node, and its advice works.
 scene_read_only() {
   uninstalled
-  on n3 'for path in /usr/local /etc; do mount --bind $path $path; mount -o remount,bind,ro $path; done'
+  on n2 'for path in /usr/local /etc; do mount --bind $path $path; mount -o remount,bind,ro $path; done'
   page start/kubernetes Install 2
-  await says 'left as it is: /usr/local/bin is read-only.*snapshotter.enabled=false' installer_log n3
-  on n3 'test ! -e /var/lib/shoal-chart -a ! -e /var/lib/shoal-node'
+  await says 'left as it is: /usr/local/bin is read-only.*snapshotter.enabled=false' installer_log n2
+  on n2 'test ! -e /var/lib/shoal-chart -a ! -e /var/lib/shoal-node'
   uninstalled
   chart --set snapshotter.enabled=false,containerd.configure=false
-  on n3 "curl -fsSI -o /dev/null -H 'Accept: application/vnd.oci.image.manifest.v1+json' '127.0.0.1:4001/v2/busybox/manifests/1?ns=$registry'"
-  says 'MIRROR|mirror' kubectl -n shoal exec "$(installer_on n3)" -- nydusctl cache ls
+  on n2 "curl -fsSI -o /dev/null -H 'Accept: application/vnd.oci.image.manifest.v1+json' '127.0.0.1:4001/v2/busybox/manifests/1?ns=$registry'"
+  says 'MIRROR|mirror' kubectl -n shoal exec "$(installer_on n2)" -- nydusctl cache ls
   uninstalled
-  on n3 'umount --lazy /usr/local /etc'
+  on n2 'umount --lazy /usr/local /etc'
 }
 
 # follow_diff TEXT: makes the changes of the diff in this text in the template of MicroK8s, and restarts containerd.

@@ -78,11 +78,13 @@ play() {
       trap '[[ $- != *e* ]] || echo "failed: $BASH_COMMAND, in ${FUNCNAME[*]}, lines $LINENO ${BASH_LINENO[*]}" >&2' ERR
       cd "$K8S_STATE/work"
       "scene_$scene"
-    )
+    ) >"$K8S_STATE/scene.log" 2>&1
     status=$?
     set -e
     # A failed scene leaves pods and settings behind, so the next one gets a new lab.
-    [ $status = 0 ] || { failed=1; diagnose || true; rm -f "$K8S_STATE/prepared"; }
+    [ $status = 0 ] || { failed=1; diagnose >>"$K8S_STATE/scene.log" 2>&1 || true; rm -f "$K8S_STATE/prepared"; }
+    # In one piece, because other labs print too.
+    cat "$K8S_STATE/scene.log"
     echo "scene $scene on containerd $CTD: $([ $status = 0 ] && echo green || echo FAILED), $((SECONDS - start)) s"
   done
 }
@@ -102,11 +104,12 @@ take_labs() {
 
 taken=$(mktemp -d) failed=0
 trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -r "$taken"' EXIT
-take_labs slow "$K8S_STATE" & first=$!
-take_labs slow "$K8S_STATE-2" & second=$!
-wait $first || failed=1
-wait $second || failed=1
-take_labs quiet "$K8S_STATE" &
-wait $! || failed=1
+declare -A at_a_time=([slow]=4 [quiet]=3)
+for mark in slow quiet; do
+  take_labs $mark "$K8S_STATE" & players=($!)
+  # A lab that is kept has to be where the next run looks for it.
+  [ -n "${SHOAL_KEEP:-}" ] || for number in $(seq 2 "${at_a_time[$mark]}"); do take_labs $mark "$K8S_STATE-$number" & players+=($!); done
+  for player in "${players[@]}"; do wait "$player" || failed=1; done
+done
 same ${#planned[@]} "$(find "$taken" -mindepth 1 | wc -l)"
 exit $failed

@@ -45,7 +45,7 @@ scene_install() {
   NODE=n2 page operate/troubleshooting 'On Kubernetes' 1 >/dev/null
   intact deployment/app; kubectl delete deployment app
   kubectl -n shoal delete secret indexer
-  chart
+  altered
 }
 is_shared_by_the_start_page() {
   registry=$private page start/kubernetes 'See your image shared' 2
@@ -116,7 +116,7 @@ scene_mirror_trouble() {
   fails 'already in use' take n1 4001
   once n1 "$registry/$name:3" 'restartPolicy: Never'
   kubectl delete pod replaced hung
-  chart
+  altered
 }
 
 # Another program has the mirror's port, as kOps's etcd does.
@@ -292,25 +292,25 @@ scene_refused_upgrade() {
   same "$before" "$(mirrors)"
   chart --set mirror.config.quota=5GiB
   lacks 'shoal-check' kubectl -n shoal get jobs,configmaps
-  chart
+  altered
 }
 
 # A file that containerd cannot read fails the installer of its node, and nothing else.
 scene_broken() {
   local before
   uninstalled
-  on n3 'mkdir -p /etc/containerd/conf.d; echo "not TOML" >/etc/containerd/conf.d/broken.toml
+  on n2 'mkdir -p /etc/containerd/conf.d; echo "not TOML" >/etc/containerd/conf.d/broken.toml
     sed -i "1a imports = [\"/etc/containerd/conf.d/*.toml\"]" /etc/containerd/config.toml'
-  state() { on n3 'md5sum /etc/containerd/config.toml /etc/containerd/conf.d/*; systemctl show -p MainPID containerd.service'; }
+  state() { on n2 'md5sum /etc/containerd/config.toml /etc/containerd/conf.d/*; systemctl show -p MainPID containerd.service'; }
   before=$(state)
   page start/kubernetes Install 2
-  await says 'failed on the node' installer_log n3
+  await says 'failed on the node' installer_log n2
   # The installer restarts after its failure, and its log is empty meanwhile.
-  await says 'broken.toml|toml:' installer_log n3
+  await says 'broken.toml|toml:' installer_log n2
   same "$before" "$(state)"
-  app plain:1 1; once n3 "$registry/plain:1"
-  on n3 'rm /etc/containerd/conf.d/broken.toml; rmdir /etc/containerd/conf.d; sed -i 2d /etc/containerd/config.toml'
-  kubectl -n shoal delete "$(installer_on n3)"
+  app plain:1 1; once n2 "$registry/plain:1"
+  on n2 'rm /etc/containerd/conf.d/broken.toml; rmdir /etc/containerd/conf.d; sed -i 2d /etc/containerd/config.toml'
+  kubectl -n shoal delete "$(installer_on n2)"
   rolled_out
 }
 
@@ -336,7 +336,7 @@ scene_values() {
   lazy moved 4; once n1 "$registry/moved:1-nydus"
   on n1 'test -s /mnt/fast/shoal-mirror/data/identity; ls /mnt/fast/shoal-nydusd | grep -c .'
   same "$before" "$(containers_of reader)"
-  chart
+  altered
 }
 
 # A changed password fails cold reads visibly, and the changed Secret heals them without a pull.
@@ -477,10 +477,10 @@ scene_collection() {
   kubectl delete pod unread
 }
 
-pressure_is() { same "$1" "$(kubectl get node n3 -o jsonpath='{.status.conditions[?(@.type == "DiskPressure")].status}')"; }
-# leave_free PERCENT [NODE]: fills a disk, by default that of n3.
+pressure_is() { same "$1" "$(kubectl get node n2 -o jsonpath='{.status.conditions[?(@.type == "DiskPressure")].status}')"; }
+# leave_free PERCENT [NODE]: fills a disk, by default that of n2.
 leave_free() {
-  on "${2:-n3}" "touch /filler; read -r size free < <(df -B1 --output=size,avail / | sed 1d)
+  on "${2:-n2}" "touch /filler; read -r size free < <(df -B1 --output=size,avail / | sed 1d)
     fallocate -l \$((\$(stat -c %s /filler) + free - size * $1 / 100)) /filler"
 }
 # Also takes what the caches give back. They do so within a second, and may have enough to end the shortage before kubelet looks.
@@ -489,35 +489,35 @@ fill_to_pressure() { leave_free 5 && pressure_is True; }
 # The caches give way before kubelet evicts, and a node that another program has filled recovers.
 scene_pressure() {
   installed; lazy large 300
-  trap 'on n3 "rm -f /filler"' EXIT
-  pod large n3 "$registry/large:1-nydus"; started large
+  trap 'on n2 "rm -f /filler"' EXIT
+  pod large n2 "$registry/large:1-nydus"; started large
   leave_free 24
   intact large
   pressure_is False
   same 'Running 0' "$(kubectl get pod large -o jsonpath='{.status.phase} {.status.containerStatuses[0].restartCount}')"
-  on n3 'rm /filler'
+  on n2 'rm /filler'
   await fill_to_pressure
-  on n3 'rm /filler'
+  on n2 'rm /filler'
   await pressure_is False
   kubectl delete deployments,pods --all
   rolled_out
-  once n3 "$registry/large:1-nydus"
+  once n2 "$registry/large:1-nydus"
 }
 
 # The programs would make kubelet evict pods, so the installer waits.
 scene_no_room() {
   uninstalled
-  trap 'on n3 "rm -f /filler"' EXIT
+  trap 'on n2 "rm -f /filler"' EXIT
   # The node gets Shoal's image while it has room for that.
-  pod image n3 "$registry/shoal:1"
-  await says "$registry/shoal:1" on n3 'ctr -n k8s.io images ls -q'
+  pod image n2 "$registry/shoal:1"
+  await says "$registry/shoal:1" on n2 'ctr -n k8s.io images ls -q'
   kubectl delete pod image
   leave_free 17
   page start/kubernetes Install 2
-  await says 'waiting for room: the programs need .* kubelet evicts pods below .*15%.* Free [0-9]' installer_log n3
-  on n3 'test ! -e /usr/local/bin/nydusd'
+  await says 'waiting for room: the programs need .* kubelet evicts pods below .*15%.* Free [0-9]' installer_log n2
+  on n2 'test ! -e /usr/local/bin/nydusd'
   pressure_is False
-  on n3 'rm /filler'
+  on n2 'rm /filler'
   rolled_out
   has_one_copy
 }
@@ -528,18 +528,18 @@ scene_uninstall() {
   readers; app plain:1 1; deploy plain "$registry/plain:1" "$idle"
   before=$(containers_of reader,plain)
   # As one that CRI has failed to load.
-  on n3 "ctr -n k8s.io containers create --snapshotter nydus --label io.cri-containerd.kind=container $registry/plain:1 orphan sh"
+  on n2 "ctr -n k8s.io containers create --snapshotter nydus --label io.cri-containerd.kind=container $registry/plain:1 orphan sh"
   says reader:1-nydus page guides/remove 'Find the pods with lazy images' 1
   says 'reader-.*reader:1-nydus' page guides/remove 'Find the pods with lazy images' 2
   page guides/remove Uninstall 1
-  await says 'such as those of the pod [a-z]+/' on n3 'journalctl -u shoal-retire'
+  await says 'such as those of the pod [a-z]+/' on n2 'journalctl -u shoal-retire'
   intact deployment/reader
   once n1 "$registry/plain:1"
   same "$before" "$(containers_of reader,plain)"
   kubectl delete deployment reader
   page guides/remove Uninstall 2
   await is_clean
-  on n3 'ctr -n k8s.io containers delete orphan'
+  on n2 'ctr -n k8s.io containers delete orphan'
   kubectl rollout status --timeout=300s deployment/plain
   cleaned
   once n2 "$registry/plain:1"
@@ -575,15 +575,15 @@ running_hook() {
 # The snapshotter's root follows containerd's to another disk.
 scene_data_disk() {
   uninstalled
-  on n3 'systemctl stop containerd; mkdir -p /mnt; cp -a /var/lib/containerd /mnt/data
+  on n2 'systemctl stop containerd; mkdir -p /mnt; cp -a /var/lib/containerd /mnt/data
     sed -i "1a root = \"/mnt/data\"" /etc/containerd/config.toml; systemctl restart containerd kubelet'
-  chart; lazy elsewhere 4; once n3 "$registry/elsewhere:1-nydus"
+  chart; lazy elsewhere 4; once n2 "$registry/elsewhere:1-nydus"
   chart --set cache.nydusdQuota=1GiB
-  on n3 'ls /mnt/data/*.nydus/snapshots | grep -c .; test ! -e /var/lib/containerd/*.nydus/snapshots'
-  says elsewhere on n3 'nydusctl cache ls'
+  on n2 'ls /mnt/data/*.nydus/snapshots | grep -c .; test ! -e /var/lib/containerd/*.nydus/snapshots'
+  says elsewhere on n2 'nydusctl cache ls'
   helm uninstall shoal -n shoal --timeout 10m
   await is_clean
-  on n3 'sed -i 2d /etc/containerd/config.toml; systemctl restart containerd kubelet'
+  on n2 'sed -i 2d /etc/containerd/config.toml; systemctl restart containerd kubelet'
   cleaned
 }
 
@@ -592,13 +592,13 @@ scene_lost_hook() {
   local helm hook
   installed
   # The installer waits for this lock, and the hook for the installer.
-  on n3 'systemd-run --quiet --unit hold flock /run sleep infinity'
-  trap 'on n3 "! systemctl is-active --quiet hold || systemctl stop hold"' EXIT
+  on n2 'systemd-run --quiet --unit hold flock /run sleep infinity'
+  trap 'on n2 "! systemctl is-active --quiet hold || systemctl stop hold"' EXIT
   helm uninstall shoal -n shoal --timeout 10m & helm=$!
   await says 'waiting for another shoal-node' kubectl -n shoal logs -l app.kubernetes.io/component=node --ignore-errors
   await running_hook; hook=$(running_hook)
   await on "${hook% *}" "ctr -n k8s.io tasks kill --signal KILL ${hook##*/}"
-  on n3 'systemctl stop hold'
+  on n2 'systemctl stop hold'
   wait $helm
   cleaned
 }
@@ -606,12 +606,12 @@ scene_lost_hook() {
 # The uninstall fails and names the node, and succeeds once that is back.
 scene_node_down() {
   chart --set hookTimeout=60
-  trap 'on n3 "systemctl start kubelet"' EXIT
-  on n3 'systemctl stop kubelet'
-  await says NoExecute kubectl get node n3 -o 'jsonpath={.spec.taints}'
+  trap 'on n2 "systemctl start kubelet"' EXIT
+  on n2 'systemctl stop kubelet'
+  await says NoExecute kubectl get node n2 -o 'jsonpath={.spec.taints}'
   fails shoal-uninstall helm uninstall shoal -n shoal
-  says 'not ready on: .*n3' kubectl -n shoal logs job/shoal-uninstall
-  on n3 'systemctl start kubelet'
+  says 'not ready on: .*n2' kubectl -n shoal logs job/shoal-uninstall
+  on n2 'systemctl start kubelet'
   kubectl -n shoal rollout status --timeout=400s daemonset/shoal-node | tail -1
   uninstalled
 }
@@ -641,7 +641,7 @@ scene_sources() {
   done
   [ "$(egress $name)" -le $((size * 105 / 100)) ]
   says "https://$registry/v2/$name/blobs/sha256%3A${layer#*:} " on n1 'nydusctl cache ls'
-  chart
+  altered
 }
 
 # model_pod NAME NODE REPOSITORY [FIELDS]: the model is at /model. Python is the node's.
@@ -694,7 +694,7 @@ s.save_file({"pooler.dense.bias": numpy.ones(384, "f"), "rest": numpy.random.ran
   model_pod intruder n3 org/gated:main
   await says 'ErrImagePull|BackOff' kubectl get pod intruder
   kubectl delete pod model-n1 model-n2 gated intruder; kubectl delete secret hub
-  chart
+  altered
 }
 
 # An unchanged Deployment of an unconverted image.
@@ -722,7 +722,7 @@ scene_plain() {
   await says "shoal:$name.*Shoal's own image" on n1 'journalctl -u nydus-snapshotter'
   kubectl delete pod own
   kubectl delete deployment plain
-  chart
+  altered
 }
 
 # A private, unconverted image is lazy on the first node, with a pull secret and one value.
@@ -739,7 +739,7 @@ scene_signed() {
   done
   says 'loads lazily' on n1 "shoal-node doctor $private/$name:1"
   kubectl delete secret/$name
-  chart
+  altered
 }
 
 scene_preheat() {
@@ -758,7 +758,7 @@ scene_preheat() {
   echo "the registry sent $(egress $name) bytes of two images of 48 MiB and busybox"
   [ "$(egress $name)" -le $((54 << 20)) ]
   says '"uid"' kubectl -n shoal get configmap -l grafana_dashboard -o 'jsonpath={.items[0].data.shoal\.json}'
-  chart
+  altered
 }
 
 scene_mirror_only() {
@@ -831,11 +831,11 @@ scene_reinstall() {
   kubectl delete deployment reader
   once n1 "$registry/reader:1-nydus"
 
-  kubectl label --overwrite node n1 n2 shoal=chosen
+  kubectl label --overwrite node n1 shoal=chosen
   helm upgrade shoal config/kubernetes -n shoal --reuse-values --set nodeSelector.shoal=chosen >/dev/null
   rolled_out
-  await lacks ' n3 ' kubectl -n shoal get pods -o wide
-  shoal-node() { on n3 "shoal-node $*"; }
+  await lacks ' n2 ' kubectl -n shoal get pods -o wide
+  shoal-node() { on n2 "shoal-node $*"; }
   page guides/remove 'Special cases' 1
   helm upgrade shoal config/kubernetes -n shoal --reuse-values --set state=absent >/dev/null
   kubectl -n shoal rollout status --timeout=400s daemonset/shoal-node

@@ -34,7 +34,7 @@ scene_handoff() {
   fails 401 page_in taker "TOKEN=wrong name=$name" guides/files "$heading" 3
   fails 'not a route' kubectl exec taker -- curl -s --fail-with-body --oauth2-bearer "$token" -d '{}' http://shoal-sources.shoal.svc/puts
   kubectl delete pod giver taker; kubectl delete secret handoff; kubectl -n shoal delete secret handoff
-  chart
+  altered
 }
 
 # downloads_outlast_the_mirror SUM: hf and pip are in the middle of a file when the mirror's pod is replaced.
@@ -238,7 +238,7 @@ scene_serving() {
   [ "$sent" -ge "$size" ]
   [ "$sent" -le $((size * 105 / 100)) ]
   kubectl delete -f llama.yaml; kubectl delete pod asker; kubectl delete secret llama
-  chart
+  altered
 }
 
 # Pods on two nodes read a layer as a builder does.
@@ -262,5 +262,5 @@ scene_builders() {
     kubectl delete pod builder
   done
   [ "$(egress base)" -le $(((16 << 20) * 105 / 100)) ] || fail "the registry has sent $(egress base) bytes"
-  chart
+  altered
 }

@@ -75,7 +75,7 @@ def kubernetes() -> list[Stage]:
     lines = (ROOT / "tests/k8s/labs.txt").read_text().splitlines()
     stages: list[Stage] = []
     for name in dict.fromkeys(line.split()[0] for line in lines if line.strip() and not line.startswith("#")):
-        releases = [LAST_RELEASE] if name == "k8s-upgrade" else []
+        releases = [LAST_RELEASE] if name == "k8s-sharing" else []
         preparation = [RELEASE_BUILD, LAB_TOOLS, *(f"tests/release.sh {commit} {PACKAGED}" for commit in releases)]
         stages.append(Stage(name, Part.CODE | Part.LAB | Part.COMMANDS, [f"{SHIPPED} tests/k8s/run.sh {name}"], preparation))
     return stages

@@ -63,7 +63,7 @@ for link in /lib/systemd/system/{sysinit,multi-user,sockets,timers,local-fs}.tar
   case ${link##*/} in systemd-journald.s* | systemd-journald-dev-log.socket | systemd-journal-flush.service | '*') ;; *) ln -sf /dev/null "${link##*/}" ;; esac
 done
 printf '[Journal]\nReadKMsg=no\nAudit=\nSystemMaxUse=64M\n' >../journald.conf
-printf '[Manager]\nDefaultTimeoutStopSec=15s\nDefaultEnvironment=GOGC=%s\n' "$GOGC" >../system.conf
+printf '[Manager]\nDefaultTimeoutStopSec=15s\nDefaultEnvironment=GOGC=%s GOMAXPROCS=%s\n' "$GOGC" "$GOMAXPROCS" >../system.conf
 
 cp "$CTD_BIN"/{containerd,containerd-shim-runc-v2,ctr} "$root/usr.local/bin/"
 ln -s "$KUBE"/bin/{runc,kubelet,kube-proxy} "$root/usr.local/bin/"
