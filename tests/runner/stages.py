@@ -87,8 +87,9 @@ def all_stages() -> list[Stage]:
     simulator = Part.CODE | Part.SIMULATOR
     manual = system | Part.COMMANDS
     prose = prose_readers()
-    crates = f"{RUN} --programs '(?!({SYSTEM_PROGRAMS}|crowds)$).*'"
-    slow = f"{RUN} --programs '{SYSTEM_PROGRAMS}' --marks slow"
+    # Most slow tests wait for timers, so they run beside those that keep the processors busy.
+    crates = f"{RUN} --programs '(?!({SYSTEM_PROGRAMS}|crowds)$).*' --marks none,slow"
+    systems = f"{RUN} --programs '{SYSTEM_PROGRAMS}' --marks none,slow"
     life = "${CARGO_TARGET_DIR:-target}/debug/shoal-campaign --life --seed 1 --seconds 240 --logs ${CARGO_TARGET_DIR:-target}/life"
     return [
         Stage(
@@ -98,12 +99,10 @@ def all_stages() -> list[Stage]:
             [*BUILD, "tests/setup.sh checkers"],
         ),
         Stage("crates", own, [f"{crates} {without(prose)}"], BUILD),
-        Stage("crates-slow", own, [f"{crates} --marks slow"], BUILD),
-        Stage("system", system, [f"{RUN} --programs '{SYSTEM_PROGRAMS}' {without(prose)}"], BUILD),
-        Stage("system-slow", system, [f"{slow} {without(PACKAGE + SOAK)}"], BUILD),
+        Stage("system", system, [f"{systems} {without(PACKAGE + SOAK + prose)}"], BUILD),
         Stage("quiet", system | own, [f"{RUN} --marks quiet"], BUILD),
         Stage("life", system, [f"{CONTAINERDS} {life}"], [*BUILD, LAB_TOOLS]),
-        Stage("packages", manual, [f"{SHIPPED} {slow} {only(PACKAGE)}"], [*BUILD, "tests/setup.sh machines", RELEASE_BUILD]),
+        Stage("packages", manual, [f"{SHIPPED} {systems} {only(PACKAGE)}"], [*BUILD, "tests/setup.sh machines", RELEASE_BUILD]),
         Stage(
             "containerds",
             system,
@@ -123,7 +122,12 @@ def all_stages() -> list[Stage]:
             [*BUILD, "tests/setup.sh viewers", "tests/setup.sh s3"],
         ),
         Stage("releases", system | own, [f"{RELEASES} {RUN} --marks tool {only(OF_RELEASES)}"], [*BUILD, RELEASES]),
-        Stage("simulator", simulator, [f"{SIMULATIONS} -- --include-ignored", COMPARISON], [f"{SIMULATIONS} --no-run"]),
+        Stage(
+            "simulator",
+            simulator,
+            [f"{SIMULATIONS} -- --include-ignored", COMPARISON],
+            [f"{SIMULATIONS} --no-run", "tests/swarm/compare.py --no-run"],
+        ),
         # One short rule has the simulator compiled.
         Stage("mutation", simulator, ["tests/swarm/broken.sh"], ["tests/swarm/broken.sh hash"]),
         Stage("check", system | own | simulator, ["make check-code"], [*BUILD, "tests/setup.sh checkers"]),

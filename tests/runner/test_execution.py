@@ -51,7 +51,8 @@ class ExecutionTest(unittest.TestCase):
         times = Times(self.directory / "times")
         for test, status, seconds in [(long, 0, 10), (short, 0, 9), (failed, 1, 1)]:
             times.record([Outcome(test, Exit(status, seconds, 0), "test result: ok. 1 passed")])
-        self.assertEqual(times.longest_first([short, long, failed]), [failed, long, short])
+        [slow] = self.named("slow", mark=Mark.SLOW)
+        self.assertEqual(times.longest_first([short, long, failed, slow]), [slow, failed, long, short])
 
     def test_core_refuses_a_journey_that_is_gone_or_marked(self):
         path = self.directory / "core.toml"

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from .catalog import Test
 from .execution import Outcome
+from .marks import Mark
 
 HEADER = "seconds\tprocessor\ttest"
 ROW = re.compile(r"^(\d+\.\d+)\t(\d+\.\d+)\t(.+)$", re.MULTILINE)
@@ -17,9 +18,9 @@ class Times:
         self.path = path
 
     def longest_first(self, tests: list[Test]) -> list[Test]:
-        """A long test that started last would keep all other cores idle. A test without a record may be long."""
+        """A long test that started last would keep all other cores idle. A test without a record may be long, a slow one most likely."""
         seconds = {name: times[0] for name, times in self._read().items()}
-        return sorted(tests, key=lambda test: -seconds.get(str(test), math.inf))
+        return sorted(tests, key=lambda test: (-seconds.get(str(test), math.inf), test.mark != Mark.SLOW))
 
     def record(self, outcomes: list[Outcome]) -> None:
         rows = self._read()

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """compare.py [--against COMMIT] FLAG...: runs this tree's simulator and the last release's with the same flags and seeds.
 
-It fails if a run breaks an invariant, or if a scenario's median of a cost has grown by more than a tenth.
+It fails if a run breaks an invariant, or if a scenario's median of a cost has grown by more than a tenth. `--no-run` only builds both.
 """
 
 import os
@@ -72,7 +72,10 @@ def main() -> int:
     commit = re.findall(r"^RELEASED := (\w+)", (ROOT / "Makefile").read_text(), re.MULTILINE)[0]
     if flags[:1] == ["--against"]:
         commit, flags = flags[1], flags[2:]
-    earlier_output, output = simulate([build_commit(commit), build(ROOT, "current")], flags)
+    programs = [build_commit(commit), build(ROOT, "current")]
+    if flags == ["--no-run"]:
+        return 0
+    earlier_output, output = simulate(programs, flags)
     earlier, current = costs_in(earlier_output), costs_in(output)
     compared = [key for key in current if key in earlier]
     if not compared:
