@@ -118,7 +118,7 @@ scene_releases() {
   uninstalled
   # The nodes do not return to their first state.
   rm "$K8S_STATE/prepared"
-  mkdir base
+  rm -rf base; mkdir base
   head -c 100M /dev/urandom >base/data
   (cd base && md5sum data >sum)
   chart --set "indexer.repository=$registry/weekly-indexes,indexer.allowPublic=true"

@@ -97,7 +97,10 @@ take_labs() {
   [ -n "${SHOAL_KEEP:-}" ] || lab down
   for number in "${!planned[@]}"; do
     read -ra words <<<"${planned[number]}"
-    if [ "${words[0]}" = "$1" ] && mkdir "$taken/$number" 2>/dev/null; then play "${words[@]:1}"; fi
+    { [ "${words[0]}" = "$1" ] && mkdir "$taken/$number" 2>/dev/null; } || continue
+    # Which lab came before is a matter of timing, so it must leave nothing to this one.
+    [ -n "${SHOAL_KEEP:-}" ] || rm -f "$K8S_STATE/prepared"
+    play "${words[@]:1}"
   done
   exit $failed
 }
