@@ -95,7 +95,7 @@ def all_stages() -> list[Stage]:
         Stage(
             "prose",
             ~Part(0),
-            ["make check-spelling", "make test-runner", f"{RUN} --marks none,tool {only(prose)}"],
+            ["make check-spelling", "make test-runner", f"{RUN} --marks none,slow,tool {only(prose)}"],
             [*BUILD, "tests/setup.sh checkers"],
         ),
         Stage("crates", own, [f"{crates} {without(prose)}"], BUILD),
