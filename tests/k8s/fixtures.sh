@@ -109,7 +109,8 @@ pids() { on_all "for name in $*; do pidof \$name; done"; }
 
 # The chart
 
-# `rollout status` would wait ten seconds more, because a restarted kubelet calls each pod ready at first. The pods' own word is exact.
+# A restarted kubelet calls each pod ready at first, so `rollout status` waits out the installers' minReadySeconds.
+# Asking each installer saves those ten seconds.
 rolled_out() { PATIENCE=400 await are_pods_current; await are_installers_ready; kubectl -n shoal rollout status --timeout=400s daemonset/shoal-mirror >/dev/null; }
 are_pods_current() {
   kubectl -n shoal get daemonset shoal-node -o json | jq -e '.status.observedGeneration == .metadata.generation and
@@ -130,7 +131,7 @@ chart() {
   rolled_out
   await is_one_cluster
 }
-# altered: the scene leaves a release that the next one cannot take as it is. Most apply their own values anyway.
+# altered: the scene leaves the chart with other values than the defaults, so the next `installed` resets them.
 altered() { touch "$K8S_STATE/altered"; }
 is_installed() { helm status shoal -n shoal >/dev/null 2>&1; }
 installed() { if [ -e "$K8S_STATE/altered" ] || ! is_installed; then chart; fi; }
