@@ -13,9 +13,9 @@ def exported(name: str, value: str) -> str:
 
 
 BUILD = ["tests/setup.sh clients", "tests/run.py --list >/dev/null"]
-# Packages and the chart get the programs that users get.
-RELEASE_BUILD = "SHOAL_TEST_BUILD=1 make build"
-SHIPPED = exported("SHOAL_PROGRAMS", "$(realpath ${CARGO_TARGET_DIR:-target}/release)")
+# Packages and the chart get the programs that users get, which are those of `make release`.
+RELEASE_BUILD = "SHOAL_TEST_BUILD=1 make portable"
+SHIPPED = exported("SHOAL_PROGRAMS", "$(realpath ${CARGO_TARGET_DIR:-target}/$(uname -m)-unknown-linux-gnu/release)")
 LAB_TOOLS = "tests/k8s/lab.sh tools"
 PACKAGED = "containerd-nydus-grpc nydus-image nydus-overlayfs nydus-p2p nydusctl nydusd nydusify shoal-node"
 
