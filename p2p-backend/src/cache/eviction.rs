@@ -44,7 +44,7 @@ pub(super) struct Candidate {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Load {
     pub(super) used: u64,
-    /// Those of blobs that cannot be cached whole.
+    /// Those of blobs that cannot be cached whole, and of running writes.
     pub(super) oversized: u64,
 }
 

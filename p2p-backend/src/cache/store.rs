@@ -609,7 +609,11 @@ impl Store {
         selects: impl Fn(&Digest) -> bool,
     ) -> Eviction {
         let mut candidates = Vec::new();
-        let mut load = Load { used, oversized: 0 };
+        // What is not on the disk yet may belong to an oversized blob, which would then exceed its share unnoticed.
+        let mut load = Load {
+            used,
+            oversized: used.saturating_sub(self.space.used()),
+        };
         // Pinned and uploaded blobs are never evicted.
         let retained = self.retained();
         let selects = |digest: &Digest| selects(digest) && !retained.contains_key(digest);
@@ -793,8 +797,8 @@ impl Drop for Pin {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
+    use crate::cache::inflight::FetchGroup;
 
     #[tokio::test(start_paused = true)]
     async fn other_size_waits_for_last_user() {
@@ -825,5 +829,25 @@ mod tests {
         assert!(store.is_asleep(&cached));
         Caretaker::of(&store).run_upkeep(Condition::Intact);
         assert!(store.is_asleep(&cached));
+    }
+
+    #[test]
+    fn running_writes_count_towards_the_half_of_an_oversized_blob() {
+        let dir = tempfile::tempdir().unwrap();
+        let limits = Limits {
+            quota: Some(8 * PIECE),
+            ..Limits::NONE
+        };
+        std::fs::create_dir(dir.path().join("blobs")).unwrap();
+        let idle = Digest([1; 32]);
+        std::fs::write(dir.path().join(format!("blobs/{idle}.data")), vec![1; PIECE as usize]).unwrap();
+        let store = Store::open(dir.path(), limits, Arc::default()).unwrap();
+        let oversized = store.pin(Digest([2; 32]), 20 * PIECE).unwrap();
+        let _running = store.make_room(3 * PIECE).unwrap();
+        for claim in oversized.claim(0..6, &FetchGroup::new([0; 32], true)).0 {
+            claim.inflight().push(vec![2; PIECE as usize].into());
+            assert!(store.keep(&oversized, claim, PieceSource::Registry, || {}).unwrap());
+        }
+        assert!(store.is_asleep(&idle));
     }
 }
