@@ -34,8 +34,7 @@ def main() -> int:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 sys.exit("tests: another run of the stages needs this machine; `make test-table` shows how far it is")
-            for stage in named or results.pending(stages):
-                results.run(stage)
+            results.run(*(named or results.pending(stages)))
     changes = ", with changes" if output_of("git", "status", "--porcelain") else ""
     print(f"\ncommit {output_of('git', 'rev-parse', '--short', 'HEAD').strip()}{changes}\n{results.table(stages)}\n", flush=True)
     if options.table:

@@ -7,6 +7,7 @@ import re
 import sys
 import time
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -15,6 +16,8 @@ from .marks import skipped_checks
 from .process import output_of, run_limited
 from .tree import Part, Tree
 
+# While one stage waits for its last tests, or for timers, another uses the processors.
+STAGES_AT_A_TIME = 2
 # These only end a hang. A stage is meant to take 25 minutes at most.
 STAGE_SECONDS = 60 * 60
 PREPARATION_SECONDS = 120 * 60
@@ -35,17 +38,43 @@ class Stage:
     commands: list[str]
     # Installs and compiles. That is not timed.
     preparation: list[str]
+    # No other stage runs beside it.
+    is_alone: bool = False
+
+
+@dataclass(frozen=True)
+class Attempt:
+    """A stage after its preparation."""
+
+    stage: Stage
+    tree: Tree
+    log: Path
+    # Those of the preparation.
+    failures: list[str]
 
 
 @dataclass(frozen=True)
 class Result:
     failures: list[str]
     skipped: list[str]
+    # In seconds since the epoch.
+    start: float
     seconds: float
     log: str
 
     def verdict(self) -> str:
         return "RED" if self.failures else f"{len(self.skipped)} skipped" if self.skipped else "green"
+
+
+def elapsed(results: list[Result]) -> float:
+    """Returns the seconds in which at least one of them ran."""
+    seconds = 0.0
+    counted_until = 0.0
+    for result in sorted(results, key=lambda it: it.start):
+        end = result.start + result.seconds
+        seconds += max(0, end - max(result.start, counted_until))
+        counted_until = max(counted_until, end)
+    return seconds
 
 
 def stage_environment() -> dict[str, str]:
@@ -85,7 +114,7 @@ class Results:
             try:
                 history.append(Result(**json.loads(path.read_bytes())))
             except (ValueError, TypeError) as error:
-                history.append(Result([f"its record is damaged ({error}); run it again"], [], 0, str(path)))
+                history.append(Result([f"its record is damaged ({error}); run it again"], [], 0, 0, str(path)))
         return history
 
     def pending(self, stages: list[Stage]) -> list[Stage]:
@@ -95,25 +124,43 @@ class Results:
         red = [stage for stage, history in histories if history and history[-1].failures]
         return [stage for stage, history in histories if not history] + red
 
-    def run(self, stage: Stage) -> None:
+    def run(self, *stages: Stage) -> None:
+        """Prepares all stages first, because an installation changes /etc, and a build would slow a stage."""
         Tree(self._root).touch_backdated()
-        before = Tree(self._root)
-        place = self._place(stage, before)
+        attempts = [self._prepare(stage) for stage in stages]
+        pool = ThreadPoolExecutor(STAGES_AT_A_TIME)
+        try:
+            list(pool.map(self._run_prepared, [it for it in attempts if not it.stage.is_alone]))
+        finally:
+            pool.shutdown(cancel_futures=True)
+        for attempt in attempts:
+            if attempt.stage.is_alone:
+                self._run_prepared(attempt)
+
+    def _prepare(self, stage: Stage) -> Attempt:
+        tree = Tree(self._root)
+        place = self._place(stage, tree)
         place.mkdir(parents=True, exist_ok=True)
         number = max((int(path.stem) for path in place.glob("[0-9][0-9][0-9][0-9].*")), default=0) + 1
         log = place / f"{number:04}.log"
-        print(f"stage {stage.name} is running, with its output in {log}", flush=True)
+        print(f"stage {stage.name} is being prepared, with its output in {log}", flush=True)
         failures = execute(stage.preparation, PREPARATION_SECONDS, log, stage_environment(), self._root)
+        return Attempt(stage, tree, log, failures)
+
+    def _run_prepared(self, attempt: Attempt) -> None:
+        stage = attempt.stage
+        log = attempt.log
+        print(f"stage {stage.name} is running", flush=True)
         etc = Etc()
-        start = time.monotonic()
-        failures = failures or execute(stage.commands, STAGE_SECONDS, log, stage_environment(), self._root)
+        start = time.time()
+        failures = attempt.failures or execute(stage.commands, STAGE_SECONDS, log, stage_environment(), self._root)
         failures += etc.failures()
         output = log.read_text(errors="replace")
         causes = CAUSE.findall(output)[:10] if failures else []
-        result = Result(causes + failures, skipped_checks(output), time.monotonic() - start, str(log))
+        result = Result(causes + failures, skipped_checks(output), start, time.time() - start, str(log))
         after = Tree(self._root)
-        written = after.written_since(before, stage.reads)
-        if written or place != self._place(stage, after):
+        written = after.written_since(attempt.tree, stage.reads)
+        if written or log.parent != self._place(stage, after):
             name = written[0] if written else "a link or a command of the manual"
             print(f"stage {stage.name}: {result.verdict()}, which does not count: {name} has changed meanwhile", file=sys.stderr)
             return
@@ -129,7 +176,7 @@ class Results:
         for stage in stages:
             history = self._history(stage, tree)
             logs = sorted(self._place(stage, tree).glob("*.log"))[-1:]
-            begun = [f"{'':26}running, interrupted or not counted: {log}" for log in logs if not log.with_suffix(".json").exists()]
+            begun = [f"{'':26}waiting, running, interrupted or not counted: {log}" for log in logs if not log.with_suffix(".json").exists()]
             if not history:
                 lines += [f"{stage.name:14} {'':7}  not run", *begun]
                 continue
@@ -148,4 +195,4 @@ class Results:
             verdict = f"unfinished: {len(stages) - len(results)} of {len(stages)} stages have not run on this tree"
         else:
             verdict = f"no failure, {len(skipped)} skipped" if skipped else "green"
-        return "\n".join([*lines, f"{'all':14} {sum(it.seconds for it in results) / 60:7.1f}  {verdict}"])
+        return "\n".join([*lines, f"{'all':14} {elapsed(results) / 60:7.1f}  {verdict}"])

@@ -77,7 +77,8 @@ def kubernetes() -> list[Stage]:
     for name in dict.fromkeys(line.split()[0] for line in lines if line.strip() and not line.startswith("#")):
         releases = [LAST_RELEASE] if name == "k8s-sharing" else []
         preparation = [RELEASE_BUILD, LAB_TOOLS, *(f"tests/release.sh {commit} {PACKAGED}" for commit in releases)]
-        stages.append(Stage(name, Part.CODE | Part.LAB | Part.COMMANDS, [f"{SHIPPED} tests/k8s/run.sh {name}"], preparation))
+        command = f"{SHIPPED} tests/k8s/run.sh {name}"
+        stages.append(Stage(name, Part.CODE | Part.LAB | Part.COMMANDS, [command], preparation, is_alone=True))
     return stages
 
 
@@ -91,18 +92,19 @@ def all_stages() -> list[Stage]:
     crates = f"{RUN} --programs '(?!({SYSTEM_PROGRAMS}|crowds)$).*' --marks none,slow"
     systems = f"{RUN} --programs '{SYSTEM_PROGRAMS}' --marks none,slow"
     life = "${CARGO_TARGET_DIR:-target}/debug/shoal-campaign --life --seed 1 --seconds 240 --logs ${CARGO_TARGET_DIR:-target}/life"
+    # In this order, a stage of many tests mostly runs beside one of few processes, and the short ones fill the end.
     return [
-        Stage(
-            "prose",
-            ~Part(0),
-            ["make check-spelling", "make test-runner", f"{RUN} --marks none,slow,tool {only(prose)}"],
-            [*BUILD, "tests/setup.sh checkers"],
-        ),
-        Stage("crates", own, [f"{crates} {without(prose)}"], BUILD),
         Stage("system", system, [f"{systems} {without(PACKAGE + SOAK + prose)}"], BUILD),
-        Stage("quiet", system | own, [f"{RUN} --marks quiet"], BUILD),
+        Stage(
+            "simulator",
+            simulator,
+            [f"{SIMULATIONS} -- --include-ignored", COMPARISON, "tests/swarm/broken.sh"],
+            # One short rule has the simulator of the mutation test compiled.
+            [f"{SIMULATIONS} --no-run", "tests/swarm/compare.py --no-run", "tests/swarm/broken.sh hash"],
+        ),
         Stage("life", system, [f"{CONTAINERDS} {life}"], [*BUILD, LAB_TOOLS]),
-        Stage("packages", manual, [f"{SHIPPED} {systems} {only(PACKAGE)}"], [*BUILD, "tests/setup.sh machines", RELEASE_BUILD]),
+        Stage("crates", own, [f"{crates} {without(prose)}"], BUILD),
+        Stage("check", system | own | simulator, ["make check-code"], [*BUILD, "tests/setup.sh checkers"]),
         Stage(
             "containerds",
             system,
@@ -110,26 +112,25 @@ def all_stages() -> list[Stage]:
             [*BUILD, "tests/setup.sh machines", RELEASE_BUILD, LAB_TOOLS],
         ),
         Stage(
-            "engines",
-            manual,
-            [f"{SHIPPED} {WITH_ENGINES} {RUN} --marks tool {only(ENGINES)}"],
-            [*BUILD, "tests/setup.sh machines", RELEASE_BUILD, "tests/setup.sh engines"],
-        ),
-        Stage(
             "tools",
             system | own,
             [f"{SEAWEEDFS} {RUN} --marks tool {without(BY_CONTAINERD + OF_RELEASES + ENGINES + prose)}"],
             [*BUILD, "tests/setup.sh viewers", "tests/setup.sh s3"],
         ),
+        Stage(
+            "engines",
+            manual,
+            [f"{SHIPPED} {WITH_ENGINES} {RUN} --marks tool {only(ENGINES)}"],
+            [*BUILD, "tests/setup.sh machines", RELEASE_BUILD, "tests/setup.sh engines"],
+        ),
+        Stage("packages", manual, [f"{SHIPPED} {systems} {only(PACKAGE)}"], [*BUILD, "tests/setup.sh machines", RELEASE_BUILD]),
         Stage("releases", system | own, [f"{RELEASES} {RUN} --marks tool {only(OF_RELEASES)}"], [*BUILD, RELEASES]),
         Stage(
-            "simulator",
-            simulator,
-            [f"{SIMULATIONS} -- --include-ignored", COMPARISON],
-            [f"{SIMULATIONS} --no-run", "tests/swarm/compare.py --no-run"],
+            "prose",
+            ~Part(0),
+            ["make check-spelling", "make test-runner", f"{RUN} --marks none,slow,tool {only(prose)}"],
+            [*BUILD, "tests/setup.sh checkers"],
         ),
-        # One short rule has the simulator compiled.
-        Stage("mutation", simulator, ["tests/swarm/broken.sh"], ["tests/swarm/broken.sh hash"]),
-        Stage("check", system | own | simulator, ["make check-code"], [*BUILD, "tests/setup.sh checkers"]),
+        Stage("quiet", system | own, [f"{RUN} --marks quiet"], BUILD, is_alone=True),
         *kubernetes(),
     ]

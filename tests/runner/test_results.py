@@ -9,7 +9,7 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from .results import Results, Stage
+from .results import Result, Results, Stage, elapsed
 from .tree import Part
 
 PAGE = "# Install\n\nWords.\n\n```sh\n# A comment\ntrue\n```\n"
@@ -68,6 +68,18 @@ class ResultsTest(unittest.TestCase):
         self.assertRegex(self.results.table(stages), r"all .*RED$")
         self.assertRegex(self.results.table(stages[1:]), r"all .*unfinished")
         self.assertRegex(self.results.table(stages[1:2]), r"all .*green$")
+
+    def test_stages_meet_unless_one_is_alone_and_all_are_prepared_first(self):
+        os.mkfifo(self.outside / "meeting")
+        alone = Stage("alone", Part.CODE, ["test -s ../heard"], ["touch ../prepared"], is_alone=True)
+        speaking = stage("speaking", "test -e ../prepared", "timeout 60 tee ../meeting <<<hello")
+        hearing = stage("hearing", "timeout 60 cat ../meeting >../heard")
+        self.results.run(speaking, alone, hearing)
+        self.assertEqual(self.pending([speaking, alone, hearing]), [])
+
+    def test_time_of_stages_side_by_side_counts_once(self):
+        spans = [(130, 5), (100, 10), (102, 3), (108, 4)]
+        self.assertEqual(elapsed([Result([], [], start, seconds, "") for start, seconds in spans]), 17)
 
     def test_skipped_check_is_not_green(self):
         table = self.table_after(stage("one", "echo 'skipped: a test needs a tool'"))
