@@ -26,13 +26,15 @@ const PAUSE: Duration = Duration::from_secs(10);
 
 /// Times the registry whenever readers have waited for long. A mirror, a peer or a full link may be the cause instead.
 pub(super) async fn watch(blobs: Vec<Arc<Fetcher>>, route: Route) {
-    let Some(first) = blobs.first() else { return };
-    let delays = &first.context.delays;
+    let Some(largest) = blobs.iter().max_by_key(|blob| blob.info.stored_size) else {
+        return;
+    };
+    let delays = &largest.context.delays;
     let size: f64 = blobs.iter().map(|blob| blob.info.stored_size as f64).sum();
     let least = Duration::from_secs_f64(size / BYTES_PER_SECOND).clamp(SLOW_ANSWER, LATE_ANSWER);
     loop {
         idle(delays.stalled(least)).await;
-        let delay = idle(route.time_registry(first.id())).await;
+        let delay = idle(route.time_registry(largest.id(), largest.info.stored_size)).await;
         if let Some(delay) = delay.filter(|delay| *delay >= least) {
             tracing::info!(
                 image = route.place(),

@@ -1,4 +1,4 @@
-//! The link to the registry becomes eighty times slower while a large file is being read.
+//! The link to the registry becomes many times slower while a large file is being read.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -38,13 +38,20 @@ fn read_part(path: &Path, content: &[u8], part: usize) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "quiet: bounds the bytes that cross a link in a few seconds"]
 async fn readers_of_a_large_file_give_way_to_a_start() -> Result<()> {
-    start_after_collapse(Load::Readers, 12).await
+    start_after_collapse(Load::Readers, FAST / 80, 12).await
+}
+
+/// Each answer then begins after a second or more, as from a registry for which nydusd fetches the whole image.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "quiet: bounds the bytes that cross a link in a few seconds"]
+async fn full_link_is_not_taken_for_a_slow_registry() -> Result<()> {
+    start_after_collapse(Load::Readers, FAST / 160, 12).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "quiet: bounds the bytes that cross a link in a few seconds"]
 async fn ordinary_pull_gives_way_to_a_start() -> Result<()> {
-    start_after_collapse(Load::Pull, 7).await
+    start_after_collapse(Load::Pull, FAST / 80, 7).await
 }
 
 /// What keeps the link busy.
@@ -53,7 +60,7 @@ enum Load {
     Pull,
 }
 
-async fn start_after_collapse(load: Load, max_mib: u64) -> Result<()> {
+async fn start_after_collapse(load: Load, bits_per_second: u64, max_mib: u64) -> Result<()> {
     if !met(&[Need::Root, Need::Fuse, Need::Program("docker-registry")]) {
         return Ok(());
     }
@@ -104,7 +111,7 @@ async fn start_after_collapse(load: Load, max_mib: u64) -> Result<()> {
             Load::Pull => vec![scope.spawn(pull)],
         };
         wait::promptly("half of the file", || link.traffic().bytes > 2 * PART as u64)?;
-        link.set_rate(FAST / 80);
+        link.set_rate(bits_per_second);
         let before = link.traffic();
         let read = std::fs::read(mounted.path.join("small"));
         let crossed = (link.traffic() - before).bytes;

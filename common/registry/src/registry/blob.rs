@@ -389,15 +389,14 @@ impl Client {
             .await
     }
 
-    /// The same with another first-byte timeout.
-    pub(crate) async fn blob_range_within(
+    /// Requests the bytes `range` with another first-byte timeout.
+    pub(crate) async fn open_range_within(
         &self,
         repository: &str,
         digest: &str,
         range: Range<u64>,
         limit: Duration,
-    ) -> Result<Bytes, RegistryError> {
-        let length = range.end - range.start;
+    ) -> Result<BlobStream, RegistryError> {
         let request = BlobRequest::range(range);
         let call = Call {
             patience: Some(limit),
@@ -405,10 +404,10 @@ impl Client {
         };
         let mut stream = self.stream(self.fetch(&call).await?, &request)?;
         stream.allow_pause(limit);
-        stream.read(length).await
+        Ok(stream)
     }
 
-    /// The same from a host that sends at most `step` bytes for a request.
+    /// Reads the bytes `range` from a host that sends at most `step` bytes for a request.
     pub(crate) async fn blob_range_in_steps(
         &self,
         repository: &str,

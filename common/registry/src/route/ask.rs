@@ -24,6 +24,10 @@ pub(super) const HEDGE: Duration = Duration::from_millis(500);
 /// Passed as `patience`, this asks the sources strictly one after another: the next is asked only when the one before
 /// it has failed.
 pub(super) const IN_TURN: Duration = Duration::MAX;
+/// The bytes with which a registry is timed. After the first ones, a new connection needs two more round trips for them.
+const SAMPLE: u64 = 64 << 10;
+/// If those take longer, the link is full, and the delay of the answer says nothing about the registry.
+const SAMPLE_TIME: Duration = Duration::from_millis(250);
 
 /// What a source must do to show that it has a blob.
 #[derive(Debug, Clone, Copy)]
@@ -72,20 +76,29 @@ impl Sources {
 }
 
 impl Route {
-    /// Returns how long the registry itself takes to send one byte of `blob`; `None` if it does not by a reader's
-    /// deadline.
-    pub async fn time_registry(&self, blob: &BlobId) -> Option<Duration> {
+    /// Returns how long the registry itself takes to begin sending `blob`, which has `size` bytes. It is `None` if the
+    /// registry does not by a reader's deadline, or if the answer has waited in a full link.
+    pub async fn time_registry(&self, blob: &BlobId, size: u64) -> Option<Duration> {
         let sources = self.registry()?;
         let host = sources.all().iter().find(|source| !source.is_mirror())?.clone();
         let digest = format!("sha256:{blob}");
+        let range = 0..size.clamp(1, SAMPLE);
         let began = Instant::now();
-        let read = host
-            .client
-            .blob_range_within(&sources.repository, &digest, 0..1, self.0.options.deadline);
-        let read = Box::pin(read).await;
-        read.inspect_err(|error| tracing::debug!(%blob, %error, "cannot time the registry"))
-            .ok()?;
-        Some(began.elapsed())
+        let timed = async {
+            let opened = host
+                .client
+                .open_range_within(&sources.repository, &digest, range, self.0.options.deadline);
+            let mut body = opened.await?;
+            body.next().await?;
+            let delay = began.elapsed();
+            while body.next().await?.is_some() {}
+            let sending = began.elapsed() - delay;
+            Ok::<_, RegistryError>((sending <= SAMPLE_TIME).then_some(delay))
+        };
+        Box::pin(timed)
+            .await
+            .inspect_err(|error| tracing::debug!(%blob, %error, "cannot time the registry"))
+            .ok()?
     }
 }
 

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
+use futures::{FutureExt as _, TryFutureExt as _};
 use nydus_host::backoff::doubling;
 use nydus_rafs::BlobId;
 use tokio::time::error::Elapsed;
@@ -147,7 +147,8 @@ impl Route {
         let limit = deadline.saturating_duration_since(Instant::now());
         let read = source
             .client
-            .blob_range_within(&sources.repository, &digest, range.clone(), limit)
+            .open_range_within(&sources.repository, &digest, range.clone(), limit)
+            .and_then(|body| body.read(range.end - range.start))
             .boxed()
             .await;
         let bytes = read
