@@ -263,5 +263,8 @@ async fn released_snapshotter_refuses_layers_on_a_base_and_their_containers_read
         "{refusal:#}"
     );
     ensure!(content(&node, &root, "own")? == Content::noise(2, 9 * MIB).bytes() && !root.join("etc/deleted").exists());
+
+    node.replace_snapshotter(nydus_tests::process::bin("containerd-nydus-grpc")?)?;
+    output(&node, &image, "true").context("after the second upgrade")?;
     Ok(())
 }
