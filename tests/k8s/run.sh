@@ -92,6 +92,8 @@ play() {
 # take_labs MARK STATE: a background job that plays the labs with this mark which no other has taken.
 take_labs() {
   K8S_STATE=$2 failed=0
+  # An interrupted run signals each job twice: with its group, and from the trap below.
+  trap 'trap "" HUP INT TERM; exit 1' HUP INT TERM
   trap '[ -n "${SHOAL_KEEP:-}" ] || lab down' EXIT
   # A run that was killed may have left its lab, with other programs.
   [ -n "${SHOAL_KEEP:-}" ] || lab down
