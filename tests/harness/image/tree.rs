@@ -58,21 +58,41 @@ pub fn read_overlay(root: &Path) -> io::Result<Table> {
 
 fn walk(root: &Path, skip_missing: bool) -> io::Result<Table> {
     let mut table = Table::new();
-    let mut open = vec![PathBuf::new()];
-    while let Some(relative) = open.pop() {
-        let path = root.join(&relative);
-        let record = match record(&path) {
-            Err(error) if skip_missing && error.kind() == io::ErrorKind::NotFound => continue,
-            record => record?,
-        };
-        if record.kind == 'd' {
-            for entry in fs::read_dir(&path)? {
-                open.push(relative.join(entry?.file_name()));
+    let mut open = vec![vec![PathBuf::new()]];
+    while let Some(siblings) = open.pop() {
+        let records = records(root, &siblings);
+        for (relative, record) in siblings.into_iter().zip(records) {
+            let record = match record {
+                Err(error) if skip_missing && error.kind() == io::ErrorKind::NotFound => continue,
+                record => record?,
+            };
+            if record.kind == 'd' {
+                let entries = fs::read_dir(root.join(&relative))?;
+                let children = entries.map(|entry| Ok(relative.join(entry?.file_name())));
+                open.push(children.collect::<io::Result<_>>()?);
             }
+            table.insert(relative, record);
         }
-        table.insert(relative, record);
     }
     Ok(table)
+}
+
+/// Reads many paths with several threads: on a busy machine, each FUSE request waits twice for a processor.
+fn records(root: &Path, paths: &[PathBuf]) -> Vec<io::Result<Record>> {
+    const MANY: usize = 512;
+    const THREADS: usize = 16;
+    let read = |paths: &[PathBuf]| Vec::from_iter(paths.iter().map(|path| record(&root.join(path))));
+    if paths.len() < MANY {
+        return read(paths);
+    }
+    std::thread::scope(|scope| {
+        let shares = paths.chunks(paths.len().div_ceil(THREADS));
+        let readers = Vec::from_iter(shares.map(|share| scope.spawn(move || read(share))));
+        readers
+            .into_iter()
+            .flat_map(|reader| reader.join().expect("a reader does not panic"))
+            .collect()
+    })
 }
 
 fn record(path: &Path) -> io::Result<Record> {
