@@ -7,7 +7,7 @@ use nydus_test_support::needs::released;
 use nydus_test_support::wait;
 use nydus_tests::image::rawtar::hardlink;
 use nydus_tests::node::cache::data_files;
-use nydus_tests::process::nydusify;
+use nydus_tests::process::{Process, nydusify};
 
 use super::keys::{CHECKING, replace_key};
 use super::*;
@@ -35,6 +35,22 @@ fn root_of(node: &Node, image: &str) -> Result<PathBuf> {
 
 fn content(node: &Node, root: &Path, name: &str) -> Result<Vec<u8>> {
     read(node, &root.join(name).to_string_lossy())
+}
+
+/// Keeps a container's large files in the page cache, which some machines empty of pages that are idle for seconds.
+fn lock_in_memory(root: &Path, log: &Path) -> Result<Process> {
+    const SCRIPT: &str = "import ctypes, mmap, os, signal, sys
+maps = [mmap.mmap(os.open(path, os.O_RDONLY), 0, prot=mmap.PROT_READ) for path in sys.argv[1:]]
+MCL_CURRENT = 1
+assert ctypes.CDLL(None).mlockall(MCL_CURRENT) == 0
+print('locked', flush=True)
+signal.pause()";
+    let mut python = std::process::Command::new("python3");
+    python.args(["-c", SCRIPT]);
+    python.args(["data", "bin/busybox"].map(|name| root.join(name)));
+    let mut process = Process::start("python3", python, log)?;
+    process.wait_until(|| std::fs::read_to_string(log).is_ok_and(|text| text == "locked\n"))?;
+    Ok(process)
 }
 
 /// Returns the inode number of a file without overlayfs's bits for its layer.
@@ -72,6 +88,7 @@ async fn unchanged_files_are_read_once() -> Result<()> {
         let node = lone(&site, &format!("n-{is_signed}"), &trusting(&site, &[&key]))?;
         let mut roots = Vec::new();
         let mut read_bytes = Vec::new();
+        let mut locker = None;
         // The last is another service on the same base.
         for (repository, tag, top) in [("app", "1", &tops[0]), ("app", "2", &tops[1]), ("other", "1", &tops[0])] {
             let more = [
@@ -101,6 +118,9 @@ async fn unchanged_files_are_read_once() -> Result<()> {
             node.cri().await?.pull(&image).await?;
             let root = root_of(&node, &image)?;
             ensure!(content(&node, &root, "data")? == Content::noise(1, BASE).bytes());
+            if locker.is_none() {
+                locker = Some(lock_in_memory(&root, &node.dir.join("locker.log"))?);
+            }
             read_bytes.push(node.fuse_bytes()?);
             roots.push(root);
         }
