@@ -36,6 +36,9 @@ impl Nerdctl {
             .env("CONTAINERD_ADDRESS", &self.socket)
             .arg("--data-root")
             .arg(&self.data)
+            // It takes a lock there, even for the host's network.
+            .arg("--cni-netconfpath")
+            .arg(self.data.with_extension("cni"))
             .arg("--hosts-dir")
             .arg(&self.hosts)
             .args(["--insecure-registry", "--snapshotter", snapshotter])
