@@ -103,7 +103,6 @@ def all_stages() -> list[Stage]:
             [f"{SIMULATIONS} --no-run", "tests/swarm/compare.py --no-run", "tests/swarm/broken.sh hash"],
         ),
         Stage("life", system, [f"{CONTAINERDS} {life}"], [*BUILD, LAB_TOOLS]),
-        Stage("crates", own, [f"{crates} {without(prose)}"], BUILD),
         Stage("check", system | own | simulator, ["make check-code"], [*BUILD, "tests/setup.sh checkers"]),
         Stage(
             "containerds",
@@ -131,6 +130,8 @@ def all_stages() -> list[Stage]:
             ["make check-spelling", "make test-runner", f"{RUN} --marks none,slow,tool {only(prose)}"],
             [*BUILD, "tests/setup.sh checkers"],
         ),
+        # It fills the processors by itself, and its clusters take a starved node for a slow one.
+        Stage("crates", own, [f"{crates} {without(prose)}"], BUILD, is_alone=True),
         Stage("quiet", system | own, [f"{RUN} --marks quiet"], BUILD, is_alone=True),
         *kubernetes(),
     ]
