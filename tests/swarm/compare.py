@@ -23,6 +23,11 @@ RUN = re.compile(
 LINK = re.compile(r"  the second half used (\d+) % of the link")
 # A smaller change of a cost does not count, because it is within the printed digits or a few ticks.
 NEGLIGIBLE = {"egress": 0.0, "seconds": 0.1, "pause": 0.1, "messages": 0.1, "idle link, %": 2.0}
+# What a decision since that release is known to cost, as a share of the median. An entry ends with the next release.
+ACCEPTED = {
+    # The signer of one wrong blob is no longer quarantined, because the origin may have sent it those bytes.
+    ("9bd9f280", "lie: FalseAttestation", "egress"): 0.15,
+}
 
 Costs = dict[tuple[str, str], list[float]]
 
@@ -85,7 +90,8 @@ def main() -> int:
     for name, cost in compared:
         before, after = statistics.median(earlier[name, cost]), statistics.median(current[name, cost])
         line = f"{name}, {cost}: {before:.3f} at {commit}, {after:.3f} now"
-        if after - before > max(before * TOLERANCE, NEGLIGIBLE[cost]):
+        tolerance = ACCEPTED.get((commit, name, cost), TOLERANCE)
+        if after - before > max(before * tolerance, NEGLIGIBLE[cost]):
             failures.append(line)
         elif after != before:
             print(line)
