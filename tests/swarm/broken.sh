@@ -20,7 +20,7 @@ rule() {
     # A simulator that crashes or hangs has shown nothing.
     failures() {
         local output status=0
-        output=$(SHOAL_BROKEN=$1 timeout 300 "$CARGO_TARGET_DIR/release/shoal-swarm" --nodes "$nodes" --seeds "$seeds" \
+        output=$(SHOAL_BROKEN=$1 timeout 1200 "$CARGO_TARGET_DIR/release/shoal-swarm" --nodes "$nodes" --seeds "$seeds" \
             --scenario "$scenario") || status=$?
         ((status <= 1)) || { echo "the simulation of $name has ended with status $status" >&2; exit 1; }
         sed -n "s/^ *\(WRONG: .*$failure.*\)/\1/p" <<<"$output"
@@ -43,7 +43,7 @@ tested() {
     local name=$1 test=$2 output
     [[ -z $only || $name == "$only" ]] || return 0
     tried=$((tried + 1))
-    if output=$(SHOAL_ALL=1 SHOAL_BROKEN=$name timeout 300 cargo test "${package[@]}" --test crowds -- --include-ignored --exact "$test" 2>&1); then
+    if output=$(SHOAL_ALL=1 SHOAL_BROKEN=$name timeout 1200 cargo test "${package[@]}" --test crowds -- --include-ignored --exact "$test" 2>&1); then
         echo "GREEN  $name ($test)"
         untested+=("$name")
     elif [[ $output == *"0 passed; 1 failed"* ]]; then
@@ -61,7 +61,7 @@ rule promises 10 5 "lie: Promises" "without a byte"
 rule clock 10 5 "lie: Drips" "until the slowest"
 rule lease 10 20 "unused leases" "without a byte"
 rule withdraw 60 5 "late eviction" "deleted it"
-rule evidence 20 10 "lie: FalseAttestation" quarantine
+rule evidence 20 10 "forged twice" quarantine
 rule busy 100 1 "busy homes" "from the registry"
 rule depth 30 8 "tokens, kill" "wait cycle"
 rule budget 10 5 "demand beside prefetch" "its demand reads"

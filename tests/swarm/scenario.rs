@@ -273,6 +273,12 @@ impl Scenario {
         };
         let mut all = vec![
             crowd("crowd"),
+            // One wrong blob may be the origin's fault, so only the second gets its signer quarantined.
+            Self {
+                name: "forged twice".into(),
+                objects: 2,
+                ..attacker(Attack::FalseAttestation)
+            },
             Self {
                 spread: 0,
                 ..crowd("same instant")
