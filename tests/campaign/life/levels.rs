@@ -16,7 +16,9 @@ const SETTLING: Duration = Duration::from_secs(100);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Resource {
     MemoryKib,
+    /// All but those of the next kind.
     Threads,
+    FuseThreads,
     Descriptors,
     DiskKib,
 }
@@ -28,6 +30,8 @@ impl Resource {
         match self {
             Self::MemoryKib => 4096,
             Self::Threads | Self::Descriptors => 2,
+            // Each of nydusd's two connections keeps up to four spare threads after a burst of requests.
+            Self::FuseThreads => 8,
             Self::DiskKib => 512,
         }
     }
@@ -69,7 +73,11 @@ impl Levels {
                 Resource::MemoryKib,
                 memory.with_context(|| format!("the {owner} has ended"))? >> 10,
             );
-            add(owner, Resource::Threads, entries("task")?);
+            let fuse_threads = fuse_threads(*pid)?;
+            add(owner, Resource::Threads, entries("task")?.saturating_sub(fuse_threads));
+            if owner == "nydusd" {
+                add(owner, Resource::FuseThreads, fuse_threads);
+            }
             add(owner, Resource::Descriptors, entries("fd")?);
         }
         let size = |name| allocated(&node.dir.join(name));
@@ -118,6 +126,13 @@ impl Levels {
         }
         lines.join("\n")
     }
+}
+
+fn fuse_threads(pid: Pid) -> Result<u64> {
+    let tasks = std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
+    // A thread may end meanwhile.
+    let names = tasks.filter_map(|task| std::fs::read_to_string(task.path().join("comm")).ok());
+    Ok(names.filter(|name| name == "fuse_server\n").count() as u64)
 }
 
 #[cfg(test)]
