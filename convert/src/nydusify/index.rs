@@ -262,11 +262,11 @@ impl<'p> Publisher<'p> {
         Ok(indexed)
     }
 
-    /// Does what [`is_indexed`] does, for the image with this tag or digest.
+    /// Returns whether each `wanted` platform of `target` has an artifact. It reads one manifest, and verifies nothing.
     ///
     /// # Errors
     ///
-    /// As that.
+    /// If the registry does not answer, or lacks the image.
     pub async fn has_all(&self, target: &str, wanted: &PlatformFilter) -> anyhow::Result<bool> {
         let document = fetch::document(self.source, target).await?;
         if !document.is_index() {
