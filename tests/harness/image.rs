@@ -4,7 +4,6 @@ pub mod converted;
 pub mod debian;
 pub mod estargz;
 pub mod indexed;
-mod once;
 pub mod oracle;
 pub mod rawtar;
 pub mod services;

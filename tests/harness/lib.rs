@@ -8,6 +8,7 @@
 pub mod cluster;
 pub mod image;
 pub mod node;
+pub mod once;
 pub mod parsers;
 pub mod process;
 mod procfs;

@@ -56,7 +56,7 @@ class Executor:
 
     def _run_side_by_side(self, tests: list[Test], jobs: int) -> list[Outcome]:
         with sandbox({**DEFAULT_VARIABLES, **os.environ}) as environment:
-            environment["SHOAL_BUILT_IMAGES"] = environment["TMPDIR"] + "/images"
+            environment["SHOAL_BUILT"] = environment["TMPDIR"] + "/built"
             pool = ThreadPoolExecutor(jobs)
             try:
                 # Not by joining the threads: after an interrupted join, Python no longer waits for their cleanup.

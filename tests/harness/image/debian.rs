@@ -10,7 +10,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::image::{Layer, once};
+use crate::image::Layer;
+use crate::once;
 use crate::process::run;
 
 /// A typical Python startup: imports, a computation and one line of output.

@@ -7,8 +7,9 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use crate::image::{Layer, once};
+use crate::image::Layer;
 use crate::needs::program;
+use crate::once;
 
 /// Size of `/data/random`, which spans several chunks of 1 MiB.
 pub const RANDOM_BYTES: usize = (3 << 20) + 1234;

@@ -9,6 +9,7 @@ use nydus_rafs::Algorithm;
 use nydus_tests::image;
 use nydus_tests::needs::{Need, met};
 use nydus_tests::node::machine::Machine;
+use nydus_tests::once;
 use nydus_tests::process::{bin, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
@@ -43,10 +44,17 @@ pub(super) enum Release {
     Next = 2,
 }
 
-/// Builds a package and makes it the only one in each node's `/srv`.
+/// Makes this package the only one in each node's `/srv`.
 pub(super) fn deliver(format: Format, release: Release, nodes: &[Machine]) -> Result<()> {
+    once::files(
+        &format!("{format:?}-{release:?}"),
+        |output| pack(format, release, output),
+        |output| nodes.iter().try_for_each(|node| replace_package(output, node)),
+    )
+}
+
+fn pack(format: Format, release: Release, output: &Path) -> Result<()> {
     let programs = stripped_programs()?;
-    let output = tempfile::tempdir()?;
     if release == Release::Next {
         change_commit(&programs.path().join("nydusd"))?;
     }
@@ -55,15 +63,14 @@ pub(super) fn deliver(format: Format, release: Release, nodes: &[Machine]) -> Re
         Format::Deb => ("deb.sh", vec!["--fast", "--compress-type=gz", &revision]),
         Format::Tarball => ("tarball.sh", vec![]),
     };
-    run(packaging_script(script)
-        .args([programs.path(), output.path()])
-        .args(flags))?;
-    for node in nodes {
-        node.sh("rm -rf shoal_*.deb shoal-*-linux-*")?;
-        for file in std::fs::read_dir(output.path())? {
-            let file = file?;
-            std::fs::copy(file.path(), node.path("/srv").join(file.file_name()))?;
-        }
+    run(packaging_script(script).args([programs.path(), output]).args(flags)).map(drop)
+}
+
+fn replace_package(output: &Path, node: &Machine) -> Result<()> {
+    node.sh("rm -rf shoal_*.deb shoal-*-linux-*")?;
+    for file in std::fs::read_dir(output)? {
+        let file = file?;
+        std::fs::copy(file.path(), node.path("/srv").join(file.file_name()))?;
     }
     Ok(())
 }
