@@ -29,25 +29,25 @@ mapfile -t labs < <(grep '^[^#]' tests/k8s/labs.txt)
 has_word() { [[ " ${*:2} " = *" $1 "* ]]; }
 
 if [ "${1:-}" = --check ]; then
-  diff <(compgen -A function scene_ | sort) <(printf '%s\n' "${labs[@]}" | awk '{ for (i = 5; i <= NF; i++) print "scene_" $i }' | sort -u) ||
+  diff <(compgen -A function scene_ | sort) <(printf '%s\n' "${labs[@]}" | awk '{ for (i = 4; i <= NF; i++) print "scene_" $i }' | sort -u) ||
     fail "tests/k8s/labs.txt must list exactly the scenes that exist"
   all_blocks_have_a_scene
   exit
 fi
 
-# Each is MARK CONTAINERD LAYOUTS SCENE...
+# Each is STAGE CONTAINERD LAYOUTS SCENE...
 planned=() found=()
 for line in "${labs[@]}"; do
-  read -r stage mark version layouts scenes <<<"$line"
+  read -r stage version layouts scenes <<<"$line"
   chosen=()
   for scene in $scenes; do
     if [ $# = 0 ] || has_word "$stage" "$@"; then
       chosen+=("$scene") found+=("$stage" "$scene")
     elif has_word "$scene" "$@" && ! has_word "$scene" "${found[@]}"; then
-      chosen+=("$scene") found+=("$scene") version=${CTD:-$version} mark=quiet
+      chosen+=("$scene") found+=("$scene") version=${CTD:-$version} stage=named
     fi
   done
-  [ ${#chosen[@]} = 0 ] || planned+=("$mark $version $layouts ${chosen[*]}")
+  [ ${#chosen[@]} = 0 ] || planned+=("$stage $version $layouts ${chosen[*]}")
 done
 for name; do has_word "$name" "${found[@]}" || fail "no stage or scene $name: see tests/k8s/labs.txt"; done
 
@@ -89,7 +89,7 @@ play() {
   done
 }
 
-# take_labs MARK STATE: a background job that plays the labs with this mark which no other has taken.
+# take_labs STAGE STATE: a background job that plays the labs of this stage which no other has taken.
 take_labs() {
   K8S_STATE=$2 failed=0
   # An interrupted run signals each job twice: with its group, and from the trap below.
@@ -109,11 +109,10 @@ take_labs() {
 
 taken=$(mktemp -d) failed=0
 trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -r "$taken"' EXIT
-declare -A at_a_time=([slow]=4 [quiet]=3)
-for mark in slow quiet; do
-  take_labs $mark "$K8S_STATE" & players=($!)
+for stage in $(printf '%s\n' "${planned[@]%% *}" | sort -u); do
+  take_labs "$stage" "$K8S_STATE" & players=($!)
   # A lab that is kept has to be where the next run looks for it.
-  [ -n "${SHOAL_KEEP:-}" ] || for number in $(seq 2 "${at_a_time[$mark]}"); do take_labs $mark "$K8S_STATE-$number" & players+=($!); done
+  [ -n "${SHOAL_KEEP:-}" ] || for number in 2 3 4; do take_labs "$stage" "$K8S_STATE-$number" & players+=($!); done
   for player in "${players[@]}"; do wait "$player" || failed=1; done
 done
 same ${#planned[@]} "$(find "$taken" -mindepth 1 | wc -l)"

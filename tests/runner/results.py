@@ -18,7 +18,7 @@ from .tree import Part, Tree
 
 # While one stage waits for its last tests, or for timers, another uses the processors.
 STAGES_AT_A_TIME = 2
-# These only end a hang. A stage is meant to take 25 minutes at most.
+# These only end a hang. A stage is meant to take half an hour at most.
 STAGE_SECONDS = 60 * 60
 PREPARATION_SECONDS = 120 * 60
 # Variables that select tests or programs, or rewrite expectations. With one of them a stage would not be that stage.
