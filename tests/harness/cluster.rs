@@ -32,7 +32,7 @@ use crate::image;
 use crate::image::tree::{self, Table};
 use crate::node::containerd::{Containerd, Options};
 use crate::node::fuse::Mounted;
-use crate::process::{bin, run};
+use crate::process::{bin, run, shipped};
 use crate::registry::Registry;
 use crate::registry::auth_proxy::{AuthProxy, PASSWORD, USER};
 use crate::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy, Traffic};
@@ -215,7 +215,8 @@ impl Cluster {
             };
             config = config.swarm(SECRET, seed.as_slice(), keys);
         }
-        let mut command = self.net.command(node, bin("nydus-p2p")?);
+        // Unoptimized mirrors on busy processors take each other for slow peers, and read some pieces twice.
+        let mut command = self.net.command(node, shipped("nydus-p2p")?);
 
         if self.seeds == Seeds::Names {
             command = self.with_dns(&command);
@@ -458,7 +459,7 @@ impl Cluster {
             },
             "mode": "direct", "digest_validate": false, "enable_xattr": true,
         });
-        Mounted::launch(self.net.command(node, bin("nydusd")?), bootstrap, &config, &dir)
+        Mounted::launch(self.net.command(node, shipped("nydusd")?), bootstrap, &config, &dir)
     }
 
     /// Starts a containerd that pulls through the node's mirror. `round` distinguishes several instances on one node.

@@ -96,6 +96,12 @@ pub fn bin(name: &str) -> Result<PathBuf> {
     found.with_context(|| format!("`{name}` is not built; run `cargo build --workspace --bins` first"))
 }
 
+/// Like [`bin`], but takes the program from the directory `SHOAL_PROGRAMS` if that is set, as the stages do for the
+/// release build.
+pub fn shipped(name: &str) -> Result<PathBuf> {
+    std::env::var_os("SHOAL_PROGRAMS").map_or_else(|| bin(name), |dir| Ok(Path::new(&dir).join(name)))
+}
+
 /// Returns the command `nydusify VERB` from `source` to `target`, with the work directory `work`.
 pub fn nydusify(verb: &str, source: &str, target: &str, work: &Path) -> Result<Command> {
     let mut command = Command::new(bin("nydusify")?);

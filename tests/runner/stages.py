@@ -13,7 +13,7 @@ def exported(name: str, value: str) -> str:
 
 
 BUILD = ["tests/setup.sh clients", "tests/run.py --list >/dev/null"]
-# Packages and the chart get the programs that users get, which are those of `make release`.
+# Packages, the chart and the clusters that bound egress get the programs that users get, which are those of `make release`.
 RELEASE_BUILD = "SHOAL_TEST_BUILD=1 make portable"
 SHIPPED = exported("SHOAL_PROGRAMS", "$(realpath ${CARGO_TARGET_DIR:-target}/$(uname -m)-unknown-linux-gnu/release)")
 LAB_TOOLS = "tests/k8s/lab.sh tools"
@@ -132,6 +132,6 @@ def all_stages() -> list[Stage]:
         ),
         # It fills the processors by itself, and its clusters take a starved node for a slow one.
         Stage("crates", own, [f"{crates} {without(prose)}"], BUILD, is_alone=True),
-        Stage("quiet", system | own, [f"{RUN} --marks quiet"], BUILD, is_alone=True),
+        Stage("quiet", system | own, [f"{SHIPPED} {RUN} --marks quiet"], [*BUILD, RELEASE_BUILD], is_alone=True),
         *kubernetes(),
     ]

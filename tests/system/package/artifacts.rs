@@ -10,7 +10,7 @@ use nydus_tests::image;
 use nydus_tests::needs::{Need, met};
 use nydus_tests::node::machine::Machine;
 use nydus_tests::once;
-use nydus_tests::process::{bin, run};
+use nydus_tests::process::{run, shipped};
 use nydus_tests::registry::Registry;
 use nydus_tests::scratch::Scratch;
 use tempfile::TempDir;
@@ -78,10 +78,8 @@ fn replace_package(output: &Path, node: &Machine) -> Result<()> {
 fn stripped_programs() -> Result<TempDir> {
     let programs = tempfile::tempdir()?;
     for name in PROGRAMS {
-        let built =
-            std::env::var_os("SHOAL_PROGRAMS").map_or_else(|| bin(name), |dir| Ok(Path::new(&dir).join(name)))?;
         run(Command::new("strip")
-            .arg(built)
+            .arg(shipped(name)?)
             .arg("-o")
             .arg(programs.path().join(name)))?;
     }
