@@ -109,10 +109,11 @@ take_labs() {
 
 taken=$(mktemp -d) failed=0
 trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -r "$taken"' EXIT
+declare -A at_a_time=([k8s-chart]=4 [k8s-sharing]=3 [named]=3)
 for stage in $(printf '%s\n' "${planned[@]%% *}" | sort -u); do
   take_labs "$stage" "$K8S_STATE" & players=($!)
   # A lab that is kept has to be where the next run looks for it.
-  [ -n "${SHOAL_KEEP:-}" ] || for number in 2 3 4; do take_labs "$stage" "$K8S_STATE-$number" & players+=($!); done
+  [ -n "${SHOAL_KEEP:-}" ] || for number in $(seq 2 "${at_a_time[$stage]}"); do take_labs "$stage" "$K8S_STATE-$number" & players+=($!); done
   for player in "${players[@]}"; do wait "$player" || failed=1; done
 done
 same ${#planned[@]} "$(find "$taken" -mindepth 1 | wc -l)"
