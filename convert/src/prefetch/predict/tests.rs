@@ -212,6 +212,24 @@ fn node_program_leads_to_packages() {
 }
 
 #[test]
+fn json_in_strings_of_json_does_not_overflow_the_stack() {
+    // `serde_json` parses the string under this key, which must not give it a new limit of depth.
+    let package = (0..60).fold(String::from("0"), |inner, _| {
+        let arrays = ["[".repeat(120), inner, "]".repeat(120)].concat();
+        let escaped = arrays.replace('\\', r"\u005c").replace('"', r"\u0022");
+        format!(r#"{{"$serde_json::private::RawValue":"{escaped}"}}"#)
+    });
+    let files: [(&str, &[u8]); 4] = [
+        ("/bin/node", STATIC),
+        ("/app/server.js", b"require('web')"),
+        ("/app/node_modules/web/package.json", package.as_bytes()),
+        ("/app/node_modules/web/index.js", b"require('fs')"),
+    ];
+    let start = Image::new(&files, &[]).start(&["node", "server.js"]);
+    assert_eq!(start, files.map(|(path, _)| path));
+}
+
+#[test]
 fn endless_references_are_bounded() {
     let names: Vec<(String, String)> = (0..3000u32)
         .map(|n| (format!("/app/m{n}.py"), format!("import m{}, m{}", n + 1, n / 2)))
