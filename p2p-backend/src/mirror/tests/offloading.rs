@@ -168,7 +168,8 @@ async fn blob_returns_with_nydusd_although_a_read_has_failed_in_the_outage() {
     node.stop().await;
 
     origin.set(Mode::Down);
-    let node = Node::start(dir.path(), &origin, "").await;
+    // A read waits seconds for a silent nydusd, and a failure after `timeouts.headers` cannot become a status.
+    let node = Node::start(dir.path(), &origin, LONG_TIMEOUTS).await;
     let is_offloaded = async || node.metric("nydus_p2p_offloaded_bytes").await == (content.len() - MIB) as u64;
     wait::until_async("the offloaded pieces", is_offloaded).await.unwrap();
     assert!(send(node.get(&path)).await.2 == content, "after the restart");
