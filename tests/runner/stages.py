@@ -127,7 +127,7 @@ def all_stages() -> list[Stage]:
         Stage(
             "prose",
             ~Part(0),
-            ["make check-spelling", "make test-runner", f"{RUN} --marks none,slow,tool {only(prose)}"],
+            ["make check-spelling", "make test-runner", f"{RUN} --marks none,slow,tool {only(prose)} {without(PACKAGE)}"],
             [*BUILD, "tests/setup.sh checkers"],
         ),
         # It fills the processors by itself, and its clusters take a starved node for a slow one.
