@@ -128,6 +128,8 @@ async fn blob_returns_with_nydusd_although_a_read_has_failed_in_the_outage() {
     let origin = MockRegistry::start();
     let mut content = random_bytes(MIB, 98);
     content.resize(PIECES * MIB, 0);
+    // Each connection to nydusd clones what its closure holds.
+    let content = bytes::Bytes::from(content);
     let path = origin.blob("a", &content);
     let nydusd = Name(fastrand::u64(..));
     let is_up = Arc::new(AtomicBool::new(true));
@@ -172,7 +174,7 @@ async fn blob_returns_with_nydusd_although_a_read_has_failed_in_the_outage() {
     let node = Node::start(dir.path(), &origin, LONG_TIMEOUTS).await;
     let is_offloaded = async || node.metric("nydus_p2p_offloaded_bytes").await == (content.len() - MIB) as u64;
     wait::until_async("the offloaded pieces", is_offloaded).await.unwrap();
-    assert!(send(node.get(&path)).await.2 == content, "after the restart");
+    assert!(node.whole(&path).await == content, "after the restart");
     node.settle().await;
     is_up.store(false, Ordering::Relaxed);
     // A piece that was just read stays in memory for a few seconds.
