@@ -52,7 +52,6 @@ use crate::settings::warnings::warnings;
 use crate::settings::{PrepareError, Timeouts, dragonfly};
 use crate::sources::Sources;
 use crate::status::overview::Overview;
-use crate::transfer::Driver;
 use crate::transfer::context::CLUSTER_HOP;
 use crate::upstream::hub::deliveries;
 use crate::upstream::links::Links;
@@ -306,7 +305,7 @@ impl Mirror {
         driver.leave(end).await;
         drain_requests(&mut serving, end, self.drain).await;
         services.close(end).await;
-        save_grants(driver, services.keys, self.auth_file.clone()).await;
+        save_grants(services, self.auth_file.clone()).await;
     }
 }
 
@@ -379,7 +378,7 @@ async fn wait_for_end(
     let keeping = async {
         loop {
             tokio::time::sleep(SAVE_INTERVAL).await;
-            save_grants(&services.driver, services.keys, auth_file.clone()).await;
+            save_grants(services, auth_file.clone()).await;
         }
     };
     tokio::select! {
@@ -459,11 +458,14 @@ fn is_state_directory(dir: &Path) -> bool {
 }
 
 /// Writes the authorization cache to its file if it has changed.
-async fn save_grants(driver: &Driver, keys: AuthKeys, file: AuthCacheFile) {
-    let Some(grants) = driver.auth_cache(|cache, now| cache.take_changes(now)) else {
+async fn save_grants(services: &Services, file: AuthCacheFile) {
+    let Some(grants) = services.driver.auth_cache(|cache, now| cache.take_changes(now)) else {
         return;
     };
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file.write(&keys.0, &grants, SystemTime::now())).await {
+    let secret = services.keys.0;
+    let write = move || file.write(&secret, &grants, SystemTime::now());
+    // A stop waits for this write before its own, which would otherwise be skipped or overwritten.
+    if let Err(error) = services.tasks.blocking(write).await {
         // Only costs checks after a restart, and disk errors are logged elsewhere.
         tracing::debug!(%error, "could not save the authorization cache");
     }

@@ -1,5 +1,8 @@
 //! Authorization of callers.
 
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -204,6 +207,35 @@ async fn saved_grants_serve_restart_during_outage() {
     origin.set(Mode::Plain);
     origin.only("private", "Bearer new");
     assert_eq!(get(&node, &private, "Bearer good").await, (401, false));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stop_waits_for_grants_that_are_being_saved() {
+    let dir = tempfile::tempdir().unwrap();
+    let origin = MockRegistry::start();
+    let path = origin.blob("a", b"content");
+    let node = Node::start(dir.path(), &origin, "").await;
+    // A full pipe in the place of the file's draft stands for a slow disk.
+    let draft = dir.path().canonicalize().unwrap().join("rights.new");
+    nix::unistd::mkfifo(&draft, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let mut options = std::fs::File::options();
+    options.read(true).write(true).custom_flags(nix::libc::O_NONBLOCK);
+    let mut pipe = options.open(&draft).unwrap();
+    while pipe.write(&[0; 4096]).is_ok() {}
+
+    node.whole(&path).await;
+    let is_saving = async || {
+        let open = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
+        let files = open.filter_map(|descriptor| descriptor.path().read_link().ok());
+        files.filter(|file| *file == draft).count() == 2
+    };
+    wait::until_async("the periodic save", is_saving).await.unwrap();
+    std::fs::remove_file(&draft).unwrap();
+    let mut stop = tokio::spawn(node.stop());
+    let has_stopped = tokio::time::timeout(Duration::from_secs(2), &mut stop).await.is_ok();
+    drop(pipe);
+    assert!(!has_stopped, "older grants could replace those that the stop saves");
+    stop.await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
