@@ -138,7 +138,8 @@ impl NamedRegistry<'_> {
         let mut tries = TRIES;
         // Only once: a warning from an attempt that has to be repeated is not logged again so soon.
         probes.iter_mut().for_each(Probe::mark_log);
-        let files = loop {
+        let begin = Instant::now();
+        let (files, reads) = loop {
             self.reconnect()?;
             let files: Vec<usize> = probes.iter_mut().map(Probe::next).collect();
             let reads =
@@ -148,14 +149,14 @@ impl NamedRegistry<'_> {
                 .iter()
                 .zip(&reads)
                 .find(|(_, read)| !matches!(read, Read::Failed(_)));
-            let Some((probe, _)) = warm else { break files };
+            let Some((probe, _)) = warm else { break (files, reads) };
             tries -= 1;
             ensure!(tries > 0, "{} read during {what:?}", probe.name);
         };
         for probe in probes.iter() {
             probe
                 .expect_logged(&[&self.fixture.proxy.host, word], &self.blobs)
-                .with_context(|| format!("during {what:?}"))?;
+                .with_context(|| format!("during {what:?}, with {reads:?} after {:.1?}", begin.elapsed()))?;
         }
         end()?;
         for (probe, file) in probes.iter().zip(&files) {
