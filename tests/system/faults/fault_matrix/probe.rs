@@ -75,8 +75,11 @@ impl Probe {
             .containerd
             .dir
             .join("state/io.containerd.runtime.v2.task/k8s.io");
-        self.root = tasks.join(container.id()).join("rootfs");
-        Ok(())
+        let bundle = tasks.join(container.id());
+        self.root = bundle.join("rootfs");
+        // A fault would kill a program that is still being paged in, and its root would then be unmounted.
+        let pid = std::fs::read_to_string(bundle.join("init.pid"))?;
+        wait::until_async("the container to sleep", async || is_asleep(&pid)).await
     }
 
     /// Kills the mirror, and reads until nydusd has given it up, so that this is not taken for the effect of a later
@@ -168,6 +171,12 @@ impl Probe {
         ensure!(logged, "{}: no warning has {words:?}:\n{recent_log}", self.name);
         Ok(())
     }
+}
+
+/// Whether a process waits in the system call of `sleep`.
+fn is_asleep(pid: &str) -> Result<bool> {
+    let call = std::fs::read_to_string(format!("/proc/{pid}/syscall")).context("the container has ended")?;
+    Ok(call.starts_with(&format!("{} ", nix::libc::SYS_clock_nanosleep)))
 }
 
 /// Reads a file after dropping it from the page cache.
