@@ -10,8 +10,10 @@
 //!
 //! `backend/candidates`, with or without `repository`, returns the `sections` whose credentials are worth trying on a
 //! missing blob, and as `patience` the seconds for which better ones may yet come.
+//!
+//! `backend/blobs` lists the blobs of all its images, mounted or not.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -87,6 +89,15 @@ impl BackendSource {
     /// outlasts the snapshotter.
     pub(crate) fn use_registry_hosts_file(&self) {
         hosts::follow(self.socket.with_file_name(hosts::FILE));
+    }
+
+    /// Returns the blobs of all images of the snapshotter.
+    pub(crate) async fn listed_blobs(&self) -> Result<HashSet<String>, String> {
+        match Client::new(&self.socket).get(&format!("{}/blobs", self.path)).await {
+            // Other snapshotters have no such route.
+            Err(error) if error.is_not_found() => Ok(HashSet::new()),
+            listed => listed.map_err(|error| error.to_string()),
+        }
     }
 
     /// Returns a source that asks the snapshotter for the credentials of the image at `mountpoint`, and for its other

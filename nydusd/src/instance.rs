@@ -27,7 +27,7 @@ use crate::prefetch::{Image, PrefetchMetrics, Scope};
 use crate::reader::{Options, Store};
 
 use bootstrap::BootstrapFile;
-use completion::UseTimer;
+use completion::CompletionTimer;
 pub(crate) use error::InstanceError;
 pub(crate) use loaded::Loaded;
 use residency::{Residency, Usage};
@@ -79,7 +79,7 @@ pub(crate) struct Instance {
     saved_progress: Mutex<Progress>,
     /// Whether this process has begun to record the profile.
     records: AtomicBool,
-    use_timer: Mutex<UseTimer>,
+    completion_timer: Mutex<CompletionTimer>,
     erofs_lock: tokio::sync::Mutex<()>,
     /// When a read has last failed.
     failed_at: Mutex<Option<Instant>>,
@@ -166,7 +166,7 @@ impl Instance {
             progress: Mutex::default(),
             saved_progress: Mutex::default(),
             records: AtomicBool::new(false),
-            use_timer: Mutex::default(),
+            completion_timer: Mutex::default(),
             erofs_lock: tokio::sync::Mutex::default(),
             failed_at: Mutex::default(),
             any_xattrs: OnceLock::new(),
@@ -462,6 +462,7 @@ impl Instance {
         let before = lock(&self.progress).containers.replace(containers);
         if before.unwrap_or(0) == 0 && containers > 0 {
             self.prefetch(Scope::Start, &self.store.context.runtime);
+            self.reconsider_completion();
         }
         if before.unwrap_or(0) < containers {
             // The new container may be the first of an image from another repository.

@@ -93,10 +93,6 @@ impl FsCounters {
         }
     }
 
-    pub(crate) fn calls(&self, op: Op) -> u64 {
-        self.hits[op as usize].load(Ordering::Relaxed)
-    }
-
     /// Counts the bytes that a successful read returned.
     pub(crate) fn read(&self, ino: Ino, bytes: u64, took: Duration) {
         let size = SIZE_BOUNDS.partition_point(|&bound| bound <= bytes);

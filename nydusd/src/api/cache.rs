@@ -1,7 +1,7 @@
 //! The JSON types and the client calls of `/api/v1/cache`, which only Shoal has. Sizes are allocated bytes unless
 //! stated otherwise.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use hyper::Method;
@@ -23,6 +23,8 @@ pub struct CacheReport {
     pub reused: BTreeMap<String, u64>,
     /// Why images in use could not be completed, by mountpoint.
     pub cannot_complete: BTreeMap<String, String>,
+    /// The mountpoints of the images that were fetched whole once, whatever was evicted since.
+    pub completed: BTreeSet<String>,
     /// The thresholds of each directory's file system.
     pub thresholds: BTreeMap<PathBuf, ThresholdReport>,
 }
@@ -86,6 +88,20 @@ pub struct CacheChange {
     pub containers: BTreeMap<String, u32>,
     /// Replaces `complete_after` of these mountpoints, for this process only.
     pub complete_after: BTreeMap<String, Option<u32>>,
+    /// Replaces nydusd's own timer for the first completion of these mountpoints, which knows nothing of earlier mounts.
+    pub completion: BTreeMap<String, Completion>,
+}
+
+/// How far an image is on the way to being fetched whole for the first time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Completion {
+    /// Its time has not come, or its layers are being downloaded.
+    Waiting,
+    /// It is to be fetched now.
+    Due,
+    /// It is fetched again only while it has containers.
+    Done,
 }
 
 /// The body of `POST /api/v1/cache/prune`. The daemon prunes its own files, and those that no daemon has open.

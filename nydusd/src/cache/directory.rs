@@ -9,10 +9,11 @@ mod peers;
 pub(super) mod usage;
 
 use std::collections::HashMap;
+use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nydus_control::jobs::Jobs;
 use nydus_host::space::{Limits, Meter, Role};
@@ -72,6 +73,8 @@ pub(crate) struct CacheDir {
     images: OnceLock<Box<dyn Images>>,
     /// Locked during an eviction.
     checks: Mutex<Checks>,
+    /// When an eviction has last found that an idle blob could not be fetched again.
+    irreplaceable: Mutex<HashMap<BlobId, Instant>>,
     /// Zero after the first timeout: daemons that share a directory must not delay each other's mounts.
     pub(crate) lock_wait: Mutex<Duration>,
 }
@@ -117,6 +120,7 @@ impl CacheDir {
             donors: Mutex::default(),
             images: OnceLock::new(),
             checks: Mutex::default(),
+            irreplaceable: Mutex::default(),
             lock_wait: Mutex::new(LOCK_WAIT),
         }
     }
@@ -195,6 +199,12 @@ impl CacheDir {
     pub(crate) fn completion_room(&self) -> u64 {
         self.shared.room.observe(self.shared.measure());
         self.shared.room.for_completion()
+    }
+
+    /// The same without evicting anything.
+    pub(crate) fn free_room(&self) -> u64 {
+        self.shared.room.observe(self.shared.measure());
+        self.shared.room.free()
     }
 
     /// Whether there is room for a completion of `bytes`, or may be once others have given way.
@@ -385,13 +395,18 @@ impl CacheDir {
             .into()
     }
 
-    /// Returns the table of `size` bytes that [`Self::save_table`] wrote; `None` if it is missing or damaged.
-    pub(crate) fn load_table(&self, blob: &BlobId, scope: Scope, size: u64) -> Option<Vec<u8>> {
-        self.read_table(&table_name(blob, scope), size)
+    /// Opens the file that [`Self::save_table`] wrote.
+    pub(crate) fn open_table(&self, blob: &BlobId, scope: Scope) -> Option<File> {
+        self.open_by_name(&table_name(blob, scope))
     }
 
-    pub(super) fn read_table(&self, name: &str, size: u64) -> Option<Vec<u8>> {
-        let bytes = input::read(&self.path()?.join(name), 32 + size).ok()?;
+    pub(super) fn open_by_name(&self, name: &str) -> Option<File> {
+        Some(input::open(&self.path()?.join(name)).ok()?.0)
+    }
+
+    /// Returns the table of `size` bytes in such a file; `None` if it is damaged.
+    pub(crate) fn read_table(file: File, size: u64) -> Option<Vec<u8>> {
+        let bytes = input::read_stream(file, 32 + size).ok()?;
         let (checksum, table) = bytes.split_first_chunk::<32>()?;
         (Algorithm::Blake3.digest(table).0 == *checksum).then(|| table.to_vec())
     }

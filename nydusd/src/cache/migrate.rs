@@ -11,6 +11,6 @@ impl CacheDir {
     /// Returns a chunk table that 0.1.0 has saved without its scope. It may stem from any repository, so it can be
     /// given no scope, and suits only an image whose own digests check it.
     pub(crate) fn load_unscoped_table(&self, blob: &BlobId, size: u64) -> Option<Vec<u8>> {
-        self.read_table(&format!("{blob}.table"), size)
+        Self::read_table(self.open_by_name(&format!("{blob}.table"))?, size)
     }
 }

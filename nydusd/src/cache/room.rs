@@ -202,7 +202,7 @@ impl Room {
     }
 
     /// The same without evicting anything.
-    fn free(&self) -> u64 {
+    pub(super) fn free(&self) -> u64 {
         self.beside(|state| state.used)
     }
 

@@ -1,13 +1,13 @@
 //! The limits of the cache directories, and the operations of `/api/v1/cache`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use futures::future::{join, join_all};
+use futures::{FutureExt as _, StreamExt as _};
 use nydus_host::space::Limits;
 use nydus_host::sync::lock;
 use nydus_host::text;
@@ -18,6 +18,7 @@ use super::{Daemon, Inner};
 use crate::api::cache::{
     BlobReport, CacheChange, CacheReport, DirectoryReport, ImageReport, Prune, Pruned, Verification, Verify,
 };
+use crate::backend_source::BackendSource;
 use crate::cache::{Availability, CacheDir, Images};
 use crate::instance::Instance;
 use crate::reader::Store;
@@ -45,17 +46,12 @@ impl Mounted {
     }
 }
 
-/// Without a snapshotter's report, any mounted image may be.
-fn is_in_use(image: &Instance) -> bool {
-    image.containers() != Some(0)
-}
-
 impl Images for Mounted {
     fn blobs(&self) -> HashMap<BlobId, bool> {
         let mut blobs = HashMap::new();
         for image in self.all() {
             for (blob, _) in image.blob_sizes() {
-                *blobs.entry(blob.clone()).or_default() |= is_in_use(&image);
+                *blobs.entry(blob.clone()).or_default() |= image.is_in_use();
             }
         }
         blobs
@@ -63,7 +59,7 @@ impl Images for Mounted {
 
     fn users(&self, blob: &BlobId) -> Vec<String> {
         let mut images = self.all();
-        images.retain(|image| is_in_use(image) && image.blob_sizes().any(|(own, _)| own == blob));
+        images.retain(|image| image.blob_sizes().any(|(own, _)| own == blob));
         images.iter().map(|image| image.route().place()).collect()
     }
 
@@ -73,7 +69,7 @@ impl Images for Mounted {
         for image in self.all() {
             for (blob, _) in image.blob_sizes() {
                 if let Some(users) = routes.get_mut(blob) {
-                    users.push((image.route().clone(), is_in_use(&image)));
+                    users.push((image.route().clone(), image.is_in_use()));
                 }
             }
         }
@@ -83,10 +79,17 @@ impl Images for Mounted {
 
         // The caller is synchronous, so it blocks on a channel. The timeout closes that, and omits late answers.
         let (sender, answers) = std::sync::mpsc::channel();
+        let source = daemon.settings.backend_source.clone();
+        let listed = listed_blobs(source).boxed().shared();
         let checks = futures::stream::iter(routes).for_each_concurrent(MAX_CONCURRENT_CHECKS, move |(blob, routes)| {
             let sender = sender.clone();
+            let listed = listed.clone();
             async move {
-                let availability = check(&blob, &routes).await;
+                let availability = if routes.is_empty() {
+                    check_unmounted(&blob, &listed.await)
+                } else {
+                    check(&blob, &routes).await
+                };
                 // The receiver lives until all senders are dropped.
                 drop(sender.send((blob, availability)));
             }
@@ -98,14 +101,30 @@ impl Images for Mounted {
     }
 }
 
-/// Each image in use must be able to fetch the blob: it has its own repository and credential.
+/// Returns the blobs of the snapshotter's images, or why they are unknown.
+async fn listed_blobs(source: Option<BackendSource>) -> Result<Arc<HashSet<String>>, String> {
+    match source {
+        Some(source) => source.listed_blobs().await.map(Arc::new),
+        None => Ok(Arc::default()),
+    }
+}
+
+/// An image that is not mounted here, as just after a boot, has no route on which its source could be asked.
+fn check_unmounted(blob: &BlobId, listed: &Result<Arc<HashSet<String>>, String>) -> Availability {
+    let failure = match listed {
+        Ok(listed) if listed.contains(blob.as_str()) => Some("an image that is not mounted has it".to_owned()),
+        Ok(_) => None,
+        Err(error) => Some(format!("the snapshotter does not say whether an image has it: {error}")),
+    };
+    Availability {
+        failure,
+        mirrored: Vec::new(),
+    }
+}
+
+/// Each image must be able to fetch the blob, with or without containers: it has its own repository and credential.
 async fn check(blob: &BlobId, routes: &[(Route, bool)]) -> Availability {
-    let confirmed = join_all(
-        routes
-            .iter()
-            .filter(|(_, in_use)| *in_use)
-            .map(|(route, _)| route.confirm(blob)),
-    );
+    let confirmed = join_all(routes.iter().map(|(route, _)| route.confirm(blob)));
     let mirrored = join_all(
         routes
             .iter()
@@ -114,7 +133,7 @@ async fn check(blob: &BlobId, routes: &[(Route, bool)]) -> Availability {
     );
     let (confirmed, mirrored) = join(confirmed, mirrored).await;
     let failure = confirmed.into_iter().find_map(Result::err);
-    let failure = failure.map(|error| format!("an image in use could not fetch it again: {}", text::report(&error)));
+    let failure = failure.map(|error| format!("an image could not fetch it again: {}", text::report(&error)));
     Availability {
         failure,
         mirrored: mirrored.concat(),
@@ -176,6 +195,11 @@ impl Daemon {
         for (mountpoint, containers) in &change.containers {
             if let Some(image) = self.0.namespace.get(mountpoint) {
                 image.set_containers(*containers);
+            }
+        }
+        for (mountpoint, completion) in &change.completion {
+            if let Some(image) = self.0.namespace.get(mountpoint) {
+                image.set_completion(*completion);
             }
         }
         self.0.namespace.save();
@@ -240,7 +264,9 @@ impl Daemon {
         let images = self.0.namespace.all();
         let failure = |image: &Arc<Instance>| Some((image.mountpoint().to_owned(), image.completion_failure()?));
         let thresholds = |(path, dir): (PathBuf, Arc<CacheDir>)| Some((path, dir.thresholds()?));
+        let completed = images.iter().filter(|image| image.progress().completed);
         Ok(CacheReport {
+            completed: completed.map(|image| image.mountpoint().to_owned()).collect(),
             thresholds: self.directories().into_iter().filter_map(thresholds).collect(),
             cannot_complete: images.iter().filter_map(failure).collect(),
             directories: self.directories().into_iter().map(report).collect::<io::Result<_>>()?,

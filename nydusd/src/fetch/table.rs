@@ -6,13 +6,18 @@
 //! verified against the bootstrap's digests. If there are none, it comes only from the registry, like the chunks.
 //!
 //! A saved table serves only its repository: a wrong one fails reads, and that of a gzip stream holds plain bytes.
+//!
+//! The files are opened with the image. The first read may be that of an on-access scanner, which lets no file be opened
+//! until it has its bytes.
 
+use std::fs::File;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
 
 use futures::future::BoxFuture;
 use nydus_host::input;
+use nydus_host::sync::lock;
 use nydus_rafs::blob::format::features;
 use nydus_rafs::blob::table::BlobTable;
 use nydus_rafs::{BlobInfo, ChunkTable, FormatError};
@@ -54,13 +59,18 @@ impl Table {
         let Some(location) = info.table.as_ref().filter(|_| !is_native) else {
             return Self::Known(known);
         };
+        let scope = context.scope(route);
+        let files = Files {
+            saved: context.dir.open_table(&info.id, scope),
+            beside_bootstrap: open_in_layer(&bootstrap.with_file_name(BlobTable::file_name(&info.table_object()))),
+        };
         let loader = Arc::new(Loader {
             info: info.clone(),
             known,
             stored: location.with_header(),
-            beside_bootstrap: bootstrap.with_file_name(BlobTable::file_name(&info.table_object())),
+            files: Mutex::new(files),
             dir: context.dir.clone(),
-            scope: context.scope(route),
+            scope,
             route: route.clone(),
         });
         Self::Lazy(Box::new(move || Box::pin(loader.clone().load())))
@@ -73,11 +83,25 @@ impl From<ChunkTable> for Table {
     }
 }
 
+/// The files that may have a table.
+#[derive(Default)]
+struct Files {
+    saved: Option<File>,
+    beside_bootstrap: Option<File>,
+}
+
+fn open_in_layer(path: &Path) -> Option<File> {
+    // A symbolic link in the image's layer would lead to the node's files.
+    path.symlink_metadata().ok().filter(std::fs::Metadata::is_file)?;
+    Some(input::open(path).ok()?.0)
+}
+
 struct Loader {
     info: BlobInfo,
     known: ChunkTable,
     stored: Range<u64>,
-    beside_bootstrap: PathBuf,
+    /// Until they are read.
+    files: Mutex<Files>,
     dir: Arc<CacheDir>,
     scope: Scope,
     route: Route,
@@ -135,14 +159,10 @@ impl Loader {
     fn read_files(&self) -> Option<ChunkTable> {
         let size = self.stored.end - self.stored.start;
         let parse = |stored: Vec<u8>| self.with_digests(BlobTable::read(&self.info, &stored)).ok();
+        let files = std::mem::take(&mut *lock(&self.files));
         let beside_bootstrap = || {
-            // A symbolic link in the image's layer would lead to the node's files.
-            self.beside_bootstrap
-                .symlink_metadata()
-                .ok()
-                .filter(std::fs::Metadata::is_file)?;
             let stated = self.info.table.as_ref()?.plain_size.saturating_add(PADDING);
-            let bytes = input::read(&self.beside_bootstrap, MAX_FILE_SIZE.min(stated)).ok()?;
+            let bytes = input::read_stream(files.beside_bootstrap?, MAX_FILE_SIZE.min(stated)).ok()?;
             self.with_digests(BlobTable::of_file(&self.info, &bytes)).ok()
         };
         let unscoped = || {
@@ -150,7 +170,9 @@ impl Loader {
                 .load_unscoped_table(&self.info.id, size)
                 .filter(|_| self.has_digests())
         };
-        let saved = self.dir.load_table(&self.info.id, self.scope, size).and_then(parse);
+        // Another image may have saved it meanwhile.
+        let saved = files.saved.or_else(|| self.dir.open_table(&self.info.id, self.scope));
+        let saved = saved.and_then(|file| CacheDir::read_table(file, size)).and_then(parse);
         saved.or_else(beside_bootstrap).or_else(|| unscoped().and_then(parse))
     }
 

@@ -1,4 +1,7 @@
 //! Decides when an image is fetched whole, and knows whether it is.
+//!
+//! The first time is `complete_after` from the mount, unless a snapshotter, which counts from the pull, names it. Only an
+//! image with containers may displace other data, and only such an image is completed again after an eviction.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -9,16 +12,11 @@ use nydus_host::text;
 use tokio::sync::Semaphore;
 
 use super::{Instance, Loaded, seeding};
+use crate::api::cache::Completion;
 use crate::fetch::blocking;
-use crate::metrics::Op;
-use crate::prefetch::completion::{self, Incomplete};
+use crate::prefetch::completion::{self, Incomplete, Room};
 use crate::prefetch::reuse;
 
-/// The longest time between two looks at whether containers run.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-/// After so many looks without an overlay, an image has none until another is mounted. A look may be as old as the
-/// interval between two, and the kernel lists an overlay only after it has asked for the image's `statfs`.
-const MAX_VAIN_LOOKS: u32 = 3;
 /// The shortest pause after an attempt has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The shortest time between the loss of chunks, or a lack of room, and the next completion.
@@ -27,16 +25,19 @@ const LASTING: Duration = Duration::from_secs(20);
 /// evicting.
 const MAX_DOUBLINGS: u32 = 10;
 
-/// The time for which containers have used an image without a break.
+/// The pause after a failure doubles so often for an image without containers, because each attempt loads it.
+const MAX_IDLE_DOUBLINGS: u32 = 3;
+
+/// When an image's next completion begins.
 #[derive(Debug, Default)]
-pub(super) struct UseTimer {
+pub(super) struct CompletionTimer {
     /// Replaces the configured time.
     changed_after: Option<Option<u32>>,
     due: Option<Instant>,
-    next_sample: Option<Instant>,
     is_running: bool,
-    /// Why the last attempt has failed, while the image stays in use.
+    /// Why the last attempt has failed, and how many have in a row.
     failure: Option<String>,
+    failures: u32,
     /// This process has begun to have the mirrors seeded.
     seeds: bool,
     /// How often this process has completed the image since it last had no containers.
@@ -44,132 +45,142 @@ pub(super) struct UseTimer {
     /// The cache's count of displaced bytes when the image was last seen complete. What an operator has pruned does not
     /// raise that count, and is not fetched again by this process.
     displaced: Option<u64>,
-    search: OverlaySearch,
 }
 
-/// Spares the search for the overlays of an image whose containers have ended, as those of a finished job have.
-#[derive(Debug, Default, Clone, Copy)]
-struct OverlaySearch {
-    /// The image's count of `statfs` calls. The kernel makes one for each new overlay, in whichever namespace.
-    statfs_calls: u64,
-    vain_looks: u32,
-}
-
-impl OverlaySearch {
-    fn has_overlay(&mut self, statfs_calls: u64, look: impl FnOnce() -> bool) -> bool {
-        if std::mem::replace(&mut self.statfs_calls, statfs_calls) != statfs_calls {
-            self.vain_looks = 0;
-        }
-        let is_found = self.vain_looks < MAX_VAIN_LOOKS && look();
-        self.vain_looks = if is_found { 0 } else { self.vain_looks.saturating_add(1) };
-        is_found
-    }
-}
-
-impl UseTimer {
+impl CompletionTimer {
     /// Returns for how long an image that has been complete must have been in use again.
     fn repetition_after(&self, after: Duration) -> Duration {
         after.max(LASTING) * (1 << self.completions.saturating_sub(1).min(MAX_DOUBLINGS))
     }
 
-    /// Returns whether the image has been used for `after`, and a random half of that: the nodes of a rollout must not
+    /// Returns the pause after a failure.
+    fn retry_after(&self, after: Duration, cause: &Incomplete, room: Room) -> Duration {
+        let pause = after.max(RETRY_DELAY);
+        match (room, cause) {
+            (Room::Free, _) => pause * (1 << self.failures.min(MAX_IDLE_DOUBLINGS)),
+            // A look for room costs no request, and kubelet may make some at any time.
+            (Room::OfIdleData, Incomplete::NoRoom { .. }) if self.completions == 0 => RETRY_DELAY,
+            (Room::OfIdleData, _) if self.completions == 0 => pause,
+            (Room::OfIdleData, _) => self.repetition_after(after),
+        }
+    }
+
+    /// Returns whether `wait` has passed since the first call, and a random half of that: the nodes of a rollout must not
     /// start together.
-    fn is_due(&mut self, now: Instant, after: Duration, is_used: impl FnOnce() -> bool) -> bool {
-        if self.is_running || self.next_sample.is_some_and(|next| now < next) {
+    fn is_due(&mut self, now: Instant, wait: Duration) -> bool {
+        if self.is_running {
             return false;
         }
-        self.next_sample = Some(now + sample_interval(after));
-        let delay = || after + after / 2 / 1024 * (RandomState::new().hash_one(()) % 1024) as u32;
-        self.due = is_used().then(|| self.due.unwrap_or_else(|| now + delay()));
-        if self.due.is_none() {
-            self.failure = None;
-        }
+        let delay = || wait + wait / 2 / 1024 * (RandomState::new().hash_one(()) % 1024) as u32;
+        self.due.get_or_insert_with(|| now + delay());
         self.is_running = self.due.take_if(|due| *due <= now).is_some();
         self.is_running
     }
-}
 
-fn sample_interval(after: Duration) -> Duration {
-    SAMPLE_INTERVAL.min(after / 8)
+    fn restart(&mut self) {
+        self.due = None;
+        self.failure = None;
+        self.failures = 0;
+    }
 }
 
 impl Instance {
-    /// Starts the completion, a download of all missing chunks, once containers have used the image for long enough.
-    /// `has_overlay` tells running containers from stopped ones, which the snapshotter counts too. It is given the
-    /// age that its answer may have.
-    pub(crate) fn complete_when_due(self: &Arc<Self>, now: Instant, has_overlay: impl FnOnce(Duration) -> bool) {
+    /// Starts the completion, a download of all missing chunks, if its time has come.
+    pub(crate) fn complete_when_due(self: &Arc<Self>, now: Instant) {
         let context = &self.store.context;
-        let is_completed = lock(&self.progress).completed;
 
         // Chunks that were copied from an older version may be in no mirror, so the mirrors are asked once to fetch
         // them.
-        if is_completed && !std::mem::replace(&mut lock(&self.use_timer).seeds, true) {
+        if self.was_completed() && !std::mem::replace(&mut lock(&self.completion_timer).seeds, true) {
             context.spawn(self.stop.clone().run_until_cancelled_owned(seeding::run(self.clone())));
         }
-        if self.containers() == Some(0) {
-            lock(&self.use_timer).completions = 0;
+        if !self.is_in_use() {
+            lock(&self.completion_timer).completions = 0;
         }
-        let after = lock(&self.use_timer)
-            .changed_after
-            .unwrap_or(self.spec.config.extensions.complete_after);
 
-        // A completion is repeated only if chunks were evicted for lack of room. The wait grows with `completions`, to
-        // avoid a cycle of fetching and evicting.
-        let Some(after) = after.filter(|_| !is_completed || self.has_losses()) else {
-            return;
-        };
-        let mut wait = Duration::from_secs(after.into());
-        if is_completed {
-            wait = lock(&self.use_timer).repetition_after(wait);
+        let wait = self.wait_for_completion().filter(|_| context.dir.keeps_files());
+        let timer = &mut *lock(&self.completion_timer);
+        match wait {
+            Some(wait) if timer.is_due(now, wait) => {
+                context.spawn(self.stop.clone().run_until_cancelled_owned(self.clone().complete()));
+            }
+            Some(_) => {}
+            None => timer.restart(),
         }
-        let mut timer = lock(&self.use_timer);
-        let mut search = timer.search;
-        let is_used = || {
-            let statfs_calls = self.counters.calls(Op::Statfs);
-            let look = || has_overlay(sample_interval(wait));
-            self.containers()
-                .is_none_or(|containers| containers > 0 && (after == 0 || search.has_overlay(statfs_calls, look)))
-        };
-        let is_due = self.store.context.dir.keeps_files() && timer.is_due(now, wait, is_used);
-        timer.search = search;
-        if is_due {
-            context.spawn(self.stop.clone().run_until_cancelled_owned(self.clone().complete()));
+    }
+
+    /// Returns for how long the next completion waits; `None` if there is to be none.
+    fn wait_for_completion(&self) -> Option<Duration> {
+        let after = self.complete_after()?;
+        if self.was_completed() {
+            // The wait grows with each repetition, to avoid a cycle of fetching and evicting.
+            let is_repeated = self.is_in_use() && self.has_losses();
+            return is_repeated.then(|| lock(&self.completion_timer).repetition_after(after));
         }
+        match lock(&self.progress).completion {
+            None => Some(after),
+            Some(Completion::Due) => Some(Duration::ZERO),
+            Some(Completion::Waiting | Completion::Done) => None,
+        }
+    }
+
+    fn complete_after(&self) -> Option<Duration> {
+        let changed = lock(&self.completion_timer).changed_after;
+        let seconds = changed.unwrap_or(self.spec.config.extensions.complete_after)?;
+        Some(Duration::from_secs(seconds.into()))
+    }
+
+    fn was_completed(&self) -> bool {
+        let progress = lock(&self.progress);
+        progress.completed || progress.completion == Some(Completion::Done)
+    }
+
+    /// Without a snapshotter's report, any mounted image may be.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.containers() != Some(0)
+    }
+
+    /// Applies what the snapshotter says about the first completion. The caller saves the namespace.
+    pub(crate) fn set_completion(&self, completion: Completion) {
+        if lock(&self.progress).completion.replace(completion) != Some(completion) {
+            self.reconsider_completion();
+        }
+    }
+
+    /// Ends the pause after a failure, or the wait for a time that no longer holds.
+    pub(super) fn reconsider_completion(&self) {
+        lock(&self.completion_timer).restart();
     }
 
     /// Returns whether a completed image has lost chunks for lack of room.
     fn has_losses(&self) -> bool {
         let displaced = Some(self.store.context.dir.history().displaced.get());
-        if displaced == lock(&self.use_timer).displaced {
+        if displaced == lock(&self.completion_timer).displaced {
             return false;
         }
         let is_complete = self.is_complete();
         if is_complete {
-            let timer = &mut *lock(&self.use_timer);
-            timer.displaced = displaced;
-            timer.due = None;
+            lock(&self.completion_timer).displaced = displaced;
         }
         !is_complete
     }
 
-    /// Returns why an image that should be complete is not. Blocks briefly.
+    /// Returns why an image in use that should be complete is not. Blocks briefly.
     pub(crate) fn completion_failure(&self) -> Option<String> {
-        let failure = lock(&self.use_timer).failure.clone();
-        failure.filter(|_| !self.is_complete())
+        let failure = lock(&self.completion_timer).failure.clone();
+        failure.filter(|_| self.is_in_use() && !self.is_complete())
     }
 
     /// Applies a changed template. A completion that has begun goes on.
     pub(crate) fn set_complete_after(&self, seconds: Option<u32>) {
-        let timer = &mut *lock(&self.use_timer);
+        let timer = &mut *lock(&self.completion_timer);
         if timer
             .changed_after
             .replace(seconds)
             .unwrap_or(self.spec.config.extensions.complete_after)
             != seconds
         {
-            timer.due = None;
-            timer.next_sample = None;
-            timer.failure = None;
+            timer.restart();
         }
     }
 
@@ -182,26 +193,32 @@ impl Instance {
 
         // A later rise of this count of evicted bytes shows that the image may have lost chunks.
         let displaced = self.store.context.dir.history().displaced.get();
-        let outcome = self.fetch_rest().await;
+        let room = if self.is_in_use() { Room::OfIdleData } else { Room::Free };
+        let outcome = self.fetch_rest(room).await;
         lock(&self.progress).completed |= outcome.is_ok();
 
         let mountpoint = self.mountpoint();
-        let timer = &mut *lock(&self.use_timer);
+        let after = self.complete_after().unwrap_or_default();
+        // The first container may have come meanwhile, and has more room.
+        let has_more_room = room == Room::Free && self.is_in_use();
+        let timer = &mut *lock(&self.completion_timer);
         timer.is_running = false;
-        timer.next_sample = Some(Instant::now() + RETRY_DELAY);
         let Err(cause) = outcome else {
             timer.completions += 1;
             timer.displaced = Some(displaced);
-            timer.failure = None;
+            timer.restart();
             return tracing::info!(mountpoint, took = ?began.elapsed(), "image complete");
         };
-        // A look for room costs no request, and kubelet may make some at any time.
-        if matches!(cause, Incomplete::NoRoom { .. }) && timer.completions == 0 {
-            timer.due = timer.next_sample;
+        if has_more_room {
+            return timer.restart();
         }
+        timer.due = Some(Instant::now() + timer.retry_after(after, &cause, room));
+        timer.failures += 1;
         let error = text::report(&cause);
         if timer.failure.is_some() {
             tracing::debug!(mountpoint, error, "cannot complete the image yet");
+        } else if room == Room::Free {
+            tracing::info!(mountpoint, error, "an image without containers stays lazy for now");
         } else {
             tracing::warn!(
                 mountpoint,
@@ -212,15 +229,15 @@ impl Instance {
         timer.failure = Some(error);
     }
 
-    async fn fetch_rest(self: &Arc<Self>) -> Result<(), Incomplete> {
+    async fn fetch_rest(self: &Arc<Self>, room: Room) -> Result<(), Incomplete> {
         let instance = self.clone();
         let loaded = match blocking(move || instance.load()).await {
             Some(loaded) => loaded.map_err(|error| Incomplete::NotLoaded(error.to_string()))?,
             None => return Err(Incomplete::NotLoaded("nydusd is stopping".to_owned())),
         };
-        reuse::before_completion(&Arc::new(self.image(&loaded))).await;
+        reuse::before_completion(&Arc::new(self.image(&loaded)), room).await;
         let blobs: Vec<_> = loaded.fetchers().cloned().collect();
-        completion::run(&blobs, self.spec.config.rafs.prefetch.bandwidth_limit).await?;
+        completion::run(&blobs, self.spec.config.rafs.prefetch.bandwidth_limit, room).await?;
         // A power cut or a kill then costs no verification.
         blocking(move || {
             for cached in blobs.iter().filter_map(|blob| blob.try_cached()) {
@@ -260,51 +277,44 @@ impl Instance {
 mod tests {
     use super::*;
 
-    /// Returns the second at which an image with this use is due.
-    fn due(is_used: impl Fn(u64) -> bool) -> Option<u64> {
-        let mut timer = UseTimer::default();
-        let start = Instant::now();
-        let after = Duration::from_secs(300);
-        (0..5000).find(|&second| timer.is_due(start + Duration::from_secs(second), after, || is_used(second)))
-    }
-
     #[test]
-    fn only_lasting_use_is_due_at_a_random_time() {
-        let times: Vec<u64> = (0..50).filter_map(|_| due(|second| second >= 100)).collect();
+    fn own_timer_is_due_at_a_random_time() {
+        let due = |_| {
+            let mut timer = CompletionTimer::default();
+            let start = Instant::now();
+            (0..5000).find(|&second| timer.is_due(start + Duration::from_secs(second), Duration::from_secs(300)))
+        };
+        let times: Vec<u64> = (0..50).filter_map(due).collect();
         assert!(
-            times.len() == 50 && times.iter().all(|time| (400..=560).contains(time)),
+            times.len() == 50 && times.iter().all(|time| (300..=450).contains(time)),
             "{times:?}"
         );
         assert!(times.iter().any(|time| *time != times[0]));
-        assert_eq!(due(|second| second % 300 < 280), None, "jobs that follow each other");
     }
 
     #[test]
-    fn ended_containers_cause_no_search_until_the_next_overlay() {
-        let mut search = OverlaySearch::default();
-        let mut looks = |statfs_calls, is_mounted| {
-            let mut looks = 0;
-            for _ in 0..100 {
-                let look = || {
-                    looks += 1;
-                    is_mounted
-                };
-                assert_eq!(search.has_overlay(statfs_calls, look), is_mounted);
-            }
-            looks
+    fn idle_image_is_tried_less_and_less_often() {
+        let pause = |room, failures| {
+            let timer = CompletionTimer {
+                failures,
+                ..CompletionTimer::default()
+            };
+            let cause = Incomplete::NotLoaded(String::new());
+            timer.retry_after(Duration::from_secs(300), &cause, room).as_secs()
         };
         assert_eq!(
-            [looks(1, true), looks(1, false), looks(1, false), looks(2, true)],
-            [100, 3, 0, 100]
+            [0, 1, 3, 99].map(|count| pause(Room::Free, count)),
+            [300, 600, 2400, 2400]
         );
+        assert_eq!(pause(Room::OfIdleData, 99), 300);
     }
 
     #[test]
     fn each_repetition_waits_twice_as_long() {
         let wait = |completions, after| {
-            UseTimer {
+            CompletionTimer {
                 completions,
-                ..UseTimer::default()
+                ..CompletionTimer::default()
             }
             .repetition_after(Duration::from_secs(after))
             .as_secs()

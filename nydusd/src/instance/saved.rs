@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{Spec, Summary};
+use crate::api::cache::Completion;
 use crate::config::{self, ConfigError, Extensions};
 
 /// A serializable [`Spec`]. Contains the configuration's secrets.
@@ -34,7 +35,9 @@ pub(crate) struct Progress {
     /// The first start is still to come, and is to be recorded.
     pub(super) unread: bool,
     /// It was fetched whole once, which an eviction does not undo.
-    pub(super) completed: bool,
+    pub(crate) completed: bool,
+    /// What the snapshotter has last said about that.
+    pub(super) completion: Option<Completion>,
     /// The size of its cache files, if it was complete when it was unloaded.
     pub(super) complete_size: Option<u64>,
     /// Plain bytes that it has taken from donors.

@@ -32,6 +32,33 @@ const BOUNDS: Bounds = Bounds {
 const EVICTION_TIME: Duration = Duration::from_secs(3);
 const ROOM_POLL: Duration = Duration::from_millis(100);
 
+/// The room that a completion may take.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Room {
+    /// Nothing is evicted for it.
+    Free,
+    /// Idle data may give way.
+    OfIdleData,
+}
+
+impl Room {
+    /// Returns the bytes that may be added now. Blocks briefly.
+    fn now(self, dir: &CacheDir) -> u64 {
+        match self {
+            Self::Free => dir.free_room(),
+            Self::OfIdleData => dir.completion_room(),
+        }
+    }
+
+    /// Returns whether `bytes` fit, or may fit once others have given way.
+    fn may_fit(self, dir: &CacheDir, bytes: u64) -> bool {
+        match self {
+            Self::Free => bytes <= dir.free_room(),
+            Self::OfIdleData => dir.may_complete(bytes),
+        }
+    }
+}
+
 /// Why an image stays incomplete.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Incomplete {
@@ -47,7 +74,7 @@ pub(crate) enum Incomplete {
 
 /// Fetches all missing chunks of an image, blob by blob, for as long as the cache has room for them.
 /// `rate` is in bytes per second; 0 is unlimited.
-pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64) -> Result<(), Incomplete> {
+pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64, room: Room) -> Result<(), Incomplete> {
     let Some(dir) = blobs.first().map(|blob| &blob.context.dir) else {
         return Ok(());
     };
@@ -64,7 +91,7 @@ pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64) -> Result<(), Incompl
         missing: Size(absent()),
         remedy: dir.remedy(absent()),
     };
-    if !dir.may_complete(absent()) {
+    if !room.may_fit(dir, absent()) {
         return Err(no_room());
     }
 
@@ -86,12 +113,12 @@ pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64) -> Result<(), Incompl
             {
                 let chunks = span(group);
                 let bytes = absent_bytes(cached, chunks.clone());
-                if unwritten + bytes > dir.completion_room() {
+                if unwritten + bytes > room.now(dir) {
                     if !running.is_empty() {
                         break;
                     }
                     // What was just fetched may displace idle data.
-                    if !(has_fetched && room_appears(dir, bytes).await) {
+                    if !(has_fetched && room == Room::OfIdleData && room_appears(dir, bytes).await) {
                         return Err(no_room());
                     }
                 }

@@ -7,6 +7,7 @@ use futures::stream::{self, StreamExt as _};
 use nydus_rafs::Bootstrap;
 use tokio::sync::Semaphore;
 
+use super::completion::Room;
 use super::image::Image;
 use crate::cache::{BLOCK, CacheDir, ChunkState, Donors, Wanted};
 use crate::fetch::{ChunkRef, FetchPriority, Fetcher, Reuse, blocking};
@@ -21,6 +22,9 @@ const PAUSE_BESIDE_READERS: u32 = 4;
 const PASSES: usize = 2;
 /// Blobs about which the registry is asked at once.
 const MAX_OFFERS: usize = 4;
+
+/// Returns the bytes that a copy may add to a directory.
+type Allowance = fn(&CacheDir) -> u64;
 
 /// Looks for donors: other cached blobs from which the chunks that `blobs` lack can be copied. Blocks.
 pub(crate) fn scan(bootstrap: &Bootstrap<Vec<u8>>, blobs: &[Arc<Fetcher>]) {
@@ -101,15 +105,28 @@ pub(super) async fn after_mount(image: &Arc<Image>) {
     let Some(reuse) = reuse_of(&image.blobs) else { return };
     offer_all(&image.blobs);
     let _copying = reuse.copying.lock().await;
-    copy_all(image, reuse, DELAY).await;
+    copy_all(image, reuse, DELAY, CacheDir::spare_room).await;
 }
 
 /// The same with what they have gained since. After a rolling update the old version now makes room.
-pub(crate) async fn before_completion(image: &Arc<Image>) {
+pub(crate) async fn before_completion(image: &Arc<Image>, room: Room) {
+    let allowance = match room {
+        Room::Free => CacheDir::free_room,
+        Room::OfIdleData => CacheDir::spare_room,
+    };
+    copy_anew(image, allowance).await;
+}
+
+/// The same before a donor is deleted, in which containers may have read shared files. That frees what the copy takes.
+pub(crate) async fn before_removal(image: &Arc<Image>) {
+    copy_anew(image, |_| u64::MAX).await;
+}
+
+async fn copy_anew(image: &Arc<Image>, room: Allowance) {
     let Some(reuse) = reuse_of(&image.blobs) else { return };
     let _copying = reuse.copying.lock().await;
     rescan(image).await;
-    copy_all(image, reuse, Duration::ZERO).await;
+    copy_all(image, reuse, Duration::ZERO, room).await;
     offer_all(&image.blobs);
 }
 
@@ -117,7 +134,7 @@ async fn rescan(image: &Arc<Image>) {
     image.compute(|image| scan(&image.bootstrap, &image.blobs)).await;
 }
 
-async fn copy_all(image: &Arc<Image>, reuse: &Reuse, mut delay: Duration) {
+async fn copy_all(image: &Arc<Image>, reuse: &Reuse, mut delay: Duration, room: Allowance) {
     for _ in 0..PASSES {
         let donors = reuse.donors().await;
         if donors.is_empty() {
@@ -125,7 +142,7 @@ async fn copy_all(image: &Arc<Image>, reuse: &Reuse, mut delay: Duration) {
         }
         let held = blocking(move || donors.hold()).await;
         tokio::time::sleep(std::mem::take(&mut delay)).await;
-        let has_fitted = copy_blobs(&image.blobs).await;
+        let has_fitted = copy_blobs(&image.blobs, room).await;
         // Closing a deleted file frees its blocks.
         blocking(move || drop(held)).await;
         offer_all(&image.blobs);
@@ -141,7 +158,7 @@ async fn copy_all(image: &Arc<Image>, reuse: &Reuse, mut delay: Duration) {
 }
 
 /// Copies the absent chunks of `blobs` that other cached blobs have. Returns `false` if the room has run out.
-async fn copy_blobs(blobs: &[Arc<Fetcher>]) -> bool {
+async fn copy_blobs(blobs: &[Arc<Fetcher>], room: Allowance) -> bool {
     /// The pauses hold for all images together.
     static TURN: Semaphore = Semaphore::const_new(1);
     // The copies of an image without containers do not count as in use, and would replace each other.
@@ -156,7 +173,7 @@ async fn copy_blobs(blobs: &[Arc<Fetcher>]) -> bool {
         let mut reads_before = reads.get();
         for (batch, bytes) in batches(blob, cached.absent(cached.all()).filter(|&at| blob.has_donor(at))) {
             let _turn = TURN.acquire().await;
-            let Some(rest) = left.min(blob.context.dir.spare_room()).checked_sub(bytes) else {
+            let Some(rest) = left.min(room(&blob.context.dir)).checked_sub(bytes) else {
                 return false;
             };
             left = rest;

@@ -1,8 +1,8 @@
 //! Chooses what to evict, and evicts it.
 //!
 //! The order is: data of images without containers, then the least recently read. Among the oldest, up to twice as much
-//! as is needed, what the mirror holds goes first. Chunks that only completed an image count as the oldest. Data in use
-//! goes only if its source has just been seen to serve the blob.
+//! as is needed, what the mirror holds goes first. Chunks that only completed an image count as the oldest. An image's
+//! data goes only if its source has just been seen to serve the blob, whether or not it has containers.
 //!
 //! A loaded image has a time for each chunk. The rest of a file has one time, and loses the chunks that were fetched
 //! last: the first ones are those of a start. Of an unused old version, what the new one has copied counts as the
@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use nydus_host::space::Size;
+use nydus_host::sync::lock;
 use nydus_rafs::BlobId;
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +34,8 @@ use crate::cache::{export_lock, file};
 
 /// How long the result of a check of a source counts.
 const CHECK_TTL: Duration = Duration::from_secs(5);
+/// For so long an idle blob that could not be fetched again counts as data in use, and its source is not asked.
+const IRREPLACEABLE_TTL: Duration = Duration::from_secs(15);
 /// Pinned chunks and locked files free less than expected; further passes make up for it.
 const MAX_PASSES: usize = 8;
 /// `keep_free` spares data of this age: a pulled image is prefetched before its first container exists.
@@ -45,17 +48,17 @@ pub(crate) trait Images: Debug + Send + Sync {
     /// Returns their blobs, and for each whether an image in use has it.
     fn blobs(&self) -> HashMap<BlobId, bool>;
 
-    /// Returns where the images in use that have `blob` come from.
+    /// Returns where the images that have `blob` come from.
     fn users(&self, blob: &BlobId) -> Vec<String>;
 
-    /// Asks the sources of `blobs`. Blocks for a few seconds at most, and omits those that have not answered by then.
+    /// Asks the sources of `blobs`, which no mounted image need have. Blocks for a few seconds at most, and omits those that have not answered by then.
     fn check(&self, blobs: Vec<BlobId>) -> HashMap<BlobId, Availability>;
 }
 
 /// Whether a blob can be fetched again.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Availability {
-    /// Why an image in use could not fetch it.
+    /// Why an image could not fetch it.
     pub(crate) failure: Option<String>,
     /// The stored bytes that the node's mirror holds, sorted.
     pub(crate) mirrored: Vec<Range<u64>>,
@@ -77,9 +80,11 @@ pub(super) struct Rank {
 pub(super) struct Holding {
     pub(super) name: String,
     pub(super) entry: Entry,
-    /// `None` if no mounted image has the blob.
+    /// `None` if the file can serve no image.
     blob: Option<BlobId>,
     pub(super) in_use: bool,
+    /// It is idle, and yet gives no room.
+    pub(super) is_irreplaceable: bool,
     /// An EROFS mount reads it.
     pub(super) is_exported: bool,
     pub(super) open: Option<Arc<BlobCache>>,
@@ -124,6 +129,8 @@ impl Holdings {
 
         // Donations tell which chunks a new version of an image has copied from an old one, or still awaits.
         let mut donations = Donors::donations(dir);
+        lock(&dir.irreplaceable).retain(|_, since| since.elapsed() < IRREPLACEABLE_TTL);
+        let irreplaceable = lock(&dir.irreplaceable).clone();
         let holding = |(name, entry): (String, Entry)| {
             let open = open.remove(&name);
             let mounted = mounted.get(&entry.stem);
@@ -131,13 +138,15 @@ impl Holdings {
 
             // A numbered copy (`.blob.data.1`) that is not open serves no image, even if its blob is mounted.
             let is_stray = open.is_none() && !name.ends_with(file::DATA);
-            let blob = mounted.map(|(id, _)| id.clone());
+            let blob = mounted.map(|(id, _)| id.clone()).or_else(|| entry.stem.parse().ok());
+            let blob = blob.filter(|_| !is_stray);
             let in_use = mounted.is_some_and(|(_, in_use)| *in_use);
             let path = dir.path().unwrap_or(Path::new("")).join(&name);
 
             // An EROFS mount reads an exported file directly.
             let is_exported = export_lock::is_exported_at(&path);
             let in_use = is_exported || (in_use && !is_stray);
+            let is_irreplaceable = !in_use && blob.as_ref().is_some_and(|blob| irreplaceable.contains_key(blob));
             let mut donations = donations.remove(&path).filter(|_| !in_use).unwrap_or_default();
 
             // A file counts as a recipient after the copy has ended too. Otherwise the first reads of the new version
@@ -152,6 +161,7 @@ impl Holdings {
                 entry,
                 blob,
                 in_use,
+                is_irreplaceable,
                 is_exported,
                 open,
                 goes_whole,
@@ -178,7 +188,7 @@ impl Holdings {
             .0
             .iter()
             .enumerate()
-            .filter(|(_, holding)| filter(holding) && !holding.is_exported)
+            .filter(|(_, holding)| filter(holding) && !holding.is_exported && !holding.is_irreplaceable)
         {
             holding.list(index, &mut candidates);
         }
@@ -200,7 +210,7 @@ impl Holdings {
         summary
     }
 
-    /// Frees `bytes` from `candidates`. Data in use stays if its source fails, because it could not be fetched again.
+    /// Frees `bytes` from `candidates`. An image's data stays if its source fails, because it could not be fetched again.
     pub(super) fn evict(
         &self,
         dir: &CacheDir,
@@ -229,6 +239,7 @@ impl Holdings {
                     .iter()
                     .filter_map(|it| Some((it.entry.stem.clone(), it.failure(checks)?.clone())));
                 outcome.kept.extend(failures);
+                self.note_irreplaceable(dir, checks);
                 candidates.retain(|candidate| !fails(candidate, checks));
             }
 
@@ -245,7 +256,13 @@ impl Holdings {
         outcome
     }
 
-    /// Lists the images in use whose blobs were `kept`, with the space that those take.
+    fn note_irreplaceable(&self, dir: &CacheDir, checks: &Checks) {
+        let idle = self.0.iter().filter(|it| !it.in_use && !it.is_irreplaceable);
+        let blobs = idle.filter_map(|it| it.failure(checks).and(it.blob.clone()));
+        lock(&dir.irreplaceable).extend(blobs.map(|blob| (blob, Instant::now())));
+    }
+
+    /// Lists the images whose blobs were `kept`, with the space that those take.
     pub(super) fn holders(&self, dir: &CacheDir, kept: &BTreeMap<String, String>) -> String {
         let mut sizes: BTreeMap<String, u64> = BTreeMap::new();
         for holding in self.0.iter().filter(|it| kept.contains_key(&it.entry.stem)) {
@@ -331,9 +348,12 @@ impl Holding {
         checks.get(self.blob.as_ref()?).map(|(_, availability)| availability)
     }
 
-    /// Returns why its data must stay.
+    /// Returns why its data must stay. A file without data has nothing to lose.
     fn failure<'c>(&self, checks: &'c Checks) -> Option<&'c String> {
-        self.availability(checks).filter(|_| self.in_use)?.failure.as_ref()
+        self.availability(checks)
+            .filter(|_| self.entry.data > 0)?
+            .failure
+            .as_ref()
     }
 
     /// Adds this file's candidates. `holding` is its index in [`Holdings`].

@@ -93,12 +93,12 @@ struct Survey {
     peers: Vec<Peer>,
 }
 
-/// Returns the bytes that no image in use has, in this daemon and the others.
+/// Returns the bytes that can give way because no image in use has them, in this daemon and the others.
 fn unused_bytes(holdings: &Holdings, peers: &[Peer]) -> u64 {
     let own_unused = holdings
         .0
         .iter()
-        .filter(|holding| !holding.in_use)
+        .filter(|holding| !holding.in_use && !holding.is_irreplaceable)
         .map(|holding| holding.entry.used);
     let others_unused = steps(peers)
         .filter(|(rank, ..)| !rank.in_use)

@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 
 use nydus_host::space::{Disk, ThresholdReport};
+use nydus_host::sync::lock;
 
 use super::CacheDir;
 use super::eviction::{Holding, Holdings};
@@ -58,6 +59,7 @@ impl CacheDir {
         let mut checks = self.checks();
         // The sources are asked afresh whether evicted data could be fetched again.
         checks.clear();
+        lock(&self.irreplaceable).clear();
         let (mut holdings, used) = self.holdings()?;
 
         // A file from which a newer version is copying chunks is deleted instead of punched: the copy has it open, and

@@ -39,7 +39,12 @@ impl Images for Mounts {
         let mounts = self.0.lock().unwrap();
         blobs
             .into_iter()
-            .map(|blob| (blob.clone(), mounts[&blob].1.clone()))
+            .map(|blob| {
+                (
+                    blob.clone(),
+                    mounts.get(&blob).map(|it| it.1.clone()).unwrap_or_default(),
+                )
+            })
             .collect()
     }
 }

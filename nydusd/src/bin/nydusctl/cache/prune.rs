@@ -1,7 +1,7 @@
 //! `nydusctl cache prune`: has the daemons evict an image, what is unused, or what exceeds a size.
 //!
 //! Of data in use, the mirror's copy goes first: containers read from nydusd's, which stays if no source has the blob
-//! any more.
+//! any more. If that keeps an idle image's blob, the mirror keeps it too, because it may have the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,6 +94,7 @@ pub(super) async fn run_after(survey: &Survey, goal: &Goal, by_mirror: u64) -> O
     // The caches of a step share the excess that the earlier steps have left.
     for (kind, scope) in steps {
         let excess = all.iter().map(Progress::used).sum::<u64>().saturating_sub(size);
+        let spared = BTreeSet::from_iter(all.iter().flat_map(|progress| progress.kept.keys().cloned()));
         let mut caches: Vec<_> = all.iter_mut().filter(|progress| progress.cache.kind == kind).collect();
         let sizes: Vec<_> = caches.iter().map(|progress| progress.used()).collect();
 
@@ -110,7 +111,7 @@ pub(super) async fn run_after(survey: &Survey, goal: &Goal, by_mirror: u64) -> O
                         .insert("the images in use are unknown: start or upgrade the snapshotter".to_owned());
                 }
                 (Scope::Unused(_), _) if is_blind => {}
-                _ => progress.prune(scope, to).await,
+                _ => progress.prune(scope, &spared, to).await,
             }
         }
     }
@@ -162,8 +163,8 @@ impl Progress<'_> {
         self.cache.used.saturating_sub(self.freed)
     }
 
-    /// Evicts from `scope` until the cache has at most `to` bytes.
-    async fn prune(&mut self, scope: Scope<'_>, to: u64) {
+    /// Evicts from `scope` until the cache has at most `to` bytes. Unused blobs stay if an earlier step has `spared` them.
+    async fn prune(&mut self, scope: Scope<'_>, spared: &BTreeSet<String>, to: u64) {
         let cache = self.cache;
         let mut blobs: Vec<String> = cache.blobs.keys().cloned().collect();
         let is_kept = |id: &String| {
@@ -174,7 +175,7 @@ impl Progress<'_> {
         };
         blobs.retain(|id| match scope {
             Scope::Blobs(blobs) => blobs.contains(id),
-            Scope::Unused(in_use) => !in_use.contains(id) && !is_kept(id),
+            Scope::Unused(in_use) => !in_use.contains(id) && !is_kept(id) && !spared.contains(id),
             Scope::All => true,
         });
         blobs.sort_by_key(|id| cache.blobs[id].last_read);
@@ -223,7 +224,7 @@ impl Progress<'_> {
         }
     }
 
-    /// Deletes whole blobs from a directory that no daemon can prune. Those in use stay: nothing has checked their
+    /// Deletes whole blobs from a directory that no daemon can prune. Those of images stay: nothing has checked their
     /// sources.
     fn delete(&mut self, blobs: &[String], to: u64) {
         let blobs: BTreeSet<&String> = blobs.iter().collect();
@@ -232,11 +233,11 @@ impl Progress<'_> {
             if self.used() <= to {
                 return;
             }
-            let mut users = self.survey.images.iter().filter(|image| image.is_in_use());
+            let mut users = self.survey.images.iter();
             if self.survey.hidden_images || users.any(|image| image.blobs.contains(&files.blob)) {
                 self.kept.insert(
                     files.blob,
-                    "containers may use it, and no nydusd can check its source".to_owned(),
+                    "an image may need it, and no nydusd can check its source".to_owned(),
                 );
                 continue;
             }
