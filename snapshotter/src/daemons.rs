@@ -12,7 +12,7 @@
 //! at any point, the database therefore lists every mount that nydusd may have. At startup, running daemons are adopted
 //! and dead ones restarted.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -24,7 +24,8 @@ use nydus_host::input::if_exists;
 use nydus_host::mounts::is_mounted;
 use nydus_host::sync::lock;
 use nydus_registry::BackendKind;
-use nydusd::api::client::Client;
+use nydusd::api::cache::CacheReport;
+use nydusd::api::client::{Client, ClientError};
 use nydusd::api::types::{DaemonState, MountRequest};
 use nydusd::config::Template;
 use nydusd::failover::HolderClient;
@@ -54,6 +55,7 @@ mod locations;
 mod lower;
 mod process;
 mod routes;
+pub(crate) mod schedule;
 pub mod template;
 pub(crate) mod tls_probe;
 mod version;
@@ -68,6 +70,7 @@ pub(crate) use lower::Lower;
 use lower::root_owner;
 pub use process::Process;
 pub(crate) use routes::Routes;
+use schedule::Schedule;
 use template::ConfigureError;
 use tls_probe::TlsProbe;
 use version::{Version, version};
@@ -163,6 +166,7 @@ struct Inner {
     credentials: Arc<Credentials>,
     routes: Arc<Routes>,
     caches: Arc<CacheReports>,
+    schedule: Arc<Schedule>,
     erofs: Arc<ErofsMounts>,
     tls_probe: TlsProbe,
     closing: CancellationToken,
@@ -216,13 +220,21 @@ impl Daemons {
             locations: locations.clone(),
             credentials: credentials.clone(),
         };
+        let complete_after = template.extensions().complete_after;
+        let schedule = Arc::new(Schedule::new(layout.clone(), meta.clone(), complete_after));
         let inner = Inner {
             mode: Mutex::new(settings.mode),
             program: Mutex::new(settings.nydusd.clone()),
             daemons: Mutex::default(),
             attempts: Mutex::default(),
             routes: Arc::new(routes),
-            caches: Arc::new(CacheReports::new(meta.clone(), repositories.clone(), &template)),
+            caches: Arc::new(CacheReports::new(
+                meta.clone(),
+                repositories.clone(),
+                schedule.clone(),
+                &template,
+            )),
+            schedule,
             erofs: Arc::new(ErofsMounts::new(layout.clone(), meta.clone(), &template)),
             tls_probe: TlsProbe::new(&template, settings.skip_verify),
             closing: CancellationToken::new(),
@@ -255,6 +267,32 @@ impl Daemons {
 
     pub(crate) fn caches(&self) -> &Arc<CacheReports> {
         &self.inner.caches
+    }
+
+    pub(crate) fn schedule(&self) -> &Schedule {
+        &self.inner.schedule
+    }
+
+    pub(crate) fn is_mounted(&self, image: u64) -> bool {
+        let daemon = self.inner.daemon_of(image);
+        daemon.is_some_and(|daemon| daemon.lock().mounted.contains_key(&image))
+    }
+
+    /// Returns whether nydusd has fetched an image whole since it has mounted it.
+    pub(crate) async fn has_completed(&self, image: u64) -> Result<bool, ClientError> {
+        let Some(daemon) = self.inner.daemon_serving(image) else {
+            return Ok(false);
+        };
+        match daemon.client().get::<CacheReport>(cache::COUNTERS).await {
+            // Upstream's nydusd completes no image, and a successor knows what a dead one has done.
+            Err(error) if error.is_not_found() || error.is_lost() => Ok(false),
+            report => Ok(report?.completed.contains(&daemon.path_of(image))),
+        }
+    }
+
+    /// Returns the blobs of all images, mounted or not; `None` if those of an image are unknown.
+    pub(crate) async fn listed_blobs(&self) -> Result<Option<HashSet<String>>, SnapshotError> {
+        blocking::on(&self.inner.meta, Meta::used_blobs).await
     }
 
     /// Locks the daemons of the previous run. The returned future adopts or restarts them, and mounts every recorded
@@ -813,6 +851,7 @@ impl Inner {
 
         daemon.lock().mounted.remove(&image);
         self.credentials.forget(image);
+        self.schedule.forget(image);
 
         // This also marks the image's cached blobs as candidates for deletion.
         blocking::on(&self.meta, move |meta| meta.forget_instance(image)).await?;

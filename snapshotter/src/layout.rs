@@ -3,6 +3,7 @@
 //! ```text
 //! root/ metadata.redb                          the snapshot database
 //!       version                                of the format; see `snapshots/migrate.rs`
+//!       completions-since                      the first start of a release that completes every image
 //!       snapshots/<id>/{fs,work}               upper and work directories
 //!       snapshots/<id>/blobs/                  a loaded image's hard links into containerd's content store
 //!       snapshots/<id>/downloads/              the blobs of a lazy layer that was downloaded after all
@@ -10,6 +11,7 @@
 //!       unfinished/                            a mark for each image name whose download has not ended
 //!       snapshots/<id>/{layers.json,indexes/,verdict}   a skipped plain layer; see `snapshots/plain/stack.rs`
 //!       snapshots/<id>/checked.json            whether a skipped layer matches its diff ID, once that was disputed
+//!       snapshots/<id>/completed               nydusd has fetched the image whole once
 //!       snapshots/<id>/signed-by               the keys on which a skipped layer rests
 //!       snapshots/<id>/confirmed               containerd has confirmed the repository in its labels
 //!       snapshots/<id>/on-placeholders         this layer is being unpacked without the files of those below
@@ -17,6 +19,7 @@
 //!       mnt/ or mnt/<id>                       RAFS mounts; in mnt/.userns/ the same images, ID-mapped; mnt/.empty/
 //!       mnt/.noxattr/                          the same tree, with only the images without extended attributes
 //!       mnt/.lower                             a link to that for a shim, and to mnt/ for others
+//!       mnt.shared/                            nydusd's lists of the files that images share
 //!       snapshots/<id>/erofs                   marks a container that is on EROFS
 //!       erofs/<id>, erofs/<id>~<mapping>       EROFS mounts of complete images
 //!       ids/<id>/                              snapshots/, ID-mapped for the user namespace of snapshot <id>
@@ -94,6 +97,16 @@ impl Layout {
     /// Lists the repositories of removed layers, until their traces in the cache are gone.
     pub(crate) fn removed_repositories(&self) -> PathBuf {
         self.root.join("removed")
+    }
+
+    /// Has the time from which the images of an earlier release count towards their completion.
+    pub(crate) fn completions_since(&self) -> PathBuf {
+        self.root.join("completions-since")
+    }
+
+    /// Exists once an image was fetched whole, whatever was evicted since.
+    pub(crate) fn completion_mark(&self, id: u64) -> PathBuf {
+        self.snapshot(id).join("completed")
     }
 
     /// The directory of all snapshots.

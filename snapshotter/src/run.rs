@@ -340,6 +340,7 @@ async fn start_recovery(daemons: &Daemons, snapshots: &Snapshots) {
 fn start_layer_fetches(snapshots: &Snapshots) {
     jobs::spawn(snapshots.placeholders().clone().keep_filling());
     jobs::spawn(snapshots.bases().clone().keep_fetching());
+    jobs::spawn(snapshots.completions().clone().keep_completing());
     jobs::spawn(snapshots.removals().clone().keep_tidying());
     jobs::spawn(snapshots.backfill().clone().run(snapshots.repositories().changes()));
 }

@@ -8,6 +8,7 @@ mod admission;
 mod backfill;
 mod bases;
 pub(crate) mod cache;
+mod completions;
 mod directories;
 mod downloads;
 mod early;
@@ -58,6 +59,7 @@ use admission::Admission;
 use backfill::Backfill;
 use bases::Bases;
 use cache::Cache;
+use completions::Completions;
 use directories::Directories;
 use downloads::Downloads;
 pub(crate) use downloads::downloaded_usage;
@@ -107,6 +109,7 @@ struct Inner {
     admission: Arc<Admission>,
     downloads: Arc<Downloads>,
     bases: Arc<Bases>,
+    completions: Arc<Completions>,
     removals: Arc<Removals>,
     walks: Walks,
     /// Serializes the removal of directory trees in request order. [`Snapshots::cleanup`] queues behind pending
@@ -183,6 +186,7 @@ impl Snapshots {
         let downloads = Downloads::new(layout.clone(), meta.clone(), daemons.clone(), plain.clone());
         let downloads = Arc::new(downloads);
         let bases = Arc::new(Bases::new(downloads.clone(), watcher.clone()));
+        let completions = Completions::new(skipper.backfill.clone(), plain.clone(), bases.clone());
         let probes = Probes::new(layout.clone(), meta.clone(), cache.clone(), daemons.routes().clone());
         let probes = Arc::new(probes);
         plain::Ahead::start(&plain, probes.clone());
@@ -202,6 +206,7 @@ impl Snapshots {
             admission: Arc::new(admission),
             downloads,
             bases,
+            completions: Arc::new(completions),
             removals: Arc::new(removals),
             helper: options.helper.map(|program| format!("fuse.{program}")),
             walks: Walks::default(),
@@ -227,6 +232,10 @@ impl Snapshots {
 
     pub(crate) fn bases(&self) -> &Arc<Bases> {
         &self.inner.bases
+    }
+
+    pub(crate) fn completions(&self) -> &Arc<Completions> {
+        &self.inner.completions
     }
 
     pub(crate) fn removals(&self) -> &Arc<Removals> {

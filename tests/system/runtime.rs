@@ -1,9 +1,9 @@
 //! Running images with containerd, the snapshotter and nydusd.
 
 mod adoption;
-mod cache;
+pub(crate) mod cache;
 mod claims;
-mod complete;
+pub(crate) mod complete;
 mod containerd;
 mod crowded;
 pub(crate) mod doctor;

@@ -66,6 +66,7 @@ pub(crate) fn private(daemons: Daemons) -> Router {
         .route("/api/v1/daemons/{id}/backend/alternatives", get(show_alternatives))
         .route("/api/v1/daemons/{id}/backend/credential", get(show_credential))
         .route("/api/v1/daemons/{id}/backend/candidates", get(show_candidates))
+        .route("/api/v1/daemons/{id}/backend/blobs", get(show_blobs))
         .with_state(daemons)
 }
 
@@ -145,6 +146,14 @@ async fn show_candidates(
 ) -> Response {
     let credentials = daemons.credentials();
     image_response(credentials.candidates_at(id, query.mountpoint, query.repository).await)
+}
+
+async fn show_blobs(State(daemons): State<Daemons>) -> Response {
+    match daemons.listed_blobs().await {
+        Ok(Some(blobs)) => axum::Json(blobs).into_response(),
+        Ok(None) => error_response(StatusCode::INTERNAL_SERVER_ERROR, "the blobs of an image are unknown"),
+        Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.full_text()),
+    }
 }
 
 fn image_response(result: Result<Option<Value>, SnapshotError>) -> Response {

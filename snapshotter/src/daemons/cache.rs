@@ -10,32 +10,42 @@ use std::time::Duration;
 
 use nydus_host::backoff::doubling;
 use nydus_host::space::Limits;
-use nydusd::api::cache::{CacheChange, CacheReport};
+use nydusd::api::cache::{CacheChange, CacheReport, Completion};
 use nydusd::api::client::{Client, ClientError};
 use nydusd::config::Template;
 use tokio::sync::watch;
 
 use super::Report;
 use super::daemon::{Daemon, State, image_at};
+use super::schedule::Schedule;
+use crate::blocking;
 use crate::jobs;
 use crate::meta::{Instance, Meta};
 use crate::repositories::Repositories;
 use crate::status::SnapshotError;
-use crate::{blocking, labels};
 
-/// An image takes at most 70 bytes, and nydusd accepts 51,200.
-const IMAGES_PER_REQUEST: usize = 700;
+/// An image takes at most 105 bytes, and nydusd accepts 51,200.
+const IMAGES_PER_REQUEST: usize = 480;
 /// First and longest delay after a failure.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 /// How long a scrape waits for nydusd. Prometheus waits 10 s by default.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A daemon's report without the files: in dedicated mode, every daemon would list the same directory.
+pub(super) const COUNTERS: &str = "/api/v1/cache?contents=false";
+
 /// What a daemon knows, or is being sent.
 #[derive(Debug, Default)]
 pub(super) struct Reported {
     limits: bool,
-    /// With each image's `complete_after`.
-    pub(super) containers: HashMap<u64, (u32, Option<u32>)>,
+    pub(super) images: HashMap<u64, ImageState>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct ImageState {
+    containers: u32,
+    complete_after: Option<u32>,
+    completion: Completion,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -58,26 +68,30 @@ pub(crate) enum Completeness {
 pub(crate) struct CacheReports {
     meta: Arc<Meta>,
     repositories: Arc<Repositories>,
-    /// These two are the template's.
+    schedule: Arc<Schedule>,
+    /// The template's.
     limits: Limits,
-    complete_after: Option<u32>,
     /// Signals that a daemon may have to be told something.
     pub(super) unreported: watch::Sender<()>,
 }
 
 impl CacheReports {
-    pub(super) fn new(meta: Arc<Meta>, repositories: Arc<Repositories>, template: &Template) -> Self {
-        let extensions = template.extensions();
+    pub(super) fn new(
+        meta: Arc<Meta>,
+        repositories: Arc<Repositories>,
+        schedule: Arc<Schedule>,
+        template: &Template,
+    ) -> Self {
         Self {
             meta,
             repositories,
-            limits: extensions.cache_limits.unwrap_or_default(),
-            complete_after: extensions.complete_after,
+            schedule,
+            limits: template.extensions().cache_limits.unwrap_or_default(),
             unreported: watch::Sender::default(),
         }
     }
 
-    /// Reports the new numbers of containers in the background.
+    /// Reports the new numbers of containers, and the stages of completions, in the background.
     pub(crate) fn containers_changed(&self) {
         self.unreported.send_replace(());
     }
@@ -87,22 +101,9 @@ impl CacheReports {
         self.limits
     }
 
-    /// Returns after how many seconds of use an image is fetched whole. Follows the current template, which a mounted
-    /// image may not have. Blocks.
-    pub(crate) fn complete_after(&self, image: u64) -> Result<Option<u32>, SnapshotError> {
-        let wishes = self.meta.sharers(image)?.complete_after;
-        if wishes.is_empty() {
-            let record = self.meta.by_id(image)?;
-            let labelled = record.and_then(|record| labels::complete_after(&record.labels)?.ok());
-            return Ok(labelled.unwrap_or(self.complete_after));
-        }
-        let time = |wish: &Option<String>| {
-            wish.as_deref()
-                .and_then(|text| labels::parse_complete_after(text).ok())
-                .unwrap_or(self.complete_after)
-        };
-        // The earliest counts, so that no image keeps another lazy, or its layer indexes unchecked.
-        Ok(wishes.iter().filter_map(time).min())
+    /// Signals each mount, and each change of the containers.
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+        self.unreported.subscribe()
     }
 
     /// Returns whether each image of `reports` is complete, by name. Two snapshots have one name after a tag has moved.
@@ -190,7 +191,7 @@ impl CacheReports {
             let state = daemon.lock();
             (
                 Vec::from_iter(state.mounted.keys().copied()),
-                state.reported.containers.clone(),
+                state.reported.images.clone(),
             )
         };
         if have_images_changed {
@@ -198,23 +199,31 @@ impl CacheReports {
         }
         let count = move |this: &Self| -> Result<Vec<_>, SnapshotError> {
             let counts = this.meta.containers(&images)?.into_iter().map(|keys| keys.len() as u32);
-            let with_time = |(image, count): (u64, u32)| match known.get(&image) {
-                Some(state) if state.0 == count => Ok((image, *state)),
-                _ => Ok((image, (count, this.complete_after(image)?))),
+            let describe = |(image, containers): (u64, u32)| {
+                let complete_after = match known.get(&image) {
+                    Some(state) if state.containers == containers => state.complete_after,
+                    _ => this.schedule.complete_after(image)?,
+                };
+                let state = ImageState {
+                    containers,
+                    complete_after,
+                    completion: this.schedule.stage(image),
+                };
+                Ok((image, state))
             };
-            images.into_iter().zip(counts).map(with_time).collect()
+            images.into_iter().zip(counts).map(describe).collect()
         };
         let mut changed = blocking::on(self, count).await?;
         // Noted before they are sent, so that a mount or a new process in the meantime has them sent again.
         let limits = {
             let State { mounted, reported, .. } = &mut *daemon.lock();
-            changed.retain(|(image, state)| reported.containers.insert(*image, *state) != Some(*state));
-            reported.containers.retain(|image, _| mounted.contains_key(image));
+            changed.retain(|(image, state)| reported.images.insert(*image, *state) != Some(*state));
+            reported.images.retain(|image, _| mounted.contains_key(image));
             !std::mem::replace(&mut reported.limits, true)
         };
         let changed: Vec<_> = changed
             .into_iter()
-            .map(|(image, (count, after))| (daemon.path_of(image), count, after))
+            .map(|(image, state)| (daemon.path_of(image), state))
             .collect();
         for request in requests(limits.then(|| self.limits), &changed) {
             match daemon.client().change_cache(&request).await {
@@ -234,8 +243,7 @@ pub(crate) async fn all_counters(daemons: Vec<Report>) -> Vec<(String, CacheRepo
         .filter(|daemon| daemon.pid.is_some())
         .map(|daemon| async move {
             let client = Client::new(daemon.socket).with_timeout(SCRAPE_TIMEOUT);
-            // Without the files: in dedicated mode, every daemon would list the same directory.
-            let report = client.get::<CacheReport>("/api/v1/cache?contents=false").await;
+            let report = client.get::<CacheReport>(COUNTERS).await;
             let report = report.inspect_err(|error| tracing::debug!(daemon = daemon.name, %error, "no cache metrics"));
             Some((daemon.name, report.ok()?))
         });
@@ -243,11 +251,15 @@ pub(crate) async fn all_counters(daemons: Vec<Report>) -> Vec<(String, CacheRepo
 }
 
 /// The limits come last, so that a lower quota evicts by the current numbers.
-fn requests(limits: Option<Limits>, images: &[(String, u32, Option<u32>)]) -> Vec<CacheChange> {
+fn requests(limits: Option<Limits>, images: &[(String, ImageState)]) -> Vec<CacheChange> {
     let parts = images.chunks(IMAGES_PER_REQUEST).map(|part| CacheChange {
         limits: None,
-        containers: part.iter().map(|(path, count, _)| (path.clone(), *count)).collect(),
-        complete_after: part.iter().map(|(path, _, after)| (path.clone(), *after)).collect(),
+        containers: part.iter().map(|(path, it)| (path.clone(), it.containers)).collect(),
+        complete_after: part
+            .iter()
+            .map(|(path, it)| (path.clone(), it.complete_after))
+            .collect(),
+        completion: part.iter().map(|(path, it)| (path.clone(), it.completion)).collect(),
     });
     parts
         .chain(limits.map(|limits| CacheChange {
@@ -263,8 +275,13 @@ mod tests {
 
     #[test]
     fn many_images_fit_the_body_limit() {
+        let longest = ImageState {
+            containers: u32::MAX,
+            complete_after: Some(u32::MAX),
+            completion: Completion::Waiting,
+        };
         let containers: Vec<_> = (0..5000)
-            .map(|number| (format!("/{}", u64::MAX - number), u32::MAX, Some(u32::MAX)))
+            .map(|number| (format!("/{}", u64::MAX - number), longest))
             .collect();
         let all = requests(Some(Limits::default()), &containers);
         assert!(

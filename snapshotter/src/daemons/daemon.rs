@@ -138,7 +138,7 @@ impl Daemon {
     pub(super) fn set_mounted(&self, image: u64, owner: Owner) {
         let mut state = self.lock();
         state.mounted.insert(image, owner);
-        state.reported.containers.remove(&image);
+        state.reported.images.remove(&image);
         self.unreported.send_replace(());
     }
 

@@ -57,6 +57,11 @@ impl Routes {
         &self.settings.work_dir
     }
 
+    /// Returns the template's limit for prefetch in bytes per second; 0 for none.
+    pub(crate) fn bandwidth_limit(&self) -> Result<u64> {
+        Ok(self.template.resolve()?.config.rafs.prefetch.bandwidth_limit)
+    }
+
     /// Fails unless the manifest of `image` can be read with `secret`. No other credential is tried.
     pub(crate) async fn check_secret(&self, image: &Reference, secret: &PullSecret) -> Result<()> {
         let mut template = template::with_registry_backend(&self.template)?;

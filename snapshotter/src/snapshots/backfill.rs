@@ -3,6 +3,7 @@
 //! - A runtime handler with a snapshotter of its own unpacks CRI's images from it.
 //! - `docker save` leaves out what the store lacks, succeeds, and asks no snapshotter. So Docker's images are whole,
 //!   unless `image.lazy_docker_pulls` is set.
+//! - Exports, scanners and backups read it too. They get the layers with an image's [completion](super::completions).
 //!
 //! No pull would bring them, because containerd fetches no layer whose snapshot exists.
 
@@ -19,7 +20,7 @@ use tokio::sync::watch;
 
 use super::downloads::CONCURRENT_BLOBS;
 use super::estargz::TempBootstrap;
-use super::whole_blob::fetch;
+use super::whole_blob::{Pace, fetch};
 use crate::blocking;
 use crate::containerd::{CRI_NAMESPACE, Containerd, namespace_of};
 use crate::daemons::Daemons;
@@ -27,7 +28,7 @@ use crate::hosts::Watcher;
 use crate::jobs;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
-use crate::meta::{Meta, Record};
+use crate::meta::{Meta, Record, Summary};
 use crate::repositories::origins::Origin;
 use crate::repositories::{Description, ScannedImage, chain_id};
 use crate::status::SnapshotError;
@@ -45,6 +46,13 @@ pub(crate) struct Backfill {
     pub(super) lazy_docker_pulls: bool,
     /// The blobs that are being stored.
     pub(super) turns: Turns<String>,
+}
+
+/// A skipped layer that the content store lacks.
+pub(super) struct Missed<'i> {
+    pub(super) layer: &'i Description,
+    /// The snapshot with whose sources and credential it may be read.
+    source: Option<Record>,
 }
 
 impl Backfill {
@@ -72,7 +80,7 @@ impl Backfill {
                 .context("containerd is not found (see containerd.address)")?;
             let store = async |layer: Description| {
                 let route = self.daemons.routes().route_to_repository(labels.clone());
-                self.store(containerd, namespace, &layer, route).await
+                self.store(containerd, namespace, &layer, route, Pace::AWAITED).await
             };
             let mut layers = origin.layers.to_vec();
             layers.retain(|layer| layer.content == Content::Data);
@@ -130,33 +138,57 @@ impl Backfill {
             return Ok(());
         }
 
-        let records = blocking::on(&self.meta, |meta| meta.select(|it| it.content != Content::Files)).await?;
-        let lazy: HashMap<_, _> = records
-            .iter()
-            .map(|(key, record)| (chain_id(key, record), record))
-            .collect();
+        let lazy = self.lazy_snapshots(|_| true).await?;
         let mut outcome = Ok(());
         for image in images {
-            let namespace = &image.target.namespace;
-            for (position, layer) in image.layers.iter().enumerate() {
-                let Some(&record) = lazy.get(&*layer.chain_id) else {
-                    continue;
-                };
-                // An image that names another blob for the layer must not get it with the credential of the snapshot's
-                // image. The chain ID of a bootstrap covers the data below it.
-                let source = match labels::content(&record.labels) {
-                    Content::Indexed => Some(record).filter(|_| labels::indexed_blob(&record.labels) == layer.blob),
-                    // No other snapshotter unpacks Nydus data.
-                    Content::Data if !is_for_handler(namespace) => bootstrap_above(&image.layers[position..], &lazy),
-                    _ => continue,
-                };
-                let stored = self
-                    .store(containerd, namespace, layer, self.route(image, source))
-                    .await;
+            // No other snapshotter unpacks Nydus data.
+            let with_data = !is_for_handler(&image.target.namespace);
+            for missed in skipped_layers(image, &lazy, with_data) {
+                let stored = self.store_missed(containerd, image, &missed, Pace::AWAITED).await;
                 outcome = outcome.and(stored.with_context(|| image.name.clone()));
             }
         }
         outcome
+    }
+
+    /// Returns the lazy snapshots whose chain IDs `filter` accepts, by those.
+    async fn lazy_snapshots(&self, filter: impl Fn(&str) -> bool + Send + 'static) -> Result<HashMap<String, Record>> {
+        let is_wanted = move |it: &Summary| it.content != Content::Files && filter(&it.chain_id);
+        let records = blocking::on(&self.meta, move |meta| meta.select(is_wanted)).await?;
+        let by_chain_id = |(key, record): (String, Record)| (chain_id(&key, &record).to_owned(), record);
+        Ok(records.into_iter().map(by_chain_id).collect())
+    }
+
+    /// Returns the skipped layers of an unconverted image that the content store lacks, and would keep.
+    pub(super) async fn missed_layers<'i>(
+        &self,
+        containerd: &Containerd,
+        image: &'i ScannedImage,
+    ) -> Result<Vec<Missed<'i>>> {
+        let layers = image.layers.clone();
+        let is_own = move |chain_id: &str| layers.iter().any(|layer| layer.chain_id == chain_id);
+        let mut missed = Vec::new();
+        for skipped in skipped_layers(image, &self.lazy_snapshots(is_own).await?, false) {
+            let Description { manifest, blob, .. } = skipped.layer;
+            if let Some(blob) = blob
+                && is_missed(containerd, &image.target.namespace, manifest, blob).await?
+            {
+                missed.push(skipped);
+            }
+        }
+        Ok(missed)
+    }
+
+    pub(super) async fn store_missed(
+        &self,
+        containerd: &Containerd,
+        image: &ScannedImage,
+        missed: &Missed<'_>,
+        pace: Pace,
+    ) -> Result<()> {
+        let route = self.route(image, missed.source.as_ref());
+        self.store(containerd, &image.target.namespace, missed.layer, route, pace)
+            .await
     }
 
     /// Opens the route of the snapshot `source`, or without one that to the repository in the image's name.
@@ -181,11 +213,12 @@ impl Backfill {
         namespace: &str,
         layer: &Description,
         route: impl Future<Output = Result<Route>>,
+        pace: Pace,
     ) -> Result<()> {
         let Some(blob) = &layer.blob else { return Ok(()) };
         let _turn = self.turns.take(blob.clone()).await;
         if is_missed(containerd, namespace, &layer.manifest, blob).await? {
-            store_layer(containerd, namespace, &self.layout, &route.await?, blob).await?;
+            store_layer(containerd, namespace, &self.layout, &route.await?, blob, pace).await?;
             tracing::info!(
                 namespace,
                 layer = blob,
@@ -196,10 +229,32 @@ impl Backfill {
     }
 }
 
+/// Returns the layers of an image that have a snapshot in `lazy`. Those of Nydus data count only `with_data`.
+fn skipped_layers<'i>(image: &'i ScannedImage, lazy: &HashMap<String, Record>, with_data: bool) -> Vec<Missed<'i>> {
+    let mut skipped = Vec::new();
+    for (position, layer) in image.layers.iter().enumerate() {
+        let Some(record) = lazy.get(&layer.chain_id) else {
+            continue;
+        };
+        // An image that names another blob for the layer must not get it with the credential of the snapshot's image.
+        // The chain ID of a bootstrap covers the data below it.
+        let source = match labels::content(&record.labels) {
+            Content::Indexed => Some(record).filter(|_| labels::indexed_blob(&record.labels) == layer.blob),
+            Content::Data if with_data => bootstrap_above(&image.layers[position..], lazy),
+            _ => continue,
+        };
+        skipped.push(Missed {
+            layer,
+            source: source.cloned(),
+        });
+    }
+    skipped
+}
+
 /// Returns the snapshot of the bootstrap above the first of `layers`, if it was pulled from a repository.
-fn bootstrap_above<'r>(layers: &[Description], lazy: &HashMap<&str, &'r Record>) -> Option<&'r Record> {
+fn bootstrap_above<'r>(layers: &[Description], lazy: &'r HashMap<String, Record>) -> Option<&'r Record> {
     let own = layers.iter().take_while(|layer| layer.manifest == layers[0].manifest);
-    own.filter_map(|layer| lazy.get(&*layer.chain_id).copied())
+    own.filter_map(|layer| lazy.get(&layer.chain_id))
         .find(|record| labels::content(&record.labels) == Content::Bootstrap)
         .filter(|record| labels::reference(&record.labels).is_some())
 }
@@ -222,10 +277,11 @@ pub(super) async fn store_layer(
     layout: &Layout,
     route: &Route,
     blob: &str,
+    pace: Pace,
 ) -> Result<()> {
     let scratch = TempBootstrap::new(&layout.index())?;
     let path = scratch.path().join(blob);
-    fetch(route, &blob.parse()?, &path).await?;
+    fetch(route, &blob.parse()?, &path, pace).await?;
     let file = tokio::fs::File::open(&path).await?;
     let digest = format!("sha256:{blob}");
     Ok(containerd.write_blob(namespace, &digest, file).await?)

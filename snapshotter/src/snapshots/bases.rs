@@ -24,6 +24,7 @@ use super::backfill::{RETRY_DELAYS, is_missed, store_layer};
 use super::downloads::Downloads;
 use super::lineage::is_chain_id;
 use super::plain::{self, NotLazy, PlainImages};
+use super::whole_blob::Pace;
 use crate::blocking;
 use crate::containerd::{Containerd, Target};
 use crate::daemons::Daemons;
@@ -114,7 +115,7 @@ impl Bases {
     }
 
     /// Runs a download, and lets it wait for starts.
-    async fn yielding<T>(&self, download: impl Future<Output = T>) -> T {
+    pub(super) async fn yielding<T>(&self, download: impl Future<Output = T>) -> T {
         let mut download = pin!(download);
         loop {
             let last_start = *lock(&self.last_start);
@@ -325,7 +326,7 @@ impl Bases {
                 } else {
                     own
                 };
-                store_layer(containerd, namespace, &self.layout, route, blob).await?;
+                store_layer(containerd, namespace, &self.layout, route, blob, Pace::AWAITED).await?;
             }
         }
         Ok(())

@@ -23,7 +23,7 @@ use super::Result;
 use super::estargz::TempBootstrap;
 use super::plain::{self, PlainImages};
 use super::readability::ORIGINAL_LAYER;
-use super::whole_blob::fetch;
+use super::whole_blob::{Pace, fetch};
 use crate::blocking;
 use crate::containerd::CRI_NAMESPACE;
 use crate::daemons::{Daemons, bootstrap};
@@ -193,14 +193,14 @@ impl Downloads {
             Some(file) => link_or_copy(file, &path)
                 .await
                 .with_context(|| format!("copying {}", file.display())),
-            None => fetch(route, &id, &path).await,
+            None => fetch(route, &id, &path, Pace::AWAITED).await,
         };
         match obtained {
             // The snapshot was made for an image that has the same files in other blobs.
             Err(error) if is_indexed && error.downcast_ref().is_some_and(SourceError::is_missing) => {
                 let others = self.daemons.routes().route(top, RouteOptions::default()).await?;
                 let fix = "it shares lazy layers with an image that cannot be read, so remove both from the node";
-                fetch(&others, &id, &path).await.context(fix)?;
+                fetch(&others, &id, &path, Pace::AWAITED).await.context(fix)?;
             }
             fetched => fetched?,
         }

@@ -17,6 +17,7 @@ mod registries;
 mod releases;
 mod startup;
 mod updates;
+mod whole;
 
 use std::os::unix::fs::FileExt as _;
 

@@ -132,7 +132,7 @@ fn cache(node: &Node, words: &str) -> Result<(i32, String)> {
     Ok((output.status.code().context("nydusctl was killed")?, text))
 }
 
-pub(super) fn expect(node: &Node, words: &str, status: i32, parts: &[&str]) -> Result<()> {
+pub(crate) fn expect(node: &Node, words: &str, status: i32, parts: &[&str]) -> Result<()> {
     let (code, text) = cache(node, words)?;
     ensure!(
         code == status && parts.iter().all(|part| text.contains(part)),
@@ -156,7 +156,7 @@ fn field(listed: &Value, name: &str, key: &str) -> u64 {
 }
 
 /// Removes a container, and waits until containerd has collected its snapshot and nydusd knows it.
-async fn remove(node: &Node, cri: &Cri, container: Container) -> Result<()> {
+pub(super) async fn remove(node: &Node, cri: &Cri, container: Container) -> Result<()> {
     cri.remove(container).await?;
     let lease = run(node.containerd.ctr().args(["leases", "create"]))?;
     run(node.containerd.ctr().args(["leases", "rm", "--sync", lease.trim()]))?;

@@ -15,7 +15,7 @@ use nydus_tests::node::{Node, Setup};
 use nydus_tests::process::run;
 use nydus_tests::scratch::mounts_below;
 
-use super::cache::{DATA, Images, content, expect, raw};
+use super::cache::{DATA, Images, content, expect, raw, remove};
 use super::doctor::doctor;
 use crate::aged_disk::{AgedDisk, with_kubelet};
 
@@ -67,11 +67,11 @@ async fn expect_content(cri: &Cri, container: &Container, name: &str) -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_running_images_that_fit_complete() -> Result<()> {
+async fn images_that_fit_complete_with_or_without_containers() -> Result<()> {
     if !met(CONTAINERD) {
         return Ok(());
     }
-    let images = Images::push("complete", &["lazy", "idle", "web", "late"]).await?;
+    let images = Images::push("complete", &["lazy", "web", "late"]).await?;
     // The shared layers and two images' own files do not fit.
     let setup = Setup {
         complete_after: 1,
@@ -80,20 +80,24 @@ async fn only_running_images_that_fit_complete() -> Result<()> {
     };
     let node = Node::start(&images.scratch.dir("node")?, &setup)?;
     let cri = node.cri().await?;
-    for name in ["lazy", "idle", "web", "late"] {
-        cri.pull(&images.name(name)).await?;
-    }
+    cri.pull(&images.name("lazy")).await?;
     let _labelled = cri.start("lazy", &images.name("lazy"), SLEEP).await?;
-    let _not_running = cri.create("idle", &images.name("idle"), SLEEP).await?;
-    let web = cri.start("web", &images.name("web"), SLEEP).await?;
+    cri.pull(&images.name("web")).await?;
     wait::until("web is complete", || is_complete(&node, "web"))?;
     expect(&node, "ls", 0, &["COMPLETE", " yes ", " no "])?;
+    let web = cri.start("web", &images.name("web"), SLEEP).await?;
 
+    cri.pull(&images.name("late")).await?;
+    wait::until("late has no free room", || {
+        node.nydusd_log().contains("stays lazy for now")
+    })?;
     let _late = cri.start("late", &images.name("late"), SLEEP).await?;
     wait::until("late does not fit", || {
-        node.nydusd_log().contains("do not fit into the cache without eviction")
+        let log = node.nydusd_log();
+        log.lines()
+            .any(|line| line.contains("cannot complete") && line.contains("do not fit into the cache"))
     })?;
-    for (name, expected) in [("lazy", false), ("idle", false), ("web", true), ("late", false)] {
+    for (name, expected) in [("lazy", false), ("web", true), ("late", false)] {
         ensure!(is_complete(&node, name)? == expected, "{name}:\n{}", node.nydusd_log());
     }
     ensure!(
@@ -107,6 +111,104 @@ async fn only_running_images_that_fit_complete() -> Result<()> {
     let mut node = node;
     node.mirror.crash()?;
     expect_content(&cri, &web, "web").await
+}
+
+/// Ends the snapshotter, nydusd and its holder, and starts them without anything that they had in memory.
+fn reboot(node: &mut Node) -> Result<()> {
+    node.snapshotter.crash()?;
+    let daemons = [node.holder_pids(), node.nydusd_pids()].concat();
+    daemons.iter().try_for_each(|pid| suspend(*pid))?;
+    daemons.iter().try_for_each(|pid| kill(*pid, Signal::SIGKILL))?;
+    wait::until("nydusd has ended", || node.nydusd_pids().is_empty())?;
+    nix::mount::umount2(&node.dir.join("snap/mnt"), nix::mount::MntFlags::MNT_DETACH)?;
+    node.restart_snapshotter()?;
+    node.wait_for_reconnection()?;
+    node.settle()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn image_of_short_jobs_completes_once_across_reboots() -> Result<()> {
+    if !met(CONTAINERD) {
+        return Ok(());
+    }
+    let images = Images::push("jobs", &["job", "next"]).await?;
+    let setup = Setup {
+        complete_after: 5,
+        ..images.setup()
+    };
+    let mut node = Node::start(&images.scratch.dir("node")?, &setup)?;
+    let cri = node.cri().await?;
+    let job = images.name("job");
+    cri.pull(&job).await?;
+    reboot(&mut node)?;
+    let mut runs = 0;
+    wait::until_async("job is complete", async || {
+        runs += 1;
+        cri.run(&format!("job-{runs}"), &job, &["/bin/sh", "-c", "true"])
+            .await?;
+        is_complete(&node, "job")
+    })
+    .await?;
+    let last = cri.start("last", &job, SLEEP).await?;
+    remove(&node, &cri, last).await?;
+    wait::until("the snapshotter knows it", || {
+        let snapshots = std::fs::read_dir(node.dir.join("snap/snapshots"))?;
+        anyhow::Ok(snapshots.flatten().any(|entry| entry.path().join("completed").exists()))
+    })?;
+
+    expect(&node, "prune --unused", 0, &["freed"])?;
+    reboot(&mut node)?;
+    cri.pull(&images.name("next")).await?;
+    wait::until("next is complete", || is_complete(&node, "next"))?;
+    ensure!(!is_complete(&node, "job")?, "it started over");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_copy_of_an_idle_image_outlasts_a_full_disk_a_prune_and_a_reboot() -> Result<()> {
+    if !met(CONTAINERD) || !met(&[Need::Program("mkfs.ext4"), Need::Program("curl")]) {
+        return Ok(());
+    }
+    let images = Images::push("only-copy", &["deleted", "other"]).await?;
+    let dir = images.scratch.dir("node")?;
+    let disk = AgedDisk::mount(&dir, 730)?;
+    let setup = Setup {
+        complete_after: 0,
+        environment: with_kubelet(images.scratch.path(), 15)?,
+        ..images.setup()
+    };
+    let mut node = Node::start(&dir, &setup)?;
+    use_shipped_limits(&mut node)?;
+    disk.leave_free(30.0)?;
+    let cri = node.cri().await?;
+    // By its age, the deleted image would go first.
+    for name in ["deleted", "other"] {
+        cri.pull(&images.name(name)).await?;
+        wait::until("the image is complete", || is_complete(&node, name))?;
+    }
+    let repository = images
+        .scratch
+        .path()
+        .join("registry/data/docker/registry/v2/repositories/team/deleted");
+    std::fs::remove_dir_all(repository)?;
+
+    disk.leave_free(0.5)?;
+    wait::until("the other image has given way", || {
+        is_complete(&node, "other").map(|is| !is)
+    })?;
+    reboot(&mut node)?;
+    expect(&node, "prune --unused", 1, &["could not fetch it again"])?;
+
+    disk.leave_free(30.0)?;
+    node.mirror.crash()?;
+    let container = cri.start("deleted", &images.name("deleted"), SLEEP).await?;
+    expect_content(&cri, &container, "deleted").await?;
+
+    // kubelet gets the space by removing the image.
+    cri.remove(container).await?;
+    let before = disk.free()?;
+    cri.remove_image(&images.name("deleted")).await?;
+    wait::until("its space is free", || anyhow::Ok(disk.free()? > before + 1.0))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -144,7 +246,7 @@ async fn image_completes_two_points_above_the_nodes_own_threshold() -> Result<()
 }
 
 /// Gives both caches the `keep_free` of the chart and the packages.
-fn use_shipped_limits(node: &mut Node) -> Result<()> {
+pub(crate) fn use_shipped_limits(node: &mut Node) -> Result<()> {
     node.mirror.edit("\"0%\"", "\"20%\"")?;
     node.mirror.restart()?;
     let template = node.dir.join("nydusd-config.json");

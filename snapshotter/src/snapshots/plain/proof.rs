@@ -5,7 +5,6 @@
 //! cache.
 
 use std::collections::{BTreeSet, HashMap};
-use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -33,7 +32,7 @@ const VERDICT: &str = "verdict";
 const PROVED: &str = "proved";
 const REFUTED: &str = "refuted";
 
-/// The snapshots that were mounted without a verdict, each with the time of its proof while it has containers.
+/// The snapshots that were mounted without a verdict, each with the end of its pause after a failed proof.
 pub(super) type Unproved = Mutex<HashMap<u64, Option<Instant>>>;
 
 /// Returns the claims of other nodes.
@@ -113,15 +112,11 @@ impl PlainImages {
             self.expire_pulls_and_outages();
             let waiting: Vec<(u64, Option<Instant>)> =
                 lock(&self.unproved).iter().map(|(id, due)| (*id, *due)).collect();
-            for (id, due) in waiting {
-                // `follow` runs the verification itself once it is due.
-                match self.follow(id, due).await {
-                    // The image still waits. It has a due time only while it has containers.
-                    Ok(Some(due)) => {
-                        lock(&self.unproved).insert(id, due);
-                    }
-                    // The image was checked or removed.
-                    Ok(None) => {
+            let is_paused = |until: &Option<Instant>| until.is_some_and(|until| Instant::now() < until);
+            for (id, _) in waiting.into_iter().filter(|(_, until)| !is_paused(until)) {
+                match self.prove_if_due(id).await {
+                    Ok(false) => {}
+                    Ok(true) => {
                         lock(&self.unproved).remove(&id);
                     }
                     Err(error) => {
@@ -150,24 +145,17 @@ impl PlainImages {
         Ok(())
     }
 
-    /// Returns the new time of a snapshot's proof; none if it needs none any more.
-    async fn follow(&self, id: u64, due: Option<Instant>) -> Result<Option<Option<Instant>>> {
-        let meta = self.meta.clone();
-        let found = blocking::run(move || Ok((meta.by_id(id)?, meta.containers(&[id])?.concat()))).await?;
-        let (Some(record), containers) = found else {
-            return Ok(None);
+    /// Returns whether the snapshot needs no proof any more, because it has one or was removed.
+    async fn prove_if_due(&self, id: u64) -> Result<bool> {
+        let Some(record) = blocking::on(&self.meta, move |meta| meta.by_id(id)).await? else {
+            return Ok(true);
         };
         let daemons = self.daemons.clone();
-        let Some(after) = blocking::run(move || Ok(daemons.caches().complete_after(id)?)).await? else {
-            return Ok(Some(None));
-        };
-        let after = Duration::from_secs(after.into());
-        // The nodes of a rollout must not start together.
-        let delay = || after + after / 2 / 1024 * (RandomState::new().hash_one(()) % 1024) as u32;
-        match (!containers.is_empty()).then(|| due.unwrap_or_else(|| Instant::now() + delay())) {
-            Some(due) if due <= Instant::now() => self.prove(record).await.map(|()| None),
-            due => Ok(Some(due)),
+        let scheduled = record.clone();
+        if blocking::run(move || Ok(daemons.schedule().time_left(&scheduled)?)).await? != Some(Duration::ZERO) {
+            return Ok(false);
         }
+        self.prove(record).await.map(|()| true)
     }
 
     /// Builds each index that came from another node again, and compares the two. Records the image as proved if all
@@ -182,6 +170,7 @@ impl PlainImages {
         let layers = read_layers(&self.layout, &record).await?;
         let mut seen = BTreeSet::new();
         let route = self.daemons.routes().route(&record, within(READ_TIMEOUT)).await?;
+        route.prefer_local();
         let unproved = Vec::from_iter(foreign(&layers).filter(|(layer, _)| seen.insert(&layer.digest)));
         for (layer, claim) in unproved {
             if self.has_built_same_index(layer, claim).await {
