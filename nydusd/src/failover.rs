@@ -17,6 +17,7 @@ mod holder;
 mod link;
 mod message;
 mod program;
+mod scanners;
 pub(crate) mod supervisor;
 
 pub use client::{HolderClient, HolderStatus, Takeover};

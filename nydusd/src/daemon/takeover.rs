@@ -10,7 +10,7 @@ use nydus_host::sync::lock;
 use super::{Daemon, DaemonError, Ending, Inheritance, Instance, Link, Saved, Session};
 use crate::api::types::DaemonState;
 use crate::failover::{Connection, HolderClient, Inherited, holder_socket, supervisor};
-use crate::fuse::requests::Requests;
+use crate::fuse::requests::{Observer, Requests};
 use crate::fuse::session::Resumed;
 use crate::sys::mount;
 
@@ -57,10 +57,8 @@ impl Daemon {
         let mut options = self.0.settings.session.clone();
         let failed = |source| self.failed(source);
 
-        let (main, requests) = inherit(&inherited.main, inherited.by_fault).map_err(failed)?;
-        let noxattr = inherited.noxattr.as_ref().map(|it| inherit(it, inherited.by_fault));
-        let noxattr = noxattr.transpose().map_err(failed)?.map(|(resumed, _)| resumed);
-        let document = requests.document().map_err(failed)?;
+        let observer = inherited.main.memory.try_clone().and_then(Observer::new);
+        let document = observer.and_then(|observer| observer.document()).map_err(failed)?;
         let mut saved: Saved = serde_json::from_slice(&document).map_err(|error| failed(error.into()))?;
         self.restore_settings(&mut saved);
 
@@ -74,13 +72,17 @@ impl Daemon {
         }
 
         let images = mounts.len();
-        let left = main.unanswered.len() + noxattr.as_ref().map_or(0, |it| it.unanswered.len());
         // The saved mode overrides the command line, which need not match the mounts.
         options.mode = saved.mode;
         saved.restore(&self.0.namespace, mounts);
         self.enforce_cache_limits();
         self.serve_mirror();
 
+        // The requests are taken last: while a file is being opened, the holder may have to answer a scanner.
+        let main = inherit(&inherited.main, inherited.by_fault).map_err(failed)?;
+        let noxattr = inherited.noxattr.as_ref().map(|it| inherit(it, inherited.by_fault));
+        let noxattr = noxattr.transpose().map_err(failed)?;
+        let left = main.unanswered.len() + noxattr.as_ref().map_or(0, |it| it.unanswered.len());
         let namespace = self.0.namespace.clone();
         let runtime = self.0.runtime.clone();
         let session = Arc::new(Session::resume(main, noxattr, options, namespace, runtime));
@@ -254,12 +256,11 @@ impl Daemon {
 }
 
 /// Takes over the requests of a dead daemon's connection.
-fn inherit(connection: &Connection, by_fault: bool) -> io::Result<(Resumed, Arc<Requests>)> {
+fn inherit(connection: &Connection, by_fault: bool) -> io::Result<Resumed> {
     let (requests, unanswered) = Requests::inherit(connection.memory.try_clone()?, by_fault)?;
-    let resumed = Resumed {
+    Ok(Resumed {
         device: connection.device.try_clone()?,
-        requests: Some(requests.clone()),
+        requests: Some(requests),
         unanswered,
-    };
-    Ok((resumed, requests))
+    })
 }

@@ -23,6 +23,7 @@ use nydus_host::private;
 
 use super::client::{HolderStatus, Request, Takeover};
 use super::message::{Connection, FromHolder, ToHolder, receive, send, socket_pair};
+use super::scanners::ScannerWatch;
 use super::{SUCCESSOR, VARIABLE, program, protocol_error};
 use crate::crashed::restore_parent_dir;
 use crate::fuse::requests::Observer;
@@ -125,6 +126,7 @@ impl Held {
 struct Holder {
     main: Held,
     noxattr: Option<Held>,
+    scanners: ScannerWatch,
     arguments: Vec<OsString>,
     program: File,
     /// The program to roll back to during an upgrade.
@@ -174,9 +176,11 @@ impl Holder {
             return Err(protocol_error("too few file descriptors received from nydusd"));
         };
 
+        let noxattr = Connection::take(&mut descriptors);
         let mut holder = Self {
+            scanners: ScannerWatch::start([&main].into_iter().chain(&noxattr), Pid::from_raw(pid))?,
             main: Held::new(main)?,
-            noxattr: Connection::take(&mut descriptors).map(Held::new).transpose()?,
+            noxattr: noxattr.map(Held::new).transpose()?,
             arguments: arguments.into_iter().map(OsString::from_vec).collect(),
             program: program.into(),
             fallback: None,
@@ -324,6 +328,8 @@ impl Holder {
                 self.failing_since = None;
                 self.fallback = None;
                 tracing::info!(pid = server.pid.as_raw(), after = ?server.since.elapsed(), "new nydusd is serving");
+                self.scanners.set_server(Some(server.pid));
+                self.held().for_each(|held| held.observer.occupy());
             }
             Some(ToHolder::Hold { .. }) => tracing::warn!("duplicate handover from nydusd ignored"),
             None => server.disconnected = true,
@@ -334,6 +340,9 @@ impl Holder {
     /// Reaps a nydusd that has exited, logs why, and decides when its successor starts.
     fn on_exit(&mut self) {
         let Some(server) = self.server.take() else { return };
+        self.held().for_each(|held| held.observer.vacate());
+        self.scanners.set_server(None);
+
         // The exit status is available only for the holder's own children.
         let died = waitpid(server.pid, Some(WaitPidFlag::WNOHANG));
         let faults = [

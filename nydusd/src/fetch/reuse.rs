@@ -146,7 +146,7 @@ impl BlobReuse {
     /// Copies claimed chunks from donors, the other cached blobs of the repository. Returns those chunks, and the other
     /// claims. `fill` chooses by a chunk's length whether its write bypasses the page cache. Blocks.
     pub(super) fn take(
-        &self,
+        self: &Arc<Self>,
         cached: &CachedBlob,
         claims: Vec<Claim>,
         fill: impl Fn(u64) -> Fill,
@@ -180,13 +180,17 @@ impl BlobReuse {
         (taken, rest)
     }
 
-    fn mark_reused(&self) {
-        if !self.has_reused.swap(true, Ordering::Relaxed)
-            && self.context.dir.keeps_files()
-            && let Err(error) = self.provenance.mark_reused()
-        {
-            tracing::debug!(blob = %self.blob, %error, "cannot record that a blob has reused chunks");
-            self.has_reused.store(false, Ordering::Relaxed);
+    fn mark_reused(self: &Arc<Self>) {
+        if !self.context.dir.keeps_files() || self.has_reused.swap(true, Ordering::Relaxed) {
+            return;
         }
+        // A reader must not wait for a file to be created: it may be the scanner that has to allow that.
+        let reuse = self.clone();
+        self.context.spawn_blocking(move || {
+            if let Err(error) = reuse.provenance.mark_reused() {
+                tracing::debug!(blob = %reuse.blob, %error, "cannot record that a blob has reused chunks");
+                reuse.has_reused.store(false, Ordering::Relaxed);
+            }
+        });
     }
 }

@@ -18,21 +18,24 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::fs::File;
-use std::io;
+use std::io::{self, IoSlice};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
 
-use fuse_backend_rs::abi::fuse_abi::{InHeader, Opcode};
+use fuse_backend_rs::abi::fuse_abi::{InHeader, Opcode, OutHeader};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
+use nix::sys::uio::writev;
 use nix::time::{ClockId, clock_gettime};
 use nydus_host::sync::{ignore_poison, lock};
 
 use crate::sys::shared::{BLOCK, REQUEST, Shared};
 
-/// The slots in which the holder looks for overdue requests. Block 0 is the header.
-const WATCHED_SLOTS: usize = 1024;
+mod observer;
+
+pub(crate) use observer::Observer;
 
 /// Enough for the kernel's 65,535 read-ahead requests and as many readers. Only slots in use take memory.
 const MAX_SLOTS: usize = (1 << 17) - 1;
@@ -61,7 +64,19 @@ mod header {
     pub(super) const HEARTBEAT: usize = 5;
     /// The highest block that may hold a request.
     pub(super) const HIGHEST: usize = 6;
+    /// Who reads the device: one of [`super::reader`].
+    pub(super) const READER: usize = 7;
 }
+
+/// The holder reads requests only while no server has the slots.
+mod reader {
+    pub(super) const SERVER: u64 = 0;
+    pub(super) const NONE: u64 = 1;
+    pub(super) const HOLDER: u64 = 2;
+}
+
+/// How long a successor waits for a holder that reads requests. It may have died meanwhile.
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Words after the request in each slot.
 mod word {
@@ -134,6 +149,7 @@ impl Requests {
     /// Takes over the slots of a dead server and returns its requests, oldest first. Fails for an unknown layout.
     pub(crate) fn inherit(file: File, by_fault: bool) -> io::Result<(Arc<Self>, Vec<Unanswered>)> {
         let memory = Self::open(file)?;
+        become_reader(&memory);
         let mut open = scan_pending(&memory);
         let highest = open.last().copied().unwrap_or(0);
         let unused = (1..highest).filter(|block| open.binary_search(block).is_err());
@@ -232,7 +248,7 @@ impl Requests {
         }
     }
 
-    /// Atomically replaces the [document](Self::document) for a successor.
+    /// Atomically replaces the [document](Observer::document) for a successor.
     pub(crate) fn write_document(&self, bytes: &[u8]) -> io::Result<()> {
         let _guard = lock(&self.writing);
         let current = self.memory.word(0, header::DOCUMENT);
@@ -254,31 +270,6 @@ impl Requests {
         fallocate(self.file(), flags, old, length).map_err(io::Error::from)
     }
 
-    /// Returns the document; empty if there is none.
-    pub(crate) fn document(&self) -> io::Result<Vec<u8>> {
-        let Some(which) = usize::try_from(self.memory.word(0, header::DOCUMENT).load(Acquire))
-            .unwrap_or(0)
-            .checked_sub(1)
-        else {
-            return Ok(Vec::new());
-        };
-        let lost = || {
-            io::Error::new(
-                io::ErrorKind::InvalidData,
-                "saved state of the previous nydusd not found",
-            )
-        };
-        let (from, length) = DOCUMENTS.get(which).zip(header::LENGTHS.get(which)).ok_or_else(lost)?;
-        let length = self.memory.word(0, *length).load(Acquire);
-        let length = usize::try_from(length)
-            .ok()
-            .filter(|length| *length as u64 <= DOCUMENTS[0])
-            .ok_or_else(lost)?;
-        let mut bytes = vec![0; length];
-        self.file().read_exact_at(&mut bytes, *from)?;
-        Ok(bytes)
-    }
-
     pub(crate) fn heartbeat(&self) {
         self.memory.word(0, header::HEARTBEAT).store(now(), Release);
     }
@@ -286,49 +277,6 @@ impl Requests {
     /// Raises the time after which the holder considers a request overdue.
     pub(crate) fn raise_deadline(&self, milliseconds: u64) {
         self.memory.word(0, header::DEADLINE).fetch_max(milliseconds, AcqRel);
-    }
-}
-
-/// The holder's view of the request memory.
-#[derive(Debug)]
-pub(crate) struct Observer(Shared);
-
-impl Observer {
-    pub(crate) fn new(file: File) -> io::Result<Self> {
-        Requests::open(file).map(Self)
-    }
-
-    pub(crate) fn layout(&self) -> u64 {
-        self.0.word(0, header::LAYOUT).load(Acquire)
-    }
-
-    pub(crate) fn last_heartbeat(&self) -> u64 {
-        self.0.word(0, header::HEARTBEAT).load(Acquire)
-    }
-
-    /// Returns by how many milliseconds the oldest request is overdue, or 0.
-    pub(crate) fn overdue(&self) -> u64 {
-        let deadline = self.0.word(0, header::DEADLINE).load(Acquire);
-        let now = now();
-        let late = |block| {
-            let is_pending = is_pending(&self.0, block);
-            let since = self.0.word(block, word::SINCE).load(Acquire);
-            if is_pending && since != 0 {
-                now.saturating_sub(since.saturating_add(deadline))
-            } else {
-                0
-            }
-        };
-        if deadline == 0 {
-            0
-        } else {
-            self.0
-                .allocated(1..WATCHED_SLOTS + 1)
-                .into_iter()
-                .map(late)
-                .max()
-                .unwrap_or(0)
-        }
     }
 }
 
@@ -383,6 +331,26 @@ impl Drop for SharedSlot {
         self.requests.free().recycled.push(Reverse(self.block));
         self.requests.freed.notify_one();
     }
+}
+
+/// Takes the device from the holder.
+fn become_reader(memory: &Shared) {
+    let word = memory.word(0, header::READER);
+    let began = Instant::now();
+    let take = |reader| (reader != reader::HOLDER || began.elapsed() > HOLDER_TIMEOUT).then_some(reader::SERVER);
+    while word.fetch_update(AcqRel, Acquire, take).is_err() {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Answers a request. The kernel rejects the reply to one that has ended.
+pub(crate) fn reply(device: &File, unique: u64, result: Result<&[u8], Errno>) -> nix::Result<()> {
+    let (body, error) = result.map_or_else(|errno| (&[][..], -(errno as i32)), |body| (body, 0));
+    let mut header = [0; size_of::<OutHeader>()];
+    header[..4].copy_from_slice(&((size_of::<OutHeader>() + body.len()) as u32).to_ne_bytes());
+    header[4..8].copy_from_slice(&error.to_ne_bytes());
+    header[8..].copy_from_slice(&unique.to_ne_bytes());
+    writev(device, &[IoSlice::new(&header), IoSlice::new(body)]).map(drop)
 }
 
 fn is_pending(memory: &Shared, block: usize) -> bool {

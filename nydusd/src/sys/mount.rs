@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use nix::NixPath;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use nix::unistd::{getgid, getuid};
+use nix::unistd::{SysconfVar, getgid, getuid, sysconf};
 use nydus_host::mounts::{self, Mount};
 
 use super::own_mount;
@@ -22,7 +22,12 @@ const PAGES: usize = 256;
 const MAX_READ: usize = (1 << 20) + 4096;
 
 /// Returns the buffer size for requests and replies with their headers. The kernel rejects reads into a smaller buffer.
-pub(crate) fn buffer(page: usize) -> usize {
+pub(crate) fn buffer() -> usize {
+    let page = sysconf(SysconfVar::PAGE_SIZE).ok().flatten();
+    buffer_for(page.and_then(|size| usize::try_from(size).ok()).unwrap_or(4096))
+}
+
+fn buffer_for(page: usize) -> usize {
     (PAGES + 1) * page
 }
 
@@ -100,7 +105,7 @@ pub(crate) fn is_used_by_overlay(mountpoint: &Path) -> io::Result<bool> {
 }
 
 /// Returns the lower directories of the overlays in all visible mount namespaces.
-pub(crate) fn lower_directories() -> io::Result<Vec<PathBuf>> {
+fn lower_directories() -> io::Result<Vec<PathBuf>> {
     let mut lowers = lowers_in(&mounts::list()?);
     let mut seen = HashSet::from([std::fs::read_link("/proc/self/ns/mnt")?]);
     // A process that has just exited has no table.
@@ -121,7 +126,7 @@ fn lowers_in(table: &[Mount]) -> Vec<PathBuf> {
 }
 
 /// Returns whether one of `lowers` is at or below `path`.
-pub(crate) fn has_any_below(lowers: &[PathBuf], path: &Path) -> bool {
+fn has_any_below(lowers: &[PathBuf], path: &Path) -> bool {
     // With many layers, containerd makes their paths relative to the common parent.
     let tails: Vec<&Path> = path
         .ancestors()
@@ -192,7 +197,7 @@ mod tests {
             let request = size_of::<InHeader>() + size_of::<WriteIn>() + PAGES * page;
             let reply = size_of::<OutHeader>() + MAX_READ.min(PAGES * page);
             let min = request.max(reply).max(FUSE_MIN_READ_BUFFER as usize);
-            assert!(buffer(page) >= min, "pages of {page} bytes");
+            assert!(buffer_for(page) >= min, "pages of {page} bytes");
         }
     }
 

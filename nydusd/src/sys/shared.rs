@@ -25,6 +25,8 @@ const WORDS: usize = (BLOCK - REQUEST) / size_of::<u64>();
 
 /// The offset of the request id in a FUSE header.
 const UNIQUE: usize = 8;
+/// The offset of the calling thread's ID.
+const THREAD: usize = 32;
 
 /// The mapped blocks. Threads share only atomics; the bytes of a request are written by the thread that owns its block.
 #[derive(Debug)]
@@ -90,6 +92,12 @@ impl Shared {
     /// Returns the id field of a request.
     pub(crate) fn unique(&self, block: usize) -> &AtomicU64 {
         self.at(block, UNIQUE)
+    }
+
+    /// Returns the thread that has made a request.
+    pub(crate) fn thread(&self, block: usize) -> u32 {
+        let [id @ .., _, _, _, _] = self.at(block, THREAD).load(Ordering::Acquire).to_ne_bytes();
+        u32::from_ne_bytes(id)
     }
 
     fn at(&self, block: usize, offset: usize) -> &AtomicU64 {

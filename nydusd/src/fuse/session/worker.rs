@@ -4,7 +4,7 @@
 //! request; surplus threads exit when they become idle. Each reads into a slot of shared memory, and takes a new slot
 //! when its read is parked.
 
-use std::io::{self, IoSlice};
+use std::io;
 use std::os::fd::AsRawFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -12,12 +12,11 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Instant;
 
-use fuse_backend_rs::abi::fuse_abi::{InHeader, Opcode, OutHeader};
+use fuse_backend_rs::abi::fuse_abi::{InHeader, Opcode};
 use fuse_backend_rs::api::server::Server;
 use fuse_backend_rs::transport::{FuseBuf, FuseDevWriter, Reader, Writer};
 use memmap2::MmapMut;
 use nix::errno::Errno;
-use nix::sys::uio::writev;
 use nix::unistd::read;
 use nydus_host::sync::lock;
 
@@ -25,7 +24,7 @@ use super::Shared;
 use crate::fuse::NodeId;
 use crate::fuse::errno::{AGAIN, FAILED, READ_ONLY};
 use crate::fuse::filesystem::Filesystem;
-use crate::fuse::requests::{Requests, Unanswered, interrupted_by, takes_no_reply};
+use crate::fuse::requests::{Requests, Unanswered, interrupted_by, reply, takes_no_reply};
 use crate::fuse::slot::Slot;
 use crate::fuse::waiting::{Admission, Read, Waiter};
 use crate::sys::allocator;
@@ -97,13 +96,7 @@ impl Shared {
     }
 
     pub(super) fn reply(&self, unique: u64, result: Result<&[u8], Errno>) {
-        let (body, error) = result.map_or_else(|errno| (&[][..], -(errno as i32)), |body| (body, 0));
-        let mut header = [0; size_of::<OutHeader>()];
-        header[..4].copy_from_slice(&((size_of::<OutHeader>() + body.len()) as u32).to_ne_bytes());
-        header[4..8].copy_from_slice(&error.to_ne_bytes());
-        header[8..].copy_from_slice(&unique.to_ne_bytes());
-        // The kernel rejects replies to requests that have ended.
-        if let Err(error) = writev(&self.device, &[IoSlice::new(&header), IoSlice::new(body)]) {
+        if let Err(error) = reply(&self.device, unique, result) {
             tracing::trace!(%error, unique, "kernel rejected a FUSE reply");
         }
     }
