@@ -42,7 +42,7 @@ mod view;
 
 pub(crate) use batch::WriteBatch;
 pub(crate) use blob::{Fill, Stored};
-pub(crate) use claim::{Claim, ClaimResult, DemandSignal, InflightChunk};
+pub(crate) use claim::{Claim, ClaimResult, Claimant, DemandSignal, InflightChunk};
 pub(crate) use directory::CacheDir;
 pub use directory::CacheError;
 pub use directory::donors::SIBLING;

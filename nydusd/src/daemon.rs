@@ -120,7 +120,7 @@ pub struct Settings {
     /// `--backend-source`.
     pub backend_source: Option<BackendSource>,
     /// The directory for the lists of files that images have in common. Without it they share none.
-    pub borrowed_files: Option<PathBuf>,
+    pub shared_files: Option<PathBuf>,
     /// Options of the FUSE session.
     pub session: crate::fuse::session::Options,
     /// Changes the log level.

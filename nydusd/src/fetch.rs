@@ -6,6 +6,7 @@ mod counters;
 mod delays;
 mod error;
 mod fetcher;
+mod hedge;
 mod intake;
 mod layer;
 mod ledger;

@@ -5,7 +5,6 @@
 //! so they never delay cache hits. [`filesystem`] serves requests from the images in the [`Namespace`], and [`errno`]
 //! maps errors to error numbers.
 
-pub(crate) mod borrowed;
 pub(crate) mod errno;
 pub mod filesystem;
 mod handles;
@@ -16,6 +15,7 @@ pub mod noxattr;
 pub mod owners;
 pub(crate) mod requests;
 pub mod session;
+pub(crate) mod shared;
 mod signals;
 pub(crate) mod slot;
 mod waiting;

@@ -131,9 +131,9 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
     let single = fuse.bootstrap.is_some() && fuse.virtual_mountpoint == "/";
     let backend_source = backend_source(global)?;
     // Only a snapshotter's images are apart in their containers, and never replaced by others.
-    let borrowed_files = global.apisock.as_ref().filter(|_| backend_source.is_some());
-    let borrowed_files = borrowed_files.map(|socket| socket.with_extension("shared"));
-    if let Some(leftovers) = borrowed_files
+    // The lists lie beside the mountpoint, because a successor must do without the directories of sockets and caches.
+    let shared_files = backend_source.as_ref().map(|_| mountpoint.with_extension("shared"));
+    if let Some(leftovers) = shared_files
         .as_ref()
         .filter(|_| inherited.is_none() && !wait_for_takeover)
         && let Err(error) = if_exists(std::fs::remove_dir_all(leftovers))
@@ -145,7 +145,7 @@ async fn serve(invocation: &Invocation, role: &Role, log: log::LevelControl) -> 
             id: global.id.clone(),
             supervisor: global.supervisor.clone(),
             backend_source,
-            borrowed_files,
+            shared_files,
             session: session::Options {
                 mountpoint,
                 threads: fuse.fuse_threads as usize,

@@ -84,6 +84,7 @@ pub(super) struct Published {
 impl Published {
     /// Returns `None` if the claim was taken over.
     fn new(claim: Claim, bytes: Bytes, is_checked: bool, fill: Fill) -> Option<Self> {
+        let claim = claim.with_bytes()?;
         if !claim.publish(bytes.clone()) {
             return None;
         }

@@ -3,19 +3,27 @@
 //! Dropping a [`Claim`] (error, panic, cancelled future) restores the chunk's state and wakes the waiters, which then
 //! claim it themselves. Waiters get the verified bytes before the cache file has them. This is the only way in which a
 //! fetched chunk reaches a waiting reader.
+//!
+//! Images with a common blob share its claims, but not its source. So an image that waits for the claim of another can
+//! get a *rival* claim, which takes the chunk over if it has the bytes first.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use bytes::Bytes;
 use nydus_host::sync::lock;
 use nydus_registry::Priority;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::identity::Identity;
 use super::layout::ChunkLayout;
 use super::state::{ChunkState, Slot};
+
+/// The image for which a chunk is fetched.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Claimant(pub usize);
 
 /// Tells a prefetch that a reader waits for one of the chunks that it has claimed, so that the prefetch hurries or
 /// gives way.
@@ -23,21 +31,25 @@ use super::state::{ChunkState, Slot};
 pub(crate) struct DemandSignal {
     awaited: CancellationToken,
     priority: Priority,
+    claimant: Claimant,
+    began: Instant,
 }
 
 impl Default for DemandSignal {
     fn default() -> Self {
-        Self::new(Priority::high())
+        Self::new(Priority::high(), Claimant::default())
     }
 }
 
 impl DemandSignal {
     /// `priority` is the priority that the fetch's request has at the mirror. A reader that waits for the fetch raises
     /// it.
-    pub(crate) fn new(priority: Priority) -> Self {
+    pub(crate) fn new(priority: Priority, claimant: Claimant) -> Self {
         Self {
             awaited: CancellationToken::new(),
             priority,
+            claimant,
+            began: Instant::now(),
         }
     }
 
@@ -70,6 +82,11 @@ impl InflightChunk {
     /// limit for giving up its claims.
     pub(crate) fn raise_priority(&self) {
         self.signal.priority.raise();
+    }
+
+    /// Returns when the fetch began, unless it is one of `claimant`.
+    pub(crate) fn foreign_since(&self, claimant: Claimant) -> Option<Instant> {
+        (self.signal.claimant != claimant).then_some(self.signal.began)
     }
 
     /// Waits for the chunk's uncompressed bytes. Returns `None` if the claim was dropped without them, so that the
@@ -119,6 +136,8 @@ struct Entry {
     /// The current [`Claim`] has a clone of this pointer. A claim that was taken over has an older one, and so learns
     /// that it must not write.
     holder: Arc<()>,
+    /// The same pointer of each rival claim.
+    rivals: Vec<(Claimant, Weak<()>)>,
 }
 
 impl Entry {
@@ -184,6 +203,26 @@ impl Claims {
         Some(self.grant(entry, layout, at, DemandSignal::default(), ChunkState::Absent))
     }
 
+    /// Returns a rival claim for a chunk that a fetch has claimed, unless `claimant` has one already.
+    pub(super) fn rival(self: &Arc<Self>, layout: &Arc<ChunkLayout>, at: usize, claimant: Claimant) -> Option<Claim> {
+        let mut entries = self.lock();
+        let entry = entries.get_mut(&layout.chunk(at).plain.start)?;
+        entry.rivals.retain(|(_, holder)| holder.strong_count() > 0);
+        if entry.is_published() || entry.rivals.iter().any(|(other, _)| *other == claimant) {
+            return None;
+        }
+        let holder = Arc::default();
+        entry.rivals.push((claimant, Arc::downgrade(&holder)));
+        Some(Claim {
+            claims: self.clone(),
+            layout: layout.clone(),
+            at,
+            holder,
+            final_state: ChunkState::Absent,
+            is_rival: true,
+        })
+    }
+
     fn grant(
         self: &Arc<Self>,
         entry: &mut Entry,
@@ -201,6 +240,7 @@ impl Claims {
             at,
             holder: entry.holder.clone(),
             final_state,
+            is_rival: false,
         }
     }
 
@@ -265,6 +305,7 @@ pub(crate) struct Claim {
     at: usize,
     holder: Arc<()>,
     final_state: ChunkState,
+    is_rival: bool,
 }
 
 impl Claim {
@@ -307,6 +348,15 @@ impl Claim {
     /// dropped.
     pub(super) fn mark_absent(&mut self) {
         self.final_state = ChunkState::Absent;
+    }
+
+    /// Returns the claim with which bytes at hand are published. A rival gets none if it comes too late.
+    pub(super) fn with_bytes(self) -> Option<Self> {
+        if self.is_rival {
+            self.claims.take_over(&self.layout, self.at)
+        } else {
+            Some(self)
+        }
     }
 
     /// Hands verified bytes to the waiting readers, after which the claim cannot be taken over.
@@ -437,6 +487,31 @@ mod tests {
         drop(claim);
         assert_eq!(chunk.wait().await.unwrap(), "chunk");
         assert_eq!(layout.slot(0).state(), ChunkState::Absent);
+    }
+
+    #[tokio::test]
+    async fn first_of_two_images_delivers_the_chunk() {
+        for rival_is_first in [true, false] {
+            let claims = Arc::new(Claims::default());
+            let layout = layout(&[ChunkState::Absent]);
+            let original = claimed(claims.claim(&layout, 0, &DemandSignal::default()));
+            let waiter = claims.expect(&layout, 0).unwrap();
+            drop(claims.rival(&layout, 0, Claimant(1)).unwrap());
+            let rival = claims.rival(&layout, 0, Claimant(1)).unwrap();
+            assert!(claims.rival(&layout, 0, Claimant(1)).is_none(), "one for each image");
+
+            let [first, second] = if rival_is_first {
+                [rival, original]
+            } else {
+                [original, rival]
+            };
+            let first = first.with_bytes().unwrap();
+            assert!(first.publish(Bytes::from_static(b"first")));
+            assert!(!second.with_bytes().is_some_and(|late| late.publish(Bytes::new())));
+            first.commit();
+            assert_eq!(waiter.bytes().unwrap(), "first");
+            assert_eq!(layout.slot(0).state(), ChunkState::Ready);
+        }
     }
 
     /// Plays every sequence of five steps. The model has only what the module promises.

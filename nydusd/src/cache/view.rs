@@ -7,7 +7,7 @@ use bytes::Bytes;
 use nydus_rafs::{Chunk, Verified};
 
 use super::blob::{BlobCache, Fill, Stored};
-use super::claim::{Claim, ClaimResult, DemandSignal, ExpectedChunk};
+use super::claim::{Claim, ClaimResult, Claimant, DemandSignal, ExpectedChunk};
 use super::file;
 use super::layout::ChunkLayout;
 use super::pin::Pin;
@@ -107,6 +107,11 @@ impl CachedBlob {
     /// stored.
     pub(crate) fn take_over(&self, at: usize) -> Option<Claim> {
         self.cache.claims().take_over(&self.layout, at)
+    }
+
+    /// Returns a claim beside that of another image's fetch, unless `claimant` has one already.
+    pub(crate) fn rival(&self, at: usize, claimant: Claimant) -> Option<Claim> {
+        self.cache.claims().rival(&self.layout, at, claimant)
     }
 
     /// Joins the waiters of a chunk without claiming it. Returns `None` if it is ready.

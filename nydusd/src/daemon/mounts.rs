@@ -34,7 +34,10 @@ impl Daemon {
         match borrowed {
             // No table has taken the list.
             Some(borrowed) if Arc::strong_count(&borrowed) == 1 => borrowed.delete(),
-            Some(_) => instance.misses_reads(),
+            Some(_) => {
+                instance.misses_reads();
+                self.save_names_soon();
+            }
             None => {}
         }
         let changed = mounted?;
@@ -64,9 +67,12 @@ impl Daemon {
         Ok(())
     }
 
-    /// Unmounts an image. Blocks while the kernel invalidates its names.
+    /// Unmounts an image. Blocks while other images copy its shared files, and the kernel invalidates its names.
     pub(crate) fn umount(&self, mountpoint: &str) -> Result<(), DaemonError> {
         let _guard = self.lock_mountpoint(mountpoint)?;
+        if let Some(leaving) = self.0.namespace.get(mountpoint) {
+            self.hand_over(&leaving);
+        }
         let (instance, changed) = self.0.namespace.remove(mountpoint)?;
         if let Some(instance) = instance.as_deref() {
             instance.stop();
@@ -76,6 +82,7 @@ impl Daemon {
         lock(&self.0.responses).remove(mounted_as);
         self.0.events.forget(mounted_as);
         self.invalidate(&changed);
+        self.forget_names()?;
         // Its data is no longer in use, which leaves room for prefetch.
         for dir in self.directories().values() {
             dir.note_use();

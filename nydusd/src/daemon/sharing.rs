@@ -1,10 +1,11 @@
-//! Chooses the images from which a new one [borrows](crate::fuse::borrowed) the node ids of equal files.
+//! Begins and ends the [sharing](crate::fuse::shared) of equal files, when an image is mounted and unmounted.
 //!
-//! A read of such a file may use the credential of either image. So they must be of one repository, or of two
+//! A read of such a file may use the credential of any of its images. So they must be of one repository, or of two
 //! repositories of one registry that both serve the file's blob. Another registry could claim any blob.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -14,20 +15,98 @@ use nydus_registry::Route;
 
 use super::Daemon;
 use crate::fuse::NodeId;
-use crate::fuse::borrowed::Borrowed;
 use crate::fuse::identity::Identity;
-use crate::fuse::namespace::{ImageRef, Table};
+use crate::fuse::namespace::{ImageRef, Table, TreeError};
+use crate::fuse::shared::borrowed::Borrowed;
+use crate::fuse::shared::names::Names;
 use crate::instance::{Instance, equal_files};
+use crate::prefetch::reuse;
 
 /// Images that are compared with a new one. Each has the node ids of those before it, so few are needed.
 const MAX_LENDERS: usize = 3;
 /// How long a mount waits for a registry to confirm the common blobs of two repositories.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an unmount waits for other images to copy its chunks. They go on afterwards, from files that they keep open.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Daemon {
+    /// Saves the names of the loaded images that share files, in the background.
+    pub(super) fn save_names_soon(&self) {
+        let daemon = self.clone();
+        self.0.runtime.spawn_blocking(self.0.jobs.track_blocking(move || {
+            let table = daemon.0.namespace.table();
+            for image in table.image_refs().filter(|image| image.loaded().is_some()) {
+                daemon.save_names(&table, image);
+            }
+        }));
+    }
+
+    /// Saves the names of an image if it shares files, and has none saved. Blocks.
+    fn save_names(&self, table: &Table, image: ImageRef<'_>) {
+        let is_due = !table.has_names(image.mount) && table.sharers(image).next().is_some();
+        let Some(directory) = self.0.settings.shared_files.as_deref().filter(|_| is_due) else {
+            return;
+        };
+        let create = || {
+            anyhow::Ok(Names::create(directory, &image.load()?.bootstrap, |ino| {
+                image.node(ino).0
+            })?)
+        };
+        match create() {
+            Ok(names) => self.0.namespace.add_names(image, names),
+            Err(error) => tracing::warn!(
+                mountpoint = image.mountpoint(),
+                error = text::report(&*error),
+                "cannot save the names of an image's shared files; if a container of another image reports a stale \
+                 file handle, restart it"
+            ),
+        }
+    }
+
+    /// Makes the images that share files with `leaving` independent of it, before it is unmounted. Blocks.
+    pub(super) fn hand_over(&self, leaving: &Arc<Instance>) {
+        let table = self.0.namespace.table();
+        let Some(leaving) = table.image_refs().find(|image| Arc::ptr_eq(image.instance, leaving)) else {
+            return;
+        };
+        self.save_names(&table, leaving);
+        // From now on, what is fetched for a shared file goes into the blobs of the others.
+        leaving.note_failed_read();
+
+        // Images of two repositories share only the files of common blobs, which stay.
+        let heirs = table.sharers(leaving).filter(|heir| is_same_repository(heir, &leaving));
+        let copy = |heir: ImageRef<'_>| {
+            let image = Arc::new(heir.image(&*heir.loaded()?));
+            let copy = async move { image.stop.run_until_cancelled(reuse::before_removal(&image)).await };
+            Some(heir.store().context.spawn(copy))
+        };
+        let copies = join_all(heirs.filter_map(copy));
+        let wait = async { tokio::time::timeout(HANDOVER_TIMEOUT, copies).await };
+        if self.0.runtime.block_on(wait).is_err() {
+            let mountpoint = leaving.mountpoint();
+            tracing::debug!(
+                mountpoint,
+                "other images still copy the chunks of one that is unmounted"
+            );
+        }
+    }
+
+    /// Deletes the names of unmounted images for which the kernel will not ask again. Blocks.
+    pub(super) fn forget_names(&self) -> Result<(), TreeError> {
+        let table = self.0.namespace.table();
+        let session = self.state().session.clone();
+        for (mount, names) in table.leftover_names() {
+            let has_files = names.mounts().any(|mount| table.has_nodes_of(mount));
+            if !(has_files && session.as_ref().is_some_and(|session| session.is_cached(names.root()))) {
+                self.0.namespace.forget_names(mount)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the files that mounted images have in common with a new one. Blocks.
     pub(super) fn borrow_files(&self, image: &Instance) -> Option<Borrowed> {
-        let directory = self.0.settings.borrowed_files.as_deref()?;
+        let directory = self.0.settings.shared_files.as_deref()?;
         let table = self.0.namespace.table();
         let began = Instant::now();
         let mut files = Vec::new();

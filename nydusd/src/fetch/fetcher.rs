@@ -23,7 +23,7 @@ use super::table::Table;
 use super::transfer::{FetchContext, Transfer, blocking};
 use crate::cache::{
     CacheError, CachedBlob, ChunkBytes, ChunkState, Claim, ClaimResult, DemandSignal, Event, Fill, InflightChunk,
-    Scope, is_verbatim, ranges,
+    OpenFiles, Scope, is_verbatim, ranges,
 };
 use crate::trace::TRACE;
 use crate::trace::usage::Request;
@@ -70,6 +70,8 @@ pub(crate) struct Fetcher {
     has_fetched: AtomicBool,
     table: Table,
     cached: OnceCell<CachedBlob>,
+    /// The cache files of a blob whose table is lazy. An on-access scanner may keep its first read from opening them.
+    _files: Option<OpenFiles>,
     fetches_whole: AtomicBool,
     /// Plain bytes that were requested for readers.
     requested_bytes: AtomicU64,
@@ -79,7 +81,7 @@ pub(crate) struct Fetcher {
 }
 
 impl Fetcher {
-    /// Creates the fetcher of a blob, and opens its cache if the chunk table is known already. It opens no connection.
+    /// Creates the fetcher of a blob, and opens its cache files. It opens no connection.
     pub(crate) fn open(
         context: FetchContext,
         info: &BlobInfo,
@@ -94,6 +96,12 @@ impl Fetcher {
             ),
             lazy @ Table::Lazy(_) => (lazy, None),
         };
+        let open_empty = || {
+            context
+                .dir
+                .open_blob(info, &ChunkTable::default(), context.scope(&*source))
+        };
+        let files = cached.is_none().then(open_empty).transpose()?;
         let queue = context.queues.of(source.host());
         let cached = OnceCell::new_with(cached);
         Ok(Arc::new_cyclic(|this| Self {
@@ -107,6 +115,7 @@ impl Fetcher {
             recovery: Arc::default(),
             table,
             cached,
+            _files: files.as_ref().map(CachedBlob::open_files),
             fetches_whole: false.into(),
             requested_bytes: 0.into(),
             requested_code_bytes: 0.into(),
@@ -243,7 +252,7 @@ impl Fetcher {
     ) -> Result<ChunkBytes, ReadError> {
         let mut fetched = ChunkBytes::new();
         loop {
-            let signal = DemandSignal::default();
+            let signal = self.demand_signal();
             let mut claims = Vec::new();
             let mut inflight = Vec::new();
             for at in chunks.clone() {
@@ -270,9 +279,52 @@ impl Fetcher {
             }
 
             // Both run at once: another reader may wait for these claims while this one waits for its claims.
-            let (own, joined) =
-                try_join(self.fetch_claimed(cached, claims), async { Ok(join(inflight).await) }).await?;
+            let joined = async {
+                tokio::select! {
+                    biased;
+                    fetched = self.race_other_images(cached, &inflight) => Ok(fetched),
+                    joined = join(&inflight) => Ok(joined),
+                }
+            };
+            let (own, joined) = try_join(self.fetch_claimed(cached, claims), joined).await?;
             fetched.extend(own.into_iter().chain(joined));
+        }
+    }
+
+    /// Returns the signal for the claims of one of this image's readers.
+    fn demand_signal(&self) -> DemandSignal {
+        DemandSignal::new(Priority::high(), self.context.claimant())
+    }
+
+    /// Fetches the chunks for which other images take too long: their sources may be stalled while this one is not.
+    /// Never completes without chunks.
+    async fn race_other_images(
+        self: &Arc<Self>,
+        cached: &CachedBlob,
+        inflight: &[(usize, InflightChunk)],
+    ) -> ChunkBytes {
+        let claimant = self.context.claimant();
+        let foreign = inflight
+            .iter()
+            .filter_map(|(at, chunk)| Some((*at, chunk.foreign_since(claimant)?)));
+        let (chunks, times): (Vec<_>, Vec<_>) = foreign.unzip();
+        let Some(mut began) = times.into_iter().min() else {
+            return std::future::pending().await;
+        };
+        loop {
+            let attempt = async {
+                let rivals = Vec::from_iter(chunks.iter().filter_map(|&at| cached.rival(at, claimant)));
+                if rivals.is_empty() {
+                    // Another reader of this image is fetching them.
+                    return Some(ChunkBytes::new());
+                }
+                // The route logs a failure, and the other image may still succeed.
+                Box::pin(self.fetch_claimed(cached, rivals)).await.ok()
+            };
+            match self.context.hedge.race(began, attempt).await {
+                Some(fetched) if !fetched.is_empty() => return fetched,
+                _ => began = tokio::time::Instant::now(),
+            }
         }
     }
 
@@ -280,7 +332,7 @@ impl Fetcher {
     async fn fetch_claimed(self: &Arc<Self>, cached: &CachedBlob, claims: Vec<Claim>) -> Result<ChunkBytes, ReadError> {
         let (valid, missing) = self.revalidate(cached, claims);
         let (reused, missing) = self.take_from_donors(cached, missing, None);
-        let missing = self.with_rest_of_segments(cached, missing, &DemandSignal::default());
+        let missing = self.with_rest_of_segments(cached, missing, &self.demand_signal());
         let groups = ranges::group(missing, |claim| claim.chunk().stored.clone(), self.context.max_request);
         let transfers = stream::iter(groups).map(|group| self.transfer(cached, group, Cause::Miss, None, None));
         let fetched: Vec<ChunkBytes> = transfers.buffer_unordered(MAX_CONCURRENT).try_collect().await?;
@@ -414,7 +466,7 @@ impl Fetcher {
         let class = permit.as_ref().map_or(FetchPriority::Bulk, |permit| permit.class);
         self.copy_from_donors(&group, class).await;
 
-        let signal = DemandSignal::new(priority.clone());
+        let signal = DemandSignal::new(priority.clone(), self.context.claimant());
         let mut claims = self.claim_for_prefetch(cached, group, &signal).await;
         if self.takes_whole_segments(cause) {
             claims = self.with_rest_of_segments(cached, claims, &signal);
@@ -746,13 +798,13 @@ fn mirror_priority(permit: Option<&Permit>) -> Priority {
 }
 
 /// Waits for the fetches of other callers, and omits those that failed.
-async fn join(inflight: Vec<(usize, InflightChunk)>) -> ChunkBytes {
-    for (_, chunk) in &inflight {
+async fn join(inflight: &[(usize, InflightChunk)]) -> ChunkBytes {
+    for (_, chunk) in inflight {
         chunk.raise();
     }
     let mut fetched = ChunkBytes::new();
     for (at, chunk) in inflight {
-        fetched.extend(chunk.wait().await.map(|bytes| (at, bytes)));
+        fetched.extend(chunk.clone().wait().await.map(|bytes| (*at, bytes)));
     }
     fetched
 }

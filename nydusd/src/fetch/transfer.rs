@@ -22,13 +22,14 @@ use tokio::task::JoinHandle;
 use super::counters::Counters;
 use super::delays::{Delays, patience_with_mirror};
 use super::error::ReadError;
+use super::hedge::Hedge;
 use super::intake::{Decoded, Intake, MAX_SHARED};
 use super::ledger::Ledger;
 use super::queue::{FetchPriority, FetchQueues, Permit};
 use super::reuse::Reuse;
 use super::source::ChunkSource;
 use super::stream::{Arrived, ChunkStream};
-use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, Counter, DemandSignal, Fill, Scope, WriteBatch};
+use crate::cache::{CacheDir, CachedBlob, ChunkBytes, Claim, Claimant, Counter, DemandSignal, Fill, Scope, WriteBatch};
 use crate::trace::TRACE;
 
 /// Prefetches that decode at once while no reader waits for them. With more, the program that starts would get only a
@@ -54,6 +55,7 @@ pub(crate) struct FetchContext {
     pub(crate) reused: Arc<Counter>,
     pub(crate) ledger: Arc<Ledger>,
     pub(crate) delays: Arc<Delays>,
+    pub(crate) hedge: Arc<Hedge>,
 }
 
 impl FetchContext {
@@ -67,6 +69,11 @@ impl FetchContext {
     #[track_caller]
     pub(crate) fn spawn_blocking(&self, work: impl FnOnce() + Send + 'static) {
         self.runtime.spawn_blocking(self.dir.jobs().track_blocking(work));
+    }
+
+    /// Tells this image's claims from those of others.
+    pub(super) fn claimant(&self) -> Claimant {
+        Claimant(Arc::as_ptr(&self.hedge).addr())
     }
 
     pub(super) fn scope(&self, source: &dyn ChunkSource) -> Scope {

@@ -114,6 +114,15 @@ impl Filesystem {
         self.pseudo_entry(table, node)
     }
 
+    /// Returns the entry of a shared file by its [name](super::shared::names) in an image that cannot answer.
+    fn shared_entry(&self, directory: NodeId, name: &OsStr) -> Option<Entry> {
+        let table = self.namespace.table();
+        let node = table.shared_name(directory, name)?;
+        table
+            .images_with(node)
+            .find_map(|(image, ino)| self.entry(image, ino).ok())
+    }
+
     /// Returns the entry for a file handle. The kernel compares the generation.
     fn resolve_handle(&self, node: NodeId) -> Result<Entry, FsError> {
         let table = self.namespace.table();
@@ -213,7 +222,7 @@ impl FileSystem for Filesystem {
         }
 
         // The first closure handles a directory of an image, the second one of the mount tree above the images.
-        self.image(
+        let found = self.image(
             Op::Lookup,
             parent,
             |instance, dir| match load(&instance)?.bootstrap.lookup(dir, name)? {
@@ -246,7 +255,8 @@ impl FileSystem for Filesystem {
                 },
                 _ => Err(FsError::NoEntry),
             },
-        )
+        );
+        found.or_else(|error| self.shared_entry(NodeId(parent), name).ok_or(error))
     }
 
     fn getattr(&self, _ctx: &Context, node: u64, _handle: Option<u64>) -> io::Result<(stat64, Duration)> {

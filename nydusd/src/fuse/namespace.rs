@@ -14,11 +14,12 @@ use nydus_host::sync::{lock, read_lock, write_lock};
 use nydus_rafs::Ino;
 use serde::{Deserialize, Serialize};
 
-use super::borrowed::Borrowed;
 use super::identity::{EMPTY_DIRECTORY, Identity};
 use super::inodes::{EMPTY, MountIndex, NOXATTR, NodeId, ROOT, USERNS};
 use super::noxattr;
 use super::owners::{self, Owners};
+use super::shared::borrowed::Borrowed;
+use super::shared::names::Names;
 use crate::instance::Instance;
 
 pub(crate) mod saved;
@@ -92,6 +93,8 @@ pub(crate) struct Table {
     identities: HashMap<MountIndex, Identity>,
     /// By the mount that has borrowed them.
     borrowed: HashMap<MountIndex, Arc<Borrowed>>,
+    /// Those of the images that share files, and of unmounted ones that the kernel may still ask about.
+    names: HashMap<MountIndex, Arc<Names>>,
     next_node: u64,
     next_mount: u16,
 }
@@ -111,7 +114,7 @@ pub(crate) struct ImageRef<'a> {
     pub(crate) instance: &'a Arc<Instance>,
     /// The ID mapping of a view.
     pub(crate) owners: Option<&'a Owners>,
-    mount: MountIndex,
+    pub(crate) mount: MountIndex,
     identity: Identity,
     borrowed: Option<&'a Borrowed>,
 }
@@ -127,6 +130,16 @@ impl ImageRef<'_> {
     pub(crate) fn number(&self, ino: Ino) -> u64 {
         let (node, identity) = self.node(ino);
         identity.number(node)
+    }
+
+    /// Returns whether both images have node ids of one mount.
+    fn may_share_with(&self, other: &Self) -> bool {
+        let mut mounts = self
+            .borrowed
+            .into_iter()
+            .flat_map(Borrowed::lenders)
+            .chain([self.mount]);
+        mounts.any(|mount| mount == other.mount || other.borrowed.is_some_and(|borrowed| borrowed.uses(mount)))
     }
 }
 
@@ -166,6 +179,7 @@ impl Table {
             views: HashMap::new(),
             identities: HashMap::new(),
             borrowed: HashMap::new(),
+            names: HashMap::new(),
             next_node: ROOT.0 + 1,
             next_mount: 1,
         }
@@ -205,6 +219,36 @@ impl Table {
         self.mounts.keys().filter_map(|mount| self.image_ref(*mount))
     }
 
+    /// Returns the other images that may have files in common with `image`.
+    pub(crate) fn sharers<'t>(&'t self, image: ImageRef<'t>) -> impl Iterator<Item = ImageRef<'t>> {
+        self.image_refs()
+            .filter(move |other| other.mount != image.mount && image.may_share_with(other))
+    }
+
+    pub(crate) fn has_names(&self, mount: MountIndex) -> bool {
+        self.names.contains_key(&mount)
+    }
+
+    /// Looks up the name of a file without the bootstrap of its image.
+    pub(crate) fn shared_name(&self, directory: NodeId, name: &OsStr) -> Option<NodeId> {
+        self.names.get(&directory.mount())?.lookup(directory.ino(), name)
+    }
+
+    /// Returns the names of the unmounted images.
+    pub(crate) fn leftover_names(&self) -> impl Iterator<Item = (MountIndex, &Names)> {
+        let leftover = self.names.iter().filter(|(mount, _)| !self.is_mounted(**mount));
+        leftover.map(|(mount, names)| (*mount, &**names))
+    }
+
+    /// Returns whether any image has node ids of this mount.
+    pub(crate) fn has_nodes_of(&self, mount: MountIndex) -> bool {
+        self.is_mounted(mount) || self.has_lent(mount)
+    }
+
+    fn is_mounted(&self, mount: MountIndex) -> bool {
+        self.mounts.contains_key(&mount) || self.lost.contains_key(&mount)
+    }
+
     /// Returns whether an image uses node ids of this mount, which may be gone.
     fn has_lent(&self, mount: MountIndex) -> bool {
         self.borrowed.values().any(|borrowed| borrowed.uses(mount))
@@ -229,9 +273,12 @@ impl Table {
         image.map_or(node.0, |(image, ino)| image.number(ino))
     }
 
-    /// Returns a path of an image's node, from the root of the tree.
+    /// Returns a path of an image's node, from the root of the tree. Loads an image only if no loaded one has the node.
     pub(crate) fn path(&self, node: NodeId) -> Option<PathBuf> {
-        self.images_with(node).find_map(|(image, ino)| {
+        let mut images = Vec::from_iter(self.images_with(node));
+        // An image with containers cannot be unmounted before the path is used.
+        images.sort_by_cached_key(|(image, _)| (!image.is_in_use(), image.loaded().is_none()));
+        images.into_iter().find_map(|(image, ino)| {
             let root = match self.views.get(&image.mount) {
                 Some(view) => Path::new(owners::DIRECTORY).join(&view.name),
                 None => image.mountpoint().trim_start_matches('/').into(),
@@ -311,14 +358,26 @@ impl Table {
         child
     }
 
+    fn delete_lists_but_those_of(&self, next: &Self) {
+        for (mount, borrowed) in &self.borrowed {
+            if !next.borrowed.contains_key(mount) {
+                borrowed.delete();
+            }
+        }
+        for (mount, names) in &self.names {
+            if !next.has_names(*mount) {
+                names.delete();
+            }
+        }
+    }
+
     /// Allocates a mount index for `instance`, or for a view of it.
     fn allocate(&mut self, instance: &Instance) -> Option<MountIndex> {
         for _ in 0..=u16::MAX {
             let index = MountIndex(self.next_mount);
             self.next_mount = self.next_mount.checked_add(1).unwrap_or(1);
-            let taken =
-                self.mounts.contains_key(&index) || self.lost.contains_key(&index) || self.views.contains_key(&index);
-            if index != MountIndex::PSEUDO && !taken && !self.has_lent(index) {
+            let taken = self.has_nodes_of(index) || self.has_names(index) || self.views.contains_key(&index);
+            if index != MountIndex::PSEUDO && !taken {
                 self.identities
                     .insert(index, Identity::new(instance.has_small_inode_numbers()));
                 return Some(index);
@@ -508,8 +567,11 @@ impl Namespace {
                 .and_then(|pseudo| pseudo.mount)
                 .ok_or(TreeError::Missing)?;
             let old = table.mounts.get(&index).ok_or(TreeError::Missing)?;
-            if (table.has_lent(index) || table.borrowed.contains_key(&index)) && !instance.has_files_of(old) {
-                return Err(TreeError::Shared);
+            if !instance.has_files_of(old) {
+                if table.has_lent(index) || table.borrowed.contains_key(&index) {
+                    return Err(TreeError::Shared);
+                }
+                table.names.remove(&index);
             }
             instance.succeed(old);
             Ok((
@@ -539,11 +601,33 @@ impl Namespace {
         changed.is_ok()
     }
 
+    /// Keeps the names of a mounted image. They are deleted if it has some, or is gone.
+    pub(crate) fn add_names(&self, image: ImageRef<'_>, names: Names) {
+        let names = Arc::new(names);
+        let added = self.change(|table| {
+            if table.has_names(image.mount) || !table.is_served_by(image.mount, Some(image.instance)) {
+                return Err(TreeError::Missing);
+            }
+            table.names.insert(image.mount, names.clone());
+            Ok(((), Vec::new()))
+        });
+        if added.is_err() {
+            names.delete();
+        }
+    }
+
+    /// Deletes the names of an unmounted image.
+    pub(crate) fn forget_names(&self, mount: MountIndex) -> Result<(), TreeError> {
+        self.change(|table| {
+            table.names.remove(&mount);
+            Ok(((), Vec::new()))
+        })
+    }
+
     /// Unmounts the image at `path`, even a lost one. Returns its instance, if any, and the entries to invalidate.
     pub(crate) fn remove(&self, path: &str) -> Result<(Option<Arc<Instance>>, Vec<Changed>), TreeError> {
         let path = components(path)?;
-        let mut borrowed = None;
-        let removed = self.change(|table| {
+        self.change(|table| {
             let mut node = table.find(&path).ok_or(TreeError::Missing)?;
             let index = table
                 .nodes
@@ -552,7 +636,7 @@ impl Namespace {
                 .ok_or(TreeError::Missing)?;
             let instance = table.mounts.remove(&index);
             table.lost.remove(&index);
-            borrowed = table.borrowed.remove(&index);
+            table.borrowed.remove(&index);
 
             // The image's views for user namespaces go with it.
             let gone = |view: &View| view.of == index;
@@ -591,12 +675,7 @@ impl Namespace {
             }
             // The first list goes to the caller. The second is saved, so that a successor can repeat the invalidations.
             Ok(((instance, changed.clone()), changed))
-        });
-        // Only now does no saved table name the list.
-        if let Some(borrowed) = borrowed {
-            borrowed.delete();
-        }
-        removed
+        })
     }
 
     /// Applies `change` to a copy of the table and publishes it. `change` also returns the names to invalidate.
@@ -606,12 +685,15 @@ impl Namespace {
     ) -> Result<T, TreeError> {
         // Readers keep using the current table meanwhile.
         let mut pending = self.pending_invalidations();
-        let mut next = Table::clone(&self.table());
+        let previous = self.table();
+        let mut next = Table::clone(&previous);
         let (result, changed) = change(&mut next)?;
         if let Some(recorder) = self.0.recorder.get() {
             pending.extend(changed);
             (recorder.0)(&next, &pending);
         }
+        // Only now does no saved table name the lists that have gone.
+        previous.delete_lists_but_those_of(&next);
         *write_lock(&self.0.table) = Arc::new(next);
         Ok(result)
     }

@@ -4,6 +4,7 @@
 //! leave the mount to a successor, the process exits. A session may own a second one, for the [`noxattr`] connection.
 
 use std::collections::VecDeque;
+use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,11 +13,11 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use fuse_backend_rs::abi::fuse_abi::OutHeader;
-use nix::unistd::{SysconfVar, sysconf};
 use nydus_host::mounts::{self, Mount};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use super::NodeId;
 use super::filesystem::{Filesystem, Mode};
 use super::handles::Handles;
 use super::namespace::{Changed, Namespace};
@@ -166,7 +167,7 @@ impl Session {
                 handles,
             },
             options,
-            buffer: mount::buffer(page_size()),
+            buffer: mount::buffer(),
             requests: resumed.requests,
             slots: Slots::default(),
             jobs: Mutex::new(resumed.unanswered.into_iter().map(Job::Inherited).collect()),
@@ -292,6 +293,18 @@ impl Session {
         }
     }
 
+    /// Returns whether the kernel may have an inode for `node`. It can be called where [`Self::invalidate`] can.
+    pub(crate) fn is_cached(&self, node: NodeId) -> bool {
+        let message = [invalidation(&Changed {
+            parent: node,
+            name: OsString::new(),
+        })];
+        self.both().any(|session| {
+            let answer = own_mount::notify(&[&session.shared.device], &message);
+            !answer.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+        })
+    }
+
     /// Detaches the mount, and waits for requests in progress. After `timeout` it aborts them.
     pub(crate) async fn umount(&self, timeout: Duration) {
         let mountpoint = self.mountpoint();
@@ -340,9 +353,4 @@ fn invalidation(change: &Changed) -> Vec<u8> {
     };
     let len = (size_of::<OutHeader>() + body.len()) as u32;
     [&len.to_ne_bytes()[..], &code.to_ne_bytes(), &[0; 8], &body].concat()
-}
-
-fn page_size() -> usize {
-    let size = sysconf(SysconfVar::PAGE_SIZE).ok().flatten();
-    size.and_then(|size| usize::try_from(size).ok()).unwrap_or(4096)
 }

@@ -2,7 +2,8 @@
 //!
 //! A read blocks the thread that took it, within limits per file, per image and overall. Beyond them it is *parked*: it
 //! stays in its slot, where a successor finds it, and the thread takes the next request. So cache hits, metadata and
-//! other images never queue behind an unresponsive registry. This module does no I/O and reads no clock.
+//! other images never queue behind an unresponsive registry. Files that the same images share count as an image of their
+//! own. This module does no I/O and reads no clock.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
@@ -39,6 +40,9 @@ const OVERDUE: Duration = Duration::from_millis(300);
 
 /// How many of an image's latest parked reads are checked again: another read may have been verifying their chunks.
 const MAX_RECHECKED: usize = 64;
+
+/// The images that have a file, sorted. Reads wait for each other only if these are the same.
+pub(super) type Sources = Vec<MountIndex>;
 
 /// A FUSE read request.
 #[derive(Debug, Clone, Copy)]
@@ -129,7 +133,7 @@ struct Image {
 /// The waiting reads of one connection.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
-    images: HashMap<MountIndex, Image>,
+    images: HashMap<Sources, Image>,
     /// Reads of all images that have a thread.
     fetching: usize,
     retries: Retries,
@@ -141,6 +145,7 @@ impl Waiting {
     pub(super) fn enter(
         &mut self,
         read: Read,
+        sources: Sources,
         slot: &Arc<Slot>,
         deadline: Duration,
         local: bool,
@@ -163,7 +168,7 @@ impl Waiting {
             signalled: None,
             ended: None,
         };
-        let image = self.images.entry(read.node.mount()).or_insert_with(|| Image {
+        let image = self.images.entry(sources).or_insert_with(|| Image {
             fetching: HashMap::new(),
             files: HashMap::new(),
             parked: VecDeque::new(),
@@ -183,7 +188,9 @@ impl Waiting {
 
     /// Records the end of a fetch, before the reply. Returns a parked read for the same thread.
     pub(super) fn finish(&mut self, read: &Read, succeeded: bool, now: Instant) -> Option<Waiter> {
-        let image = self.images.get_mut(&read.node.mount())?;
+        // A mount or an unmount may have changed the file's sources since the read has entered.
+        let mut images = self.images.values_mut();
+        let image = images.find(|image| image.fetching.contains_key(&read.unique))?;
         let waiter = image.fetching.remove(&read.unique)?;
         self.fetching -= 1;
         match image.files.get_mut(&read.node) {

@@ -68,6 +68,7 @@ impl Store {
             reused: Arc::default(),
             ledger: Arc::default(),
             delays: Arc::default(),
+            hedge: Arc::default(),
         };
         Self {
             context,
@@ -85,6 +86,7 @@ impl Store {
             reused: Arc::default(),
             ledger: Arc::default(),
             delays: Arc::default(),
+            hedge: Arc::default(),
             ..self.context.clone()
         };
         Self {

@@ -15,7 +15,7 @@ fn daemon() -> Daemon {
         id: None,
         supervisor: None,
         backend_source: None,
-        borrowed_files: None,
+        shared_files: None,
         session: session::Options {
             mountpoint: PathBuf::from("/nonexistent"),
             threads: 1,

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use nydus_test_support::needs::released;
 use nydus_test_support::registry::{MockRegistry, Mode};
+use nydus_test_support::wait;
 use nydusd::api::MountRequest;
 use nydusd::backend_source::BACKEND_SOURCE;
 use nydusd::failover::{HolderClient, ON, VARIABLE};
@@ -61,7 +62,7 @@ fn number(sandbox: &Sandbox, image: &str) -> u64 {
 }
 
 fn lists(sandbox: &Sandbox) -> usize {
-    sandbox.path("api.shared").read_dir().unwrap().count()
+    sandbox.mnt().with_extension("shared").read_dir().unwrap().count()
 }
 
 #[test]
@@ -80,7 +81,8 @@ fn hundred_releases_keep_one_inode_and_no_old_image() {
         block_on(daemon.client().umount(&format!("/{}", release - 1))).unwrap();
         assert_eq!(number(&sandbox, &release.to_string()), first);
     }
-    assert_eq!(lists(&sandbox), 1);
+    // The last image has its borrowed node ids and its names.
+    wait::until("two lists are left", || lists(&sandbox) == 2).unwrap();
 
     // A successor serves the open file, whose lender is long gone.
     let mut open = File::open(sandbox.mnt().join("100").join(FILE)).unwrap();

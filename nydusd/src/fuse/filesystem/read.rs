@@ -3,25 +3,34 @@
 //! The thread that took the request copies cached bytes into the reply, and fetches missing ones if it is allowed to
 //! wait. A fetch completes even if its reader is gone.
 //!
-//! The kernel does not say through which image a [shared file](crate::fuse::borrowed) is read, so any of them may serve
-//! it, and a failed read is tried through the others.
+//! The kernel does not say through which image a [shared file](crate::fuse::shared) is read, so any of them may serve
+//! it. A failed read is tried through the others, and a slow one through those that have containers. An image that has
+//! failed, or has lost such a race, is asked last from then on.
 
 use std::cmp::Reverse;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use nydus_rafs::Ino;
 
 use super::{Filesystem, load};
 use crate::fuse::errno::FsError;
 use crate::fuse::namespace::{ImageRef, Table};
-use crate::fuse::waiting::Read;
+use crate::fuse::waiting::{Read, Sources};
 use crate::instance::{Instance, Loaded};
 use crate::metrics::Op;
 use crate::reader::BlobReader;
 
 /// A contiguous range of one blob, which can be fetched together.
 type Run<'a> = (&'a BlobReader, Range<u64>);
+
+/// An image that has a file, and the file's inode there.
+type Source<'t> = (ImageRef<'t>, Ino);
+
+/// The time between the starts of two images that race against a slow read.
+const STAGGER: Duration = Duration::from_millis(250);
 
 /// How long a read may go on through further images after its deadline. The holder takes it for hung after 5 s.
 const OVERTIME: Duration = Duration::from_secs(3);
@@ -42,9 +51,10 @@ impl Filesystem {
         let mut may_wait = |deadline, is_local| may_wait.take().is_none_or(|may_wait| may_wait(deadline, is_local));
         let mut failures = Vec::new();
         let mut until = None;
-        for (image, ino) in &images {
+        for (position, (image, ino)) in images.iter().enumerate() {
+            let others = &images[position + 1..];
             let result = self
-                .copy(image, *ino, read.range(), buffer, &mut may_wait, until)
+                .copy(&images[position], others, read.range(), buffer, &mut may_wait, until)
                 .transpose()?;
             match result {
                 Ok(bytes) => {
@@ -72,6 +82,14 @@ impl Filesystem {
         }))
     }
 
+    /// Returns the images through which a read can be served. Never blocks.
+    pub(in crate::fuse) fn sources_of(&self, read: &Read) -> Sources {
+        let table = self.namespace.table();
+        let mut sources = Sources::from_iter(table.images_with(read.node).map(|(image, _)| image.mount));
+        sources.sort_unstable();
+        sources
+    }
+
     /// Returns whether a read can complete, or fail, without the backend. Never blocks.
     pub(in crate::fuse) fn is_local(&self, read: &Read) -> bool {
         let table = self.namespace.table();
@@ -94,17 +112,17 @@ impl Filesystem {
     }
 
     /// Copies a range of a file into `buffer`. Asks `may_wait` at each miss, and returns `None` if it refuses. Fails at
-    /// `until`, or else at the image's deadline.
+    /// `until`, or else at the image's deadline. The `others` race against a slow fetch.
     fn copy(
         &self,
-        instance: &Instance,
-        ino: Ino,
+        &(instance, ino): &Source<'_>,
+        others: &[Source<'_>],
         range: Range<u64>,
         buffer: &mut [u8],
         mut may_wait: impl FnMut(Duration, bool) -> bool,
         until: Option<Instant>,
     ) -> Result<Option<usize>, FsError> {
-        let loaded = load(instance)?;
+        let loaded = load(&instance)?;
         // The prefetcher takes a read of the first byte for the opening of the file.
         if range.start == 0 {
             loaded.prefetcher.on_open(ino);
@@ -119,11 +137,22 @@ impl Filesystem {
                 if !may_wait(deadline, are_local(&runs)) {
                     return Ok(None);
                 }
+                let missed = range.start + filled as u64..range.start + end as u64;
                 if !blob.is_local(plain) {
                     // The prefetcher may fetch the whole file after several misses at scattered offsets.
-                    loaded.prefetcher.record_file_miss(ino, range.start + filled as u64);
+                    loaded.prefetcher.record_file_miss(ino, missed.start);
                 }
-                self.runtime.block_on(blob.read_until(part, plain.start, until))?;
+                let from_other = self.runtime.block_on(async {
+                    tokio::select! {
+                        biased;
+                        read = blob.read_until(part, plain.start, until) => read.map(|_| None),
+                        Some(bytes) = race(others, missed) => Ok(Some(bytes)),
+                    }
+                })?;
+                if let Some(bytes) = from_other {
+                    part.copy_from_slice(&bytes);
+                    instance.note_failed_read();
+                }
             }
             filled = end;
         }
@@ -131,8 +160,37 @@ impl Filesystem {
     }
 }
 
+/// Returns a range of a file from the first of `others` that delivers it. The reader is a container of one of them, or
+/// else of the image that is slow.
+async fn race(others: &[Source<'_>], range: Range<u64>) -> Option<Vec<u8>> {
+    let began = tokio::time::Instant::now();
+    let mut attempts = FuturesUnordered::new();
+    for (turn, (image, ino)) in (0..).zip(others.iter().filter(|(image, _)| image.is_in_use())) {
+        let attempt = read_whole(image, *ino, range.clone());
+        attempts.push(image.store().context.hedge.race(began + STAGGER * turn, attempt));
+    }
+    while let Some(outcome) = attempts.next().await {
+        if outcome.is_some() {
+            return outcome;
+        }
+    }
+    None
+}
+
+/// Reads a range that lies within a file. A failure is reported if the slow read fails too, and this one is repeated.
+async fn read_whole(image: &Instance, ino: Ino, range: Range<u64>) -> Option<Vec<u8>> {
+    let loaded = image.loaded()?;
+    let mut bytes = Vec::new();
+    for (blob, plain) in runs(&loaded, ino, range).ok()? {
+        let filled = bytes.len();
+        bytes.resize(filled + usize::try_from(plain.end - plain.start).ok()?, 0);
+        blob.read(&mut bytes[filled..], plain.start).await.ok()?;
+    }
+    Some(bytes)
+}
+
 /// Returns the images through which a file can be read, in the order in which they are tried.
-fn sources<'t>(table: &'t Table, read: &Read) -> Vec<(ImageRef<'t>, Ino)> {
+fn sources<'t>(table: &'t Table, read: &Read) -> Vec<Source<'t>> {
     let mut images = Vec::from_iter(table.images_with(read.node));
     if images.len() > 1 {
         // The newest image is most likely the one that is starting, and whose prefetch should see the read.
@@ -173,7 +231,7 @@ fn count_success(image: &Instance, ino: Ino, bytes: usize, began: Instant) {
 }
 
 /// Adds a read to the profiles of the images that have not served it, because their containers may be the readers.
-fn record_elsewhere(images: &[(ImageRef<'_>, Ino)], server: &Instance, read: &Read) {
+fn record_elsewhere(images: &[Source<'_>], server: &Instance, read: &Read) {
     for (image, ino) in images.iter().filter(|(image, _)| !std::ptr::eq(&**image, server)) {
         let Some(loaded) = image.loaded().filter(|_| image.containers().unwrap_or(0) > 0) else {
             continue;

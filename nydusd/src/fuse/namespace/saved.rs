@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
+use std::fmt::Debug;
+use std::io;
 use std::sync::Arc;
 
 use nydus_host::space::Limits;
@@ -13,9 +15,10 @@ use serde_json::value::RawValue;
 use super::{Changed, Mode, MountIndex, Namespace, Pseudo, Table, View};
 use crate::backend_source::Responses;
 use crate::fuse::NodeId;
-use crate::fuse::borrowed::{Borrowed, Description};
 use crate::fuse::identity::Identity;
 use crate::fuse::owners::Owners;
+use crate::fuse::shared::borrowed::{self, Borrowed};
+use crate::fuse::shared::names::{self, Names};
 use crate::instance::{Instance, Progress, SavedSpec};
 
 /// Runtime settings, by mountpoint.
@@ -33,7 +36,10 @@ pub(crate) struct Saved {
     identities: BTreeMap<u16, Identity>,
     /// By the mount that has borrowed them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    borrowed: BTreeMap<u16, Description>,
+    borrowed: BTreeMap<u16, borrowed::Description>,
+    /// By mount, which may be gone.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    names: BTreeMap<u16, names::Description>,
     /// Always true. Without it, a successor of 0.1.4 would give its mounts no generation.
     handles: bool,
     /// Pending invalidations, as parent and name.
@@ -140,6 +146,11 @@ impl Saved {
                 .iter()
                 .map(|(mount, borrowed)| (mount.0, borrowed.description.clone()))
                 .collect(),
+            names: table
+                .names
+                .iter()
+                .map(|(mount, names)| (mount.0, names.description.clone()))
+                .collect(),
             handles: true,
             pending_invalidations: pending
                 .iter()
@@ -186,14 +197,6 @@ impl Saved {
             Some((MountIndex(saved.mount), view))
         };
 
-        let borrowed = |(mount, description): (u16, Description)| {
-            let log = |error: &std::io::Error| {
-                tracing::error!(mount, ?description, %error, "cannot open the list of an image's shared files; restart its containers");
-            };
-            let borrowed = Borrowed::open(description.clone()).inspect_err(log).ok()?;
-            Some((MountIndex(mount), Arc::new(borrowed)))
-        };
-
         // An image that was not reopened stays in the table as lost, and keeps its mount index.
         let lost = self
             .images
@@ -209,7 +212,8 @@ impl Saved {
                 .into_iter()
                 .map(|(mount, identity)| (MountIndex(mount), identity))
                 .collect(),
-            borrowed: self.borrowed.into_iter().filter_map(borrowed).collect(),
+            borrowed: open_lists(self.borrowed, Borrowed::open),
+            names: open_lists(self.names, Names::open),
             next_node: self.next_node,
             next_mount: self.next_mount,
         };
@@ -222,4 +226,18 @@ impl Saved {
         *namespace.pending_invalidations() = pending.collect();
         *write_lock(&namespace.0.table) = Arc::new(table);
     }
+}
+
+fn open_lists<D: Clone + Debug, L>(
+    descriptions: BTreeMap<u16, D>,
+    open: fn(D) -> io::Result<L>,
+) -> HashMap<MountIndex, Arc<L>> {
+    let opened = |(mount, description): (u16, D)| {
+        let log = |error: &io::Error| {
+            tracing::error!(mount, ?description, %error, "cannot open the list of an image's shared files; restart its containers");
+        };
+        let list = open(description.clone()).inspect_err(log).ok()?;
+        Some((MountIndex(mount), Arc::new(list)))
+    };
+    descriptions.into_iter().filter_map(opened).collect()
 }

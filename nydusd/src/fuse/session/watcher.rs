@@ -36,11 +36,12 @@ pub(super) struct WatchedReads {
 impl Shared {
     /// Decides whether a read may block its thread, and registers it with the watcher.
     pub(super) fn admit(&self, read: Read, slot: &Arc<Slot>, deadline: Duration, local: bool) -> Admission {
+        let sources = self.filesystem.sources_of(&read);
         let WatchedReads { reads, watcher } = &mut *lock(&self.waiting);
         if std::mem::take(watcher) == Watcher::Asleep {
             self.watcher.notify_one();
         }
-        reads.enter(read, slot, deadline, local, Instant::now())
+        reads.enter(read, sources, slot, deadline, local, Instant::now())
     }
 
     pub(super) fn wake_watcher(&self) {

@@ -35,7 +35,11 @@ impl Fixture {
         };
         let slot = self.slots.add(None);
         slot.begin(read.unique, 15, node.0);
-        (read, self.waiting.enter(read, &slot, DEADLINE, local, self.now))
+        (
+            read,
+            self.waiting
+                .enter(read, vec![MountIndex(image)], &slot, DEADLINE, local, self.now),
+        )
     }
 
     /// Enters reads; returns those that got a thread.

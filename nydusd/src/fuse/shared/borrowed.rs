@@ -1,25 +1,20 @@
 //! The files that an image has in common with images that were mounted before it, and whose node ids it uses.
 //!
 //! The kernel then has one inode for such a file, and its pages once. Only the numbers are borrowed: each image that
-//! has the file can serve it, so the lender may be unmounted, and nothing of it stays but its index.
+//! has the file can serve it, so the lender may be unmounted.
 //!
-//! The list is a file, where a successor finds it. It has each pair of inode and node id twice, sorted by either.
+//! The list has each pair of inode and node id twice, sorted by either.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
-use memmap2::Mmap;
-use nydus_host::{input, private};
 use nydus_rafs::Ino;
 use serde::{Deserialize, Serialize};
 
-use super::identity::Identity;
-use super::inodes::{MountIndex, NodeId};
-use crate::sys::shared::map_unchanging;
-
-/// A key and its value, in little-endian.
-type Pair = [[u8; 8]; 2];
+use super::list::{List, Pair, value};
+use crate::fuse::identity::Identity;
+use crate::fuse::inodes::{MountIndex, NodeId};
 
 /// What a successor needs to open the list. The JSON keys are part of the failover layout.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -33,7 +28,7 @@ pub(crate) struct Description {
 #[derive(Debug)]
 pub(crate) struct Borrowed {
     pub(crate) description: Description,
-    pairs: Mmap,
+    list: List,
 }
 
 impl Borrowed {
@@ -43,43 +38,32 @@ impl Borrowed {
         let mut by_node = Vec::from_iter(files.iter().map(|(ino, node, _)| [node.0, ino.0]));
         by_inode.sort_unstable();
         by_node.sort_unstable();
-        let numbers = by_inode.iter().chain(&by_node).flatten();
-        let bytes = Vec::from_iter(numbers.flat_map(|number| number.to_le_bytes()));
-
-        private::own_dir(directory)?;
-        let mut file = tempfile::Builder::new().prefix("").tempfile_in(directory)?;
-        file.write_all(&bytes)?;
-        let borrowed = Self::open(Description {
-            path: file.path().to_owned(),
+        let list = List::create(directory, &[by_inode, by_node].concat())?;
+        let description = Description {
+            path: list.path.clone(),
             files: files.len(),
             lenders: files
                 .iter()
                 .map(|(_, node, identity)| (node.mount().0, *identity))
                 .collect(),
-        })?;
-        file.keep()?;
-        Ok(borrowed)
+        };
+        Ok(Self { description, list })
     }
 
     /// Blocks.
     pub(crate) fn open(description: Description) -> io::Result<Self> {
-        let (file, size) = input::open(&description.path)?;
-        if size != (2 * description.files * size_of::<Pair>()) as u64 {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "it has another length than before",
-            ));
-        }
-        let pairs = map_unchanging(&file)?;
-        Ok(Self { description, pairs })
+        let list = List::open(&description.path, 2 * description.files)?;
+        Ok(Self { description, list })
     }
 
     /// Deletes the file. The list stays usable. Blocks.
     pub(crate) fn delete(&self) {
-        let path = &self.description.path;
-        if let Err(error) = input::if_exists(std::fs::remove_file(path)) {
-            tracing::warn!(path = %path.display(), %error, "cannot delete the list of an image's shared files");
-        }
+        self.list.delete();
+    }
+
+    /// Returns the mounts whose node ids are used.
+    pub(crate) fn lenders(&self) -> impl Iterator<Item = MountIndex> {
+        self.description.lenders.keys().copied().map(MountIndex)
     }
 
     pub(crate) fn uses(&self, lender: MountIndex) -> bool {
@@ -101,15 +85,6 @@ impl Borrowed {
     }
 
     fn halves(&self) -> (&[Pair], &[Pair]) {
-        let (numbers, _) = self.pairs.as_chunks();
-        let (pairs, _) = numbers.as_chunks();
-        pairs.split_at(self.description.files)
+        self.list.pairs().split_at(self.description.files)
     }
-}
-
-fn value(pairs: &[Pair], key: u64) -> Option<u64> {
-    let at = pairs
-        .binary_search_by_key(&key, |[key, _]| u64::from_le_bytes(*key))
-        .ok()?;
-    Some(u64::from_le_bytes(pairs[at][1]))
 }
