@@ -12,6 +12,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use nydus_host::{input, text};
+use ring::hmac;
 
 /// Timeout for a credential helper: on a cold machine, one that starts an interpreter and calls a cloud API takes many
 /// seconds.
@@ -93,6 +94,17 @@ impl Credential {
             Self::Basic { user, password } => Some(format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))),
             _ => None,
         }
+    }
+
+    /// Returns a hash that identifies a long-lived credential. Mirrors store grants by it, so its input never changes.
+    pub fn mark(&self) -> Option<String> {
+        let text = match self {
+            Self::Basic { user, password } => format!("{}:{user}:{password}", user.len()),
+            Self::Identity(token) => token.clone(),
+            Self::Anonymous | Self::Bearer(_) => return None,
+        };
+        let key = hmac::Key::new(hmac::HMAC_SHA256, b"shoal: a caller's mark for mirrors");
+        Some(hex::encode(hmac::sign(&key, text.as_bytes())))
     }
 
     /// Looks up `registry` in `DOCKER_AUTH_CONFIG`, which has the format of the file, and then in Docker's

@@ -5,7 +5,7 @@
 //! credential.
 //!
 //! Every request is authenticated (`call`, `auth`, `token`), follows the redirects that its method allows (`redirect`),
-//! and has its response headers validated (`head`).
+//! and has its response headers validated (`head`). A refused password is not sent again at once ([`pauses`]).
 
 mod auth;
 mod blob;
@@ -16,6 +16,7 @@ pub mod head;
 mod login;
 mod manifest;
 pub(crate) mod objects;
+pub mod pauses;
 mod push;
 mod redirect;
 mod reference;
@@ -172,6 +173,7 @@ impl Client {
             Proxy::Environment | Proxy::Direct => http.clone(),
         };
         let identity = Identity::new(
+            host,
             token_http,
             options.credential.clone(),
             Arc::clone(&options.traffic),
@@ -186,8 +188,14 @@ impl Client {
             Some(socket) => Http::of_socket(socket.clone(), options.timeouts)?,
             None => options.pools.get(options.http())?,
         };
-        let identity = Identity::new(http.clone(), Credential::Anonymous, Arc::clone(&options.traffic), true);
         let host = crate::http::authority(&objects.root);
+        let identity = Identity::new(
+            &host,
+            http.clone(),
+            Credential::Anonymous,
+            Arc::clone(&options.traffic),
+            true,
+        );
         Self::assemble(&host, http, Arc::new(identity), options, Some(objects))
     }
 
@@ -204,7 +212,13 @@ impl Client {
             headers,
             ..ClientOptions::default()
         };
-        let identity = Identity::new(http.clone(), Credential::Anonymous, Arc::clone(&options.traffic), true);
+        let identity = Identity::new(
+            host,
+            http.clone(),
+            Credential::Anonymous,
+            Arc::clone(&options.traffic),
+            true,
+        );
         Self::assemble(host_of(host), http, Arc::new(identity), options, None)
     }
 
@@ -236,7 +250,7 @@ impl Client {
             host, http, traffic, ..
         } = &*self.0;
         let tls_only = self.0.scheme != Scheme::Http;
-        let identity = Identity::new(http.clone(), credential, Arc::clone(traffic), tls_only);
+        let identity = Identity::new(host, http.clone(), credential, Arc::clone(traffic), tls_only);
         let options = ClientOptions {
             scheme: self.0.scheme,
             traffic: Arc::clone(traffic),

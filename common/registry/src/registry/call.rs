@@ -17,9 +17,11 @@ use reqwest::{Request, Response, Url};
 
 use super::head::retry_after;
 use super::login::{Login, is_denial};
+use super::pauses::{self, Attempt, Extent};
 use super::redirect::is_redirect;
 use super::token::{CHALLENGER, MARK, TokenKey};
 use super::{Challenge, Client, Refusal, RegistryError, challenges, secret};
+use crate::credentials::Credential;
 use crate::http::{authority, is_loopback, loggable};
 
 /// Bytes of an error response's body that are kept for the message.
@@ -69,6 +71,8 @@ pub struct Call<'c> {
     /// A refusal says nothing about the credential, and the caller follows it with GET: public.ecr.aws answers the HEAD
     /// request for a blob with 401 although the token is good.
     pub is_tentative: bool,
+    /// Logs in even if the password is [paused](pauses), because a pull of containerd waits for the answer.
+    pub ignores_pause: bool,
 }
 
 /// The identity with which a request is sent.
@@ -94,6 +98,7 @@ impl<'c> Call<'c> {
             patience: None,
             revalidate: false,
             is_tentative: false,
+            ignores_pause: false,
         }
     }
 }
@@ -215,8 +220,21 @@ impl Client {
             if let Authorization::Token(.., Some(challenger)) = &proof {
                 request.headers_mut().insert(CHALLENGER, challenger.clone());
             }
-            let response = self.send(request, call.patience).await?;
+            let response = match &proof {
+                // Boxed: its future would enlarge every request.
+                Authorization::Basic(value) => Box::pin(self.send_password(login, call, value, request)).await?,
+                _ => self.send(request, call.patience).await?,
+            };
             self.log_warnings(&response);
+            if let Authorization::Token(_, key, text, _) = &proof {
+                login.identity().note_answer(key, text, call, response.status());
+            }
+            // Only this node's mirror may pause this node's logins.
+            if let Some(report) = response.headers().get(pauses::REFUSED)
+                && is_loopback(&call.url)
+            {
+                pauses::adopt(&login.identity().credential(), report);
+            }
             if response.status() != StatusCode::UNAUTHORIZED {
                 return Ok(response);
             }
@@ -227,10 +245,8 @@ impl Client {
             }
             let key = (call.repository.to_owned(), call.access.clone());
             // The rejected token is invalidated, even if no attempt follows.
-            match &proof {
-                Authorization::None | Authorization::Given(_) | Authorization::Basic(_) => {}
-                Authorization::Static(value) => login.identity().refuse_static(value),
-                Authorization::Token(_, key, text, _) => login.identity().refuse(key, text),
+            if let Authorization::Static(value) = &proof {
+                login.identity().refuse_static(value);
             }
             // Repeating a rejected password could lock the account.
             let is_final = last || matches!(proof, Authorization::Given(_) | Authorization::Basic(_));
@@ -257,6 +273,55 @@ impl Client {
             }
         }
         unreachable!("the third attempt returns in every branch")
+    }
+
+    /// Sends a request that has the password `basic` unless that is paused, and records the answer.
+    async fn send_password(
+        &self,
+        login: &Login<'_>,
+        call: &Call<'_>,
+        basic: &HeaderValue,
+        request: Request,
+    ) -> Result<Response, RegistryError> {
+        // The identity may have another credential by now.
+        let encoded = basic.to_str().unwrap_or_default().trim_start_matches("Basic ");
+        let credential = Credential::from_auth(encoded).unwrap_or_default();
+        let registry = &login.identity().host;
+        let Some(mut attempt) = Attempt::new(&credential, registry.clone(), call) else {
+            return self.send(request, call.patience).await;
+        };
+        if login.is_own() && *registry != self.0.host {
+            attempt = attempt.through(&self.0.host);
+        }
+
+        let check = async {
+            let url = if login.is_own() {
+                self.url("v2/").await?
+            } else {
+                super::join(&call.url, "/v2/")?
+            };
+            let ping = Call::new(Method::GET, url, "", Access::Pull);
+            let response = self.send(self.request(&ping, Some(basic)), None).await?;
+            self.expect(&Method::GET, response, &[StatusCode::OK]).await.map(drop)
+        };
+        let begun = attempt.begin(check, |error| error.code() == Some(401)).await;
+        // The next request has no password, and so gets what is public, or what a mirror grants the mark in an outage.
+        begun.inspect_err(|_| {
+            lock(login.schemes()).remove(&(call.repository.to_owned(), call.access.clone()));
+        })?;
+
+        let response = self.send(request, call.patience).await?;
+        let status = response.status();
+        if status == StatusCode::UNAUTHORIZED {
+            attempt.refuse_login();
+            if !call.is_tentative {
+                attempt.refuse_repository(Extent::Object(call.url.path().to_owned()));
+            }
+        } else if status.is_success() || is_redirect(status) || status == StatusCode::NOT_FOUND {
+            attempt.accept_login();
+            attempt.accept_repository();
+        }
+        Ok(response)
     }
 
     /// Returns the header with which a request would be sent now; none before a challenge for its repository.
@@ -352,7 +417,7 @@ impl Client {
                 // the challenger, even if the call goes to another host.
                 let challenger = self.0.base.get().filter(|base| !is_loopback(base)).unwrap_or(&call.url);
                 // Boxed: this rare future would enlarge every request.
-                let token = Box::pin(login.identity().token(&key, challenger, is_optional)).await;
+                let token = Box::pin(login.identity().token(&key, challenger, call, is_optional)).await;
                 let text = token.inspect_err(|_| {
                     // Storage may challenge an expired URL, and yet need no token for the next one.
                     if !login.is_own() {

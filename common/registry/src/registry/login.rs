@@ -99,7 +99,7 @@ impl Client {
         let host = others.entry(url.origin()).or_insert_with(|| {
             Arc::new(OtherHost {
                 url: url.clone(),
-                identity: self.0.identity.anonymous(),
+                identity: self.0.identity.anonymous(&authority(url)),
                 schemes: Schemes::default(),
                 renewal: tokio::sync::Mutex::default(),
             })

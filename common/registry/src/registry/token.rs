@@ -2,7 +2,7 @@
 //!
 //! A token is valid for some scopes and some minutes. Concurrent readers share one token request and its result, even a
 //! failure, since separate retries would fail one after another. Beyond that, a failure is cached only for a mirror
-//! that recognizes this client's [mark](MARK).
+//! that recognizes this client's [mark](MARK), and a refused password [pauses](super::pauses).
 //!
 //! A token's lifetime counts from its arrival, on the local monotonic clock. `issued_at` is ignored: clock skew at
 //! registries is more common than a token that arrives old.
@@ -15,13 +15,14 @@ use http::header::{ACCEPT, AUTHORIZATION};
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use nydus_host::sync::lock;
 use reqwest::{Request, Response, Url};
-use ring::hmac;
 use tokio::time::Instant;
 
 use super::endpoint::TokenHosts;
 use super::head::retry_after;
-use super::redirect::ask_token_service;
-use super::{Refusal, RegistryError, Traffic, secret};
+use super::login::is_denial;
+use super::pauses::{Attempt, Extent};
+use super::redirect::{ask_token_service, is_redirect};
+use super::{Call, Refusal, RegistryError, Traffic, secret};
 use crate::credentials::Credential;
 use crate::http::{Http, HttpError, Step, is_loopback, loggable, step};
 
@@ -66,10 +67,37 @@ struct Token {
     since: Instant,
     renew: Instant,
     end: Instant,
+    standing: Standing,
+}
+
+/// What the registry's answers say about a token. One that is due for replacement is kept, and serves during a pause.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    Good,
+    /// It follows a refusal, and has had no answer. Some services give an anonymous token for a wrong password, which
+    /// only that answer shows.
+    OnTrial,
+    /// A refusal may mean that it has expired.
+    Suspected,
+    /// It has had a 401.
+    Rejected,
+}
+
+impl Token {
+    fn is_dropped(&self) -> bool {
+        matches!(self.standing, Standing::Suspected | Standing::Rejected)
+    }
+
+    /// Whether a pause keeps it from being replaced.
+    fn has_to_serve(&self, attempt: &Attempt) -> bool {
+        attempt.is_paused() || (self.standing != Standing::Rejected && attempt.pauses_renewals())
+    }
 }
 
 /// The credential for one registry and its mirrors, and the tokens obtained with it.
 pub(super) struct Identity {
+    /// That of the registry.
+    pub(super) host: String,
     http: Http,
     traffic: Arc<Traffic>,
     /// The registry itself uses TLS, even if a mirror relays its challenges in plain text.
@@ -91,8 +119,9 @@ struct State {
 }
 
 impl Identity {
-    pub(super) fn new(http: Http, credential: Credential, traffic: Arc<Traffic>, tls_only: bool) -> Self {
+    pub(super) fn new(host: &str, http: Http, credential: Credential, traffic: Arc<Traffic>, tls_only: bool) -> Self {
         Self {
+            host: host.to_owned(),
             http,
             traffic,
             tls_only,
@@ -104,9 +133,10 @@ impl Identity {
         }
     }
 
-    /// Returns an identity with the same connections, and without the credential and tokens.
-    pub(super) fn anonymous(&self) -> Self {
+    /// Returns an identity at `host` with the same connections, and without the credential and tokens.
+    pub(super) fn anonymous(&self, host: &str) -> Self {
         Self::new(
+            host,
             self.http.clone(),
             Credential::Anonymous,
             Arc::clone(&self.traffic),
@@ -125,6 +155,10 @@ impl Identity {
         lock(&self.state).credential == *credential
     }
 
+    pub(super) fn credential(&self) -> Credential {
+        lock(&self.state).credential.clone()
+    }
+
     pub(super) fn basic(&self) -> Option<HeaderValue> {
         let text = lock(&self.state).credential.basic_header()?;
         secret(&text).ok()
@@ -132,13 +166,7 @@ impl Identity {
 
     /// Returns the value of [`MARK`], if the credential is long-lived.
     pub(super) fn mark(&self) -> Option<HeaderValue> {
-        let text = match &lock(&self.state).credential {
-            Credential::Basic { user, password } => format!("{}:{user}:{password}", user.len()),
-            Credential::Identity(token) => token.clone(),
-            Credential::Anonymous | Credential::Bearer(_) => return None,
-        };
-        let key = hmac::Key::new(hmac::HMAC_SHA256, b"shoal: a caller's mark for mirrors");
-        secret(&hex::encode(hmac::sign(&key, text.as_bytes()))).ok()
+        secret(&lock(&self.state).credential.mark()?).ok()
     }
 
     /// Returns the configured access token, until it is refused.
@@ -164,14 +192,40 @@ impl Identity {
         lock(&self.state).static_refused = false;
     }
 
-    /// Drops a token that the registry rejected, unless it was replaced meanwhile.
-    pub(super) fn refuse(&self, key: &TokenKey, text: &str) {
+    /// Takes the registry's answer to a request with a token, unless that was replaced meanwhile. A 401 drops it.
+    pub(super) fn note_answer(&self, key: &TokenKey, text: &str, call: &Call<'_>, status: StatusCode) {
         let slot = lock(&self.state).slots.get(key).cloned();
         // A locked slot is being renewed already.
-        if let Some(mut held) = slot.as_ref().and_then(|slot| slot.try_lock().ok())
-            && held.token.as_ref().is_some_and(|token| token.text == text)
+        let Some(mut held) = slot.as_ref().and_then(|slot| slot.try_lock().ok()) else {
+            return;
+        };
+        let Some(token) = held.token.as_mut().filter(|token| token.text == text) else {
+            return;
+        };
+
+        let before = token.standing;
+        let refused = match status.as_u16() {
+            _ if status.is_success() || is_redirect(status) => None,
+            _ if call.is_tentative => return,
+            401 => Some(Extent::Object(call.url.path().to_owned())),
+            400 | 403 | 404 => Some(Extent::Renewals),
+            _ => return,
+        };
+        if status == StatusCode::UNAUTHORIZED {
+            token.standing = Standing::Rejected;
+        } else if before == Standing::OnTrial {
+            token.standing = Standing::Good;
+        }
+
+        // A token that has served before says nothing about the password.
+        if before != Standing::Good
+            && let Some(attempt) = attempt(&self.credential(), key, call)
         {
-            held.token = None;
+            match refused {
+                None => attempt.accept_repository(),
+                Some(extent) if before == Standing::OnTrial => attempt.refuse_repository(extent),
+                Some(_) => {}
+            }
         }
     }
 
@@ -179,7 +233,11 @@ impl Identity {
     pub(super) fn drop_old_tokens(&self, sent: Instant) -> bool {
         let state = &mut *lock(&self.state);
         for mut held in state.slots.values().filter_map(|slot| slot.try_lock().ok()) {
-            if held.token.take_if(|token| token.since + MIN_LIFETIME < sent).is_some() {
+            if let Some(token) = &mut held.token
+                && !token.is_dropped()
+                && token.since + MIN_LIFETIME < sent
+            {
+                token.standing = Standing::Suspected;
                 state.dropped = Some(Instant::now());
             }
         }
@@ -192,13 +250,18 @@ impl Identity {
         &self,
         key: &TokenKey,
         challenger: &Url,
+        call: &Call<'_>,
         is_optional: bool,
     ) -> Result<String, RegistryError> {
         let called_at = Instant::now();
         let slot = Arc::clone(lock(&self.state).slots.entry(key.clone()).or_default());
         let mut held = slot.lock().await;
         let now = Instant::now();
-        if let Some(token) = held.token.as_ref().filter(|token| now < token.renew) {
+        if let Some(token) = held
+            .token
+            .as_ref()
+            .filter(|token| !token.is_dropped() && now < token.renew)
+        {
             return Ok(token.text.clone());
         }
 
@@ -209,8 +272,23 @@ impl Identity {
             return Err(error.clone());
         }
 
-        match step(Step::Token, self.fetch(key, challenger)).await {
-            Ok(token) => {
+        let credential = self.credential();
+        let attempt = attempt(&credential, key, call);
+        if let Some((token, attempt)) = held.token.as_ref().zip(attempt.as_ref())
+            && now < token.end
+            && token.has_to_serve(attempt)
+        {
+            return Ok(token.text.clone());
+        }
+
+        let follows_refusal = held.token.as_ref().is_some_and(Token::is_dropped)
+            || attempt.as_ref().is_some_and(Attempt::was_repository_refused);
+        let is_valid = |token: &Token| !token.is_dropped() && Instant::now() < token.end;
+        match step(Step::Token, self.log_in(key, challenger, &credential, attempt)).await {
+            Ok(mut token) => {
+                if follows_refusal {
+                    token.standing = Standing::OnTrial;
+                }
                 let text = token.text.clone();
                 *held = Held {
                     token: Some(token),
@@ -219,7 +297,7 @@ impl Identity {
                 Ok(text)
             }
             // The early renewal failed, but the token is still valid.
-            Err(error) if held.token.as_ref().is_some_and(|token| Instant::now() < token.end) => {
+            Err(error) if held.token.as_ref().is_some_and(is_valid) => {
                 tracing::debug!(%error, "a token could not be renewed yet");
                 Ok(held.token.as_ref().map(|token| token.text.clone()).unwrap_or_default())
             }
@@ -237,12 +315,54 @@ impl Identity {
         }
     }
 
-    /// Asks the token service: with POST first if there is a secret to send, and otherwise with GET first.
-    async fn fetch(&self, key: &TokenKey, challenger: &Url) -> Result<Token, RegistryError> {
-        let (credential, get_only) = {
-            let state = lock(&self.state);
-            (state.credential.clone(), state.get_only.contains(&key.realm))
+    /// Asks the token service unless the password is paused, and records its answer.
+    async fn log_in(
+        &self,
+        key: &TokenKey,
+        challenger: &Url,
+        credential: &Credential,
+        attempt: Option<Attempt>,
+    ) -> Result<Token, RegistryError> {
+        let Some(mut attempt) = attempt else {
+            return self.fetch(key, challenger, credential, false).await;
         };
+
+        // This is the request of `docker login`.
+        let unscoped = TokenKey {
+            scopes: Vec::new(),
+            ..key.clone()
+        };
+        let check = async { self.fetch(&unscoped, challenger, credential, true).await.map(drop) };
+        // OAuth refuses a refresh token with 400. For a password that status only objects to the request.
+        let is_refusal = |error: &RegistryError| {
+            is_denial(error) || (error.code() == Some(400) && matches!(credential, Credential::Identity(_)))
+        };
+        attempt.begin(Box::pin(check), is_refusal).await?;
+
+        let fetched = self
+            .fetch(key, challenger, credential, attempt.was_login_refused())
+            .await;
+        match &fetched {
+            Ok(_) => attempt.accept_login(),
+            Err(error) if is_refusal(error) => {
+                attempt.refuse_login();
+                attempt.refuse_repository(Extent::All);
+            }
+            Err(_) => {}
+        }
+        fetched
+    }
+
+    /// Asks the token service: with POST first if there is a secret to send, and otherwise with GET first. A password
+    /// that `was_refused` in both forms is sent in one.
+    async fn fetch(
+        &self,
+        key: &TokenKey,
+        challenger: &Url,
+        credential: &Credential,
+        was_refused: bool,
+    ) -> Result<Token, RegistryError> {
+        let get_only = was_refused || lock(&self.state).get_only.contains(&key.realm);
         let sends_secret = matches!(credential, Credential::Basic { .. } | Credential::Identity(_));
         // A challenge must not downgrade a secret to plain HTTP, except to a token service on this machine.
         let needs_tls = key.from_tls || (self.tls_only && !self.hosts.is_plain(&key.realm));
@@ -254,19 +374,19 @@ impl Identity {
 
         // A refresh token can only be sent in the OAuth 2 form of a POST.
         if let Credential::Identity(_) = credential {
-            return self.post(key, challenger, &credential).await;
+            return self.post(key, challenger, credential).await;
         }
         let can_post = sends_secret && !get_only;
         if !can_post {
-            return match self.get(key, challenger, &credential).await {
-                Err(error) if error.status() == Some(StatusCode::METHOD_NOT_ALLOWED) => {
-                    self.post(key, challenger, &credential).await
+            return match self.get(key, challenger, credential).await {
+                Err(error) if error.code() == Some(405) || (was_refused && error.code() == Some(404)) => {
+                    self.post(key, challenger, credential).await
                 }
                 outcome => outcome,
             };
         }
 
-        let error = match self.post(key, challenger, &credential).await {
+        let error = match self.post(key, challenger, credential).await {
             Ok(token) => return Ok(token),
             Err(error) => error,
         };
@@ -278,7 +398,7 @@ impl Identity {
         if unreachable || error.status() == Some(StatusCode::TOO_MANY_REQUESTS) {
             return Err(error);
         }
-        let token = self.get(key, challenger, &credential).await?;
+        let token = self.get(key, challenger, credential).await?;
         // POST is skipped from now on only if the service has rejected it, because other failures may be temporary.
         if error
             .status()
@@ -368,6 +488,12 @@ impl Identity {
     }
 }
 
+fn attempt(credential: &Credential, key: &TokenKey, call: &Call<'_>) -> Option<Attempt> {
+    // One token service may keep separate accounts for each of its registries.
+    let service = key.service.as_ref().map(|service| format!("?service={service}"));
+    Attempt::new(credential, loggable(&key.realm) + &service.unwrap_or_default(), call)
+}
+
 /// Returns the body of a POST to a token service.
 fn form(key: &TokenKey, credential: &Credential) -> String {
     let mut form = url::form_urlencoded::Serializer::new(String::new());
@@ -414,6 +540,7 @@ fn parse(body: &[u8], now: Instant) -> Option<Token> {
         since: now,
         renew: now + (life - MARGIN.min(life / 4)),
         end: now + life,
+        standing: Standing::Good,
     })
 }
 
