@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nydus_host::sync::lock;
+use nydus_registry::registry::pauses;
 use nydus_registry::route::{Alternative, Candidates, Equivalent};
 use nydus_registry::{Backend, Credential, CredentialSource, hosts};
 use serde::Deserialize;
@@ -86,9 +87,10 @@ type OnResponse = Box<dyn Fn(&str, &Value) + Send + Sync>;
 
 impl BackendSource {
     /// Has this process reach registries at the hosts that the snapshotter has found. They are in a file, which
-    /// outlasts the snapshotter.
+    /// outlasts the snapshotter. So are the passwords that registries have refused.
     pub(crate) fn use_registry_hosts_file(&self) {
         hosts::follow(self.socket.with_file_name(hosts::FILE));
+        pauses::remember_in(self.socket.with_file_name(pauses::FILE));
     }
 
     /// Returns the blobs of all images of the snapshotter.

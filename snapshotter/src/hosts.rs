@@ -25,6 +25,7 @@ use nydus_host::sync::lock;
 use nydus_host::{input, text};
 use nydus_rafs::Algorithm;
 use nydus_registry::hosts::{self, Host, Hosts};
+use nydus_registry::registry::pauses;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -137,6 +138,7 @@ impl Watcher {
             ..State::default()
         });
         hosts::follow(file.clone());
+        pauses::remember_in(file.with_file_name(pauses::FILE));
         let watcher = Arc::new(Self {
             options,
             file,

@@ -39,9 +39,11 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use nydus_host::private;
+use nydus_registry::registry::pauses;
 use tokio::sync::{Mutex, Notify};
 use tokio_util::sync::CancellationToken;
 
+use crate::auth::credentials::end_pauses_of_pull;
 use crate::blocking;
 use crate::containerd::{CRI_NAMESPACE, namespace_of};
 use crate::daemons::{Daemons, Lower, Routes};
@@ -408,6 +410,14 @@ impl Snapshots {
             self.routes()
                 .keychain()
                 .note_unpacking(labels::reference(labels).as_ref());
+        }
+        // containerd has read the manifest, so the registry has accepted the password of this pull.
+        if let Some(image) = labels::reference(labels).filter(|_| layer.target.is_some() && pauses::any())
+            && !self.routes().keychain().is_pulling(&image)
+        {
+            let secret = layer.secret.clone();
+            let ending = blocking::spawn(move || end_pauses_of_pull(secret.as_ref(), &image));
+            ending.await.map_err(|error| SnapshotError::Task(error.to_string()))?;
         }
         match (&layer.target, &layer.image) {
             (Some(_), Some(image)) => self.inner.daemons.expect(image),

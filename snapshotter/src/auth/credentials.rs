@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use nydus_host::sync::lock;
 use nydus_registry::credentials::{Credential, IDENTITY, docker_config};
-use nydus_registry::registry::Reference;
+use nydus_registry::registry::{Reference, pauses};
 
 use super::lookups::{Answer, Outlook};
 use crate::jobs;
@@ -35,6 +35,17 @@ pub enum ResolvedCredential {
     /// A bearer token.
     #[debug("Token(..)")]
     Token(String),
+}
+
+impl ResolvedCredential {
+    /// Lets the node send this password again, because containerd has got into a registry with it.
+    pub(super) fn end_pauses(self) {
+        match self {
+            Self::Basic { user, password } if user == IDENTITY => pauses::end(&Credential::Identity(password)),
+            Self::Basic { user, password } => pauses::end(&Credential::Basic { user, password }),
+            Self::Token(_) => {}
+        }
+    }
 }
 
 impl From<&PullSecret> for ResolvedCredential {
@@ -68,6 +79,13 @@ pub(crate) fn find_for_mount(from_labels: Option<&PullSecret>, image: &Reference
     from_labels
         .map(ResolvedCredential::from)
         .or_else(|| lookup_with_timeout(image.registry(), LOOKUP_TIMEOUT, move |_| ask_docker(&name).found.pop()))
+}
+
+/// Ends the pauses of the password with which a client other than kubelet has most likely pulled `image`. Blocks.
+pub(crate) fn end_pauses_of_pull(from_labels: Option<&PullSecret>, image: &Reference) {
+    if let Some(credential) = find_for_mount(from_labels, image) {
+        credential.end_pauses();
+    }
 }
 
 /// Runs a lookup for `registry` with a timeout. Returns `None` at once while an earlier lookup is overdue.

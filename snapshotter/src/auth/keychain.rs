@@ -76,6 +76,7 @@ impl Pull {
 
     fn accept(&self) {
         self.is_accepted.store(true, Ordering::Relaxed);
+        ResolvedCredential::from(&self.secret).end_pauses();
     }
 }
 
@@ -109,6 +110,7 @@ impl Offer {
     /// repository.
     pub(crate) fn confirm(&self) -> bool {
         let Pull { image, secret, .. } = &*self.pull;
+        ResolvedCredential::from(secret).end_pauses();
         let is_new = self.keychain.stored(image).first() != Some(secret);
         self.keychain.keep_for(&self.namespace, image, secret.clone());
         is_new
@@ -262,6 +264,11 @@ impl Keychain {
         self.stored(image)
             .into_iter()
             .find(|secret| *secret != PullSecret::ANONYMOUS)
+    }
+
+    /// Whether a pull of `image` runs through the image service.
+    pub(crate) fn is_pulling(&self, image: &Reference) -> bool {
+        lock(&self.pulled).pulls_of(image).next().is_some()
     }
 
     /// Notes that containerd unpacks a layer for CRI: of `image`, or of any image if it names none. Unless a later pull

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::fs;
 use std::path::PathBuf;
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use containerd_snapshots::api::snapshots::v1::{CommitSnapshotRequest, PrepareSnapshotRequest};
@@ -388,6 +389,42 @@ async fn shared_estargz_layers_use_every_repository() -> Result<()> {
         "a repository was asked for a layer that it does not share"
     );
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_password_pauses_in_all_programs_until_a_pull_succeeds() -> Result<()> {
+    if !met(CONTAINERD) {
+        return Ok(());
+    }
+    let fixture = Fixture::with_image("pause").await?;
+    let private = fixture.proxy(Some("unused")).await?;
+    private.set_valid("old", true);
+    let setup = Setup {
+        image_service: true,
+        ..fixture.setup(&private)?
+    };
+    let node = fixture.node(&setup, &fixture.proxy(None).await?)?;
+    let kubelet = image_service(&node).await?;
+    let image = name(&private, "app:1");
+    kubelet.pull_as(&image, USER, "old").await?;
+    let container = Container::start(&node, &image, "pause")?;
+    node.settle()?;
+
+    // nydusd reads, and the snapshotter asks the registry for each new pod.
+    private.set_valid("old", false);
+    let began = Instant::now();
+    for number in 0..3 {
+        ensure!(container.read(&node, number).is_err());
+        ensure!(!kubelet.has_image_for(&format!("pod-{number}"), &image).await?);
+    }
+    let wrong = private.wrong_logins();
+    ensure!(wrong <= 2 + began.elapsed().as_secs() / 10, "{wrong} wrong logins");
+    ensure!(kubelet.pull_as(&image, USER, "old").await.is_err());
+    ensure!(private.wrong_logins() > wrong, "the pull has not reached the registry");
+
+    private.set_valid("old", true);
+    kubelet.pull_as(&image, USER, "old").await?;
+    container.read_from(&node, 0, &private)
 }
 
 #[tokio::test(flavor = "multi_thread")]
