@@ -412,7 +412,7 @@ impl Proxy {
             .authorization
             .as_ref()
             .map(|value| self.keys.caller(value.as_bytes()));
-        let mark = parsed.mark.as_ref().map(|mark| self.keys.mark(mark.as_bytes()));
+        let mark = parsed.mark().map(|mark| self.keys.mark(mark.as_bytes()));
 
         // Only `/v2/` can come without a registry.
         let Some(registry) = parsed.registry.as_deref() else {

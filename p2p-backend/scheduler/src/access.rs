@@ -253,6 +253,16 @@ impl AuthCache {
         }
     }
 
+    /// Does the same for a grant that the registry has not just given, and which therefore undoes no refusal of the mark.
+    pub fn share_with_mark(&mut self, access: &Access, mark: [u8; 32], now: Time) {
+        let marked = access.by(Some(mark));
+        let worth = |access| self.find(access).map(|grant| (grant.size.is_some(), grant.expiry));
+        // Most requests add nothing, and must not have the grants saved again.
+        if worth(access) > worth(&marked) && !self.is_refused(&marked) {
+            self.extend_to_mark(access, mark, now);
+        }
+    }
+
     fn insert(&mut self, access: &Access, grant: Grant) {
         // Any caller can cause refusals, so they never take the room of a grant.
         if self.grants.len() >= MAX_GRANTS {
@@ -456,6 +466,24 @@ mod tests {
                 "{written_by}"
             );
         }
+    }
+
+    #[test]
+    fn earlier_grant_is_shared_with_a_mark_once_and_not_after_its_refusal() {
+        let (mut cache, ann) = granted(ANN);
+        let mark = [9; 32];
+        let marked = ann.by(Some(mark));
+        cache.share_with_mark(&ann.by(BOB), mark, at(1));
+        assert_eq!(cache.lookup(&marked, at(1)), Unknown);
+        cache.share_with_mark(&ann, mark, at(1));
+        assert_eq!(cache.lookup(&marked, at(1)), Stale(SIZE));
+        assert!(cache.take_changes(at(1)).is_some());
+        cache.share_with_mark(&ann, mark, at(2));
+        assert!(cache.take_changes(at(2)).is_none());
+
+        cache.revoke_repository(&marked, at(3));
+        cache.share_with_mark(&ann, mark, at(4));
+        assert_eq!(cache.lookup(&marked, at(4)), Unknown);
     }
 
     #[test]

@@ -131,6 +131,20 @@ impl Admission {
         content: &ContentRequest,
         first: Option<Range<u64>>,
     ) -> Result<(u64, PieceSubscriptions), Failure> {
+        let admitted = self.authorize(content, first).await?;
+        // The grant may come from the check of another caller with the same password or token.
+        if let Some(mark) = content.mark {
+            self.driver
+                .auth_cache(|cache, now| cache.share_with_mark(&content.context.access, mark, now));
+        }
+        Ok(admitted)
+    }
+
+    async fn authorize(
+        self: &Arc<Self>,
+        content: &ContentRequest,
+        first: Option<Range<u64>>,
+    ) -> Result<(u64, PieceSubscriptions), Failure> {
         let context = &content.context;
 
         // Another front end has already authorized the caller.

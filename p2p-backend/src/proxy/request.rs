@@ -88,6 +88,19 @@ pub(crate) struct ParsedRequest {
 }
 
 impl ParsedRequest {
+    /// Returns the mark that the caller has sent, or else that of its password. What one program was granted with a
+    /// password thus serves a restarted nydusd, which in an outage meets no challenge and sends only the mark.
+    pub(super) fn mark(&self) -> Option<HeaderValue> {
+        let of_password = || {
+            let account = self.authorization.as_ref()?.to_str().ok()?.strip_prefix("Basic ")?;
+            let mark = nydus_registry::Credential::from_auth(account).ok()?.mark()?;
+            let mut mark = HeaderValue::try_from(mark).ok()?;
+            mark.set_sensitive(true);
+            Some(mark)
+        };
+        self.mark.clone().or_else(of_password)
+    }
+
     /// Whether the caller asks the registry itself if the mirror fails, as containerd and nydusd do.
     pub(super) fn can_bypass_mirror(&self) -> bool {
         self.containerd.is_some() || self.verifies
