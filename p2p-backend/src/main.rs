@@ -14,6 +14,7 @@ use futures::FutureExt as _;
 use nydus_backend::mirror::{DEFAULT_PATH, Mirror, Settings, reload};
 use nydus_host::space::Size;
 use nydus_host::text::{self, OneLine};
+use nydus_registry::registry::pauses;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -219,6 +220,7 @@ async fn serve(config: Settings) -> anyhow::Result<Next> {
     let registries: Vec<String> = config.registries.iter().map(|registry| registry.name.clone()).collect();
     let mirrors: Vec<String> = config.mirrors.iter().map(|mirror| mirror.url.to_string()).collect();
     let data_dir = config.data_dir.display().to_string();
+    pauses::remember_in(config.data_dir.join(pauses::FILE));
     let mirror = Mirror::open(config).await?;
     let [listen, health, metrics] = mirror
         .addresses()

@@ -40,7 +40,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version}
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 use nydus_registry::http::BULK;
-use nydus_registry::registry::CHALLENGER;
+use nydus_registry::registry::{CHALLENGER, MARK, pauses};
 use nydus_scheduler::port::Upstream;
 use nydus_scheduler::{AuthKeys, Object};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -165,6 +165,8 @@ impl Proxy {
         let namespace = containerd::namespace(request.uri()).and_then(|name| HeaderValue::try_from(name).ok());
         let resumes = renewal::resumes_with_token(request.headers());
 
+        let mark = request.headers().get(MARK).cloned();
+
         let mut failed = None;
         let (kind, outcome, challenger) = if request.method() == Method::CONNECT {
             ("other", self.tunnels.tunnel(request).await, None)
@@ -186,6 +188,10 @@ impl Proxy {
 
         // The caller repeats this host with its token, so that the token goes to no other host of the registry.
         answer.headers_mut().extend(challenger.map(|name| (CHALLENGER, name)));
+        // The caller asks the registry next, and must not repeat a login that was refused here.
+        if let Some(report) = mark.filter(|_| failed.is_some()).as_ref().and_then(pauses::report) {
+            answer.headers_mut().insert(pauses::REFUSED, report);
+        }
         if let Some(namespace) = namespace {
             answer.headers_mut().insert(NAMESPACE, namespace);
         }

@@ -93,6 +93,8 @@ pub(crate) struct Call<'a> {
     pub(crate) authorization: Option<&'a HeaderValue>,
     /// The caller may have a login to answer a challenge with.
     pub(crate) has_own_login: bool,
+    /// The caller is containerd, whose pulls reach the registry also while a refused password pauses.
+    pub(crate) is_containerd: bool,
     /// Replaces the mirror's own.
     pub(crate) user_agent: Option<&'a HeaderValue>,
     /// All of it, for a source.

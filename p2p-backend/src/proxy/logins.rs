@@ -9,7 +9,7 @@ use http::{HeaderValue, Method, StatusCode};
 use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use nydus_host::text;
-use nydus_registry::registry::{Access, Call, Client, RegistryError};
+use nydus_registry::registry::{Access, Call, Client, MARK, RegistryError};
 use nydus_scheduler::AuthKeys;
 
 use super::{ANY_MANIFEST, CONTENT_DIGEST, Proxy};
@@ -30,13 +30,15 @@ struct Login {
 
 impl Login {
     /// Gets the header with which `client` reads `path`. A new client first makes a request to meet the challenge.
-    async fn obtain(client: Client, repository: &str, path: &str, is_new: bool) -> Result<Self, RegistryError> {
+    async fn obtain(client: Client, read: &upstream::Call<'_>, is_new: bool) -> Result<Self, RegistryError> {
+        let path = read.path;
         let mut call = Call::new(
             Method::HEAD,
             client.url(path.trim_start_matches('/')).await?,
-            repository,
+            read.repo,
             Access::Pull,
         );
+        call.ignores_pause = read.is_containerd;
         call.headers.insert(ACCEPT, ANY_MANIFEST.clone());
 
         // public.ecr.aws answers HEAD for a blob with 401 although the token is good.
@@ -93,6 +95,18 @@ impl Logins {
         path: &str,
         theirs: Option<&HeaderValue>,
     ) -> Result<Option<HeaderValue>, LoginError> {
+        self.log_in_for(registry, repository, path, theirs, false).await
+    }
+
+    /// The same for any caller. No pause of a refused password holds back a pull of containerd.
+    async fn log_in_for(
+        &self,
+        registry: &str,
+        repository: &str,
+        path: &str,
+        theirs: Option<&HeaderValue>,
+        is_containerd: bool,
+    ) -> Result<Option<HeaderValue>, LoginError> {
         let (_, lends) = self
             .upstreams
             .links()
@@ -120,6 +134,7 @@ impl Logins {
             repo: repository,
             path,
             accept: Some(&ANY_MANIFEST),
+            is_containerd,
             ..Default::default()
         };
         let own = match Box::pin(self.upstreams.challenger(&head)).await {
@@ -133,7 +148,7 @@ impl Logins {
             let client = known
                 .as_ref()
                 .map_or_else(|| own.as_user(credential), |known| Ok(known.client.clone()))?;
-            Login::obtain(client, repository, path, known.is_none()).await
+            Login::obtain(client, &head, known.is_none()).await
         };
 
         match Box::pin(attempt).await {
@@ -184,8 +199,17 @@ impl Logins {
         if let Some(parsed) = &parsed
             && let Some((registry, repo)) = parsed.registry.as_deref().zip(parsed.target.repo())
         {
+            // The token hides the password, whose mark keeps the grants across a restart.
+            request.headers_mut().extend(parsed.mark().map(|mark| (MARK, mark)));
+            let is_containerd = parsed.containerd.is_some();
             match self
-                .log_in(registry, repo, request.uri().path(), parsed.authorization.as_ref())
+                .log_in_for(
+                    registry,
+                    repo,
+                    request.uri().path(),
+                    parsed.authorization.as_ref(),
+                    is_containerd,
+                )
                 .await
             {
                 Ok(token) => {

@@ -228,6 +228,7 @@ impl Manifests {
             path: &path,
             accept: accept.as_ref(),
             has_own_login: parsed.containerd.is_some(),
+            is_containerd: parsed.containerd.is_some(),
             // containerd goes on to the registry, whereas another client would wait for it: 30 s by default.
             patience: parsed.containerd.is_none().then_some(3 * self.first_byte),
             ..relayed(parsed)

@@ -104,6 +104,7 @@ impl FetchContext {
             credential: Some(&self.credential),
             whole: self.whole,
             revalidates: self.revalidates,
+            is_containerd: self.is_containerd,
             hops: &self.hops,
             ..Call::default()
         }

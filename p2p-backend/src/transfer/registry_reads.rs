@@ -174,6 +174,7 @@ fn inherit_from_readers(
             context.key = theirs.key;
             context.credential = theirs.credential.clone();
             context.revalidates |= theirs.revalidates;
+            context.is_containerd |= theirs.is_containerd;
         }
         // The hops are the mirrors that a request has passed. They are sent on, so that a loop is detected.
         if theirs.hops.len() > context.hops.len() {
@@ -469,6 +470,7 @@ impl Transfer {
             hops: Vec::new(),
             verifies: true,
             whole: true,
+            is_containerd: false,
             ..self.context.clone()
         });
         let driver = self.driver.clone();

@@ -239,7 +239,11 @@ impl Probe<'_> {
         };
         let mut request = self.upstreams.registry(via, link).request(&head).await?;
         // A refusal of a blob's HEAD is not final: public.ecr.aws answers it with 401 although the token is good.
-        request.is_tentative = call.blob.is_some();
+        // A password is not tried twice, because each try brings its account closer to a lock.
+        let has_password = call
+            .authorization
+            .is_some_and(|theirs| theirs.as_bytes().starts_with(b"Basic "));
+        request.is_tentative = call.blob.is_some() && !has_password;
         // A caller without a token needs the challenge, and GET would only repeat it.
         let has_no_token = request.who == AuthIdentity::Caller(None);
         let answer = match link.client.call(&request).await {

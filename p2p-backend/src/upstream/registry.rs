@@ -118,6 +118,7 @@ impl Registry<'_> {
         request.patience = patience.filter(|_| self.via == Upstream::Registry);
         // An authorization check must reach the registry, and not the cached target of an earlier redirect.
         request.revalidate = call.authorizes;
+        request.ignores_pause = call.is_containerd;
         // Without a caller's token, the mirror logs in itself if it lends an account or asks on its own behalf. A
         // caller's token goes only to a trusted upstream.
         request.who = match call.authorization {

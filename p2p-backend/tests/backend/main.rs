@@ -26,6 +26,7 @@ mod manifests;
 mod memory;
 mod node;
 mod other_hosts;
+mod pauses;
 mod prefixed;
 mod program;
 mod proxies;
