@@ -66,6 +66,8 @@ struct Shared {
 struct State {
     content: Content,
     access: Access,
+    /// The only repository to which the mode applies.
+    confined_to: Option<String>,
     service: Option<Service>,
     uploads: Uploads,
     requests: Vec<Request>,
@@ -262,6 +264,11 @@ impl MockRegistry {
     /// Sets how it treats new and stalled requests.
     pub fn set(&self, mode: Mode) {
         self.shared.mode.send_replace(mode);
+    }
+
+    /// Applies all modes to this repository alone. The others are served as the spec says.
+    pub fn confine_modes(&self, repository: &str) {
+        self.shared.state().confined_to = Some(repository.to_owned());
     }
 
     /// Lets the bodies of [`Mode::Gated`] flow, for good.

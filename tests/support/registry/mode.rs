@@ -28,6 +28,8 @@ pub enum Mode {
     Down,
     /// This status for everything, with `Retry-After: 7`.
     Status(u16),
+    /// 429 for everything, with so many seconds in `Retry-After`.
+    RateLimited(u64),
     /// This status and body for everything.
     StatusWithBody(u16, &'static str),
     /// This status for GET of blobs.

@@ -30,6 +30,11 @@ impl Request {
         self.headers.get(name).map_or("", String::as_str)
     }
 
+    /// Returns whether it asks for something in this repository.
+    pub fn is_for(&self, repository: &str) -> bool {
+        self.subject().is_some_and(|(name, _)| name == repository)
+    }
+
     /// Returns the first and the last byte of a range that states both.
     pub fn range(&self) -> Option<(u64, u64)> {
         let (first, last) = self.range_ends()?;

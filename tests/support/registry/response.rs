@@ -84,6 +84,7 @@ impl Response {
         Some(match *mode {
             Mode::Down => Self::new(503),
             Mode::Status(status) => Self::new(status).header("Retry-After", 7),
+            Mode::RateLimited(seconds) => Self::new(429).header("Retry-After", seconds),
             Mode::StatusWithBody(status, body) => Self::new(status).text(body),
             Mode::GetStatus(status) if request.is_for_blob() && !request.is_head() => Self::new(status),
             Mode::NoHead if request.is_head() => Self::new(405),

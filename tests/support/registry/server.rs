@@ -147,6 +147,10 @@ impl Connection {
         // In this order: a test that has seen the request may set the mode for the next one.
         let mode = self.shared.mode.borrow().clone();
         self.shared.state().requests.push(request.clone());
+        let confined_to = self.shared.state().confined_to.clone();
+        if confined_to.is_some_and(|repository| !request.is_for(&repository)) {
+            return Mode::Plain;
+        }
         if !stalls(&mode) {
             return mode;
         }
