@@ -6,12 +6,14 @@
 #![expect(clippy::print_stdout, reason = "reports cleanup errors and seeds")]
 
 pub mod cluster;
+pub mod file_step;
 pub mod image;
 pub mod node;
 pub mod once;
 pub mod parsers;
 pub mod process;
 mod procfs;
+pub mod reclaim;
 pub mod registry;
 pub mod scratch;
 

@@ -7,9 +7,11 @@ pub mod fuse;
 pub mod machine;
 pub mod nerdctl;
 pub mod runner;
+pub mod scanner;
 pub mod shared;
 pub mod six_starts;
 pub mod stack;
+pub mod task;
 pub mod template;
 
 use std::path::{Path, PathBuf};
@@ -17,6 +19,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_test_support::jobs;
 use nydus_test_support::mirror::{Config, Mirror};
@@ -490,6 +493,13 @@ impl Node {
     /// Returns the process ids of the node's nydusd daemons.
     pub fn nydusd_pids(&self) -> Vec<Pid> {
         crate::process::running_below("nydusd", &self.dir)
+    }
+
+    /// Kills the shared nydusd, and waits until its successor has been started.
+    pub fn kill_nydusd(&self) -> Result<()> {
+        let old = *self.nydusd_pids().first().context("no nydusd runs")?;
+        kill(old, Signal::SIGKILL)?;
+        wait::until("a successor", || self.nydusd_pids().iter().any(|pid| *pid != old))
     }
 
     /// Returns the process ids of the failover holders.

@@ -14,6 +14,8 @@ mod many_layers;
 mod ownership;
 mod programs;
 mod releases;
+mod scanner;
+mod sharing;
 mod sources;
 mod startup_prefetch;
 mod stores;

@@ -83,7 +83,7 @@ impl Converted {
 }
 
 /// Fetches the blob of a descriptor; returns its hex digest and content.
-pub(super) async fn fetch(client: &Client, repo: &str, descriptor: &Value) -> Result<(String, Vec<u8>)> {
+pub async fn fetch(client: &Client, repo: &str, descriptor: &Value) -> Result<(String, Vec<u8>)> {
     let digest = descriptor["digest"].as_str().context("a descriptor has a digest")?;
     let size = descriptor["size"].as_u64().context("a descriptor has a size")?;
     let bytes = client

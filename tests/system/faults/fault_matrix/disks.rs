@@ -11,6 +11,7 @@ use nydus_test_support::wait;
 use nydus_tests::disk::Disk;
 use nydus_tests::node::{Setup, cache};
 use nydus_tests::process::{Process, run};
+use nydus_tests::reclaim::drop_pages;
 use nydus_tests::registry::fixture::Fixture;
 use nydusd::api::Client;
 
@@ -330,16 +331,6 @@ impl FailingSyscall {
         self.strace.stop(Duration::from_secs(5))?;
         Ok(())
     }
-}
-
-fn drop_pages(path: &Path) -> Result<()> {
-    use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-    Ok(posix_fadvise(
-        &std::fs::File::open(path)?,
-        0,
-        0,
-        PosixFadviseAdvice::POSIX_FADV_DONTNEED,
-    )?)
 }
 
 /// Converts in a full work directory, and again after freeing space.
