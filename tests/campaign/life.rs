@@ -1,5 +1,5 @@
 //! A random life of one node: three workers pull, import, run and remove images, and compare each container's tree with
-//! overlayfs's.
+//! overlayfs's. Beside them, long-lived containers write to the files that those images share.
 //!
 //! In the first half the daemons restart. That would hide leaks, so they live through the second half, after which an
 //! empty node must use no more than it did before.
@@ -23,12 +23,14 @@ use self::catalog::{Catalog, Kind};
 use self::levels::Levels;
 use self::restarts::Restart;
 use self::worker::Workers;
+use self::worker::residents::Residents;
 use crate::POLL_INTERVAL;
 use crate::checker::Checker;
 use crate::rng::Rng;
 use crate::testbed::{QUOTA, keep_logs};
 
 const WORKERS: usize = 3;
+const RESIDENTS: usize = 2;
 
 pub(crate) fn run(checker: &Checker, seed: u64, time: Duration, logs: &Path) -> Result<()> {
     let scratch = Scratch::new("life")?;
@@ -47,16 +49,19 @@ pub(crate) fn run(checker: &Checker, seed: u64, time: Duration, logs: &Path) -> 
     setup.index_keys = vec![catalog.key.public.clone()];
     let mut node = Node::start(&scratch.dir("n")?, &setup)?;
     let workers = Workers::new(&catalog, checker, &node)?;
+    let residents = Residents::new(&workers, &node);
 
     let outcome = Life {
         node: &mut node,
         workers: &workers,
+        residents: &residents,
         checker,
         rng: Rng::new(seed),
     }
     .live(time);
     keep_logs(&node, logs);
     println!("{}", workers.table());
+    println!("{}", residents.summary());
     outcome
 }
 
@@ -68,6 +73,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 struct Life<'l> {
     node: &'l mut Node,
     workers: &'l Workers<'l>,
+    residents: &'l Residents<'l>,
     checker: &'l Checker,
     rng: Rng,
 }
@@ -92,6 +98,7 @@ impl Life<'_> {
     fn phase(&mut self, name: &str, time: Duration, restarts: &[Restart]) -> Result<()> {
         self.checker.log(name);
         let workers = self.workers;
+        let residents = self.residents;
         let runtime = tokio::runtime::Handle::current();
         workers.begin();
         std::thread::scope(|scope| {
@@ -103,11 +110,20 @@ impl Life<'_> {
                     workers.work(rng);
                 });
             }
+            for _ in 0..RESIDENTS {
+                let rng = Rng::new(self.rng.next());
+                let runtime = &runtime;
+                scope.spawn(move || {
+                    let _context = runtime.enter();
+                    residents.work(rng);
+                });
+            }
             if let Err(error) = self.pass(time, restarts) {
                 self.checker.fail(format!("{error:#}"));
             }
             workers.end();
         });
+        residents.report();
         self.checker.verdict()?;
         self.empty()
             .with_context(|| format!("emptying the node after the phase {name}"))

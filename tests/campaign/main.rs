@@ -67,8 +67,8 @@ struct Cli {
     /// guarantees
     #[arg(long, conflicts_with = "quota")]
     erofs: bool,
-    /// Pull, import, run and remove images of every kind instead: for half of the time while daemons restart, and then
-    /// to find leaks
+    /// Pull, import, run and remove images of every kind instead, and write to their shared files: for half of the time
+    /// while daemons restart, and then to find leaks
     #[arg(long, conflicts_with_all = ["only", "dedicated", "quota", "erofs"])]
     life: bool,
     /// Scale the durations of faults and of the pauses between them, in percent

@@ -3,13 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use nydus_rafs::Algorithm;
 use nydus_tests::image::rawtar::{empty, file, tar, unterminated};
 use nydus_tests::image::signed::{Key, push_as_zstd};
 use nydus_tests::image::tree::{self, Table};
 use nydus_tests::image::versions::Version;
 use nydus_tests::image::{self, Layer, debian, estargz, smoke};
 use nydus_tests::node::Setup;
+use nydus_tests::node::containerd::Containerd;
 use nydus_tests::node::cri::Cri;
 use nydus_tests::process::{nydusify, run};
 use nydus_tests::scratch::Scratch;
@@ -46,14 +48,32 @@ impl Kind {
 pub(super) struct Image {
     pub(super) kind: Kind,
     pub(super) name: String,
+    /// Its name for overlayfs.
+    pub(super) source: String,
     /// Set if containerd can import it.
     pub(super) archive: Option<PathBuf>,
     tree: Table,
 }
 
+impl Image {
+    /// Reads a file below `root`, and fails unless it has the image's bytes.
+    pub(super) fn check_file(&self, root: &Path, file: &Path) -> Result<()> {
+        let bytes = std::fs::read(root.join(file)).with_context(|| format!("reading /{}", file.display()))?;
+        let digest = Algorithm::Sha256.digest(&bytes);
+        ensure!(
+            self.tree[file].content == Some(digest),
+            "/{} has wrong bytes",
+            file.display()
+        );
+        Ok(())
+    }
+}
+
 pub(super) struct Catalog {
     pub(super) images: Vec<Image>,
     pub(super) key: Key,
+    /// A containerd with overlayfs, which has all images.
+    pub(super) control: Containerd,
     /// In seconds since 1970. A later time is not from a layer: containerd or runc has made or changed that file.
     published: i64,
 }
@@ -66,6 +86,7 @@ impl Catalog {
         let mut catalog = Self {
             images: Vec::new(),
             key: Key::generate(&scratch.dir("key")?)?,
+            control: setup.plain_containerd(&scratch.dir("control")?)?,
             published,
         };
         let pause = debian::pause(&scratch.dir("pause")?)?;
@@ -77,7 +98,7 @@ impl Catalog {
             json!({"Entrypoint": ["/pause"]}),
         )
         .await?;
-        let control = setup.plain_containerd(&scratch.dir("control")?)?;
+        let control = &catalog.control;
         let cri = Cri::connect(&control.socket, &scratch.dir("control/pods")?).await?;
         let has_transfer_service = !control.version().trim_start_matches('v').starts_with("1.");
 
@@ -134,6 +155,7 @@ impl Catalog {
                 catalog.images.push(Image {
                     kind,
                     name,
+                    source,
                     archive,
                     tree,
                 });
@@ -199,7 +221,30 @@ impl Catalog {
 
     /// Reads all of a container's tree, and fails unless it is as on overlayfs.
     pub(super) fn compare(&self, image: &Image, root: &Path) -> Result<()> {
-        let mut differences = tree::differences(&read_tree(root)?, &image.tree, |_, found, expected| {
+        self.compare_with(root, &image.tree)
+    }
+
+    /// The same for a container that has changed its files, as its twin on overlayfs has.
+    pub(super) fn compare_with_twin(&self, root: &Path, twin: &Path) -> Result<()> {
+        self.compare_with(root, &read_tree(twin)?)
+    }
+
+    /// Returns the regular files that are equal in all versions of a kind, without those that a start needs.
+    pub(super) fn common_files(&self, kind: Kind) -> Vec<&Path> {
+        let versions = Vec::from_iter(self.images.iter().filter(|image| image.kind == kind));
+        let mut common = Vec::new();
+        for (path, record) in &versions[0].tree {
+            let is_from_layer = record.kind == 'f' && record.mtime.0 < self.published;
+            let is_needed = path.starts_with("bin") || path.starts_with("etc/passwd");
+            if is_from_layer && !is_needed && versions.iter().all(|image| image.tree.get(path) == Some(record)) {
+                common.push(path.as_path());
+            }
+        }
+        common
+    }
+
+    fn compare_with(&self, root: &Path, expected: &Table) -> Result<()> {
+        let mut differences = tree::differences(&read_tree(root)?, expected, |_, found, expected| {
             if expected.mtime.0 >= self.published {
                 found.mtime = expected.mtime;
             }

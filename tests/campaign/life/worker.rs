@@ -1,5 +1,7 @@
 //! What the workers of a life do with images and containers.
 
+pub(super) mod residents;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -126,10 +128,14 @@ impl<'c> Workers<'c> {
         }
     }
 
+    fn should_work(&self) -> bool {
+        self.is_working.load(Ordering::Relaxed) && !self.checker.has_failed()
+    }
+
     fn take_steps(&self, mut rng: Rng) -> Result<()> {
         // A container is read when the next one has started, so that it lives through other steps with cold files.
         let mut running = None;
-        while self.is_working.load(Ordering::Relaxed) && !self.checker.has_failed() {
+        while self.should_work() {
             let step = *rng.pick(&STEPS);
             let slot = rng.pick(&self.slots);
             let what = format!("{step:?} {}", slot.image.name);
@@ -176,6 +182,13 @@ impl<'c> Workers<'c> {
         Ok(())
     }
 
+    fn pull_if_missing(&self, image: &Image) -> Result<()> {
+        if !self.has(image)? {
+            self.pull(image)?;
+        }
+        Ok(())
+    }
+
     fn import(&self, image: &Image, archive: &Path) -> Result<()> {
         self.call(image, async || {
             let mut ctr = Command::new(self.ctr.get_program());
@@ -207,9 +220,7 @@ impl<'c> Workers<'c> {
     fn start<'w>(&self, slot: &'w Slot<'_>) -> Result<Running<'w>> {
         let image = slot.image;
         let _use = slot.share();
-        if !self.has(image)? {
-            self.pull(image)?;
-        }
+        self.pull_if_missing(image)?;
         let _containerd = self.outages.keep_containerd();
         let container = self.call(image, async || {
             let name = format!("life-{}", self.pods.fetch_add(1, Ordering::Relaxed));
