@@ -24,7 +24,7 @@ use super::{Format, Site, check_files, ensure_shared};
 const TROUBLED: &str = "troubled";
 const HEALTHY: &str = "healthy";
 const FILES: usize = 4;
-/// More than passes a closed gate, and so little that nydusd reads ahead into the next file.
+/// More than passes a closed gate.
 const FILE: u64 = 128 << 10;
 /// More than nydusd has threads for one image.
 const WEIGHTS: usize = 300;
@@ -44,8 +44,9 @@ impl Neighbors {
     /// `complete_after` is the troubled image's label.
     async fn new(complete_after: &'static str) -> Result<Self> {
         let mut site = Site::new("neighbors")?;
-        let base = Version::new(1, FILES as u64, FILE);
-        // The first file of the base is the troubled image's alone.
+        let mut base = Version::new(1, FILES as u64, FILE);
+        // The first file of the base is the troubled image's alone, but its chunk is that of a shared file too.
+        base.0[0] = base.0[1].clone();
         let code = tar(&[empty(format!(".wh.{}", Version::name(0))), file("code", "web")]);
         site.publish(Format::Converted, HEALTHY, "1", &[base.tar(), code])
             .await?;
@@ -99,13 +100,13 @@ impl Neighbors {
         Process::start("dd", dd, &self.site.scratch.path().join("dd.log"))
     }
 
-    /// Returns whether the troubled repository was asked for a shared file of the base. Its own blob is shorter than
-    /// the base's first file, and the shell is cached.
+    /// Returns whether the troubled repository was asked for a chunk of the base. Its own blob is shorter than
+    /// such a chunk, and the shell is cached.
     fn has_claimed_base(&self) -> bool {
         let requests = self.registry.requests();
         let troubled = requests.iter().filter(|request| request.is_for(TROUBLED));
         let mut ranges = troubled.filter_map(|request| request.range());
-        ranges.any(|(_, last)| last >= FILE)
+        ranges.any(|(_, last)| last + 1 >= FILE)
     }
 
     /// Reads the base in the healthy container, while the trouble lasts.
@@ -188,7 +189,7 @@ async fn read_beside_claim(trouble: Mode) -> Result<()> {
     let [troubled, healthy] = neighbors.start_both(TROUBLED, HEALTHY).await?;
     neighbors.registry.set(trouble);
     let _reader = neighbors.start_reader(&troubled.join(Version::name(0)))?;
-    wait::until("a request that reads ahead", || neighbors.has_claimed_base())?;
+    wait::until("the reader's request", || neighbors.has_claimed_base())?;
     neighbors.read_base(healthy)
 }
 

@@ -100,6 +100,8 @@ async fn use_written_files(removed: Removed, events: &[Event]) -> Result<()> {
     other.remove()?;
     container.restart()?;
     read_files(&container.root)?;
+    // That lookup has expired the name. Renewed, it is checked again only for a rename or an exclusive creation.
+    read_files(&container.root)?;
 
     remove_image(&node, &leaving).await?;
     for event in events {
