@@ -23,6 +23,7 @@ mod http2;
 mod joining;
 mod listeners;
 mod manifests;
+mod marks;
 mod memory;
 mod node;
 mod other_hosts;

@@ -275,56 +275,6 @@ async fn mark_identifies_tokenless_caller_during_outage() {
     assert_eq!(get(&node, "ann", None).await, (503, false));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn mark_gets_the_grant_that_another_caller_has_caused() {
-    let dir = tempfile::tempdir().unwrap();
-    let origin = MockRegistry::start();
-    let [by_token, by_password, unread] = [b"a", b"b", b"c"].map(|content| origin.blob("private", content));
-    origin.only("private", "Bearer good");
-    origin.also("private", PULLER);
-    let mark_of = |auth| nydus_registry::Credential::from_auth(auth).unwrap().mark().unwrap();
-    let right = mark_of(PULLER.trim_start_matches("Basic "));
-    let wrong = mark_of("cHVsbGVyOndyb25n");
-
-    let node = Node::start(dir.path(), &origin, "").await;
-    let range = |path: &str, authorization: &str| {
-        let request = node.get(path).header("Range", "bytes=0-0");
-        request.header("Authorization", authorization)
-    };
-    for (path, authorization) in [(&by_token, "Bearer good"), (&by_password, PULLER)] {
-        assert_eq!(send(node.get(path).header("Authorization", authorization)).await.0, 200);
-    }
-    let asked = origin.requests().len();
-    assert_eq!(
-        send(range(&by_token, "Bearer good").header("X-Shoal-Caller", "ann"))
-            .await
-            .0,
-        206
-    );
-    assert_eq!(origin.requests().len(), asked, "the grant was fresh");
-    assert_eq!(
-        send(range(&by_token, "Bearer bad").header("X-Shoal-Caller", "bob"))
-            .await
-            .0,
-        401
-    );
-    node.stop().await;
-
-    origin.set(Mode::Status(503));
-    let node = Node::start(dir.path(), &origin, "").await;
-    for (path, mark, expected) in [
-        (&by_token, "ann", 200),
-        (&by_token, "bob", 503),
-        (&by_password, right.as_str(), 200),
-        (&by_password, wrong.as_str(), 503),
-        (&by_password, "ann", 503),
-        (&unread, right.as_str(), 503),
-    ] {
-        let (status, ..) = send(node.get(path).header("X-Shoal-Caller", mark)).await;
-        assert_eq!(status, expected, "{path} for {mark}");
-    }
-}
-
 const DENIED: &str = r#"{"errors": [{"code": "DENIED"}]}"#;
 
 #[tokio::test(flavor = "multi_thread")]
