@@ -272,8 +272,13 @@ async fn reads_fail_over_with_separate_secrets() -> Result<()> {
         .into_iter()
         .try_for_each(|pid| kill(pid, Signal::SIGKILL))?;
     let read = container.read_from(&node, 6, &second);
-    node.restart_snapshotter()?;
+    reconfigure(&mut node)?;
     read?;
+
+    // The 401s have paused the first password, and a pull ends that.
+    first.fail(None);
+    let kubelet = image_service(&node).await?;
+    kubelet.pull_as(&name(&first, "app:1"), USER, "one").await?;
 
     // Without any source the read fails, and the failure is not cached.
     second.fail(Some(Fault::Status(404)));
