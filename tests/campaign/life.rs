@@ -94,7 +94,8 @@ impl Life<'_> {
         Ok(())
     }
 
-    /// Lasts for `time`, and until each restart has happened and each kind of image has run. Then it empties the node.
+    /// Lasts for `time`, and until each restart has happened, each kind of image has run, and the long-lived
+    /// containers have had their events. Then it empties the node.
     fn phase(&mut self, name: &str, time: Duration, restarts: &[Restart]) -> Result<()> {
         self.checker.log(name);
         let workers = self.workers;
@@ -133,7 +134,11 @@ impl Life<'_> {
         // The number of restarts depends on the machine, and must not change the seeds of later workers.
         let mut rng = Rng::new(self.rng.next());
         let begin = Instant::now();
-        while !self.checker.has_failed() && (begin.elapsed() < time || !self.workers.has_run_each_kind()) {
+        let workers = self.workers;
+        let residents = self.residents;
+        let has_had_events = residents.quota();
+        let is_over = || begin.elapsed() >= time && workers.has_run_each_kind() && has_had_events();
+        while !self.checker.has_failed() && !is_over() {
             let mut round = restarts.to_vec();
             round.sort_by_cached_key(|_| rng.next());
             for restart in round.into_iter().take_while(|_| !self.checker.has_failed()) {

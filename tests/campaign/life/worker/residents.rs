@@ -34,9 +34,11 @@ const KINDS: [Kind; 8] = [
     Kind::Estargz,
     Kind::Signed,
 ];
-const ROUNDS: usize = 2;
+const ROUNDS: usize = 4;
 const HOT_FILES: usize = 6;
-const EVENTS_PER_ROUND: usize = 16;
+const EVENTS_PER_ROUND: usize = 8;
+/// A phase has at least so many, however slow the machine is.
+const EVENTS_PER_PHASE: u64 = 64;
 /// A container takes fewer steps than this after an event. With none, two events meet undisturbed.
 const STEPS_PER_EVENT: u64 = 10;
 /// In another directory than most files, and in none of the images.
@@ -58,20 +60,18 @@ enum Event {
     RemoveVisited,
 }
 
-const EVENTS: [Event; 12] = [
+const EVENTS: [Event; 6] = [
     Event::Restart,
     Event::ReclaimPages,
     Event::ReclaimOverlay,
-    Event::ReclaimOverlay,
-    Event::ReclaimOverlay,
     Event::ReclaimAll,
     Event::Visit,
-    Event::Visit,
-    Event::Visit,
-    Event::RemoveVisited,
-    Event::RemoveVisited,
     Event::RemoveVisited,
 ];
+
+/// Three of four events follow this cycle of a rollout, because visits are too slow to wait for it by chance.
+const CYCLE: [&[Event]; 4] = [&[Event::Visit], &NEW_LOOKUPS, &[Event::RemoveVisited], &NEW_LOOKUPS];
+const NEW_LOOKUPS: [Event; 3] = [Event::Restart, Event::ReclaimOverlay, Event::ReclaimOverlay];
 
 /// Two of three steps are among these. They leave a file its origin, which most others take for good.
 const GENTLE_STEPS: [FileStep; 2] = [FileStep::Read, FileStep::Append];
@@ -129,6 +129,12 @@ impl<'w> Residents<'w> {
         for failure in lock(&self.failures).drain(..) {
             self.workers.checker.fail(failure);
         }
+    }
+
+    /// Returns a condition that holds once a phase that begins now has had enough events.
+    pub(in crate::life) fn quota(&self) -> impl Fn() -> bool {
+        let goal = self.events.load(Ordering::Relaxed) + EVENTS_PER_PHASE;
+        move || self.events.load(Ordering::Relaxed) >= goal
     }
 
     pub(in crate::life) fn summary(&self) -> String {
@@ -193,11 +199,20 @@ impl Resident<'_> {
         ensure!(!common.is_empty(), "its versions have no file in common");
         for _ in 0..ROUNDS {
             let hot = Vec::from_iter((0..HOT_FILES).map(|_| *self.rng.pick(&common)));
-            for _ in (0..EVENTS_PER_ROUND).take_while(|_| workers.should_work()) {
+            for usual in CYCLE
+                .into_iter()
+                .cycle()
+                .take(EVENTS_PER_ROUND)
+                .take_while(|_| workers.should_work())
+            {
                 for _ in 0..self.rng.below(STEPS_PER_EVENT) {
                     self.step(&hot)?;
                 }
-                let event = *self.rng.pick(&EVENTS);
+                let events: &[Event] = match self.rng.below(4) {
+                    0 => &EVENTS,
+                    _ => usual,
+                };
+                let event = *self.rng.pick(events);
                 self.undergo(event, &hot).with_context(|| format!("{event:?}"))?;
             }
         }
