@@ -37,7 +37,6 @@
 //!
 //! `snapshots/` contains no mounts, because it is mounted as a whole in `ids/`.
 
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -275,10 +274,8 @@ pub(crate) fn replace_file(path: &Path, text: &str) -> io::Result<()> {
     }
     let directory = path.parent().expect("the path has a parent");
     private::create_dir(directory)?;
-    // The rename is atomic: a kill leaves the old file or the new one.
-    let fresh = path.with_extension("json.new");
-    private::write(&fresh, text)?;
-    fs::rename(&fresh, path)
+    // After a reboot, an image's configuration may have the only copy of its credential.
+    private::replace_synced(path, text)
 }
 
 #[cfg(test)]

@@ -46,7 +46,7 @@ use tokio_util::sync::CancellationToken;
 use crate::auth::credentials::end_pauses_of_pull;
 use crate::blocking;
 use crate::containerd::{CRI_NAMESPACE, namespace_of};
-use crate::daemons::{Daemons, Lower, Routes};
+use crate::daemons::{Daemons, Lower, Routes, bootstrap};
 use crate::hosts::Watcher;
 use crate::jobs;
 use crate::labels::{self, Content, IdMap, Labels, Layer};
@@ -542,6 +542,7 @@ impl Snapshots {
             .with_inner(move |inner| {
                 inner.probes.refuse_unreadable(&key, &refusals)?;
                 let labels = inner.committed_labels(&name, &key, labels)?;
+                inner.sync_bootstrap(&key, &labels)?;
                 let record = inner.meta.commit(&name, &key, &labels)?;
                 // An image that is about to be downloaded is mounted from its files.
                 let mounts_ahead = labels::content(&record.labels) == Content::Bootstrap
@@ -838,6 +839,16 @@ impl Inner {
             ));
         }
         Ok(layer.labels)
+    }
+
+    /// Syncs the snapshot `key` if it is about to be committed as a bootstrap. containerd syncs no layer, and no pull
+    /// repairs one that a power cut has emptied.
+    fn sync_bootstrap(&self, key: &str, labels: &Labels) -> Result<()> {
+        if labels::content(labels) != Content::Bootstrap {
+            return Ok(());
+        }
+        let upper = self.layout.upper(self.meta.stat(key)?.id);
+        bootstrap::sync(&upper).map_err(SnapshotError::io("syncing", &upper))
     }
 
     /// Whether containerd has already mapped the IDs, as it does if the proxy plugin lacks the capability `remap-ids`.

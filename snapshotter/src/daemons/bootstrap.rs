@@ -1,5 +1,6 @@
 //! Finds and checks the bootstrap that containerd unpacked into a snapshot.
 
+use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
@@ -22,6 +23,9 @@ pub(crate) const V5_MAGIC: [u8; 4] = 0x5241_4653_u32.to_le_bytes();
 
 /// The size of a v6 bootstrap is a multiple of this.
 const V6_BLOCK_SIZE: u64 = 4096;
+
+/// A layer has a chunk table for each of the image's blobs, which are seldom more.
+const SYNC_THREADS: usize = 16;
 
 /// A snapshot has no mountable bootstrap.
 #[derive(Debug, thiserror::Error)]
@@ -64,12 +68,43 @@ pub(crate) struct BootstrapFile {
 
 /// Finds the bootstrap in `upper`, the directory of a bootstrap snapshot.
 ///
-/// A committed snapshot is immutable, so the file can be incomplete only after a power cut.
+/// A committed snapshot is immutable, so the file can be incomplete only after a power cut that [`sync`] did not precede.
 pub(crate) fn find(upper: &Path) -> Result<BootstrapFile, BootstrapError> {
     let path = locate(upper)?;
     Ok(BootstrapFile {
         blobs: blobs(&path)?,
         path,
+    })
+}
+
+/// Syncs the bootstrap in the unpacked layer `upper`, and the chunk tables and the profile beside it.
+pub(crate) fn sync(upper: &Path) -> io::Result<()> {
+    let bootstrap = match locate(upper) {
+        Ok(bootstrap) => bootstrap,
+        Err(BootstrapError::Io { source, .. }) => return Err(source),
+        // The mount reports that, with the fix.
+        Err(BootstrapError::Missing { .. } | BootstrapError::Incomplete { .. }) => return Ok(()),
+    };
+    let bootstrap = bootstrap.canonicalize()?;
+    let directory = bootstrap.parent().unwrap_or(upper);
+    let mut files = vec![directory.to_owned()];
+    for entry in directory.read_dir()? {
+        let entry = entry?;
+        if entry.file_type()?.is_file() {
+            files.push(entry.path());
+        }
+    }
+
+    // The file system serves concurrent syncs with one commit.
+    let sync_each = |paths: &[PathBuf]| paths.iter().try_for_each(|path| File::open(path)?.sync_all());
+    std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for share in files.chunks(files.len().div_ceil(SYNC_THREADS)) {
+            threads.push(std::thread::Builder::new().spawn_scoped(scope, move || sync_each(share))?);
+        }
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })
 }
 

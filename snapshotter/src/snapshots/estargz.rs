@@ -111,11 +111,12 @@ impl TempBootstrap {
         self.directory.join("image.boot")
     }
 
-    /// Moves the bootstrap to `place`.
+    /// Moves the bootstrap to `place`, where it survives a power cut.
     pub(crate) fn put(&self, place: &Path) -> io::Result<()> {
         // A crash must not leave a partial bootstrap under the final name.
         fs::File::open(self.bootstrap())?.sync_all()?;
-        fs::rename(self.bootstrap(), place)
+        fs::rename(self.bootstrap(), place)?;
+        fs::File::open(place.parent().unwrap_or(place))?.sync_all()
     }
 }
 

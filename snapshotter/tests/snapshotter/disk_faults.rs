@@ -6,7 +6,8 @@ use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use crate::fixture::{Fixture, labels, localfs_template, mounted};
+use crate::fixture::{self, Fixture, labels, localfs_template, mounted};
+use crate::golden::{Golden, unpack_as};
 use containerd_snapshots::api::snapshots::v1::{Info, Kind};
 use nydus_test_support::disk::Disk;
 use nydus_test_support::needs::{self, Need};
@@ -161,7 +162,7 @@ impl FaultInjection {
 
 impl Drop for FaultInjection {
     fn drop(&mut self) {
-        crate::fixture::signal(
+        fixture::signal(
             i32::try_from(self.0.id()).expect("small"),
             nix::sys::signal::Signal::SIGINT,
         );
@@ -275,6 +276,32 @@ async fn power_cut_keeps_acked_snapshots() {
         let at = mounted(&active);
         fs::write(at.path().join("new"), "x").expect("a container may write");
     }
+}
+
+#[tokio::test]
+async fn power_cut_keeps_bootstrap_and_its_neighbours() {
+    if !needs::met(&[Need::Program("mkfs.ext4")]) {
+        return;
+    }
+    let Some(nydusd) = fixture::nydusd() else { return };
+    let golden = Golden::unpack();
+    // Nothing is mounted ahead then, which would keep the disk busy.
+    let mut fixture = Fixture::unstarted(&nydusd, &golden.template(), &["--daemon-mode", "dedicated"]);
+    let mut disk = Disk::mount(&fixture.root(), 32).expect("mounted");
+    fixture.start().await;
+    let (key, boot) = unpack_as(&mut fixture, &golden, "one", &[]).await;
+    let table = fixture.root().join("snapshots/3/fs/image/table");
+    fs::write(&table, "chunks").expect("written");
+    fixture.commit("image", &key, boot).await.expect("committed");
+    fixture.settle().await;
+
+    disk.cut_power().expect("injected");
+    fixture.kill();
+    disk.start_again().expect("mounted");
+    fixture.start().await;
+    assert_eq!(fs::read_to_string(table).expect("read"), "chunks");
+    let mounts = fixture.prepare("c", "image", labels(&[])).await.expect("prepared");
+    golden.compare(mounted(&mounts).path());
 }
 
 #[tokio::test]

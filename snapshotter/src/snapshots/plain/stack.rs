@@ -250,9 +250,10 @@ impl Staged {
                 fs::hard_link(self.index(layer), index_in(&snapshot, layer))?;
             }
         }
+        let mut last_changed = snapshot.join(INDEXES);
         if position + 1 == self.count {
             if let Some(index) = &self.found_in {
-                private::write(&snapshot.join(FOUND_IN), index)?;
+                private::replace_synced(&snapshot.join(FOUND_IN), index)?;
             }
             let image = if is_on_base {
                 layout.upper(id)
@@ -263,8 +264,11 @@ impl Staged {
             for entry in fs::read_dir(self.image())? {
                 entry.and_then(|entry| fs::hard_link(entry.path(), image.join(entry.file_name())))?;
             }
+            last_changed = image;
         }
-        Ok(())
+
+        // The files are synced, but not their new names. A journal commits all earlier changes with the last.
+        fs::File::open(last_changed)?.sync_all()
     }
 }
 
