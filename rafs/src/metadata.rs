@@ -49,6 +49,11 @@ impl Kind {
         })
     }
 
+    /// Returns whether Linux lets this type have an extended attribute. It keeps `user.*` to files and directories.
+    pub fn allows_xattr(self, name: &OsStr) -> bool {
+        matches!(self, Self::Regular | Self::Directory) || !name.as_encoded_bytes().starts_with(b"user.")
+    }
+
     /// Returns the upper bits of `st_mode`.
     pub fn mode(self) -> u32 {
         match self {

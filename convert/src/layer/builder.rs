@@ -5,7 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 
 use nydus_rafs::tree::{ChunkRef, Name};
-use nydus_rafs::{Node, NodeId, NodeKind, Stat, Tree};
+use nydus_rafs::{Kind, Node, NodeId, NodeKind, Stat, Tree};
 
 use super::{BodyId, EntryError, Implied, Layer, LayerError, Rules, Whiteouts, acl, implied_dir};
 use crate::path::{self, OPAQUE, Parts, PathError, PathLookup, WHITEOUT};
@@ -154,7 +154,7 @@ impl LayerBuilder {
         if self.rules != Rules::Alone && matches!(entry.flag, b'7' | b'S') {
             return Err(EntryError::Kind(char::from(entry.flag)));
         }
-        let xattrs = self.xattrs(&entry)?;
+        let mut xattrs = self.xattrs(&entry)?;
         let stat = self.stat(&entry);
         if self.rules != Rules::Alone && entry.kind == EntryKind::Directory {
             let mtime = (stat.mtime, stat.mtime_nsec);
@@ -202,6 +202,7 @@ impl LayerBuilder {
                     // A hard link to a whiteout is another whiteout.
                     None => self.layer.tree.add(overlay_whiteout()),
                 };
+                self.drop_refused_xattrs(self.layer.tree.node(id).kind.kind(), &mut xattrs);
                 // The link's header overwrites the attributes of the inode that it shares.
                 self.update_link_target(id, stat, xattrs);
                 self.children_mut(dir).insert(base.into(), id);
@@ -209,6 +210,7 @@ impl LayerBuilder {
             }
         };
 
+        self.drop_refused_xattrs(kind.kind(), &mut xattrs);
         // The merge must know whether the node that is added next has an access ACL of its own.
         self.layer.history.record_xattrs(NodeId(self.layer.tree.len()), &xattrs);
         // As in the kernel, a new file inherits its directory's default ACL, which its mode then restricts.
@@ -444,6 +446,13 @@ impl LayerBuilder {
             mtime,
             mtime_nsec,
             hidden_links: 0,
+        }
+    }
+
+    /// Removes the xattrs that containerd cannot set on this kind of file.
+    fn drop_refused_xattrs(&self, kind: Kind, xattrs: &mut BTreeMap<OsString, Vec<u8>>) {
+        if self.rules != Rules::Alone {
+            xattrs.retain(|name, _| kind.allows_xattr(name));
         }
     }
 

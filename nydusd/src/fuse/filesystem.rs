@@ -176,10 +176,16 @@ fn attr(instance: &Instance, ino: Ino) -> Result<Attr, FsError> {
 /// Returns the extended attributes of an inode. The kernel asks for those of the root to check permissions.
 fn xattrs(instance: &Instance, ino: Ino) -> Result<Vec<(OsString, Vec<u8>)>, FsError> {
     if instance.summary().lacks_xattrs(ino) {
-        Ok(Vec::new())
-    } else {
-        Ok(load(instance)?.bootstrap.xattrs(ino)?)
+        return Ok(Vec::new());
     }
+    let loaded = load(instance)?;
+    let mut xattrs = loaded.bootstrap.xattrs(ino)?;
+    if !xattrs.is_empty() {
+        // Some builders keep attributes that the kernel would list, and refuse to read.
+        let kind = loaded.bootstrap.attr(ino)?.kind;
+        xattrs.retain(|(name, _)| kind.allows_xattr(name));
+    }
+    Ok(xattrs)
 }
 
 impl FileSystem for Filesystem {

@@ -115,9 +115,8 @@ fn record(path: &Path) -> io::Result<Record> {
     };
     let mut xattrs = BTreeMap::new();
     for name in xattr::list(path)? {
-        if let Some(value) = xattr::get(path, &name)? {
-            xattrs.insert(name.as_bytes().to_vec(), value);
-        }
+        let value = xattr::get(path, &name)?.unwrap_or_else(|| b"listed, but not readable".to_vec());
+        xattrs.insert(name.as_bytes().to_vec(), value);
     }
     Ok(Record {
         kind: letter,

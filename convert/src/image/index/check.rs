@@ -204,6 +204,8 @@ impl Comparison {
         ensure!(attr.uid.unwrap_or(0) == node.stat.uid, "the owner differs");
         ensure!(attr.gid.unwrap_or(0) == node.stat.gid, "the group differs");
         let mut xattrs = self.image.xattrs(ino)?;
+        // Other builders keep what Linux lets nobody read.
+        xattrs.retain(|(name, _)| attr.kind.allows_xattr(name));
         xattrs.sort_unstable();
         let xattrs = xattrs.iter().map(|(name, value)| (name, value));
         ensure!(xattrs.eq(&node.xattrs), "the extended attributes differ");
