@@ -191,7 +191,7 @@ impl Attempt {
             if self.turn.is_some() || arrived.elapsed() >= patience {
                 return plan;
             }
-            match self.take_turn() {
+            match self.take_turn(patience).await {
                 // The plan is made again, because the last holder may have been refused meanwhile.
                 Ok(turn) => self.turn = Some(turn),
                 Err(TryLockError::WouldBlock) => tokio::time::sleep(POLL).await,
@@ -208,12 +208,15 @@ impl Attempt {
         accepted.flatten().is_some_and(|at| at.elapsed() < TRUSTED)
     }
 
-    fn take_turn(&self) -> Result<File, TryLockError> {
+    async fn take_turn(&self, patience: Duration) -> Result<File, TryLockError> {
         // Two digits of the hash bound the number of files, although a provider issues ever new passwords.
         let extension = format!("{:.2}.lock", self.subject.account.mark);
         let path = with_memory(|memory| memory.path.with_extension(extension)).unwrap_or_default();
-        let opened = private::options().append(true).create(true).open(path);
-        let file = opened.map_err(TryLockError::Error)?;
+        // An on-access scanner that waits for this very read would not let the file be opened.
+        let mut options = tokio::fs::OpenOptions::from(private::options());
+        let opened = tokio::time::timeout(patience, options.append(true).create(true).open(path)).await;
+        let file = opened.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let file = file.map_err(TryLockError::Error)?.into_std().await;
         file.try_lock()?;
         Ok(file)
     }
