@@ -247,6 +247,17 @@ impl Fetcher {
         Some(recovered)
     }
 
+    /// Caches the missing chunks from equivalent layers that the node has, as of the last lookup. Recompressed chunks
+    /// then need no download beside the layer from which they were made.
+    pub(crate) async fn fill_from_local_layers(self: &Arc<Self>, cached: &CachedBlob) {
+        let mut sources = self.source.equivalents(self.id());
+        sources.retain(EquivalentSource::is_local);
+        sources.sort_by_key(|source| source.layer.size.abs_diff(self.info.stored_size));
+        if !sources.is_empty() {
+            self.join_pass(cached, sources).cancelled().await;
+        }
+    }
+
     /// Starts a pass over the layers in `sources` unless one is running. Returns a token that is canceled when the new
     /// or running pass ends.
     fn join_pass(self: &Arc<Self>, cached: &CachedBlob, sources: Vec<EquivalentSource>) -> CancellationToken {

@@ -97,6 +97,17 @@ pub(crate) async fn run(blobs: &[Arc<Fetcher>], rate: u64, room: Room) -> Result
 
     // Daemons that share the directory take turns, or each would count on the same free space.
     let _turn = take_turn(dir).await;
+    if let Some((first, _)) = all.first().filter(|_| absent() > 0) {
+        // This looks up the equivalent layers of all blobs.
+        first.source.others(first.id()).await;
+    }
+    for &(blob, cached) in &all {
+        // A pass over a layer does not wait for idle data to give way.
+        if (1..=room.now(dir)).contains(&absent_bytes(cached, cached.all())) {
+            blob.fill_from_local_layers(cached).await;
+        }
+    }
+
     let begin = Instant::now();
     let mut limiter = RateLimiter::new(rate);
     let mut window = Window::new(BOUNDS);

@@ -77,6 +77,11 @@ pub struct EquivalentSource {
 }
 
 impl EquivalentSource {
+    /// Whether it is in a directory of this node.
+    pub fn is_local(&self) -> bool {
+        matches!(self.location.config, Backend::LocalFs(_))
+    }
+
     /// Returns the route to its location, and to no other.
     pub async fn route(&self) -> Result<Route, SourceError> {
         let options = &self.listed_by.0.options;

@@ -70,6 +70,33 @@ async fn images_without_containers_become_whole_by_one_download() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn recompressed_chunks_are_made_from_the_downloaded_layers() -> Result<()> {
+    let Some(site) = Site::new("whole-zstd")? else {
+        return Ok(());
+    };
+    let key = key(&site, "key")?;
+    site.push("app", &[shell()?, noise("data", 1, DATA)?]).await?;
+    push_as_zstd(&client(&site)?, "app", "1").await?;
+    let image = format!("{}/app:zstd", site.link.host);
+    key.index(&image)?;
+    let setup = Setup {
+        complete_after: 2,
+        ..trusting(&site, &[&key])
+    };
+    let node = lone(&site, "n", &setup)?;
+
+    let before = site.link.traffic();
+    node.cri().await?.pull(&image).await?;
+    await_completions(&node, 1)?;
+    let sent = (site.link.traffic() - before).bytes;
+    ensure!((DATA..DATA + DATA / 2).contains(&sent), "{sent}: {}", node.nydusd_log());
+    exports(&node, &image, &[])?;
+    drop(site.registry);
+    ensure!(read(&node, &start(&node, &image)?)? == Content::noise(1, DATA).bytes());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn layers_displace_idle_data_only_for_an_image_with_containers() -> Result<()> {
     let Some(site) = Site::new("whole-room")?.filter(|_| met(&[Need::Program("mkfs.ext4")])) else {
         return Ok(());
