@@ -182,7 +182,7 @@ impl Instance {
     }
 
     pub(crate) fn has_small_inode_numbers(&self) -> bool {
-        self.spec.config.extensions.small_inode_numbers
+        self.spec.config.extensions.small_inode_numbers || self.summary.has_32_bit_program
     }
 
     /// Returns the bootstrap and the readers. Blocks while an idle image is loaded; a failure of that is logged.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::ops::Range;
+use std::path::Path;
 
 use crate::chunk::{Chunk, ChunkTable, Codec};
 use crate::digest::BlobId;
@@ -11,6 +12,7 @@ use crate::error::invalid;
 use crate::flags::Flags;
 pub(crate) use crate::metadata::Entry;
 pub use crate::metadata::{Attr, BlobInfo, Device, Extent, Ino, Kind, TableLocation};
+use crate::programs32::Programs32;
 use crate::view::View;
 use crate::{v5, v6};
 
@@ -142,6 +144,16 @@ impl<B: AsRef<[u8]>> Bootstrap<B> {
     /// Returns whether any inode has extended attributes. A merged image may set this flag without having any.
     pub fn has_xattrs(&self) -> bool {
         self.flags().has(Flags::HAS_XATTR)
+    }
+
+    /// Returns the 32-bit programs that the builder has noted, or that a dynamic linker betrays.
+    pub fn programs32(&self) -> Programs32 {
+        // A damaged directory fails the reads that need it.
+        let child = |dir: Ino, name: &OsStr| self.lookup(dir, name).ok().flatten();
+        let exists = |path: &Path| path.iter().try_fold(self.root(), child).is_some();
+        let mut found = self.flags().programs32();
+        found |= Programs32::of_loaders(exists);
+        found
     }
 
     /// Returns the attributes of an inode.

@@ -3,6 +3,7 @@
 use crate::chunk::Compressor;
 use crate::digest::Algorithm;
 use crate::error::{FormatError, invalid};
+use crate::programs32::Programs32;
 
 const COMPRESSION_NONE: u64 = 0x1;
 const COMPRESSION_LZ4: u64 = 0x2;
@@ -71,6 +72,11 @@ impl Flags {
     /// Returns whether all bits of `bits` are set.
     pub fn has(self, bits: u64) -> bool {
         self.0 & bits == bits
+    }
+
+    /// Returns the 32-bit programs that the builder has found.
+    pub fn programs32(self) -> Programs32 {
+        Programs32::of_flags(self)
     }
 
     /// Returns the builder's compressor: the first whose bit is set, or none.

@@ -15,6 +15,7 @@ use smallvec::SmallVec;
 
 use crate::chunk::ChunkIndex;
 use crate::metadata::Kind;
+use crate::programs32::Programs32;
 
 pub use name::Name;
 pub use read::Reading;
@@ -148,6 +149,8 @@ impl Node {
 pub struct Tree {
     /// Each has [`SEGMENT_LEN`] nodes, except the last one of this tree and of each appended tree.
     segments: Vec<Vec<Node>>,
+    /// The 32-bit programs among its files, including those that are no longer linked.
+    pub programs32: Programs32,
 }
 
 const SEGMENT_LEN: usize = 4096;
@@ -164,6 +167,7 @@ impl Tree {
         };
         Self {
             segments: vec![vec![root]],
+            programs32: Programs32::NONE,
         }
     }
 
@@ -188,6 +192,7 @@ impl Tree {
             }
         }
         self.segments.append(&mut other.segments);
+        self.programs32 |= other.programs32;
         offset
     }
 

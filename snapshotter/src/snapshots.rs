@@ -25,6 +25,7 @@ pub(crate) mod overlay;
 mod placeholders;
 pub mod plain;
 pub(crate) mod plan;
+mod programs32;
 mod pulls;
 mod readability;
 mod removals;
@@ -155,6 +156,7 @@ impl Snapshots {
             meta: meta.clone(),
         };
         let images = LazyImages {
+            layout: layout.clone(),
             daemons: daemons.clone(),
             plain: plain.clone(),
         };

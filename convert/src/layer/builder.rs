@@ -5,7 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 
 use nydus_rafs::tree::{ChunkRef, Name};
-use nydus_rafs::{Kind, Node, NodeId, NodeKind, Stat, Tree};
+use nydus_rafs::{Kind, Node, NodeId, NodeKind, Programs32, Stat, Tree};
 
 use super::{BodyId, EntryError, Implied, Layer, LayerError, Rules, Whiteouts, acl, implied_dir};
 use crate::path::{self, OPAQUE, Parts, PathError, PathLookup, WHITEOUT};
@@ -70,6 +70,11 @@ impl LayerBuilder {
     /// Appends a chunk to the file with this body.
     pub(crate) fn place_chunk(&mut self, (body, chunk): (BodyId, ChunkRef)) {
         self.layer.place_chunk(body, chunk);
+    }
+
+    /// Notes the 32-bit programs among the layer's files.
+    pub(crate) fn note_programs(&mut self, found: Programs32) {
+        self.layer.tree.programs32 |= found;
     }
 
     /// Returns whether the body of `entry` is part of the image; a whiteout's is not.

@@ -12,7 +12,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use nydus_rafs::blob::write::BlobWriter;
-use nydus_rafs::{Node, NodeId, NodeKind, Stat, Tree};
+use nydus_rafs::{Node, NodeId, NodeKind, Programs32, Stat, Tree};
 
 use crate::layer::{BodyId, Layer, Whiteouts};
 use crate::pack::{BodyDigest, PackError, Packed, Packer};
@@ -89,7 +89,8 @@ pub(crate) fn pack<W: Write>(
         }
         let body = packer.begin(size);
         layer.bodies.push(id);
-        push(&mut packer, body, &paths[&id], size, chunk_size)?;
+        let mode = layer.tree.node(id).stat.permissions.into();
+        layer.tree.programs32 |= push(&mut packer, body, &paths[&id], mode, size, chunk_size)?;
 
         // Workers compress in the background, so these chunks may belong to earlier files.
         for (body, chunk) in packer.placed() {
@@ -151,27 +152,33 @@ fn files(tree: &Tree, id: NodeId, order: &mut Vec<NodeId>) {
     }
 }
 
-/// Feeds the first `size` bytes of the file at `path` to the packer, chunk by chunk.
+/// Feeds the first `size` bytes of the file at `path` to the packer, chunk by chunk. Returns whether it is a
+/// 32-bit program.
 fn push<W: Write>(
     packer: &mut Packer<'_, W>,
     body: BodyId,
     path: &Path,
+    mode: u32,
     size: u64,
     chunk_size: u32,
-) -> Result<(), DirectoryError> {
+) -> Result<Programs32, DirectoryError> {
+    let mut found = Programs32::NONE;
     let mut file = File::open(path).map_err(unreadable(path))?;
     let mut left = size;
     while left > 0 {
         let len = left.min(u64::from(chunk_size));
-        left -= len;
         let mut chunk = packer.buffer(usize::try_from(len).expect("at most 16 MiB"));
         file.read_exact(&mut chunk).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => DirectoryError::Shrunk(path.to_owned()),
             _ => unreadable(path)(error),
         })?;
+        if left == size {
+            found = Programs32::of_file(path.as_os_str().as_bytes(), mode, &chunk);
+        }
+        left -= len;
         packer.push(body, chunk)?;
     }
-    Ok(())
+    Ok(found)
 }
 
 struct Scanner {

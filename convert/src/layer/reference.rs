@@ -10,7 +10,7 @@ use std::sync::Arc;
 use nydus_rafs::blob::format::features;
 use nydus_rafs::blob::write::{MAX_CHUNK_V2, Reference};
 use nydus_rafs::tree::ChunkRef;
-use nydus_rafs::{Algorithm, BlobInfo, Chunk, ChunkIndex, Codec, Compressor, Container, Digest};
+use nydus_rafs::{Algorithm, BlobInfo, Chunk, ChunkIndex, Codec, Compressor, Container, Digest, Programs32};
 use serde::{Deserialize, Serialize};
 
 use super::stream::{LayerCompression, StreamError};
@@ -125,12 +125,18 @@ pub(crate) struct Reading<'s> {
     pub(crate) digest: Option<Digest>,
 }
 
+/// The entries of a tar, and the 32-bit programs among them.
+pub(crate) struct Listing {
+    pub(crate) steps: Vec<Step>,
+    pub(crate) programs32: Programs32,
+}
+
 /// Like [`read`], but returns the entries instead of their tree.
 pub(crate) fn list(
     input: impl Read,
     chunk_size: u32,
     reading: Reading<'_>,
-) -> Result<(Vec<Step>, Reference, Digest), ReferenceError> {
+) -> Result<(Listing, Reference, Digest), ReferenceError> {
     scan(input, chunk_size, reading, Scanner::steps)
 }
 
@@ -251,6 +257,7 @@ struct Scanner<'s, R> {
     plain_size: u64,
     by_digest: HashMap<Digest, ChunkIndex>,
     bodies: Vec<BodyDigest>,
+    programs32: Programs32,
 }
 
 impl<R: Read> Scanner<'_, R> {
@@ -264,6 +271,7 @@ impl<R: Read> Scanner<'_, R> {
             plain_size: 0,
             by_digest: HashMap::new(),
             bodies: Vec::new(),
+            programs32: Programs32::NONE,
         })
     }
 
@@ -275,37 +283,38 @@ impl<R: Read> Scanner<'_, R> {
             builder.apply_globals(self.archive.take_globals())?;
             let Some(entry) = entry else { break };
             let size = entry.size;
-            let name = entry.name();
             let body = LayerBuilder::wants_body(&entry).then(|| {
                 self.bodies.push(None);
                 BodyId(self.bodies.len() - 1)
             });
-            builder.add(entry, body)?;
+            builder.add(entry.clone(), body)?;
             let Some(body) = body else { continue };
             // Chunks are ranges of the tar, which lacks the holes of a sparse file.
             if !self.archive.is_whole() {
-                return Err(ReferenceError::Sparse(name));
+                return Err(ReferenceError::Sparse(entry.name()));
             }
 
             let mut left = size;
             while left > 0 {
                 let len = left.min(u64::from(self.chunk_size));
+                let begun = (left == size).then_some(&entry);
                 left -= len;
                 let chunk_index = if hashed {
-                    self.chunk(len, body)?
+                    self.chunk(len, body, begun)?
                 } else {
-                    self.raw_chunk(len)?
+                    self.raw_chunk(len, begun)?
                 };
                 builder.place_chunk((body, ChunkRef::new(0, chunk_index)));
             }
         }
 
         self.archive.drain()?;
+        builder.note_programs(self.programs32);
         Ok((builder.finish()?, std::mem::take(&mut self.bodies)))
     }
 
     /// Lists the tar's entries with the numbers of their chunks, so that the tree can be built later without the tar.
-    fn steps(&mut self) -> Result<Vec<Step>, ReferenceError> {
+    fn steps(&mut self) -> Result<Listing, ReferenceError> {
         let mut steps = Vec::new();
         // The digests of whole files are not needed here, so all files share one dummy body.
         self.bodies.push(None);
@@ -318,10 +327,9 @@ impl<R: Read> Scanner<'_, R> {
                     return Err(ReferenceError::Sparse(entry.name()));
                 }
                 for start in (0..entry.size).step_by(self.chunk_size as usize) {
-                    chunks.push(
-                        self.chunk((entry.size - start).min(self.chunk_size.into()), BodyId(0))?
-                            .0,
-                    );
+                    let len = (entry.size - start).min(self.chunk_size.into());
+                    let begun = (start == 0).then_some(entry);
+                    chunks.push(self.chunk(len, BodyId(0), begun)?.0);
                 }
             }
             // A final step without an entry carries any trailing global headers.
@@ -333,13 +341,17 @@ impl<R: Read> Scanner<'_, R> {
             });
             if is_last {
                 self.archive.drain()?;
-                return Ok(steps);
+                return Ok(Listing {
+                    steps,
+                    programs32: self.programs32,
+                });
             }
         }
     }
 
     /// Reads the next `len` bytes of the file `body` as one chunk, and returns its index. Equal chunks share an index.
-    fn chunk(&mut self, len: u64, body: BodyId) -> Result<ChunkIndex, ReferenceError> {
+    /// `begun` is the file's entry if this is its first chunk.
+    fn chunk(&mut self, len: u64, body: BodyId, begun: Option<&Entry>) -> Result<ChunkIndex, ReferenceError> {
         let position = self.archive.position();
         // A chunk that stays in a gzip layer needs a seek point, so the indexer is told where it begins and ends.
         let seeks = self.store.is_none();
@@ -354,6 +366,10 @@ impl<R: Read> Scanner<'_, R> {
             Stream::Gzip(indexer) if seeks => indexer.end_chunk(),
             _ => (Codec::Plain, position..position + len),
         };
+
+        if let Some(entry) = begun {
+            self.examine(entry, &plain);
+        }
 
         // A duplicate still counts towards the digest of its file.
         let digest = Algorithm::Sha256.digest(&plain);
@@ -388,12 +404,22 @@ impl<R: Read> Scanner<'_, R> {
     }
 
     /// Chunks of a raw tar are neither hashed nor deduplicated: the kernel reads the tar directly.
-    fn raw_chunk(&mut self, len: u64) -> Result<ChunkIndex, ReferenceError> {
+    fn raw_chunk(&mut self, len: u64, begun: Option<&Entry>) -> Result<ChunkIndex, ReferenceError> {
         let at = self.archive.position();
-        self.archive.skip_part(len)?;
+        let mut head = Vec::new();
+        if let Some(entry) = begun {
+            head.resize(len.min(Programs32::HEAD_SIZE as u64) as usize, 0);
+            self.archive.read_body_exact(&mut head)?;
+            self.examine(entry, &head);
+        }
+        self.archive.skip_part(len - head.len() as u64)?;
         let range = at..at + len;
         let chunk = Chunk::new(ChunkIndex(0), range.clone(), range, Codec::Plain, Algorithm::Sha256);
         Ok(self.push(chunk))
+    }
+
+    fn examine(&mut self, entry: &Entry, head: &[u8]) {
+        self.programs32 |= Programs32::of_file(&entry.path, entry.permissions.into(), head);
     }
 
     fn push(&mut self, chunk: Chunk) -> ChunkIndex {

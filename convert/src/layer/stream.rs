@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 
+use nydus_rafs::Programs32;
 use nydus_rafs::blob::write::BlobWriter;
 
 use super::{Layer, LayerBuilder, LayerError, Rules};
@@ -77,6 +78,8 @@ impl<'p, W: Write> LayerPacker<'p, W> {
         mut read: impl FnMut(&mut [u8]) -> Result<(), TarError>,
     ) -> Result<(), StreamError> {
         let size = entry.size;
+        let path = entry.path.clone();
+        let mode = entry.permissions.into();
         let body = LayerBuilder::wants_body(&entry).then(|| self.packer.begin(size));
         // Adds the entry first, so that an invalid one fails before its data is processed.
         self.builder.add(entry, body)?;
@@ -84,9 +87,12 @@ impl<'p, W: Write> LayerPacker<'p, W> {
         let mut left = size;
         while left > 0 {
             let len = left.min(u64::from(self.chunk_size));
-            left -= len;
             let mut chunk = self.packer.buffer(usize::try_from(len).expect("at most 16 MiB"));
             read(&mut chunk)?;
+            if left == size {
+                self.builder.note_programs(Programs32::of_file(&path, mode, &chunk));
+            }
+            left -= len;
             self.packer.push(body, chunk)?;
             // Workers compress in the background, so these chunks may belong to earlier entries.
             for placed in self.packer.placed() {

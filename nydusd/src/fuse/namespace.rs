@@ -371,15 +371,14 @@ impl Table {
         }
     }
 
-    /// Allocates a mount index for `instance`, or for a view of it.
-    fn allocate(&mut self, instance: &Instance) -> Option<MountIndex> {
+    /// Allocates a mount index for an image, or for a view of one.
+    fn allocate(&mut self, has_small_numbers: bool) -> Option<MountIndex> {
         for _ in 0..=u16::MAX {
             let index = MountIndex(self.next_mount);
             self.next_mount = self.next_mount.checked_add(1).unwrap_or(1);
             let taken = self.has_nodes_of(index) || self.has_names(index) || self.views.contains_key(&index);
             if index != MountIndex::PSEUDO && !taken {
-                self.identities
-                    .insert(index, Identity::new(instance.has_small_inode_numbers()));
+                self.identities.insert(index, Identity::new(has_small_numbers));
                 return Some(index);
             }
         }
@@ -491,7 +490,9 @@ impl Namespace {
                 Some(index) if table.mounts.contains_key(&index) => return Err(TreeError::Exists),
                 // An image that could not be reopened after a failover keeps its index when it is mounted again.
                 Some(index) => index,
-                None => table.allocate(&instance).ok_or(TreeError::Full)?,
+                None => table
+                    .allocate(instance.has_small_inode_numbers())
+                    .ok_or(TreeError::Full)?,
             };
             // Its files keep their node ids too.
             let is_new = !table.lost.contains_key(&index);
@@ -543,7 +544,8 @@ impl Namespace {
                 .and_then(|pseudo| pseudo.mount)
                 .ok_or(TreeError::Missing)?;
             let instance = table.mounts.get(&of).cloned().ok_or(TreeError::Missing)?;
-            let index = table.allocate(&instance).ok_or(TreeError::Full)?;
+            let has_small_numbers = instance.has_small_inode_numbers() || owners.is_unchanged();
+            let index = table.allocate(has_small_numbers).ok_or(TreeError::Full)?;
             let view = View {
                 of,
                 name: name.to_owned(),

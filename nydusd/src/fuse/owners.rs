@@ -13,6 +13,10 @@ use crate::sys::idmap;
 /// The unlisted directory of ID-mapped views, in the root of the FUSE mount.
 pub const DIRECTORY: &str = ".userns";
 
+/// The mapping of every id to itself. No user namespace needs a view for that, so this one has small inode numbers
+/// instead, for 32-bit programs in layers above the image.
+pub const UNCHANGED: &str = "0:0:4294967295";
+
 /// Stands for an unmapped id, which the kernel shows as its overflow id.
 const UNMAPPED: u32 = u32::MAX;
 
@@ -65,6 +69,11 @@ impl Owners {
         };
         let (user, group) = owners.root();
         (user != UNMAPPED && group != UNMAPPED).then_some(owners)
+    }
+
+    /// Whether both mappings are [`UNCHANGED`].
+    pub(crate) fn is_unchanged(&self) -> bool {
+        Self::parse(UNCHANGED, UNCHANGED).as_ref() == Some(self)
     }
 
     /// Returns the host uid and gid of the container's root.

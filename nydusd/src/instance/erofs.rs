@@ -22,6 +22,10 @@ const PATIENCE: Duration = Duration::from_millis(300);
 impl Instance {
     /// Mounts the image at `target` unless it is there already, on the same cache files.
     pub(crate) async fn mount_erofs(self: Arc<Self>, target: PathBuf) -> ErofsState {
+        // Without the key, the snapshotter mounts the overlay on EROFS with `xino=on`.
+        if self.summary.has_32_bit_program && !self.spec.config.extensions.small_inode_numbers {
+            return ErofsState::Refused("it has a 32-bit program".to_owned());
+        }
         let instance = self.clone();
         let loaded = match blocking(move || instance.load()).await {
             Some(Ok(loaded)) if loaded.is_complete() => loaded,

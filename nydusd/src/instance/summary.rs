@@ -15,6 +15,9 @@ pub(crate) struct Summary {
     pub(crate) inodes: u64,
     pub(crate) prefetch_entries: usize,
     pub(super) has_xattrs: bool,
+    /// Whether the image has one that this host can run.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_32_bit_program: bool,
     pub(super) blobs: Vec<Blob>,
     root_ino: u64,
     /// `None` if it is damaged.
@@ -64,6 +67,7 @@ impl Summary {
             inodes: bootstrap.inode_count(),
             prefetch_entries: bootstrap.prefetch().map_or(0, |table| table.len()),
             has_xattrs: bootstrap.has_xattrs(),
+            has_32_bit_program: bootstrap.programs32().can_run_here(),
             blobs: blobs.collect(),
             root_ino: bootstrap.root().0,
             root: bootstrap

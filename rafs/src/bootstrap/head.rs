@@ -8,6 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use zerocopy::FromBytes as _;
 
 use super::{BlobInfo, Bootstrap, FormatError, HEAD_SIZE, check_size};
+use crate::flags::Flags;
 use crate::record::ChunkRecord;
 use crate::view::View;
 use crate::{v5, v6};
@@ -19,6 +20,7 @@ const RECORD_SIZE: u64 = size_of::<ChunkRecord>() as u64;
 /// What a bootstrap says about its blobs. It takes little memory, however many files the image has.
 #[derive(Debug)]
 pub struct Head {
+    flags: Flags,
     blobs: Vec<BlobInfo>,
     /// `None` for version 5, whose chunks all have digests.
     chunk_table: Option<Range<u64>>,
@@ -52,13 +54,23 @@ impl Head {
         if bytes.len() as u64 == size {
             Bootstrap::open(bytes)?;
         }
-        let (blobs, chunk_table) = if bytes.starts_with(b"SFAR") {
-            (v5::read::V5Layout::blobs(View(bytes))?, None)
+        let (flags, blobs, chunk_table) = if bytes.starts_with(b"SFAR") {
+            let (flags, blobs) = v5::read::V5Layout::blobs(View(bytes))?;
+            (flags, blobs, None)
         } else {
-            let (blobs, chunk_table) = v6::read::V6Layout::blobs(View(bytes), size)?;
-            (blobs, Some(chunk_table))
+            let (flags, blobs, chunk_table) = v6::read::V6Layout::blobs(View(bytes), size)?;
+            (flags, blobs, Some(chunk_table))
         };
-        Ok(Self { blobs, chunk_table })
+        Ok(Self {
+            flags,
+            blobs,
+            chunk_table,
+        })
+    }
+
+    /// Returns the flags of the image.
+    pub fn flags(&self) -> Flags {
+        self.flags
     }
 
     /// Returns the blob table.

@@ -28,6 +28,7 @@ impl Reading {
     pub fn of<B: AsRef<[u8]>>(bootstrap: &Bootstrap<B>) -> Result<Self, FormatError> {
         let root = bootstrap.root();
         let mut tree = Tree::new(Stat::default());
+        tree.programs32 = bootstrap.flags().programs32();
         let mut nodes = HashMap::from([(root, Tree::ROOT)]);
         // In a hostile image, inodes and directories may overlap. In a valid one they do not, so the bootstrap's size
         // bounds what is copied.

@@ -33,9 +33,9 @@ impl V5Layout {
     pub(crate) const ROOT: Ino = Ino(1);
 
     /// Returns the blobs of a bootstrap that begins with `head`.
-    pub(crate) fn blobs(head: View<'_>) -> Result<Vec<BlobInfo>, FormatError> {
+    pub(crate) fn blobs(head: View<'_>) -> Result<(Flags, Vec<BlobInfo>), FormatError> {
         let (superblock, flags) = read_superblock(head)?;
-        read_blobs(head, superblock, flags)
+        Ok((flags, read_blobs(head, superblock, flags)?))
     }
 
     /// Checks superblock and tables of a bootstrap.

@@ -61,7 +61,7 @@ pub(crate) fn write<F: Read + Write + Seek>(
         .entries
         .iter()
         .any(|entry| !tree.node(entry.node).xattrs.is_empty());
-    let flags = superblock_flags(options, has_xattrs);
+    let flags = superblock_flags(options, has_xattrs) | tree.programs32.to_flags();
     let superblock = Super {
         magic: MAGIC.into(),
         version: VERSION.into(),

@@ -442,6 +442,7 @@ impl<F: Read + Write + Seek> Writer<'_, F> {
 
     fn superblock_flags(&self, blobs: &[BlobInfo]) -> u64 {
         let mut flags = Flags::of(self.options.compressor, self.options.algorithm).0;
+        flags |= self.tree.programs32.to_flags();
         if self.options.explicit_ids {
             flags |= Flags::EXPLICIT_IDS;
         }

@@ -193,6 +193,16 @@ impl Outline {
     }
 }
 
+/// Whether the builder of the bootstrap in `upper` has noted a 32-bit program that this host can run.
+pub(crate) fn has_32_bit_program(upper: &Path) -> anyhow::Result<bool> {
+    let path = locate(upper)?;
+    let read = || {
+        let (file, size) = input::open(&path)?;
+        anyhow::Ok(Head::read(&file, size)??.flags().programs32().can_run_here())
+    };
+    read().with_context(|| format!("reading {}", path.display()))
+}
+
 /// Returns those of `blobs` whose chunks have digests in the bootstrap in `upper`.
 pub(super) fn with_chunk_digests(upper: &Path, mut blobs: Vec<String>) -> anyhow::Result<Vec<String>> {
     for (info, has_digests) in blobs_and_digests(upper)? {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydusd::fuse::identity::{EMPTY_DIRECTORY, fits_xino};
-use nydusd::fuse::noxattr;
+use nydusd::fuse::{noxattr, owners};
 
 use super::{Daemons, Mode, Owner, ServeError};
 use crate::blocking;
@@ -54,6 +54,16 @@ impl Daemons {
             }
         }
         Ok(lower)
+    }
+
+    /// Returns the mapping under which [`Self::lower`] has small inode numbers. A dedicated daemon has no views.
+    pub(crate) fn small_numbers_map(&self) -> Option<IdMap> {
+        (self.inner.mode() == Mode::Shared).then(|| IdMap {
+            users: owners::UNCHANGED.to_owned(),
+            groups: owners::UNCHANGED.to_owned(),
+            root_user: 0,
+            root_group: 0,
+        })
     }
 
     /// Returns the directory of a mounted image, ID-mapped if there is a user namespace.

@@ -7,10 +7,13 @@ use std::sync::Arc;
 
 use super::admission::unreadable_base;
 use super::plain::PlainImages;
-use super::{Owner, Result};
+use super::{Owner, Result, programs32};
+use crate::blocking;
 use crate::daemons::{Daemons, Lower};
 use crate::labels::{self, IdMap, Labels};
+use crate::layout::Layout;
 use crate::meta::Record;
+use crate::status::SnapshotError;
 
 /// The snapshot that needs an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,6 +27,7 @@ pub(super) enum Use<'l> {
 
 #[derive(Debug, Clone)]
 pub(super) struct LazyImages {
+    pub(super) layout: Layout,
     pub(super) daemons: Daemons,
     pub(super) plain: Arc<PlainImages>,
 }
@@ -64,6 +68,14 @@ impl LazyImages {
                 plain.expect_release(record.clone());
             }
         }
+
+        let mut small = None;
+        if map.is_none() && self.has_32_bit_program_above(image, ancestors).await? {
+            small = daemons.small_numbers_map();
+            may_use_erofs = false;
+        }
+        let map = map.or(small.as_ref());
+
         if may_use_erofs && let Some(lower) = daemons.erofs_lower(record, map).await? {
             return Ok(lower);
         }
@@ -71,5 +83,17 @@ impl LazyImages {
 
         // The last argument says whether local layers are stacked on the image.
         Ok((owner, daemons.lower(image, map, ancestors[0].id != image).await?))
+    }
+
+    async fn has_32_bit_program_above(&self, image: u64, ancestors: &[Record]) -> Result<bool> {
+        let above = Vec::from_iter(ancestors.iter().map(|record| record.id).take_while(|id| *id != image));
+        if above.is_empty() {
+            return Ok(false);
+        }
+        let layout = self.layout.clone();
+        let search = move || above.into_iter().any(|id| programs32::is_in_layer(&layout, id));
+        blocking::spawn(search)
+            .await
+            .map_err(|error| SnapshotError::Task(error.to_string()))
     }
 }

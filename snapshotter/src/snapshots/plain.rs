@@ -62,8 +62,8 @@ use nydus_registry::{Route, RouteOptions, SourceError};
 
 use super::estargz::Indexer;
 use crate::blocking;
-use crate::daemons::Daemons;
 use crate::daemons::index_repository::IndexRepository;
+use crate::daemons::{Daemons, bootstrap};
 use crate::jobs;
 use crate::labels::{self, Content, Labels};
 use crate::layout::Layout;
@@ -414,6 +414,15 @@ impl PlainImages {
                 .map_err(|last| unsigned.or(undetected.unwrap_or(last)))
         }
         .await?;
+
+        // Only unpacked layers give a 32-bit program the inode numbers of overlayfs. On a lazy layer it is too late for
+        // that, and nydusd makes them small.
+        let directory = staged.path().to_owned();
+        let is_on_lazy = parent.is_some_and(|parent| labels::content(&parent.labels) != Content::Files);
+        if !is_on_lazy && blocking::run(move || bootstrap::has_32_bit_program(&directory)).await? {
+            return Err(NotLazy::Program32);
+        }
+
         let layers = staged.count - pulled.position;
         tracing::info!(
             image = image.to_string(),

@@ -12,6 +12,7 @@ mod outcomes;
 mod passwords;
 mod privacy;
 mod profile;
+mod programs32;
 mod publishing;
 mod registries;
 mod releases;

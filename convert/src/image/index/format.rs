@@ -5,6 +5,9 @@
 //!
 //! `shoalix2` is for chunks without seek points, and only in signed artifacts. A [`Holder`] follows the same index, and
 //! a chunk is one zstd frame if it is stored shorter than it is.
+//!
+//! If the layer has 32-bit programs, one more byte ends either version. 0.2.0 neither reads nor writes it, so it is no
+//! part of the [`Contents`].
 
 use std::io::{Read, Write as _};
 use std::path::Path;
@@ -15,10 +18,10 @@ use nydus_host::input;
 use nydus_rafs::blob::table::Point;
 use nydus_rafs::blob::write::Reference;
 use nydus_rafs::tree::ChunkRef;
-use nydus_rafs::{Algorithm, Chunk, ChunkIndex, Codec, Compressor, Container, Digest};
+use nydus_rafs::{Algorithm, Chunk, ChunkIndex, Codec, Compressor, Container, Digest, Programs32};
 use serde::{Deserialize, Serialize};
 
-use crate::layer::reference::{self, PAGE, Reading, Step};
+use crate::layer::reference::{self, Listing, PAGE, Reading, Step};
 use crate::layer::{BodyId, Layer, LayerBuilder, Rules};
 use crate::zran::Spacing;
 
@@ -39,6 +42,8 @@ pub(super) struct Index {
     /// None for a gzip layer.
     #[serde(skip)]
     pub(super) holder: Option<Holder>,
+    #[serde(skip)]
+    programs32: Programs32,
 }
 
 /// The blob that has the chunks: an uncompressed layer itself, or one of recompressed chunks.
@@ -108,7 +113,7 @@ impl Index {
     /// `reading` stores the chunks in another blob, the caller has to set `holder` to that blob.
     pub(super) fn of_any_layer(layer: impl Read, reading: Reading<'_>) -> anyhow::Result<Self> {
         let spacing = reading.spacing;
-        let (steps, reference, tar) = reference::list(layer, CHUNK_SIZE, reading)?;
+        let (Listing { steps, programs32 }, reference, tar) = reference::list(layer, CHUNK_SIZE, reading)?;
         let mut chunks = Vec::new();
         let mut places = Vec::new();
         let mut points = Vec::new();
@@ -168,21 +173,25 @@ impl Index {
             places,
             points,
             holder,
+            programs32,
         })
     }
 
     pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
         let bytes = input::read_stream(zstd::Decoder::new(input::open(path)?.0)?, MAX_SIZE)?;
-        if let Some(rest) = bytes.strip_prefix(MAGIC_WITH_HOLDER) {
-            let (index, holder) = postcard::from_bytes(rest)?;
-            return Ok(Self {
-                holder: Some(holder),
-                ..index
-            });
-        }
-        Ok(postcard::from_bytes(
-            bytes.strip_prefix(MAGIC).context("it is no index of this version")?,
-        )?)
+        let (index, holder, rest): (Self, _, _) = if let Some(rest) = bytes.strip_prefix(MAGIC_WITH_HOLDER) {
+            let ((index, holder), rest) = postcard::take_from_bytes(rest)?;
+            (index, Some(holder), rest)
+        } else {
+            let rest = bytes.strip_prefix(MAGIC).context("it is no index of this version")?;
+            let (index, rest) = postcard::take_from_bytes(rest)?;
+            (index, None, rest)
+        };
+        Ok(Self {
+            holder,
+            programs32: rest.first().copied().map_or(Programs32::NONE, Programs32::from_byte),
+            ..index
+        })
     }
 
     pub(super) fn write(&self, path: &Path) -> anyhow::Result<()> {
@@ -195,6 +204,9 @@ impl Index {
         file.write_all(&postcard::to_allocvec(self)?)?;
         if let Some(holder) = &self.holder {
             file.write_all(&postcard::to_allocvec(holder)?)?;
+        }
+        if self.programs32 != Programs32::NONE {
+            file.write_all(&[self.programs32.to_byte()])?;
         }
         file.finish()?;
         Ok(())
@@ -225,7 +237,8 @@ impl Index {
         let holder = self.holder;
         let blob = holder.map_or(self.contents.layer, |holder| holder.digest);
         let size = holder.map_or(self.contents.size, |holder| holder.size);
-        let builder = Self::replay(steps, rules, |number| chunks.get(number as usize).map(|chunk| chunk.0))?;
+        let mut builder = Self::replay(steps, rules, |number| chunks.get(number as usize).map(|chunk| chunk.0))?;
+        builder.note_programs(self.programs32);
 
         let is_inside = |at: u64, length: u32| at.checked_add(length.into()).is_some_and(|end| end <= size);
         let fits = places.len() == chunks.len()

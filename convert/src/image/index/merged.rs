@@ -10,7 +10,7 @@ use anyhow::{Context as _, ensure};
 use nydus_host::private;
 use nydus_rafs::blob::table::BlobTable;
 use nydus_rafs::blob::write::{Form, Sealed};
-use nydus_rafs::{Algorithm, BlobInfo, Chunk, Compressor, Tree};
+use nydus_rafs::{Algorithm, BlobInfo, Chunk, Compressor, Programs32, Tree};
 
 use super::format::CHUNK_SIZE;
 use super::{BOOTSTRAP, Source, create, read};
@@ -145,7 +145,11 @@ fn load(source: &Source, rules: Rules, output: &Path) -> anyhow::Result<(Layer, 
         (index.layer(), index.diff_id()) == (source.layer, source.diff_id),
         "its index is that of another layer"
     );
-    let (layer, reference) = index.unpack(rules)?;
+    let (mut layer, reference) = index.unpack(rules)?;
+    // An index of 0.2.0 notes no programs, and the bootstrap may leave this layer's files to overlayfs.
+    let loaders = Programs32::of_loaders(|path| layer.tree.find(path).is_some());
+    layer.tree.programs32 |= loaders;
+
     let mut table = Vec::new();
     let mut sealed = Sealed::reference_with(&mut table, Form::Plain, reference, Compressor::None)?;
     let Some(info) = sealed.info().cloned() else {

@@ -1,6 +1,6 @@
 use std::io::Write as _;
 
-use nydus_rafs::Algorithm;
+use nydus_rafs::{Algorithm, Programs32};
 
 use super::*;
 use crate::layer::Rules;
@@ -191,4 +191,40 @@ fn check_finds_each_difference_from_tar() {
             .is_some()
     );
     check(&stored[1..], &layers, diff_id, &bootstrap).expect_err("a damaged transfer proves nothing");
+}
+
+/// The header of a static i386 program.
+fn program() -> Vec<u8> {
+    [&b"\x7fELF\x01\x01\x01"[..], &[0; 9], &[2, 0, 3, 0], &[0; 32]].concat()
+}
+
+#[test]
+fn program_or_loader_marks_the_bootstrap_also_from_the_base() {
+    let dir = tempfile::tempdir().unwrap();
+    let top = indexed(dir.path(), "top", &TarBuilder::of([item("f", b'0').body("1")]));
+    for (entry, expected) in [
+        (item("bin/p", b'0').mode(0o755).body(program()), Programs32::X86),
+        (item("usr/lib/ld-linux.so.2", b'2').link("x"), Programs32::X86),
+        (item("data", b'0').body(program()), Programs32::NONE),
+    ] {
+        let base = indexed(dir.path(), "base", &TarBuilder::of([entry]));
+        merge(&[base, top.clone()], 1, &[], dir.path()).unwrap();
+        let image = crate::image::open(&dir.path().join(BOOTSTRAP)).unwrap();
+        assert_eq!(image.flags().programs32(), expected);
+    }
+}
+
+#[test]
+fn note_of_programs_is_nothing_to_the_last_release() {
+    let dir = tempfile::tempdir().unwrap();
+    let tar = TarBuilder::of([item("p", b'0').mode(0o755).body(program())]);
+    let noted = indexed(dir.path(), "noted", &tar).path;
+    let bytes = zstd::decode_all(File::open(&noted).unwrap()).unwrap();
+    assert_eq!(bytes.last(), Some(&Programs32::X86.to_byte()));
+
+    // 0.2.0 reads an index in this way, and builds it without the note.
+    let old: Index = postcard::from_bytes(bytes.strip_prefix(b"shoalix1").unwrap()).unwrap();
+    let unnoted = dir.path().join("unnoted");
+    old.write(&unnoted).unwrap();
+    assert!(build(&gzip(&tar)[..], &noted, Some(&unnoted)).unwrap().is_equal);
 }

@@ -167,6 +167,7 @@ impl<'c> Cache<'c> {
             format!("{rules:?} {version:?} {compressor:?} {algorithm:?} {search:?}"),
             (chunk_size, aligned, batch_size, encrypt, build.refer, &self.store),
             dictionary.collect::<Vec<_>>(),
+            build.runnable.to_byte(),
         ]);
         Some(Algorithm::Sha256.digest(parts.to_string().as_bytes()).to_string())
     }

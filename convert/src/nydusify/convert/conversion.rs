@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
-use nydus_rafs::{BlobInfo, ChunkTable};
+use nydus_rafs::{BlobInfo, ChunkTable, Programs32};
 use tokio::sync::{Semaphore, oneshot};
 
 use super::assembly::{self, Parts, Prefetch};
@@ -95,6 +95,7 @@ impl Conversion<'_> {
         if let Some(file) = changes {
             append_changes(file, &mut inputs, &mut config)?;
         }
+        self.build.runnable = Programs32::runnable_on(config["architecture"].as_str().unwrap_or_default());
         let mut dictionary = Dictionary::default();
         dictionary.add_most_used(&self.build.dictionary, inputs.len());
         self.build.dictionary = Arc::new(dictionary);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use nydus_rafs::Programs32;
 use nydus_registry::registry::Reference;
 use serde::Serialize;
 
@@ -64,6 +65,7 @@ impl BuildContext {
                 None => Arc::default(),
             },
             work_dir: Arc::from(request.work_dir.as_path()),
+            runnable: Programs32::ALL,
         })
     }
 }

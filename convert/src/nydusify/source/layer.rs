@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use nydus_rafs::blob::write::{Finished, Form, Sealed};
-use nydus_rafs::{BlobInfo, ChunkTable, Compressor, Digest, Version};
+use nydus_rafs::{BlobInfo, ChunkTable, Compressor, Digest, Programs32, Version};
 use tokio::sync::{mpsc, oneshot};
 
 use super::artifact::{self, Group};
@@ -130,6 +130,8 @@ pub(crate) struct BuildContext {
     pub(crate) refer: bool,
     pub(crate) dictionary: Arc<Dictionary>,
     pub(crate) work_dir: Arc<Path>,
+    /// The 32-bit programs that can run on the image's architecture. Others leave no trace in the image.
+    pub(crate) runnable: Programs32,
 }
 
 /// The CPU priority of a layer's thread.
@@ -310,6 +312,7 @@ impl BuildContext {
             refer: false,
             dictionary: Arc::default(),
             work_dir: Arc::from(work_dir),
+            runnable: Programs32::ALL,
         })
     }
 
@@ -363,6 +366,8 @@ impl BuildContext {
     ) -> anyhow::Result<ConvertedLayer> {
         let info = sealed.info().cloned();
         let chunks = Arc::new(ChunkTable::new(sealed.take_chunks()));
+
+        layer.tree.programs32 = layer.tree.programs32 & self.runnable;
 
         // Directories that the tar does not list are marked for a later merge, but only in this bootstrap: the marker
         // is an xattr, and must not reach the image.

@@ -73,7 +73,7 @@ impl V6Layout {
     }
 
     /// Returns the blobs, and the range of the chunk table, of a bootstrap of `size` bytes that begins with `head`.
-    pub(crate) fn blobs(head: View<'_>, size: u64) -> Result<(Vec<BlobInfo>, Range<u64>), FormatError> {
+    pub(crate) fn blobs(head: View<'_>, size: u64) -> Result<(Flags, Vec<BlobInfo>, Range<u64>), FormatError> {
         let erofs: &ErofsSuper = head.read("EROFS superblock", SUPER_AT)?;
         let rafs: &RafsSuper = head.read("RAFS superblock", RAFS_SUPER_AT)?;
         let flags = Flags(rafs.flags.get()).check(RAFS_SUPER_AT)?;
@@ -83,10 +83,10 @@ impl V6Layout {
         let at = rafs.chunk_table_at.get();
         let length = rafs.chunk_table_size.get();
         if length == 0 || flags.has(Flags::TARFS) {
-            return Ok((blobs, 0..0));
+            return Ok((flags, blobs, 0..0));
         }
         match at.checked_add(length) {
-            Some(end) if end <= size && length.is_multiple_of(80) => Ok((blobs, at..end)),
+            Some(end) if end <= size && length.is_multiple_of(80) => Ok((flags, blobs, at..end)),
             _ => Err(invalid(
                 "chunk table",
                 at,

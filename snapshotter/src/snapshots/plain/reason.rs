@@ -64,6 +64,8 @@ pub enum NotLazy {
     IndexRepository(String, String),
     #[error("only its lower layers have an index")]
     OnlyLower,
+    #[error("it has a 32-bit program, which may fail on the inode numbers of a lazy image")]
+    Program32,
 }
 
 impl From<anyhow::Error> for NotLazy {
@@ -99,6 +101,7 @@ impl NotLazy {
                  `nydusify index`"
             }
             Self::ForeignHandler(_) => "convert it with `nydusify convert`",
+            Self::Program32 => "build it without such programs, or convert it with `nydusify convert`",
             Self::Unrenewable => "let the identity of the nodes read it",
             Self::NoIndex(_) => "none is needed, because the next nodes get an index from this one",
             Self::Small | Self::LargeIndexes | Self::Stored | Self::DiscardedBase | Self::OwnImage => {
