@@ -22,7 +22,7 @@ pub(super) fn inherit(below: &[Layer], layer: &mut Layer, number: usize) -> Resu
     }
 
     let mut dirs = Vec::new();
-    collect(layer, (Tree::ROOT, Tree::ROOT), &mut Parts::new(), &mut dirs);
+    collect(layer, Tree::ROOT, &mut Parts::new(), &mut dirs);
 
     // This keeps the state that directories had before the layer listed them.
     let mut before = BTreeMap::new();
@@ -149,25 +149,26 @@ struct ImpliedDir {
     parts: Parts,
 }
 
-/// Collects the implied directories at and below `dir`, parents first.
-fn collect(layer: &Layer, (parent, dir): (NodeId, NodeId), parts: &mut Parts, dirs: &mut Vec<ImpliedDir>) {
-    if let Some(&how) = layer.implied.get(&dir) {
-        dirs.push(ImpliedDir {
-            id: dir,
-            parent,
-            how,
-            parts: parts.clone(),
-        });
-    }
-    let NodeKind::Directory(children) = &layer.tree.node(dir).kind else {
-        return;
-    };
-    for (name, &id) in children {
-        if let NodeKind::Directory(_) = layer.tree.node(id).kind {
-            parts.push((**name).to_owned());
-            collect(layer, (dir, id), parts, dirs);
-            parts.pop();
+/// Collects the implied directories below `parent`, parents first.
+///
+/// Each is noted by its parent's call. Rust 1.95 miscompiles a recursion that passes both on: with optimisation, it
+/// takes every parent for the root.
+fn collect(layer: &Layer, parent: NodeId, parts: &mut Parts, dirs: &mut Vec<ImpliedDir>) {
+    for (name, &id) in layer.tree.children(parent).into_iter().flatten() {
+        if layer.tree.children(id).is_none() {
+            continue;
         }
+        parts.push((**name).to_owned());
+        if let Some(&how) = layer.implied.get(&id) {
+            dirs.push(ImpliedDir {
+                id,
+                parent,
+                how,
+                parts: parts.clone(),
+            });
+        }
+        collect(layer, id, parts, dirs);
+        parts.pop();
     }
 }
 

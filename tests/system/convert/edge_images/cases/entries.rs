@@ -32,7 +32,7 @@ pub(super) fn attributes() -> Vec<Case> {
         case("trusted attributes", Same, &[&[file("f", "1").pax("SCHILY.xattr.trusted.a", "1"), dir("d").pax("SCHILY.xattr.trusted.b", "2"), symlink("l", "x").pax("SCHILY.xattr.trusted.c", "3")]]),
         case("user attributes where they cannot be", Same, &[&[symlink("l", "x").pax("SCHILY.xattr.user.a", "1"), Entry::new(b'6', "p").pax("SCHILY.xattr.user.a", "1"), Entry::new(b'3', "c").device(Some((1, 3))).pax("SCHILY.xattr.user.a", "1")]]),
         case("user attribute on a hard link to a link", Same, &[&[symlink("l", "x"), hardlink("h", "l").pax("SCHILY.xattr.user.a", "1")]]),
-        case("implied below a set-group-ID directory", Same, &[&[dir("srv").mode(0o2775).owner(0, 9)], &[file("srv/new/deeper/f", "1")]]),
+        case("implied below a setgid directory", Same, &[&[dir("srv").mode(0o2775).owner(0, 9)], &[file("srv/new/deeper/f", "1")]]),
         case("security attributes", Same, &[&[file("f", "1").pax("SCHILY.xattr.security.ima", b"\x03\n\0").pax("SCHILY.xattr.security.other", "x"), symlink("l", "f").pax("SCHILY.xattr.security.other", "y")]]),
         case("attributes of no kind", Same, &[&[file("f", "1").pax("SCHILY.xattr.nothing.a", "1").pax("SCHILY.xattr.system.nfs4_acl", "2").pax("SCHILY.xattr.plain", "3")]]),
         case("attribute without a name", Refused("attribute without a name"), &[&[file("f", "1").pax("SCHILY.xattr.user.", "1")]]),
