@@ -301,7 +301,7 @@ mod tests {
         };
         let sparse = |head: &[u8], size| {
             error_for(&|path| {
-                fs::write(path, head).and_then(|()| fs::File::options().write(true).open(path)?.set_len(size))
+                fs::write(path, head).and_then(|()| File::options().write(true).open(path)?.set_len(size))
             })
         };
         assert!(sparse(&[], MAX_SIZE).contains("no RAFS v5 or v6 superblock"));
