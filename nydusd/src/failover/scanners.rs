@@ -13,6 +13,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
 use nix::unistd::Pid;
+use nydus_registry::http::Timeouts;
 
 use super::message::Connection;
 use crate::fuse::errno::FAILED;
@@ -28,7 +29,7 @@ struct Pace {
 /// The thread that waits for the scanner may be unrelated to its request, which gets the time to pass a blocked mirror.
 const CALM: Pace = Pace {
     interval: Duration::from_secs(1),
-    patience: Duration::from_secs(10),
+    patience: Timeouts::MIRROR.stall.saturating_add(Duration::from_secs(5)),
 };
 /// A nydusd that starts, or loads an image, opens many files, and each may meet the scanner at another one.
 const URGENT: Pace = Pace {

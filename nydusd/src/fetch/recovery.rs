@@ -330,7 +330,7 @@ impl Pass {
             blob = %self.info.id,
             %layer,
             source = route.place(),
-            "reading an equivalent layer in place of a lost blob"
+            "reading an equivalent layer in place of the blob"
         );
         let download = Download::start(route, layer, source.layer.size, self.recovery.clone());
         let pass = self.clone();

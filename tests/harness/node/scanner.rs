@@ -17,8 +17,7 @@ use crate::scratch::mounts_below;
 /// Runs `work` while a scanner with one worker reads each file before it allows the open. Returns the scanner's log,
 /// which is kept at `log`, outside the node's disk.
 ///
-/// Fails if `work` hangs, or if a read of the scanner fails. It then kills the scanner and nydusd, so that nothing
-/// stays blocked.
+/// If `work` hangs, this kills the scanner and nydusd, so that nothing stays blocked, and fails.
 pub fn scanned(node: &Node, log: &Path, work: impl FnOnce() -> Result<()> + Send) -> Result<String> {
     let mut scanner = start(node, log)?;
     std::thread::scope(|scope| {

@@ -159,7 +159,8 @@ async fn image_of_short_jobs_completes_once_across_reboots() -> Result<()> {
     expect(&node, "prune --unused", 0, &["freed"])?;
     reboot(&mut node)?;
     cri.pull(&images.name("next")).await?;
-    wait::until("next is complete", || is_complete(&node, "next"))?;
+    // The list knows nothing about it until it is mounted.
+    wait::until("next is complete", || is_complete(&node, "next").is_ok_and(|is| is))?;
     ensure!(!is_complete(&node, "job")?, "it started over");
     Ok(())
 }

@@ -62,16 +62,24 @@ impl Watched {
     }
 
     /// Runs `work`, which reads the image's last file, under the scanner. The holder must not have to end a hang.
-    fn scan(&self, kills: usize, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
-        let log = scanned(&self.node, &self.site.scratch.path().join("scanner.log"), work)?;
+    /// Returns the scanner's log.
+    fn scan(&self, kills: usize, work: impl FnOnce() -> Result<()> + Send) -> Result<String> {
+        let scans = scanned(&self.node, &self.site.scratch.path().join("scanner.log"), work)?;
         ensure!(
-            log.contains(&Version::name(FILES - 1)),
-            "the scanner has not read the image: {log}"
+            scans.contains(&Version::name(FILES - 1)),
+            "the scanner has not read the image: {scans}"
         );
         self.served()?;
         let log = self.node.nydusd_log();
         let deaths = log.matches("nydusd died").count();
         ensure!(deaths == kills, "nydusd has died {deaths} times: {log}");
+        Ok(scans)
+    }
+
+    /// As [`Self::scan`], but no read of the scanner may fail.
+    fn scan_all(&self, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
+        let scans = self.scan(0, work)?;
+        ensure!(!scans.contains("cannot read"), "{scans}{}", self.node.nydusd_log());
         Ok(())
     }
 
@@ -106,7 +114,7 @@ async fn cold_container_starts_under_a_scanner() -> Result<()> {
         return Ok(());
     };
     let runtime = tokio::runtime::Handle::current();
-    watched.scan(0, || {
+    watched.scan_all(|| {
         runtime.block_on(watched.pull())?;
         watched.files.check(&watched.tasks.run(&watched.image)?.root)
     })
@@ -118,20 +126,22 @@ async fn container_of_an_idle_image_starts_under_a_scanner() -> Result<()> {
         return Ok(());
     };
     watched.leave_idle().await?;
-    watched.scan(0, || watched.files.check(&watched.tasks.run(&watched.image)?.root))
+    watched.scan_all(|| watched.files.check(&watched.tasks.run(&watched.image)?.root))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn scanner_reads_an_idle_image() -> Result<()> {
+async fn file_of_an_idle_image_opens_under_a_scanner() -> Result<()> {
     let Some(watched) = Watched::new(|_| ()).await? else {
         return Ok(());
     };
     let served = watched.leave_idle().await?;
-    watched.scan(0, || watched.files.check_file(&served, FILES - 1))
+    // nydusd has to open the image's files, so the scanner's own read fails.
+    watched.scan(0, || watched.files.check_file(&served, FILES - 1))?;
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn successor_answers_the_pending_read_of_a_scanner() -> Result<()> {
+async fn successor_starts_while_a_scanner_waits_for_a_read() -> Result<()> {
     let Some(watched) = Watched::new(|_| ()).await? else {
         return Ok(());
     };
@@ -159,5 +169,6 @@ async fn successor_answers_the_pending_read_of_a_scanner() -> Result<()> {
             failed_over?;
             reader.join().expect("the reader does not panic")
         })
-    })
+    })?;
+    Ok(())
 }

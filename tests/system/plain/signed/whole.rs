@@ -75,7 +75,10 @@ async fn recompressed_chunks_are_made_from_the_downloaded_layers() -> Result<()>
         return Ok(());
     };
     let key = key(&site, "key")?;
-    site.push("app", &[shell()?, noise("data", 1, DATA)?]).await?;
+    // zstd would find the repetitions of `noise`.
+    let data = nydus_tests::cluster::noise(1, DATA as usize);
+    let layer = Layer::stored(&tar(&[file("data", &data)]))?;
+    site.push("app", &[shell()?, layer]).await?;
     push_as_zstd(&client(&site)?, "app", "1").await?;
     let image = format!("{}/app:zstd", site.link.host);
     key.index(&image)?;
@@ -92,7 +95,7 @@ async fn recompressed_chunks_are_made_from_the_downloaded_layers() -> Result<()>
     ensure!((DATA..DATA + DATA / 2).contains(&sent), "{sent}: {}", node.nydusd_log());
     exports(&node, &image, &[])?;
     drop(site.registry);
-    ensure!(read(&node, &start(&node, &image)?)? == Content::noise(1, DATA).bytes());
+    ensure!(read(&node, &start(&node, &image)?)? == data);
     Ok(())
 }
 
