@@ -59,18 +59,15 @@ impl Programs32 {
         self & Self::runnable_on(std::env::consts::ARCH) != Self::NONE
     }
 
-    /// Returns whether the content of a regular file matters. Some libraries, such as `libc.so.6`, are executable and
-    /// name an interpreter only to print their version.
-    pub fn may_be_program(path: &[u8], mode: u32) -> bool {
-        let name = path.rsplit(|&byte| byte == b'/').next().unwrap_or_default();
-        let is_library = || name.ends_with(b".so") || name.windows(4).any(|part| part == b".so.");
-        mode & 0o111 != 0 && !is_library()
+    /// Returns whether the content of a regular file matters.
+    pub fn may_be_program(mode: u32) -> bool {
+        mode & 0o111 != 0
     }
 
     /// Examines a regular file that begins with `head`.
     pub fn of_file(path: &[u8], mode: u32, head: &[u8]) -> Self {
         let head = &head[..head.len().min(Self::HEAD_SIZE)];
-        let machine = machine_of_program(head).filter(|_| Self::may_be_program(path, mode));
+        let machine = machine_of_program(path, head).filter(|_| Self::may_be_program(mode));
         match machine {
             Some(EM_386) => Self::X86,
             Some(EM_ARM) => Self::ARM,
@@ -124,7 +121,7 @@ impl BitOrAssign for Programs32 {
 }
 
 /// Returns `e_machine` if `head` begins a 32-bit Linux program.
-fn machine_of_program(head: &[u8]) -> Option<u16> {
+fn machine_of_program(path: &[u8], head: &[u8]) -> Option<u16> {
     if !head.starts_with(MAGIC) || ![ELFOSABI_SYSV, ELFOSABI_LINUX].contains(head.get(7)?) {
         return None;
     }
@@ -137,8 +134,15 @@ fn machine_of_program(head: &[u8]) -> Option<u16> {
     // A position-independent program has the type of a library, which names no interpreter.
     let table = head.get(table_at as usize..).unwrap_or_default();
     let mut segments = table.chunks(PROGRAM_HEADER_SIZE).take(count.into());
-    let is_program = kind == ET_EXEC || kind == ET_DYN && segments.any(|segment| segment.starts_with(&PT_INTERP));
+    let has_interpreter = segments.any(|segment| segment.starts_with(&PT_INTERP));
+    let is_program = kind == ET_EXEC || kind == ET_DYN && has_interpreter && !is_library(path);
     is_program.then_some(machine)
+}
+
+/// Some libraries, such as `libc.so.6`, name an interpreter only to print their version.
+fn is_library(path: &[u8]) -> bool {
+    let name = path.rsplit(|&byte| byte == b'/').next().unwrap_or_default();
+    name.ends_with(b".so") || name.windows(4).any(|part| part == b".so.")
 }
 
 #[cfg(test)]
@@ -167,6 +171,7 @@ mod tests {
         let patched = |at: usize, byte: u8| [&fixed[..at], &[byte], &fixed[at + 1..]].concat();
         for (path, mode, file, expected) in [
             ("bin/static", 0o755, fixed.clone(), Programs32::X86),
+            ("opt/tool.so", 0o755, fixed.clone(), Programs32::X86),
             ("a.so.d/pie", 0o100, movable.clone(), Programs32::X86),
             ("arm", 0o755, elf(ET_EXEC, EM_ARM, load), Programs32::ARM),
             ("testdata/test32", 0o644, fixed.clone(), Programs32::NONE),

@@ -3,8 +3,9 @@
 //! A scanner reads a file before it lets a program open it. For a lazy file it waits for nydusd, and if nydusd has to
 //! open a file meanwhile, each waits for the other, and no file of the disk opens any more. A running nydusd opens what
 //! an image needs beforehand, but a successor cannot. The scanner's request then fails, so that it goes on. Requests of
-//! other programs keep waiting.
+//! other programs keep waiting, unless they lock pages of the file that the scanner reads.
 
+use std::cell::LazyCell;
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io;
@@ -16,7 +17,9 @@ use nix::unistd::Pid;
 use nydus_registry::http::Timeouts;
 
 use super::message::Connection;
-use crate::fuse::errno::FAILED;
+use crate::fuse::errno::{FAILED, INTERRUPTED};
+use crate::fuse::identity::may_be_number_of;
+use crate::fuse::inodes::NodeId;
 use crate::fuse::requests::{Observer, reply};
 
 /// The time between two looks, and for how long a scanner's request may wait.
@@ -29,7 +32,10 @@ struct Pace {
 /// The thread that waits for the scanner may be unrelated to its request, which gets the time to pass a blocked mirror.
 const CALM: Pace = Pace {
     interval: Duration::from_secs(1),
-    patience: Timeouts::MIRROR.stall.saturating_add(Duration::from_secs(5)),
+    patience: Timeouts::MIRROR
+        .first_byte
+        .saturating_add(Timeouts::MIRROR.stall)
+        .saturating_add(Duration::from_secs(5)),
 };
 /// A nydusd that starts, or loads an image, opens many files, and each may meet the scanner at another one.
 const URGENT: Pace = Pace {
@@ -38,6 +44,9 @@ const URGENT: Pace = Pace {
 };
 /// For so long that pace lasts after a failover or a deadlock.
 const URGENT_FOR: Duration = Duration::from_secs(10);
+/// For so long a read of another program may hold up a scanner during a failover. The kernel repeats an interrupted
+/// readahead, and programs an interrupted `read`.
+const READER_PATIENCE: Duration = Duration::from_secs(1);
 
 /// The holder's handle of the thread, which ends when this is dropped.
 #[derive(Debug)]
@@ -48,7 +57,7 @@ struct Watcher {
     /// The nydusd that serves; `None` during a failover.
     server: Option<Pid>,
     urgent_until: Instant,
-    /// When each request of a scanner was first seen beside a blocked nydusd, by its connection and id.
+    /// When each request was first seen beside a blocked nydusd, by its connection and id.
     seen: HashMap<(usize, u64), Instant>,
 }
 
@@ -106,32 +115,39 @@ impl Watcher {
 
         let mut failed = None;
         let mut scanners = HashMap::new();
+        let scanned = LazyCell::new(files_of_scanners);
+        let is_scanned = |node: NodeId| scanned.iter().any(|number| may_be_number_of(*number, node));
+        let reader_patience = self.server.map_or(READER_PATIENCE, |_| CALM.patience);
         for (index, (device, observer)) in self.connections.iter().enumerate() {
             if let Err(error) = observer.receive_for_successor(device) {
                 tracing::warn!(%error, "cannot read the requests that wait for nydusd");
             }
             for request in observer.pending() {
-                if !*scanners
-                    .entry(request.thread)
-                    .or_insert_with(|| is_scanner(request.thread))
-                {
-                    continue;
-                }
                 let key = (index, request.unique);
                 let since = earlier.get(&key).copied().unwrap_or_else(Instant::now);
                 self.seen.insert(key, since);
+                let is_scanners = *scanners
+                    .entry(request.thread)
+                    .or_insert_with(|| is_scanner(request.thread));
+                let errno = if is_scanners && since.elapsed() >= self.pace().patience {
+                    FAILED
+                } else if since.elapsed() >= reader_patience && request.reads.is_some_and(is_scanned) {
+                    INTERRUPTED
+                } else {
+                    continue;
+                };
                 // The kernel rejects a second reply.
-                if since.elapsed() >= self.pace().patience && reply(device, request.unique, Err(FAILED)).is_ok() {
+                if reply(device, request.unique, Err(errno)).is_ok() {
                     failed = Some(request.thread);
                 }
             }
         }
 
-        let Some(scanner) = failed else { return };
+        let Some(reader) = failed else { return };
         tracing::warn!(
-            scanner,
-            "an on-access scanner and nydusd have waited for each other, so the scanner's read has failed: exempt \
-             nydusd and nydus-holder from the scanner"
+            reader,
+            "an on-access scanner and nydusd have waited for each other, so a read of the scanned file has failed: \
+             exempt nydusd and nydus-holder from the scanner"
         );
         if !self.is_urgent() {
             self.urgent_until = Instant::now() + URGENT_FOR;
@@ -157,6 +173,22 @@ fn is_scanner(thread: u32) -> bool {
             .is_ok_and(|to| to == Path::new("anon_inode:[fanotify]"))
     };
     entries(format!("/proc/{thread}/fd")).any(is_fanotify)
+}
+
+/// Returns the inode numbers of the files that scanners have open. `stat` might wait for nydusd.
+fn files_of_scanners() -> Vec<u64> {
+    let processes = entries("/proc".to_owned()).filter_map(|path| path.file_name()?.to_str()?.parse().ok());
+    let scanners = processes.filter(|process| is_scanner(*process));
+    let number = |descriptor: PathBuf| {
+        let info = fs::read_to_string(descriptor).ok()?;
+        info.lines()
+            .find_map(|line| line.strip_prefix("ino:"))?
+            .trim()
+            .parse()
+            .ok()
+    };
+    let descriptors = scanners.flat_map(|scanner| entries(format!("/proc/{scanner}/fdinfo")));
+    descriptors.filter_map(number).collect()
 }
 
 /// Lists a directory of a process, which is empty if that has ended.

@@ -127,7 +127,7 @@ pub(crate) fn unsupported_if_unknown_namespace(name: &[u8], error: io::Error) ->
 /// For a request that failed.
 pub(crate) const FAILED: Errno = Errno::EIO;
 
-/// For a request whose reader is dying.
+/// For a request whose reader is dying, or must try again.
 pub(crate) const INTERRUPTED: Errno = Errno::EINTR;
 
 /// For writes.

@@ -28,6 +28,14 @@ pub fn fits_xino(root: u64) -> bool {
     root.trailing_zeros() >= SPACING_BITS
 }
 
+/// Returns whether a program may see `number` for a file with this node id, whatever the scheme of its mount.
+pub(crate) fn may_be_number_of(number: u64, node: NodeId) -> bool {
+    let without_layer = number << 3 >> 3;
+    [false, true]
+        .iter()
+        .any(|small| Identity::new(*small).number(node) == without_layer)
+}
+
 /// The inode numbering scheme of a mount.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Numbers {

@@ -25,6 +25,8 @@ const WORDS: usize = (BLOCK - REQUEST) / size_of::<u64>();
 
 /// The offset of the request id in a FUSE header.
 const UNIQUE: usize = 8;
+/// The offset of the node id.
+const NODE: usize = 16;
 /// The offset of the calling thread's ID.
 const THREAD: usize = 32;
 
@@ -92,6 +94,17 @@ impl Shared {
     /// Returns the id field of a request.
     pub(crate) fn unique(&self, block: usize) -> &AtomicU64 {
         self.at(block, UNIQUE)
+    }
+
+    /// Returns the opcode of a request, which follows its length.
+    pub(crate) fn opcode(&self, block: usize) -> u32 {
+        let [_, _, _, _, opcode @ ..] = self.at(block, 0).load(Ordering::Acquire).to_ne_bytes();
+        u32::from_ne_bytes(opcode)
+    }
+
+    /// Returns the node id of a request.
+    pub(crate) fn node(&self, block: usize) -> u64 {
+        self.at(block, NODE).load(Ordering::Acquire)
     }
 
     /// Returns the thread that has made a request.

@@ -115,15 +115,20 @@ fn limits_and_use_survive_failover() {
         ..CacheChange::default()
     }))
     .unwrap();
-    let pruned = block_on(client.prune_cache(&Prune {
+    let unused = Prune {
         unused: true,
         ..Prune::default()
-    }))
-    .unwrap();
-    assert!(
-        pruned.freed > 0 && data_bytes(&sandbox) < 64 << 10,
-        "an unused image needs no source: {pruned:?}"
-    );
+    };
+    let prune = || block_on(client.prune_cache(&unused)).unwrap();
+    let pruned = prune();
+    assert!(pruned.freed == 0 && !pruned.kept.is_empty(), "{pruned:?}");
+    registry.restart().unwrap();
+    wait::until("the unused image is pruned", || prune().kept.is_empty()).unwrap();
+    assert!(data_bytes(&sandbox) < 64 << 10);
+
+    // Without any data here, the loss is still named, so that the mirror keeps its copy.
+    registry.stop();
+    assert!(!prune().kept.is_empty());
     first.wait();
     end(&sandbox, &holder);
 }

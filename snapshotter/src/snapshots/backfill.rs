@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
 use nydus_host::backoff::doubling;
 use nydus_host::text;
-use nydus_registry::{Route, RouteOptions};
+use nydus_registry::{Route, RouteOptions, Urgency};
 use tokio::sync::watch;
 
 use super::downloads::CONCURRENT_BLOBS;
@@ -179,6 +179,14 @@ impl Backfill {
         Ok(missed)
     }
 
+    /// Waits until a source of a layer has sent its first byte.
+    pub(super) async fn reach(&self, image: &ScannedImage, missed: &Missed<'_>) -> Result<()> {
+        let blob = missed.layer.blob.as_ref().context("the layer has no SHA-256 digest")?;
+        let route = self.route(image, missed.source.as_ref()).await?;
+        route.read(&blob.parse()?, 0..1, Urgency::Demand).await?;
+        Ok(())
+    }
+
     pub(super) async fn store_missed(
         &self,
         containerd: &Containerd,
@@ -229,18 +237,27 @@ impl Backfill {
     }
 }
 
-/// Returns the layers of an image that have a snapshot in `lazy`. Those of Nydus data count only `with_data`.
+/// Returns the layers of an image that have a snapshot in `lazy`, or lie below an indexed one. Those of Nydus data count
+/// only `with_data`.
 fn skipped_layers<'i>(image: &'i ScannedImage, lazy: &HashMap<String, Record>, with_data: bool) -> Vec<Missed<'i>> {
     let mut skipped = Vec::new();
     for (position, layer) in image.layers.iter().enumerate() {
         let Some(record) = lazy.get(&layer.chain_id) else {
+            // It may be unpacked for another namespace, whose blob this one cannot see.
+            let above = lazy_above(&image.layers[position..], lazy, Content::Indexed);
+            skipped.extend(above.map(|record| Missed {
+                layer,
+                source:
+                    Some(record.clone()).filter(|it| it.labels.get(labels::MANIFEST_DIGEST) == Some(&layer.manifest)),
+            }));
             continue;
         };
         // An image that names another blob for the layer must not get it with the credential of the snapshot's image.
         // The chain ID of a bootstrap covers the data below it.
         let source = match labels::content(&record.labels) {
             Content::Indexed => Some(record).filter(|_| labels::indexed_blob(&record.labels) == layer.blob),
-            Content::Data if with_data => bootstrap_above(&image.layers[position..], lazy),
+            Content::Data if with_data => lazy_above(&image.layers[position..], lazy, Content::Bootstrap)
+                .filter(|bootstrap| labels::reference(&bootstrap.labels).is_some()),
             _ => continue,
         };
         skipped.push(Missed {
@@ -251,12 +268,11 @@ fn skipped_layers<'i>(image: &'i ScannedImage, lazy: &HashMap<String, Record>, w
     skipped
 }
 
-/// Returns the snapshot of the bootstrap above the first of `layers`, if it was pulled from a repository.
-fn bootstrap_above<'r>(layers: &[Description], lazy: &'r HashMap<String, Record>) -> Option<&'r Record> {
+/// Returns the next snapshot with this content above the first of `layers`, in the same manifest.
+fn lazy_above<'r>(layers: &[Description], lazy: &'r HashMap<String, Record>, content: Content) -> Option<&'r Record> {
     let own = layers.iter().take_while(|layer| layer.manifest == layers[0].manifest);
     own.filter_map(|layer| lazy.get(&layer.chain_id))
-        .find(|record| labels::content(&record.labels) == Content::Bootstrap)
-        .filter(|record| labels::reference(&record.labels).is_some())
+        .find(|record| labels::content(&record.labels) == content)
 }
 
 /// Whether the content store lacks a layer of `manifest`, and would keep it.

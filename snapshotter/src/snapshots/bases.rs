@@ -225,7 +225,7 @@ impl Bases {
     }
 
     /// Downloads the lazy layers on which an ordinary image stands.
-    /// Does nothing for an image that was removed, has never had a registry, or is meant to be lazy.
+    /// Does nothing for an image or base that was removed, has never had a registry, or is meant to be lazy.
     async fn fetch(&self, containerd: &Containerd, base: &Base, is_first_try: bool) -> Result<()> {
         // Images with a common base take turns, so that it is downloaded once.
         let key = (base.image.registry().to_owned(), base.layers[0].chain_id.clone());
@@ -247,7 +247,9 @@ impl Bases {
         // is not asked again after each restart.
         let (layer, top) = base.top();
         let mark = |kind: &str| self.layout.snapshot(top.id).join(format!("{kind}{}", layer.manifest));
-        if tokio::fs::try_exists(mark(LAZY)).await? {
+        let id = top.id;
+        let is_removed = blocking::on(&self.meta, move |meta| meta.by_id(id)).await?.is_none();
+        if is_removed || tokio::fs::try_exists(mark(LAZY)).await? {
             return Ok(());
         }
         let labels = self.pull_labels(base).await?;

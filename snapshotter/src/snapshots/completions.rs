@@ -7,6 +7,7 @@
 mod room;
 
 use std::collections::{HashMap, HashSet};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use super::bases::Bases;
 use super::plain::PlainImages;
 use super::whole_blob::Pace;
 use crate::blocking;
-use crate::containerd::Target;
+use crate::containerd::{Containerd, Target};
 use crate::daemons::Daemons;
 use crate::jobs;
 use crate::labels::{self, Content};
@@ -209,33 +210,49 @@ impl Completions {
         let containerd = jobs::idle(changes.wait_for(Option::is_some)).await?.clone();
         let containerd = containerd.context("containerd is not found")?;
 
-        let _turn = self.one_at_a_time.acquire().await;
         let images = self.list_images().await?;
-        let room = Room {
-            store,
-            scratch: self.backfill.layout.index(),
-            limits: self.daemons.caches().limits(),
-            is_in_use: blocking::on(self, move |this| this.daemons.schedule().has_containers(id)).await?,
-        };
-        let pace = Pace::background(self.daemons.routes().bandwidth_limit()?);
         let mut outcome = Ok(());
         for image in images.iter().filter(|image| self.lacks_layers(id, image)) {
-            let download = async {
-                let layers = self.backfill.missed_layers(&containerd, image).await?;
-                room.check_quota(layers.iter().filter_map(|missed| missed.layer.size).sum())?;
-                for missed in layers {
-                    room.make(missed.layer.size.unwrap_or(0)).await?;
-                    self.backfill.store_missed(&containerd, image, &missed, pace).await?;
-                }
-                anyhow::Ok(())
-            };
-            let stored = self.bases.yielding(download).await;
+            let stored = self.store_layers_of(&containerd, image, id, store.clone()).await;
             if stored.is_ok() {
                 self.note_whole(id, image);
             }
             outcome = outcome.and(stored.with_context(|| format!("downloading the layers of {}", image.name)));
         }
         outcome
+    }
+
+    /// Downloads the skipped layers of one image into the content store, whose directory is `store`.
+    async fn store_layers_of(
+        self: &Arc<Self>,
+        containerd: &Containerd,
+        image: &ScannedImage,
+        top: u64,
+        store: Option<PathBuf>,
+    ) -> Result<()> {
+        let layers = self.backfill.missed_layers(containerd, image).await?;
+        let Some(last) = layers.last() else { return Ok(()) };
+        let room = Room {
+            store,
+            scratch: self.backfill.layout.index(),
+            limits: self.daemons.caches().limits(),
+            is_in_use: blocking::on(self, move |this| this.daemons.schedule().has_containers(top)).await?,
+        };
+        room.check_quota(layers.iter().filter_map(|missed| missed.layer.size).sum())?;
+        // An image whose repository hangs must not take the turn from the others.
+        self.backfill.reach(image, last).await?;
+
+        let _turn = self.one_at_a_time.acquire().await;
+        let pace = Pace::background(self.daemons.routes().bandwidth_limit()?);
+        let download = async {
+            // Another image may have brought some layers meanwhile.
+            for missed in self.backfill.missed_layers(containerd, image).await? {
+                room.make(missed.layer.size.unwrap_or(0)).await?;
+                self.backfill.store_missed(containerd, image, &missed, pace).await?;
+            }
+            anyhow::Ok(())
+        };
+        self.bases.yielding(download).await
     }
 
     fn lacks_layers(&self, top: u64, image: &ScannedImage) -> bool {

@@ -55,7 +55,7 @@ fn search(root: &Path) -> io::Result<bool> {
 fn is_program(file: &fs::DirEntry) -> io::Result<bool> {
     let name = file.file_name();
     let mode = file.metadata()?.mode();
-    if !Programs32::may_be_program(name.as_bytes(), mode) {
+    if !Programs32::may_be_program(mode) {
         return Ok(false);
     }
     let (file, _) = input::open(&file.path())?;

@@ -25,9 +25,8 @@ fn is_complete(node: &Node, name: &str) -> Result<bool> {
     let listed = raw(node, "ls")?;
     let mut images = listed["images"].as_array().into_iter().flatten();
     let image = images.find(|image| image["names"].to_string().contains(&format!("/team/{name}")));
-    image
-        .and_then(|image| image["complete"].as_bool())
-        .with_context(|| format!("{name} in {listed}"))
+    // It is null until the image is mounted.
+    Ok(image.with_context(|| format!("{name} in {listed}"))?["complete"] == true)
 }
 
 /// Returns the number of containers whose lower directory is an EROFS mount.
@@ -159,8 +158,7 @@ async fn image_of_short_jobs_completes_once_across_reboots() -> Result<()> {
     expect(&node, "prune --unused", 0, &["freed"])?;
     reboot(&mut node)?;
     cri.pull(&images.name("next")).await?;
-    // The list knows nothing about it until it is mounted.
-    wait::until("next is complete", || is_complete(&node, "next").is_ok_and(|is| is))?;
+    wait::until("next is complete", || is_complete(&node, "next"))?;
     ensure!(!is_complete(&node, "job")?, "it started over");
     Ok(())
 }

@@ -3,6 +3,8 @@
 //! The scanner's only worker reads a lazy file, and so waits for nydusd. If nydusd opens a file to answer, it waits for
 //! that worker.
 
+use std::fs::{self, File};
+use std::io::Read as _;
 use std::path::PathBuf;
 
 use anyhow::{Result, bail, ensure};
@@ -83,6 +85,11 @@ impl Watched {
         Ok(())
     }
 
+    fn has_pending_read(&self) -> Result<bool> {
+        let pending = self.node.nydusd("/api/v1/metrics/inflight")?;
+        Ok(pending.iter().any(|requests| requests[0]["opcode"] == FUSE_READ))
+    }
+
     /// Returns the image's directory in nydusd's mount.
     fn served(&self) -> Result<PathBuf> {
         for entry in self.node.dir.join("snap/mnt").read_dir()? {
@@ -152,12 +159,8 @@ async fn successor_starts_while_a_scanner_waits_for_a_read() -> Result<()> {
     watched.node.settle()?;
 
     let registry = watched.site.registry.process.pid();
-    let has_pending_read = || {
-        let pending = watched.node.nydusd("/api/v1/metrics/inflight")?;
-        anyhow::Ok(pending.iter().any(|requests| requests[0]["opcode"] == FUSE_READ))
-    };
     let fail_over = || {
-        wait::until("the scanner's read", has_pending_read)?;
+        wait::until("the scanner's read", || watched.has_pending_read())?;
         watched.node.kill_nydusd()
     };
     watched.scan(1, || {
@@ -170,5 +173,41 @@ async fn successor_starts_while_a_scanner_waits_for_a_read() -> Result<()> {
             reader.join().expect("the reader does not panic")
         })
     })?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failover_ends_while_a_scanner_waits_for_the_pages_of_another_reader() -> Result<()> {
+    let Some(watched) = Watched::new(|_| ()).await? else {
+        return Ok(());
+    };
+    watched.pull().await?;
+    let container = watched.tasks.run(&watched.image)?;
+    watched.files.check_file(&container.root, 0)?;
+    watched.node.settle()?;
+    let name = Version::name(FILES - 1);
+    let path = container.root.join(&name);
+    let mut opened = File::open(&path)?;
+
+    let registry = watched.site.registry.process.pid();
+    let scans = watched.site.scratch.path().join("scanner.log");
+    let mut bytes = Vec::new();
+    watched.scan(1, || {
+        suspend(registry)?;
+        std::thread::scope(|scope| {
+            let first = scope.spawn(|| opened.read_to_end(&mut bytes));
+            let is_reading = wait::until("the first read", || watched.has_pending_read());
+            let second = scope.spawn(|| watched.files.check_file(&container.root, FILES - 1));
+            let is_scanned = || fs::read_to_string(&scans).map(|log| log.contains(&name));
+            let failed_over = is_reading
+                .and_then(|()| wait::until("the scan", || anyhow::Ok(is_scanned()?)))
+                .and_then(|()| watched.node.kill_nydusd());
+            kill(registry, Signal::SIGCONT)?;
+            failed_over?;
+            first.join().expect("the reader does not panic")?;
+            second.join().expect("the reader does not panic")
+        })
+    })?;
+    ensure!(bytes == fs::read(&path)?);
     Ok(())
 }

@@ -25,7 +25,8 @@ use reqwest::{Response, Url};
 use super::head::{self, BodyError};
 use super::redirect::is_redirect;
 use super::{AuthIdentity, Call, Client, MAX_CACHED, RegistryError};
-use crate::http::{Body, Bulk, loggable};
+use crate::http::{Body, Bulk, HttpError, Timeouts, loggable};
+use crate::route::Priority;
 
 /// Called whenever bytes of a response arrive, with all bytes so far.
 pub type Progress<'p> = &'p (dyn Fn(&[u8]) + Sync);
@@ -92,6 +93,8 @@ pub struct BlobStream {
     want: Option<u64>,
     total: Option<u64>,
     ignores_ranges: bool,
+    /// That of a prefetch which a mirror may hold back, until it rises.
+    queued: Option<Priority>,
     /// The response has [`head::EXACT_RANGES`].
     pub(crate) exact_ranges: bool,
 }
@@ -118,11 +121,29 @@ impl BlobStream {
         self.body.stall = limit;
     }
 
+    /// Sets the stall timeout for as long as `priority` is low. A reader waits only as long as for any mirror.
+    pub(crate) fn allow_pause_while_low(&mut self, limit: Duration, priority: &Priority) {
+        self.allow_pause(limit);
+        self.queued = Some(priority.clone());
+    }
+
+    async fn next_piece(&mut self) -> Result<Option<Bytes>, HttpError> {
+        if let Some(priority) = &self.queued {
+            tokio::select! {
+                piece = self.body.next() => return piece,
+                () = priority.raised() => {}
+            }
+            self.queued = None;
+            self.allow_pause(Timeouts::MIRROR.stall);
+        }
+        self.body.next().await
+    }
+
     /// Returns the next bytes, or `None` after exactly the requested range. Cancel-safe. A body that ends early is
     /// [`RegistryError::Short`].
     pub async fn next(&mut self) -> Result<Option<Bytes>, RegistryError> {
         while self.left != Some(0) {
-            let Some(mut piece) = self.body.next().await? else {
+            let Some(mut piece) = self.next_piece().await? else {
                 return match (self.left, self.want) {
                     (Some(left), Some(want)) => {
                         let have = want - left;
@@ -485,6 +506,7 @@ impl Client {
             want: plan.left,
             total: plan.total,
             ignores_ranges: plan.ignores_ranges,
+            queued: None,
         })
     }
 }

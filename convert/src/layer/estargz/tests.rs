@@ -96,7 +96,7 @@ fn files_decode_from_toc_members() {
         .push(json!({"name": "sym", "type": "symlink", "linkName": "dir/big", "modtime": "2001-09-09T01:46:40Z"}));
     layer.entries.push(
         json!({"name": "dev", "type": "char", "devMajor": 1, "devMinor": 3, "mode": 0o4755,
-        "xattrs": {"user.a": "AAE="}}),
+        "xattrs": {"security.a": "AAE=", "user.a": "AAE="}}),
     );
     let toc = Toc::parse(&layer.json()).expect("a table");
     assert_eq!(toc.chunk_size(None).expect("a size"), 8192);

@@ -277,23 +277,10 @@ impl Holdings {
         Vec::from_iter(sizes.iter().map(|(user, size)| format!("{user} holds {}", Size(*size)))).join(", ")
     }
 
-    /// Asks the sources of the blobs of `candidates`, unless that was done recently.
     fn check(&self, dir: &CacheDir, checks: &mut Checks, candidates: &[Candidate]) {
         let holdings: HashSet<usize> = candidates.iter().map(|candidate| candidate.holding).collect();
         let blobs = holdings.into_iter().filter_map(|holding| self.0[holding].blob.clone());
-        let blobs: Vec<BlobId> = blobs.filter(|blob| !checks.contains_key(blob)).collect();
-        let Some(images) = dir.images().filter(|_| !blobs.is_empty()) else {
-            return;
-        };
-        let mut answers = images.check(blobs.clone());
-        for blob in blobs {
-            let silent = || Availability {
-                failure: Some("its source does not answer".into()),
-                mirrored: Vec::new(),
-            };
-            let availability = answers.remove(&blob).unwrap_or_else(silent);
-            checks.insert(blob, (Instant::now(), availability));
-        }
+        check_sources(dir, checks, blobs);
     }
 
     fn is_mirrored(&self, candidate: &Candidate, checks: &Checks) -> bool {
@@ -336,6 +323,23 @@ impl Holdings {
                 }
             }
         }
+    }
+}
+
+/// Asks the sources of `blobs`, unless that was done recently.
+pub(super) fn check_sources(dir: &CacheDir, checks: &mut Checks, blobs: impl Iterator<Item = BlobId>) {
+    let blobs: Vec<BlobId> = blobs.filter(|blob| !checks.contains_key(blob)).collect();
+    let Some(images) = dir.images().filter(|_| !blobs.is_empty()) else {
+        return;
+    };
+    let mut answers = images.check(blobs.clone());
+    for blob in blobs {
+        let silent = || Availability {
+            failure: Some("its source does not answer".into()),
+            mirrored: Vec::new(),
+        };
+        let availability = answers.remove(&blob).unwrap_or_else(silent);
+        checks.insert(blob, (Instant::now(), availability));
     }
 }
 

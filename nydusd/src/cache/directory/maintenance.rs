@@ -8,7 +8,7 @@ use nydus_host::space::{Disk, ThresholdReport};
 use nydus_host::sync::lock;
 
 use super::CacheDir;
-use super::eviction::{Holding, Holdings};
+use super::eviction::{Checks, Holding, Holdings, check_sources};
 use super::inventory::Inventory;
 use super::peers;
 use crate::cache::blob::Verified;
@@ -80,10 +80,21 @@ impl CacheDir {
             .extend(exported.map(|holding| (holding.entry.stem.clone(), why.to_owned())));
         if outcome.freed >= bytes {
             outcome.kept.clear();
+        } else {
+            outcome.kept.extend(self.lost_idle_blobs(&mut checks, filter));
         }
         // The eviction thread measures the directory again, so that writers can use the freed space.
         self.shared.room.request_measurement();
         Ok((outcome.freed, outcome.kept))
+    }
+
+    /// Returns the blobs of idle images that no source delivers, with the reason. The mirror may have their only copy.
+    fn lost_idle_blobs(&self, checks: &mut Checks, filter: impl Fn(&str, bool) -> bool) -> Vec<(String, String)> {
+        let mut idle = self.images().map(|images| images.blobs()).unwrap_or_default();
+        idle.retain(|blob, in_use| !*in_use && filter(&file::stem(blob), false));
+        check_sources(self, checks, idle.keys().cloned());
+        let failure = |blob| Some((file::stem(blob), checks.get(blob)?.1.failure.clone()?));
+        idle.keys().filter_map(failure).collect()
     }
 
     /// Checks the chunks of the blobs that `filter` accepts, and evicts those that differ. Returns the blob and the

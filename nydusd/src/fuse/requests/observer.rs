@@ -6,9 +6,11 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 
+use fuse_backend_rs::abi::fuse_abi::Opcode;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::{DOCUMENTS, MAX_SLOTS, Requests, header, is_pending, now, reader, word};
+use crate::fuse::inodes::NodeId;
 use crate::sys::mount;
 use crate::sys::shared::Shared;
 
@@ -21,6 +23,8 @@ pub(crate) struct Pending {
     pub(crate) unique: u64,
     /// The calling thread; 0 if it is outside nydusd's PID namespace.
     pub(crate) thread: u32,
+    /// The file, if the request is a read.
+    pub(crate) reads: Option<NodeId>,
 }
 
 #[derive(Debug)]
@@ -94,9 +98,10 @@ impl Observer {
         let describe = |block| {
             let unique = self.0.unique(block).load(Acquire);
             let thread = self.0.thread(block);
+            let reads = (self.0.opcode(block) == Opcode::Read as u32).then(|| NodeId(self.0.node(block)));
             // The slot may have taken another request meanwhile.
             let is_same = is_pending(&self.0, block) && self.0.unique(block).load(Acquire) == unique;
-            is_same.then_some(Pending { unique, thread })
+            is_same.then_some(Pending { unique, thread, reads })
         };
         let blocks = self.0.allocated(1..self.highest() + 1);
         blocks.into_iter().filter_map(describe).collect()

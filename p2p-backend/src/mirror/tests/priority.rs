@@ -113,6 +113,35 @@ async fn route_awaits_and_raises_queued_prefetch() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn raised_prefetch_leaves_a_frozen_mirror() {
+    let [origin, mirror] = [(); 2].map(|()| MockRegistry::start());
+    let content = random_bytes(MIB, 90);
+    mirror.blob("a", &content);
+    mirror.set(Mode::Gated);
+    let blob = origin.blob("a", &content).rsplit(':').next().unwrap().parse().unwrap();
+    let config = serde_json::json!({"type": "registry", "config": {
+        "scheme": "http", "host": origin.host, "repo": "a", "mirrors": [{"host": format!("http://{}", mirror.host)}],
+    }});
+    let options = RouteOptions {
+        prefetch_deadline: Duration::from_secs(3600),
+        ..RouteOptions::default()
+    };
+    let route = Route::open(&serde_json::from_value(config).unwrap(), options).unwrap();
+    let priority = Priority::low();
+    let raise = |_: &[u8]| priority.raise();
+    let read = route.read_with_priority(
+        &blob,
+        0..MIB as u64,
+        Urgency::Prefetch,
+        &priority,
+        Avoid::Nothing,
+        &raise,
+    );
+    let served = tokio::time::timeout(wait::PATIENCE, read).await.unwrap().unwrap();
+    assert!(!served.from_mirror && served.bytes == content);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn prefetch_outlasts_demand_timeout() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();

@@ -62,6 +62,10 @@ impl Room {
         if room >= needed || room == 0 {
             return Ok(room);
         }
+        let at_best = self.idle_data()?.map(|idle| room.saturating_add(idle));
+        if let Some(too_little) = at_best.filter(|bytes| *bytes < needed) {
+            return Ok(too_little);
+        }
 
         // The caches evict only when the disk fills, so a temporary file takes the room, step by step.
         private::create_dir(&self.scratch)?;
@@ -75,6 +79,16 @@ impl Room {
             room = self.left_by(Data::Completion)?;
         }
         Ok(taken + room)
+    }
+
+    /// Returns the bytes of the caches that can give way, if a mirror on this disk tells them. Blocks.
+    fn idle_data(&self) -> io::Result<Option<u64>> {
+        let meter = Meter::new(&self.scratch, Role::Member);
+        meter.exchange(Balance::default());
+        std::thread::sleep(EVICTION_TIME);
+        meter.exchange(Balance::default());
+        let caches = meter.measure()?.others;
+        Ok((caches.used > 0).then(|| caches.idle()))
     }
 
     /// Returns the bytes that `data` may add to either directory.

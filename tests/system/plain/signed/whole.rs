@@ -1,5 +1,7 @@
 //! A complete unconverted image has its layers in containerd's content store.
 
+use std::os::unix::fs::MetadataExt as _;
+
 use nydus_tests::node::cache::data_files;
 
 use super::releases::push_version;
@@ -10,10 +12,14 @@ use crate::runtime::complete::use_shipped_limits;
 const DATA: u64 = 12 * MIB;
 
 fn exports(node: &Node, image: &str, layers: &[Layer]) -> Result<()> {
+    exports_from(node, "k8s.io", image, layers)
+}
+
+fn exports_from(node: &Node, namespace: &str, image: &str, layers: &[Layer]) -> Result<()> {
     let archive = node.dir.join("export.tar");
     let mut export = node.containerd.ctr();
     run(export
-        .args(["-n", "k8s.io", "images", "export"])
+        .args(["-n", namespace, "images", "export"])
         .arg(&archive)
         .arg(image))?;
     let names = run(std::process::Command::new("tar").arg("-tf").arg(&archive))?;
@@ -62,11 +68,75 @@ async fn images_without_containers_become_whole_by_one_download() -> Result<()> 
     // The layers replace the cache too.
     drop(site.registry);
     crate::runtime::cache::expect(&node, "prune --unused", 0, &[])?;
-    ensure!(data_files(&node.dir.join("cache")).is_empty());
+    for file in data_files(&node.dir.join("cache")) {
+        // The file of a loaded image stays, without its data.
+        ensure!(file.metadata().map_or(0, |it| it.blocks()) == 0, "{}", file.display());
+    }
     for image in [&signed, &unindexed] {
         ensure!(read(&node, &start(&node, image)?)? == Content::noise(1, DATA).bytes());
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn image_of_a_second_namespace_gets_the_base_that_the_first_has_unpacked() -> Result<()> {
+    let Some(site) = Site::new("whole-namespace")? else {
+        return Ok(());
+    };
+    let key = key(&site, "key")?;
+    let layers = [shell()?, noise("data", 1, DATA)?];
+    let base = site.push("base", &layers[..1]).await?;
+    let image = site.push("app", &layers).await?;
+    key.index(&image)?;
+    let setup = Setup {
+        complete_after: 5,
+        ..trusting(&site, &[&key])
+    };
+    let node = lone(&site, "n", &setup)?;
+    let cri = node.cri().await?;
+    cri.pull(&base).await?;
+    cri.pull(&image).await?;
+    let ctr = |words: &str| run(node.containerd.ctr().args(["-n", "second"]).args(words.split(' ')));
+    ctr(&format!("images pull --plain-http --snapshotter nydus {image}"))?;
+    // The collection removes the lazy snapshot of the base that this pull has made.
+    ctr("leases create --id collect")?;
+    ctr("leases rm --sync collect")?;
+
+    await_completions(&node, 1)?;
+    until(&node, || Ok(exports_from(&node, "second", &image, &layers).is_ok()))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn images_of_a_silent_registry_hold_up_no_other() -> Result<()> {
+    let Some(site) = Site::new("whole-silent")? else {
+        return Ok(());
+    };
+    let key = key(&site, "key")?;
+    let silent = ThrottlingProxy::open(&site.registry.host, LinkSpeed::default())?;
+    let mut images = Vec::new();
+    for (seed, name) in (1..).zip(["one", "two", "healthy"]) {
+        let image = site.push(name, &[noise("data", seed, DATA)?]).await?;
+        key.index(&image)?;
+        images.push(image);
+    }
+    let healthy = images.pop().context("the last image")?;
+    let setup = Setup {
+        complete_after: 5,
+        ..trusting(&site, &[&key])
+    };
+    let node = lone(&site, "n", &setup)?;
+    let cri = node.cri().await?;
+    for image in images {
+        cri.pull(&image.replace(&site.link.host, &silent.host)).await?;
+    }
+    silent.block();
+    cri.pull(&healthy).await?;
+    ensure!(
+        node.snapshotter.log().matches(LAZY).count() == 3,
+        "{}",
+        node.snapshotter.log()
+    );
+    until(&node, || Ok(exports(&node, &healthy, &[]).is_ok()))
 }
 
 #[tokio::test(flavor = "multi_thread")]
