@@ -13,6 +13,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::unistd::{SysconfVar, sysconf};
 use rustix::io::{Errno, ReadWriteFlags, preadv2, pwritev2, retry_on_intr};
 
@@ -36,6 +37,32 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 static WRITES: Mutex<Pace> = Mutex::new(Pace::new(FAST_WRITES));
 static READS: Mutex<Pace> = Mutex::new(Pace::new(FAST_READS));
+
+/// A second descriptor of a file, for direct I/O. It is opened in advance: an on-access scanner that waits for a read
+/// would hold up an `open` during that read, and scan the whole file at each one.
+#[derive(Debug)]
+pub struct Direct(Option<File>);
+
+impl Direct {
+    /// Opens `file` again, for the same access. A file below [`MIN_SIZE`] gets no descriptor, and neither does one whose
+    /// file system refuses it.
+    pub fn open(file: &File) -> Self {
+        let open = || {
+            let access = OFlag::from_bits_truncate(fcntl(file, FcntlArg::F_GETFL)?) & OFlag::O_ACCMODE;
+            File::options()
+                .read(true)
+                .write(access != OFlag::O_RDONLY)
+                .custom_flags(nix::libc::O_DIRECT)
+                .open(format!("/proc/self/fd/{}", file.as_raw_fd()))
+        };
+        let is_large = file.metadata().is_ok_and(|found| found.len() >= MIN_SIZE as u64);
+        Self(is_large.then(open).and_then(io::Result::ok))
+    }
+
+    fn file(&self) -> io::Result<&File> {
+        self.0.as_ref().ok_or(io::ErrorKind::Unsupported.into())
+    }
+}
 
 /// How the direct I/O of this process compares with a rate.
 #[derive(Debug)]
@@ -110,17 +137,17 @@ fn run_delay() -> Option<Duration> {
 }
 
 /// Writes all of `bytes` at `offset`.
-pub fn write(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
-    write_parts(file, &[bytes], offset)
+pub fn write(file: &File, direct: &Direct, bytes: &[u8], offset: u64) -> io::Result<()> {
+    write_parts(file, direct, &[bytes], offset)
 }
 
 /// Writes `parts` one after the other from `offset` on, with as few trips to the disk as it can.
-pub fn write_parts(file: &File, parts: &[&[u8]], offset: u64) -> io::Result<()> {
+pub fn write_parts(file: &File, direct: &Direct, parts: &[&[u8]], offset: u64) -> io::Result<()> {
     let length = parts.iter().map(|part| part.len()).sum();
-    if try_direct(&WRITES, length, || write_direct(file, parts, offset)) {
+    if try_direct(&WRITES, length, || write_direct(file, direct, parts, offset)) {
         return Ok(());
     }
-    write_behind(file, parts, offset)
+    write_behind(file, direct, parts, offset)
 }
 
 /// The same through the page cache.
@@ -128,11 +155,11 @@ pub fn write_buffered(file: &File, parts: &[&[u8]], offset: u64) -> io::Result<(
     Ok(write_vectored(file, parts, offset, ReadWriteFlags::empty())?)
 }
 
-fn write_behind(file: &File, parts: &[&[u8]], offset: u64) -> io::Result<()> {
+fn write_behind(file: &File, direct: &Direct, parts: &[&[u8]], offset: u64) -> io::Result<()> {
     match write_vectored(file, parts, offset, DONTCACHE) {
         // Ordinary I/O reports an error that is not about direct I/O.
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => {
-            write_direct(file, parts, offset).or_else(|_| write_buffered(file, parts, offset))
+            write_direct(file, direct, parts, offset).or_else(|_| write_buffered(file, parts, offset))
         }
         written => Ok(written?),
     }
@@ -154,16 +181,16 @@ fn write_vectored(file: &File, parts: &[&[u8]], mut offset: u64, flags: ReadWrit
 }
 
 /// Fills `buffer` from `offset` on.
-pub fn read(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+pub fn read(file: &File, direct: &Direct, buffer: &mut [u8], offset: u64) -> io::Result<()> {
     let suits = buffer.len() >= MIN_DIRECT_READ && is_aligned(buffer, offset);
-    if suits && try_direct(&READS, buffer.len(), || read_direct(file, buffer, offset)) {
+    if suits && try_direct(&READS, buffer.len(), || read_direct(direct, buffer, offset)) {
         return Ok(());
     }
     match preadv2(file, &mut [IoSliceMut::new(buffer)], offset, DONTCACHE) {
         Ok(read) => file.read_exact_at(&mut buffer[read..], offset + read as u64),
         // Not `read_cached` first, which from Linux 6.12 on would bring the file into the page cache.
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => {
-            read_direct(file, buffer, offset).or_else(|_| file.read_exact_at(buffer, offset))
+            read_direct(direct, buffer, offset).or_else(|_| file.read_exact_at(buffer, offset))
         }
         Err(error) => Err(error.into()),
     }
@@ -178,16 +205,16 @@ pub fn read_cached(file: &File, buffer: &mut [u8], offset: u64) -> bool {
 
 /// The partial pages at both ends go through the page cache. A page that was also written directly could stay there
 /// with its old bytes.
-fn write_direct(file: &File, parts: &[&[u8]], offset: u64) -> io::Result<()> {
+fn write_direct(file: &File, direct: &Direct, parts: &[&[u8]], offset: u64) -> io::Result<()> {
     let page = sysconf(SysconfVar::PAGE_SIZE)?.map_or(ALIGNMENT, |size| ALIGNMENT.max(size as usize));
     let length: usize = parts.iter().map(|part| part.len()).sum();
     let head = ((offset.next_multiple_of(page as u64) - offset) as usize).min(length);
     let tail = head + (length - head) / page * page;
-    let direct = open_direct(file, true)?;
+    let direct = direct.file()?;
     let blocks = cut(parts, head..tail);
     let start = offset + head as u64;
     if blocks.iter().all(|part| is_aligned(part, start)) {
-        write_vectored(&direct, &blocks, start, ReadWriteFlags::empty())?;
+        write_vectored(direct, &blocks, start, ReadWriteFlags::empty())?;
     } else {
         let mut aligned = Buffer::with_capacity(tail - head);
         for part in blocks.iter() {
@@ -214,13 +241,13 @@ fn cut<'p>(parts: &[&'p [u8]], range: Range<usize>) -> Vec<&'p [u8]> {
     within
 }
 
-fn read_direct(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+fn read_direct(direct: &Direct, buffer: &mut [u8], offset: u64) -> io::Result<()> {
     if is_aligned(buffer, offset) {
-        return open_direct(file, false)?.read_exact_at(buffer, offset);
+        return direct.file()?.read_exact_at(buffer, offset);
     }
     let skip = (offset % ALIGNMENT as u64) as usize;
     with_aligned((skip + buffer.len()).next_multiple_of(ALIGNMENT), |blocks| {
-        let read = open_direct(file, false)?.read_at(blocks, offset - skip as u64)?;
+        let read = direct.file()?.read_at(blocks, offset - skip as u64)?;
         buffer.copy_from_slice(
             blocks[..read]
                 .get(skip..skip + buffer.len())
@@ -228,16 +255,6 @@ fn read_direct(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         );
         Ok(())
     })
-}
-
-/// Opening takes microseconds, and a second descriptor for each cached blob would count against the limit.
-fn open_direct(file: &File, write: bool) -> io::Result<File> {
-    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    File::options()
-        .read(!write)
-        .write(write)
-        .custom_flags(nix::libc::O_DIRECT)
-        .open(path)
 }
 
 fn with_aligned<T>(length: usize, work: impl FnOnce(&mut [u8]) -> T) -> T {
@@ -254,8 +271,8 @@ fn is_aligned(bytes: &[u8], offset: u64) -> bool {
 mod tests {
     use super::*;
 
-    type Write = fn(&File, &[&[u8]], u64) -> io::Result<()>;
-    type Read = fn(&File, &mut [u8], u64) -> io::Result<()>;
+    type Write = fn(&File, &Direct, &[&[u8]], u64) -> io::Result<()>;
+    type Read = fn(&File, &Direct, &mut [u8], u64) -> io::Result<()>;
 
     #[test]
     fn slow_disk_is_not_waited_for() {
@@ -290,34 +307,43 @@ mod tests {
         let file = tempfile::tempfile().unwrap();
         let bytes = Vec::from_iter((0..2 * MIN_DIRECT_READ).map(|at| (at % 251) as u8));
         file.write_all_at(&bytes, 0).unwrap();
+        let direct = Direct::open(&file);
         with_aligned(MIN_DIRECT_READ, |buffer| {
-            read(&file, buffer, ALIGNMENT as u64).unwrap();
+            read(&file, &direct, buffer, ALIGNMENT as u64).unwrap();
             assert!(*buffer == bytes[ALIGNMENT..][..MIN_DIRECT_READ]);
-            let beyond = read(&file, buffer, (bytes.len() - ALIGNMENT) as u64);
+            let beyond = read(&file, &direct, buffer, (bytes.len() - ALIGNMENT) as u64);
             assert_eq!(beyond.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
         });
     }
 
     #[test]
     fn any_range_round_trips_beside_ordinary_io() {
-        let methods: [(Write, Read); 2] = [(write_behind, read), (write_direct, read_direct)];
+        let only_direct: Read = |_, direct, buffer, offset| read_direct(direct, buffer, offset);
+        let methods: [(Write, Read); 2] = [(write_behind, read), (write_direct, only_direct)];
         for (write, read) in methods {
             let file = tempfile::tempfile().unwrap();
             let mut model = vec![1; 300_001];
             file.write_all_at(&model, 0).unwrap();
+            let direct = Direct::open(&file);
             for (value, range) in (2..).zip([0..8192, 5..17, 4000..200_000, 8192..8192, 290_000..300_001]) {
                 range.clone().for_each(|at| model[at] = (at % 199) as u8 + value);
                 let mut aligned = Buffer::with_capacity(range.len());
                 aligned.extend_from_slice(&model[range.clone()]);
-                write(&file, &Vec::from_iter(aligned.chunks(ALIGNMENT)), range.start as u64).unwrap();
+                write(
+                    &file,
+                    &direct,
+                    &Vec::from_iter(aligned.chunks(ALIGNMENT)),
+                    range.start as u64,
+                )
+                .unwrap();
                 let mut all = vec![0; model.len()];
                 let mut part = vec![0; range.len()];
                 file.read_exact_at(&mut all, 0).unwrap();
-                read(&file, &mut part, range.start as u64).unwrap();
+                read(&file, &direct, &mut part, range.start as u64).unwrap();
                 assert!(all == model && part == model[range]);
             }
             assert_eq!(
-                read(&file, &mut [0; 2], 300_000).unwrap_err().kind(),
+                read(&file, &direct, &mut [0; 2], 300_000).unwrap_err().kind(),
                 io::ErrorKind::UnexpectedEof
             );
         }

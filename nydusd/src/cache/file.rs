@@ -28,6 +28,7 @@ use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
 use nix::unistd::{Whence, lseek};
 use nydus_host::input::if_exists;
 use nydus_host::sync;
+use nydus_host::uncached::Direct;
 use nydus_host::{private, uncached};
 use nydus_rafs::{Algorithm, BlobId, Chunk};
 use xattr::FileExt as _;
@@ -52,6 +53,7 @@ const LAST_READ_LAG: u64 = 10_000;
 #[derive(Debug)]
 pub(super) struct CacheFile {
     data: File,
+    direct: Direct,
     map: Option<ChunkMap>,
     path: PathBuf,
     /// The copy without a number.
@@ -254,6 +256,7 @@ impl CacheFile {
         let mtime = Mutex::new(data.metadata()?.modified()?);
         let plain_size = if plain_size > 0 { plain_size } else { size };
         Ok(Self {
+            direct: Direct::open(&data),
             data,
             map,
             path,
@@ -304,12 +307,11 @@ impl CacheFile {
         self.writers.fetch_add(1, Ordering::Relaxed);
         drop(mtime);
 
-        let write = if is_bulk {
-            uncached::write_parts
+        let written = if is_bulk {
+            uncached::write_parts(&self.data, &self.direct, chunks, start)
         } else {
-            uncached::write_buffered
+            uncached::write_buffered(&self.data, chunks, start)
         };
-        let written = write(&self.data, chunks, start);
 
         let mut mtime = self.mtime();
         self.writers.fetch_sub(1, Ordering::Relaxed);
@@ -502,7 +504,7 @@ impl CacheFile {
     }
 
     pub(super) fn read_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        uncached::read(&self.data, buf, offset)
+        uncached::read(&self.data, &self.direct, buf, offset)
     }
 
     /// Syncs the files, so that the next process need not verify them.

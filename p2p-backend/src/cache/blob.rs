@@ -508,7 +508,7 @@ impl Blob {
         let files = self.files.open(IfMissing::Create)?;
         if self.is_large() {
             let whole = self.keep_in_memory(piece, received);
-            uncached::write(&files.data, &whole, piece * PIECE)?;
+            uncached::write(&files.data, &files.direct, &whole, piece * PIECE)?;
         } else {
             let whole = buffers::joined(&received.segments());
             files.data.write_all_at(&whole, piece * PIECE)?;
@@ -669,7 +669,7 @@ impl Blob {
         let files = self.files.open(IfMissing::Fail)?;
         buffers::filled((range.end - range.start) as usize, |bytes| match access {
             Access::Buffered => files.data.read_exact_at(bytes, range.start),
-            Access::Bulk | Access::Check => uncached::read(&files.data, bytes, range.start),
+            Access::Bulk | Access::Check => uncached::read(&files.data, &files.direct, bytes, range.start),
         })
     }
 

@@ -27,6 +27,7 @@ use nix::unistd::{Whence, lseek};
 use nydus_host::input::if_exists;
 use nydus_host::private;
 use nydus_host::sync::lock;
+use nydus_host::uncached::Direct;
 use nydus_rafs::Digest;
 use nydus_scheduler::Object;
 
@@ -85,7 +86,7 @@ pub(crate) struct BlobDir {
 impl BlobDir {
     pub(super) fn new(path: PathBuf) -> Arc<Self> {
         let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(soft, _)| soft);
-        let max_open = (descriptors / 8).clamp(1, MAX_OPEN) as usize;
+        let max_open = (descriptors / 12).clamp(1, MAX_OPEN) as usize;
         let (cached, allocated, lost_files, recent, open) = Default::default();
         let epoch = (Instant::now(), stamp(SystemTime::now()));
         Arc::new(Self {
@@ -142,6 +143,7 @@ impl BlobDir {
 #[derive(Debug)]
 pub(super) struct OpenFiles {
     pub(super) data: File,
+    pub(super) direct: Direct,
     /// None for a blob of one piece.
     pub(super) map: Option<File>,
     last_read: Arc<AtomicU64>,
@@ -301,6 +303,7 @@ impl BlobFiles {
                 .try_for_each(|map| Map::create(map, &self.digest, self.size))?;
         }
         Ok(OpenFiles {
+            direct: Direct::open(&data),
             data,
             map,
             last_read: self.last_read.clone(),

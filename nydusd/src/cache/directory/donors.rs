@@ -233,7 +233,8 @@ impl Donor {
             return file.read_exact_at(&mut bytes, offset).map(|()| bytes.into());
         }
         let mut buffer = Buffer::with_capacity(length);
-        uncached::read(&file, buffer.grow(length), offset).map(|()| Bytes::from_owner(buffer))
+        uncached::read(&file, &uncached::Direct::open(&file), buffer.grow(length), offset)
+            .map(|()| Bytes::from_owner(buffer))
     }
 }
 

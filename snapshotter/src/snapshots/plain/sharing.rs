@@ -221,7 +221,7 @@ async fn describe(
 fn read_piece((file, size): &(File, u64), piece: u64) -> io::Result<Vec<u8>> {
     let start = piece.saturating_mul(PIECE);
     let mut bytes = vec![0; size.saturating_sub(start).min(PIECE) as usize];
-    let read = uncached::read(file, &mut bytes, start);
+    let read = uncached::read(file, &uncached::Direct::open(file), &mut bytes, start);
     Buffer::release_unused();
     read.map(|()| bytes)
 }
