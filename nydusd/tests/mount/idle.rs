@@ -32,9 +32,9 @@ fn unloads(sandbox: &Sandbox) -> usize {
 fn open_files(pid: i32, name: &str) -> usize {
     let descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten();
     let paths = descriptors.filter_map(|entry| entry.path().read_link().ok());
-    paths
-        .filter(|path| path.to_string_lossy().trim_end_matches(".1").ends_with(name))
-        .count()
+    let named = paths.filter(|path| path.to_string_lossy().trim_end_matches(".1").ends_with(name));
+    // A large file has a second descriptor, for direct I/O.
+    std::collections::HashSet::<PathBuf>::from_iter(named).len()
 }
 
 fn mount_from(daemon: &Daemon<'_>, mountpoint: &str, bootstrap: &Path, config: &Value) {

@@ -21,12 +21,12 @@ use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use nydus_rafs::Algorithm;
 use reqwest::{Response, Url};
+use tokio::sync::watch;
 
 use super::head::{self, BodyError};
 use super::redirect::is_redirect;
 use super::{AuthIdentity, Call, Client, MAX_CACHED, RegistryError};
 use crate::http::{Body, Bulk, HttpError, Timeouts, loggable};
-use crate::route::Priority;
 
 /// Called whenever bytes of a response arrive, with all bytes so far.
 pub type Progress<'p> = &'p (dyn Fn(&[u8]) + Sync);
@@ -93,8 +93,8 @@ pub struct BlobStream {
     want: Option<u64>,
     total: Option<u64>,
     ignores_ranges: bool,
-    /// That of a prefetch which a mirror may hold back, until it rises.
-    queued: Option<Priority>,
+    /// For a prefetch that a mirror may hold back, whether a reader waits for it.
+    awaited: Option<watch::Receiver<bool>>,
     /// The response has [`head::EXACT_RANGES`].
     pub(crate) exact_ranges: bool,
 }
@@ -121,19 +121,19 @@ impl BlobStream {
         self.body.stall = limit;
     }
 
-    /// Sets the stall timeout for as long as `priority` is low. A reader waits only as long as for any mirror.
-    pub(crate) fn allow_pause_while_low(&mut self, limit: Duration, priority: &Priority) {
+    /// Sets the stall timeout until `awaited` is true. A reader waits only as long as for any mirror.
+    pub(crate) fn allow_pause_until(&mut self, limit: Duration, awaited: watch::Receiver<bool>) {
         self.allow_pause(limit);
-        self.queued = Some(priority.clone());
+        self.awaited = Some(awaited);
     }
 
     async fn next_piece(&mut self) -> Result<Option<Bytes>, HttpError> {
-        if let Some(priority) = &self.queued {
+        if let Some(awaited) = &mut self.awaited {
             tokio::select! {
                 piece = self.body.next() => return piece,
-                () = priority.raised() => {}
+                true = async { awaited.wait_for(|is| *is).await.is_ok() } => {}
             }
-            self.queued = None;
+            self.awaited = None;
             self.allow_pause(Timeouts::MIRROR.stall);
         }
         self.body.next().await
@@ -506,7 +506,7 @@ impl Client {
             want: plan.left,
             total: plan.total,
             ignores_ranges: plan.ignores_ranges,
-            queued: None,
+            awaited: None,
         })
     }
 }

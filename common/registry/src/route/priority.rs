@@ -34,10 +34,15 @@ impl Priority {
         *self.0.borrow()
     }
 
+    /// Returns a channel that tells whether it is high.
+    pub(super) fn subscribe(&self) -> watch::Receiver<bool> {
+        self.0.subscribe()
+    }
+
     /// Waits until it is high.
     pub async fn raised(&self) {
         // Cannot fail: `self` is the sender.
-        drop(self.0.subscribe().wait_for(|high| *high).await);
+        drop(self.subscribe().wait_for(|high| *high).await);
     }
 }
 

@@ -292,7 +292,7 @@ impl RouteSource {
 
                 // A mirror serves urgent reads first, so a prefetch may pause for longer without counting as stalled.
                 if self.is_mirror() && urgency == Urgency::Prefetch {
-                    stream.allow_pause_while_low(PREFETCH_STALL_TIMEOUT, priority);
+                    stream.allow_pause_until(PREFETCH_STALL_TIMEOUT, priority.subscribe());
                 }
 
                 // Later reads need to know whether the mirror sends a small range without waiting for its whole piece.
