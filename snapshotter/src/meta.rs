@@ -443,6 +443,16 @@ impl Meta {
         })
     }
 
+    /// Returns the snapshots that lie directly on `parent`.
+    pub(crate) fn children(&self, parent: u64) -> Result<Vec<Record>> {
+        let ids = self.db.read(|txn| {
+            let children = txn.open_table(CHILDREN)?;
+            let rows = children.range((parent, 0)..=(parent, u64::MAX))?;
+            rows.map(|row| Ok(row?.0.value().1)).collect::<Result<Vec<u64>>>()
+        })?;
+        ids.into_iter().filter_map(|id| self.by_id(id).transpose()).collect()
+    }
+
     /// Records an image as intended or live.
     ///
     /// # Errors

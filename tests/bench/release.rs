@@ -123,10 +123,16 @@ async fn push_versions(fixture: &Fixture, key: &Key) -> Result<()> {
     let client = image::client(&fixture.registry.host)?;
     for (version, own) in own_layers {
         let layers = [&fixture.layers[..], &own].concat();
-        // The label gives the copy a digest for which there is no index.
-        let unindexed = json!({"Cmd": COMMAND, "Labels": {"copy": "1"}});
+        let mut config = json!({"Cmd": COMMAND});
+        if version.starts_with(OLD) {
+            // The old version is complete, as it is after some minutes with the shipped setting.
+            config["Labels"]["shoal.complete-after"] = json!("3");
+        }
+        // This label gives the copy a digest for which there is no index.
+        let mut unindexed = config.clone();
+        unindexed["Labels"]["copy"] = json!("1");
         image::push(&client, "image", &Form::Unindexed.tag(version), &layers, unindexed).await?;
-        image::push(&client, "image", version, &layers, json!({"Cmd": COMMAND})).await?;
+        image::push(&client, "image", version, &layers, config).await?;
         let image = format!("{}/image:{version}", fixture.registry.host);
         fixture.convert(&image, &Form::Converted.tag(version), &[])?;
         key.index(&image)?;
@@ -176,12 +182,7 @@ impl Bench {
 
     /// Returns a node that runs the `old` version, and the bytes that its start has read through FUSE.
     fn running(&self, old: &str, member: SwarmSettings, dir: &Path) -> Result<(Node, u64)> {
-        let setup = Setup {
-            // The old version is complete, as it is after some minutes with the shipped setting.
-            complete_after: 3,
-            ..self.setup(member)
-        };
-        let node = Node::start(&dir.join("node"), &setup)?;
+        let node = Node::start(&dir.join("node"), &self.setup(member))?;
         deploy(&node.containerd, "nydus", old)?;
         let read = node.fuse_bytes()?;
         keep_running(&node.containerd, old)?;
@@ -189,6 +190,7 @@ impl Bench {
         wait::until("the old version's completion", || {
             node.nydusd_log().contains("image complete")
         })?;
+        node.settle()?;
         Ok((node, read))
     }
 

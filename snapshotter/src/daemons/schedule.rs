@@ -14,7 +14,7 @@ use nydusd::api::cache::Completion;
 
 use crate::labels;
 use crate::layout::Layout;
-use crate::meta::{Meta, Record};
+use crate::meta::{Kind, Meta, Record};
 use crate::status::SnapshotError;
 
 /// The idle images of an earlier release are spread over so many times their `complete_after`: four hours by default.
@@ -71,13 +71,29 @@ impl Schedule {
             return Ok(None);
         };
         let after = Duration::from_secs(after.into());
-        let pulled = record.created_at();
+        let pulled = self.pull_time(record)?;
         let is_backlog = pulled < self.upgraded && !self.has_containers(record.id)?;
         let spread = if is_backlog { after * UPGRADE_SPREAD } else { after / 2 };
         let wait = after + spread.mul_f64(random_share(record));
         // A clock that was set back must not postpone the completion.
         let waited = pulled.max(self.upgraded).elapsed().unwrap_or(wait);
         Ok(Some(wait.saturating_sub(waited)))
+    }
+
+    /// Returns when the first image was pulled whose lazy layers end in `top`. If that is a lower layer of the image
+    /// that has brought it, this is the later image that has unpacked a layer on it. Blocks.
+    fn pull_time(&self, top: &Record) -> Result<SystemTime, SnapshotError> {
+        let remaining = top.labels.get(labels::REMAINING_LAYERS);
+        if !remaining.is_some_and(|layers| layers.contains(',')) {
+            return Ok(top.created_at());
+        }
+        let is_layer = |it: &Record| it.kind == Kind::Committed || it.labels.contains_key(labels::TARGET);
+        let above = self.meta.children(top.id)?.into_iter().filter(is_layer);
+        let unpacked = above.filter(|layer| !labels::content(&layer.labels).is_image());
+        Ok(unpacked
+            .map(|layer| layer.created_at())
+            .min()
+            .unwrap_or(top.created_at()))
     }
 
     /// Blocks.
@@ -132,7 +148,6 @@ fn first_start(layout: &Layout) -> io::Result<SystemTime> {
 mod tests {
     use super::*;
     use crate::labels::Labels;
-    use crate::meta::Kind;
 
     const MINUTE: Duration = Duration::from_secs(60);
 
@@ -182,6 +197,23 @@ mod tests {
 
         root.start().set_stage(record.id, Completion::Done).expect("marked");
         assert_eq!(root.start().stage(record.id), Completion::Done);
+    }
+
+    #[test]
+    fn base_counts_from_the_pull_of_the_image_on_it() {
+        let root = Root::new();
+        let path = Layout::new(root.dir.path()).completions_since();
+        std::fs::write(path, "2001-01-01T00:00:00Z").expect("written");
+        let mut old = root.pull("old", None);
+        old.created -= 8 * MINUTE.as_nanos() as u64;
+        let layer = Labels::from([(labels::TARGET.to_owned(), "release".to_owned())]);
+        let unpacking = root.meta.create("layer", "old", Kind::Active, &layer, |_| Ok(()));
+        unpacking.expect("created");
+        assert_eq!(left(&root.start(), &old), Duration::ZERO, "it is an image of its own");
+
+        old.labels
+            .insert(labels::REMAINING_LAYERS.to_owned(), "own,above".to_owned());
+        assert!(left(&root.start(), &old) > 4 * MINUTE);
     }
 
     #[test]
