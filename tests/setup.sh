@@ -29,7 +29,7 @@ if [ "${1:-}" = containerds ]; then
         1.7) from_debian trixie "$roots/$version" ;;
         2.1) from_debian sid "$roots/$version" ;;
         # Neither Debian nor conda-forge has it.
-        2.4) from_module v2.4.2 "$roots/$version" ;;
+        2.4) from_module v2.4.4 "$roots/$version" ;;
       esac
       # sid moves on to later versions.
       "$bin/containerd" --version

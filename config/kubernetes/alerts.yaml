@@ -76,6 +76,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The mirror on {{ $labels.instance }} fails over a quarter of its requests; its status page names the upstream"
+      - alert: ShoalPullsUnshared
+        expr: count by (cluster, name) (nydus_p2p_unshared_repositories > 0)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Pulls from {{ $labels.name }} pass the mirror by on {{ $value }} nodes; `nydusctl top` says why"
       - alert: ShoalCacheFails
         expr: increase(nydus_p2p_uncached_pieces_total[10m]) > 0
         for: 20m

@@ -23,6 +23,7 @@ pub(crate) mod pieces;
 pub(crate) mod quota;
 pub(crate) mod recent;
 pub(crate) mod store;
+mod unpacking;
 
 use nydus_scheduler::grid::MAX_PIECES;
 

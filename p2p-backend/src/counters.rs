@@ -43,7 +43,7 @@ pub(crate) struct SourceLabel {
     pub(crate) source: &'static str,
 }
 
-/// Label: the name of a configured source.
+/// Label: the name of a configured source, or of a registry.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct NameLabel {
     name: String,
@@ -185,6 +185,8 @@ metrics! {
     to_peers: Counter = "swarm_sent" in Bytes,
     /// Repositories whose callers were told to bring a token and did not come back: they read past the mirror
     bypasses: Counter = "bypassed_repositories",
+    /// Repositories of each registry whose last pull, within the hour, went past the mirror
+    passed_by: Family<NameLabel, Gauge> = "unshared_repositories",
     /// Tags that were answered with their last known digest, because their registry was down
     stale_tags: Counter = "stale_tags",
     /// Bytes received from each source

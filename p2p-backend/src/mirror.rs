@@ -10,6 +10,7 @@ mod health;
 mod heap;
 mod hosts;
 mod listeners;
+mod own_pods;
 mod ports;
 pub mod reload;
 mod upkeep;
@@ -61,6 +62,7 @@ use control::Control;
 use features::Features;
 use front::{Front, Password};
 use health::Health;
+use own_pods::OwnPods;
 use upkeep::Upkeep;
 
 pub(crate) use crate::cache::store::StoreError;
@@ -354,6 +356,7 @@ fn new_front(services: &Services, settings: &Settings, features: &Features) -> R
         password,
         relays_challenges: settings.relay_challenges,
         has_pod_registries: settings.pod_registries,
+        own_pods: OwnPods::new(settings.pod_networks.clone()),
     }))
 }
 

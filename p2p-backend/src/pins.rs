@@ -170,12 +170,14 @@ impl Pins {
         }
 
         // The record is named by a commit or a digest. The alias lets the user unpin by the URL that was typed.
-        let alias = self.addresses.parse(url, &mut caller.clone())?.0.to_string();
+        let named = self.addresses.parse(url, &mut caller.clone())?.0;
+        let alias = named.to_string();
         let pinned = async {
             // The reservation protects the blobs from eviction until the record does.
             let _reservation = self.ledger.reserve(listing.blobs()).await?;
             self.reader.fetch(listing, caller, progress).await?;
-            let documents = self.lister.prepare_for_outage(listing, caller).await?;
+            let mut documents = self.lister.prepare_for_outage(listing, caller).await?;
+            documents.extend(self.lister.keep_manifests(&named, listing, caller).await?);
             self.ledger
                 .update(listing, move |record| {
                     record.documents.extend(documents.iter().map(ToString::to_string));

@@ -247,11 +247,21 @@ impl Proxy {
                 Ok(answer)
             }
             Err(failure) => {
-                let route = self.upstreams.links().containerd_route(&canonical(&registry));
+                let registry = canonical(&registry);
+                let links = self.upstreams.links();
+                let has_policy = caller.has_policy(links);
+                // A refusal is never redirected, and must not wait for a name lookup.
+                let refusal = failure.upstream_error().filter(|error| error.is_refusal());
+                let route = links.route_of(&registry, has_policy && refusal.is_none()).await;
                 let has_tag_failed = self.has_tag_failed(&request.method, &request.uri, &request.headers);
-                let answer = caller.step_aside(request, &failure, &route, has_tag_failed);
                 tracing::debug!(path = request.uri.path(), %failure, "containerd is left to its next host");
-                answer.ok_or(failure)
+                let Some(answer) = caller.step_aside(request, &failure, &route, has_tag_failed) else {
+                    return Err(failure);
+                };
+                Ok(match refusal.filter(|_| has_policy) {
+                    Some(refusal) => Box::pin(self.realms.adapt_challenge(request, refusal, answer)).await,
+                    None => answer,
+                })
             }
         }
     }
@@ -449,6 +459,7 @@ impl Proxy {
                     _ => false,
                 },
                 is_containerd: parsed.containerd.is_some(),
+                is_for_peers: false,
                 is_bulk: headers.contains_key(BULK),
                 urgency: parsed.urgency,
             };

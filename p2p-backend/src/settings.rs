@@ -16,6 +16,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use ipnet::IpNet;
 use nydus_control::mirror_config;
 use nydus_host::ports;
 use nydus_host::space::{Limits, Share, Size};
@@ -94,6 +95,9 @@ pub struct Settings {
     pub(crate) stale_tags: bool,
     /// The address for callers that are no part of the node.
     pub(crate) pod_listen: Option<SocketAddr>,
+    /// Those that `pod_listen` admits besides the node and its own pods.
+    #[serde(deserialize_with = "networks")]
+    pub(crate) pod_networks: Vec<IpNet>,
     /// `pod_listen` serves the listed registries too.
     pub(crate) pod_registries: bool,
     /// On the status page.
@@ -119,6 +123,15 @@ pub struct Settings {
     /// The windows that the file names in `[swarm]`.
     #[serde(skip)]
     pub(crate) fixed_limits: FixedLimits,
+}
+
+fn networks<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<IpNet>, D::Error> {
+    let parse = |text: String| {
+        let address = || text.parse::<std::net::IpAddr>().map(IpNet::from);
+        let invalid = |_| serde::de::Error::custom(format!("{text:?} is no network; write it like \"10.0.0.0/8\""));
+        text.parse().or_else(|_| address()).map_err(invalid)
+    };
+    Vec::deserialize(deserializer)?.into_iter().map(parse).collect()
 }
 
 impl Settings {

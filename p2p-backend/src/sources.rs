@@ -11,6 +11,7 @@ pub(crate) mod hub;
 mod index;
 mod request;
 mod resume;
+mod samples;
 mod slow_resume;
 mod uncached;
 

@@ -23,6 +23,7 @@ mod read_ahead;
 pub(crate) mod readers;
 pub(crate) mod refutation;
 mod registry_reads;
+mod silence;
 mod sparse;
 mod start_gate;
 mod state;
@@ -460,6 +461,10 @@ impl Driver {
     /// Whether a peer is known to have a piece.
     pub(crate) fn has_holder(&self, object: Object, piece: u64) -> bool {
         u32::try_from(piece).is_ok_and(|piece| self.state().scheduler.has_holder(&object, piece))
+    }
+
+    pub(crate) fn has_peers(&self) -> bool {
+        self.state().scheduler.has_peers()
     }
 
     /// Whether a bulk reader of a blob should ask for less.

@@ -95,6 +95,8 @@ pub(crate) struct Call<'a> {
     pub(crate) has_own_login: bool,
     /// The caller is containerd, whose pulls reach the registry also while a refused password pauses.
     pub(crate) is_containerd: bool,
+    /// Only peers wait for it, whose callers may be containerd.
+    pub(crate) is_for_peers: bool,
     /// Replaces the mirror's own.
     pub(crate) user_agent: Option<&'a HeaderValue>,
     /// All of it, for a source.
@@ -312,19 +314,20 @@ impl Upstreams {
         ))
     }
 
-    /// Names the host that now gets the tokens of a repository's callers, if one is chosen.
-    pub(crate) fn challenger_name(&self, registry: &str, repo: &str) -> Option<HeaderValue> {
+    /// Returns the client of the host that now gets the tokens of a repository's callers, if one is chosen.
+    pub(crate) fn callers_host(&self, registry: &str, repo: &str) -> Option<Client> {
         let call = &Call {
             registry,
             repo,
             ..Call::default()
         };
         let link = self.links.get(Upstream::Registry, call.registry).ok()?;
-        hosts::of_callers(&link, &self.challengers, call)?
-            .client
-            .host()
-            .parse()
-            .ok()
+        Some(hosts::of_callers(&link, &self.challengers, call)?.client.clone())
+    }
+
+    /// Names that host.
+    pub(crate) fn challenger_name(&self, registry: &str, repo: &str) -> Option<HeaderValue> {
+        self.callers_host(registry, repo)?.host().parse().ok()
     }
 
     fn registry<'l>(&'l self, via: Upstream, link: &'l Link) -> Registry<'l> {

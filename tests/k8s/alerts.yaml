@@ -171,6 +171,9 @@ tests:
       - {series: 'nydus_p2p_requests_total{instance="n1", kind="blob", code="502"}', values: 0+10x130}
       - {series: 'nydus_p2p_requests_total{instance="n2", kind="blob", code="502"}', values: 0x115 50x15}
       - {series: 'nydus_p2p_requests_total{instance="n2", kind="manifest", code="401"}', values: 0+10x130}
+      - {series: 'nydus_p2p_unshared_repositories{instance="n1", name="r.example"}', values: 3x130}
+      - {series: 'nydus_p2p_unshared_repositories{instance="n2", name="r.example"}', values: 1x130}
+      - {series: 'nydus_p2p_unshared_repositories{instance="n2", name="mended.example"}', values: 1x60}
       - {series: 'nydus_p2p_uncached_pieces_total{instance="n1"}', values: 0+1x130}
       - {series: 'nydus_p2p_uncached_pieces_total{instance="n2"}', values: 0x115 50x15}
       - {series: 'nydusd_cache_refetched_bytes_total{instance="n1"}', values: 0+100000000x130}
@@ -183,6 +186,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1}
             exp_annotations: {summary: The mirror on n1 fails over a quarter of its requests; its status page names the upstream}
+      - alertname: ShoalPullsUnshared
+        eval_time: 120m
+        exp_alerts:
+          - exp_labels: {severity: warning, name: r.example}
+            exp_annotations: {summary: Pulls from r.example pass the mirror by on 2 nodes; `nydusctl top` says why}
       - alertname: ShoalCacheFails
         eval_time: 120m
         exp_alerts:

@@ -75,6 +75,11 @@ impl Connection {
         }
     }
 
+    /// Returns the address of its other end.
+    pub fn caller(&self) -> std::net::IpAddr {
+        self.slot.activity.from
+    }
+
     /// Waits until it has to be closed: it has timed out, or another one has taken its slot.
     pub async fn expired(&self) {
         tokio::select! {

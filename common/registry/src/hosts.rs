@@ -41,6 +41,8 @@ pub struct Hosts {
     pub proxy: ProxyVariables,
     /// The program that hands the table to the mirror stays, and answers its questions about tags.
     pub has_tag_check: bool,
+    /// containerd enforces its [destination policy](crate::http::Policy).
+    pub enforces_policy: bool,
     /// What was passed over in containerd's files.
     pub problems: Vec<String>,
 }

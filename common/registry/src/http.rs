@@ -24,6 +24,7 @@ mod error;
 mod lanes;
 mod lookup;
 mod mirror_port;
+mod policy;
 mod pools;
 mod precedence;
 mod public;
@@ -51,6 +52,7 @@ pub use contact::Contact;
 pub use environment::ProxyVariables;
 pub use error::HttpError;
 pub use lookup::add_fallback_resolver;
+pub use policy::Policy;
 pub use pools::Pools;
 pub use public::is_public_url;
 pub use resolver::Reach;
@@ -394,6 +396,12 @@ impl Http {
         wait.complete();
 
         let (mut response, lane) = outcome?;
+        // The resolver has not seen a connection that was open already.
+        if let Some((policy, address)) = Policy::current().zip(response.remote_addr())
+            && !(kind.is_proxied() || policy.admits(address.ip()))
+        {
+            return Err(blocked(&url, policy::FORBIDDEN));
+        }
         // A load balancer keeps a connection on its replica, even on a sick one.
         if response.status().is_server_error() || response.status() == StatusCode::TOO_MANY_REQUESTS {
             lane.retire();
@@ -415,11 +423,10 @@ impl Http {
         if !self.0.options.reach.covers_url(url) {
             return Err(HttpError::Forbidden { host: authority(url) });
         }
-        let mut kind = Kind::of(match self.0.options.proxy {
-            Proxy::Direct => false,
-            Proxy::Environment => self.0.environment.proxy_for(url).is_some(),
-            Proxy::Url(_) => true,
-        });
+        let mut kind = Kind::of(self.is_proxied(url));
+        if Policy::current().is_some_and(|policy| !policy.admits_url(url, kind.is_proxied())) {
+            return Err(blocked(url, policy::FORBIDDEN));
+        }
 
         // A client for public addresses uses no proxy, because it could not check what the proxy connects to.
         if self.0.is_public_only && (kind.is_proxied() || !is_public_url(url)) {
@@ -438,6 +445,14 @@ impl Http {
             kind = Kind::Remote;
         }
         Ok(kind)
+    }
+
+    fn is_proxied(&self, url: &Url) -> bool {
+        match self.0.options.proxy {
+            Proxy::Direct => false,
+            Proxy::Environment => self.0.environment.proxy_for(url).is_some(),
+            Proxy::Url(_) => true,
+        }
     }
 
     /// Awaits `hop`, the request to `url` that `redirect` has asked for. Where addresses are restricted, a host
@@ -547,6 +562,7 @@ impl Http {
             reach: *reach,
             is_public_only: self.0.is_public_only,
             is_remote_only: kind.fresh() == Kind::RemoteFresh,
+            is_for_proxy: kind.is_proxied(),
         };
         let port = self.0.mirror_port;
         let mut builder = reqwest::Client::builder()

@@ -34,6 +34,8 @@ pub(crate) struct LocalReader {
     pub(crate) terms: Reader,
     /// The registry has refused its caller since it was granted; peers may still serve it.
     pub(crate) refused: bool,
+    /// Its origin has kept a reader of another one waiting.
+    pub(crate) is_silent: bool,
 }
 
 #[derive(Debug)]
@@ -276,21 +278,36 @@ impl Readers {
         }
     }
 
-    /// Returns the accesses of a piece's readers that the registry has not refused.
+    /// Records that of a blob's origins only this one is known to be silent.
+    pub(crate) fn note_silence(&mut self, object: Object, origin: &Origin) {
+        for reader in self.by_id.values_mut().filter(|reader| reader.access.object == object) {
+            reader.is_silent = reader.access.origin == *origin;
+        }
+    }
+
+    /// Returns the accesses of a piece's readers that the registry has not refused. Those at a silent origin count only
+    /// if there is no other.
     fn accesses(&self, traffic: &Traffic, at: Place) -> impl Iterator<Item = &Access> {
-        let readers = traffic
-            .downloads
-            .get(at)
-            .into_iter()
-            .flat_map(Download::readers)
-            .filter_map(|id| self.by_id.get(&id));
-        readers.filter(|reader| !reader.refused).map(|reader| &reader.access)
+        let download = traffic.downloads.get(at);
+        let accepted = move || {
+            let readers = download.into_iter().flat_map(Download::readers);
+            readers.filter_map(|id| self.by_id.get(&id)).filter(|it| !it.refused)
+        };
+        let are_silent = accepted().all(|reader| reader.is_silent);
+        let usable = accepted().filter(move |reader| reader.is_silent == are_silent);
+        usable.map(|reader| &reader.access)
     }
 
     /// Returns the token of a reader of a piece with its origin, the only place to which it may be sent. A token that
     /// only a public grant let in may be invalid.
     fn reader_token_for(&self, node: &Node, traffic: &Traffic, at: Place) -> Option<(Credential, &Origin)> {
-        self.accesses(traffic, at).find_map(|access| {
+        // A piece that only peers want is read with the token of a local reader of other pieces.
+        let is_for_peers = !traffic.downloads.is(at, Download::has_readers);
+        let of_blob = self.by_id.values().filter(|reader| reader.access.object == at.object);
+        let others = of_blob.filter(|reader| !reader.refused && !reader.is_silent);
+        let others = is_for_peers.then_some(others).into_iter().flatten();
+        let mut accesses = self.accesses(traffic, at).chain(others.map(|reader| &reader.access));
+        accesses.find_map(|access| {
             let token = Credential::Caller(access.caller?);
             let now = node.cx.now;
             (self.auth.exact(access, now) != Authorization::Unknown || !self.auth.is_fresh(access, now))

@@ -293,6 +293,21 @@ impl Scheduler {
         reads.any(|read| read.request.reading == reading && read.heard <= since && read.places().any(is_needed))
     }
 
+    /// Returns the read of a piece if it is at another origin than that of `access`, and has received nothing after
+    /// `since`.
+    pub fn silent_read(&self, access: &Access, piece: u32, since: Time) -> Option<RegistryReadId> {
+        let mut reads = self.traffic.reads.of_registries();
+        let read = reads.find(|read| read.places().any(|at| at == access.object.at(piece)))?;
+        (read.request.origin != access.origin && read.heard <= since).then_some(read.request.reading)
+    }
+
+    /// Ends a silent read, so that its pieces are read at the origins of their other readers.
+    pub fn replace_read(&mut self, now: Time, reading: RegistryReadId) -> Vec<Command> {
+        self.advance(now);
+        reading::replace_read(&mut self.node, &mut self.traffic, &mut self.readers, reading);
+        self.step(now, Event::Tick)
+    }
+
     /// Tells the scheduler that this node cannot connect to the registry of `origin` in time. Peers then read in its
     /// place, if they can.
     pub fn cannot_connect(&mut self, now: Time, origin: &Origin) -> Vec<Command> {
@@ -391,6 +406,7 @@ impl Scheduler {
                 let reader = LocalReader {
                     access,
                     refused: false,
+                    is_silent: false,
                     pieces: pieces.start.min(end)..end,
                     urgency,
                     order,

@@ -15,6 +15,7 @@ use super::eviction::{fits, needed_room, usable};
 use super::files::BlobDir;
 use super::index::Index;
 use super::quota;
+use super::unpacking::Unpacking;
 
 /// The block size of common file systems.
 pub(super) const BLOCK: u64 = 4096;
@@ -63,6 +64,7 @@ pub(crate) struct Accounting {
     warned_of_retained: AtomicBool,
     warned_of_min_free: AtomicBool,
     awaited: Mutex<Awaited>,
+    unpacking: Mutex<Unpacking>,
     /// The free bytes that nydusd is asked for, and the lock of the one caller that asks.
     wanted: AtomicU64,
     asking: Mutex<()>,
@@ -92,6 +94,7 @@ impl Accounting {
             warned_of_retained: AtomicBool::new(false),
             warned_of_min_free: AtomicBool::new(false),
             awaited: Mutex::default(),
+            unpacking: Mutex::default(),
             wanted: AtomicU64::new(0),
             asking: Mutex::default(),
         }
@@ -128,13 +131,29 @@ impl Accounting {
             return self.last();
         };
         let account = Account { space, ..before };
+        let Budget { soft, hard } = quota::budget(account);
+        let most = match lock(&self.unpacking).bytes() {
+            // Some file systems report no size.
+            bytes if bytes == 0 || space.disk.size == 0 => u64::MAX,
+            bytes => account.reachable().saturating_sub(bytes),
+        };
         let measured = Measurement {
             space,
-            budget: quota::budget(account),
+            budget: Budget {
+                soft: soft.min(most),
+                hard: hard.min(most),
+            },
             awaited: self.room_for_awaited(account),
         };
         *lock(&self.last) = measured;
         measured
+    }
+
+    /// Leaves containerd the room for a layer. Returns whether the cache has to shrink for that.
+    pub(crate) fn expect_unpacking(&self, layer_size: u64) -> bool {
+        let mut unpacking = lock(&self.unpacking);
+        unpacking.add(layer_size);
+        self.last().space.disk.available < unpacking.bytes()
     }
 
     /// Tells nydusd what this cache holds and needs, and hears the same from it. Blocks briefly.

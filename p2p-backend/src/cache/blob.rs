@@ -87,8 +87,10 @@ pub(crate) struct Blob {
     pub(crate) hashers: AtomicUsize,
     /// Whether containerd has been sent the blob ahead of its digest check, which then has a low priority.
     pub(crate) is_check_deferred: AtomicBool,
-    /// A peer has reported that its copy does not match the digest.
-    pub(crate) is_refuted_by_peer: AtomicBool,
+    /// The count of `mismatches` after the last one that a peer has reported.
+    pub(crate) refuted_by_peer: AtomicU64,
+    /// Whether a caller has read a range, whose pieces no digest check has covered.
+    pub(crate) was_read_in_part: AtomicBool,
     /// The number of callers that wait for the digest check, which gives it the usual priority again.
     pub(crate) check_waiters: AtomicUsize,
 }
@@ -198,7 +200,8 @@ impl Blob {
             is_relied_on: AtomicBool::new(false),
             hashers: AtomicUsize::new(0),
             is_check_deferred: AtomicBool::new(false),
-            is_refuted_by_peer: AtomicBool::new(false),
+            refuted_by_peer: AtomicU64::new(0),
+            was_read_in_part: AtomicBool::new(false),
             check_waiters: AtomicUsize::new(0),
         }
     }

@@ -486,6 +486,11 @@ impl Store {
         (self.data_dir.is_locked() && self.evict_to_fit(bytes)).then(|| self.space.reserve(bytes))
     }
 
+    /// Evicts what exceeds the limits. Blocks.
+    pub(crate) fn shrink(&self) {
+        drop(self.make_room(0));
+    }
+
     /// Evicts what exceeds the limits with `more` bytes, and returns whether these fit. The caller holds `evicting`.
     fn evict_to_fit(&self, more: u64) -> bool {
         // Near kubelet's disk threshold, this first frees the pieces that nydusd has cached too.

@@ -9,8 +9,9 @@ use axum::body::{Body, to_bytes};
 use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION};
 use nydus_control::socket::collections::check_title;
+use nydus_control::socket::plain::StoredImage;
 use nydus_host::text;
-use nydus_rafs::Algorithm;
+use nydus_rafs::{Algorithm, Digest};
 use nydus_registry::image::{self, Descriptor, Manifest};
 use nydus_registry::registry::MAX_MANIFEST;
 use nydus_registry::signed_index;
@@ -150,7 +151,8 @@ pub(super) fn read_manifest(bytes: &[u8]) -> Result<Manifest, Error> {
 struct ChosenManifest {
     bytes: Bytes,
     manifest: Manifest,
-    is_from_index: bool,
+    /// The image indexes that have led to it, the outermost first.
+    indexes: Vec<Bytes>,
 }
 
 /// Lists what a registry has.
@@ -263,12 +265,13 @@ impl Repository<'_> {
     async fn choose_manifest(self, revision: &str) -> Result<ChosenManifest, Error> {
         let mut bytes = self.manifest(revision).await?;
         let mut manifest = read_manifest(&bytes)?;
-        let is_from_index = !manifest.manifests.is_empty();
+        let mut indexes = Vec::new();
         for _ in 0..MAX_NESTING {
             if manifest.manifests.is_empty() {
                 break;
             }
             let best = best_entry(&manifest, self.caller)?;
+            indexes.push(bytes);
             bytes = self.manifest(&format!("sha256:{}", object_of(best)?.0)).await?;
             manifest = read_manifest(&bytes)?;
         }
@@ -285,8 +288,27 @@ impl Repository<'_> {
         Ok(ChosenManifest {
             bytes,
             manifest,
-            is_from_index,
+            indexes,
         })
+    }
+
+    /// Stores the manifests that lead from `revision` to that of `listing`, for an outage. Returns their keys.
+    pub(super) async fn keep_manifests(self, revision: &str, listing: &Listing) -> Result<Vec<Digest>, Error> {
+        let chosen = self.choose_manifest(revision).await?;
+        if format!("sha256:{}", Algorithm::Sha256.digest(&chosen.bytes)) != listing.address.revision() {
+            return Err(Error::Unavailable("its tag has moved meanwhile; pin it again".into()));
+        }
+        let Manifest { config, layers, .. } = &chosen.manifest;
+        let blob = |blob: &Descriptor| Some((blob.sha256()?.to_string(), blob.size?));
+        let manifests = chosen.indexes.iter().chain([&chosen.bytes]);
+        let image = StoredImage {
+            registry: self.registry.to_owned(),
+            repository: self.name.to_owned(),
+            tag: Some(revision.to_owned()).filter(|tag| !tag.contains(':')),
+            manifests: manifests.map(|bytes| String::from_utf8_lossy(bytes).into()).collect(),
+            blobs: layers.iter().chain(config).filter_map(blob).collect(),
+        };
+        Ok(self.artifacts.proxy.records.keep_for_pin(&image).await)
     }
 
     /// Lists the files of an OCI artifact, or the blobs of an image, under the digest of its manifest.
@@ -319,7 +341,7 @@ impl Repository<'_> {
         // Without an image index, only the configuration shows whether the image is for the wanted platform.
         if let (Some(wanted), Some(config)) = (&caller.platform, &config)
             && is_image
-            && !chosen.is_from_index
+            && chosen.indexes.is_empty()
             && config.size.is_some_and(|size| size <= MAX_MANIFEST as u64)
         {
             let config = reader.read_all(&file("config", config)?, caller).await?;

@@ -322,7 +322,11 @@ impl Lister {
         // The listing is named by the commit, because a branch may move.
         let fixed = word.as_deref().map_or_else(|| address.at(&snapshot.commit), with_word);
         let mut listing = Listing::below(fixed, &snapshot.repository, path, files)?;
-        listing.omissions.warnings.extend(lost.into_iter().chain(odd));
+        listing
+            .omissions
+            .warnings
+            .extend(lost.into_iter().chain(omissions::of_paths(&odd)));
+        listing.omissions.unusable = omissions::below(odd, path);
         listing.omissions.all_weights = all_weights;
         listing.omissions.is_selection = word.is_some() || is_chosen_by_key;
         listing.exact_revision = exact_revision;
@@ -375,6 +379,25 @@ impl Lister {
         joined.inspect_err(warn).map_or_else(|_| image.clone(), Arc::new)
     }
 
+    /// Stores the manifests of an image that was listed at `named`, and returns the keys of those documents.
+    pub(crate) async fn keep_manifests(
+        &self,
+        named: &Address,
+        listing: &Listing,
+        caller: &Caller,
+    ) -> Result<Vec<Digest>, Error> {
+        let Address::Artifact {
+            registry,
+            repository,
+            revision,
+        } = named
+        else {
+            return Ok(Vec::new());
+        };
+        let repository = self.artifacts.repository(registry, repository, caller);
+        Box::pin(repository.keep_manifests(revision, listing)).await
+    }
+
     /// Gets the documents with which a model loads during an outage, and returns their keys.
     pub(crate) async fn prepare_for_outage(&self, listing: &Listing, caller: &Caller) -> Result<Vec<Digest>, Error> {
         let Some(snapshot) = &listing.snapshot else {
@@ -398,16 +421,18 @@ impl Lister {
         let credential = caller.credential_for(&self.catalog, source)?;
         let (files, mut odd) = self.catalog.list_bucket(source, bucket, prefix, &credential).await?;
         let mut files: Vec<File> = files.into_iter().map(|file| File::of_source(source, file)).collect();
+        odd = omissions::below(odd, prefix.strip_suffix('/').unwrap_or(prefix));
         odd.extend(omissions::remove_markers(&mut files));
-        let odd = omissions::of_paths(&odd);
+        let warning = omissions::of_paths(&odd);
         if files.is_empty() {
-            return Err(odd.map_or_else(
+            return Err(warning.map_or_else(
                 || Error::Missing("there is no such key, and none below it".into()),
                 Error::Invalid,
             ));
         }
         let mut listing = Listing::new(address.clone(), &format!("{bucket}/{prefix}"), Shape::Directory, files)?;
-        listing.omissions.warnings.extend(odd);
+        listing.omissions.warnings.extend(warning);
+        listing.omissions.unusable = odd;
         Ok(listing)
     }
 
@@ -445,21 +470,19 @@ impl Lister {
     }
 }
 
-/// Removes the files whose paths are unusable, and returns a warning about those within `path`. Fails if no other
+/// Removes the files whose paths are unusable, and returns those within `path`. Fails if no other
 /// file is left there.
-fn remove_unusable(files: &mut Vec<File>, path: &str) -> Result<Option<String>, Error> {
+fn remove_unusable(files: &mut Vec<File>, path: &str) -> Result<Vec<String>, Error> {
     // No repository can have `..`, so such a tree is refused whole.
     let is_odd = |path: &str| !is_usable(path) && !path.split('/').any(|name| name == "..");
     let odd = files.extract_if(.., |file| is_odd(&file.path)).map(|file| file.path);
     let odd = Vec::from_iter(odd.filter(|odd| omissions::is_within(odd, path)));
-    let odd = omissions::of_paths(&odd);
-    if let Some(odd) = odd
-        .as_ref()
-        .filter(|_| !files.iter().any(|file| omissions::is_within(&file.path, path)))
-    {
-        return Err(Error::Invalid(odd.clone()));
+    match omissions::of_paths(&odd) {
+        Some(warning) if !files.iter().any(|file| omissions::is_within(&file.path, path)) => {
+            Err(Error::Invalid(warning))
+        }
+        _ => Ok(odd),
     }
-    Ok(odd)
 }
 
 /// A hub says the same of a commit that it has dropped as of a branch that is misspelled.

@@ -45,6 +45,13 @@ pub(super) fn is_within(path: &str, folder: &str) -> bool {
             .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
+/// Makes `paths` relative to `folder`, as those of a listing are.
+pub(super) fn below(paths: Vec<String>, folder: &str) -> Vec<String> {
+    let folder = format!("{folder}/");
+    let relative = |path: String| path.strip_prefix(&folder).map(str::to_owned).unwrap_or(path);
+    paths.into_iter().map(relative).collect()
+}
+
 /// Removes the keys of a bucket that other keys have as a folder. Returns those that are more than its empty marker.
 pub(super) fn remove_markers(files: &mut Vec<File>) -> Vec<String> {
     let above = |file: &File| Vec::from_iter(file.path.match_indices('/').map(|(at, _)| file.path[..at].to_owned()));

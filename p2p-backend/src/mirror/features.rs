@@ -81,7 +81,7 @@ impl Features {
         listen: SocketAddr,
     ) -> Arc<Self> {
         let proxy = Proxy::new(services, settings, parser);
-        let registries = Arc::new(Registries::new(proxy.clone(), listen));
+        let registries = Arc::new(Registries::new(proxy.clone(), services.metrics.clone(), listen));
         let hosts = HostsFile::open(services, &settings.data_dir, registries.clone());
         let catalog = Catalog::new(services, settings);
         let logins = Logins::new(services);

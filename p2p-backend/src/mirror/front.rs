@@ -1,6 +1,7 @@
 //! Takes the requests of `listen` and `pod_listen`: checks the password, applies the proxy rules, and chooses the front
 //! end.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::Router;
@@ -13,6 +14,7 @@ use nydus_control::listener::{Connection, is_proxied};
 use nydus_registry::route::Hint;
 use url::Url;
 
+use super::own_pods::OwnPods;
 use crate::counters::Metrics;
 use crate::handoffs::Handoffs;
 use crate::models::registry::ModelRegistry;
@@ -46,6 +48,7 @@ pub(super) struct Front {
     pub(super) password: Option<Password>,
     pub(super) relays_challenges: bool,
     pub(super) has_pod_registries: bool,
+    pub(super) own_pods: OwnPods,
 }
 
 /// The hash of `USER:PASSWORD`, which compares in constant time.
@@ -77,12 +80,21 @@ impl Password {
 impl Front {
     pub(super) fn routes(self: &Arc<Self>, listener: Listener) -> Router {
         let own = self.clone();
-        Router::new()
-            .fallback(move |Extension(Connection { is_local, .. }), request| own.answer(request, listener, is_local))
+        Router::new().fallback(move |Extension(connection), request| own.answer(request, listener, connection))
     }
 
     /// Refuses a request, or hands it to the component that serves it.
-    async fn answer(self: Arc<Self>, mut request: Request, listener: Listener, is_local: bool) -> Response {
+    async fn answer(self: Arc<Self>, mut request: Request, listener: Listener, connection: Connection) -> Response {
+        let is_local = connection.is_local;
+        // Whoever has the password of the proxy is admitted by that.
+        if listener == Listener::Pods
+            && !is_local
+            && self.password.is_none()
+            && let Some(refusal) = Box::pin(self.refuse_stranger(connection.caller())).await
+        {
+            return refusal;
+        }
+
         let is_tunnel = request.method() == Method::CONNECT;
         let is_proxied = is_proxied(&request);
         if let Some(refusal) = self.check_access(&mut request, listener, is_local, is_proxied) {
@@ -91,6 +103,15 @@ impl Front {
 
         if !is_proxied && !is_tunnel && Handoffs::serves(request.uri()) {
             return Box::pin(self.handoffs.answer(request)).await;
+        }
+
+        // containerd logs in through the mirror where its destination policy blocks the token service.
+        if listener == Listener::Node
+            && is_local
+            && !is_proxied
+            && let Some(realm) = self.proxy.realms.behind(request.method(), request.uri())
+        {
+            return Box::pin(self.proxy.relay_token(realm, request)).await;
         }
 
         // Some requests of containerd are meant for the next host in its `hosts.toml`.
@@ -148,6 +169,18 @@ impl Front {
         // With a hub, a client's login may be a hub token, which must not go to a registry's token service.
         let has_realm = self.catalog.hubs().next().is_some() && !is_proxied && !is_tunnel;
         self.answer_as_registry(request, has_login, has_realm).await
+    }
+
+    /// Returns the refusal for a caller of `pod_listen` that is no pod of this node.
+    async fn refuse_stranger(&self, caller: IpAddr) -> Option<Response> {
+        let why = match self.own_pods.admits(caller).await {
+            Ok(true) => return None,
+            Ok(false) => format!("{caller} is neither this node nor one of its pods"),
+            Err(error) => format!("could not look up the route to {caller}: {error:#}"),
+        };
+        let fix = "ask the mirror of your own node, or add the address to `pod_networks`, which the chart takes in \
+            `mirror.config`";
+        Some(self.refuse(StatusCode::FORBIDDEN, &format!("{why}; {fix}")))
     }
 
     /// Answers a registry request of `pod_listen`.

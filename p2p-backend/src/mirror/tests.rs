@@ -7,6 +7,7 @@ mod hosts;
 mod large_blobs;
 mod layers;
 mod limits;
+mod neighbors;
 mod offloading;
 mod priority;
 mod quirks;

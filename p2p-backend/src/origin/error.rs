@@ -130,6 +130,7 @@ impl UpstreamError {
                 Self::Silent { by, limit }
             }
             RegistryError::Http(error @ HttpError::Forbidden { .. }) => Self::invalid(by, error.to_string()),
+            RegistryError::Http(error) if error.is_against_policy() => Self::invalid(by, error.to_string()),
             // Only a registry with an entry of its own may have an address that is not public.
             RegistryError::Http(error) if error.is_not_public() => Self::Unlisted { by },
             RegistryError::Http(source) => Self::Unreachable { by, source },

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
@@ -29,6 +30,7 @@ use crate::serve::range::{Wanted, begins, mark_partial};
 use crate::serve::{body, prefetch};
 use crate::services::Services;
 use crate::settings::Settings;
+use crate::tasks::Tasks;
 use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::range_reader::RangeReader;
@@ -45,6 +47,7 @@ pub(crate) struct Blobs {
     upstreams: Arc<Upstreams>,
     names: Arc<Names>,
     metrics: Arc<Metrics>,
+    tasks: Tasks,
     admission: Arc<Admission>,
     seeder: Arc<Seeder>,
     requests: Arc<Semaphore>,
@@ -66,6 +69,7 @@ impl Blobs {
             upstreams: services.upstreams.clone(),
             names: services.names.clone(),
             metrics: services.metrics.clone(),
+            tasks: services.tasks.clone(),
             admission: admission.clone(),
             seeder: Seeder::new(services),
             requests: requests.clone(),
@@ -254,7 +258,7 @@ impl Blobs {
         content: &ContentRequest,
         size: u64,
         range: Range<u64>,
-        subscriptions: PieceSubscriptions,
+        mut subscriptions: PieceSubscriptions,
         begun: Instant,
         permit: OwnedSemaphorePermit,
     ) -> Result<Body, Failure> {
@@ -262,6 +266,10 @@ impl Blobs {
             return Err(Failure::Size);
         };
         let context = content.context.clone();
+        if context.is_containerd && self.store.space().expect_unpacking(range.end - range.start) {
+            let store = self.store.clone();
+            self.tasks.blocking(move || store.shrink()).await;
+        }
 
         // Pieces that this nydusd caches too can later be read from it, which frees their space here.
         if let Some(daemon) = content.daemon {
@@ -290,6 +298,11 @@ impl Blobs {
 
         // Only a whole blob can be compared with its digest, and a caller that verifies the data needs no check.
         let is_verified = range == (0..size) && !context.verifies;
+        if range != (0..size) {
+            pin.was_read_in_part.store(true, Ordering::SeqCst);
+        } else if is_verified && Box::pin(self.driver.checker().check_leftovers(&pin, &context)).await {
+            subscriptions.clear();
+        }
         let verification = if !is_verified {
             Verification::None
         } else if context.is_containerd {

@@ -12,14 +12,15 @@ use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, LOCATIO
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use nydus_registry::hosts::OUTAGE_ROUTE;
-use nydus_registry::http::HttpError;
+use nydus_registry::http::{HttpError, is_loopback};
 
 use super::failure::Failure;
 use super::outage::is_bearer;
 use super::request::Refused;
 use crate::origin::error::UpstreamError;
-use crate::serve::range;
+use crate::serve::{base_url, range};
 use crate::upstream::containerd_route::ContainerdRoute;
+use crate::upstream::links::Links;
 
 /// Marks a request that has come on [`OUTAGE_ROUTE`].
 const CAME_BACK: HeaderName = HeaderName::from_static("x-shoal-came-back");
@@ -28,6 +29,10 @@ const CAME_BACK: HeaderName = HeaderName::from_static("x-shoal-came-back");
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Containerd {
     is_version_1: bool,
+    /// Its release has the destination policy.
+    knows_policy: bool,
+    /// It has reached the mirror on loopback.
+    is_local: bool,
     /// Its own attempt at the registry has just failed.
     pub(super) came_back: bool,
 }
@@ -39,11 +44,25 @@ impl Containerd {
         let (_, version) = agent
             .split_once("containerd/")
             .or(agent.split_once("containerd-client/"))?;
-        let is_version_1 = version.trim_start_matches('v').starts_with("1.");
+        let numbers = version.trim_start_matches('v').split(['.', '-', '+', '~', ' ']);
+        let version = Vec::from_iter(numbers.take(3).map_while(|number| number.parse::<u32>().ok()));
+        let mirror = base_url(uri, headers).and_then(|url| url.parse().ok());
         Some(Self {
-            is_version_1,
+            is_version_1: version.first() == Some(&1),
+            knows_policy: match version[..] {
+                [2, 0, patch] => patch >= 15,
+                [2, 3, patch] => patch >= 9,
+                _ => version[..] >= [2, 4, 4][..],
+            },
+            is_local: mirror.is_some_and(|url| is_loopback(&url)),
             came_back: headers.contains_key(CAME_BACK),
         })
+    }
+
+    /// Whether it may refuse to go from the mirror to a private address. `ctr` does so whatever the node's settings are,
+    /// and a distribution may have added the policy to an older release.
+    pub(super) fn has_policy(self, links: &Links) -> bool {
+        self.is_local && (self.knows_policy || links.enforces_policy())
     }
 
     /// Returns the answer that containerd gets in place of a failure's usual one, if any.
@@ -166,7 +185,7 @@ fn redirect_to_registry(uri: &Uri, route: &ContainerdRoute) -> Option<Response> 
 }
 
 /// Returns an answer that counts as a failed request, which ranks lowest, and whose message quotes `cause`.
-fn failed_request(cause: &str) -> Response {
+pub(super) fn failed_request(cause: &str) -> Response {
     // Go refuses a location that begins with a colon.
     let printable = cause
         .chars()

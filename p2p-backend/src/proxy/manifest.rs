@@ -25,7 +25,7 @@ use super::containerd::is_status;
 use super::failure::Failure;
 use super::manifest_cache::{MAX_MANIFEST, Manifest, ManifestCache};
 use super::outage::{ANONYMOUS_TOKEN, Outages, is_bearer};
-use super::public::{MEDIA_TYPE, PublicRecords};
+use super::public::{PublicRecords, manifest_in};
 use super::reachability::Reachability;
 use super::request::{ParsedRequest, Target};
 use super::stale::{self, StaleTags, Verdict};
@@ -179,6 +179,11 @@ impl Manifests {
             Ok(())
         };
 
+        if lock(&self.cache).get(&content.context.digest()).is_none() {
+            let reference = format!("sha256:{}", content.context.stated_digest());
+            self.recall_pinned(content.context.origin(), &reference).await;
+        }
+
         // With `no_peer` the caller demands bytes that come directly from the registry.
         let kept = lock(&self.cache)
             .get(&content.context.digest())
@@ -284,11 +289,15 @@ impl Manifests {
             }
             return false;
         };
-        let comes_back = || self.upstreams.links().containerd_route(registry).comes_back;
-        let has_own_record = lock(&self.tags).get(&request.key).is_some();
-        if (parsed.containerd.is_some() && !comes_back())
-            || !(has_own_record || self.public_manifest(parsed).await.is_some())
+        let links = self.upstreams.links();
+        if let Some(caller) = parsed.containerd
+            && !links.route_of(registry, caller.has_policy(links)).await.comes_back()
         {
+            return false;
+        }
+        self.recall_pinned_tag(request).await;
+        let has_own_record = lock(&self.tags).get(&request.key).is_some();
+        if !(has_own_record || self.public_manifest(parsed).await.is_some()) {
             return false;
         }
 
@@ -629,22 +638,35 @@ impl Manifests {
             .records
             .public_record(&format!("{registry}/{repo}"), &reference)
             .await?;
-        let digest = Algorithm::Sha256.digest(&record.body);
+        let (manifest, age) = manifest_in(record)?;
         let is_current = match &parsed.target {
-            Target::Manifest { digest: wanted, .. } => *wanted == digest,
+            Target::Manifest { digest: wanted, .. } => *wanted == manifest.digest,
             // This node may have seen the tag move or vanish since the record was made.
-            _ => !self.knows_better([registry, repo, &reference], &digest, record.age()?),
+            _ => !self.knows_better([registry, repo, &reference], &manifest.digest, age),
         };
-        let media_type = record.header_value(MEDIA_TYPE)?;
-        let age = record.age()?;
-        is_current.then_some((
-            Manifest {
-                digest,
-                media_type,
-                body: record.body,
-            },
-            age,
-        ))
+        is_current.then_some((manifest, age))
+    }
+
+    /// Takes a pinned image's manifest back into memory, which a restart or other manifests may have taken from it.
+    /// Returns it with the time since the pin.
+    async fn recall_pinned(&self, origin: &str, reference: &str) -> Option<(Manifest, Duration)> {
+        let (manifest, age) = self.records.pinned_manifest(origin, reference).await?;
+        let object = self.scopes.object(origin, Object(manifest.digest));
+        lock(&self.cache).keep(object.0, manifest.clone());
+        Some((manifest, age))
+    }
+
+    /// Makes the pin of a tag its last known answer, unless this node has a later one.
+    async fn recall_pinned_tag(&self, request: &TagRequest<'_>) -> Option<bool> {
+        let tag = request.call.path.rsplit('/').next()?;
+        let (manifest, age) = self.recall_pinned(&request.access.origin, tag).await?;
+        let resolution = Resolution {
+            descriptor: Some(describe(&manifest)),
+            accept: [0; 32],
+            // A record's time has whole seconds.
+            asked: Instant::now().checked_sub(age + Duration::from_secs(1))?,
+        };
+        Some(lock(&self.tags).note(request.key, resolution))
     }
 
     /// Whether this node has seen a tag name something else, or nothing, since a record of this age was made.

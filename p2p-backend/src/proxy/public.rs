@@ -14,6 +14,7 @@ use nydus_registry::registry::head::length;
 
 use super::ANY_MANIFEST;
 use super::manifest::digest_of;
+use super::manifest_cache::Manifest;
 use super::request::RequestParser;
 use crate::cache::document::{Document, Head, seconds_since_1970};
 use crate::documents::{Documents, derived_key, newest};
@@ -29,12 +30,17 @@ use crate::upstream::{Anonymous, Call, Upstreams};
 const RECHECK: Duration = Duration::from_secs(86_400);
 /// How long a record serves.
 const OFFLINE: Duration = Duration::from_secs(30 * 86_400);
-pub(super) const MEDIA_TYPE: &str = "content-type";
+const MEDIA_TYPE: &str = "content-type";
 
 /// `reference` is a tag, or a digest with its `sha256:`. Records of version 1 may rest on a redirect, and are never
 /// read.
 fn key_of(origin: &str, reference: &str) -> Digest {
     derived_key("public content, version 2", format!("{origin} {reference}"))
+}
+
+/// That of a pinned image's manifest, which only this node keeps, and which admits nobody.
+fn pinned_key(origin: &str, reference: &str) -> Digest {
+    derived_key("pinned manifest", format!("{origin} {reference}"))
 }
 
 /// A tag, manifest or blob that containerd has.
@@ -44,6 +50,40 @@ struct Content<'a> {
     size: u64,
     /// None for a blob.
     manifest: Option<&'a str>,
+}
+
+impl<'a> Content<'a> {
+    fn of_manifest(text: &'a str) -> Self {
+        let digest = Algorithm::Sha256.digest(text.as_bytes());
+        Self {
+            reference: format!("sha256:{digest}"),
+            digest,
+            size: text.len() as u64,
+            manifest: Some(text),
+        }
+    }
+
+    /// The tag comes last, so that its record never names what cannot be pulled.
+    fn all_of(image: &'a StoredImage) -> Vec<Self> {
+        let blob = |(digest, size): &(String, u64)| {
+            Some(Self {
+                reference: format!("sha256:{digest}"),
+                digest: digest.parse().ok()?,
+                size: *size,
+                manifest: None,
+            })
+        };
+        let tag = image.tag.clone().zip(image.manifests.first());
+        let tag = tag.map(|(reference, text)| Self {
+            reference,
+            ..Self::of_manifest(text)
+        });
+        let manifests = image.manifests.iter().map(|text| Self::of_manifest(text));
+        manifests
+            .chain(image.blobs.iter().filter_map(blob))
+            .chain(tag)
+            .collect()
+    }
 }
 
 /// The cluster's records of public images.
@@ -70,34 +110,6 @@ impl PublicRecords {
     /// Records which parts of an image in containerd's store are public, so that any node can serve them during an
     /// outage. Returns false if the registry has failed, and is to be asked again.
     pub(crate) async fn record_if_public(&self, image: &StoredImage) -> bool {
-        let manifest = |text| {
-            let digest = Algorithm::Sha256.digest(str::as_bytes(text));
-            Content {
-                reference: format!("sha256:{digest}"),
-                digest,
-                size: text.len() as u64,
-                manifest: Some(text),
-            }
-        };
-        let blob = |(digest, size): &(String, u64)| {
-            Some(Content {
-                reference: format!("sha256:{digest}"),
-                digest: digest.parse().ok()?,
-                size: *size,
-                manifest: None,
-            })
-        };
-        let tag = image.tag.clone().zip(image.manifests.first());
-        let tag = tag.map(|(reference, text)| Content {
-            reference,
-            ..manifest(text)
-        });
-        let contents = image
-            .manifests
-            .iter()
-            .map(|text| manifest(text))
-            .chain(image.blobs.iter().filter_map(blob));
-
         // The status page shows the image's name to everyone only once it is published below.
         let names = &self.names;
         let origin = format!("{}/{}", canonical(&image.registry), image.repository);
@@ -112,8 +124,7 @@ impl PublicRecords {
         let named: Vec<_> = image.manifests.iter().enumerate().filter_map(note).collect();
 
         let mut is_refused = false;
-        // The tag comes last, so that it never names what cannot be pulled.
-        for content in contents.chain(tag) {
+        for content in Content::all_of(image) {
             match self.record(image, &content, is_refused).await {
                 Some(is_public) => is_refused |= !is_public && content.manifest.is_some(),
                 None => return false,
@@ -125,6 +136,29 @@ impl PublicRecords {
             }
         }
         true
+    }
+
+    /// Stores the manifests of a pinned image, and records whether it is public. Returns the keys of those documents.
+    pub(crate) async fn keep_for_pin(&self, image: &StoredImage) -> Vec<Digest> {
+        let origin = format!("{}/{}", canonical(&image.registry), image.repository);
+        let mut keys = Vec::new();
+        for content in Content::all_of(image) {
+            keys.push(key_of(&origin, &content.reference));
+            if content.manifest.is_some() {
+                let key = pinned_key(&origin, &content.reference);
+                let mut document = new_record(&content, true);
+                document.head.is_public = false;
+                self.documents.keep(key, &document, None).await;
+                keys.push(key);
+            }
+        }
+        self.record_if_public(image).await;
+        keys
+    }
+
+    /// Returns the manifest that a tag or a digest named when it was pinned, and the time since.
+    pub(super) async fn pinned_manifest(&self, origin: &str, reference: &str) -> Option<(Manifest, Duration)> {
+        manifest_in(self.documents.get(pinned_key(origin, reference)).await?)
     }
 
     /// Asks the registry whether a tag, manifest or blob is public, and records the answer for the cluster. Returns
@@ -261,6 +295,17 @@ impl PublicRecords {
             .head
             .size
     }
+}
+
+/// Returns the manifest of a record, and the record's age.
+pub(super) fn manifest_in(record: Document) -> Option<(Manifest, Duration)> {
+    let age = record.age()?;
+    let manifest = Manifest {
+        digest: Algorithm::Sha256.digest(&record.body),
+        media_type: record.header_value(MEDIA_TYPE)?,
+        body: record.body,
+    };
+    Some((manifest, age))
 }
 
 /// Makes the record of whether anonymous callers may read `content`. That of a public manifest contains it.

@@ -10,8 +10,16 @@ use super::range::is_all;
 pub(crate) fn revalidates(is_head: bool, request: &HeaderMap) -> bool {
     let text = |name| request.get(name).and_then(|value| value.to_str().ok());
     let may_be_whole = !is_head && (is_all(text(RANGE)) || request.contains_key(IF_RANGE));
-    let mut directives = text(CACHE_CONTROL).unwrap_or_default().split(',').map(str::trim);
-    may_be_whole || directives.any(|word| word.eq_ignore_ascii_case("no-cache") || word == "max-age=0")
+    may_be_whole || has_directive(request, "no-cache") || has_directive(request, "max-age=0")
+}
+
+/// Whether `Cache-Control` has this word.
+pub(crate) fn has_directive(request: &HeaderMap, directive: &str) -> bool {
+    let lines = request
+        .get_all(CACHE_CONTROL)
+        .iter()
+        .filter_map(|line| line.to_str().ok());
+    lines.flat_map(members).any(|word| word.eq_ignore_ascii_case(directive))
 }
 
 /// The result of evaluating a request's preconditions against an existing representation.

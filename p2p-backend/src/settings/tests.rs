@@ -34,7 +34,7 @@ fn sample_matches_defaults_and_lists_every_key() {
         seeds mdns zone tls most_members window node_window backlog uploads_per_piece waiters_per_piece
         uploads queue prefetch_window prefetch_reads prefetch_rate upload_rate download_rate source_rate
         trust hedge peer_timeout keepalive_interval deadline lease report registry_fallback_after
-        registry_fallback_jitter peer_retry_after quarantine eviction_notice summary pod_listen kind offline s3_region pods
+        registry_fallback_jitter peer_retry_after quarantine eviction_notice summary pod_listen pod_networks kind offline s3_region pods
         show_private_names regex use_tls redirect filtered_query_params direct token_file lifetime";
     for key in keys.split_whitespace() {
         assert!(

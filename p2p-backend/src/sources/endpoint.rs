@@ -24,6 +24,7 @@ use super::failure::Failure;
 use super::hub;
 use super::request::Request;
 use super::resume::{ResumeVerifier, SentPrefixes};
+use super::samples;
 use super::slow_resume::{SlowResume, Trickle};
 use super::uncached::Reason;
 use crate::cache::document::Document;
@@ -33,7 +34,7 @@ use crate::counters::{Metrics, NameLabel};
 use crate::names::{MIN_SIZE, Names};
 use crate::origin::Credential;
 use crate::origin::error::UpstreamError;
-use crate::serve::conditional::Precondition;
+use crate::serve::conditional::{Precondition, has_directive};
 use crate::serve::range::{Wanted, is_open_ended, mark_partial};
 use crate::serve::{body, prefetch};
 use crate::services::Services;
@@ -42,12 +43,13 @@ use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::range_reader::RangeReader;
 use crate::transfer::readers::PieceSubscriptions;
+use crate::transfer::refutation;
 use crate::transfer::verification::Verification;
 use crate::upstream::hub::deliveries;
 use crate::upstream::source::client::{KEPT_HEADERS, Outgoing};
 use crate::upstream::source::question::{Validation, successful};
 use crate::upstream::source::{Source, file_name, path};
-use crate::upstream::{files, index};
+use crate::upstream::{Upstreams, files, index};
 
 /// Begins the name of the files of an index.
 pub(crate) const PACKAGES: &str = "packages of source ";
@@ -110,6 +112,7 @@ fn if_range_holds(request: &Request, answer: &Response) -> bool {
 pub(super) struct Endpoint {
     driver: Arc<Driver>,
     store: Arc<Store>,
+    upstreams: Arc<Upstreams>,
     names: Arc<Names>,
     pub(super) metrics: Arc<Metrics>,
     keys: AuthKeys,
@@ -130,6 +133,7 @@ impl Endpoint {
         Arc::new(Self {
             driver: services.driver.clone(),
             store: services.store.clone(),
+            upstreams: services.upstreams.clone(),
             names: services.names.clone(),
             metrics: services.metrics.clone(),
             keys: services.keys,
@@ -178,6 +182,20 @@ impl Endpoint {
             };
 
             let asked = request.header(RANGE).filter(|_| if_range_holds(request, &answer));
+            // A caller that verifies has named the content, and cannot be misled.
+            let wants_anew = has_directive(&request.headers, "no-cache");
+            if !request.headers.contains_key(prefetch::VERIFIES)
+                && Box::pin(self.drop_if_old(&file, asked, wants_anew)).await?
+            {
+                // A peer that has not heard of it may still offer old pieces.
+                let url = self.source.resolve(&file.locator, &file.credential).await?.url;
+                let response = self
+                    .source
+                    .client
+                    .send(forwarded(request, url), &file.credential)
+                    .await?;
+                return Ok(self.relay(response, None, permit));
+            }
             match self
                 .open_range(&file, access, size, asked, request.headers.contains_key(BULK))
                 .await
@@ -206,6 +224,41 @@ impl Endpoint {
                 Err(failure) => return Err(failure),
             }
         }
+    }
+
+    /// Drops the cluster's copy of a file that only a weak `ETag` names, if a sample of the range `asked` differs from
+    /// the source's, or with `wants_anew`. Returns whether it has.
+    async fn drop_if_old(&self, file: &File, asked: Option<&str>, wants_anew: bool) -> Result<bool, Failure> {
+        // With a warning, the source is down and the operator wants the last known file.
+        let is_checked = samples::is_weakly_named(&file.document) && file.document.header(WARNING.as_str()).is_none();
+        let Some((access, size)) = self.shared(file).filter(|(_, size)| is_checked && *size > 0) else {
+            return Ok(false);
+        };
+        let Object(digest) = access.object;
+        self.driver.wake(digest).await;
+        let Some(pin) = self.store.pin(digest, size) else {
+            return Ok(false);
+        };
+        let range = match Wanted::of(asked, size) {
+            Wanted::Whole => 0..size,
+            Wanted::Part(range) => range,
+            Wanted::Unsatisfiable => return Ok(false),
+        };
+        if !wants_anew {
+            let context = Arc::new(self.context(file, access, size)?);
+            let differs = samples::differs(&self.driver, &self.upstreams, &pin, &context, range);
+            match tokio::time::timeout(self.source.timeouts.headers, differs).await {
+                Ok(Ok(true)) => tracing::warn!(
+                    source = %self.source.client.name,
+                    file = file.locator,
+                    "the file was replaced by one with the same ETag; dropping the old one"
+                ),
+                // The source has just confirmed the ETag, and the read reports any error that lasts.
+                _ => return Ok(false),
+            }
+        }
+        refutation::drop_everywhere(&self.driver, &pin).await;
+        Ok(true)
     }
 
     /// Asks the hub about a file whose delivery is in doubt. Returns the file as it is now if its hash or size differs.
@@ -548,6 +601,9 @@ impl Endpoint {
             file.document.head.object.get_or_insert(Object::unchecked(&[]).0.0);
         }
         let (access, size) = self.shared(&file).ok_or(Failure::Unshared)?;
+        if matches!(validation, Validation::Name(_)) {
+            Box::pin(self.drop_if_old(&file, None, false)).await?;
+        }
 
         // A cached copy is loaded first, because a verified one refutes any other size that the source states.
         self.driver.wake(access.object.0).await;

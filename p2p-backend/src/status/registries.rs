@@ -9,6 +9,7 @@ use nydus_control::socket::unshared::{Pull, Unshared};
 use nydus_host::sync::lock;
 use nydus_registry::hosts::{Host, Hosts};
 
+use crate::counters::{Metrics, NameLabel};
 use crate::names::shortened;
 use crate::proxy::Proxy;
 use crate::proxy::pulls::Cause;
@@ -21,6 +22,7 @@ const MAX_REGISTRIES: usize = 64;
 #[derive(Debug)]
 pub(crate) struct Registries {
     proxy: Arc<Proxy>,
+    metrics: Arc<Metrics>,
     listen: SocketAddr,
     /// Those of containerd's images.
     pulled: Mutex<Vec<String>>,
@@ -31,9 +33,10 @@ pub(crate) struct Registries {
 }
 
 impl Registries {
-    pub(crate) fn new(proxy: Arc<Proxy>, listen: SocketAddr) -> Self {
+    pub(crate) fn new(proxy: Arc<Proxy>, metrics: Arc<Metrics>, listen: SocketAddr) -> Self {
         Self {
             proxy,
+            metrics,
             listen,
             pulled: Mutex::default(),
             passed: Mutex::default(),
@@ -50,7 +53,19 @@ impl Registries {
         let passed = pulls
             .iter()
             .filter_map(|pull| Some((canonical(&pull.registry), self.proxy.pulls.failure_cause(pull)?)));
-        *lock(&self.passed) = passed.collect();
+        let passed = Vec::from_iter(passed.filter(|(registry, _)| !self.is_mirror(registry)));
+        self.metrics.passed_by.clear();
+        for (registry, _) in passed.iter().take(MAX_REGISTRIES) {
+            let name = NameLabel::new(&shortened(registry));
+            self.metrics.passed_by.get_or_create(&name).inc();
+        }
+        *lock(&self.passed) = passed;
+    }
+
+    /// The images of models are named after the mirror.
+    fn is_mirror(&self, registry: &str) -> bool {
+        let url = format!("http://{registry}").parse();
+        url.is_ok_and(|url| is_own_host(&url, self.listen))
     }
 
     pub(crate) fn set_hosts(&self, hosts: &Hosts) {
@@ -66,11 +81,7 @@ impl Registries {
         let mut unshared = Unshared::default();
         let pulled = lock(&self.pulled).clone();
         for registry in pulled.iter().chain(others).map(|name| canonical(name)) {
-            // The images of models are named after the mirror.
-            if format!("http://{registry}")
-                .parse()
-                .is_ok_and(|url| is_own_host(&url, self.listen))
-            {
+            if self.is_mirror(&registry) {
                 continue;
             }
             let hosts = lock(&self.hosts).of(&registry);

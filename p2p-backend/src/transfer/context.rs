@@ -35,6 +35,8 @@ pub(crate) struct FetchContext {
     pub(crate) revalidates: bool,
     /// The caller uses containerd's resolver, and so compares a whole blob with its digest itself.
     pub(crate) is_containerd: bool,
+    /// No local caller waits for it.
+    pub(crate) is_for_peers: bool,
     /// The caller has many such requests open, and adapts their number to the link.
     pub(crate) is_bulk: bool,
     pub(crate) urgency: Urgency,
@@ -58,6 +60,7 @@ impl FetchContext {
             whole,
             revalidates: false,
             is_containerd: false,
+            is_for_peers: false,
             is_bulk: false,
             urgency,
         })
@@ -105,6 +108,7 @@ impl FetchContext {
             whole: self.whole,
             revalidates: self.revalidates,
             is_containerd: self.is_containerd,
+            is_for_peers: self.is_for_peers,
             hops: &self.hops,
             ..Call::default()
         }

@@ -21,6 +21,7 @@ use super::expiry::Expiry;
 use super::piece_budget::WINDOW;
 use super::read_ahead::ReadAhead;
 use super::readers::PieceSubscriptions;
+use super::silence::OwnRead;
 use super::sparse::urgent_part;
 use super::stopwatch::Stopwatch;
 use super::verification::{Hasher, Rejection, Verification};
@@ -78,6 +79,8 @@ pub(crate) struct RangeReader {
     is_long: bool,
     /// Times the wait for the current piece, unless that was cached. It pauses while the caller takes bytes.
     wait: Option<Stopwatch>,
+    /// It has replaced another repository's silent read of the current piece.
+    own_read: Option<OwnRead>,
 }
 
 impl RangeReader {
@@ -136,6 +139,7 @@ impl RangeReader {
             hasher: None,
             mismatch: None,
             wait: None,
+            own_read: None,
             is_long: end - at >= uncached::MIN_SIZE as u64,
         }
     }
@@ -185,13 +189,19 @@ impl RangeReader {
         let expiry = self.expiry.clone();
         let piece = self.at / PIECE;
         let driver = self.driver.clone();
+        let context = self.context.clone();
         loop {
             let may_give_way = self.read_ahead.is_on() && !self.context.is_for_start();
+            let patience = OwnRead::patience(self.own_read.as_ref());
             tokio::select! {
                 biased;
                 next = self.next_bytes() => return next,
                 Some(refusal) = async { expiry.clone()?.blocks(piece).await } => return Err(refusal),
                 () = driver.congestion.begun(), if may_give_way => {}
+                Some(own) = OwnRead::after_silence(&driver, &context, piece, patience) => {
+                    self.own_read = Some(own);
+                    continue;
+                }
             }
             self.read_ahead.stop();
             self.subscriptions
@@ -308,6 +318,7 @@ impl RangeReader {
         }
         if self.at == piece_end.min(self.end) {
             self.wait = None;
+            self.own_read = None;
         }
         if self.at == self.pin.size()
             && let Some(hasher) = self.hasher.take()

@@ -27,9 +27,9 @@ fn has_origin(digest: Digest) -> bool {
     Object(digest).check() != Check::Put
 }
 
-/// Returns when all members have answered or timed out. If one of them has told this node, they know already.
+/// Returns when all members have answered or timed out.
 pub(super) async fn tell_members(driver: &Driver, pin: &Pin) {
-    if !has_origin(pin.digest()) || pin.is_refuted_by_peer.load(Ordering::SeqCst) {
+    if !has_origin(pin.digest()) {
         return;
     }
     let body = Bytes::copy_from_slice(&pin.digest().0);
@@ -45,20 +45,24 @@ pub(crate) async fn drop_for_caller(driver: &Arc<Driver>, digest: Digest) {
         return;
     };
     tracing::warn!(%digest, "a caller has found that this blob does not match its hash; dropping it");
+    drop_everywhere(driver, &pin).await;
+}
+
+/// Drops a blob here, and its unproved pieces on all members.
+pub(crate) async fn drop_everywhere(driver: &Arc<Driver>, pin: &Pin) {
     let checker = driver.checker();
     let dropped = pin.clone();
     driver.tasks.blocking(move || checker.drop_pieces(&dropped)).await;
-    tell_members(driver, &pin).await;
+    tell_members(driver, pin).await;
 }
 
-/// Answers [`REFUTED`]. Pieces are dropped only once, because later ones are their replacements.
+/// Answers [`REFUTED`].
 pub(crate) async fn answer_peer(driver: Arc<Driver>, from: Peer, body: Bytes) -> Option<Bytes> {
     let digest = Digest(*body.first_chunk()?);
+    driver.wake(digest).await;
     if let Some(pin) = driver.store.pin_if_awake(&digest)
         && has_origin(digest)
         && !pin.proved()
-        && pin.mismatches.load(Ordering::SeqCst) == 0
-        && !pin.is_refuted_by_peer.swap(true, Ordering::SeqCst)
     {
         tracing::warn!(
             digest = %pin.stated_digest(),
@@ -66,7 +70,10 @@ pub(crate) async fn answer_peer(driver: Arc<Driver>, from: Peer, body: Bytes) ->
             "a peer has found that this blob does not match its digest; dropping its unverified pieces"
         );
         let checker = driver.checker();
-        driver.tasks.blocking(move || checker.drop_pieces(&pin)).await;
+        let dropped = pin.clone();
+        driver.tasks.blocking(move || checker.drop_pieces(&dropped)).await;
+        pin.refuted_by_peer
+            .store(pin.mismatches.load(Ordering::SeqCst), Ordering::SeqCst);
     }
     Some(Bytes::new())
 }

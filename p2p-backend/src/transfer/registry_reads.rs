@@ -111,9 +111,10 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
     // The context takes the credential, the hops, `whole` and `verifies` from the local readers of the first piece.
     // `first` is the byte range that one of them wants before the rest of that piece.
     let first = inherit_from_readers(state, &request, &mut context);
-    // A peer does not say how long its caller waits, so a read for peers alone gets the longer timeout of a whole blob.
-    context.whole |= state.scheduler.keeps_peers_waiting(id, driver.now())
+    context.is_for_peers = state.scheduler.keeps_peers_waiting(id, driver.now())
         && !state.readers.values().any(|reader| reader.wants(access.object, piece));
+    // A peer does not say how long its caller waits, so such a read gets the longer timeout of a whole blob.
+    context.whole |= context.is_for_peers;
     tracing::debug!(
         digest = %access.object.0,
         pieces = ?request.pieces,
@@ -153,7 +154,7 @@ pub(super) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadR
     state.reads.insert(id, read);
 }
 
-/// Gives `context` the credential, hops and flags of the local readers that want the first piece of `request`.
+/// Gives `context` the credential of its caller, and the hops and flags of the local readers that want the first piece.
 /// Returns the bytes that one of them wants first.
 fn inherit_from_readers(
     state: &mut DriverState,
@@ -163,18 +164,17 @@ fn inherit_from_readers(
     let access = request.access();
     let piece = request.pieces.start;
     let mut first = None;
-    for reader in state
-        .readers
-        .values_mut()
-        .filter(|reader| reader.wants(access.object, piece))
-    {
+    for reader in state.readers.values_mut() {
         let theirs = &reader.context;
         // A token goes only to the repository that its caller named.
-        if theirs.access == access {
+        if theirs.access == access && (access.caller.is_some() || reader.wants(access.object, piece)) {
             context.key = theirs.key;
             context.credential = theirs.credential.clone();
             context.revalidates |= theirs.revalidates;
             context.is_containerd |= theirs.is_containerd;
+        }
+        if !reader.wants(access.object, piece) {
+            continue;
         }
         // The hops are the mirrors that a request has passed. They are sent on, so that a loop is detected.
         if theirs.hops.len() > context.hops.len() {

@@ -21,6 +21,8 @@ use nydus_scheduler::{Event, Object};
 use tokio_util::sync::CancellationToken;
 
 use super::background_hash::BackgroundHash;
+use super::context::FetchContext;
+use super::filling::Fill;
 use super::{Driver, refutation};
 use crate::cache::blob::Verdict;
 use crate::cache::hash::WholeHash;
@@ -168,7 +170,8 @@ impl Checker {
                     .spawn_blocking(move || checker.drop_unless_proved(&checked, mismatches))
                     .await,
             );
-            if !pin.proved() {
+            // If a peer has reported it since the reader began, the members know already.
+            if !pin.proved() && pin.refuted_by_peer.load(Ordering::SeqCst) <= mismatches {
                 refutation::tell_members(&own.driver, &pin).await;
             }
             lock(&own.driver.mismatch_checks).remove(&pin.digest());
@@ -184,13 +187,39 @@ impl Checker {
         }
     }
 
+    /// Completes and checks a blob of which earlier callers have left unchecked pieces, so that a wrong one among them
+    /// fails no download. Returns whether pieces were dropped.
+    pub(crate) async fn check_leftovers(&self, pin: &Pin, context: &Arc<FetchContext>) -> bool {
+        let has_leftovers = pin.was_read_in_part.swap(false, Ordering::SeqCst);
+        if !has_leftovers || pin.proved() || !pin.has_check() || !context.hops.is_empty() {
+            return false;
+        }
+        let mismatches = pin.mismatches.load(Ordering::SeqCst);
+        let check = async {
+            let filler = self.driver.filler();
+            // The download itself reports what keeps it from getting the rest.
+            if filler
+                .fill_range(pin, context, 0..pin.pieces(), Fill::Awaited, || true)
+                .await
+                .is_ok()
+                && !self.is_whole(pin).await
+            {
+                refutation::tell_members(&self.driver, pin).await;
+            }
+        };
+        if tokio::time::timeout(MAX_WAIT, check).await.is_err() {
+            tracing::debug!(digest = %pin.digest(), "reading a blob whose check is still running");
+        }
+        pin.mismatches.load(Ordering::SeqCst) != mismatches
+    }
+
     /// Returns the check for containerd's download of a whole blob. It waits at most for `limit`.
     pub(crate) async fn for_containerd(&self, pin: &Pin, limit: Duration) -> Verification {
         // Only a blob that the cache can hold is checked later.
         let can_defer = pin.is_large()
             && pin.has_check()
             && !self.driver.peers.wants_proof()
-            && !self.driver.state().scheduler.has_peers()
+            && !self.driver.has_peers()
             && self.driver.store.space().fits(pin.size());
         if !can_defer || pin.proved() {
             return Verification::of_whole(pin);

@@ -2,6 +2,7 @@
 
 use nydus_registry::hosts::host_of;
 use nydus_registry::hosts::{Host, OUTAGE_ROUTE};
+use nydus_registry::http::{Http, Policy};
 
 use super::hosts::{Table, is_own_host};
 
@@ -12,8 +13,9 @@ pub(crate) struct ContainerdRoute {
     pub(crate) has_unlent_account: bool,
     /// Stands for `https://REGISTRY/v2`, if containerd gets there by a redirect just as it would by itself.
     pub(crate) redirect: Option<Redirect>,
-    /// containerd asks the mirror again after its own attempt at the registry, and only then.
-    pub(crate) comes_back: bool,
+    has_outage_entry: bool,
+    /// The node tries the registry even without a redirect.
+    has_own_attempt: bool,
 }
 
 /// containerd's first host after the mirror.
@@ -40,10 +42,11 @@ impl ContainerdRoute {
         let may_redirect = !entries.is_empty() && entries.iter().all(|entry| !entry.has_either_scheme);
         let redirect = hosts.first().filter(|first| may_redirect && needs_no_settings(first));
         let is_outage_entry = |host: &Host| host.url().is_some_and(|url| url.path() == OUTAGE_ROUTE);
-        let tries_registry_before = |entry: usize| redirect.is_some() || !all[..entry].iter().all(|it| is_mirror(&it));
+        let outage_entry = all.iter().position(is_outage_entry);
         Self {
             has_unlent_account: hosts.iter().any(is_unlent),
-            comes_back: all.iter().position(is_outage_entry).is_some_and(tries_registry_before),
+            has_outage_entry: outage_entry.is_some(),
+            has_own_attempt: outage_entry.is_some_and(|entry| !all[..entry].iter().all(|it| is_mirror(&it))),
             redirect: redirect.map(|first| Redirect {
                 root: first
                     .root
@@ -51,6 +54,22 @@ impl ContainerdRoute {
                     .unwrap_or_else(|| format!("https://{}/v2", host_of(registry))),
                 is_foreign: first.is_foreign_to(registry),
             }),
+        }
+    }
+
+    /// Whether containerd asks the mirror again after the node's own attempt at the registry, and only then.
+    pub(crate) fn comes_back(&self) -> bool {
+        self.has_outage_entry && (self.has_own_attempt || self.redirect.is_some())
+    }
+
+    /// Gives the redirect up if containerd's destination policy may refuse it. A tag check then makes the attempt.
+    pub(super) async fn obey_policy(&mut self, http: &Http, has_tag_check: bool) {
+        let Some(root) = self.redirect.as_ref().and_then(|it| it.root.parse().ok()) else {
+            return;
+        };
+        if http.is_admitted(Policy::OF_MIRROR, &root).await != Some(true) {
+            self.redirect = None;
+            self.has_own_attempt |= has_tag_check;
         }
     }
 }

@@ -252,6 +252,21 @@ impl Links {
         ContainerdRoute::of(&table, registry, lends)
     }
 
+    /// The same for a caller that may be under containerd's destination policy.
+    pub(crate) async fn route_of(&self, registry: &str, has_policy: bool) -> ContainerdRoute {
+        let mut route = self.containerd_route(registry);
+        if has_policy && let Some((client, _)) = self.registry_client(registry) {
+            Box::pin(route.obey_policy(client.http(), self.has_tag_check())).await;
+        }
+        route
+    }
+
+    /// Whether the node's containerd enforces its destination policy.
+    pub(crate) fn enforces_policy(&self) -> bool {
+        let table = lock(&self.table);
+        table.as_ref().is_some_and(|table| table.hosts.enforces_policy)
+    }
+
     /// Whether the program that has handed over the table also checks tags.
     pub(crate) fn has_tag_check(&self) -> bool {
         lock(&self.table)

@@ -119,6 +119,7 @@ impl Registry<'_> {
         // An authorization check must reach the registry, and not the cached target of an earlier redirect.
         request.revalidate = call.authorizes;
         request.ignores_pause = call.is_containerd;
+        request.obeys_policy = (call.is_containerd || call.is_for_peers) && self.links.enforces_policy();
         // Without a caller's token, the mirror logs in itself if it lends an account or asks on its own behalf. A
         // caller's token goes only to a trusted upstream.
         request.who = match call.authorization {

@@ -71,3 +71,43 @@ fn wrong_or_short_body_in_place_of_a_range_is_not_kept() {
         assert!(pulls() || pulls());
     }
 }
+
+#[test]
+fn wrong_range_fails_no_later_pull() {
+    let content = Content::noise(1, 3 << 20);
+    let served = content.clone();
+    let answer = move |request: &Request| Response::file(request, &served);
+    let registry = Server::start(Ipv4Addr::LOCALHOST.into(), answer).unwrap();
+    let node = Node::start(&registry.address.to_string(), 7, &[]);
+    node.wait_for_members(1);
+    let path = format!("/v2/app/blobs/sha256:{}", content.sha256());
+    let bytes = content.bytes();
+
+    registry.state().fault = Some(Fault::Wrong(5));
+    let (_, range) = ask(&node.listen, "GET", &path, "Range: bytes=0-9\r\n").unwrap();
+    assert_ne!(range, bytes[..10]);
+    assert!(node.get(&path) == (200, bytes));
+}
+
+#[test]
+fn second_wrong_answer_is_dropped_everywhere_too() {
+    let content = Content::noise(1, SIZE);
+    let served = content.clone();
+    let answer = move |request: &Request| Response::file(request, &served);
+    let registry = Server::start(Ipv4Addr::LOCALHOST.into(), answer).unwrap();
+    let host = registry.address.to_string();
+    let mut nodes = vec![Node::start(&host, 7, &[])];
+    nodes.extend([(); 2].map(|()| Node::start(&host, 7, &[&nodes[0]])));
+    nodes.iter().for_each(|node| node.wait_for_members(3));
+    let path = format!("/v2/app/blobs/sha256:{}", content.sha256());
+    let bytes = content.bytes();
+    let pulls = |node: &Node| ask(&node.listen, "GET", &path, "").is_ok_and(|(_, body)| body == bytes);
+
+    for node in &nodes[..2] {
+        registry.state().fault = Some(Fault::Wrong(17 << 20));
+        pulls(node);
+        settle(&nodes);
+    }
+    registry.state().fault = None;
+    assert!(nodes.iter().rev().all(pulls));
+}

@@ -44,6 +44,8 @@ pub struct Cri {
     pub(super) is_old: bool,
     /// CRI pulls through the transfer service, which reads no file if `config_path` is empty or a list.
     pub(super) ignores_files: bool,
+    /// The pulls of CRI are under containerd's destination policy.
+    pub(super) enforces_policy: bool,
     pub(super) runtime: Runtime,
     pub(super) proxy: ProxyVariables,
 }
@@ -104,7 +106,12 @@ impl Cri {
             .cloned();
         let found: Self = section.map(Value::try_into).transpose()?.unwrap_or_default();
         let transfer_path = plugin(TRANSFER).and_then(|transfer| transfer.get("config_path")?.as_str());
+        let (puller, key) = match uses_transfer {
+            true => (TRANSFER, "enforce_destination_policy"),
+            false => (SECTIONS[0], "enforce_local_pull_destination_policy"),
+        };
         Ok(Self {
+            enforces_policy: plugin(puller).and_then(|puller| puller.get(key)?.as_bool()) == Some(true),
             transfer_path: transfer_path.unwrap_or_default().to_owned(),
             is_old: plugin(SECTIONS[0]).is_none(),
             ignores_files: uses_transfer && (found.config_path.is_empty() || found.config_path.contains(':')),

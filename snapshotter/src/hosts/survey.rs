@@ -81,6 +81,7 @@ impl Survey {
             .filter_map(|(host, config)| Some((host.to_ascii_lowercase(), config.auth.encoded()?)));
         survey.hosts.accounts = accounts.collect();
         survey.hosts.proxy.clone_from(&cri.proxy);
+        survey.hosts.enforces_policy = cri.enforces_policy;
         survey
     }
 

@@ -115,7 +115,11 @@ fn odd_entries_fail_no_others() -> Result<()> {
         .for_each(|marker| site.files.put(&format!("/public/run{marker}"), &Content::of("")));
     let [node, _peer] = site.cluster(["", ""])?;
     for (url, name, left_out) in [("hf://o/m", "m", 2), ("s3://public/run", "run", 4)] {
-        let said = node.warnings(&["get", url])?;
+        node.refuses(&["get", url], &format!("would lack {left_out} files"))?;
+        let mut get = vec!["get", url, "--exclude", "Icon?"];
+        node.refuses(&get, "would lack")?;
+        get.extend(["--exclude", "x?y", "--exclude", "c", "--exclude", "e/"]);
+        let said = node.warnings(&get)?;
         ensure!(
             said.contains("left out") && said.contains("Icon") && said.matches('"').count() == 2 * left_out,
             "{said}"

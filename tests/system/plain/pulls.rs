@@ -6,12 +6,15 @@ mod registry;
 mod side;
 
 use std::collections::HashMap;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use nix::sched::{CloneFlags, unshare};
 use nydus_test_support::authority::Authority;
 use nydus_tests::needs::{CONTAINERD, Need, met};
 use nydus_tests::node::containerd::custom_binaries;
+use nydus_tests::process::run;
 use nydus_tests::registry::connect_proxy::State;
 use nydus_tests::scratch::Scratch;
 
@@ -158,8 +161,8 @@ impl Pair {
         }
         let scratch = Scratch::new("pulls")?;
         let authorities = [
-            Authority::generate(&scratch.dir("good")?)?,
-            Authority::generate(&scratch.dir("bad")?)?,
+            Authority::generate_for(&scratch.dir("good")?, kind.address())?,
+            Authority::generate_for(&scratch.dir("bad")?, kind.address())?,
         ];
         let control = Side::start(&scratch.dir("a")?, kind, containerd.clone(), &authorities).await?;
         let mut shoal = Side::start(&scratch.dir("b")?, kind, containerd, &authorities).await?;
@@ -517,4 +520,58 @@ async fn slow_registry_is_no_outage() -> Result<()> {
         ensure!(pair.play(Step::new(REPOSITORIES[0], Tag::Moves, fault)).await?);
     }
     Ok(())
+}
+
+/// Runs `test` in a network of its own, which has the company's address. Threads and programs inherit it.
+fn in_company(test: impl AsyncFnOnce() -> Result<()> + Send + 'static) -> Result<()> {
+    let isolated = || {
+        if !met(CONTAINERD) || !met(&[Need::Program("ip")]) {
+            return Ok(());
+        }
+        unshare(CloneFlags::CLONE_NEWNET)?;
+        let script = format!("ip link set lo up; ip address add {} dev lo", Kind::Company.address());
+        run(Command::new("sh").args(["-ec", &script]))?;
+        tokio::runtime::Runtime::new()?.block_on(test())
+    };
+    std::thread::spawn(isolated).join().expect("the test has panicked")
+}
+
+#[test]
+#[ignore = "slow: forty pulls on two containerds"]
+fn long_history_in_a_company() -> Result<()> {
+    in_company(async || live_history(Kind::Company, 36).await)
+}
+
+#[test]
+fn company_registry_is_shared_under_containerds_policy() -> Result<()> {
+    in_company(async || {
+        let Some(mut pair) = Pair::start(Kind::Company, custom_binaries().pop()).await? else {
+            return Ok(());
+        };
+        for repository in REPOSITORIES {
+            ensure!(pair.play(Step::new(repository, Tag::Moves, Fault::None)).await?);
+        }
+        let direct = pair.shoal.registry.blobs_of_containerd();
+        ensure!(direct == 0, "containerd has read {direct} blobs itself");
+
+        let private = REPOSITORIES[3];
+        let wrong = Step {
+            secret: Some("wrong"),
+            ..Step::new(private, Tag::Moves, Fault::None)
+        };
+        ensure!(!pair.play(wrong).await?);
+        for fault in [Fault::BadCertificate, Fault::Refused, Fault::Blobs(403)] {
+            ensure!(!pair.play(Step::new(private, Tag::Moves, fault)).await?, "{fault:?}");
+        }
+
+        // Only a containerd with the policy refuses this.
+        let step = Step::new(private, Tag::Moves, Fault::StorageOnLoopback);
+        let (expected, found) = tokio::try_join!(pair.control.pull(step), pair.shoal.pull(step))?;
+        ensure!(
+            expected.outcome.is_ok() == found.outcome.is_ok(),
+            "{expected:?}\n{found:?}"
+        );
+        ensure!(!pair.shoal.logs().contains("password="), "a log has a login");
+        Ok(())
+    })
 }

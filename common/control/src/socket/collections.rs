@@ -50,6 +50,9 @@ pub struct Omissions {
     /// Sentences for the user.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// The paths of the files that cannot be stored under their names.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unusable: Vec<String>,
     /// The URL with all weight files, if the key `weights` has left some out.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub all_weights: Option<String>,

@@ -100,6 +100,11 @@ impl HttpError {
         matches!(self, Self::Connect { proxy: Some(_), reason, .. } if reason.contains("proxy authorization required"))
     }
 
+    /// Returns whether a [`Policy`](super::Policy) has refused the host.
+    pub fn is_against_policy(&self) -> bool {
+        matches!(self, Self::Connect { reason, .. } if reason == super::policy::FORBIDDEN)
+    }
+
     /// Returns whether [`Pools::public_only`](super::Pools::public_only) has refused the host.
     pub fn is_not_public(&self) -> bool {
         matches!(self, Self::Connect { reason, .. } if reason == super::public::NOT_PUBLIC)

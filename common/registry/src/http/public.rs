@@ -3,7 +3,7 @@
 //! The resolver applies it to the addresses that a connection then uses, so a name cannot change in between. A proxy
 //! would resolve the name itself, so none is used.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use url::{Host, Url};
 
@@ -22,8 +22,7 @@ pub fn is_public_url(url: &Url) -> bool {
 }
 
 pub(super) fn is_public(address: IpAddr) -> bool {
-    let embedded = |high: u16, low: u16| is_public(Ipv4Addr::from(u32::from(high) << 16 | u32::from(low)).into());
-    match address {
+    match super::policy::without_embedding(address) {
         IpAddr::V4(v4) => {
             // This network, carrier-grade NAT, protocol assignments, benchmarks, and multicast with all above it (RFC
             // 6890).
@@ -34,10 +33,6 @@ pub(super) fn is_public(address: IpAddr) -> bool {
             !(is_special || v4.is_loopback() || v4.is_private() || v4.is_link_local())
         }
         IpAddr::V6(v6) => match v6.segments() {
-            // Mapped, NAT64 and 6to4 addresses lead to an IPv4 address.
-            [0, 0, 0, 0, 0, 0xffff, high, low] | [0x64, 0xff9b, 0, 0, 0, 0, high, low] | [0x2002, high, low, ..] => {
-                embedded(high, low)
-            }
             // Protocol assignments, such as Teredo.
             [0x2001, ..0x200, ..] => false,
             [first, ..] => (0x2000..0x4000).contains(&first),

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use reqwest::Url;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 
+use super::policy::{FORBIDDEN, Policy};
 use super::public::{NOT_PUBLIC, is_public};
 use super::slow_lookup;
 
@@ -78,6 +79,7 @@ pub(super) struct Resolver {
     pub(super) reach: Reach,
     pub(super) is_public_only: bool,
     pub(super) is_remote_only: bool,
+    pub(super) is_for_proxy: bool,
 }
 
 impl Resolve for Resolver {
@@ -86,8 +88,15 @@ impl Resolve for Resolver {
         let reach = self.reach;
         let is_public_only = self.is_public_only;
         let is_remote_only = self.is_remote_only;
+        let policy = Policy::current().filter(|_| !self.is_for_proxy);
         Box::pin(async move {
-            let all: Vec<SocketAddr> = slow_lookup::look_up_briefly(name.as_str()).await?;
+            let mut all: Vec<SocketAddr> = slow_lookup::look_up_briefly(name.as_str()).await?;
+            if let Some(policy) = policy {
+                all.retain(|found| policy.admits(found.ip()));
+                if all.is_empty() {
+                    return Err(FORBIDDEN.into());
+                }
+            }
             if is_remote_only && all.iter().any(|found| is_this_machine(found.ip())) {
                 return Err(TO_LOOPBACK.into());
             }

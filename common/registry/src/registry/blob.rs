@@ -20,11 +20,11 @@ use nydus_host::buffer::Buffer;
 use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use nydus_rafs::Algorithm;
-use reqwest::{Response, Url};
+use reqwest::Response;
 use tokio::sync::watch;
 
 use super::head::{self, BodyError};
-use super::redirect::is_redirect;
+use super::redirect::Hop;
 use super::{AuthIdentity, Call, Client, MAX_CACHED, RegistryError};
 use crate::http::{Body, Bulk, HttpError, Timeouts, loggable};
 
@@ -53,27 +53,27 @@ impl BlobRequest {
 }
 
 /// The blob's path, and a hash of the caller's `Authorization` for a relayed request.
-type TargetKey = (String, Option<[u8; 32]>);
+type TargetKey = (String, Option<[u8; 32]>, bool);
 
 /// The cached redirect targets of blobs.
 #[derive(Default)]
-pub(super) struct Targets(Mutex<Lru<TargetKey, Url, MAX_CACHED>>);
+pub(super) struct Targets(Mutex<Lru<TargetKey, Hop, MAX_CACHED>>);
 
 impl Targets {
     pub(super) fn clear(&self) {
         lock(&self.0).clear();
     }
 
-    fn get(&self, key: &TargetKey) -> Option<Url> {
+    fn get(&self, key: &TargetKey) -> Option<Hop> {
         lock(&self.0).get(key).cloned()
     }
 
-    fn keep(&self, key: TargetKey, target: Url) {
+    fn keep(&self, key: TargetKey, target: Hop) {
         lock(&self.0).insert(key, target);
     }
 
     /// Removes a target, unless it was replaced meanwhile.
-    fn drop_if(&self, key: &TargetKey, target: &Url) {
+    fn drop_if(&self, key: &TargetKey, target: &Hop) {
         let mut all = lock(&self.0);
         if all.get(key) == Some(target) {
             all.remove(key);
@@ -362,11 +362,7 @@ impl Client {
     pub async fn fetch(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
         let key = target_key(call);
         if let Some(target) = self.0.targets.get(&key).filter(|_| !call.revalidate) {
-            let direct = Call {
-                url: target.clone(),
-                ..call.clone()
-            };
-            match self.call(&direct).await {
+            match self.call_at(call, &target).await {
                 Ok(response) if is_as_asked(call, &response) => return Ok(response),
                 // The target is still valid.
                 Ok(response) if response.status() == StatusCode::TOO_MANY_REQUESTS => {
@@ -374,13 +370,13 @@ impl Client {
                 }
                 Ok(response) => {
                     tracing::debug!(
-                        target = %loggable(&target),
+                        target = %loggable(&target.to),
                         status = %response.status(),
                         "asking the registry where the blob is now"
                     );
                 }
                 Err(error) => {
-                    tracing::debug!(target = %loggable(&target), %error, "asking the registry where the blob is now");
+                    tracing::debug!(target = %loggable(&target.to), %error, "asking the registry where the blob is now");
                 }
             }
 
@@ -389,10 +385,9 @@ impl Client {
         }
 
         let first = self.call(call).await?;
-        let redirected = is_redirect(first.status());
-        let response = self.follow(call, first).await?;
-        if redirected && is_as_asked(call, &response) {
-            self.0.targets.keep(key, response.url().clone());
+        let (response, target) = self.follow_to_target(call, first).await?;
+        if let Some(target) = target.filter(|_| is_as_asked(call, &response)) {
+            self.0.targets.keep(key, target);
         }
         self.expect(&call.method, response, &[StatusCode::OK, StatusCode::PARTIAL_CONTENT])
             .await
@@ -532,8 +527,9 @@ fn target_key(call: &Call<'_>) -> TargetKey {
         let proof = given.as_ref().map_or(&[][..], HeaderValue::as_bytes);
         Algorithm::Sha256.digest(proof).0
     };
-    match &call.who {
-        AuthIdentity::Ours => (call.url.path().to_owned(), None),
-        AuthIdentity::Caller(given) => (call.url.path().to_owned(), Some(mark(given))),
-    }
+    let caller = match &call.who {
+        AuthIdentity::Ours => None,
+        AuthIdentity::Caller(given) => Some(mark(given)),
+    };
+    (call.url.path().to_owned(), caller, call.obeys_policy)
 }

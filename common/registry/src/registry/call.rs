@@ -73,6 +73,8 @@ pub struct Call<'c> {
     pub is_tentative: bool,
     /// Logs in even if the password is [paused](pauses), because a pull of containerd waits for the answer.
     pub ignores_pause: bool,
+    /// Follows only the redirects that containerd's [`Policy`](crate::http::Policy) admits.
+    pub obeys_policy: bool,
 }
 
 /// The identity with which a request is sent.
@@ -99,6 +101,7 @@ impl<'c> Call<'c> {
             revalidate: false,
             is_tentative: false,
             ignores_pause: false,
+            obeys_policy: false,
         }
     }
 }

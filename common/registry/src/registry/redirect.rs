@@ -3,38 +3,69 @@
 //! Redirects are followed manually to protect the credential: `Authorization` and other headers meant for the registry
 //! go only to the same scheme, host and port.
 
-use http::header::{CONTENT_TYPE, LOCATION};
-use http::{Method, StatusCode};
+use http::header::{CONTENT_TYPE, LOCATION, REFERER};
+use http::{HeaderMap, Method, StatusCode};
 use reqwest::{Request, Response, Url};
 
 use super::{Call, Client, RegistryError, Traffic, base_url};
-use crate::http::{Http, PATIENCE};
+use crate::http::{Http, PATIENCE, Policy, loggable};
 
 /// Redirects followed for one request; S3 in front of a CDN needs two, so ten is a loop.
 const MAX_HOPS: usize = 10;
+
+/// One redirect.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Hop {
+    from: Url,
+    pub(super) to: Url,
+    /// That of the host which has begun the redirects, if it is obeyed.
+    policy: Option<Policy>,
+}
 
 impl Client {
     /// Follows the redirects of `response` and returns the final response.
     ///
     /// `Authorization` is sent only while scheme, host and port stay the same.
-    pub async fn follow(&self, call: &Call<'_>, mut response: Response) -> Result<Response, RegistryError> {
+    pub async fn follow(&self, call: &Call<'_>, response: Response) -> Result<Response, RegistryError> {
+        Ok(self.follow_to_target(call, response).await?.0)
+    }
+
+    /// Also returns the last hop, if there was one.
+    pub(super) async fn follow_to_target(
+        &self,
+        call: &Call<'_>,
+        mut response: Response,
+    ) -> Result<(Response, Option<Hop>), RegistryError> {
+        let policy = call.obeys_policy.then(|| self.http().policy_behind(&response));
+        let mut last = None;
         for _ in 0..MAX_HOPS {
             if !is_repeated(&call.method, response.status()) {
-                return Ok(response);
+                return Ok((response, last));
             }
-            let next = self.next_hop(&response)?;
-            let hop = Call {
-                url: next,
-                ..call.clone()
+            let hop = Hop {
+                from: response.url().clone(),
+                to: self.next_hop(&response)?,
+                policy,
             };
-            let sending = Box::pin(self.call(&hop));
-            response = if self.is_own(&hop.url) {
+            let sending = Box::pin(self.call_at(call, &hop));
+            response = if self.is_own(&hop.to) {
                 sending.await?
             } else {
-                self.http().after_redirect(response, &hop.url, sending).await?
+                self.http().after_redirect(response, &hop.to, sending).await?
             };
+            last = Some(hop);
         }
         Err(too_many_hops(&call.url))
+    }
+
+    /// Sends `call` to where a redirect has led.
+    pub(super) async fn call_at(&self, call: &Call<'_>, hop: &Hop) -> Result<Response, RegistryError> {
+        let mut moved = Call {
+            url: hop.to.clone(),
+            ..call.clone()
+        };
+        set_referer(&mut moved.headers, &hop.from, &hop.to);
+        under(hop.policy, self.call(&moved)).await
     }
 
     pub(super) async fn call_and_follow(&self, call: &Call<'_>) -> Result<Response, RegistryError> {
@@ -43,8 +74,17 @@ impl Client {
     }
 
     /// Sends a caller's request to the registry's token service, without the client's credential or headers.
-    pub async fn relay_to_token_service(&self, request: Request) -> Result<Response, RegistryError> {
-        ask_token_service(self.http(), self.traffic(), &self.url("v2/").await?, request).await
+    pub async fn relay_to_token_service(
+        &self,
+        request: Request,
+        policy: Option<Policy>,
+    ) -> Result<Response, RegistryError> {
+        let registry = self.url("v2/").await?;
+        under(
+            policy,
+            ask_token_service(self.http(), self.traffic(), &registry, request),
+        )
+        .await
     }
 
     fn next_hop(&self, response: &Response) -> Result<Url, RegistryError> {
@@ -95,12 +135,28 @@ pub(super) async fn ask_token_service(
             }
             request.headers_mut().clear();
         }
+        set_referer(request.headers_mut(), response.url(), &next);
         *request.url_mut() = next.clone();
         let sending = send(&request);
         // This sends the request. Where addresses are restricted, it refuses a remote host's redirect to loopback.
         response = http.after_redirect(response, &next, sending).await?;
     }
     Err(too_many_hops(request.url()))
+}
+
+async fn under<F: Future>(policy: Option<Policy>, work: F) -> F::Output {
+    match policy {
+        Some(policy) => policy.apply(work).await,
+        None => work.await,
+    }
+}
+
+/// Names the redirecting URL as containerd does, because some stores refuse foreign links. Its query may be a signature.
+fn set_referer(headers: &mut HeaderMap, from: &Url, to: &Url) {
+    headers.remove(REFERER);
+    if from.scheme() == "http" || to.scheme() == "https" {
+        headers.extend(loggable(from).parse().ok().map(|from| (REFERER, from)));
+    }
 }
 
 fn location(response: &Response) -> Result<Url, RegistryError> {

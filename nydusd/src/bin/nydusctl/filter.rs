@@ -43,10 +43,11 @@ impl Filter {
 
     /// Warns of each pattern that matches none of `files`. That is no error, because one list of patterns may serve
     /// many models.
-    fn warn_of_unmatched(&self, files: &[File]) {
+    fn warn_of_unmatched(&self, files: &[File], unusable: &[String]) {
         for (flag, patterns) in [("--include", &self.include), ("--exclude", &self.exclude)] {
             for pattern in patterns {
-                if !files.iter().any(|file| pattern.matches(&file.path)) {
+                let mut paths = files.iter().map(|file| &file.path).chain(unusable);
+                if !paths.any(|path| pattern.matches(path)) {
                     progress::say(&format!(
                         "warning: {flag} '{pattern}' matches no file; {}",
                         advice(pattern, files)
@@ -63,7 +64,8 @@ impl Filter {
             listed = mirror.call("/files/list", &Named { url }).await?;
         }
         let listing = &mut listed.value;
-        self.warn_of_unmatched(&listing.files);
+        self.warn_of_unmatched(&listing.files, &listed.omissions.unusable);
+        listed.omissions.unusable.retain(|path| self.keeps(path));
         let dropped = Vec::from_iter(listing.files.extract_if(.., |file| !self.keeps(&file.path)));
         if let Some(File { path, .. }) = dropped.first().filter(|_| listing.files.is_empty()) {
             bail!(

@@ -81,7 +81,15 @@ pub(super) async fn run(options: Options, raw: bool) -> anyhow::Result<()> {
     let Options { url, digest, .. } = options;
     let mirror = options.login.log_in(options.place.mirror()?, &url).await?;
     let begun = Instant::now();
-    let listing = mirror::warn_of(options.filter.list(&mirror, &url).await?);
+    let mut listed = options.filter.list(&mirror, &url).await?;
+    let unusable = std::mem::take(&mut listed.omissions.unusable);
+    let listing = mirror::warn_of(listed);
+    if let Some(path) = unusable.first() {
+        bail!(
+            "the download would lack {}, such as {path:?}; to go on without them, name them with --exclude",
+            count(unusable.len() as u64, "file")
+        );
+    }
     check_names(&listing)?;
 
     // A wrong --digest fails before the download if the listing states a hash, and otherwise after it.

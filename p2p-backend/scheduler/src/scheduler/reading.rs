@@ -277,6 +277,14 @@ pub(super) fn give_up_read(node: &mut Node, traffic: &mut Traffic, readers: &mut
     }
 }
 
+/// Ends a read whose origin is silent. The readers of other origins then supply the credential.
+pub(super) fn replace_read(node: &mut Node, traffic: &mut Traffic, readers: &mut Readers, id: RegistryReadId) {
+    let Some(read) = traffic.reads.get(id) else { return };
+    readers.note_silence(read.request.object, &read.request.origin);
+    node.cx.emit(Command::StopRead { reading: id });
+    read_ended(node, traffic, readers, id, ReadEnd::Finished);
+}
+
 /// Gives up this node's slow read of a piece, so that the piece can be leased to a requesting peer that can read
 /// the registry itself.
 pub(super) fn make_way(node: &mut Node, traffic: &mut Traffic, readers: &mut Readers, at: Place) {

@@ -2,6 +2,9 @@
 
 use std::os::unix::fs::FileExt;
 
+use nydus_test_support::disk::Disk;
+use nydus_test_support::needs::{Need, met};
+
 use super::*;
 
 fn data_files(dir: &Path) -> Vec<std::path::PathBuf> {
@@ -157,5 +160,25 @@ async fn full_disk_still_serves() {
     let before = origin.sent();
     assert!(node.whole(&path).await == content);
     assert_eq!(origin.sent(), before, "all of it was kept");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn containerd_keeps_the_room_for_its_layer() {
+    if !met(&[Need::Root, Need::Program("mkfs.ext4")]) {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let _disk = Disk::mount(dir.path(), 100).unwrap();
+    let origin = MockRegistry::start();
+    let [earlier, layer] = [1, 2].map(|seed| random_bytes(25 * MIB, seed));
+    let node = Node::start(&dir.path().join("data"), &origin, "").await;
+    assert!(node.whole(&origin.blob("a", &earlier)).await == earlier);
+    let free = || nix::sys::statvfs::statvfs(dir.path()).map(|disk| disk.blocks_available() * disk.fragment_size());
+    let before = free().unwrap();
+
+    let path = format!("{}?ns={}", origin.blob("a", &layer), origin.host);
+    assert!(send(node.get(&path).header("User-Agent", "containerd/v2.1.0")).await.2 == layer);
+    assert!(free().unwrap() > before + 20 * MIB as u64);
     node.stop().await;
 }

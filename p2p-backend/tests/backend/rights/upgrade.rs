@@ -215,12 +215,6 @@ async fn released_node_is_upgraded_and_is_a_peer() {
     let refutes_layer = |line: &str| line.contains("digest mismatch") && line.contains(DIGEST.as_str());
     assert!(!old.iter().any(|node| node.log().lines().any(refutes_layer)));
     for node in all() {
-        // The liar is a repository of this registry, and a peer may still have its pieces. Then one answer breaks off.
-        let path = format!(
-            "GET /v2/honest/blobs/{}?ns=registry.test HTTP/1.0\r\n{OWNER}\r\n",
-            *DIGEST
-        );
-        super::exchange(node, &path);
         read_unlisted(node);
         assert!(Way::Package.opens(node, Origin::Portal, OWNER));
     }

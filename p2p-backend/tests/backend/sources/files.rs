@@ -263,3 +263,36 @@ fn uncached_file_is_reported_with_its_reason() {
     }
     node.wait_for_log(&["passed through uncached", "weak", "no strong ETag"]);
 }
+
+#[test]
+fn file_that_is_replaced_under_its_etag_is_noticed() {
+    let current = std::sync::Arc::new(std::sync::Mutex::new(Content::of("")));
+    let served = current.clone();
+    // As nginx makes it, of the file's time and size.
+    let answer =
+        move |request: &Request| Response::file(request, &served.lock().unwrap()).header("ETag", "\"6553f100-300000\"");
+    let server = Server::start(Ipv4Addr::LOCALHOST.into(), answer).unwrap();
+    let nodes = cluster(&vec![source("data", "files", &server.url()); 3]);
+    let path = "/files/data/weights.bin";
+    let replace = |content: &Content| *current.lock().unwrap() = content.clone();
+
+    // The node that notices it has the old file, or only its peers have.
+    for (seed, first) in [(1, 0), (2, 0), (3, 2), (4, 1)] {
+        let content = Content::noise(seed, 3 * MIB);
+        replace(&content);
+        server.state().sent = 0;
+        for node in [first, 0, 1, first] {
+            assert_whole(&get(&nodes[node], path, &[]), &content);
+        }
+        let sent = server.state().sent;
+        assert!(sent < content.size * 21 / 10, "{sent} bytes");
+    }
+
+    // No sample would find one byte.
+    let mut bytes = Content::noise(4, 3 * MIB).bytes();
+    bytes[5] ^= 1;
+    let patched = Content::of(bytes);
+    replace(&patched);
+    assert_whole(&get(&nodes[0], path, &[NO_CACHE]), &patched);
+    assert_whole(&get(&nodes[1], path, &[]), &patched);
+}

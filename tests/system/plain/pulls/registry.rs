@@ -1,7 +1,7 @@
 //! A registry with TLS, one tag in each repository, and faults down to the connection.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -77,6 +77,8 @@ pub(super) enum Fault {
     /// The first of two does not answer.
     DeadNameServer,
     SlowNameServers,
+    /// Blobs are redirected to loopback, where a private address may not send containerd.
+    StorageOnLoopback,
     /// A tag takes longer than the mirror usually waits.
     Slow,
 }
@@ -102,6 +104,8 @@ struct State {
     versions: u32,
     cost: Cost,
     blobs_of_containerd: u32,
+    /// Blobs are redirected to a storage that wants a `Referer`.
+    has_storage: bool,
 }
 
 struct Request {
@@ -123,13 +127,17 @@ pub(super) struct Registry {
 }
 
 impl Registry {
-    pub(super) async fn start([good, bad]: &[Authority; 2]) -> Result<Self> {
+    pub(super) async fn start([good, bad]: &[Authority; 2], ip: Ipv4Addr) -> Result<Self> {
         let acceptors = [good.acceptor(&[])?, bad.acceptor(&[])?];
-        let address = ([127, 0, 0, 1], free_port()?).into();
+        let address = (ip, free_port()?).into();
+        let state = State {
+            has_storage: !ip.is_loopback(),
+            ..State::default()
+        };
         let mut registry = Self {
             address,
             acceptors,
-            state: Arc::default(),
+            state: Arc::new(state.into()),
             listener: None,
         };
         registry.set(Fault::None).await?;
@@ -151,7 +159,10 @@ impl Registry {
         if fault == Fault::Refused {
             return Ok(());
         }
-        let listener = TcpListener::bind(self.address).await?;
+        let listener = match fault {
+            Fault::StorageOnLoopback => TcpListener::bind(("0.0.0.0", self.address.port())).await?,
+            _ => TcpListener::bind(self.address).await?,
+        };
         let acceptor = self.acceptors[usize::from(fault == Fault::BadCertificate)].clone();
         let state = self.state.clone();
         self.listener = Some(tokio::spawn(async move {
@@ -311,6 +322,7 @@ impl State {
                 .is_some_and(|began| began.elapsed().as_secs() < seconds)
         };
         match self.fault {
+            _ if request.path.starts_with("/storage/") => return Some(self.store(request).unwrap_or(bare(403))),
             // A front end answers other paths itself.
             _ if !request.path.starts_with("/v2/") && request.path != "/token" => return Some(bare(404)),
             Fault::Brief(seconds, status) if is_younger(seconds) => return status.map(bare),
@@ -355,20 +367,37 @@ impl State {
             "blobs" => {
                 self.blobs_of_containerd +=
                     u32::from(is_download && request.header("user-agent").starts_with("containerd"));
-                let lines = format!("{lines}Content-Type: application/octet-stream\r\n");
-                // Each blob is smaller than any range that is asked for.
-                if is_download && request.header("range").starts_with("bytes=0-") {
-                    return Some((
-                        206,
-                        format!("{lines}Content-Range: bytes 0-{}/{}\r\n", bytes.len() - 1, bytes.len()),
-                        bytes,
-                    ));
+                if !self.has_storage {
+                    return Some(blob(request, &lines, bytes));
                 }
-                Some((200, lines, bytes))
+                let (host, port) = request.header("host").split_once(':')?;
+                let is_local = self.fault == Fault::StorageOnLoopback;
+                let host = if is_local { "localhost" } else { host };
+                Some((
+                    307,
+                    format!("Location: https://{host}:{port}/storage/{digest}\r\n"),
+                    Vec::new(),
+                ))
             }
             _ => None,
         }
     }
+
+    fn store(&self, request: &Request) -> Option<Answer> {
+        let bytes = self.content.get(request.path.strip_prefix("/storage/")?)?;
+        let is_referred = request.header("referer").contains("/blobs/sha256:");
+        is_referred.then(|| blob(request, "", bytes.clone()))
+    }
+}
+
+fn blob(request: &Request, lines: &str, bytes: Vec<u8>) -> Answer {
+    let lines = format!("{lines}Content-Type: application/octet-stream\r\n");
+    // Each blob is smaller than any range that is asked for.
+    if request.method == "GET" && request.header("range").starts_with("bytes=0-") {
+        let range = format!("Content-Range: bytes 0-{}/{}\r\n", bytes.len() - 1, bytes.len());
+        return (206, lines + &range, bytes);
+    }
+    (200, lines, bytes)
 }
 
 fn challenge(request: &Request, repository: Repository) -> Option<String> {

@@ -1,5 +1,6 @@
 //! One containerd with its registry, and for one of the two sides the mirror and the snapshotter.
 
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -49,9 +50,18 @@ pub(super) enum Kind {
     WrongLentAccount,
     /// It looks the registry's name up.
     NameServers,
+    /// As a company's: with a private address, which containerd's destination policy guards, and with a storage.
+    Company,
 }
 
 impl Kind {
+    pub(super) fn address(self) -> Ipv4Addr {
+        match self {
+            Self::Company => Ipv4Addr::new(10, 7, 0, 1),
+            _ => Ipv4Addr::LOCALHOST,
+        }
+    }
+
     pub(super) fn has_account(self) -> bool {
         matches!(self, Self::Account | Self::LentAccount)
     }
@@ -95,7 +105,7 @@ impl Side {
         mut binary: Option<PathBuf>,
         authorities: &[Authority; 2],
     ) -> Result<Self> {
-        let registry = Registry::start(authorities).await?;
+        let registry = Registry::start(authorities, kind.address()).await?;
         let address = registry.address.to_string();
         let port = registry.address.port();
         let name = match kind {

@@ -374,3 +374,24 @@ fn home_announces_public_blob_to_waiters() {
         assert!(stated < sent, "before the bytes");
     }
 }
+
+#[test]
+fn home_reads_for_a_peer_with_the_token_of_its_own_reader() {
+    let caller = [1; 32];
+    let mut scheduler = new_scheduler(Config::default());
+    scheduler.step(at(100_000), view(&[]));
+    let own = scheduler.step(at(100_000), want(1, 0..1, Urgency::Demand, Some(caller)));
+    scheduler.step(at(100_001), Event::ReadAccepted { reading: reading(&own) });
+    scheduler.step(at(100_001), view(&[other(1)]));
+
+    let ask = |group| {
+        let request = request(OBJECT, ORIGIN, group, RequestMode::Home, Urgency::Demand);
+        reads(&scheduler.step(at(100_002), asked(other(1), group.into(), request)))
+    };
+    let credentials = Vec::from_iter((1..6).flat_map(ask).map(|(_, credential, ..)| credential));
+    assert!(!credentials.is_empty());
+    assert!(
+        credentials.iter().all(|it| *it == Credential::Caller(caller)),
+        "{credentials:?}"
+    );
+}

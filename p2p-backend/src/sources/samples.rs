@@ -1,0 +1,106 @@
+//! Notices that a file was replaced by one with the same `ETag`.
+//!
+//! nginx and Apache make it of a file's size and time, which a reproducible build keeps the same. So a random part of
+//! what a caller would get is compared with the source's.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use http::StatusCode;
+use http::header::ETAG;
+use nydus_scheduler::Object;
+use nydus_scheduler::grid::PIECE;
+use nydus_scheduler::port::Upstream;
+use rand::seq::IteratorRandom as _;
+
+use crate::cache::document::Document;
+use crate::cache::store::Pin;
+use crate::origin::error::UpstreamError;
+use crate::transfer::Driver;
+use crate::transfer::context::FetchContext;
+use crate::transfer::range_reader::RangeReader;
+use crate::transfer::readers::PieceSubscriptions;
+use crate::upstream::{Call, Upstreams};
+
+/// Bytes that are compared. A file of settings has no more.
+const LENGTH: u64 = 4096;
+/// The hex digits of MD5, the shortest hash that servers use.
+const HASH_DIGITS: usize = 32;
+
+/// Whether nothing but an `ETag` that is no hash names the content of a file.
+pub(super) fn is_weakly_named(document: &Document) -> bool {
+    let etag = document.header(ETAG.as_str()).unwrap_or_default();
+    let mut runs = etag.split(|letter: char| !letter.is_ascii_hexdigit());
+    document.object().is_some_and(|object| !object.has_hash()) && runs.all(|run| run.len() < HASH_DIGITS)
+}
+
+/// Compares a random part of `range` in the cluster's copy of a file with the source's.
+pub(super) async fn differs(
+    driver: &Arc<Driver>,
+    upstreams: &Upstreams,
+    pin: &Pin,
+    context: &Arc<FetchContext>,
+    range: Range<u64>,
+) -> Result<bool, Arc<UpstreamError>> {
+    let Some(part) = choose(driver, pin, range) else {
+        return Ok(false);
+    };
+    let cached = async {
+        let subscriptions = PieceSubscriptions::new();
+        let mut reader = RangeReader::new(
+            driver.clone(),
+            pin.clone(),
+            context.clone(),
+            part.clone(),
+            subscriptions,
+        );
+        let mut all = BytesMut::new();
+        while let Some(bytes) = reader.next().await? {
+            all.extend_from_slice(&bytes);
+        }
+        Ok::<_, Arc<UpstreamError>>(all)
+    };
+    let current = async { Ok(of_source(upstreams, context, part.clone(), pin.size()).await?) };
+    let (cached, current) = futures::future::try_join(cached, current).await?;
+    Ok(current.is_some_and(|current| current != cached))
+}
+
+/// Returns the part to compare; none if all of `range` is about to come from the source.
+fn choose(driver: &Driver, pin: &Pin, range: Range<u64>) -> Option<Range<u64>> {
+    let random = &mut rand::rng();
+    let pieces = || range.start / PIECE..range.end.div_ceil(PIECE);
+    // Only a piece that was fetched earlier can be old. A peer may have one of which this node does not know.
+    let is_cached = |piece: &u64| pin.ready(*piece).is_some() || driver.has_holder(Object(pin.digest()), *piece);
+    let piece = pieces().filter(is_cached).choose(random);
+    let piece = piece.or_else(|| pieces().choose(random).filter(|_| driver.has_peers()))?;
+    let extent = pin.extent(piece);
+    let (first, end) = (extent.start.max(range.start), extent.end.min(range.end));
+    let start = (first..=end.saturating_sub(LENGTH).max(first)).choose(random)?;
+    Some(start..end.min(start + LENGTH))
+}
+
+/// Returns none if the source ignores ranges, and would send much more.
+async fn of_source(
+    upstreams: &Upstreams,
+    context: &FetchContext,
+    part: Range<u64>,
+    size: u64,
+) -> Result<Option<BytesMut>, UpstreamError> {
+    let call = Call {
+        range: Some(part.clone()),
+        size: Some(size),
+        ..context.call()
+    };
+    let mut answer = upstreams.send(Upstream::Registry, &call).await?;
+    if answer.status != StatusCode::PARTIAL_CONTENT && part != (0..size) {
+        return Ok(None);
+    }
+    let mut all = BytesMut::new();
+    while (all.len() as u64) < part.end - part.start
+        && let Some(bytes) = upstreams.next(&mut answer).await?
+    {
+        all.extend_from_slice(&bytes);
+    }
+    Ok(Some(all))
+}
