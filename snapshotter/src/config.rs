@@ -25,7 +25,7 @@ mod keys;
 pub(crate) mod sections;
 
 /// Upstream's default: CRI before containerd 2.0 reports the image file system from this path.
-const ROOT: &str = "/var/lib/containerd/io.containerd.snapshotter.v1.nydus";
+pub const ROOT: &str = "/var/lib/containerd/io.containerd.snapshotter.v1.nydus";
 /// The default socket.
 pub const ADDRESS: &str = "/run/containerd-nydus/containerd-nydus-grpc.sock";
 

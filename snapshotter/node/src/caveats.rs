@@ -1,14 +1,12 @@
 //! The settings of containerd that do not apply under Shoal, or that limit it. `install` and `doctor` print them.
 
-use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
-
 use anyhow::Result;
 use nydus_snapshotter::config::Config;
 use nydus_snapshotter::hosts::Cri;
 use toml_edit::Item;
 
 use crate::containerd::Containerd;
+use crate::install::root;
 use crate::reload;
 use crate::settings::Dump;
 
@@ -59,10 +57,7 @@ pub(crate) fn list(
              whole, and its pods cannot run Nydus images"
         ));
     }
-    if let Some(root) = containerd
-        .custom_root(dump)
-        .filter(|root| device(root.as_ref()) != device(&snapshotter.root))
-    {
+    if let Some(root) = root::other_disk(containerd, dump, &snapshotter.root) {
         caveats.push(format!(
             "containerd's root or overlayfs's root_path does not apply: new layers go to {}, which is not on the \
              disk of {root}",
@@ -77,9 +72,4 @@ pub(crate) fn list(
         ));
     }
     Ok(caveats)
-}
-
-/// Returns the file system on which a directory is, or would be made.
-fn device(directory: &Path) -> Option<u64> {
-    directory.ancestors().find_map(|path| Some(path.metadata().ok()?.dev()))
 }

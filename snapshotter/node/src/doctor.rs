@@ -110,7 +110,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
     nydus_registry::hosts::follow(Layout::new(&config.root).hosts());
     services::snapshotter(found, config).await;
     let account = if has_chart() {
-        "indexer.nodeSecret, or else of indexer.secret"
+        "indexer.nodeSecret"
     } else {
         "image.index_repository_auth"
     };

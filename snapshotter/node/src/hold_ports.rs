@@ -1,6 +1,7 @@
 //! `hold-ports`: the service that keeps the mirror's ports from other users; see [`nydus_host::ports`].
 //!
-//! containerd and other clients trust whatever listens there with their tags and credentials.
+//! containerd and other clients trust whatever listens there with their tags and credentials. As the one root service
+//! that every host with a mirror has, it also starts the [upkeep](pulls::upkeep) of their files.
 
 mod stand_in;
 
@@ -44,6 +45,11 @@ pub(crate) struct Options {
 type Reservation = (SocketAddr, u32);
 
 pub(crate) async fn run(options: &Options) -> Result<()> {
+    // Only the chart names the directory, and its installer does the upkeep.
+    if options.data_dir.is_none() {
+        let program = std::env::current_exe().context("finding shoal-node")?;
+        std::thread::spawn(move || pulls::upkeep::repeat(&program));
+    }
     let mut held = BTreeMap::new();
     let mut stand_in = StandIn::default();
     let mut pod_listen = None;

@@ -2,8 +2,9 @@
 //! allow.
 
 pub(crate) mod refusals;
+pub(crate) mod root;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -23,7 +24,7 @@ use crate::providers::ProviderPaths;
 use crate::records::Journal;
 use crate::settings::{Dump, NYDUS, Stage};
 use crate::transaction::{Restart, Transaction};
-use crate::{adopt, caveats, files, proxy, records, reload, retirement, service, starts};
+use crate::{adopt, caveats, files, proxy, purge, records, reload, retirement, service, starts};
 
 /// The snapshotter's key for containerd's socket.
 pub(crate) const IMAGE_SERVICE: &[&str] = &["remote", "auth", "image_service_address"];
@@ -89,6 +90,8 @@ async fn configure(node: &Node, options: &Options) -> Result<()> {
 struct Plan<'a> {
     options: &'a Options,
     snapshotter: Config,
+    /// The root that the snapshotter leaves for one on containerd's disk.
+    old_root: Option<PathBuf>,
     containerd: Containerd,
     dump: Dump,
     edits: Edits,
@@ -104,7 +107,7 @@ struct Plan<'a> {
 impl<'a> Plan<'a> {
     /// Inspects the node, and plans the changes for containerd, the snapshotter and kubelet.
     async fn new(node: &Node, options: &'a Options, journal: &Journal) -> Result<Self> {
-        let snapshotter = node.snapshotter()?;
+        let mut snapshotter = node.snapshotter()?;
         let containerd = Containerd::find(node).await?;
         let dump = containerd.dump()?;
         let concerns_kubelet = options.kubelet || options.no_kubelet || journal.is_pending(Reader::Kubelet);
@@ -117,6 +120,8 @@ impl<'a> Plan<'a> {
         };
         request.check(&containerd, &dump, journal).await?;
 
+        let new_root = root::replacement(&containerd, &dump, &snapshotter.root)?;
+        let old_root = new_root.map(|new| std::mem::replace(&mut snapshotter.root, new));
         let edits = Edits::install(&containerd, journal, &snapshotter, Stage::Selected)?;
         let by_request = options
             .no_containerd
@@ -131,6 +136,9 @@ impl<'a> Plan<'a> {
         // The snapshotter's own configuration gets kubelet's credential providers and the image service.
         let before = files::read(&node.config)?;
         let mut file = Document::parse(before.as_deref().unwrap_or_default())?;
+        if old_root.is_some() {
+            file.set(&["root"], (&*snapshotter.root.to_string_lossy()).into())?;
+        }
         if let Some(providers) = ProviderPaths::find() {
             providers.add_to(&mut file, journal.history(Reader::Snapshotter, &node.config))?;
         }
@@ -153,6 +161,7 @@ impl<'a> Plan<'a> {
         Ok(Self {
             options,
             snapshotter,
+            old_root,
             containerd,
             dump,
             edits,
@@ -204,8 +213,11 @@ impl<'a> Plan<'a> {
         self.record_intent_for_reapply(journal)?;
 
         // The snapshotter restarts before pods depend on it, but its image service ends only after kubelet has left it.
-        if !options.no_kubelet {
+        if !options.no_kubelet || self.old_root.is_some() {
             self.reconfigure(journal).await?;
+        }
+        if let Some(root) = &self.old_root {
+            purge::stop_daemons(root).await?;
         }
         match &self.manual_step {
             None => {

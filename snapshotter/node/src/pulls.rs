@@ -10,6 +10,7 @@ mod hub_file;
 pub(crate) mod port;
 mod registries_conf;
 mod signatures;
+pub(crate) mod upkeep;
 
 use std::net::SocketAddr;
 use std::path::Path;

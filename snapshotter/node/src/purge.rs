@@ -125,6 +125,11 @@ fn on_units(words: &[&str]) -> Result<()> {
 /// Stops the services, and nydusd, which outlives them.
 pub(crate) async fn stop(root: &Path) -> Result<()> {
     on_units(&["stop"])?;
+    stop_daemons(root).await
+}
+
+/// Stops the nydusd of a root that no snapshotter uses.
+pub(crate) async fn stop_daemons(root: &Path) -> Result<()> {
     for mountpoint in mounts_below(root)?.iter().rev() {
         match umount2(mountpoint, MntFlags::MNT_DETACH) {
             // It went with another mount.

@@ -36,6 +36,8 @@ pub(crate) enum Target {
     Docker,
     /// Wait for the snapshotter, and select it again
     Snapshotter,
+    /// Regularly, for the files that send pulls to the mirror
+    Pulls,
 }
 
 pub(crate) async fn run(node: &Node, target: Target) -> Result<()> {
@@ -45,6 +47,7 @@ pub(crate) async fn run(node: &Node, target: Target) -> Result<()> {
         Target::Generated => edit(Reader::Containerd, generated).await,
         Target::Docker => engines::renew(node).await,
         Target::Snapshotter => fallback::end().await,
+        Target::Pulls => pulls::upkeep::renew(node).await,
     }
 }
 

@@ -26,6 +26,8 @@ const NOISE: usize = 12 << 20;
 /// Runs in a container.
 const LIST: &str = "sh -c 'find /bin /data /noise -type f | sort | xargs sha256sum'";
 const FILES: &str = "find /etc/{containerd,containers,docker} -type f | sort | xargs sha256sum";
+/// Until the next installation, only a command changes the engines' files.
+const WITHOUT_RENEWAL: &str = "systemctl kill --kill-who=main -s STOP nydus-p2p-ports";
 const PIDS: &str = "systemctl show --value -p MainPID docker; docker inspect -f '{{.State.Pid}}' idle";
 
 /// Boots the registry and `count` hosts with the engines. Docker Hub has `app:1` to `app:4`, each with a large layer.
@@ -268,8 +270,7 @@ async fn containerd_store_shares_each_registry_and_keeps_its_settings() -> Resul
         format!("rm {authority}"),
     ] {
         host.sh(&edit)?;
-        ensure_fails(host, "shoal-node doctor", "run `shoal-node mirror --all` again")?;
-        host.sh("shoal-node mirror --all; shoal-node doctor")?;
+        host.until("shoal-node doctor")?;
     }
     host.sh(&format!(
         "systemctl stop nydus-p2p; docker pull {insecure}/library/app:4"
@@ -311,6 +312,7 @@ async fn docker_checks_the_hubs_certificate_as_before() -> Result<()> {
         ensure_refused()?;
 
         // This is what releases up to 0.1.4 have left. The build shows that Docker then accepts the certificate.
+        host.sh(WITHOUT_RENEWAL)?;
         host.sh(WITHOUT_DROP_IN)?;
         host.sh("rm -r /etc/docker/certs.d/docker.io
              sed -i '/has_hub_file/s/true/false/' /var/lib/shoal-node/engines/journal.json")?;
@@ -320,6 +322,7 @@ async fn docker_checks_the_hubs_certificate_as_before() -> Result<()> {
         host.sh("shoal-node mirror --off")?;
         ensure!(host.sh(FILES)? == files);
 
+        host.sh(WITHOUT_RENEWAL)?;
         host.sh(WITHOUT_DROP_IN)?;
         start(r#""http://127.0.0.1:4001""#)?;
         ensure_fails(host, "shoal-node doctor", "accepts any certificate")?;
@@ -356,6 +359,7 @@ async fn podman_finds_signatures_as_before() -> Result<()> {
     install(hosts)?;
     host.sh("shoal-node mirror --all")?;
 
+    host.sh(WITHOUT_RENEWAL)?;
     // The drop-in is older than the policy, and so is as releases up to 0.1.4 have written it.
     let rule = json!([{"type": "signedBy", "keyType": "GPGKeys", "keyPath": "/srv/release.gpg"}]);
     let policy = json!({
@@ -435,10 +439,12 @@ async fn podman_shares_on_a_host_without_containerd() -> Result<()> {
     let blocked = "[[registry]]\nlocation = 'docker.io'\nblocked = true\n";
     std::fs::write(host.path("/srv/own.conf"), blocked)?;
     host.sh("mv /srv/own.conf /etc/containers/registries.conf.d")?;
-    ensure_fails(host, "shoal-node doctor", "run `shoal-node mirror --all` again")?;
-    host.sh("shoal-node mirror --all")?;
+    let is_shared = "grep 4001/docker.io /etc/containers/registries.conf.d/zz-shoal.conf";
+    host.until(&format!("! {is_shared}"))?;
     ensure_fails(host, "podman pull docker.io/library/app:3", "blocked")?;
-    host.sh("rm /etc/containers/registries.conf.d/own.conf; shoal-node mirror --off")?;
+    host.sh("rm /etc/containers/registries.conf.d/own.conf")?;
+    host.until(is_shared)?;
+    host.sh("shoal-node mirror --off")?;
     ensure!(host.sh("find /etc/containers -type f | sort | xargs sha256sum")? == files);
     guide.ensure_used_except(&[])
 }

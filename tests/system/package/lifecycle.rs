@@ -225,3 +225,27 @@ fn refuses_old_nydusd(node: &Machine, prefix: &str, install: &str) -> Result<()>
     ensure!(files()? == before, "the refused upgrade has changed files");
     node.sh(&format!("mv nydusctl.real {program}")).map(drop)
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: builds a package and boots a machine"]
+async fn layers_go_to_containerds_disk() -> Result<()> {
+    let Some(testbed) = Testbed::boot(1).await? else {
+        return Ok(());
+    };
+    let node = &testbed.nodes[0];
+    node.sh(
+        "mkdir /srv/large; mount -t tmpfs large /srv/large; systemctl stop containerd
+         sed -i -e '/^root *=/d' -e '1i root = \"/srv/large\"' /etc/containerd/config.toml; systemctl start containerd",
+    )?;
+    deliver(Format::Deb, Release::Current, &testbed.nodes)?;
+    let said = node.sh("apt-get install -y ./shoal_*.deb; shoal-node install; shoal-node install")?;
+    ensure!(!said.contains("does not apply"), "{said}");
+
+    convert(node, 1)?;
+    let app = App::start(node, 1).await?;
+    app.read_cold().await?;
+    node.sh("ls -d /srv/large/io.containerd.snapshotter.v1.nydus/snapshots/*/fs")?;
+    node.sh(&format!("! ls -d {ROOT}/snapshots/*"))?;
+    node.sh("nydusctl cache ls | grep /app; shoal-node doctor")?;
+    app.remove().await
+}

@@ -123,6 +123,31 @@ async fn systemd_replaces_only_a_hung_mirror() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: builds a package, and waits for the files' renewal"]
+async fn operators_edits_take_effect_without_a_command() -> Result<()> {
+    let Some(testbed) = Testbed::boot(1).await? else {
+        return Ok(());
+    };
+    let node = &testbed.nodes[0];
+    replace_containerd(node, custom_binaries().last())?;
+    deliver(Format::Deb, Release::Current, &testbed.nodes)?;
+    node.sh("apt-get install -y ./shoal_*.deb")?;
+    node.sh(r#"printf '[[registry]]\nname = "registry.example.com"\n' >>/etc/nydus/nydus-p2p.toml"#)?;
+    node.sh("systemctl restart nydus-p2p; shoal-node mirror --all")?;
+
+    node.sh(OWN_FOLDER)?;
+    node.sh("systemctl restart containerd nydus-p2p")?;
+    let starts = node.sh(STARTS)?;
+    node.until("grep ca.crt /etc/containerd/certs.d/registry.example.com/hosts.toml")?;
+    node.until("grep -e ca.crt -e CERTIFICATE /var/lib/nydus-p2p/hosts.json")?;
+    ensure_mirrored(node, 1).await?;
+    node.sh("systemctl stop nydus-p2p")?;
+    node.cri().await?.pull(&format!("{APP}:2")).await?;
+    ensure!(node.sh(STARTS)? == starts, "containerd was restarted");
+    Ok(())
+}
+
 async fn ensure_mirrored(node: &Machine, tag: u8) -> Result<()> {
     let served = || {
         node.mirror_metrics()

@@ -36,7 +36,7 @@ pub(super) async fn deliver(settings: &Settings) -> Result<()> {
     let mounted = Path::new(MOUNTED_ACCOUNT);
     ensure!(
         mounted.exists() || !mounted.parent().is_some_and(Path::exists),
-        "the Secret of indexer.nodeSecret, or else of indexer.secret, is missing or has no .dockerconfigjson"
+        "the Secret of indexer.nodeSecret is missing or has no .dockerconfigjson"
     );
     Ok(())
 }

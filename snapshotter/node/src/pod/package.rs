@@ -20,6 +20,7 @@ use crate::containerd::SOCKET;
 use crate::document::Document;
 use crate::files::{CHART_HEADER, NO_CHANGE};
 use crate::install::refusals::Request;
+use crate::install::root::NAME as ROOT_NAME;
 use crate::install::{IMAGE_SERVICE, REFUSED};
 use crate::kubelet::Kubelet;
 use crate::providers::ProviderPaths;
@@ -30,8 +31,6 @@ use crate::{records, service};
 pub(super) const PROGRAM: &str = "/usr/local/bin/shoal-node";
 pub(super) const CONFIGURATION: &str = "/etc/nydus";
 
-/// The snapshotter's root below containerd's.
-const ROOT: &str = "/io.containerd.snapshotter.v1.nydus";
 const CHECK_UPGRADE: &str = include_str!("../../../../systemd/package/check-upgrade");
 const CACHES: Directories = Directories("nydusd-directories");
 
@@ -123,14 +122,14 @@ fn own_root(containerd: &Containerd) -> Result<Option<String>> {
         // Any other is the operator's, and must not be deleted with the chart.
         return Ok(Document::parse(&text)?
             .string(&["root"])
-            .filter(|root| root.ends_with(ROOT))
+            .filter(|root| root.ends_with(ROOT_NAME))
             .map(str::to_owned));
     }
     // `install` reports a containerd that cannot be inspected.
     let Some((found, dump)) = containerd.inspect() else {
         return Ok(None);
     };
-    Ok(found.custom_root(&dump).map(|root| format!("{root}{ROOT}")))
+    Ok(found.custom_root(&dump).map(|root| format!("{root}/{ROOT_NAME}")))
 }
 
 fn install_arguments(snapshotter: &Snapshotter, containerd: &Containerd) -> Vec<OsString> {

@@ -45,6 +45,8 @@ struct Pulls {
     docker_hosts: BTreeMap<String, Security>,
     /// Docker has got its file for Docker Hub.
     has_hub_file: bool,
+    /// The requested registries that podman's own settings keep from the mirror for now.
+    withheld: BTreeSet<String>,
 }
 
 /// The pulls that these engines are to share.
@@ -129,7 +131,7 @@ impl Outcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Extent {
     Requested,
-    /// Only what the engines' files send to the mirror already.
+    /// Only what the engines' files send to the mirror already, or would but for the operator's settings.
     Present,
 }
 
@@ -152,7 +154,7 @@ impl Plan {
     }
 
     /// Plans the present files anew, and shares nothing that they do not.
-    async fn renewal(config: &MirrorConfig) -> Result<Self> {
+    pub(super) async fn renewal(config: &MirrorConfig) -> Result<Self> {
         // Without a request, the operator may still have put the mirror into `registry-mirrors`.
         let by_hand = || Request::new(Some(&[]), config.listen, config);
         let request = open_journal()?.pulls.request.take().unwrap_or_else(by_hand);
@@ -162,7 +164,7 @@ impl Plan {
     async fn with_extent(request: Option<Request>, extent: Extent) -> Result<Self> {
         let mut journal = open_journal()?;
         let (for_docker, docker) = Docker::plan(request.as_ref(), extent, &mut journal.pulls).await?;
-        let (for_podman, podman) = Podman::plan(request.as_ref(), extent)?;
+        let (for_podman, podman) = Podman::plan(request.as_ref(), extent, &journal.pulls)?;
         Ok(Self {
             journal,
             request,
@@ -173,6 +175,10 @@ impl Plan {
             docker,
             podman,
         })
+    }
+
+    pub(super) fn mirror(&self) -> SocketAddr {
+        self.request.as_ref().map_or(LISTEN, |request| request.mirror)
     }
 
     pub(super) fn changes(&self) -> impl Iterator<Item = &Change> {
@@ -188,9 +194,13 @@ impl Plan {
 
         // A host without these engines gets no journal for them, and a renewal leaves the request as it is.
         let request = self.request.filter(|_| self.docker.is_some() || self.podman.is_some());
-        if self.extent == Extent::Requested && (request.is_some() || self.journal.pulls.request.is_some()) {
+        let had_request = self.journal.pulls.request.is_some();
+        if self.extent == Extent::Requested {
             self.journal.pulls.request = request;
+        }
+        if had_request || self.journal.pulls.request.is_some() {
             self.journal.pulls.docker_hosts = self.hosts_files;
+            self.journal.pulls.withheld = self.for_podman.withheld;
             self.journal.save()?;
         }
         self.for_docker.announce().await?;
@@ -202,7 +212,8 @@ impl Plan {
 pub(crate) async fn renew(node: &Node) -> Result<()> {
     let config = node.mirror()?;
     // Most runs change nothing, and must not wait for another.
-    if Plan::renewal(&config).await?.changes().next().is_none() {
+    let plan = Plan::renewal(&config).await?;
+    if plan.changes().next().is_none() && plan.hosts_files == plan.journal.pulls.docker_hosts {
         return Ok(());
     }
     let _lock = Lock::take()?;

@@ -1,4 +1,4 @@
-//! Tells the mirror the hosts and proxy of the host's engines once, on a host where no snapshotter does that.
+//! Tells the mirror the hosts and proxy of the host's engines, on a host where no snapshotter does that.
 
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -35,12 +35,6 @@ pub(super) async fn send(node: &Node, have_changed: bool) -> Result<()> {
     survey.follow_docker(&mut Docker::default());
     survey.follow_podman();
     let lends = settings.is_some_and(|settings| settings.mirror.lend_hosts);
-    if !mirror.data_dir.join(nydus_control::socket::SOCKET).exists() {
-        say!(
-            "the mirror is not running: start it, and run this command again, so that it learns the \
-             engines' hosts and proxy"
-        );
-    }
     Handover::without_tag_check(survey.of_mirror(), lends)
         .send(&mirror.data_dir)
         .await

@@ -1,11 +1,12 @@
 //! podman, buildah and CRI-O, which read `registries.conf`.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::Result;
 use nydus_host::text;
 
-use super::{Extent, Journal, Outcome, Request};
+use super::{Extent, Journal, Outcome, Pulls, Request};
 use crate::files::{self, Change};
 use crate::journal::Reader;
 use crate::pulls::registries_conf;
@@ -18,6 +19,7 @@ const CRIO_UNIT: &str = "crio.service";
 
 pub(super) struct Podman {
     pub(super) drop_in: Option<Change>,
+    pub(super) withheld: BTreeSet<String>,
 }
 
 /// Returns the names of those that are installed.
@@ -27,7 +29,7 @@ pub(super) fn installed() -> Vec<&'static str> {
 }
 
 impl Podman {
-    pub(super) fn plan(request: Option<&Request>, extent: Extent) -> Result<(Self, Option<Outcome>)> {
+    pub(super) fn plan(request: Option<&Request>, extent: Extent, earlier: &Pulls) -> Result<(Self, Option<Outcome>)> {
         let names = installed();
         let mut outcome = Outcome {
             name: names.first().copied().unwrap_or_default().to_owned(),
@@ -37,18 +39,19 @@ impl Podman {
         let path = registries_conf::path(directory);
         let current = files::read(&path)?;
         let mut wanted = None;
+        let mut withheld = BTreeSet::new();
         if let Some(mut request) = request.cloned().filter(|_| !names.is_empty()) {
             if extent == Extent::Present {
                 let text = current.as_deref().unwrap_or_default();
                 request
                     .registries
-                    .retain(|registry| registries_conf::has(text, registry));
+                    .retain(|registry| registries_conf::has(text, registry) || earlier.withheld.contains(registry));
             }
             let planned = Signatures::find(Path::new("/"))
                 .and_then(|signatures| registries_conf::plan(directory, &request, &signatures));
             let limits = &mut outcome.limits;
             let drop_in = planned.unwrap_or_else(|error| {
-                limits.push(format!("{}: correct that, and repeat this", text::report(&*error)));
+                limits.push(format!("{}: correct that", text::report(&*error)));
                 Default::default()
             });
             if names.len() > 1 && !drop_in.shared.is_empty() {
@@ -70,11 +73,12 @@ impl Podman {
             if has_proxy() && !drop_in.shared.is_empty() {
                 limits.push("if it needs this shell's proxy, set that with `systemctl edit nydus-p2p` too".to_owned());
             }
+            withheld = &request.registries - &drop_in.shared;
             (wanted, outcome.shared) = (drop_in.text, drop_in.shared);
         }
         let drop_in = Change::new(&path, current, wanted);
         outcome.is_due = drop_in.is_some();
-        Ok((Self { drop_in }, (!names.is_empty()).then_some(outcome)))
+        Ok((Self { drop_in, withheld }, (!names.is_empty()).then_some(outcome)))
     }
 
     pub(super) fn apply(&self, journal: &mut Journal) -> Result<()> {

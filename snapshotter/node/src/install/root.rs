@@ -1,0 +1,43 @@
+//! Where the snapshotter's root belongs. All layers go there, so that is containerd's disk.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+use nydus_snapshotter::config::ROOT;
+use nydus_snapshotter::layout::Layout;
+
+use crate::containerd::Containerd;
+use crate::files;
+use crate::settings::{Dump, Stage};
+
+/// The root's name in containerd's directory.
+pub(crate) const NAME: &str = "io.containerd.snapshotter.v1.nydus";
+
+/// Returns the directory of containerd's layers if `root` is on another disk.
+pub(crate) fn other_disk(containerd: &Containerd, dump: &Dump, root: &Path) -> Option<String> {
+    let theirs = containerd.custom_root(dump)?;
+    (device(theirs.as_ref()) != device(root)).then_some(theirs)
+}
+
+/// Returns the root that replaces the `present` one. A root that the operator has chosen stays, and so does one with
+/// snapshots.
+pub(super) fn replacement(containerd: &Containerd, dump: &Dump, present: &Path) -> Result<Option<PathBuf>> {
+    let Some(theirs) = other_disk(containerd, dump, present).filter(|_| present == Path::new(ROOT)) else {
+        return Ok(None);
+    };
+    if files::list(&Layout::new(present).snapshots())?.is_empty() {
+        return Ok(Some(Path::new(&theirs).join(NAME)));
+    }
+    ensure!(
+        dump.stage() == Stage::Selected,
+        "all new layers would go to {ROOT}, which is not on the disk of {theirs}, and has snapshots that cannot move: \
+         remove the containers and images of the snapshotter `nydus`, and repeat this"
+    );
+    Ok(None)
+}
+
+/// Returns the file system on which a directory is, or would be made.
+fn device(directory: &Path) -> Option<u64> {
+    directory.ancestors().find_map(|path| Some(path.metadata().ok()?.dev()))
+}
