@@ -66,7 +66,7 @@ indexer:
   allowPublic: false
   # A pull Secret in this namespace that may push to that repository, and may pull the private images that the nodes' own identity cannot.
   secret: ""
-  # One that may only read that repository, for the nodes. Empty: they get the account that `secret` has for it.
+  # One that may only read that repository, for the nodes. It is needed with `secret`, unless `allowPublic` is true.
   nodeSecret: ""
   # Repositories whose new tags are indexed before a workload names them.
   follow: []

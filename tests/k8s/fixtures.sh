@@ -33,6 +33,8 @@ blocks() (
 page() {
   local script
   script=$(blocks | sed -n "s|^$1.md $2 $3\t||p" | sed "s/registry.example.com/$registry/g; s/private.example.com/$private/g")
+  # The lab's registry has one account.
+  script=${script//'reader --docker-password "$READER_'/'user --docker-password "$'}
   [ -n "$script" ] || fail "$1.md has no block $3 below $2"
   eval "$script"
 }

@@ -35,7 +35,8 @@ scene_indexer() {
   pushes=$(pushes_to 5000)
 
   helm install shoal config/kubernetes -n shoal --create-namespace \
-    --set "image=$registry/shoal:1,indexer.repository=$private/platform/shoal-indexes,indexer.secret=accounts" >/dev/null
+    --set "image=$registry/shoal:1,indexer.repository=$private/platform/shoal-indexes,indexer.secret=accounts,indexer.nodeSecret=index-reader" >/dev/null
+  kubectl -n shoal create secret docker-registry index-reader --from-file .dockerconfigjson=config.json
   # Its upgrade changes nothing.
   page guides/indexer 'Turn it on' 1 >/dev/null
   rolled_out

@@ -267,6 +267,27 @@ fn public_indexes_and_reloads_need_their_values() -> Result<()> {
 }
 
 #[test]
+fn nodes_never_get_the_indexers_account() -> Result<()> {
+    if !has_helm() {
+        return Ok(());
+    }
+    let values = "indexer.repository=r.example/indexes,indexer.secret=pusher";
+    let error = helm("template", values).err().context("no nodeSecret is accepted")?;
+    ensure!(format!("{error:#}").contains("set indexer.nodeSecret"), "{error:#}");
+    for (more, has_reader) in [("nodeSecret=reader", true), ("allowPublic=true", false)] {
+        let nodes = helm(
+            "template -s templates/installer.yaml",
+            &format!("{values},indexer.{more}"),
+        )?;
+        ensure!(
+            !nodes.contains("pusher") && nodes.contains("\"reader\"") == has_reader,
+            "{nodes}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
 fn default_values_grant_the_cluster_only_events() -> Result<()> {
     if !has_helm() {
         return Ok(());

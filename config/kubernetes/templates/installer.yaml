@@ -1,7 +1,16 @@
 {{- $name := printf "%s-node" (include "shoal.name" .) }}
 {{- $config := include "shoal.nodeConfig" . | fromYaml | toPrettyJson }}
 {{- $hasIndexer := and (include "shoal.indexRepository" .) (eq .Values.state "present") }}
-{{- $indexAccount := and $hasIndexer (.Values.indexer.nodeSecret | default .Values.indexer.secret) }}
+{{- $indexAccount := and $hasIndexer .Values.indexer.nodeSecret }}
+{{- if and $hasIndexer .Values.indexer.secret (not $indexAccount) }}
+  {{- /* Nodes that have the indexer's account from an earlier release keep it. */}}
+  {{- range lookup "apps/v1" "DaemonSet" .Release.Namespace $name | dig "spec" "template" "spec" "volumes" list }}
+    {{- if eq (dig "secret" "secretName" "" .) $.Values.indexer.secret }}{{ $indexAccount = $.Values.indexer.secret }}{{ end }}
+  {{- end }}
+  {{- if not (or $indexAccount .Values.indexer.allowPublic) }}
+    {{- fail "the nodes need an account of their own for the index repository, since root on a node can read it: set indexer.nodeSecret to a pull Secret that may only read that repository" }}
+  {{- end }}
+{{- end }}
 {{- if .Release.IsInstall }}
 {{- range (lookup "apps/v1" "DaemonSet" "" "").items }}
   {{- $labels := .metadata.labels | default dict }}
