@@ -280,12 +280,12 @@ fn file_that_is_replaced_under_its_etag_is_noticed() {
     for (seed, first) in [(1, 0), (2, 0), (3, 2), (4, 1)] {
         let content = Content::noise(seed, 3 * MIB);
         replace(&content);
-        server.state().sent = 0;
         for node in [first, 0, 1, first] {
             assert_whole(&get(&nodes[node], path, &[]), &content);
         }
-        let sent = server.state().sent;
-        assert!(sent < content.size * 21 / 10, "{sent} bytes");
+        server.state().sent = 0;
+        assert_whole(&get(&nodes[first], path, &[]), &content);
+        assert_eq!(server.state().sent, 4096, "only a sample is read");
     }
 
     // No sample would find one byte.
