@@ -45,6 +45,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use nydus_control::jobs::idle;
+use nydus_host::load;
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 use nydus_scheduler::grid::Pieces;
@@ -84,6 +85,9 @@ use tombstones::{Eraser, Tombstones};
 use uploads::Uploader;
 use verification::Checker;
 use writes::Writes;
+
+/// While timers run, the machine's load is sampled this often.
+const LOAD_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How a blob is being fetched.
 #[derive(Debug, Clone, Copy, Default)]
@@ -301,9 +305,16 @@ impl Driver {
     }
 
     async fn run_timers(self: Arc<Self>) {
+        let mut sample_at = self.now();
         loop {
+            let now = self.now();
+            let crowding = (now >= sample_at).then(load::crowding);
             let alarm = {
                 let mut state = self.state();
+                if let Some(tasks) = crowding {
+                    state.scheduler.note_crowding(now, tasks);
+                    sample_at = now + LOAD_INTERVAL;
+                }
                 state.alarm = state.scheduler.wake();
                 state.alarm
             };

@@ -6,6 +6,7 @@ pub mod buffer;
 pub mod heap;
 pub mod input;
 pub mod kubelet;
+pub mod load;
 pub mod lru;
 pub mod mounts;
 pub mod notify;

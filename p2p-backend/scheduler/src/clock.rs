@@ -110,6 +110,12 @@ impl Clock {
         self.lag = lag.max(self.lag.mul_f64(LAG_DECAY));
     }
 
+    /// Records that busy processors hold up each answer by `delay`. The patience grows by four times that, as the
+    /// timeout for silence does.
+    pub(crate) fn expect_delay(&mut self, delay: Duration) {
+        self.lag = self.lag.max(delay / 2);
+    }
+
     /// Records that `bytes` have arrived. For its own read, `source` is this node.
     pub(crate) fn note_bytes(&mut self, cx: &Context, peers: &Peers, source: Peer, bytes: u32) {
         if self.can_compare(cx, peers) {

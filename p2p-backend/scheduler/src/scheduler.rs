@@ -333,6 +333,12 @@ impl Scheduler {
         self.step(now, Event::Tick)
     }
 
+    /// Reports how many tasks share each of this node's processors. With many, peers get more time.
+    pub fn note_crowding(&mut self, now: Time, tasks: u32) {
+        let delay = self.node.cx.timing.sample_crowding(tasks, now);
+        self.traffic.clock.expect_delay(delay);
+    }
+
     /// Sets which limits apply to bulk transfers too, because the operator has configured them explicitly.
     pub fn fix_limits(&mut self, fixed: FixedLimits) {
         self.node.bulk.fix_limits(fixed);

@@ -16,6 +16,10 @@ use crate::view::Peer;
 const MAX_DELAY: Duration = Duration::from_secs(1);
 /// The longest recent delay, which lengthens the timeouts, is halved each time that this much time has passed.
 const HALF_LIFE: Duration = Duration::from_secs(2);
+/// So many tasks for each processor delay no answer noticeably.
+const USUAL_CROWDING: u32 = 2;
+/// Each further one delays a peer's answer by about this time, in which it encrypts and hashes the pieces before it.
+const CROWDING_DELAY: Duration = Duration::from_millis(150);
 /// A measured piece time is capped at this time (4 Mbit/s), so that a slower transfer does not lengthen the timeouts
 /// without bound.
 const MAX_PIECE_TIME: Duration = Duration::from_secs(2);
@@ -59,6 +63,8 @@ pub(crate) struct Timing {
     /// after its decay.
     peak: Duration,
     peak_at: Time,
+    /// Until then, this node counts as short of processors.
+    crowded_until: Time,
     /// The smoothed time to the first frame of a response.
     latency: Duration,
     /// The smoothed time in which a piece's worth of bytes arrives, from all sources together. Timeouts and windows
@@ -78,6 +84,23 @@ impl Timing {
     pub(crate) fn sample_delay(&mut self, late: Duration, now: Time) {
         self.peak = self.delay(now).max(late.min(MAX_DELAY));
         self.peak_at = now;
+    }
+
+    /// Records that `tasks` share each of this node's processors, and returns the delay that is expected from that.
+    ///
+    /// The timers do not show it, because the kernel prefers a thread that has slept. In a rollout the peers are as
+    /// busy, and a node without a processor would gain nothing by doing their work.
+    pub(crate) fn sample_crowding(&mut self, tasks: u32, now: Time) -> Duration {
+        let delay = (CROWDING_DELAY * tasks.saturating_sub(USUAL_CROWDING)).min(MAX_DELAY);
+        if !delay.is_zero() {
+            self.sample_delay(delay, now);
+            self.crowded_until = now + HALF_LIFE;
+        }
+        delay
+    }
+
+    pub(crate) fn is_crowded(&self, now: Time) -> bool {
+        now < self.crowded_until
     }
 
     pub(crate) fn sample_latency(&mut self, took: Duration) {

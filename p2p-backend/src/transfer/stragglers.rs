@@ -38,6 +38,7 @@ pub(super) struct StepTimer<'t> {
     object: Option<Object>,
     began: Instant,
     repeats: u32,
+    crowding: fn() -> u32,
 }
 
 impl UsualTimes {
@@ -48,6 +49,7 @@ impl UsualTimes {
             object,
             began: Instant::now(),
             repeats: 0,
+            crowding: nydus_host::load::crowding,
         }
     }
 }
@@ -84,7 +86,9 @@ impl StepTimer<'_> {
             }
             // The other reads may have become slower meanwhile.
             let usual = lock(&self.usual.0).get(&(object, step)).map(|(usual, _)| *usual);
-            let limit = usual.map(|usual| MIN_LIMIT.max(usual * FACTOR) * (1 << self.repeats));
+            // A read that waits for a processor would wait on another connection too.
+            let scale = (self.crowding)() << self.repeats;
+            let limit = usual.map(|usual| MIN_LIMIT.max(usual * FACTOR) * scale);
             if limit.is_some_and(|limit| self.began.elapsed() >= limit) {
                 tracing::debug!(digest = %object.0, ?step, ?usual, "slow read repeated on another connection");
                 self.repeats += 1;
@@ -106,7 +110,8 @@ mod tests {
     async fn only_an_unusual_wait_is_cut_and_only_twice() {
         let usual = UsualTimes::default();
         let mut timer = usual.timer(Some(Object(Digest([1; 32]))));
-        for (seconds, is_cut) in [(5, false), (20, false), (500, true), (500, true), (500, false)] {
+        timer.crowding = || 4;
+        for (seconds, is_cut) in [(5, false), (60, false), (5000, true), (5000, true), (5000, false)] {
             timer.begin();
             let outcome = timer.limit(Step::Piece, sleep(Duration::from_secs(seconds))).await;
             assert_eq!(outcome.is_none(), is_cut, "{seconds} s");

@@ -349,6 +349,8 @@ fn plan_home_request(node: &mut Node, traffic: &Traffic, readers: &Readers, at: 
         && is_new
         && download.urgency() == Urgency::Demand
         && !download.for_peers
+        // On busy processors, the whole group would have arrived before the home node could object.
+        && !node.cx.timing.is_crowded(now)
         // A bulk transfer does not read before the home node has answered, because home nodes limit the number of
         // such reads in the cluster.
         && !node.bulk.may_exceed_windows(at.object, now)

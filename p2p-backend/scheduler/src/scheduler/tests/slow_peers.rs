@@ -46,6 +46,20 @@ fn late_home_causes_no_registry_hedge() {
 }
 
 #[test]
+fn node_with_busy_processors_waits_longer_for_a_silent_home() {
+    for (tasks, waits) in [(2, false), (6, true)] {
+        let (mut scheduler, ..) = asking();
+        let mut commands = Vec::new();
+        for now in (START..=START + 2000).step_by(100) {
+            commands.extend(until(&mut scheduler, at(now)));
+            scheduler.note_crowding(at(now), tasks);
+        }
+        assert_eq!(is_quiet(&commands), waits, "{tasks} tasks: {commands:?}");
+        assert!(!waits || !is_quiet(&until(&mut scheduler, at(START + 4000))));
+    }
+}
+
+#[test]
 fn new_home_awaits_late_replicas_until_they_are_silent() {
     let mut scheduler = new_scheduler(Config {
         newcomer: Duration::from_secs(1000),
