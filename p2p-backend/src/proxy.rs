@@ -268,11 +268,23 @@ impl Proxy {
 
     /// Answers a request for a token with what the registry says.
     pub(crate) async fn relay_token(&self, realm: Realm, request: Request) -> Response {
+        let registry = realm.containerds_registry().map(str::to_owned);
         let outcome = match self.requests.try_acquire() {
             Ok(_permit) => self.realms.relay(realm, request).await,
             Err(_) => Err(Failure::Overloaded),
         };
-        let answer = outcome.unwrap_or_else(|failure| failure.answer(false, Resource::Repository));
+        let answer = outcome.unwrap_or_else(|failure| match registry {
+            // Of a status, containerd would report only the number.
+            Some(registry) => {
+                self.pulls.note_failed_login(registry, &failure);
+                containerd::failed_request(
+                    &failure
+                        .upstream_error()
+                        .map_or(failure.to_string(), containerd::describe),
+                )
+            }
+            None => failure.answer(false, Resource::Repository),
+        });
         count_response(&self.metrics, "other", answer.status());
         answer
     }

@@ -250,7 +250,8 @@ fn set(table: &mut Table, key: &str, flag: Option<impl Serialize>) -> Result<()>
     )
 }
 
-pub(crate) fn check_root(root: &Path) -> Result<()> {
+/// Fails for a path that cannot be the root.
+pub fn check_root(root: &Path) -> Result<()> {
     let shown = root.display();
     ensure!(root.is_absolute(), "root: {shown} is not an absolute path");
     // Commas separate mount options, and colons separate lower directories.

@@ -90,7 +90,7 @@ impl Front {
         if listener == Listener::Pods
             && !is_local
             && self.password.is_none()
-            && let Some(refusal) = Box::pin(self.refuse_stranger(connection.caller())).await
+            && let Some(refusal) = Box::pin(self.refuse_stranger(connection.caller().to_canonical())).await
         {
             return refusal;
         }

@@ -38,7 +38,6 @@ impl OwnPods {
 
     /// Whether `address` is one of this node, of one of its pods, or in a further network.
     pub(super) async fn admits(&self, address: IpAddr) -> Result<bool> {
-        let address = address.to_canonical();
         let is_known = lock(&self.admitted)
             .get(&address)
             .is_some_and(|at| at.elapsed() < MEMORY);

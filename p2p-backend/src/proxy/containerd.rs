@@ -195,7 +195,7 @@ pub(super) fn failed_request(cause: &str) -> Response {
 }
 
 /// Adds Go's words for a cause, which are those that operators search for.
-fn describe(error: &UpstreamError) -> String {
+pub(super) fn describe(error: &UpstreamError) -> String {
     let UpstreamError::Unreachable { source, .. } = error else {
         return error.to_string();
     };

@@ -42,6 +42,8 @@ pub(crate) struct Pulls {
     served: Mutex<Lru<Digest, (), MAX_MANIFESTS>>,
     /// The last one of each repository.
     refusals: Mutex<Lru<String, Refusal, MAX_REPOSITORIES>>,
+    /// The last time that each registry's token service was out of the mirror's reach, and why.
+    failed_logins: Mutex<Lru<String, (SystemTime, String), MAX_REPOSITORIES>>,
 }
 
 impl Pulls {
@@ -50,6 +52,7 @@ impl Pulls {
             started: SystemTime::now(),
             served: Mutex::default(),
             refusals: Mutex::default(),
+            failed_logins: Mutex::default(),
         }
     }
 
@@ -79,6 +82,10 @@ impl Pulls {
         lock(&self.refusals).insert(place, refusal);
     }
 
+    pub(super) fn note_failed_login(&self, registry: String, failure: &Failure) {
+        lock(&self.failed_logins).insert(registry, (SystemTime::now(), failure.to_string()));
+    }
+
     /// Returns none if the mirror has served the pull, or was not running yet.
     pub(crate) fn failure_cause(&self, pull: &Pull) -> Option<Cause> {
         let time = pull.time;
@@ -89,10 +96,16 @@ impl Pulls {
         let has_served = lock(&self.served).contains_key(&digest);
         let mut refusals = lock(&self.refusals);
         let refusal = refusals.get(&format!("{}/{}", canonical(&pull.registry), pull.repository));
-        match refusal {
+        let cause = match refusal {
             Some(refusal) if has_served => (refusal.is_for_blob && refusal.at >= time).then(|| refusal.cause.clone()),
             Some(refusal) if refusal.at + EXPLAINS_FOR >= time => Some(refusal.cause.clone()),
             _ => (!has_served).then_some(Cause::Unasked),
+        }?;
+        match lock(&self.failed_logins).get(&canonical(&pull.registry)) {
+            Some((at, error)) if cause == Cause::Login && *at + EXPLAINS_FOR >= time => {
+                Some(Cause::Failed(error.clone()))
+            }
+            _ => Some(cause),
         }
     }
 }

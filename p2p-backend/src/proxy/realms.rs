@@ -67,6 +67,13 @@ pub(crate) struct Realm {
     policy: Option<Policy>,
 }
 
+impl Realm {
+    /// Returns its registry if it stands in for containerd's token service.
+    pub(super) fn containerds_registry(&self) -> Option<&str> {
+        self.policy.map(|_| &*self.registry)
+    }
+}
+
 impl Realms {
     pub(super) fn new(services: &Services, parser: &Arc<RequestParser>) -> Self {
         Self {

@@ -24,7 +24,7 @@ use super::failure::Failure;
 use super::hub;
 use super::request::Request;
 use super::resume::{ResumeVerifier, SentPrefixes};
-use super::samples;
+use super::samples::{self, CachedCopy};
 use super::slow_resume::{SlowResume, Trickle};
 use super::uncached::Reason;
 use crate::cache::document::Document;
@@ -43,7 +43,6 @@ use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::range_reader::RangeReader;
 use crate::transfer::readers::PieceSubscriptions;
-use crate::transfer::refutation;
 use crate::transfer::verification::Verification;
 use crate::upstream::hub::deliveries;
 use crate::upstream::source::client::{KEPT_HEADERS, Outgoing};
@@ -183,18 +182,12 @@ impl Endpoint {
 
             let asked = request.header(RANGE).filter(|_| if_range_holds(request, &answer));
             // A caller that verifies has named the content, and cannot be misled.
-            let wants_anew = has_directive(&request.headers, "no-cache");
             if !request.headers.contains_key(prefetch::VERIFIES)
-                && Box::pin(self.drop_if_old(&file, asked, wants_anew)).await?
+                && let Some(pin) = self.pin_weakly_named(&file).await
+                && (Box::pin(self.drop_if_old(&file, &pin, asked)).await?
+                    || has_directive(&request.headers, "no-cache"))
             {
-                // A peer that has not heard of it may still offer old pieces.
-                let url = self.source.resolve(&file.locator, &file.credential).await?.url;
-                let response = self
-                    .source
-                    .client
-                    .send(forwarded(request, url), &file.credential)
-                    .await?;
-                return Ok(self.relay(response, None, permit));
+                return Box::pin(self.fetch_anew(request, &file, pin, permit)).await;
             }
             match self
                 .open_range(&file, access, size, asked, request.headers.contains_key(BULK))
@@ -226,39 +219,58 @@ impl Endpoint {
         }
     }
 
-    /// Drops the cluster's copy of a file that only a weak `ETag` names, if a sample of the range `asked` differs from
-    /// the source's, or with `wants_anew`. Returns whether it has.
-    async fn drop_if_old(&self, file: &File, asked: Option<&str>, wants_anew: bool) -> Result<bool, Failure> {
+    /// Returns the cache's entry for a file that only a weak `ETag` names.
+    async fn pin_weakly_named(&self, file: &File) -> Option<Pin> {
         // With a warning, the source is down and the operator wants the last known file.
         let is_checked = samples::is_weakly_named(&file.document) && file.document.header(WARNING.as_str()).is_none();
-        let Some((access, size)) = self.shared(file).filter(|(_, size)| is_checked && *size > 0) else {
-            return Ok(false);
-        };
-        let Object(digest) = access.object;
-        self.driver.wake(digest).await;
-        let Some(pin) = self.store.pin(digest, size) else {
-            return Ok(false);
-        };
+        let (access, size) = self.shared(file).filter(|(_, size)| is_checked && *size > 0)?;
+        self.driver.wake(access.object.0).await;
+        self.store.pin(access.object.0, size)
+    }
+
+    /// Drops the cluster's copy of a file if a sample of the range `asked` differs from the source's. Returns whether it
+    /// does.
+    async fn drop_if_old(&self, file: &File, pin: &Pin, asked: Option<&str>) -> Result<bool, Failure> {
+        let (access, size) = self.shared(file).ok_or(Failure::Unshared)?;
         let range = match Wanted::of(asked, size) {
             Wanted::Whole => 0..size,
             Wanted::Part(range) => range,
             Wanted::Unsatisfiable => return Ok(false),
         };
-        if !wants_anew {
-            let context = Arc::new(self.context(file, access, size)?);
-            let differs = samples::differs(&self.driver, &self.upstreams, &pin, &context, range);
-            match tokio::time::timeout(self.source.timeouts.headers, differs).await {
-                Ok(Ok(true)) => tracing::warn!(
-                    source = %self.source.client.name,
-                    file = file.locator,
-                    "the file was replaced by one with the same ETag; dropping the old one"
-                ),
-                // The source has just confirmed the ETag, and the read reports any error that lasts.
-                _ => return Ok(false),
-            }
+        let copy = CachedCopy::of(&self.driver, pin);
+        let context = Arc::new(self.context(file, access, size)?);
+        let differs = samples::differs(&self.driver, &self.upstreams, pin, &context, range);
+        // The source has just confirmed the ETag, and the read reports any error that lasts.
+        let is_old = matches!(
+            tokio::time::timeout(self.source.timeouts.headers, differs).await,
+            Ok(Ok(true))
+        );
+        if is_old {
+            copy.drop_everywhere(&file.locator).await;
         }
-        refutation::drop_everywhere(&self.driver, &pin).await;
-        Ok(true)
+        Ok(is_old)
+    }
+
+    /// Passes a file on from its source, because a peer may still offer old pieces. A cached copy that differs from it is
+    /// dropped.
+    async fn fetch_anew(
+        &self,
+        request: &Request,
+        file: &File,
+        pin: Pin,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<Response, Failure> {
+        let url = self.source.resolve(&file.locator, &file.credential).await?.url;
+        let response = self
+            .source
+            .client
+            .send(forwarded(request, url), &file.credential)
+            .await?;
+        let answer = self.relay(response, None, permit);
+        Ok(match answer.status() {
+            StatusCode::OK => answer.map(|body| CachedCopy::of(&self.driver, &pin).compare(body, &file.locator)),
+            _ => answer,
+        })
     }
 
     /// Asks the hub about a file whose delivery is in doubt. Returns the file as it is now if its hash or size differs.
@@ -601,8 +613,10 @@ impl Endpoint {
             file.document.head.object.get_or_insert(Object::unchecked(&[]).0.0);
         }
         let (access, size) = self.shared(&file).ok_or(Failure::Unshared)?;
-        if matches!(validation, Validation::Name(_)) {
-            Box::pin(self.drop_if_old(&file, None, false)).await?;
+        if matches!(validation, Validation::Name(_))
+            && let Some(pin) = self.pin_weakly_named(&file).await
+        {
+            Box::pin(self.drop_if_old(&file, &pin, None)).await?;
         }
 
         // A cached copy is loaded first, because a verified one refutes any other size that the source states.

@@ -3,24 +3,29 @@
 //! nginx and Apache make it of a file's size and time, which a reproducible build keeps the same. So a random part of
 //! what a caller would get is compared with the source's.
 
+use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
+use axum::body::Body;
 use bytes::BytesMut;
+use futures::{TryStreamExt as _, stream};
 use http::StatusCode;
 use http::header::ETAG;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::port::Upstream;
+use nydus_scheduler::protocol::Sum;
 use rand::seq::IteratorRandom as _;
 
 use crate::cache::document::Document;
 use crate::cache::store::Pin;
 use crate::origin::error::UpstreamError;
-use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::range_reader::RangeReader;
 use crate::transfer::readers::PieceSubscriptions;
+use crate::transfer::{Driver, refutation};
 use crate::upstream::{Call, Upstreams};
 
 /// Bytes that are compared. A file of settings has no more.
@@ -33,6 +38,70 @@ pub(super) fn is_weakly_named(document: &Document) -> bool {
     let etag = document.header(ETAG.as_str()).unwrap_or_default();
     let mut runs = etag.split(|letter: char| !letter.is_ascii_hexdigit());
     document.object().is_some_and(|object| !object.has_hash()) && runs.all(|run| run.len() < HASH_DIGITS)
+}
+
+/// The cluster's copy of a file, as it was at some time.
+pub(super) struct CachedCopy {
+    driver: Arc<Driver>,
+    pin: Pin,
+    mismatches: u64,
+}
+
+impl CachedCopy {
+    pub(super) fn of(driver: &Arc<Driver>, pin: &Pin) -> Self {
+        Self {
+            driver: driver.clone(),
+            pin: pin.clone(),
+            mismatches: pin.mismatches.load(Ordering::SeqCst),
+        }
+    }
+
+    /// Does nothing if it was dropped already, because that would end the downloads of the new file.
+    pub(super) async fn drop_everywhere(&self, file: &str) {
+        if self.pin.mismatches.load(Ordering::SeqCst) == self.mismatches {
+            tracing::warn!(
+                file,
+                "the file was replaced by one with the same ETag; dropping the old one"
+            );
+            refutation::drop_everywhere(&self.driver, &self.pin).await;
+        }
+    }
+
+    /// Passes on the `body` that the source has sent for the whole file, and drops this copy if a piece differs.
+    pub(super) fn compare(self, body: Body, file: &str) -> Body {
+        let sums: HashMap<u64, Sum> = self.pin.ready_pieces().into_iter().collect();
+        let state = (
+            self,
+            file.to_owned(),
+            sums,
+            body.into_data_stream(),
+            0,
+            blake3::Hasher::new(),
+        );
+        Body::from_stream(stream::try_unfold(state, async |mut state| {
+            let (copy, file, sums, body, at, hash) = &mut state;
+            let Some(bytes) = body.try_next().await? else {
+                return Ok::<_, axum::Error>(None);
+            };
+            let mut rest = &bytes[..];
+            while !rest.is_empty() && !sums.is_empty() && *at < copy.pin.size() {
+                let piece = *at / PIECE;
+                let end = copy.pin.extent(piece).end;
+                let (part, further) = rest.split_at(rest.len().min((end - *at) as usize));
+                hash.update(part);
+                *at += part.len() as u64;
+                rest = further;
+                if *at == end && sums.remove(&piece).is_some_and(|sum| hash.finalize() != sum) {
+                    copy.drop_everywhere(file).await;
+                    sums.clear();
+                }
+                if *at == end {
+                    hash.reset();
+                }
+            }
+            Ok(Some((bytes, state)))
+        }))
+    }
 }
 
 /// Compares a random part of `range` in the cluster's copy of a file with the source's.

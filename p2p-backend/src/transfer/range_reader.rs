@@ -46,6 +46,7 @@ pub(crate) struct RangeReader {
     driver: Arc<Driver>,
     pin: Pin,
     context: Arc<FetchContext>,
+    start: u64,
     at: u64,
     end: u64,
     subscriptions: BTreeMap<u64, PieceSubscription>,
@@ -123,6 +124,7 @@ impl RangeReader {
             driver,
             pin,
             context,
+            start: at,
             at,
             end,
             subscriptions,
@@ -287,6 +289,10 @@ impl RangeReader {
                 continue;
             };
 
+            if self.starts_over()? {
+                continue;
+            }
+
             bytes.truncate(usize::try_from(self.end - self.at).unwrap_or(usize::MAX));
             // The check comes before the delivery, so that a caller never gets the end of a wrong blob.
             let are_last = bytes.len() as u64 == self.left();
@@ -307,6 +313,28 @@ impl RangeReader {
         }
         self.subscriptions.clear();
         Ok(None)
+    }
+
+    /// Whether a file without a hash was replaced before the first bytes were sent. Fails if that was later, because
+    /// nothing would show that the caller has parts of two files.
+    fn starts_over(&mut self) -> Result<bool, Arc<UpstreamError>> {
+        let mismatches = self.pin.mismatches.load(Ordering::SeqCst);
+        if self.pin.has_check() || mismatches == self.mismatches {
+            return Ok(false);
+        }
+        if self.at > self.start {
+            let by = self
+                .driver
+                .upstreams
+                .links()
+                .name(Upstream::Registry, self.context.registry());
+            let reason = "the file was replaced while it was being sent; download it again";
+            return Err(Arc::new(UpstreamError::invalid(by, reason)));
+        }
+        self.mismatches = mismatches;
+        self.subscriptions.clear();
+        self.retry()?;
+        Ok(true)
     }
 
     /// Moves past `length` bytes of the piece that ends at the offset `piece_end`.

@@ -29,6 +29,7 @@ async fn login_goes_only_to_the_token_service_that_the_registry_has_named() {
     };
     let server = Server::start(|seen| match seen.path().split('/').nth(2) {
         Some(host) => {
+            let host = host.replace("closed", "registry.test:444");
             let challenge = format!("Bearer realm=\"https://{host}/token?tenant=a\",service=\"test\"");
             Reply::new(401).header("WWW-Authenticate", challenge)
         }
@@ -81,5 +82,15 @@ async fn login_goes_only_to_the_token_service_that_the_registry_has_named() {
         assert_ne!(Answer::to("GET", &url, &[login]).unwrap().status, 200, "{url}");
     }
     assert_eq!(server.count("/token"), 2);
+
+    // Nothing listens at this port, and containerd quotes a location that it cannot parse.
+    let closed = realm(&node, "closed", AGENT);
+    let path = closed.strip_prefix(&format!("http://{}", node.listen)).unwrap();
+    let answer = node.ask(&node.listen, "GET", path, &[login]).unwrap();
+    assert!(
+        answer.headers["location"].contains("connection refused"),
+        "{:?}",
+        answer.headers
+    );
     assert!(!node.log().contains("dXNlcjpzZWNyZXQ") && !node.log().contains("refresh_token"));
 }

@@ -102,7 +102,8 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
         selection.all = options.all;
         selection.named = options.registries.iter().map(|name| (name.clone(), None)).collect();
     }
-    let plan = Plan::new(&selection, containerd.as_ref().zip(dump.as_ref()), &journal)?;
+    let mut plan = Plan::new(&selection, containerd.as_ref().zip(dump.as_ref()), &journal)?;
+    plan.unusable.take().map_or(Ok(()), Err)?;
 
     // The error of a taken address is put off only if an earlier run has sent an engine there, which this one must
     // take back.
@@ -177,6 +178,8 @@ pub(crate) struct Plan<'a> {
     config: Edits,
     /// Set if another program has the mirror's address. No `hosts.toml` then names it.
     port: Option<anyhow::Error>,
+    /// Set if a `hosts.toml` cannot be edited, and is left out.
+    unusable: Option<anyhow::Error>,
 }
 
 impl<'a> Plan<'a> {
@@ -219,7 +222,8 @@ impl<'a> Plan<'a> {
         } else {
             selection
         };
-        let mut hosts = folders::changes(&setting.directories(), Path::new(CERTS), routed, &mut hosts_journal)?;
+        let (mut hosts, unusable) =
+            folders::changes(&setting.directories(), Path::new(CERTS), routed, &mut hosts_journal)?;
         // That file may only go after Docker's entry in `registry-mirrors`, so Docker's plan looks after it.
         if engines::has_hub_file()? {
             let path = folders::hub_path(Path::new(CERTS));
@@ -232,6 +236,7 @@ impl<'a> Plan<'a> {
             hosts_journal,
             config,
             port,
+            unusable,
         })
     }
 
@@ -255,7 +260,7 @@ impl<'a> Plan<'a> {
             }
             journal.save()?;
         }
-        outcome.and_then(|step| self.port.map_or(Ok(step), Err))
+        outcome.and_then(|step| self.port.or(self.unusable).map_or(Ok(step), Err))
     }
 
     /// Applies the planned change of CRI's `config_path`. Returns instructions instead if the operator has to make it.

@@ -233,10 +233,12 @@ async fn layers_go_to_containerds_disk() -> Result<()> {
         return Ok(());
     };
     let node = &testbed.nodes[0];
-    node.sh(
-        "mkdir /srv/large; mount -t tmpfs large /srv/large; systemctl stop containerd
-         sed -i -e '/^root *=/d' -e '1i root = \"/srv/large\"' /etc/containerd/config.toml; systemctl start containerd",
-    )?;
+    // With the usual name below it, the path of a socket would be too long.
+    let disk = "/srv/nvme-Amazon_EC2_NVMe_Instance_Storage_AWS1234567890/containerd";
+    node.sh(&format!(
+        "mkdir -p {disk}; mount -t tmpfs large {disk}; systemctl stop containerd
+         sed -i -e '/^root *=/d' -e '1i root = \"{disk}\"' /etc/containerd/config.toml; systemctl start containerd"
+    ))?;
     deliver(Format::Deb, Release::Current, &testbed.nodes)?;
     let said = node.sh("apt-get install -y ./shoal_*.deb; shoal-node install; shoal-node install")?;
     ensure!(!said.contains("does not apply"), "{said}");
@@ -244,7 +246,7 @@ async fn layers_go_to_containerds_disk() -> Result<()> {
     convert(node, 1)?;
     let app = App::start(node, 1).await?;
     app.read_cold().await?;
-    node.sh("ls -d /srv/large/io.containerd.snapshotter.v1.nydus/snapshots/*/fs")?;
+    node.sh(&format!("ls -d {disk}/nydus/snapshots/*/fs"))?;
     node.sh(&format!("! ls -d {ROOT}/snapshots/*"))?;
     node.sh("nydusctl cache ls | grep /app; shoal-node doctor")?;
     app.remove().await

@@ -420,6 +420,11 @@ async fn mirror_takes_the_proxy_and_the_lent_account() -> Result<()> {
             named.contains("registry.configs") == (kind == Kind::Account),
             "{kind:?}: {named}"
         );
+        let top = pair.shoal.top()?;
+        ensure!(
+            top.contains("went past the mirror") == (kind == Kind::Account),
+            "{kind:?}: {top}"
+        );
         ensure!(
             !pair.shoal.logs().contains(side::PROXY_PASSWORD),
             "a log has the proxy's password"

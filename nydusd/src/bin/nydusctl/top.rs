@@ -46,11 +46,14 @@ struct Sample {
 
 async fn ask(mirror: &Mirror) -> anyhow::Result<(Cluster, Unshared)> {
     let cluster: Cluster = get(mirror, "/status").await?;
+    let mut unshared: Unshared = get(mirror, "/status/unshared").await?;
+    // Without a cluster, only the registries that were sent to the mirror are expected there.
     if cluster.nodes.iter().all(|node| node.address.is_empty()) {
-        // A mirror without a cluster has no peers to share with.
-        return Ok((cluster, Unshared::default()));
+        unshared.unlisted.clear();
+        unshared.bypassed.clear();
+        unshared.rewritten.clear();
     }
-    Ok((cluster, get(mirror, "/status/unshared").await?))
+    Ok((cluster, unshared))
 }
 
 async fn get<T: DeserializeOwned>(mirror: &Mirror, path: &str) -> anyhow::Result<T> {

@@ -1,5 +1,6 @@
 //! Files of HTTP servers and S3.
 
+use std::io::{Read as _, Write as _};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -295,4 +296,30 @@ fn file_that_is_replaced_under_its_etag_is_noticed() {
     replace(&patched);
     assert_whole(&get(&nodes[0], path, &[NO_CACHE]), &patched);
     assert_whole(&get(&nodes[1], path, &[]), &patched);
+}
+
+#[test]
+fn running_download_never_joins_two_files_with_one_etag() {
+    let old = Content::noise(1, 40 * MIB);
+    let current = std::sync::Arc::new(std::sync::Mutex::new(old.clone()));
+    let served = current.clone();
+    let answer = move |request: &Request| Response::file(request, &served.lock().unwrap()).header("ETag", "\"1-2\"");
+    let server = Server::start(Ipv4Addr::LOCALHOST.into(), answer).unwrap();
+    let node = cluster(&[source("data", "files", &server.url())]).remove(0);
+    let path = "/files/data/weights.bin";
+    assert_whole(&get(&node, path, &[]), &old);
+
+    for (next, is_broken_off) in [(old.clone(), false), (Content::noise(2, old.size), true)] {
+        let mut slow = std::net::TcpStream::connect(&node.listen).unwrap();
+        write!(slow, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
+        let mut received = vec![0; MIB as usize];
+        slow.read_exact(&mut received).unwrap();
+
+        *current.lock().unwrap() = next.clone();
+        assert_whole(&get(&node, path, &[NO_CACHE]), &next);
+        let outcome = slow.read_to_end(&mut received);
+        let body = &received[received.windows(4).position(|it| it == b"\r\n\r\n").unwrap() + 4..];
+        assert!(old.bytes().starts_with(body), "{outcome:?}");
+        assert_eq!((body.len() as u64) < old.size, is_broken_off, "{outcome:?}");
+    }
 }

@@ -3,8 +3,8 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, ensure};
-use nydus_snapshotter::config::ROOT;
+use anyhow::{Context as _, Result, ensure};
+use nydus_snapshotter::config::{ROOT, check_root};
 use nydus_snapshotter::layout::Layout;
 
 use crate::containerd::Containerd;
@@ -27,7 +27,12 @@ pub(super) fn replacement(containerd: &Containerd, dump: &Dump, present: &Path) 
         return Ok(None);
     };
     if files::list(&Layout::new(present).snapshots())?.is_empty() {
-        return Ok(Some(Path::new(&theirs).join(NAME)));
+        // The root's sockets limit its length.
+        let [usual, short] = [NAME, "nydus"].map(|name| Path::new(&theirs).join(name));
+        let root = if check_root(&usual).is_ok() { usual } else { short };
+        let fix = "set `root` in the snapshotter's config.toml to another directory on that disk, and repeat this";
+        check_root(&root).with_context(|| format!("the layers cannot go beside containerd's; {fix}"))?;
+        return Ok(Some(root));
     }
     ensure!(
         dump.stage() == Stage::Selected,

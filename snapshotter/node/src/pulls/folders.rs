@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use nydus_host::input;
+use nydus_host::{input, text};
 use nydus_snapshotter::docker::HUB;
 use nydus_snapshotter::hosts::registry_of;
 use toml::{Table, Value};
@@ -26,6 +26,8 @@ const FILE: &str = "hosts.toml";
 const DEFAULT: &str = "_default";
 /// Begins a file where there was none.
 pub(super) const HEADER: &str = "# Written by shoal-node, which also removes it.\n";
+/// Marks such a file, among the mirror's lines, once the operator has edited it.
+const FOLLOWS: &str = "# shoal-node also keeps the certificates of this folder in `ca` and `client` above.";
 
 /// The `hosts.toml` files have a journal of their own, because they outlast a change of containerd's that is undone.
 pub(super) fn open_journal() -> Result<Journal> {
@@ -58,12 +60,14 @@ pub(super) fn hub_change(docker: &Path, wanted: Option<&HubFile>, journal: &mut 
 
 /// Returns the changes after which exactly the selected registries have the mirror. New files go into the first of
 /// containerd's `directories`, and into that of `docker`, which may be one of them.
+///
+/// A file that cannot be used holds up no other registry. It stays as it is, and the first such error is returned too.
 pub(super) fn changes(
     directories: &[PathBuf],
     docker: &Path,
     selection: &Selection,
     journal: &mut Journal,
-) -> Result<Vec<Change>> {
+) -> Result<(Vec<Change>, Option<anyhow::Error>)> {
     let mut folders = Vec::new();
     for directory in directories {
         folders.extend(list(directory)?.into_iter().filter(|path| path.is_dir()));
@@ -73,6 +77,7 @@ pub(super) fn changes(
     // The plan starts from the operator's files as they would be without our edits.
     let originals = originals(&journal.with_edited(Reader::Hosts, files), journal)?;
     let mut wanted = originals.clone();
+    let mut planned = Vec::new();
     let docker = [docker.to_owned()];
     let mut operators = Operators {
         directories: &docker,
@@ -86,7 +91,7 @@ pub(super) fn changes(
             keys.insert("server".to_owned(), format!("http://{name}").into());
             keys.insert("skip_verify".to_owned(), true.into());
         }
-        wanted.extend(file_with_mirror(&operators, name, None, keys, selection.mirror, &[])?);
+        planned.push(file_with_mirror(&operators, name, None, keys, selection.mirror, &[]));
     }
 
     operators.directories = directories;
@@ -101,8 +106,24 @@ pub(super) fn changes(
         names.entry(DEFAULT.into()).or_default();
     }
     for (name, server) in &names {
-        let file = file_with_mirror(&operators, name, server.as_deref(), Table::new(), selection.mirror, &[])?;
-        wanted.extend(file);
+        planned.push(file_with_mirror(
+            &operators,
+            name,
+            server.as_deref(),
+            Table::new(),
+            selection.mirror,
+            &[],
+        ));
+    }
+    let mut unusable = None;
+    for file in planned {
+        match file {
+            Ok(file) => wanted.extend(file),
+            Err(error) => unusable = unusable.or(Some(error)),
+        }
+    }
+    if unusable.is_some() {
+        wanted.retain(|_, text| text.as_ref().is_none_or(|text| text::from_toml::<Table>(text).is_ok()));
     }
 
     let mut changes = Vec::new();
@@ -111,7 +132,7 @@ pub(super) fn changes(
     }
     // `_default` comes last and goes first, so that after a kill it hides no folder of a later directory.
     changes.sort_by_key(|change| change.path.ends_with("_default/hosts.toml") == change.after.is_some());
-    Ok(changes)
+    Ok((changes, unusable))
 }
 
 /// Returns the path and text of the `hosts.toml` that gives the registry `name` the mirror. It starts from the
@@ -146,15 +167,24 @@ fn file_with_mirror(
         defaults.insert("server".to_owned(), url.into());
     }
 
+    let current = files::read(&path)?.unwrap_or_default();
+    let was_ours = current.starts_with(HEADER) || current.contains(FOLLOWS);
+    let follows = was_ours && own.is_some() && text.is_some();
+
     let edit = || {
         let text = match text.zip(source.as_ref()) {
+            Some((text, folder)) if follows => hosts_file::with_certificates(&text, folder, &defaults)?,
             Some((text, _)) if own.is_some() => text,
             Some((text, source)) => HEADER.to_owned() + &hosts_file::with_absolute_paths(&text, source)?,
             // The defaults go outside the mirror's lines, so that they stay if the operator takes the file over.
             None => HEADER.to_owned() + &hosts_file::lines(&defaults),
         };
         let registry = Some(name).filter(|name| *name != DEFAULT);
-        hosts_file::with_mirror(&text, registry, mirror, defaults, others)
+        let edited = hosts_file::with_mirror(&text, registry, mirror, defaults, others)?;
+        anyhow::Ok(match follows {
+            true => edited.replacen(block::BEGIN, &format!("{}\n{FOLLOWS}", block::BEGIN), 1),
+            false => edited,
+        })
     };
     let file = source.as_ref().map_or(path.clone(), |source| source.join(FILE));
     let context = || {
@@ -236,7 +266,7 @@ pub(super) fn has_outdated_certificates(folder: &Path) -> Result<bool> {
     let Some(text) = files::read(&folder.join(FILE))?.filter(|text| text.starts_with(HEADER)) else {
         return Ok(false);
     };
-    let named = certificate_paths(&nydus_host::text::from_toml(&text)?);
+    let named = certificate_paths(&text::from_toml(&text)?);
     let present = certificate_paths(&certificates(folder)?);
     Ok(!present.is_subset(&named) || named.iter().any(|path| !folder.join(path).exists()))
 }

@@ -203,6 +203,28 @@ pub(super) fn with_absolute_paths(text: &str, folder: &Path) -> Result<String> {
     Ok(file.to_string())
 }
 
+/// Returns `text` with the `present` certificates of `folder` in place of those that it names there.
+pub(super) fn with_certificates(text: &str, folder: &Path, present: &Table) -> Result<String> {
+    let is_foreign = |entry: &Value| {
+        let first = as_list(entry).into_iter().next();
+        !first.is_some_and(|path| {
+            path.as_str()
+                .is_some_and(|path| Path::new(path).parent() == Some(folder))
+        })
+    };
+    let old = text::from_toml::<Table>(text)?;
+    let mut file: DocumentMut = text.parse()?;
+    for key in ["ca", "client"] {
+        let named = old.get(key).map(as_list).unwrap_or_default();
+        let mut wanted = Vec::from_iter(named.iter().filter(|entry| is_foreign(entry)).cloned());
+        wanted.extend(present.get(key).map(as_list).unwrap_or_default());
+        if wanted != named {
+            file[key] = toml_edit::value(Value::Array(wanted).to_string().parse::<toml_edit::Value>()?);
+        }
+    }
+    Ok(file.to_string())
+}
+
 #[cfg(test)]
 mod tests {
     use nydus_control::mirror_config::LISTEN;

@@ -49,15 +49,16 @@ pub(crate) async fn renew(node: &Node) -> Result<()> {
 
 async fn renew_hosts(node: &Node) -> Result<()> {
     // Most runs change nothing, and must not make another run wait.
-    if !plan_hosts(node, |plan| Ok(!plan.hosts.is_empty())).await? {
-        return Ok(());
+    let (is_current, unusable) = plan_hosts(node, |plan| Ok((plan.hosts.is_empty(), plan.unusable))).await?;
+    if is_current {
+        return unusable.map_or(Ok(()), Err);
     }
     let _lock = Lock::take()?;
     let apply = |mut plan: Plan<'_>| {
         plan.hosts_journal.apply(Reader::Hosts, &plan.hosts)?;
         plan.hosts_journal.remove_empty_directories()?;
         plan.hosts_journal.settle(Reader::Hosts)?;
-        plan.port.map_or(Ok(()), Err)
+        plan.port.or(plan.unusable).map_or(Ok(()), Err)
     };
     plan_hosts(node, apply).await
 }

@@ -32,7 +32,7 @@ impl Fixture {
         };
         let mut journal = Journal::open(self.0.path()).unwrap();
         let directories = [self.path("first"), self.path("second")];
-        let all = changes(&directories, &self.path("docker"), &selection, &mut journal).unwrap();
+        let (all, _) = changes(&directories, &self.path("docker"), &selection, &mut journal).unwrap();
         journal.apply(Reader::Hosts, &all[..limit.min(all.len())]).unwrap();
         if limit >= all.len() {
             journal.remove_empty_directories().unwrap();
@@ -195,4 +195,27 @@ fn file_with_rewrite_is_left_alone() {
         fixture.select(names);
         assert_eq!(fixture.tree(), before);
     }
+}
+
+#[test]
+fn certificates_are_followed_in_an_edited_file_and_beside_a_broken_one() {
+    let fixture = Fixture::with(&[("first/r.example/old.crt", ""), ("first/a.example/hosts.toml", "")]);
+    fixture.select(&["*"]);
+    let path = fixture.path("first/r.example/hosts.toml");
+    let edited = fs::read_to_string(&path).unwrap() + "[host.'https://m.example']\n";
+    fs::write(&path, edited.replacen("ca = [", "ca = ['/etc/own.crt', ", 1)).unwrap();
+    let broken = fixture.path("first/a.example/hosts.toml");
+    fs::write(&broken, "server = unquoted").unwrap();
+
+    for (old, new) in [("old", "next"), ("next", "last")] {
+        let [old, new] = [old, new].map(|name| format!("first/r.example/{name}.crt"));
+        fs::rename(fixture.path(&old), fixture.path(&new)).unwrap();
+        fixture.select(&["*"]);
+        let expected = Value::from(vec!["/etc/own.crt".into(), fixture.value(&new)]);
+        assert_eq!(fixture.hosts("first/r.example")["ca"], expected);
+    }
+    assert_eq!(fs::read_to_string(&broken).unwrap(), "server = unquoted");
+    fixture.select(&[]);
+    let left = fs::read_to_string(&path).unwrap();
+    assert!(left.contains("m.example") && !left.contains("shoal-node"), "{left}");
 }
