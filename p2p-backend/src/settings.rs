@@ -196,6 +196,7 @@ impl Settings {
     /// Returns `log_level` as the filter to install.
     ///
     /// The gossip libraries warn of what any restart of a peer causes, so they log only from `debug` on, or by name.
+    /// So does that for routes, which warns of each field that a newer kernel has added.
     /// A filter takes an unknown word such as `warning` for the name of a module, and would then drop every line.
     /// So warnings and errors are logged unless `log_level` has a level of its own.
     pub fn log_filter(&self) -> String {
@@ -206,7 +207,7 @@ impl Settings {
         let libraries = if verbose {
             "libp2p_swarm=warn"
         } else {
-            "libp2p=off,yamux=off,multistream_select=off"
+            "libp2p=off,yamux=off,multistream_select=off,netlink_packet_route=off"
         };
         // `nydus_backend` stands for the whole mirror, of which the registry client is a part.
         let mut directives = self.log_level.split(',').map(str::trim);

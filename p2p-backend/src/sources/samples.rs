@@ -112,9 +112,21 @@ pub(super) async fn differs(
     context: &Arc<FetchContext>,
     range: Range<u64>,
 ) -> Result<bool, Arc<UpstreamError>> {
-    let Some(part) = choose(driver, pin, range) else {
-        return Ok(false);
-    };
+    // An old beginning would be joined with the new rest, and a file's header changes most often.
+    let is_begun = range.start == 0 && pin.ready(0).is_some() && pin.stored() < pin.size();
+    let head = is_begun.then(|| 0..range.end.min(LENGTH));
+    let parts = choose(driver, pin, range).into_iter().chain(head);
+    let outcomes = parts.map(|part| part_differs(driver, upstreams, pin, context, part));
+    Ok(futures::future::try_join_all(outcomes).await?.contains(&true))
+}
+
+async fn part_differs(
+    driver: &Arc<Driver>,
+    upstreams: &Upstreams,
+    pin: &Pin,
+    context: &Arc<FetchContext>,
+    part: Range<u64>,
+) -> Result<bool, Arc<UpstreamError>> {
     let cached = async {
         let subscriptions = PieceSubscriptions::new();
         let mut reader = RangeReader::new(

@@ -296,6 +296,17 @@ fn file_that_is_replaced_under_its_etag_is_noticed() {
     replace(&patched);
     assert_whole(&get(&nodes[0], path, &[NO_CACHE]), &patched);
     assert_whole(&get(&nodes[1], path, &[]), &patched);
+
+    // Only the beginning of this one is cached, and that differs only in its header.
+    let path = "/files/data/begun.bin";
+    let mut bytes = Content::noise(5, 40 * MIB).bytes();
+    replace(&Content::of(&bytes));
+    assert_status(&get(&nodes[0], path, &["Range: bytes=0-999"]), &[206]);
+    nodes[0].settle();
+    bytes[0] ^= 1;
+    let patched = Content::of(bytes);
+    replace(&patched);
+    assert_whole(&get(&nodes[0], path, &[]), &patched);
 }
 
 #[test]
