@@ -140,7 +140,8 @@ async fn operators_edits_take_effect_without_a_command() -> Result<()> {
     node.sh("systemctl restart containerd nydus-p2p")?;
     let starts = node.sh(STARTS)?;
     node.until("grep ca.crt /etc/containerd/certs.d/registry.example.com/hosts.toml")?;
-    node.until("grep -e ca.crt -e CERTIFICATE /var/lib/nydus-p2p/hosts.json")?;
+    let hex = node.sh("grep -v ^- /etc/registry/ca.pem | base64 -d | od -An -v -tx1 | tr -dc 0-9a-f")?;
+    node.until(&format!("grep {hex} /var/lib/nydus-p2p/hosts.json"))?;
     ensure_mirrored(node, 1).await?;
     node.sh("systemctl stop nydus-p2p")?;
     node.cri().await?.pull(&format!("{APP}:2")).await?;

@@ -237,7 +237,7 @@ impl Pair {
                 };
                 let is_mirrors_cause = match step.fault {
                     // Without a redirect, a missing login ranks no higher than the mirror's own failure.
-                    Fault::DropsMirror => self.kind == Kind::OwnCa && cause(expected) == "401",
+                    Fault::DropsMirror => matches!(self.kind, Kind::OwnCa | Kind::Company) && cause(expected) == "401",
                     // The mirror cannot know that a refusal is for it alone.
                     Fault::FailsMirror(status @ ..429) => cause(found) == status.to_string(),
                     // containerd ranks a refused token as low as a failure of the mirror, and reports the first.
