@@ -205,10 +205,16 @@ async fn dashboard_and_rules_name_existing_metrics() -> Result<()> {
         scraped.push(node.mirror.metrics()?);
         scraped.push(Metrics::parse(&get(snapshotter, "/v1/metrics")?)?);
     }
+    // A gauge with labels has no sample on a healthy node.
+    let declarations = get(&site.nodes[0].0.mirror.metrics_listen, "/metrics")?;
+    let gauges = declarations
+        .lines()
+        .filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" gauge"));
     let existing: BTreeSet<&str> = scraped
         .iter()
         .flat_map(Metrics::samples)
         .map(|sample| sample.name.as_str())
+        .chain(gauges)
         .collect();
     let texts = queries()?.into_iter().map(|(_, query)| query + " ").collect::<String>()
         + &std::fs::read_to_string(chart_file("alerts.yaml"))?;

@@ -9,6 +9,7 @@ const LAYERS: &[&[&str]] = &[
     &[
         "backoff",
         "heap",
+        "load",
         "lru",
         "mounts",
         "notify",

@@ -6,9 +6,8 @@ use nydus_snapshotter::hosts::Cri;
 use toml_edit::Item;
 
 use crate::containerd::Containerd;
-use crate::install::root;
-use crate::reload;
 use crate::settings::Dump;
+use crate::{reload, root};
 
 const PARALLEL_UNPACKS: &[&str] = &["plugins", "io.containerd.transfer.v1.local", "max_concurrent_unpacks"];
 const SLOW_CHOWN: &[&str] = &["plugins", "io.containerd.snapshotter.v1.overlayfs", "slow_chown"];

@@ -2,7 +2,6 @@
 //! allow.
 
 pub(crate) mod refusals;
-pub(crate) mod root;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -24,7 +23,7 @@ use crate::providers::ProviderPaths;
 use crate::records::Journal;
 use crate::settings::{Dump, NYDUS, Stage};
 use crate::transaction::{Restart, Transaction};
-use crate::{adopt, caveats, files, proxy, purge, records, reload, retirement, service, starts};
+use crate::{adopt, caveats, files, proxy, purge, records, reload, retirement, root, service, starts};
 
 /// The snapshotter's key for containerd's socket.
 pub(crate) const IMAGE_SERVICE: &[&str] = &["remote", "auth", "image_service_address"];

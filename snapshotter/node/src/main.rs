@@ -40,6 +40,7 @@ mod records;
 mod reload;
 mod retire;
 mod retirement;
+mod root;
 mod selinux;
 mod service;
 mod settings;

@@ -19,7 +19,7 @@ fn no_import_points_upward() {
             &["settings"],
             &["docker", "images"],
             &["containerd"],
-            &["config_path", "providers", "reload"],
+            &["config_path", "providers", "reload", "root"],
             &["caveats", "kubelet", "pull_mode", "retirement"],
             // Changes to them.
             &["edits", "purge"],

@@ -22,7 +22,7 @@ pub(crate) fn other_disk(containerd: &Containerd, dump: &Dump, root: &Path) -> O
 
 /// Returns the root that replaces the `present` one. A root that the operator has chosen stays, and so does one with
 /// snapshots.
-pub(super) fn replacement(containerd: &Containerd, dump: &Dump, present: &Path) -> Result<Option<PathBuf>> {
+pub(crate) fn replacement(containerd: &Containerd, dump: &Dump, present: &Path) -> Result<Option<PathBuf>> {
     let Some(theirs) = other_disk(containerd, dump, present).filter(|_| present == Path::new(ROOT)) else {
         return Ok(None);
     };
