@@ -3,10 +3,14 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, ensure};
+use nydus_control::client::Client;
+use nydus_control::socket::unshared::Pull;
 use nydus_test_support::metrics::Metrics;
 use nydus_test_support::sources::answer::Answer;
+use nydus_test_support::wait;
 use nydus_tests::cluster::noise;
 use nydus_tests::image::{self, smoke};
 use nydus_tests::needs::{CONTAINERD, Need, met, program, skip_optional};
@@ -205,16 +209,11 @@ async fn dashboard_and_rules_name_existing_metrics() -> Result<()> {
         scraped.push(node.mirror.metrics()?);
         scraped.push(Metrics::parse(&get(snapshotter, "/v1/metrics")?)?);
     }
-    // A gauge with labels has no sample on a healthy node.
-    let declarations = get(&site.nodes[0].0.mirror.metrics_listen, "/metrics")?;
-    let gauges = declarations
-        .lines()
-        .filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" gauge"));
+    scraped.push(after_an_unshared_pull(&site.nodes[0].0).await?);
     let existing: BTreeSet<&str> = scraped
         .iter()
         .flat_map(Metrics::samples)
         .map(|sample| sample.name.as_str())
-        .chain(gauges)
         .collect();
     let texts = queries()?.into_iter().map(|(_, query)| query + " ").collect::<String>()
         + &std::fs::read_to_string(chart_file("alerts.yaml"))?;
@@ -243,6 +242,31 @@ async fn dashboard_and_rules_name_existing_metrics() -> Result<()> {
     ensure_failure_is_shown(&site, &name)
 }
 
+/// Returns a mirror's metrics once it has been told of a pull that has not asked it.
+async fn after_an_unshared_pull(node: &Node) -> Result<Metrics> {
+    let pull = Pull {
+        registry: "other.example".into(),
+        repository: "app".into(),
+        digest: format!("sha256:{}", "1".repeat(64)),
+        time: SystemTime::now(),
+    };
+    let body = serde_json::to_string(&[pull])?;
+    let client = Client::mirror(&node.dir.join("p2p"));
+    // The snapshotter's next report replaces this one.
+    let scrape = async || {
+        client
+            .call(axum::http::Method::PUT, "/status/pulls", body.clone().into())
+            .await?;
+        let metrics = node.mirror.metrics()?;
+        let is_counted = metrics
+            .samples()
+            .iter()
+            .any(|it| it.name == "nydus_p2p_unshared_repositories");
+        anyhow::Ok(is_counted.then_some(metrics))
+    };
+    wait::until_async("the unshared pull's metric", scrape).await
+}
+
 /// The first node has had a failed read.
 fn ensure_failure_is_shown(site: &Site, image: &str) -> Result<()> {
     let [failing, other] = [0, 1].map(|index| &site.nodes[index].0);
@@ -262,7 +286,7 @@ fn ensure_failure_is_shown(site: &Site, image: &str) -> Result<()> {
         report.contains("I/O errors, the last") && report.contains("repository app"),
         "{report}"
     );
-    let page = nydus_test_support::wait::until("the problem on another node's page", || {
+    let page = wait::until("the problem on another node's page", || {
         get(&other.mirror.metrics_listen, "/status.json")
             .ok()
             .filter(|page| page.contains("I/O errors (missing)"))
