@@ -86,7 +86,7 @@ impl Front {
     /// Refuses a request, or hands it to the component that serves it.
     async fn answer(self: Arc<Self>, mut request: Request, listener: Listener, connection: Connection) -> Response {
         let is_local = connection.is_local;
-        // Whoever has the password of the proxy is admitted by that.
+        // With a proxy password, `check_access` demands that from each remote caller instead.
         if listener == Listener::Pods
             && !is_local
             && self.password.is_none()

@@ -38,7 +38,7 @@ fn key_of(origin: &str, reference: &str) -> Digest {
     derived_key("public content, version 2", format!("{origin} {reference}"))
 }
 
-/// That of a pinned image's manifest, which only this node keeps, and which admits nobody.
+/// Returns the key of a pinned image's manifest. That document stays on this node, and grants no access.
 fn pinned_key(origin: &str, reference: &str) -> Digest {
     derived_key("pinned manifest", format!("{origin} {reference}"))
 }
