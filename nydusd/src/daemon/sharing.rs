@@ -5,10 +5,12 @@
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use nydus_host::input::if_exists;
 use nydus_host::text;
 use nydus_rafs::{BlobId, Ino};
 use nydus_registry::Route;
@@ -16,6 +18,7 @@ use nydus_registry::Route;
 use super::Daemon;
 use crate::fuse::NodeId;
 use crate::fuse::identity::Identity;
+use crate::fuse::namespace::saved::Saved;
 use crate::fuse::namespace::{ImageRef, Table, TreeError};
 use crate::fuse::shared::borrowed::Borrowed;
 use crate::fuse::shared::names::Names;
@@ -104,6 +107,21 @@ impl Daemon {
         Ok(())
     }
 
+    /// Deletes the lists that a predecessor was writing or deleting when it died. Blocks.
+    pub(super) fn delete_stray_lists(&self, saved: &Saved) -> io::Result<()> {
+        let Some(directory) = &self.0.settings.shared_files else {
+            return Ok(());
+        };
+        let needed = saved.lists();
+        for entry in if_exists(std::fs::read_dir(directory))?.into_iter().flatten() {
+            let entry = entry?;
+            if !needed.contains(entry.file_name().as_os_str()) {
+                std::fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the files that mounted images have in common with a new one. Blocks.
     pub(super) fn borrow_files(&self, image: &Instance) -> Option<Borrowed> {
         let directory = self.0.settings.shared_files.as_deref()?;
@@ -149,7 +167,7 @@ impl Daemon {
 
         let mountpoint = image.mountpoint();
         tracing::info!(mountpoint, files = files.len(), took = ?began.elapsed(), "files shared with other images");
-        let warn = |error: &std::io::Error| tracing::warn!(mountpoint, %error, "cannot save the list of shared files; the image shares none");
+        let warn = |error: &io::Error| tracing::warn!(mountpoint, %error, "cannot save the list of shared files; the image shares none");
         Borrowed::create(directory, &files).inspect_err(warn).ok()
     }
 

@@ -61,6 +61,9 @@ impl Daemon {
         let document = observer.and_then(|observer| observer.document()).map_err(failed)?;
         let mut saved: Saved = serde_json::from_slice(&document).map_err(|error| failed(error.into()))?;
         self.restore_settings(&mut saved);
+        if let Err(error) = self.delete_stray_lists(&saved) {
+            tracing::warn!(%error, "cannot delete the unused lists of shared files of the previous nydusd");
+        }
 
         let reopened = self.reopen(&saved.images);
         let mounts: HashMap<_, _> = reopened

@@ -87,6 +87,8 @@ fn hundred_releases_keep_one_inode_and_no_old_image() {
     // A successor serves the open file, whose lender is long gone.
     let mut open = File::open(sandbox.mnt().join("100").join(FILE)).unwrap();
     let holder = HolderClient::of(&sandbox.path("api.sock"));
+    // The kill may also come while a list is written that no saved table names yet.
+    std::fs::write(sandbox.mnt().with_extension("shared").join("unfinished"), "").unwrap();
     kill_and_wait(&holder);
     assert_eq!(open.read_to_end(&mut Vec::new()).unwrap(), 1 << 20);
     drop(open);

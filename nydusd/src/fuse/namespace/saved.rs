@@ -1,7 +1,7 @@
 //! The serialized tree, from which a successor restores the same node ids. The JSON keys are part of the failover
 //! layout.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fmt::Debug;
 use std::io;
@@ -165,6 +165,13 @@ impl Saved {
 
     pub(crate) fn with_cache_limits(self, cache_limits: BTreeMap<String, Limits>) -> Self {
         Self { cache_limits, ..self }
+    }
+
+    /// Returns the file names of the lists that this tree needs. A successor may spell their directory differently.
+    pub(crate) fn lists(&self) -> HashSet<&OsStr> {
+        let borrowed = self.borrowed.values().map(|list| &list.path);
+        let names = self.names.values().map(|list| &list.path);
+        borrowed.chain(names).filter_map(|path| path.file_name()).collect()
     }
 
     /// Installs this tree in `namespace`, with the images that were reopened.

@@ -19,7 +19,7 @@ use crate::fuse::inodes::{MountIndex, NodeId};
 /// What a successor needs to open the list. The JSON keys are part of the failover layout.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Description {
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     files: usize,
     /// The mounts whose node ids are used, by their indices.
     lenders: BTreeMap<u16, Identity>,

@@ -18,7 +18,7 @@ use crate::fuse::inodes::{MountIndex, NodeId};
 /// What a successor needs to open the list. The JSON keys are part of the failover layout.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Description {
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     names: usize,
     root: u64,
     /// The indices of the mounts whose node ids the files have.
