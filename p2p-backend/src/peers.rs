@@ -1,5 +1,6 @@
 //! The other nodes as this one sees them: who is a member, requests to them, and their signatures.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -87,6 +88,13 @@ impl Peers {
             .copied()
             .filter(|home| *home != me)?;
         find(&self.node()?.table(), &home)
+    }
+
+    /// Returns the cluster-wide home nodes of the first so many `groups`. This node may be one of them.
+    pub(crate) fn homes_of_groups(&self, object: Object, groups: u32) -> BTreeSet<Peer> {
+        let view = lock(&self.view).clone();
+        let home = |group: u32| view.homes(&self.peer()?, &object, group).all.first().copied();
+        (0..groups).map_while(home).collect()
     }
 
     /// None if the peer fails, or has no such route.

@@ -13,6 +13,7 @@ pub(crate) mod context;
 mod expiry;
 pub(crate) mod filling;
 mod inflight;
+pub(crate) mod leftovers;
 mod offloading;
 mod peer_requests;
 mod piece_budget;

@@ -124,6 +124,14 @@ impl Directory {
             .flat_map(move |group| group.holders(at.piece))
     }
 
+    /// Returns the listed holders of any piece of a blob.
+    pub(crate) fn all_listed_holders(&self, object: Object) -> BTreeSet<Peer> {
+        let groups = self.get(object).groups.keys();
+        let pieces = groups.flat_map(|group| Mask::ALL.pieces(*group));
+        let holders = pieces.flat_map(|piece| self.listed_holders(object.at(piece)));
+        holders.copied().collect()
+    }
+
     pub(crate) fn holders(&self, at: Place) -> impl Iterator<Item = &Peer> {
         let neighbours = self
             .neighbours(at.object)

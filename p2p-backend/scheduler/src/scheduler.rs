@@ -143,6 +143,11 @@ impl Scheduler {
             .any(|peer| self.node.peers.in_view(peer) && self.node.usable(peer))
     }
 
+    /// Returns the peers that have reported pieces of a blob to this node, as their home.
+    pub fn listed_holders(&self, object: Object) -> std::collections::BTreeSet<Peer> {
+        self.node.directory.all_listed_holders(object)
+    }
+
     /// Whether a piece is still expected on a request, for diagnostics.
     pub fn expects(&self, outgoing: OutgoingId, piece: u32) -> bool {
         self.traffic

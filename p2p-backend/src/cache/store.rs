@@ -747,6 +747,19 @@ impl Store {
         bytes
     }
 
+    /// Drops a blob that is incomplete, unless it is being read. Blocks.
+    pub(crate) fn drop_if_abandoned(&self, digest: &Digest) {
+        let _alone = lock(&self.evicting);
+        let is_abandoned = |blob: &&Arc<Blob>| !blob.is_pinned() && blob.stored() < blob.size();
+        let Some(pin) = self.index().awake.get(digest).filter(is_abandoned).map(Pin::new) else {
+            return;
+        };
+        let pieces = Vec::from_iter(pin.ready_pieces().into_iter().map(|(piece, _)| piece));
+        if !pieces.is_empty() {
+            pin.evict(&pieces, |gone| self.notify(*digest, gone.to_vec()));
+        }
+    }
+
     /// Drops the pieces of a blob that only nydusd has, so that they are fetched again. Blocks.
     pub(crate) fn reclaim(&self, pin: &Pin) {
         let pieces = pin.offloaded();

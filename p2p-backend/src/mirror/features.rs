@@ -28,7 +28,7 @@ use crate::sources::catalog::Catalog;
 use crate::status::Status;
 use crate::status::registries::Registries;
 use crate::tasks::Tasks;
-use crate::transfer::refutation;
+use crate::transfer::{leftovers, refutation};
 use crate::upstream::hub::shortcut;
 use crate::{documents, status};
 
@@ -126,6 +126,7 @@ impl Features {
                 shortcut::answer_peer,
             )
             .with(refutation::REFUTED, &services.driver, refutation::answer_peer)
+            .with(leftovers::LEFTOVERS, &services.driver, leftovers::answer_peer)
             .with(KEEP, &self.replicas, Replicas::answer_peer)
             .with(ORDER, &self.worker, Worker::answer_order)
             .with(DEMAND, &self.worker, Worker::answer_demand)

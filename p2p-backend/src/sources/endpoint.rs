@@ -39,11 +39,11 @@ use crate::serve::range::{Wanted, is_open_ended, mark_partial};
 use crate::serve::{body, prefetch};
 use crate::services::Services;
 use crate::settings::source::Kind;
-use crate::transfer::Driver;
 use crate::transfer::context::FetchContext;
 use crate::transfer::range_reader::RangeReader;
 use crate::transfer::readers::PieceSubscriptions;
 use crate::transfer::verification::Verification;
+use crate::transfer::{Driver, leftovers};
 use crate::upstream::hub::deliveries;
 use crate::upstream::source::client::{KEPT_HEADERS, Outgoing};
 use crate::upstream::source::question::{Validation, successful};
@@ -182,15 +182,21 @@ impl Endpoint {
 
             let asked = request.header(RANGE).filter(|_| if_range_holds(request, &answer));
             // A caller that verifies has named the content, and cannot be misled.
+            let mut unfinished = None;
+            let runs_to_end = is_open_ended(asked) || matches!(Wanted::of(asked, size), Wanted::Whole);
             if !request.headers.contains_key(prefetch::VERIFIES)
-                && let Some(pin) = self.pin_weakly_named(&file).await
-                && (Box::pin(self.drop_if_old(&file, &pin, asked)).await?
-                    || has_directive(&request.headers, "no-cache"))
+                && let Some(pin) = Box::pin(self.pin_weakly_named(&file, runs_to_end)).await
             {
-                return Box::pin(self.fetch_anew(request, &file, pin, permit)).await;
+                let is_old = Box::pin(self.drop_if_old(&file, &pin, asked)).await?;
+                if is_old || has_directive(&request.headers, "no-cache") {
+                    return Box::pin(self.fetch_anew(request, &file, pin, permit)).await;
+                }
+                if runs_to_end && pin.pieces() > 1 && pin.stored() < size {
+                    unfinished = Some(CachedCopy::of(&self.driver, &pin));
+                }
             }
             match self
-                .open_range(&file, access, size, asked, request.headers.contains_key(BULK))
+                .open_range(&file, access.clone(), size, asked, request.headers.contains_key(BULK))
                 .await
             {
                 Ok((opened, is_partial)) => {
@@ -206,7 +212,13 @@ impl Endpoint {
                         }
                         mark_partial(&mut answer, &opened.range, size);
                     }
+                    let range = opened.range.clone();
                     self.attach_body(&mut answer, opened, permit);
+                    if let Some(copy) = unfinished {
+                        let context = self.context(&file, access, size)?;
+                        let limit = self.source.timeouts.headers;
+                        answer = answer.map(|body| copy.confirm(body, range, self.upstreams.clone(), context, limit));
+                    }
                     return Ok(answer);
                 }
                 // The file or the rights to it may have changed since its document.
@@ -219,12 +231,17 @@ impl Endpoint {
         }
     }
 
-    /// Returns the cache's entry for a file that only a weak `ETag` names.
-    async fn pin_weakly_named(&self, file: &File) -> Option<Pin> {
+    /// Returns the cache's entry for a file that only a weak `ETag` names. For a read that `runs_to_end`, it first drops
+    /// what earlier reads have left unfinished.
+    async fn pin_weakly_named(&self, file: &File, runs_to_end: bool) -> Option<Pin> {
         // With a warning, the source is down and the operator wants the last known file.
         let is_checked = samples::is_weakly_named(&file.document) && file.document.header(WARNING.as_str()).is_none();
         let (access, size) = self.shared(file).filter(|(_, size)| is_checked && *size > 0)?;
         self.driver.wake(access.object.0).await;
+        let is_complete = |pin: Pin| pin.stored() == size;
+        if runs_to_end && size > PIECE && !self.store.pin_if_awake(&access.object.0).is_some_and(is_complete) {
+            leftovers::drop_everywhere(&self.driver, access.object, size).await;
+        }
         self.store.pin(access.object.0, size)
     }
 
@@ -614,7 +631,7 @@ impl Endpoint {
         }
         let (access, size) = self.shared(&file).ok_or(Failure::Unshared)?;
         if matches!(validation, Validation::Name(_))
-            && let Some(pin) = self.pin_weakly_named(&file).await
+            && let Some(pin) = Box::pin(self.pin_weakly_named(&file, true)).await
         {
             Box::pin(self.drop_if_old(&file, &pin, None)).await?;
         }

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use axum::body::Body;
 use bytes::BytesMut;
@@ -67,6 +68,48 @@ impl CachedCopy {
         }
     }
 
+    /// Passes on the `body` of `range`, which the source may still be sending in several reads. Its end is held back if
+    /// the source has another beginning by then, because the rest would be of a new file.
+    pub(super) fn confirm(
+        self,
+        body: Body,
+        range: Range<u64>,
+        upstreams: Arc<Upstreams>,
+        context: FetchContext,
+        limit: Duration,
+    ) -> Body {
+        let head = range.start..range.end.min(range.start + LENGTH);
+        let check = async move |sent: BytesMut| {
+            let current = of_source(&upstreams, &context, head, self.pin.size());
+            match tokio::time::timeout(limit, current).await {
+                Ok(Ok(Some(current))) if current != sent => {
+                    self.drop_everywhere(&context.path).await;
+                    Err(axum::Error::new("the file was replaced while it was being sent"))
+                }
+                // A source that has sent the whole file need not stay up.
+                _ => Ok(()),
+            }
+        };
+        let state = (
+            body.into_data_stream(),
+            range.end - range.start,
+            BytesMut::new(),
+            Some(check),
+        );
+        Body::from_stream(stream::try_unfold(state, async |mut state| {
+            let (body, left, sent, check) = &mut state;
+            let Some(bytes) = body.try_next().await? else {
+                return Ok::<_, axum::Error>(None);
+            };
+            sent.extend_from_slice(&bytes[..bytes.len().min(LENGTH as usize - sent.len())]);
+            *left = left.saturating_sub(bytes.len() as u64);
+            if let Some(check) = check.take_if(|_| *left == 0) {
+                check(sent.split()).await?;
+            }
+            Ok(Some((bytes, state)))
+        }))
+    }
+
     /// Passes on the `body` that the source has sent for the whole file, and drops this copy if a piece differs.
     pub(super) fn compare(self, body: Body, file: &str) -> Body {
         let sums: HashMap<u64, Sum> = self.pin.ready_pieces().into_iter().collect();
@@ -112,8 +155,8 @@ pub(super) async fn differs(
     context: &Arc<FetchContext>,
     range: Range<u64>,
 ) -> Result<bool, Arc<UpstreamError>> {
-    // An old beginning would be joined with the new rest, and a file's header changes most often.
-    let is_begun = range.start == 0 && pin.ready(0).is_some() && pin.stored() < pin.size();
+    // Another download may be running, here or on a peer, and its old beginning would be joined with the new rest.
+    let is_begun = range.start == 0 && pin.stored() < pin.size() && (pin.ready(0).is_some() || driver.has_peers());
     let head = is_begun.then(|| 0..range.end.min(LENGTH));
     let parts = choose(driver, pin, range).into_iter().chain(head);
     let outcomes = parts.map(|part| part_differs(driver, upstreams, pin, context, part));
@@ -156,7 +199,8 @@ fn choose(driver: &Driver, pin: &Pin, range: Range<u64>) -> Option<Range<u64>> {
     let piece = pieces().filter(is_cached).choose(random);
     let piece = piece.or_else(|| pieces().choose(random).filter(|_| driver.has_peers()))?;
     let extent = pin.extent(piece);
-    let (first, end) = (extent.start.max(range.start), extent.end.min(range.end));
+    let first = extent.start.max(range.start);
+    let end = extent.end.min(range.end);
     let start = (first..=end.saturating_sub(LENGTH).max(first)).choose(random)?;
     Some(start..end.min(start + LENGTH))
 }

@@ -19,8 +19,8 @@ use crate::cluster::PeerRoute;
 pub(crate) const REFUTED: PeerRoute = PeerRoute("/swarm/1/refuted");
 
 /// Members that are told at once.
-const CONCURRENCY: usize = 256;
-const TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const CONCURRENCY: usize = 256;
+pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An upload has no origin from which the pieces could be read again.
 fn has_origin(digest: Digest) -> bool {

@@ -267,15 +267,9 @@ fn uncached_file_is_reported_with_its_reason() {
 
 #[test]
 fn file_that_is_replaced_under_its_etag_is_noticed() {
-    let current = std::sync::Arc::new(std::sync::Mutex::new(Content::of("")));
-    let served = current.clone();
-    // As nginx makes it, of the file's time and size.
-    let answer =
-        move |request: &Request| Response::file(request, &served.lock().unwrap()).header("ETag", "\"6553f100-300000\"");
-    let server = Server::start(Ipv4Addr::LOCALHOST.into(), answer).unwrap();
+    let (server, replace) = with_one_etag(&Content::of(""));
     let nodes = cluster(&vec![source("data", "files", &server.url()); 3]);
     let path = "/files/data/weights.bin";
-    let replace = |content: &Content| *current.lock().unwrap() = content.clone();
 
     // The node that notices it has the old file, or only its peers have.
     for (seed, first) in [(1, 0), (2, 0), (3, 2), (4, 1)] {
@@ -296,26 +290,71 @@ fn file_that_is_replaced_under_its_etag_is_noticed() {
     replace(&patched);
     assert_whole(&get(&nodes[0], path, &[NO_CACHE]), &patched);
     assert_whole(&get(&nodes[1], path, &[]), &patched);
+}
 
-    // Only the beginning of this one is cached, and that differs only in its header.
-    let path = "/files/data/begun.bin";
-    let mut bytes = Content::noise(5, 40 * MIB).bytes();
-    replace(&Content::of(&bytes));
-    assert_status(&get(&nodes[0], path, &["Range: bytes=0-999"]), &[206]);
-    nodes[0].settle();
-    bytes[0] ^= 1;
+/// A server whose one file keeps its `ETag`, and the function that replaces that file.
+fn with_one_etag(content: &Content) -> (Server, impl Fn(&Content) + use<>) {
+    let current = std::sync::Arc::new(std::sync::Mutex::new(content.clone()));
+    let served = current.clone();
+    // As nginx makes it, of the file's time and size.
+    let answer =
+        move |request: &Request| Response::file(request, &served.lock().unwrap()).header("ETag", "\"6553f100-300000\"");
+    let server = Server::start(Ipv4Addr::LOCALHOST.into(), answer).unwrap();
+    (server, move |content: &Content| {
+        *current.lock().unwrap() = content.clone();
+    })
+}
+
+#[test]
+fn pieces_of_earlier_reads_never_join_a_new_file_with_their_etag() {
+    let old = Content::noise(5, 24 * MIB);
+    let (server, replace) = with_one_etag(&old);
+    let nodes = cluster(&vec![source("data", "files", &server.url()); 3]);
+    // No sample would find these two bytes, of which only the first gets cached.
+    let mut bytes = old.bytes();
+    bytes[9 * MIB as usize + 99_999] ^= 1;
+    bytes[23 * MIB as usize] ^= 1;
     let patched = Content::of(bytes);
-    replace(&patched);
-    assert_whole(&get(&nodes[0], path, &[]), &patched);
+    let range = format!("Range: bytes={}-{}", 9 * MIB, 10 * MIB - 1);
+
+    for (reader, downloader) in [(0, 0), (0, 1), (1, 2), (2, 0)] {
+        let path = format!("/files/data/{reader}-{downloader}.bin");
+        replace(&old);
+        assert_status(&get(&nodes[reader], &path, &[&range]), &[206]);
+        nodes.iter().for_each(|node| node.settle());
+        replace(&patched);
+        assert_whole(&get(&nodes[downloader], &path, &[]), &patched);
+
+        // The complete copy stays, and serves the others.
+        nodes.iter().for_each(|node| node.settle());
+        server.state().sent = 0;
+        assert_whole(&get(&nodes[(downloader + 1) % 3], &path, &[]), &patched);
+        assert!(server.state().sent < MIB, "only samples are read");
+    }
+}
+
+#[test]
+fn first_download_fails_if_its_file_is_replaced_meanwhile() {
+    let old = Content::noise(1, 200 * MIB);
+    let (server, replace) = with_one_etag(&old);
+    let node = cluster(&[source("data", "files", &server.url())]).remove(0);
+    let path = "/files/data/weights.bin";
+    let mut slow = std::net::TcpStream::connect(&node.listen).unwrap();
+    write!(slow, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
+    slow.read_exact(&mut vec![0; MIB as usize]).unwrap();
+
+    let new = Content::noise(2, old.size);
+    replace(&new);
+    let mut rest = Vec::new();
+    let outcome = slow.read_to_end(&mut rest);
+    assert!(MIB + (rest.len() as u64) < old.size, "{outcome:?}");
+    assert_whole(&get(&node, path, &[]), &new);
 }
 
 #[test]
 fn running_download_never_joins_two_files_with_one_etag() {
     let old = Content::noise(1, 40 * MIB);
-    let current = std::sync::Arc::new(std::sync::Mutex::new(old.clone()));
-    let served = current.clone();
-    let answer = move |request: &Request| Response::file(request, &served.lock().unwrap()).header("ETag", "\"1-2\"");
-    let server = Server::start(Ipv4Addr::LOCALHOST.into(), answer).unwrap();
+    let (server, replace) = with_one_etag(&old);
     let node = cluster(&[source("data", "files", &server.url())]).remove(0);
     let path = "/files/data/weights.bin";
     assert_whole(&get(&node, path, &[]), &old);
@@ -326,7 +365,7 @@ fn running_download_never_joins_two_files_with_one_etag() {
         let mut received = vec![0; MIB as usize];
         slow.read_exact(&mut received).unwrap();
 
-        *current.lock().unwrap() = next.clone();
+        replace(&next);
         assert_whole(&get(&node, path, &[NO_CACHE]), &next);
         let outcome = slow.read_to_end(&mut received);
         let body = &received[received.windows(4).position(|it| it == b"\r\n\r\n").unwrap() + 4..];
