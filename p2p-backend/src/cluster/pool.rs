@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::PeerRoute;
 use super::link::{Link, LinkError, Linker, OnStep};
 use super::peer::Peer;
-use super::routes::{DEMAND, DOCUMENT, KEEP, LOCATE, OFFER, PREHEAT, SUMMARY};
+use super::routes::{DEMAND, DOCUMENT, KEEP, LEFTOVERS, LOCATE, OFFER, PREHEAT, SUMMARY};
 use super::server::{MEMBER, PIECE_REQUEST, REPORT};
 
 /// Shorter than the server's idle timeout of 10 s, so that a connection about to close is not reused.
@@ -229,7 +229,7 @@ impl Pool {
         match path {
             PIECE_REQUEST => slot.requests.clone(),
             OFFER => slot.offers.clone(),
-            DOCUMENT | KEEP | LOCATE | SUMMARY => slot.documents.clone(),
+            DOCUMENT | KEEP | LEFTOVERS | LOCATE | SUMMARY => slot.documents.clone(),
             PREHEAT => slot.preheats.clone(),
             DEMAND => slot.demands.clone(),
             _ => slot.reports.clone(),

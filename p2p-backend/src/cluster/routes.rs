@@ -16,6 +16,7 @@ pub(super) const KEEP: &str = "/swarm/1/keep";
 pub(super) const PREHEAT: &str = "/swarm/1/preheat";
 pub(super) const DEMAND: &str = "/swarm/1/demand";
 pub(super) const LOCATE: &str = "/swarm/1/locate";
+pub(super) const LEFTOVERS: &str = "/swarm/1/leftovers";
 pub(super) const SUMMARY: &str = "/swarm/1/summary";
 
 /// The path of such a request.
@@ -24,6 +25,7 @@ pub(crate) struct PeerRoute(pub(crate) &'static str);
 
 impl PeerRoute {
     pub(crate) const LOCATE: Self = Self(LOCATE);
+    pub(crate) const LEFTOVERS: Self = Self(LEFTOVERS);
 }
 
 /// The body of a response, or none for 404.

@@ -17,7 +17,7 @@ use super::refutation::{CONCURRENCY, TIMEOUT};
 use crate::cluster::PeerRoute;
 
 /// The name of the file in the cache. The answer has the keys of the holders that the receiver knows as a home node.
-pub(crate) const LEFTOVERS: PeerRoute = PeerRoute("/swarm/1/leftovers");
+pub(crate) const LEFTOVERS: PeerRoute = PeerRoute::LEFTOVERS;
 
 /// The cluster's home nodes name those of the zones, which name the holders.
 const ROUNDS: usize = 3;
