@@ -2,7 +2,6 @@
 //! peers.
 
 use std::collections::{HashMap, HashSet};
-use std::ops::Range;
 use std::sync::{Arc, Mutex, Weak};
 
 use nydus_host::buffer::Buffer;
@@ -97,19 +96,24 @@ impl InflightPieces {
         }
     }
 
-    /// Begins to receive the bytes `within` of a piece; none if no peer has sent those before them.
-    pub(super) fn draft(&mut self, key: Key, within: Range<usize>) -> Option<Draft> {
-        let prefix = |bytes: &[u8]| bytes.get(..within.start).map(<[u8]>::to_vec);
+    /// Returns the first `length` bytes of a piece that peers have sent; nothing if they were freed meanwhile.
+    pub(super) fn beginning(&self, key: Key, length: usize) -> Vec<u8> {
+        let prefix = |bytes: &[u8]| bytes.get(..length).map(<[u8]>::to_vec);
+        let mut live = self.drafts.get(&key).into_iter().flatten().filter_map(Weak::upgrade);
+        let live = live.find_map(|draft| prefix(&lock(&draft)));
+        let begun = live.or_else(|| prefix(self.interrupted.get(&key)?));
+        begun.unwrap_or_default()
+    }
+
+    /// Begins to receive a piece of `size` bytes after its `beginning`.
+    pub(super) fn draft(&mut self, key: Key, beginning: &[u8], size: usize) -> Draft {
+        let mut bytes = Buffer::with_capacity(size);
+        bytes.extend_from_slice(beginning);
+        let draft = Arc::new(Mutex::new(bytes));
         let drafts = self.drafts.entry(key).or_default();
         drafts.retain(|draft| draft.strong_count() > 0);
-        let mut live = drafts.iter().filter_map(Weak::upgrade);
-        let live = live.find_map(|draft| prefix(&lock(&draft)));
-        let begun = live.or_else(|| prefix(self.interrupted.get(&key).map_or(&[], Buffer::as_ref)))?;
-        let mut bytes = Buffer::with_capacity(within.end);
-        bytes.extend_from_slice(&begun);
-        let draft = Arc::new(Mutex::new(bytes));
         drafts.push(Arc::downgrade(&draft));
-        Some(draft)
+        draft
     }
 
     pub(super) fn interrupt(&mut self, key: Key, draft: &Draft) {
@@ -118,5 +122,25 @@ impl InflightPieces {
         if draft.len() > kept.len() {
             *kept = std::mem::take(&mut draft);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn piece_starts_anew_once_its_interrupted_bytes_are_freed() {
+        let mut pieces = InflightPieces::default();
+        let key = (Digest([1; 32]), 0);
+        let draft = pieces.draft(key, b"", 9);
+        lock(&draft).extend_from_slice(b"begun");
+        assert_eq!(pieces.beginning(key, 4), b"begu");
+        pieces.interrupt(key, &draft);
+        drop(draft);
+        assert_eq!(pieces.beginning(key, 4), b"begu");
+
+        pieces.release(Owner::Reader(ReaderId(1)), |_| None);
+        assert_eq!(pieces.beginning(key, 4), b"");
     }
 }

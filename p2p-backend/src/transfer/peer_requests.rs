@@ -80,6 +80,8 @@ struct Receiver {
     size: Option<u64>,
     /// See [`Arrived::blob_size`].
     size_at_peer: Option<u64>,
+    /// The bytes of the piece before the request's offset.
+    beginning: Vec<u8>,
     coming: Option<PartialPiece>,
 }
 
@@ -91,7 +93,7 @@ pub(super) struct Requester {
 
 impl Requester {
     /// Sends a piece request to a peer, in a task that passes the response on to the scheduler.
-    pub(super) fn request(&self, state: &mut DriverState, outgoing: OutgoingId, to: Peer, request: PieceRequest) {
+    pub(super) fn request(&self, state: &mut DriverState, outgoing: OutgoingId, to: Peer, mut request: PieceRequest) {
         // A peer that is not in the member list has no address, and counts as having refused the connection.
         let member = self.driver.peers.node().and_then(|node| find(&node.table(), &to));
         let Some(member) = member else {
@@ -110,6 +112,14 @@ impl Requester {
             "sending a piece request"
         );
 
+        // The scheduler does not know whether the bytes of an interrupted piece are still there. If not, the response
+        // could not be used, and one healthy peer after the other would count as broken.
+        let first = request.mask.pieces(request.group).next().unwrap_or_default();
+        let beginning = state
+            .inflight
+            .beginning((request.object.0, first), request.offset as usize);
+        request.offset = beginning.len() as u32;
+
         let own = self.clone();
         let mut receiver = Receiver {
             driver: self.driver.clone(),
@@ -117,6 +127,7 @@ impl Requester {
             object: request.object,
             size: request.size,
             size_at_peer: None,
+            beginning,
             coming: None,
         };
         let object = request.object;
@@ -304,10 +315,11 @@ impl Receiver {
             return false;
         }
 
-        // A resumed piece starts with the bytes before `offset` from an earlier transfer, and fails without them.
-        let within = offset as usize..(offset + length) as usize;
-        let draft = self.driver.state().inflight.draft((self.object.0, piece), within);
-        let Some(draft) = draft else { return false };
+        let Some(beginning) = self.beginning.get(..offset as usize) else {
+            return false;
+        };
+        let key = (self.object.0, piece);
+        let draft = self.driver.state().inflight.draft(key, beginning, end as usize);
         let mut hash = Box::new(blake3::Hasher::new());
         hash.update(&lock(&draft));
         self.coming = Some(PartialPiece {
