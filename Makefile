@@ -10,7 +10,7 @@ PORTABLE := $(PACKAGED:%=$(TARGET)/%-unknown-linux-gnu/release)
 deb dist image release publish: export NATIVE := $(abspath $(TARGET))/$(MACHINE)-unknown-linux-gnu/release
 VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 # The last release. Its nodes can be upgraded and rolled back.
-RELEASED := 9bd9f280
+RELEASED := 7f4609d9
 DEMONSTRATED := containerd-nydus-grpc nydusd nydusctl nydus-image nydusify nydus-p2p shoal-demo
 
 .PHONY: help setup clients helm build portable deb dist image release publish tag demo quick test test-runner test-k8s test-vm test-all test-table hunt soak bench check check-code check-spelling clean

@@ -24,10 +24,7 @@ LINK = re.compile(r"  the second half used (\d+) % of the link")
 # A smaller change of a cost does not count, because it is within the printed digits or a few ticks.
 NEGLIGIBLE = {"egress": 0.0, "seconds": 0.1, "pause": 0.1, "messages": 0.1, "idle link, %": 2.0}
 # What a decision since that release is known to cost, as a share of the median. An entry ends with the next release.
-ACCEPTED = {
-    # The signer of one wrong blob is no longer quarantined, because the origin may have sent it those bytes.
-    ("9bd9f280", "lie: FalseAttestation", "egress"): 0.15,
-}
+ACCEPTED: dict[tuple[str, str, str], float] = {}
 
 Costs = dict[tuple[str, str], list[float]]
 

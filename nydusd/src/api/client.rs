@@ -113,8 +113,8 @@ impl Client {
     /// Fails if the daemon is too old for a live upgrade. One that does not answer may be replaced, to repair it.
     pub async fn check_upgrade(&self) -> Result<(), String> {
         match self.info().await.map(|info| info.version.package_ver) {
-            Ok(version) if matches!(&*version, "v0.1.0" | "v0.1.1" | "v0.1.2" | "v0.1.3") => Err(format!(
-                "the running nydusd is {version}: upgrade to 0.1.4 first, or stop its containers and nydusd"
+            Ok(version) if version.starts_with("v0.1.") => Err(format!(
+                "the running nydusd is {version}: upgrade to 0.2.0 first, or stop its containers and nydusd"
             )),
             Ok(_) | Err(_) => Ok(()),
         }

@@ -49,7 +49,8 @@ pub(super) enum FromHolder {
     Take {
         /// The previous nydusd crashed, as opposed to being killed.
         by_fault: bool,
-        /// Always true. Without it, a successor of 0.1.4 would replace the holder.
+        /// Always true. A successor of 0.2.0 requires the field.
+        #[serde(default)]
         extended: bool,
     },
 }

@@ -44,8 +44,7 @@ pub(crate) enum Numbers {
     NodeIds,
     /// Unique among all images of the daemon, and still distinct as doubles.
     Spaced,
-    /// The same for an image with [borrowed](super::shared::borrowed) files. 0.1.4 does not know this name, and so fails to take
-    /// over a connection that it could not serve.
+    /// The same for an image with [borrowed](super::shared::borrowed) files.
     Borrowing,
     /// Below 2^32, and unique only within the image.
     Small,

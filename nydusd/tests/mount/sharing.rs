@@ -194,7 +194,7 @@ fn remount_changes_no_shared_file() {
 
 #[test]
 #[ignore = "tool: the programs of the last release"]
-fn released_nydusd_does_not_take_shared_files_over() {
+fn released_nydusd_takes_shared_files_over() {
     let Some(released) = released("nydusd").filter(|_| can_mount()) else {
         return;
     };
@@ -208,13 +208,9 @@ fn released_nydusd_does_not_take_shared_files_over() {
     block_on(daemon.client().umount("/1")).unwrap();
     let mut open = File::open(sandbox.mnt().join("2").join(FILE)).unwrap();
     let holder = HolderClient::of(&sandbox.path("api.sock"));
-    holder.upgrade(&released).unwrap_err();
-    assert_eq!(open.read_to_end(&mut Vec::new()).unwrap(), 1 << 20);
-    drop(open);
-
-    // Without shared files it may.
-    block_on(daemon.client().umount("/2")).unwrap();
     holder.upgrade(&released).unwrap();
     daemon.wait();
+    assert_eq!(open.read_to_end(&mut Vec::new()).unwrap(), 1 << 20);
+    drop(open);
     end(&sandbox, &holder);
 }

@@ -3,13 +3,14 @@
 //! A message starts with its version, and an unknown version is an error. New fields are appended, and older nodes skip
 //! them.
 
+use nydus_rafs::Digest;
+
 use super::grid::{MAX_PIECES, Mask, Object, PIECE, Pieces};
 use super::protocol::{
     Frame, HaveMap, Holder, HolderUpdate, MAX_HOLDERS, MAX_OBJECTS, MAX_UPDATES, Origin, Other, PieceRequest, Report,
     RequestMode, Size, Summary, Urgency,
 };
 use super::view::Peer;
-use nydus_rafs::Digest;
 
 /// The protocol version.
 pub const VERSION: u8 = 1;
@@ -17,13 +18,12 @@ pub const VERSION: u8 = 1;
 pub const MAX_ORIGIN: usize = 512;
 /// That of a scoped object ends with `#` and a sha256 in hex.
 const MAX_SCOPED_ORIGIN: usize = MAX_ORIGIN + 65;
-/// Stands in for the origin of a scoped object, which follows at the end. A node without scopes would take the name for
-/// a sha256, and find the pieces wrong; it reads no such origin, and so denies the request.
+/// Stands in for the origin of a scoped object, which follows at the end of the request. 0.2.0 decodes both fields.
 const NO_SOURCE: &str = "@";
 /// Maximum message size: a have-map of four nodes for the largest object, plus headroom.
 const MAX_MESSAGE_SIZE: usize = 5 * (MAX_PIECES as usize / 8) + 4096;
 
-/// Ends a [`Frame::Public`] that rests on the registry's final answer.
+/// Ends a [`Frame::Public`]. 0.2.0 ignores the frame without it.
 const FINAL_ANSWER: u8 = 1;
 
 /// Why a message cannot be decoded.
@@ -93,10 +93,6 @@ impl<'b> Bytes<'b> {
             .ok_or(WireError::Short(self.bytes.len()))?;
         self.at += length;
         Ok(slice)
-    }
-
-    fn is_at_end(&self) -> bool {
-        self.at == self.bytes.len()
     }
 
     fn u8(&mut self) -> Result<u8, WireError> {
@@ -230,8 +226,6 @@ impl Message for PieceRequest {
         to.push(u8::from(self.urgency == Urgency::Demand));
         to.push(u8::from(self.can_read));
 
-        // An older node would take the name of a scoped object for a SHA-256 digest, and find its pieces wrong. The
-        // placeholder makes it deny the request, while newer nodes read the real origin from the end.
         put_origin(
             if self.object.is_scoped() {
                 NO_SOURCE
@@ -280,10 +274,8 @@ impl Message for PieceRequest {
         let origin = from.origin(MAX_ORIGIN)?;
         let have = from.pieces()?;
         let backlog = from.u8()?;
-        // Optional: older nodes omit it during a rolling update.
-        let unauthorized = !from.is_at_end() && from.flag("unauthorized")?;
-        // For a scoped object, the first origin is only a placeholder that makes older nodes deny the request.
-        let origin = if object.is_scoped() && !from.is_at_end() {
+        let unauthorized = from.flag("unauthorized")?;
+        let origin = if object.is_scoped() {
             from.origin(MAX_SCOPED_ORIGIN)?
         } else {
             origin
@@ -303,14 +295,6 @@ impl Message for PieceRequest {
             have,
             backlog,
         })
-    }
-}
-
-impl Frame {
-    /// Whether a [`Frame::Public`] that was decoded from `message` rests on the registry's final answer. Nodes that
-    /// omit that field take a redirect for consent.
-    pub fn is_final_in(&self, message: &[u8]) -> bool {
-        message.starts_with(&self.encode())
     }
 }
 
@@ -358,7 +342,6 @@ impl Message for Frame {
                 simple(7, &Mask::NONE);
                 to.extend(size.to_le_bytes());
                 to.extend(lasts.to_le_bytes());
-                // Receivers ignore the frame without this byte, which says that the registry's answer was final.
                 to.push(FINAL_ANSWER);
             }
         }
@@ -415,13 +398,9 @@ impl Message for Frame {
                     })
                 };
                 let others = (0..count).map(|_| other(from)).collect::<Result<_, _>>()?;
-                // Optional: older nodes omit it during a rolling update.
-                let stated = if from.is_at_end() {
-                    None
-                } else {
-                    Some((from.size()?, from.flag("sure")?))
-                };
-                let size = stated.and_then(|(size, sure)| size.map(|bytes| Size { bytes, sure }));
+                let bytes = from.size()?;
+                let sure = from.flag("sure")?;
+                let size = bytes.map(|bytes| Size { bytes, sure });
                 Self::Map(HaveMap {
                     have,
                     coming,
@@ -430,10 +409,12 @@ impl Message for Frame {
                     size,
                 })
             }
-            7 => Self::Public {
-                size: from.size()?.ok_or(WireError::Field("size"))?,
-                lasts: from.u32()?,
-            },
+            7 => {
+                let size = from.size()?.ok_or(WireError::Field("size"))?;
+                let lasts = from.u32()?;
+                from.flag("final")?;
+                Self::Public { size, lasts }
+            }
             _ => return Err(WireError::Field("kind")),
         })
     }
@@ -643,13 +624,12 @@ mod tests {
             })
     }
 
-    /// Older nodes omit the last `optional` bytes.
-    fn survives<M: Message + PartialEq + std::fmt::Debug>(message: &M, optional: usize) {
+    fn survives<M: Message + PartialEq + std::fmt::Debug>(message: &M) {
         let bytes = message.encode();
         assert_eq!(M::decode(&bytes).as_ref(), Ok(message));
         // Trailing fields of a later version are skipped; truncation is an error, not a panic.
         assert_eq!(M::decode(&[&bytes[..], b"later"].concat()).as_ref(), Ok(message));
-        for end in (0..bytes.len()).filter(|end| *end != bytes.len() - optional) {
+        for end in 0..bytes.len() {
             assert_eq!(M::decode(&bytes[..end]), Err(WireError::Short(end)), "cut at {end}");
         }
     }
@@ -657,15 +637,10 @@ mod tests {
     proptest! {
         #[test]
         fn messages_round_trip(request in request(), frame in frame(), report in report(), summary in summary()) {
-            survives(&request, 1);
-            let optional = match frame {
-                Frame::Map(_) => 9,
-                Frame::Public { .. } => 1,
-                _ => 0,
-            };
-            survives(&frame, optional);
-            survives(&report, 0);
-            survives(&summary, 0);
+            survives(&request);
+            survives(&frame);
+            survives(&report);
+            survives(&summary);
         }
 
         #[test]
@@ -696,29 +671,5 @@ mod tests {
             Err(WireError::Field("size"))
         );
         assert_eq!(Frame::decode(&[VERSION + 1]), Err(WireError::Version(VERSION + 1)));
-    }
-
-    #[test]
-    fn map_without_size_decodes() {
-        let map = |size| HaveMap {
-            have: Pieces::from(0..9),
-            backlog: 3,
-            size,
-            ..HaveMap::default()
-        };
-        let text = Frame::Map(map(Some(Size {
-            bytes: 9 << 20,
-            sure: true,
-        })))
-        .encode();
-        assert_eq!(Frame::decode(&text[..text.len() - 9]), Ok(Frame::Map(map(None))));
-    }
-
-    proptest! {
-        #[test]
-        fn request_without_unsure_flag_decodes(request in request()) {
-            let text = PieceRequest { unauthorized: true, ..request.clone() }.encode();
-            prop_assert_eq!(PieceRequest::decode(&text[..text.len() - 1]), Ok(PieceRequest { unauthorized: false, ..request }));
-        }
     }
 }

@@ -271,11 +271,8 @@ impl Receiver {
                     return false;
                 };
                 tracing::trace!(outgoing = ?self.outgoing, ?frame, "frame received");
-                match &frame {
-                    Frame::Map(map) => self.size_at_peer = map.size.map(|size| size.bytes).or(self.size_at_peer),
-                    // Older nodes call a blob public after a mere redirect, so this node asks the registry itself.
-                    Frame::Public { .. } if !frame.is_final_in(&message) => return true,
-                    _ => {}
+                if let Frame::Map(map) = &frame {
+                    self.size_at_peer = map.size.map(|size| size.bytes).or(self.size_at_peer);
                 }
                 self.driver.feed(Event::Framed {
                     outgoing: self.outgoing,

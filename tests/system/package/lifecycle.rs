@@ -221,7 +221,7 @@ fn refuses_old_nydusd(node: &Machine, prefix: &str, install: &str) -> Result<()>
         ))
     };
     let before = files()?;
-    ensure_fails(node, install, "upgrade to 0.1.4 first")?;
+    ensure_fails(node, install, "upgrade to 0.2.0 first")?;
     ensure!(files()? == before, "the refused upgrade has changed files");
     node.sh(&format!("mv nydusctl.real {program}")).map(drop)
 }

@@ -13,7 +13,7 @@ use serde_json::json;
 
 const SCRIPT: &str = include_str!("../../../systemd/package/check-upgrade");
 const PREINST: &str = include_str!("../../../systemd/package/debian/preinst");
-const ADVICE: &str = "upgrade to 0.1.4 first";
+const ADVICE: &str = "upgrade to 0.2.0 first";
 
 /// Answers two requests as a nydusd of this version.
 fn serve(socket: &Path, version: &str) -> Result<()> {
@@ -41,9 +41,9 @@ fn upgrade_under_an_old_nydusd_is_refused() -> Result<()> {
     let nydusctl = bin("nydusctl")?;
     for (version, is_refused) in [
         ("v0.1.0", true),
-        ("v0.1.3", true),
-        ("v0.1.4", false),
-        ("v0.1.30", false),
+        ("v0.1.4", true),
+        ("v0.2.0", false),
+        ("v0.10.1", false),
     ] {
         let scratch = Scratch::new("too-old")?;
         let config = scratch.path().join("config.toml");

@@ -40,7 +40,8 @@ pub(crate) struct Saved {
     /// By mount, which may be gone.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     names: BTreeMap<u16, names::Description>,
-    /// Always true. Without it, a successor of 0.1.4 would give its mounts no generation.
+    /// Always true. A successor of 0.2.0 requires the field.
+    #[serde(default)]
     handles: bool,
     /// Pending invalidations, as parent and name.
     #[serde(rename = "revoking")]

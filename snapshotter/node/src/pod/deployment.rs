@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nydus_host::space::{Balance, Data, Meter, Role, Size};
@@ -18,7 +18,7 @@ use super::package::CONFIGURATION;
 use super::{files, host};
 use crate::journal::Lock;
 use crate::node::SNAPSHOTTER_UNIT;
-use crate::{reload, retirement};
+use crate::retirement;
 
 /// The tarball's tree in the pod's image.
 const IMAGE_TREE: &str = "/proc/self/root/opt/shoal";
@@ -28,8 +28,6 @@ const PROGRAMS: &str = "/usr/local/bin";
 /// Has the next and the earlier tree during a deployment. Only here do files get both the mount and the SELinux label
 /// of the programs, so that they can become those by a hard link.
 pub(super) const STAGE: &str = "/usr/local/bin/.shoal-chart";
-/// In the tarball's tree, and beside [`PROGRAMS`].
-const UNITS: &str = "lib/systemd/system";
 const ROOM_POLL: Duration = Duration::from_secs(1);
 
 /// The text of each file.
@@ -144,26 +142,8 @@ pub(super) fn run() -> Result<()> {
         text::report(&*error)
     );
     files::remove(&staged("next"))?;
-    if reload::ensure_harmless().is_err() {
-        restore_units(&before.join("package"))?;
-    }
     activate(&before)?;
     Err(error.context("the node runs its earlier programs and configuration again"))
-}
-
-/// Puts the units of `tree` back with a time that systemd takes for unchanged. It has not read the newer ones, and the
-/// script of 0.1.4 would reload it without regard for GPUs.
-fn restore_units(tree: &Path) -> Result<()> {
-    let units = tree.join(UNITS);
-    for name in files::list(&units)?.keys() {
-        let installed = Path::new(PROGRAMS).with_file_name(UNITS).join(name);
-        let restore = || {
-            files::write(&installed, &fs::read(units.join(name))?, 0o644)?;
-            anyhow::Ok(fs::File::open(&installed)?.set_modified(SystemTime::UNIX_EPOCH)?)
-        };
-        restore().with_context(|| format!("restoring {}", installed.display()))?;
-    }
-    Ok(())
 }
 
 /// Puts a tree and its configuration into `directory`. Programs that the node has are not copied.

@@ -9,9 +9,6 @@
 //! signed-by      the keys on which it rests
 //! verdict        `proved` or `refuted`, once the indexes of other nodes were checked
 //! ```
-//!
-//! 0.1.4 would mount a layer without its base. It refuses one, because it finds no bootstrap in `fs/image/`, and cannot
-//! make one from a list in which the base has no diff IDs.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

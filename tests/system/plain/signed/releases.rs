@@ -268,7 +268,7 @@ async fn version_without_an_index_keeps_the_lazy_base_of_its_repository() -> Res
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "tool: the programs of the last release"]
-async fn released_snapshotter_refuses_layers_on_a_base_and_their_containers_read_on() -> Result<()> {
+async fn released_snapshotter_serves_layers_on_a_base() -> Result<()> {
     let (Some(released), Some(site)) = (released("containerd-nydus-grpc"), Site::new("release-rollback")?) else {
         return Ok(());
     };
@@ -277,11 +277,7 @@ async fn released_snapshotter_refuses_layers_on_a_base_and_their_containers_read
     let root = root_of(&node, &image)?;
     node.replace_snapshotter(released)?;
 
-    let refusal = output(&node, &image, "true").err().context("it has started")?;
-    ensure!(
-        format!("{refusal:#}").contains("remove the image and pull it again"),
-        "{refusal:#}"
-    );
+    output(&node, &image, "true").context("after the rollback")?;
     ensure!(content(&node, &root, "own")? == Content::noise(2, 9 * MIB).bytes() && !root.join("etc/deleted").exists());
 
     node.replace_snapshotter(nydus_tests::process::bin("containerd-nydus-grpc")?)?;

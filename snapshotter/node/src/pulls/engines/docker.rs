@@ -92,7 +92,7 @@ impl Docker {
         if hub_file.is_some() || earlier.has_hub_file {
             this.hub_change = hub_file::change(hub_file.as_ref())?;
         }
-        // 0.1.4 lists Docker Hub here too.
+        // A journal that 0.1.4 has stored lists Docker Hub here too.
         let earlier_hosts = earlier.docker_hosts.iter().filter(|(name, _)| *name != HUB);
         outcome.is_due |= !this.changes().is_empty() || !earlier_hosts.eq(hosts_files);
         for name in hosts_files.keys() {
