@@ -1,6 +1,6 @@
 //! Version and build information.
 
-use crate::api::types::BuildInfo;
+use nydusd_api::types::BuildInfo;
 
 /// Returns the build information for the API.
 pub fn info() -> BuildInfo {
@@ -27,3 +27,16 @@ pub const VERSION: &str = concat!(
     env!("SHOAL_RUSTC"),
     "\n"
 );
+
+#[cfg(test)]
+mod tests {
+    use nydusd_api::types::Version;
+
+    use super::*;
+
+    #[test]
+    fn version_output_matches_api() {
+        assert_eq!(Version::parse(&format!("nydusd {VERSION}")), Some(Version::of(&info())));
+        assert_eq!(Version::parse("Version: v1"), None);
+    }
+}

@@ -1,5 +1,5 @@
-//! The chunk cache: its files, and the state of each chunk. Does no network I/O, and is the only module that touches
-//! cache files.
+//! The chunk cache: its files, and the state of each chunk. Does no network I/O. Other programs delete cache files
+//! through [`nydusd_api::cache_files`].
 //!
 //! ```text
 //!   CacheDir -- CachedBlob (image A) -- ChunkLayout -- slots --+-- BlobCache -- CacheFile  <id>.blob.data
@@ -48,13 +48,11 @@ pub use directory::CacheError;
 pub use directory::donors::SIBLING;
 pub(crate) use directory::donors::{Donors, Wanted};
 pub(crate) use directory::eviction::{Availability, Images};
-pub use directory::usage::{Usage, list, usage};
 pub(crate) use history::Counter;
 pub(crate) use identity::Scope;
 pub(crate) use layout::{BLOCK, validate as valid_chunks};
 pub(crate) use pin::ChunkBytes;
 pub(crate) use provenance::Provenance;
-pub use provenance::withdraw_offers;
 pub(crate) use state::{ChunkState, Event};
 pub(crate) use stored::is_verbatim;
 pub(crate) use view::{CachedBlob, OpenFiles};

@@ -15,11 +15,11 @@ use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::space::Limits;
 use nydus_host::sync::lock;
 use nydus_registry::http::Pools;
+use nydusd_api::types::{DaemonInfo, DaemonState, MountInfo};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::types::{DaemonInfo, DaemonState, MountInfo};
 use crate::backend_source::{BackendSource, Responses};
 use crate::build;
 use crate::clock;
@@ -347,7 +347,7 @@ impl Daemon {
     }
 
     /// Returns the FUSE requests in progress.
-    pub(crate) fn inflight(&self) -> Vec<crate::api::types::Inflight> {
+    pub(crate) fn inflight(&self) -> Vec<nydusd_api::types::Inflight> {
         let session = self.state().session.clone();
         session.map(|session| session.inflight()).unwrap_or_default()
     }

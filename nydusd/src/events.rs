@@ -5,9 +5,8 @@ use std::sync::Mutex;
 use std::time::{Instant, SystemTime};
 
 use nydus_host::sync::lock;
-
-use crate::api::failures::Failure;
-use crate::api::types::Events;
+use nydusd_api::failures::Failure;
+use nydusd_api::types::Events;
 
 const MAX_ERRORS: usize = 500;
 

@@ -8,11 +8,10 @@
 //! the role, so the command line stays unchanged. `pkill nydusd` does not match the holder.
 
 use std::io;
-use std::path::{Path, PathBuf};
 
 use nix::sys::signal::{SigSet, Signal};
+use nydusd_api::holder::{ON, VARIABLE};
 
-mod client;
 mod holder;
 mod link;
 mod message;
@@ -20,20 +19,9 @@ mod program;
 mod scanners;
 pub(crate) mod supervisor;
 
-pub use client::{HolderClient, HolderStatus, Takeover};
 pub use holder::run;
 pub(crate) use link::Link;
 pub(crate) use message::{Connection, Inheritance};
-pub use program::runs;
-
-/// The environment variable that selects the [`Role`]: [`ON`], or one of two internal values.
-pub const VARIABLE: &str = "NYDUSD_FAILOVER";
-
-/// The value of [`VARIABLE`] that enables failover.
-pub const ON: &str = "on";
-
-/// The holder's process name. Its command line is `@`, this name, and its [socket](holder_socket).
-pub const HOLDER_NAME: &str = "nydus-holder";
 
 const HOLDER: &str = "holder";
 const SUCCESSOR: &str = "successor";
@@ -105,20 +93,9 @@ impl Inherited {
     }
 }
 
-/// Returns the holder's socket path for an API socket.
-pub fn holder_socket(apisock: &Path) -> PathBuf {
-    let mut name = apisock.as_os_str().to_owned();
-    name.push(".holder");
-    name.into()
-}
-
 /// The kernel takes the process name from the executed path, which is a descriptor's under `/proc`.
 fn set_process_name(name: &std::ffi::CStr) {
     if let Err(error) = nix::sys::prctl::set_name(name) {
         tracing::debug!(%error, "cannot set the process name");
     }
-}
-
-fn protocol_error(why: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why.into())
 }

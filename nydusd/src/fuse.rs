@@ -12,7 +12,6 @@ pub mod identity;
 pub(crate) mod inodes;
 pub(crate) mod namespace;
 pub mod noxattr;
-pub mod owners;
 pub(crate) mod requests;
 pub mod session;
 pub(crate) mod shared;

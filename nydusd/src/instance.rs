@@ -13,19 +13,18 @@ use nydus_host::sync::lock;
 use nydus_rafs::{BlobId, Ino};
 use nydus_registry::http::Pools;
 use nydus_registry::{Credential, CredentialSource, Route, RouteOptions};
+use nydusd_api::config::Config;
 use serde_json::value::RawValue;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::cache::{self, CacheDir};
-use crate::config::Config;
 use crate::events::EventLog;
 use crate::fetch::{Counters, Reuse, blocking};
 use crate::metrics::FsCounters;
 use crate::prefetch::{Image, PrefetchMetrics, Scope};
 use crate::reader::{Options, Store};
-
 use bootstrap::BootstrapFile;
 use completion::CompletionTimer;
 pub(crate) use error::InstanceError;

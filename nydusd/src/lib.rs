@@ -2,18 +2,15 @@
 //!
 //! A [`daemon::Daemon`] has one FUSE mount ([`fuse`]) with any number of images below it. Each is an
 //! [`instance::Instance`]: while it is used, a bootstrap in memory and a [`reader`] for each blob, which takes chunks
-//! from the [`cache`] or has them [`fetch`]ed from the backend in its [`config`]. A snapshotter controls the daemon
-//! through the [`api`] on a unix socket.
+//! from the [`cache`] or has them [`fetch`]ed from the backend in its configuration. A snapshotter controls the daemon
+//! through the [API](nydusd_api) on a unix socket.
 #![deny(unsafe_code)]
 
-pub mod activation;
-pub mod api;
 pub mod backend_source;
 pub mod build;
 pub mod cache;
 pub mod cli;
 mod clock;
-pub mod config;
 pub mod crashed;
 pub mod daemon;
 mod events;
@@ -29,5 +26,3 @@ mod reader;
 pub mod server;
 mod sys;
 mod trace;
-
-pub use prefetch::save_shared_profile;

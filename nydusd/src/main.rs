@@ -7,14 +7,16 @@ use anyhow::{Context, bail};
 use nydus_host::input::if_exists;
 use nydus_host::{input, text};
 use nydus_registry::BackendKind;
-use nydusd::backend_source::{BACKEND_SOURCE, BackendSource};
+use nydusd::backend_source::BackendSource;
 use nydusd::cli::{self, Action, Invocation};
 use nydusd::daemon::{Daemon, Ending, Settings, Termination};
 use nydusd::failover::{self, Inherited, Role};
 use nydusd::fuse::filesystem::Mode;
 use nydusd::fuse::session;
 use nydusd::instance::Spec;
-use nydusd::{config, crashed, limits, log, server};
+use nydusd::{crashed, limits, log, server};
+use nydusd_api::backend_source::BACKEND_SOURCE;
+use nydusd_api::config;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Runs the role that this process was started for: the holder of a FUSE connection, or the daemon.
@@ -244,7 +246,7 @@ async fn mount_afresh(daemon: &Daemon, invocation: &Invocation, role: &Role) -> 
         })?;
     }
     // This mounts the FUSE file system and returns, while its own threads serve it.
-    if invocation.fuse.bootstrap.is_none() && std::env::var_os(nydusd::fuse::noxattr::VARIABLE).is_some() {
+    if invocation.fuse.bootstrap.is_none() && std::env::var_os(nydusd_api::mount::NOXATTR_VARIABLE).is_some() {
         daemon.run_with_noxattr()?;
     } else {
         daemon.run()?;

@@ -10,8 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nydus_host::sync::lock;
 use nydus_rafs::Ino;
-
-use crate::api::types::{AccessPattern, FileMetrics, FsMetrics};
+use nydusd_api::types::{AccessPattern, FileMetrics, FsMetrics};
 
 /// The counted operations, in the API's order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -36,6 +36,7 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use nydus_rafs::Ino;
+use nydusd_api::types::PrefetchMetrics;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -45,9 +46,7 @@ use crate::fetch::Fetcher;
 use forecast::Forecast;
 pub(crate) use image::Image;
 pub(crate) use metrics::History;
-pub use metrics::PrefetchMetrics;
 use profile::shared::SharedProfile;
-pub use profile::shared::save_shared_profile;
 use readahead::{Miss, ReadAhead};
 use recorder::Recorder;
 use related::Access;

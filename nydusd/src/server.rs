@@ -15,21 +15,21 @@ use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
+use nydus_control::address::Address;
 use nydus_control::jobs;
 use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::{private, text};
+use nydusd_api::cache::{CacheChange, Prune, Verify};
+use nydusd_api::erofs::ErofsRequest;
+use nydusd_api::types::{DaemonChange, ErrorBody, MountRequest, TraceChange};
 use serde::Serialize;
 use tokio::net::UnixListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::cache::{CacheChange, Prune, Verify};
-use crate::api::erofs::ErofsRequest;
-use crate::api::types::{DaemonChange, ErrorBody, MountRequest, TraceChange};
 use crate::daemon::{Daemon, DaemonError, Ending};
 use crate::fuse::namespace::TreeError;
 use crate::trace::TRACE;
-use nydus_control::address::Address;
 
 mod connections;
 mod metrics;

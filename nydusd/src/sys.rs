@@ -4,7 +4,6 @@
 
 pub(crate) mod allocator;
 pub(crate) mod erofs;
-pub(crate) mod idmap;
 pub(crate) mod mount;
 pub(crate) mod own_mount;
 pub(crate) mod reply;

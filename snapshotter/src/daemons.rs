@@ -24,11 +24,11 @@ use nydus_host::input::if_exists;
 use nydus_host::mounts::is_mounted;
 use nydus_host::sync::lock;
 use nydus_registry::BackendKind;
-use nydusd::api::cache::CacheReport;
-use nydusd::api::client::{Client, ClientError};
-use nydusd::api::types::{DaemonState, MountRequest};
-use nydusd::config::Template;
-use nydusd::failover::HolderClient;
+use nydusd_api::cache::CacheReport;
+use nydusd_api::client::{Client, ClientError};
+use nydusd_api::config::Template;
+use nydusd_api::holder::HolderClient;
+use nydusd_api::types::{DaemonState, MountRequest};
 use tokio::sync::{OwnedRwLockWriteGuard, RwLockReadGuard};
 use tokio_util::sync::CancellationToken;
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use nydus_rafs::Digest;
 use nydus_registry::registry::Reference;
-use nydusd::fuse::owners::Owners;
+use nydusd_api::owners::Owners;
 
 /// The labels of a snapshot, as containerd sent them.
 pub type Labels = BTreeMap<String, String>;

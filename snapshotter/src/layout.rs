@@ -43,7 +43,7 @@ use std::path::{Path, PathBuf};
 use nydus_control::address::LIMIT as SOCKET_PATH_LIMIT;
 use nydus_host::mounts::is_mounted;
 use nydus_host::{input, private};
-use nydusd::fuse::owners::{DIRECTORY, Owners};
+use nydusd_api::owners::{DIRECTORY, Owners};
 
 use crate::labels::IdMap;
 

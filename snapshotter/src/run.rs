@@ -10,7 +10,7 @@ use nydus_control::offload::Name;
 use nydus_host::input::if_exists;
 use nydus_host::private::is_full;
 use nydus_registry::BackendKind;
-use nydusd::config::Template;
+use nydusd_api::config::Template;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::UnixListenerStream;
@@ -56,7 +56,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
 /// # Errors
 /// If a file is missing or an address is unavailable. No daemon has been started then.
 pub async fn serve(config: Config) -> Result<()> {
-    let sockets = nydusd::activation::sockets().context("receiving sockets from systemd")?;
+    let sockets = nydus_host::activation::sockets().context("receiving sockets from systemd")?;
     let mut terminate = signal(SignalKind::terminate()).context("catching SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("catching SIGINT")?;
 

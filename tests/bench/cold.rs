@@ -10,7 +10,7 @@ use nydus_tests::image;
 use nydus_tests::image::converted::Converted;
 use nydus_tests::node::fuse::Mounted;
 use nydus_tests::process::{self, bin, run as run_command};
-use nydusd::api::Client;
+use nydusd_api::Client;
 use serde_json::json;
 
 use crate::fixture::{Fixture, Workload};

@@ -11,9 +11,9 @@ use nix::unistd::Pid;
 use nydus_test_support::wait;
 use nydus_tests::process::{Process, bin, kill_all_below, run as run_command};
 use nydus_tests::scratch::Scratch;
-use nydusd::api::cache::CacheChange;
-use nydusd::api::{Client, MountRequest};
-use nydusd::failover::{HolderClient, ON, VARIABLE};
+use nydusd_api::cache::CacheChange;
+use nydusd_api::holder::{HolderClient, ON, VARIABLE};
+use nydusd_api::{Client, MountRequest};
 use serde_json::json;
 
 use crate::series::Series;

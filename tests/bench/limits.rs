@@ -12,7 +12,7 @@ use nydus_test_support::wait;
 use nydus_tests::node::start_mirror;
 use nydus_tests::process::{Process, bin, run as run_command};
 use nydus_tests::scratch::Scratch;
-use nydusd::api::{Client, MountRequest};
+use nydusd_api::{Client, MountRequest};
 use serde_json::json;
 
 use crate::series::Series;

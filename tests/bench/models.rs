@@ -193,7 +193,7 @@ impl Lab {
             })
         };
         let socket = dir.join("stack/snap/socket/shared/api.sock");
-        let daemon = nydusd::api::Client::new(socket);
+        let daemon = nydusd_api::Client::new(socket);
         runtime.block_on(daemon.record_trace(true))?;
 
         let begin = Instant::now();

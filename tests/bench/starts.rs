@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use nydus_tests::node::runner::Runner;
 use nydus_tests::node::{Alternative, Node, Setup, SwarmSettings, cache};
 use nydus_tests::process::{self, run as run_command};
-use nydusd::api::Client;
+use nydusd_api::Client;
 
 use crate::fixture::{Fixture, LINK, Variant, Workload};
 use crate::series::Series;

@@ -8,7 +8,7 @@ use nydus_rafs::Algorithm;
 use nydus_snapshotter::daemons::bootstrap;
 use nydus_snapshotter::layout::Layout;
 use nydus_test_support::wait;
-use nydusd::api::{Client, MountRequest};
+use nydusd_api::{Client, MountRequest};
 
 use crate::checker::LIMIT;
 use crate::rng::Rng;

@@ -1,6 +1,7 @@
 //! The system under test: a private registry, and a node with containerd and containers.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -17,8 +18,7 @@ use nydus_tests::node::{Node, Setup};
 use nydus_tests::process::{bin, run};
 use nydus_tests::registry::fixture::{Fixture, REPOSITORY};
 use nydus_tests::scratch::mounts_below;
-use nydusd::failover::{HolderClient, HolderStatus};
-use std::process::Command;
+use nydusd_api::holder::{HolderClient, HolderStatus};
 use tokio::task::JoinHandle;
 
 use crate::cache_evictor::CacheEvictor;

@@ -25,9 +25,9 @@ use nydus_rafs::{
 use nydus_scheduler::protocol::{Frame, PieceRequest, Report, Summary};
 use nydus_scheduler::wire::Message;
 use nydus_snapshotter::labels::{self, Labels};
-use nydusd::api::types::MountRequest;
-use nydusd::config::template::Template;
 use nydusd::server;
+use nydusd_api::config::template::Template;
+use nydusd_api::types::MountRequest;
 
 /// A fuzz target.
 pub type Parser = fn(&[u8]);
@@ -305,7 +305,7 @@ fn labels(bytes: &[u8]) {
 fn config(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let path = Path::new("/etc/nydus/config");
-    if let Ok(parsed) = nydusd::config::parse(text) {
+    if let Ok(parsed) = nydusd_api::config::parse(text) {
         let _ = parsed.config.ready_to_mount();
         let _ = parsed.config.echo();
     }

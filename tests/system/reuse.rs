@@ -163,7 +163,7 @@ async fn daemons_of_one_directory_share_changed_and_unchanged_blobs() -> Result<
     let containers = [("/old".to_owned(), 1)].into();
     first
         .client
-        .change_cache(&nydusd::api::cache::CacheChange {
+        .change_cache(&nydusd_api::cache::CacheChange {
             containers,
             ..Default::default()
         })

@@ -1,9 +1,11 @@
 //! Helpers that Shoal's programs share, mostly for the machine's memory, disks and mounts.
 #![deny(unsafe_code)]
 
+pub mod activation;
 pub mod backoff;
 pub mod buffer;
 pub mod heap;
+pub mod idmap;
 pub mod input;
 pub mod kubelet;
 pub mod load;

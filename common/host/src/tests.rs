@@ -7,8 +7,10 @@ use nydus_test_support::layers::assert_layers;
 /// The lowest first. The modules of one layer do not import each other.
 const LAYERS: &[&[&str]] = &[
     &[
+        "activation",
         "backoff",
         "heap",
+        "idmap",
         "load",
         "lru",
         "mounts",

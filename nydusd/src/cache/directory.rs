@@ -6,7 +6,6 @@ mod evictor;
 mod inventory;
 mod maintenance;
 mod peers;
-pub(super) mod usage;
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -20,6 +19,7 @@ use nydus_host::space::{Limits, Meter, Role};
 use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_rafs::{Algorithm, BlobId, BlobInfo, ChunkTable};
+use nydusd_api::cache_files::{DirectoryError, Usage};
 
 use super::blob::BlobCache;
 use super::export_lock::is_exported_at;
@@ -32,7 +32,6 @@ use super::{layout, memory};
 use donors::Donors;
 use eviction::{Checks, Images};
 use inventory::{Entry, Inventory};
-use usage::Usage;
 
 /// Time for a killed process to release its lock on a cache file.
 const LOCK_WAIT: Duration = Duration::from_millis(500);
@@ -41,13 +40,8 @@ const LOCK_WAIT: Duration = Duration::from_millis(500);
 #[derive(Debug, thiserror::Error)]
 pub enum CacheError {
     /// The cache directory is unusable.
-    #[error("could not use {} as cache directory (work_dir): {source}", dir.display())]
-    Directory {
-        /// The directory.
-        dir: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Directory(#[from] DirectoryError),
     /// A blob's chunk table is inconsistent.
     #[error("invalid chunk table of blob {blob}: {why}")]
     Table {
@@ -94,7 +88,7 @@ impl CacheDir {
             Err(error) if is_disk_fault(&error) => {
                 tracing::warn!(dir = %path.display(), %error, "cache directory unusable; caching is disabled");
             }
-            other => other.map_err(|source| CacheError::Directory {
+            other => other.map_err(|source| DirectoryError {
                 dir: path.clone(),
                 source,
             })?,

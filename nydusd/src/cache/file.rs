@@ -31,6 +31,7 @@ use nydus_host::sync;
 use nydus_host::uncached::Direct;
 use nydus_host::{private, uncached};
 use nydus_rafs::{Algorithm, BlobId, Chunk};
+use nydusd_api::cache_files::{DATA, IfMissing, lock};
 use xattr::FileExt as _;
 
 use super::chunk_map::{ChunkMap, Record};
@@ -84,8 +85,6 @@ pub(super) enum Written {
     Exported,
 }
 
-pub(super) const DATA: &str = ".blob.data";
-
 /// Returns the part of a blob's file names before the extension.
 pub(super) fn stem(blob: &BlobId) -> String {
     let name = blob.as_str();
@@ -94,15 +93,6 @@ pub(super) fn stem(blob: &BlobId) -> String {
     } else {
         Algorithm::Blake3.digest(name.as_bytes()).to_string()
     }
-}
-
-/// Returns whether `path` is a regular file with a name from [`data_path`].
-pub(super) fn is_data_file(path: &Path) -> bool {
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let is_copy = |suffix: &str| suffix.strip_prefix('.').is_some_and(|n| n.parse::<u32>().is_ok());
-    name.rsplit_once(DATA)
-        .is_some_and(|(_, suffix)| suffix.is_empty() || is_copy(suffix))
-        && path.symlink_metadata().is_ok_and(|metadata| metadata.is_file())
 }
 
 /// Returns the path of the `n`th copy of a blob's data file.
@@ -127,44 +117,6 @@ pub(super) fn is_named(file: &File, path: &Path) -> bool {
         (Ok(named), Ok(own)) => (named.dev(), named.ino()) == (own.dev(), own.ino()),
         (Err(error), _) => !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
         (Ok(_), Err(_)) => true,
-    }
-}
-
-/// What [`lock`] does if the file does not exist.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum IfMissing {
-    Create,
-    Fail,
-}
-
-/// Opens and locks `path`; `None` if it is locked already.
-pub(super) fn lock(path: &Path, if_missing: IfMissing) -> io::Result<Option<File>> {
-    let create = if_missing == IfMissing::Create;
-    loop {
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(create)
-            .truncate(false)
-            .mode(0o600)
-            .custom_flags(libc::O_NOFOLLOW | libc::O_CLOEXEC | libc::O_NONBLOCK)
-            .open(path)?;
-        let opened = file.metadata()?;
-        if !opened.is_file() {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
-        }
-        match file.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Ok(None),
-            Err(TryLockError::Error(error)) => return Err(error),
-        }
-        // A cleanup may have unlinked the file between open and lock.
-        match std::fs::symlink_metadata(path) {
-            Ok(named) if (named.dev(), named.ino()) == (opened.dev(), opened.ino()) => return Ok(Some(file)),
-            Ok(_) => {}
-            Err(error) if error.kind() == io::ErrorKind::NotFound && create => {}
-            Err(error) => return Err(error),
-        }
     }
 }
 

@@ -1,16 +1,7 @@
 //! What an image must present to use a cached chunk. A blob's id is not enough, because any image can name any id.
 
 use nydus_rafs::{Algorithm, Chunk, Digest};
-
-/// The hash of the repository, bucket or directory that an image is mounted from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, derive_more::Display)]
-pub(crate) struct Scope(pub(super) Digest);
-
-impl Scope {
-    pub(crate) fn of(place: &str) -> Self {
-        Self(Algorithm::Blake3.digest(place.as_bytes()))
-    }
-}
+pub(crate) use nydusd_api::cache_files::Scope;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Identity {

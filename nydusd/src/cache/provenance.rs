@@ -6,7 +6,7 @@
 //!
 //! `<blob id>.reused` is empty. It says that chunks were copied from donors, and so may be in no mirror.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
@@ -14,10 +14,10 @@ use nydus_host::input::if_exists;
 use nydus_host::{input, private};
 use nydus_rafs::profile::{ChunkKey, key};
 use nydus_rafs::{BlobId, Chunk};
+use nydusd_api::cache_files::DONOR;
 
 use super::identity::Scope;
 
-pub(super) const DONOR: &str = ".donor.";
 pub(super) const REUSED: &str = ".reused";
 /// For the 2^24 chunks that a blob can have.
 const MAX_SIZE: u64 = 16 << 24;
@@ -95,26 +95,6 @@ impl Provenance {
     pub(crate) fn unmark_reused(&self) -> io::Result<()> {
         remove_if_present(&self.reused_path())
     }
-}
-
-/// Deletes the files by which the blobs in `dir` are donors for these repositories, each named as by
-/// [`Template::repository`](crate::config::Template::repository). Blocks.
-pub fn withdraw_offers(dir: &Path, repositories: impl Iterator<Item = String>) -> io::Result<()> {
-    let scopes: HashSet<String> = repositories.map(|name| Scope::of(&name).to_string()).collect();
-    let Some(entries) = if_exists(std::fs::read_dir(dir))? else {
-        return Ok(());
-    };
-    for entry in entries {
-        let name = entry?.file_name();
-        if name
-            .to_string_lossy()
-            .split_once(DONOR)
-            .is_some_and(|(_, scope)| scopes.contains(scope))
-        {
-            remove_if_present(&dir.join(name))?;
-        }
-    }
-    Ok(())
 }
 
 fn remove_if_present(path: &Path) -> io::Result<()> {

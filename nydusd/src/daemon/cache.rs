@@ -13,11 +13,11 @@ use nydus_host::sync::lock;
 use nydus_host::text;
 use nydus_rafs::BlobId;
 use nydus_registry::Route;
-
-use super::{Daemon, Inner};
-use crate::api::cache::{
+use nydusd_api::cache::{
     BlobReport, CacheChange, CacheReport, DirectoryReport, ImageReport, Prune, Pruned, Verification, Verify,
 };
+
+use super::{Daemon, Inner};
 use crate::backend_source::BackendSource;
 use crate::cache::{Availability, CacheDir, Images};
 use crate::instance::Instance;

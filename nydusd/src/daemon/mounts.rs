@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use nydus_host::sync::{ignore_poison, lock};
 use nydus_registry::CredentialSource;
+use nydusd_api::config::{self, CacheKind, Config};
+use nydusd_api::erofs::{ErofsRequest, ErofsState};
+use nydusd_api::types::MountRequest;
 use serde_json::Value;
 
 use super::{Daemon, DaemonError, MOUNTPOINT_LOCK_TIMEOUT};
-use crate::api::erofs::{ErofsRequest, ErofsState};
-use crate::api::types::MountRequest;
 use crate::backend_source::BackendSource;
-use crate::config::{self, CacheKind, Config};
 use crate::fuse::namespace::{TreeError, components};
 use crate::instance::{Instance, InstanceError, Spec, Summary};
 use crate::reader::Store;

@@ -14,9 +14,9 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use nydus_host::backoff::doubling;
 use nydus_host::input;
 use nydus_host::sync::{ignore_poison, lock};
+use nydusd_api::config::Config;
 
 use super::{Daemon, DaemonError};
-use crate::config::Config;
 use crate::fuse::inodes::MountIndex;
 use crate::fuse::namespace::saved::Image;
 use crate::instance::{Instance, InstanceError};

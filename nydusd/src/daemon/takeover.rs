@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nydus_host::sync::lock;
+use nydusd_api::holder::{HolderClient, holder_socket};
+use nydusd_api::types::DaemonState;
 
 use super::{Daemon, DaemonError, Ending, Inheritance, Instance, Link, Saved, Session};
-use crate::api::types::DaemonState;
-use crate::failover::{Connection, HolderClient, Inherited, holder_socket, supervisor};
+use crate::failover::{Connection, Inheritance, Inherited, supervisor};
 use crate::fuse::requests::{Observer, Requests};
 use crate::fuse::session::Resumed;
 use crate::sys::mount;
@@ -190,9 +191,7 @@ impl Daemon {
         let Some(holder) = lock(&self.0.takeover_socket).take() else {
             return Err(DaemonError::Unexpected("Start"));
         };
-        let inherited = HolderClient::at(holder.clone())
-            .wait_for_handover()
-            .map_err(|error| self.failed(error))?;
+        let inherited = Inheritance::apply_to(&HolderClient::at(holder.clone())).map_err(|error| self.failed(error))?;
         self.resume(inherited, Some(holder))?;
         self.confirm_takeover();
         Ok(())

@@ -17,18 +17,18 @@ use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
+use nydus_control::address::Address;
 use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::input::if_exists;
 use nydus_host::private;
+use nydusd_api::holder::{HolderStatus, Request, Takeover, VARIABLE, protocol_error, send};
 
-use super::client::{HolderStatus, Request, Takeover};
-use super::message::{Connection, FromHolder, ToHolder, receive, send, socket_pair};
+use super::message::{Connection, FromHolder, ToHolder, receive, socket_pair};
 use super::scanners::ScannerWatch;
-use super::{SUCCESSOR, VARIABLE, program, protocol_error};
+use super::{SUCCESSOR, program};
 use crate::crashed::restore_parent_dir;
 use crate::fuse::requests::Observer;
 use crate::sys::shared;
-use nydus_control::address::Address;
 
 /// For how long successors are started. When the last has failed, readers get errors.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);

@@ -13,9 +13,10 @@ use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nydus_host::sync::lock;
+use nydusd_api::holder::{HOLDER_NAME as NAME, VARIABLE, protocol_error, send};
 
-use super::message::{FromHolder, Inheritance, ToHolder, receive, send, socket_pair};
-use super::{HOLDER, HOLDER_NAME as NAME, VARIABLE, protocol_error};
+use super::HOLDER;
+use super::message::{FromHolder, Inheritance, ToHolder, receive, socket_pair};
 use crate::fuse::Session;
 use crate::fuse::requests::Requests;
 use crate::sys::shared;

@@ -1,20 +1,15 @@
 //! Messages between nydusd and its holder: JSON packets with descriptors.
 
 use std::fs::File;
-use std::io::{self, IoSlice, IoSliceMut};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::io::{self, IoSliceMut};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 
-use nix::sys::socket::{
-    AddressFamily, ControlMessage, ControlMessageOwned, MsgFlags, SockFlag, SockType, recvmsg, sendmsg, socketpair,
-};
+use nix::sys::socket::{AddressFamily, ControlMessageOwned, MsgFlags, SockFlag, SockType, recvmsg, socketpair};
+use nydusd_api::holder::{HolderClient, MAX_MESSAGE, protocol_error};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::protocol_error;
 use crate::sys::shared;
-
-/// In bytes. This limits the command line of a successor.
-const MAX_SIZE: usize = 128 << 10;
 
 /// Per packet.
 const MAX_DESCRIPTORS: usize = 6;
@@ -87,8 +82,15 @@ impl Inheritance {
         Self::wait(shared::standard_input()?)
     }
 
+    /// Blocks until the nydusd of this holder has exited, and receives its state.
+    pub(crate) fn apply_to(holder: &HolderClient) -> io::Result<Self> {
+        let (local, remote) = socket_pair()?;
+        holder.apply(&remote)?;
+        Self::wait(local)
+    }
+
     /// Blocks until the holder sends the state.
-    pub(super) fn wait(socket: OwnedFd) -> io::Result<Self> {
+    fn wait(socket: OwnedFd) -> io::Result<Self> {
         let (message, descriptors) = receive(&socket)?;
         let mut descriptors = descriptors.into_iter();
         match (message, Connection::take(&mut descriptors)) {
@@ -112,32 +114,9 @@ pub(super) fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     )?)
 }
 
-pub(super) fn send(socket: &OwnedFd, message: &impl Serialize, descriptors: &[&dyn AsFd]) -> io::Result<()> {
-    let bytes = serde_json::to_vec(message).map_err(io::Error::other)?;
-    if bytes.len() > MAX_SIZE {
-        return Err(protocol_error(format!(
-            "the command line of nydusd has more than {MAX_SIZE} bytes"
-        )));
-    }
-    let numbers: Vec<RawFd> = descriptors
-        .iter()
-        .map(|descriptor| descriptor.as_fd().as_raw_fd())
-        .collect();
-    let rights = [ControlMessage::ScmRights(&numbers)];
-    let with = if numbers.is_empty() { &[] } else { &rights[..] };
-    sendmsg::<()>(
-        socket.as_raw_fd(),
-        &[IoSlice::new(&bytes)],
-        with,
-        MsgFlags::MSG_NOSIGNAL,
-        None,
-    )?;
-    Ok(())
-}
-
 /// Waits for a packet. The message is `None` if the other end is closed.
 pub(super) fn receive<T: DeserializeOwned>(socket: &OwnedFd) -> io::Result<(Option<T>, Vec<OwnedFd>)> {
-    let mut bytes = vec![0; MAX_SIZE];
+    let mut bytes = vec![0; MAX_MESSAGE];
     let mut parts = [IoSliceMut::new(&mut bytes)];
     let mut space = nix::cmsg_space!([RawFd; MAX_DESCRIPTORS]);
     let (length, descriptors) = loop {
@@ -153,7 +132,7 @@ pub(super) fn receive<T: DeserializeOwned>(socket: &OwnedFd) -> io::Result<(Opti
                     _ => None,
                 });
                 let numbers: Vec<RawFd> = rights.flatten().collect();
-                break (message.bytes, shared::received(&numbers));
+                break (message.bytes, nydus_host::activation::received(&numbers));
             }
             Err(nix::errno::Errno::EINTR) => {}
             Err(nix::errno::Errno::ECONNRESET) => return Ok((None, Vec::new())),

@@ -13,11 +13,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
+use nydus_control::address::Address;
+use nydusd_api::holder::protocol_error;
 use serde::{Deserialize, Serialize};
 
-use super::{layout, layouts, protocol_error};
+use super::{layout, layouts};
 use crate::sys::shared;
-use nydus_control::address::Address;
 
 const TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -67,7 +68,7 @@ pub(crate) fn receive(supervisor: &Path) -> io::Result<PathBuf> {
         for control in message.cmsgs()? {
             if let ControlMessageOwned::ScmRights(descriptors) = control {
                 // Close the dummy descriptor.
-                drop(shared::received(&descriptors));
+                drop(nydus_host::activation::received(&descriptors));
             }
         }
         message.bytes

@@ -15,16 +15,16 @@ use fuse_backend_rs::api::filesystem::{
     Context, DirEntry, Entry, FileSystem, GetxattrReply, IoctlData, ListxattrReply, ZeroCopyReader,
 };
 use nydus_rafs::{Attr, Ino};
+use nydusd_api::mount::EMPTY_DIRECTORY;
+use nydusd_api::owners;
 use tokio::runtime::Handle;
 
 use super::errno::{FsError, UNKNOWN_IOCTL, unsupported_if_unknown_namespace};
 use super::handles::Handles;
-use super::identity::EMPTY_DIRECTORY;
 use super::inodes::{EMPTY, NOXATTR, NodeId, ROOT, USERNS};
 pub use super::namespace::Mode;
 use super::namespace::{ImageRef, Namespace, Node, Table};
 use super::noxattr::{self, Connection};
-use super::owners;
 use crate::instance::{Instance, Loaded};
 use crate::metrics::Op;
 use crate::sys::reply::empty_statvfs;
@@ -149,7 +149,7 @@ impl Filesystem {
     }
 }
 
-/// Returns an entry of [`noxattr::LINK`]. The kernel must ask again for each caller.
+/// Returns an entry of [`nydusd_api::mount::NOXATTR_LINK`]. The kernel must ask again for each caller.
 fn link_entry(node: NodeId) -> Result<Entry, FsError> {
     Ok(Entry {
         inode: node.0,
@@ -250,11 +250,14 @@ impl FileSystem for Filesystem {
                     None if number == ROOT.0 && name == owners::DIRECTORY => self.pseudo_entry(table, USERNS),
                     None if number == ROOT.0 && name == EMPTY_DIRECTORY => self.pseudo_entry(table, EMPTY),
                     // The kernel would detach the mount on it if a later lookup failed.
-                    None if number == ROOT.0 && name == noxattr::DIRECTORY => Ok(Entry {
+                    None if number == ROOT.0 && name == nydusd_api::mount::NOXATTR_DIRECTORY => Ok(Entry {
                         entry_timeout: FOREVER,
                         ..self.pseudo_entry(table, NOXATTR)?
                     }),
-                    None if number == ROOT.0 && name == noxattr::LINK && table.node(NOXATTR).is_some() => {
+                    None if number == ROOT.0
+                        && name == nydusd_api::mount::NOXATTR_LINK
+                        && table.node(NOXATTR).is_some() =>
+                    {
                         link_entry(noxattr::link_for(ctx.pid))
                     }
                     None => Err(FsError::NoEntry),

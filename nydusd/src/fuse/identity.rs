@@ -5,28 +5,13 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 
+use nydusd_api::mount::SPACING_BITS;
 use serde::{Deserialize, Serialize};
 
 use super::inodes::NodeId;
 
-/// Low bits of an inode number that stay zero. With bit 63 set, doubles are 2,048 apart, and JavaScript has no other
-/// numbers.
-const SPACING_BITS: u32 = 11;
-
 /// Bits for an inode of an image. Inodes take 32 bytes or more of a bootstrap, which has at most 2 GiB.
 const INO_BITS: u32 = 34;
-
-/// An unlisted, empty directory in the root of a shared mount.
-///
-/// overlayfs resolves no handle of a lower file system if one before it in `lowerdir` has the same UUID. FUSE has the
-/// null UUID, and so may the disk with local layers. This directory at the head of the list makes the image's file
-/// system the first.
-pub const EMPTY_DIRECTORY: &str = ".empty";
-
-/// Returns whether an image's inode numbers suit `xino=on`, given the number of its root.
-pub fn fits_xino(root: u64) -> bool {
-    root.trailing_zeros() >= SPACING_BITS
-}
 
 /// Returns whether a program may see `number` for a file with this node id, whatever the scheme of its mount.
 pub(crate) fn may_be_number_of(number: u64, node: NodeId) -> bool {

@@ -11,17 +11,17 @@ const INO_BITS: u32 = 48;
 /// The root of the FUSE mount.
 pub(crate) const ROOT: NodeId = NodeId(1);
 
-/// The directory of ID-mapped views ([`super::owners`]): the last node of the pseudo tree.
+/// The directory of ID-mapped views ([`nydusd_api::owners`]): the last node of the pseudo tree.
 pub(crate) const USERNS: NodeId = NodeId((1 << INO_BITS) - 1);
 
-/// [`super::noxattr::DIRECTORY`].
+/// [`nydusd_api::mount::NOXATTR_DIRECTORY`].
 pub(crate) const NOXATTR: NodeId = NodeId(USERNS.0 - 1);
 
-/// [`super::noxattr::LINK`], as a shim sees it and as others do. The kernel caches the target of a node.
+/// [`nydusd_api::mount::NOXATTR_LINK`], as a shim sees it and as others do. The kernel caches the target of a node.
 pub(crate) const TO_NOXATTR: NodeId = NodeId(USERNS.0 - 2);
 pub(crate) const TO_MAIN: NodeId = NodeId(USERNS.0 - 3);
 
-/// [`super::identity::EMPTY_DIRECTORY`]. A container's root directory can take this number, so no image has it, also as
+/// [`nydusd_api::mount::EMPTY_DIRECTORY`]. A container's root directory can take this number, so no image has it, also as
 /// a double.
 pub(crate) const EMPTY: NodeId = NodeId(1 << 44);
 

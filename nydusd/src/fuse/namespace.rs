@@ -12,12 +12,13 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 
 use nydus_host::sync::{lock, read_lock, write_lock};
 use nydus_rafs::Ino;
+use nydusd_api::mount::EMPTY_DIRECTORY;
+use nydusd_api::owners::{self, Owners};
 use serde::{Deserialize, Serialize};
 
-use super::identity::{EMPTY_DIRECTORY, Identity};
+use super::identity::Identity;
 use super::inodes::{EMPTY, MountIndex, NOXATTR, NodeId, ROOT, USERNS};
 use super::noxattr;
-use super::owners::{self, Owners};
 use super::shared::borrowed::Borrowed;
 use super::shared::names::Names;
 use crate::instance::Instance;
@@ -513,11 +514,11 @@ impl Namespace {
         })
     }
 
-    /// Creates [`noxattr::DIRECTORY`].
+    /// Creates [`nydusd_api::mount::NOXATTR_DIRECTORY`].
     pub(super) fn add_noxattr_directory(&self) -> Result<(), TreeError> {
         let directory = Pseudo {
             parent: ROOT.0,
-            name: noxattr::DIRECTORY.into(),
+            name: nydusd_api::mount::NOXATTR_DIRECTORY.into(),
             ..Pseudo::default()
         };
         self.change(|table| {

@@ -2,28 +2,21 @@
 //!
 //! overlayfs asks its lower layer for an attribute of each file that it looks up, anew in each container, and the
 //! kernel caches no such answer. Only `ENOSYS` stops these requests, and it does so for a whole connection. So a shared
-//! daemon can mount a second one on [`DIRECTORY`] of the first. It has the same tree and the same node ids, but lists
+//! daemon can mount a second one on [`NOXATTR_DIRECTORY`] of the first. It has the same tree and the same node ids, but lists
 //! no image, and finds only those in which no inode has an attribute.
 //!
 //! The kernel then fails `getxattr` with `EOPNOTSUPP`, on which the differs of containerd and Docker give up a commit
-//! or a build. They get the same mounts from a snapshotter as a container does. So those mounts go through [`LINK`],
+//! or a build. They get the same mounts from a snapshotter as a container does. So those mounts go through `NOXATTR_LINK`,
 //! which leads to the second connection only for a shim, the program that mounts a container's root.
 
 use std::io;
 
+use nydusd_api::mount::NOXATTR_DIRECTORY;
+
 use super::inodes::{NodeId, TO_MAIN, TO_NOXATTR};
-
-/// The unlisted mountpoint of the second connection, in the root of the first.
-pub const DIRECTORY: &str = ".noxattr";
-
-/// An unlisted symbolic link in the root of the first connection: to [`DIRECTORY`] for a shim, and else to that root.
-pub const LINK: &str = ".lower";
 
 /// The name of each thread of a shim, as the kernel shortens it.
 const SHIM: &[u8] = b"containerd-shim\n";
-
-/// If this environment variable is set, a shared nydusd mounts the second connection.
-pub const VARIABLE: &str = "NYDUSD_NOXATTR";
 
 /// Which of a daemon's connections a request has come through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,7 +25,7 @@ pub(super) enum Connection {
     NoXattr,
 }
 
-/// Returns the node that [`LINK`] is for the thread `caller`.
+/// Returns the node that `NOXATTR_LINK` is for the thread `caller`.
 pub(super) fn link_for(caller: i32) -> NodeId {
     match std::fs::read(format!("/proc/{caller}/comm")) {
         Ok(name) if name == SHIM => TO_NOXATTR,
@@ -46,10 +39,10 @@ pub(super) fn link_for(caller: i32) -> NodeId {
     }
 }
 
-/// Returns the target of `node` if it is one of [`LINK`].
+/// Returns the target of `node` if it is one of `NOXATTR_LINK`.
 pub(super) fn target_of(node: NodeId) -> Option<&'static str> {
     match node {
-        TO_NOXATTR => Some(DIRECTORY),
+        TO_NOXATTR => Some(NOXATTR_DIRECTORY),
         TO_MAIN => Some("."),
         _ => None,
     }

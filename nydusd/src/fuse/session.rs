@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use fuse_backend_rs::abi::fuse_abi::OutHeader;
 use nydus_host::mounts::{self, Mount};
+use nydusd_api::types::Inflight;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -24,7 +25,6 @@ use super::namespace::{Changed, Namespace};
 use super::noxattr::{self, Connection};
 use super::requests::{Requests, Unanswered};
 use super::slot::Slots;
-use crate::api::types::Inflight;
 use crate::sys::{mount, own_mount};
 
 mod watcher;
@@ -115,7 +115,7 @@ impl Session {
             .namespace
             .add_noxattr_directory()
             .map_err(io::Error::other)?;
-        let device = mount::attach_within_own(&self.mountpoint().join(noxattr::DIRECTORY))?;
+        let device = mount::attach_within_own(&self.mountpoint().join(nydusd_api::mount::NOXATTR_DIRECTORY))?;
         if let Some(requests) = &self.shared.requests {
             requests.announce_noxattr();
         }
@@ -141,7 +141,7 @@ impl Session {
     fn serve_noxattr(&mut self, resumed: Resumed) {
         let Filesystem { namespace, runtime, .. } = self.shared.filesystem.clone();
         let options = Options {
-            mountpoint: self.mountpoint().join(noxattr::DIRECTORY),
+            mountpoint: self.mountpoint().join(nydusd_api::mount::NOXATTR_DIRECTORY),
             ..self.shared.options.clone()
         };
         let session = Self::start(resumed, Connection::NoXattr, options, namespace, runtime);
@@ -252,7 +252,10 @@ impl Session {
             Connection::Main => mount::mounted(self.mountpoint()),
             Connection::NoXattr => {
                 let main = mount::resolved(self.mountpoint().parent().unwrap_or(self.mountpoint()));
-                Ok(mount::find(mounts::list()?, &main.join(noxattr::DIRECTORY)))
+                Ok(mount::find(
+                    mounts::list()?,
+                    &main.join(nydusd_api::mount::NOXATTR_DIRECTORY),
+                ))
             }
         }
     }

@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use nydus_host::sync::lock;
+use nydusd_api::types::Inflight;
 
 use super::requests::SharedSlot;
-use crate::api::types::Inflight;
 
 /// One request in progress.
 #[derive(Debug, Default)]

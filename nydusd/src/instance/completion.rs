@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use nydus_host::sync::lock;
 use nydus_host::text;
+use nydusd_api::cache::Completion;
 use tokio::sync::Semaphore;
 
 use super::{Instance, Loaded, seeding};
-use crate::api::cache::Completion;
 use crate::fetch::blocking;
 use crate::prefetch::completion::{self, Incomplete, Room};
 use crate::prefetch::reuse;

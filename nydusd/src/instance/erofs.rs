@@ -9,9 +9,9 @@ use std::time::Duration;
 use nydus_host::sync::lock;
 use nydus_host::text;
 use nydus_rafs::{FormatError, Kind};
+use nydusd_api::erofs::ErofsState;
 
 use super::{Instance, Loaded};
-use crate::api::erofs::ErofsState;
 use crate::cache::CachedBlob;
 use crate::fetch::{Cause, FetchPriority, blocking};
 use crate::sys::{erofs, mount};

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use nydus_rafs::FormatError;
 use nydus_rafs::blob::section::SectionError;
 use nydus_registry::SourceError;
+use nydusd_api::config::ConfigError;
 
 use crate::cache::CacheError;
-use crate::config::ConfigError;
 
 /// A failed mount. The messages begin like upstream's, which tools may match.
 #[derive(Debug, thiserror::Error)]

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use nydus_rafs::{Bootstrap, Ino};
 use nydus_registry::Route;
+use nydusd_api::cache_files::DirectoryError;
 use tokio_util::sync::CancellationToken;
 
 use super::InstanceError;
@@ -38,9 +39,9 @@ impl Loaded {
         route: &Route,
         stop: CancellationToken,
     ) -> Result<Self, InstanceError> {
-        crate::limits::require_descriptors(bootstrap.blobs().len()).map_err(|source| CacheError::Directory {
-            dir: store.dir().to_owned(),
-            source,
+        crate::limits::require_descriptors(bootstrap.blobs().len()).map_err(|source| {
+            let dir = store.dir().to_owned();
+            CacheError::from(DirectoryError { dir, source })
         })?;
 
         // An idle image is unloaded and loaded again, and each load starts with fresh prefetch state.

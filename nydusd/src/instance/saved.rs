@@ -3,12 +3,12 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
+use nydusd_api::cache::Completion;
+use nydusd_api::config::{self, ConfigError, Extensions};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{Spec, Summary};
-use crate::api::cache::Completion;
-use crate::config::{self, ConfigError, Extensions};
 
 /// A serializable [`Spec`]. Contains the configuration's secrets.
 #[derive(Debug, Serialize, Deserialize)]

@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
+use nydusd_api::config::Prefetch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::image::BlobRange;
 use crate::cache::{BLOCK, ranges};
-use crate::config::Prefetch;
 use crate::fetch::{Cause, ChunkRequest, FetchContext, FetchPriority, Fetcher, ReadError};
 
 /// Smaller settings of `merging_size` are raised to this, as upstream does.

@@ -9,10 +9,10 @@ use nydus_control::jobs::Jobs;
 use nydus_rafs::profile::paths;
 use nydus_rafs::{Bootstrap, FormatError, Ino, Kind};
 use nydus_registry::Route;
+use nydusd_api::config::Prefetch;
 use tokio_util::sync::CancellationToken;
 
 use super::profile::{self, Profiles, Ranks, Run};
-use crate::config::Prefetch;
 use crate::fetch::{Fetcher, MIN_WORTH, blocking};
 
 /// Turns profiles off if set to a non-empty value.

@@ -3,31 +3,11 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use nydusd_api::types::PrefetchMetrics;
 
 use super::startup::PIECE;
 use crate::cache::{CachedBlob, Event};
 use crate::fetch::Fetcher;
-
-/// The chunks that were fetched since an image was mounted, by their use. Bytes are stored bytes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct PrefetchMetrics {
-    /// Prefetched chunks that were read.
-    pub hit_chunks: u64,
-    /// Their bytes.
-    pub hit_bytes: u64,
-    /// Prefetched chunks that were not read so far.
-    pub unused_chunks: u64,
-    /// Their bytes.
-    pub unused_bytes: u64,
-    /// Chunks that were fetched on demand.
-    pub missed_chunks: u64,
-    /// Their bytes.
-    pub missed_bytes: u64,
-    /// The pieces of 1 MiB that contain hits and misses, which a mirror fetches whole.
-    pub read_pieces: u64,
-}
 
 /// The events of an image's chunks, which outlast its chunk tables. Images that share a chunk share its events while
 /// both are loaded.

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::http::StatusCode;
+use nydusd_api::types::{BackendMetrics, CacheMetrics};
 use serde_json::json;
 
 use super::{ApiError, Reply};
-use crate::api::types::{BackendMetrics, CacheMetrics};
 use crate::daemon::Daemon;
 use crate::instance::Instance;
 

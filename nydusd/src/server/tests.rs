@@ -1,10 +1,10 @@
+use nydusd_api::Client;
 use proptest::prelude::*;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 use super::*;
-use crate::api::Client;
 use crate::daemon::Settings;
 use crate::fuse::filesystem::Mode;
 use crate::fuse::session;
@@ -193,12 +193,12 @@ async fn responses_have_upstream_keys() {
     insta::assert_snapshot!("events", format!("{status} {body}"));
     assert_eq!(call(&daemon, "GET", "/api/v1/config", "").await, (200, "{}".to_owned()));
     let all = serde_json::to_string_pretty(&(
-        crate::api::types::FsMetrics::default(),
-        crate::api::types::BackendMetrics::default(),
-        crate::api::types::CacheMetrics::default(),
-        crate::api::types::AccessPattern::default(),
-        crate::api::types::Inflight::default(),
-        crate::api::types::FileMetrics::default(),
+        nydusd_api::types::FsMetrics::default(),
+        nydusd_api::types::BackendMetrics::default(),
+        nydusd_api::types::CacheMetrics::default(),
+        nydusd_api::types::AccessPattern::default(),
+        nydusd_api::types::Inflight::default(),
+        nydusd_api::types::FileMetrics::default(),
     ));
     insta::assert_snapshot!("metrics", all.unwrap());
 }

@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use memmap2::{Mmap, MmapOptions, MmapRaw};
@@ -169,15 +169,6 @@ pub(crate) fn map_unchanging(file: &File) -> io::Result<Mmap> {
 pub(crate) fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
     let pid = Pid::from_raw(pid.max(0)).ok_or(io::ErrorKind::InvalidInput)?;
     Ok(rustix::process::pidfd_open(pid, PidfdFlags::empty())?)
-}
-
-/// Takes ownership of descriptors that were just passed to this process.
-pub(crate) fn received(descriptors: &[RawFd]) -> Vec<OwnedFd> {
-    // SAFETY: they were passed to this process, and have no other owner in it.
-    descriptors
-        .iter()
-        .map(|descriptor| unsafe { OwnedFd::from_raw_fd(*descriptor) })
-        .collect()
 }
 
 /// Returns a duplicate of stdin, which carries the handover socket.

@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_test_support::needs::{self, Need};
 use nydus_test_support::{jobs, wait};
-use nydusd::api::Client;
+use nydusd_api::Client;
 use serde_json::{Value, json};
 
 pub(crate) fn can_mount() -> bool {

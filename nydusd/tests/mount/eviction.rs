@@ -9,9 +9,9 @@ use nydus_host::space::Limits;
 use nydus_test_support::disk::Disk;
 use nydus_test_support::registry::{MockRegistry, Mode};
 use nydus_test_support::wait;
-use nydusd::api::Client;
-use nydusd::api::cache::{CacheChange, DirectoryReport, Prune, Verify};
-use nydusd::failover::HolderClient;
+use nydusd_api::Client;
+use nydusd_api::cache::{CacheChange, DirectoryReport, Prune, Verify};
+use nydusd_api::holder::HolderClient;
 use serde_json::{Value, json};
 
 use super::daemon::{Daemon, Sandbox, can_mount, has_programs};

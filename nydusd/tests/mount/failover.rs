@@ -12,9 +12,9 @@ use nix::unistd::Pid;
 use nydus_test_support::process::suspend;
 use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
-use nydusd::api::types::DaemonState;
-use nydusd::api::{Client, MountRequest};
-use nydusd::failover::{HolderClient, ON, VARIABLE};
+use nydusd_api::holder::{HolderClient, ON, VARIABLE};
+use nydusd_api::types::DaemonState;
+use nydusd_api::{Client, MountRequest};
 
 use super::daemon::{Daemon, Sandbox, can_mount, has_programs};
 use super::fixture::{describe, differences, file, manifest};

@@ -85,7 +85,7 @@ fn small_inode_numbers_fit_32_bits() {
     let mut config = sandbox.localfs(&file("v6-none", "blobs"));
     config["small_inode_numbers"] = true.into();
     mount(&daemon, "/1", &config);
-    assert!(!nydusd::fuse::identity::fits_xino(
+    assert!(!nydusd_api::mount::fits_xino(
         std::fs::metadata(sandbox.mnt().join("1")).unwrap().ino()
     ));
     let overlay = Overlay::on(&sandbox, &sandbox.mnt().join("1"), "off");

@@ -7,9 +7,9 @@ use hyper::Method;
 use nydus_rafs::{Bootstrap, ChunkTable, Node, NodeKind, Stat, Tree, write};
 use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
-use nydusd::api::MountRequest;
-use nydusd::api::cache::{CacheChange, Prune};
-use nydusd::failover::HolderClient;
+use nydusd_api::MountRequest;
+use nydusd_api::cache::{CacheChange, Prune};
+use nydusd_api::holder::HolderClient;
 use serde_json::{Value, json};
 
 use super::daemon::{Daemon, Sandbox, can_mount};

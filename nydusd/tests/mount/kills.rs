@@ -8,7 +8,7 @@ use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::Signal;
 use nydus_test_support::registry::{MockRegistry, Mode};
 use nydus_test_support::wait;
-use nydusd::api::MountRequest;
+use nydusd_api::MountRequest;
 
 use super::daemon::{HALF_DEADLINE, Sandbox, can_mount, has_programs};
 use super::fixture::file;

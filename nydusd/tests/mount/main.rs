@@ -26,13 +26,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use daemon::{HALF_DEADLINE, Sandbox, can_mount};
-use fixture::{describe, differences, file, manifest};
 use nix::sys::signal::Signal;
 use nydus_test_support::registry::{MockRegistry, Mode};
 use nydus_test_support::wait;
-use nydusd::api::MountRequest;
-use nydusd::api::types::DaemonState;
+use nydusd_api::MountRequest;
+use nydusd_api::types::DaemonState;
+
+use daemon::{HALF_DEADLINE, Sandbox, can_mount};
+use fixture::{describe, differences, file, manifest};
 use readers::reader;
 use registry::{backend_of, registry_of, stalled_reads};
 

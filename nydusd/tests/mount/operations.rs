@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
-use nydusd::failover::HolderClient;
+use nydusd_api::holder::HolderClient;
 
 use super::daemon::{Sandbox, can_mount, has_programs};
 use super::failover::{end, kill_and_wait, mount, start_with_holder};
@@ -112,7 +112,7 @@ fn lost_image_is_retried_or_unmounted() {
     let config = sandbox.localfs(&file("v6-none", "blobs")).to_string();
     let copy = sandbox.path("bootstrap");
     std::fs::copy(file("v6-none", "bootstrap"), &copy).unwrap();
-    let request = nydusd::api::MountRequest::rafs(copy.to_str().unwrap(), config);
+    let request = nydusd_api::MountRequest::rafs(copy.to_str().unwrap(), config);
     ["/1", "/2"]
         .iter()
         .for_each(|name| block_on(first.client().mount(name, &request)).unwrap());

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
-use nydusd::api::types::DaemonState;
+use nydusd_api::types::DaemonState;
 
 use super::daemon::{HALF_DEADLINE, Sandbox, can_mount};
 use super::fixture::{describe, differences, file, manifest};

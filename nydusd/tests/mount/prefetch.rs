@@ -3,7 +3,7 @@
 use nix::sys::signal::Signal;
 use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
-use nydusd::api::types::PrefetchMetrics;
+use nydusd_api::types::PrefetchMetrics;
 use serde_json::json;
 
 use super::daemon::{Daemon, Sandbox, can_mount};

@@ -8,9 +8,9 @@ use std::process::Command;
 use nydus_test_support::needs::released;
 use nydus_test_support::registry::{MockRegistry, Mode};
 use nydus_test_support::wait;
-use nydusd::api::MountRequest;
-use nydusd::backend_source::BACKEND_SOURCE;
-use nydusd::failover::{HolderClient, ON, VARIABLE};
+use nydusd_api::MountRequest;
+use nydusd_api::backend_source::BACKEND_SOURCE;
+use nydusd_api::holder::{HolderClient, ON, VARIABLE};
 use serde_json::Value;
 
 use super::daemon::{Daemon, Sandbox, can_mount};

@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
-use nydusd::failover::HolderClient;
+use nydusd_api::holder::HolderClient;
 
 use super::daemon::{HALF_DEADLINE, Sandbox, can_mount, has_programs};
 use super::failover::{end, kill_and_wait, mount, start_with_holder};

@@ -9,7 +9,7 @@ use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nydus_test_support::needs::released;
 use nydus_test_support::registry::Mode;
 use nydus_test_support::wait;
-use nydusd::failover::{HolderClient, ON, VARIABLE};
+use nydusd_api::holder::{HolderClient, ON, VARIABLE};
 
 use super::daemon::{Daemon, Sandbox, can_mount};
 use super::failover::{end, kill_and_wait, mount, start_with_holder};

@@ -13,12 +13,13 @@ use nydus_test_support::stores::bucket::{Bucket, KEY_ID, SECRET};
 use nydus_test_support::stores::roles::{ROLE, Roles, TOKEN, isolate};
 use nydus_test_support::stores::signature::Signature;
 use nydus_test_support::wait;
-use nydusd::api::MountRequest;
+use nydusd_api::MountRequest;
 use serde_json::{Value, json};
 
+use crate::assert_tree;
+use crate::block_on;
 use crate::daemon::{Daemon, Sandbox, can_mount};
 use crate::fixture::{file, manifest};
-use crate::{assert_tree, block_on};
 
 const VARIANT: &str = "v6-zstd";
 const HOUR: Duration = Duration::from_secs(3600);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use nydus_host::processes::Process;
-use nydusd::api::cache::{CacheReport, DirectoryReport};
+use nydusd_api::cache::{CacheReport, DirectoryReport};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use nydus_host::backoff::doubling;
 use nydus_host::space::Limits;
-use nydusd::api::cache::{CacheChange, CacheReport, Completion};
-use nydusd::api::client::{Client, ClientError};
-use nydusd::config::Template;
+use nydusd_api::cache::{CacheChange, CacheReport, Completion};
+use nydusd_api::client::{Client, ClientError};
+use nydusd_api::config::Template;
 use tokio::sync::watch;
 
 use super::Report;

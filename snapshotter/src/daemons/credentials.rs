@@ -11,7 +11,7 @@ use std::time::Duration;
 use nydus_host::sync::lock;
 use nydus_registry::BackendKind;
 use nydus_registry::registry::Reference;
-use nydusd::config::Template;
+use nydusd_api::config::Template;
 use serde_json::{Value, json};
 
 use super::daemon::image_at;

@@ -1,6 +1,6 @@
 //! One nydusd: its start, its stop, its failover and its upgrade.
 //!
-//! The holder of a dead nydusd starts a successor by itself ([`nydusd::failover`]): the mount stays, and reads wait. So
+//! The holder of a dead nydusd starts a successor by itself: the mount stays, and reads wait. So
 //! the holder is queried before a dead daemon is restarted. A mount without a server is never accessed, because the
 //! access would block.
 //!
@@ -20,15 +20,15 @@ use nix::unistd::Pid;
 use nydus_control::address::Address;
 use nydus_control::launch::{self, Launch, Service};
 use nydus_control::timeouts::RUNTIME_REQUEST;
+use nydus_host::activation;
 use nydus_host::input::if_exists;
 use nydus_host::mounts::is_mounted;
 use nydus_host::private;
 use nydus_host::sync::lock;
-use nydusd::activation;
-use nydusd::api::client::{Client, ClientError};
-use nydusd::api::types::{DaemonInfo, DaemonState};
-use nydusd::backend_source::BACKEND_SOURCE;
-use nydusd::failover::{self, HolderClient, HolderStatus, Takeover};
+use nydusd_api::backend_source::BACKEND_SOURCE;
+use nydusd_api::client::{Client, ClientError};
+use nydusd_api::holder::{self, HolderClient, HolderStatus, Takeover};
+use nydusd_api::types::{DaemonInfo, DaemonState};
 use tokio::net::UnixStream;
 use tokio::sync::{RwLock, watch};
 
@@ -223,7 +223,7 @@ impl Daemon {
 
         // A dedicated daemon stops the requests for attributes by itself.
         if self.serves == Scope::All {
-            command.env(nydusd::fuse::noxattr::VARIABLE, "on");
+            command.env(nydusd_api::mount::NOXATTR_VARIABLE, "on");
         }
 
         // systemd's socket activation is meant for the snapshotter alone.
@@ -231,8 +231,8 @@ impl Daemon {
             command.env_remove(variable);
         }
         match settings.recovery {
-            Recovery::Restart => command.env(failover::VARIABLE, failover::ON),
-            Recovery::None => command.env_remove(failover::VARIABLE),
+            Recovery::Restart => command.env(holder::VARIABLE, holder::ON),
+            Recovery::None => command.env_remove(holder::VARIABLE),
         };
         Ok(launch)
     }
@@ -419,7 +419,7 @@ impl Daemon {
         let compared = blocking::spawn(move || {
             let mut magic = [0; 2];
             fs::File::open(&program)?.read_exact(&mut magic)?;
-            Ok(magic != *b"#!" && !failover::runs(pid, &program)?)
+            Ok(magic != *b"#!" && !holder::runs(pid, &program)?)
         });
         compared
             .await

@@ -14,9 +14,9 @@ use nix::mount::{MntFlags, umount2};
 use nydus_host::mounts::{self, is_mounted};
 use nydus_host::private;
 use nydus_host::sync::lock;
-use nydusd::api::erofs::{ErofsRequest, ErofsState};
-use nydusd::config::Template;
-use nydusd::fuse::owners::Owners;
+use nydusd_api::config::Template;
+use nydusd_api::erofs::{ErofsRequest, ErofsState};
+use nydusd_api::owners::Owners;
 use tokio_util::sync::CancellationToken;
 
 use super::{Daemons, Lower, Owner};

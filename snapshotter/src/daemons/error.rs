@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use nydusd::api::client::ClientError;
+use nydusd_api::client::ClientError;
 
 use crate::daemons::bootstrap::BootstrapError;
 use crate::daemons::template::ConfigureError;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use nydusd::api::client::Client;
-use nydusd::api::failures::Failure;
+use nydusd_api::client::Client;
+use nydusd_api::failures::Failure;
 
 use super::Daemons;
 use super::daemon::image_at;

@@ -9,7 +9,7 @@ use anyhow::Result;
 use nydus_registry::registry::Reference;
 use nydus_registry::signed_index::{KeyError, PublicKey};
 use nydus_registry::{Credential, Route, RouteOptions};
-use nydusd::config::Template;
+use nydusd_api::config::Template;
 
 use super::template;
 use crate::auth::credentials;

@@ -4,7 +4,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::{fs, io};
 
 use nydus_registry::BackendKind;
-use nydusd::config::Template;
+use nydusd_api::config::Template;
 use serde_json::{Value, json};
 
 use super::template::{self, ConfigureError};

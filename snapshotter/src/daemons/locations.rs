@@ -13,7 +13,7 @@ use nydus_host::sync::lock;
 use nydus_registry::BackendKind;
 use nydus_registry::registry::Reference;
 use nydus_registry::route::Equivalent;
-use nydusd::config::Template;
+use nydusd_api::config::Template;
 use serde_json::{Value, json};
 
 use super::bootstrap::{self, Outline};

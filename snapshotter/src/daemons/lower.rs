@@ -4,8 +4,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
 use nydus_control::timeouts::RUNTIME_REQUEST;
-use nydusd::fuse::identity::{EMPTY_DIRECTORY, fits_xino};
-use nydusd::fuse::{noxattr, owners};
+use nydusd_api::mount::{EMPTY_DIRECTORY, fits_xino};
+use nydusd_api::mount::{NOXATTR_DIRECTORY, NOXATTR_LINK};
+use nydusd_api::owners;
 
 use super::{Daemons, Mode, Owner, ServeError};
 use crate::blocking;
@@ -19,7 +20,7 @@ pub(crate) struct Lower {
     /// Whether its inode numbers are small enough for `xino=on`.
     pub(crate) xino: bool,
     /// Stacked above local layers, so that copied-up files keep their inode numbers
-    /// ([`nydusd::fuse::identity::EMPTY_DIRECTORY`]).
+    /// ([`nydusd_api::mount::EMPTY_DIRECTORY`]).
     pub(crate) empty: Option<PathBuf>,
 }
 
@@ -34,9 +35,9 @@ impl Daemons {
         // nydusd's second connection has an image only if it has no extended attributes, and is never asked for any.
         let mut root = self.inner.layout.mounts();
         let within = lower.directory.strip_prefix(&root).expect("an image is in the mount");
-        match stat(root.join(noxattr::DIRECTORY).join(within)).await {
+        match stat(root.join(NOXATTR_DIRECTORY).join(within)).await {
             Ok(_) => {
-                root = root.join(noxattr::LINK);
+                root = root.join(NOXATTR_LINK);
                 lower.directory = root.join(within);
             }
             Err(error) => {

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use nydus_host::processes;
-use nydusd::failover::{HOLDER_NAME, holder_socket};
+use nydusd_api::holder::{HOLDER_NAME, holder_socket};
 
 /// A process on this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

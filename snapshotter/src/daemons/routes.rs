@@ -11,8 +11,8 @@ use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_registry::registry::Reference;
 use nydus_registry::route::{Candidates, Readability};
 use nydus_registry::{BackendKind, Credential, CredentialSource, Route, RouteOptions};
-use nydusd::backend_source;
-use nydusd::config::Template;
+use nydusd_api::backend_source;
+use nydusd_api::config::Template;
 use serde_json::{Value, json};
 
 use super::credentials::Credentials;

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_rafs::Algorithm;
-use nydusd::api::cache::Completion;
+use nydusd_api::cache::Completion;
 
 use crate::labels;
 use crate::layout::Layout;

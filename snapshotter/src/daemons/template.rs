@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use nydus_registry::hosts::host_of;
 use nydus_registry::registry::Reference;
 use nydus_registry::{BackendKind, Credential};
-use nydusd::config::{ConfigError, Dialect, Template};
+use nydusd_api::config::{ConfigError, Dialect, Template};
 use serde_json::{Value, json};
 
 use crate::auth::credentials::{self, ResolvedCredential};

@@ -16,7 +16,7 @@ use nydus_registry::config::Mirror;
 use nydus_registry::hosts::{self, Host};
 use nydus_registry::http::{Pools, Timeouts, Tls};
 use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, Scheme, headers};
-use nydusd::config::Template;
+use nydusd_api::config::Template;
 
 use crate::daemons::template::{MIRROR_HEADER, backend_text};
 use crate::jobs;

@@ -1,45 +1,13 @@
-//! Identifies a build of nydusd.
+//! Asks a nydusd on the disk for its version.
 
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use nydus_host::input;
-use nydusd::api::types::BuildInfo;
+pub(super) use nydusd_api::types::Version;
 
 use crate::blocking;
-
-#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
-#[display("{} ({}, {})", self.release, self.commit, self.built)]
-pub(super) struct Version {
-    release: String,
-    commit: String,
-    built: String,
-}
-
-impl Version {
-    pub(super) fn of(info: &BuildInfo) -> Self {
-        Self {
-            release: info.package_ver.clone(),
-            commit: info.git_commit.clone(),
-            built: info.build_time.clone(),
-        }
-    }
-
-    /// Parses the output of `nydusd --version`.
-    fn parse(text: &str) -> Option<Self> {
-        let field = |name: &str| {
-            text.lines()
-                .find_map(|line| line.split_once(name))
-                .map(|(_, value)| value.trim().to_owned())
-        };
-        Some(Self {
-            release: field("Version:")?,
-            commit: field("Git Commit:")?,
-            built: field("Build Time:")?,
-        })
-    }
-}
 
 pub(super) async fn version(program: &Path) -> Result<Version, String> {
     const TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,16 +23,4 @@ pub(super) async fn version(program: &Path) -> Result<Version, String> {
             text.trim()
         )
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn version_output_matches_api() {
-        let output = Version::parse(&format!("nydusd {}", nydusd::build::VERSION)).expect("it has all three");
-        assert_eq!(output, Version::of(&nydusd::build::info()));
-        assert_eq!(Version::parse("Version: v1"), None);
-    }
 }

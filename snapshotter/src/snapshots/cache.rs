@@ -2,7 +2,7 @@
 //!
 //! A blob is in use while a mounted image or a recorded data layer refers to it. In a directory below the root, all
 //! other blobs are deleted. A directory elsewhere may be shared with other programs, so there only blobs that this
-//! snapshotter once used are deleted. File names and locks are left to [`nydusd::cache`].
+//! snapshotter once used are deleted. File names and locks are left to [`cache_files`].
 
 use std::collections::{HashMap, HashSet};
 use std::io::ErrorKind;
@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use nydus_host::sync::lock;
-use nydusd::cache::{self, CacheError};
+use nydusd_api::cache_files::{self, DirectoryError};
 use tokio::task::AbortHandle;
 
 use crate::blocking;
@@ -39,7 +39,7 @@ pub(crate) struct Cache {
     deleted: AtomicU64,
     failed: AtomicU64,
     /// The unused blobs that a nydusd has open, and when that was first seen.
-    open: Mutex<HashMap<String, (cache::Usage, Instant)>>,
+    open: Mutex<HashMap<String, (cache_files::Usage, Instant)>>,
     /// The task that deletes blobs later. Each covers all blobs, so it replaces the one before.
     retries: Mutex<Option<AbortHandle>>,
     listing: Mutex<Option<Listing>>,
@@ -100,7 +100,7 @@ impl Cache {
         let modified = self.directory.metadata().and_then(|found| found.modified()).ok();
         listing.take_if(|listing| listing.modified != modified || listing.taken.elapsed() > LISTING_LIFETIME);
         let listing = listing.get_or_insert_with(|| {
-            let blobs = self.blobs(cache::list).into_iter();
+            let blobs = self.blobs(cache_files::list).into_iter();
             let files = blobs.map(|files| (files.blob, files.files)).collect();
             Listing {
                 taken: Instant::now(),
@@ -122,7 +122,7 @@ impl Cache {
 
     /// Returns the disk usage of all blobs, in bytes.
     pub(crate) fn total(&self) -> u64 {
-        self.blobs(cache::usage).iter().map(|files| files.bytes).sum()
+        self.blobs(cache_files::usage).iter().map(|files| files.bytes).sum()
     }
 
     /// Like [`Self::reclaim`], and retries open blobs: after an unmount, nydusd first ends its fetches and syncs the
@@ -199,7 +199,7 @@ impl Cache {
         }
 
         let mut gone: HashSet<String> = garbage.difference(&used).cloned().collect();
-        for files in self.blobs(cache::list) {
+        for files in self.blobs(cache_files::list) {
             // In a directory that others use too, only the blobs that are recorded as garbage may go.
             let is_ours = self.exclusive || garbage.contains(&files.blob);
             if used.contains(&files.blob) || !files.is_named_by_digest() || !is_ours {
@@ -234,7 +234,7 @@ impl Cache {
         latest.map_or_else(|| self.reclaim(meta), |latest| Ok(Some(latest)))
     }
 
-    fn delete(&self, meta: &Meta, files: &cache::Usage) -> Result<Deletion, SnapshotError> {
+    fn delete(&self, meta: &Meta, files: &cache_files::Usage) -> Result<Deletion, SnapshotError> {
         let blob = files.blob.as_str();
         Ok(match meta.unless_used(blob, || files.remove())? {
             None => Deletion::Kept,
@@ -252,10 +252,10 @@ impl Cache {
         })
     }
 
-    fn blobs(&self, list: fn(&Path) -> Result<Vec<cache::Usage>, CacheError>) -> Vec<cache::Usage> {
+    fn blobs(&self, list: fn(&Path) -> Result<Vec<cache_files::Usage>, DirectoryError>) -> Vec<cache_files::Usage> {
         list(&self.directory).unwrap_or_else(|error| {
             // nydusd creates the directory at its first mount.
-            if !matches!(&error, CacheError::Directory { source, .. } if source.kind() == ErrorKind::NotFound) {
+            if error.source.kind() != ErrorKind::NotFound {
                 tracing::warn!(%error, "cannot list the cache");
             }
             Vec::new()

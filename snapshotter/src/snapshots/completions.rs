@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, ensure};
 use nydus_host::backoff::doubling;
 use nydus_host::sync::lock;
 use nydus_host::text;
-use nydusd::api::cache::Completion;
+use nydusd_api::cache::Completion;
 use tokio::sync::{Notify, Semaphore};
 
 use super::backfill::Backfill;

@@ -10,7 +10,7 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nydus_host::input::if_exists;
 use nydus_host::private::{self, is_full};
-use nydusd::fuse::owners::Owners;
+use nydusd_api::owners::Owners;
 
 use super::{Owner, Result};
 use crate::daemons::Lower;

@@ -19,7 +19,7 @@ use nydus_rafs::estargz::{self, EstargzError, FOOTER_SIZE};
 use nydus_registry::image::Manifest;
 use nydus_registry::registry::Reference;
 use nydus_registry::{Route, RouteOptions, SourceError, Urgency};
-use nydusd::config::{ConfigError, Template};
+use nydusd_api::config::{ConfigError, Template};
 
 use crate::auth::keychain::Keychain;
 use crate::blocking;
@@ -208,7 +208,7 @@ impl Indexer {
             &self.keychain,
             None,
         )?;
-        let config = nydusd::config::parse(&filled.text)?.config;
+        let config = nydusd_api::config::parse(&filled.text)?.config;
         let options = RouteOptions {
             deadline: READ_TIMEOUT,
             ..RouteOptions::default()

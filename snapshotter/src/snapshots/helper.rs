@@ -8,7 +8,7 @@ use std::io::Read as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nydus_host::input;
-use nydusd::config::Template;
+use nydusd_api::config::Template;
 use serde_json::json;
 
 use super::Result;

@@ -102,8 +102,11 @@ impl Removals {
             let backends = references.map(|reference| this.daemons.locations().template_for(&reference));
             let directory = this.cache.directory();
             if !removed.is_empty() {
-                nydusd::cache::withdraw_offers(directory, backends.filter_map(|template| template.repository()))
-                    .map_err(SnapshotError::io("tidying", directory))?;
+                nydusd_api::cache_files::withdraw_offers(
+                    directory,
+                    backends.filter_map(|template| template.repository()),
+                )
+                .map_err(SnapshotError::io("tidying", directory))?;
             }
             this.pending
                 .change(|names| names.retain(|name| !suspects.contains(name)));

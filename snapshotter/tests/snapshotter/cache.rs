@@ -7,8 +7,8 @@ use nix::sys::signal::Signal;
 use nydus_host::space::Limits;
 use nydus_test_support::metrics::Metrics;
 use nydus_test_support::wait;
-use nydusd::api::Client;
-use nydusd::api::cache::{CacheChange, Prune};
+use nydusd_api::Client;
+use nydusd_api::cache::{CacheChange, Prune};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::fixture::{self, Fixture, mounted, none, signal};

@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use nydus_test_support::needs::{self, Need};
 use nydus_test_support::wait;
-use nydusd::failover::HolderClient;
+use nydusd_api::holder::HolderClient;
 
 use super::fixture::{self, Fixture, labels, mounted, signal};
 use super::golden::{Golden, pull, ready};

@@ -203,7 +203,7 @@ async fn abandoned_request_uses_up_no_credential() {
     let Some(node) = Node::start().await else { return };
     node.rotate(&format!("sleep 2; echo {}", password(2)));
     let client =
-        nydusd::api::Client::new(node.fixture.root().join("socket/own.sock")).with_timeout(Duration::from_secs(1));
+        nydusd_api::Client::new(node.fixture.root().join("socket/own.sock")).with_timeout(Duration::from_secs(1));
     let path = "/api/v1/daemons/shared/backend?mountpoint=/3";
     client
         .call::<serde_json::Value>(axum::http::Method::GET, path, Default::default())

@@ -8,8 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
-use crate::fixture::{self, Fixture, code, labels, mounted, request, signal};
-use crate::golden::{Golden, LAYERS, pull, pull_as, ready};
 use containerd_snapshots::api::snapshots::v1::StatSnapshotRequest;
 use containerd_snapshots::api::snapshots::v1::snapshots_client::SnapshotsClient;
 use nix::sys::signal::Signal;
@@ -23,6 +21,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tonic::Code;
 use tonic::transport::Channel;
+
+use crate::fixture::{self, Fixture, code, labels, mounted, request, signal};
+use crate::golden::{Golden, LAYERS, pull, pull_as, ready};
 
 /// Generates mostly known labels, with valid and invalid values.
 fn any_labels() -> impl Strategy<Value = HashMap<String, String>> {
@@ -228,7 +229,7 @@ async fn cancelled_prepare_leaves_key_free() {
     // A cancelled call without a retry leaves nothing.
     delayed.reset();
     let killed = fixture.nydusds();
-    let holder = nydusd::failover::HolderClient::of(&fixture.root().join("socket/shared/api.sock"));
+    let holder = nydusd_api::holder::HolderClient::of(&fixture.root().join("socket/shared/api.sock"));
     holder.close().expect("no other nydusd takes over");
     for pid in &killed {
         signal(*pid, Signal::SIGKILL);

@@ -8,15 +8,15 @@ use anyhow::{Context as _, Result};
 use nix::unistd::Pid;
 use nydus_test_support::mirror::{Config, Mirror};
 use nydus_tests::cluster::{REPOSITORY, SECRET};
+use nydus_tests::node::template;
 use nydus_tests::process::{Process, run};
 use nydus_tests::scratch::{Scratch, mounts_below};
-use nydusd::api::MountRequest;
+use nydusd_api::MountRequest;
 use serde_json::json;
 
 use super::disk::SlowDisk;
 use super::images::Image;
 use super::origin::Origin;
-use nydus_tests::node::template;
 
 const SOCKET: &str = "api.sock";
 const MOUNT_POINT: &str = "mnt";

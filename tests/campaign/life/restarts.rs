@@ -10,7 +10,7 @@ use nydus_host::sync::{read_lock, write_lock};
 use nydus_test_support::wait;
 use nydus_tests::node::Node;
 use nydus_tests::process::bin;
-use nydusd::failover::HolderClient;
+use nydusd_api::holder::HolderClient;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Restart {

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::Result;
 use nydus_test_support::wait;
-use nydusd::api::erofs::ErofsState;
+use nydusd_api::erofs::ErofsState;
 
 use crate::image::oracle::Erofs;
 use crate::process::{Process, bin, run};

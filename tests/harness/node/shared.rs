@@ -8,8 +8,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_test_support::mirror::Mirror;
 use nydus_test_support::{jobs, wait};
-use nydusd::api::{Client, MountRequest};
-use nydusd::failover::{HolderClient, ON, VARIABLE};
+use nydusd_api::holder::{HolderClient, ON, VARIABLE};
+use nydusd_api::{Client, MountRequest};
 use serde_json::{Value, json};
 
 use super::template;

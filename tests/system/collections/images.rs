@@ -276,7 +276,7 @@ fn host_mount_survives_crashes_and_leaves_nothing() -> Result<()> {
         .join("mounts")
         .join(&node.entries("mounts")[0])
         .join("api.sock");
-    let pid = nydusd::failover::HolderClient::of(&socket)
+    let pid = nydusd_api::holder::HolderClient::of(&socket)
         .status()?
         .pid
         .context("no nydusd")?;

@@ -15,7 +15,7 @@ use nydus_tests::node::{Node, Private, Setup, cache};
 use nydus_tests::process::run;
 use nydus_tests::registry::auth_proxy::{PASSWORD, USER};
 use nydus_tests::registry::fixture::{Fixture, REPOSITORY};
-use nydusd::api::client::Client;
+use nydusd_api::client::Client;
 use tokio::task::JoinHandle;
 
 /// Files below `/cold`, of one chunk each. Neighbors are fetched together, so tests use every fourth. So are files with

@@ -48,10 +48,10 @@ fn nydusd_loads_samples_and_guide_config() -> Result<()> {
         ("nydusd-config.json", &sample),
         ("nydusd-config.toml", &by_hand),
     ] {
-        nydusd::config::parse(text).with_context(|| name.to_owned())?;
+        nydusd_api::config::parse(text).with_context(|| name.to_owned())?;
     }
     for (name, text) in [("guide", GUIDE), ("nydusd-config.json", &sample)] {
-        nydusd::config::Template::parse(text).with_context(|| name.to_owned())?;
+        nydusd_api::config::Template::parse(text).with_context(|| name.to_owned())?;
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::FileExt as _;
 
-use nydusd::api::cache::{CacheChange, Prune, Verify};
+use nydusd_api::cache::{CacheChange, Prune, Verify};
 
 use super::*;
 

@@ -41,7 +41,7 @@ async fn no_way_takes_chunks_of_another_repository() -> Result<()> {
         let mut command = Command::new(bin("nydusd")?);
         if let Way::FalseLabel = way {
             command.env(
-                nydusd::backend_source::BACKEND_SOURCE,
+                nydusd_api::backend_source::BACKEND_SOURCE,
                 dir.join("none.sock/api/v1/daemons/shared/backend"),
             );
         }

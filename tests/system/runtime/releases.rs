@@ -61,7 +61,7 @@ async fn released_root_is_upgraded_rolled_back_and_upgraded_again() -> Result<()
             stack.log().contains("upgrade failed") == (programs != serving)
         })?;
         wait::until("the nydusd of this round", || {
-            let runs = |pid: &nix::unistd::Pid| nydusd::failover::runs(pid.as_raw(), &serving.join("nydusd"));
+            let runs = |pid: &nix::unistd::Pid| nydusd_api::holder::runs(pid.as_raw(), &serving.join("nydusd"));
             stack.processes("nydusd").iter().any(|pid| runs(pid).unwrap_or(false))
         })?;
     }

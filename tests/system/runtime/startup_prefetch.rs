@@ -18,7 +18,7 @@ use nydus_tests::process::{nydusify, run};
 use nydus_tests::registry::Registry;
 use nydus_tests::registry::throttling_proxy::{LinkSpeed, ThrottlingProxy};
 use nydus_tests::scratch::Scratch;
-use nydusd::api::client::Client;
+use nydusd_api::client::Client;
 use serde_json::{Value, json};
 
 const NEEDS: &[Need] = &[

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use nydusd::api::{Client, DaemonInfo};
+use nydusd_api::{Client, DaemonInfo};
 use serde_json::to_string as json;
 
 pub(super) async fn run(client: &Client, raw: bool) -> anyhow::Result<()> {

@@ -29,8 +29,8 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use nix::sched::{CloneFlags, setns};
 use nydus_host::text;
-use nydusd::api::Client;
 use nydusd::build;
+use nydusd_api::Client;
 
 const NAMESPACE_VARIABLE: &str = "NYDUSCTL_MOUNT_NAMESPACE";
 

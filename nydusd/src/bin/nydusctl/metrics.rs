@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::{Args, ValueEnum};
-use nydusd::api::types::{BackendMetrics, CacheMetrics, FsMetrics, PrefetchMetrics};
-use nydusd::api::{Client, ClientError};
+use nydusd_api::types::{BackendMetrics, CacheMetrics, FsMetrics, PrefetchMetrics};
+use nydusd_api::{Client, ClientError};
 use serde::Serialize;
 
 use super::{mountpoints, print, select_mountpoint};

@@ -389,7 +389,7 @@ impl Mirror {
         from: u64,
     ) -> Result<Response<Incoming>, Failure> {
         self.patiently(async || {
-            let request = Request::get(nydusd::api::client::with_query(path, query));
+            let request = Request::get(nydusd_api::client::with_query(path, query));
             let request = if from > 0 {
                 request.header("range", format!("bytes={from}-"))
             } else {

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use clap::Args;
 use nydus_host::input;
-use nydusd::api::{Client, MountRequest};
+use nydusd_api::{Client, MountRequest};
 use serde_json::json;
 
 use crate::cache::terminal;

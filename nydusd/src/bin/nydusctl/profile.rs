@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
-use nydusd::api::Client;
+use nydusd_api::Client;
 use serde_json::{Value, json};
 
 use crate::cache::places::{self, Places};

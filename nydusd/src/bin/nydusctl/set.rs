@@ -1,7 +1,7 @@
 //! `nydusctl set`: changes a setting of the daemon.
 
 use clap::{Args, ValueEnum};
-use nydusd::api::Client;
+use nydusd_api::Client;
 
 #[derive(Debug, Args)]
 pub(super) struct Options {

@@ -8,7 +8,7 @@ use clap::Args;
 use nydus_control::socket::status::{Cluster, Node, NodeState, Traffic};
 use nydus_control::socket::unshared::{Unshared, has_chart};
 use nydus_host::space::Size;
-use nydusd::api::failures::Failure;
+use nydusd_api::failures::Failure;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use nydusd::api::Client;
+use nydusd_api::Client;
 use serde_json::Value;
 
 #[derive(Debug, Args)]

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::Args;
-use nydusd::api::Client;
+use nydusd_api::Client;
 
 use crate::mount::host;
 

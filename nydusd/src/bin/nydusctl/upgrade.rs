@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::Args;
-use nydusd::api::Client;
-use nydusd::failover::HolderClient;
+use nydusd_api::Client;
+use nydusd_api::holder::HolderClient;
 
 #[derive(Debug, Args)]
 pub(super) struct Options {

@@ -19,11 +19,12 @@ use nydus_host::sync::lock;
 use nydus_host::{input, uncached};
 use nydus_rafs::profile::{self, ChunkKey};
 use nydus_rafs::{Chunk, Verified};
+use nydusd_api::cache_files::DONOR;
 
 use super::CacheDir;
 use crate::cache::donations::{Donations, Need};
 use crate::cache::identity::Scope;
-use crate::cache::provenance::{DONOR, Provenance};
+use crate::cache::provenance::Provenance;
 use crate::cache::{chunk_map, file};
 
 /// Begins the name of a symbolic link to another cache directory, whose blobs are donors too.

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant, SystemTime};
 use nydus_host::space::Size;
 use nydus_host::sync::lock;
 use nydus_rafs::BlobId;
+use nydusd_api::cache_files::DATA;
 use serde::{Deserialize, Serialize};
 
 use super::CacheDir;
@@ -137,7 +138,7 @@ impl Holdings {
             let is_foreign = open.is_none() && peers.iter().any(|peer| peer.status.files.contains(&name));
 
             // A numbered copy (`.blob.data.1`) that is not open serves no image, even if its blob is mounted.
-            let is_stray = open.is_none() && !name.ends_with(file::DATA);
+            let is_stray = open.is_none() && !name.ends_with(DATA);
             let blob = mounted.map(|(id, _)| id.clone()).or_else(|| entry.stem.parse().ok());
             let blob = blob.filter(|_| !is_stray);
             let in_use = mounted.is_some_and(|(_, in_use)| *in_use);
@@ -463,7 +464,7 @@ impl Holding {
     /// the freed bytes.
     fn evict(&self, dir: &CacheDir, chunks: &[(Arc<ChunkLayout>, usize)], unlisted: u64) -> io::Result<u64> {
         // A closed file is opened to punch holes in it, unless it is empty, a numbered copy, or due for deletion.
-        let is_divisible = !self.goes_whole && self.entry.data > 0 && self.name.ends_with(file::DATA);
+        let is_divisible = !self.goes_whole && self.entry.data > 0 && self.name.ends_with(DATA);
         let cache = match &self.open {
             Some(cache) => cache.clone(),
             None if is_divisible => dir.open_unused_blob(&self.entry.stem)?,

@@ -6,9 +6,10 @@ use std::fs::Metadata;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::usage::is_digest;
+use nydusd_api::cache_files::{DONOR, is_digest};
+
 use crate::cache::file::allocated;
-use crate::cache::provenance::{DONOR, REUSED};
+use crate::cache::provenance::REUSED;
 use crate::cache::state::millis;
 
 /// Subdirectories that count, but are not evicted.

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use nydus_host::space::{Disk, ThresholdReport};
 use nydus_host::sync::lock;
+use nydusd_api::cache_files::DATA;
 
 use super::CacheDir;
 use super::eviction::{Checks, Holding, Holdings, check_sources};
@@ -105,7 +106,7 @@ impl CacheDir {
     ) -> io::Result<BTreeMap<String, (String, io::Result<Verified>)>> {
         // A numbered copy that is not open was left by a killed daemon, and is not trusted anyway.
         let is_wanted = |it: &Holding| {
-            it.entry.data > 0 && filter(&it.entry.stem) && (it.open.is_some() || it.name.ends_with(file::DATA))
+            it.entry.data > 0 && filter(&it.entry.stem) && (it.open.is_some() || it.name.ends_with(DATA))
         };
         let verify = |Holding { name, entry, open, .. }| {
             let verified = open

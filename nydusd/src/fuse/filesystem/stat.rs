@@ -2,8 +2,8 @@
 
 use fuse_backend_rs::abi::fuse_abi::{self as abi, stat64};
 use nydus_rafs::{Attr, Ino, Kind};
+use nydusd_api::backend_source::BACKEND_SOURCE;
 
-use crate::backend_source::BACKEND_SOURCE;
 use crate::fuse::inodes::{NodeId, ROOT, USERNS};
 use crate::fuse::namespace::ImageRef;
 use crate::fuse::noxattr;
@@ -62,7 +62,7 @@ pub(super) fn pseudo_stat(number: u64) -> stat64 {
     .into()
 }
 
-/// Returns the attributes of `node` if it is one of [`noxattr::LINK`].
+/// Returns the attributes of `node` if it is one of [`nydusd_api::mount::NOXATTR_LINK`].
 pub(super) fn link_stat(node: NodeId) -> Option<stat64> {
     let target = noxattr::target_of(node)?;
     let attr = abi::Attr {

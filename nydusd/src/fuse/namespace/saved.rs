@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use nydus_host::space::Limits;
 use nydus_host::sync::write_lock;
+use nydusd_api::owners::Owners;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -16,7 +17,6 @@ use super::{Changed, Mode, MountIndex, Namespace, Pseudo, Table, View};
 use crate::backend_source::Responses;
 use crate::fuse::NodeId;
 use crate::fuse::identity::Identity;
-use crate::fuse::owners::Owners;
 use crate::fuse::shared::borrowed::{self, Borrowed};
 use crate::fuse::shared::names::{self, Names};
 use crate::instance::{Instance, Progress, SavedSpec};

@@ -1,28 +1,19 @@
 //! Exchanges profiles with the cluster, through the mirror.
-//!
-//! The cluster's profile is kept in a file of its own, so that no other caller of a mirror can displace what this node
-//! has recorded.
 
-use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nydus_rafs::BlobId;
+use nydus_rafs::profile::{decode, encode, with_run};
 use nydus_registry::Route;
 use nydus_registry::route::Hint;
 
-use super::{Profiles, Run, decode, encode, with_run};
+use super::{Profiles, Run};
 use crate::fetch::blocking;
 use crate::prefetch::Image;
 
 /// For one exchange. No start waits for it.
 const TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Returns the name under which the cluster's profile of a repository is kept.
-pub(super) fn name(repository: &str) -> String {
-    format!("{repository}, shared")
-}
 
 /// The profile of one repository in the cluster.
 #[derive(Debug)]
@@ -92,16 +83,10 @@ pub(crate) async fn learn(image: &Arc<Image>) -> bool {
         .unwrap_or(false)
 }
 
-/// Saves the cluster's `profile` of a repository in the `cache` directory, ahead of a mount. Blocks.
-pub fn save_shared_profile(cache: &Path, repository: &str, profile: &[u8]) -> io::Result<()> {
-    let runs = decode(profile).ok_or(io::ErrorKind::InvalidData)?;
-    Profiles::below(cache).write(&name(repository), &runs)
-}
-
 fn save(profiles: &Profiles, repository: &str, runs: &[Run]) -> bool {
     let known = profiles.ranks(repository);
     let is_news = runs.iter().flatten().any(|chunk| !known.contains_key(chunk));
-    let write = || profiles.write(&name(repository), runs);
+    let write = || profiles.save_shared(repository, runs);
     is_news
         && write()
             .inspect_err(|error| tracing::debug!(%error, "cannot save the cluster's startup profile"))

@@ -5,13 +5,13 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Mutex;
 
 use nydus_host::space::{Disk, Limits};
+use nydusd_api::config::Prefetch;
 use tokio_util::sync::CancellationToken;
 
 use super::disks::Tmpfs;
 use super::fake::Fake;
 use super::*;
 use crate::cache::{Availability, CacheDir, Images};
-use crate::config::Prefetch;
 use crate::prefetch::bulk;
 use crate::prefetch::image::BlobRange;
 

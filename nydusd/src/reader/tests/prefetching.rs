@@ -2,12 +2,12 @@
 
 use futures::FutureExt;
 use nydus_registry::{Avoid, Priority, Urgency};
+use nydusd_api::config::Prefetch;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::fake::{Fake, Fault};
 use super::*;
-use crate::config::Prefetch;
 use crate::prefetch::image::BlobRange;
 use crate::prefetch::{bulk, profile};
 

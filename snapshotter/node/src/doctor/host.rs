@@ -13,7 +13,7 @@ use nydus_registry::credentials::docker_config;
 use nydus_snapshotter::auth::providers::Providers;
 use nydus_snapshotter::config::Config;
 use nydus_snapshotter::daemons::template;
-use nydusd::config::{READ_DEADLINE, Template};
+use nydusd_api::config::{READ_DEADLINE, Template};
 
 use super::Findings;
 use crate::selinux;

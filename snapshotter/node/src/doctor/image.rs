@@ -17,7 +17,7 @@ use nydus_snapshotter::labels::{IMAGE_REF, NYDUS_BOOTSTRAP, STARGZ_LAYER, TOC_DI
 use nydus_snapshotter::layout::Layout;
 use nydus_snapshotter::snapshots::estargz::{IndexError, Indexer};
 use nydus_snapshotter::snapshots::plain::NotLazy;
-use nydusd::config::Template;
+use nydusd_api::config::Template;
 
 use super::{Findings, setting};
 use crate::containerd::Containerd;
@@ -457,7 +457,7 @@ fn route(image: &Reference, template: Template, settings: &Config) -> Result<Rou
     let labels = [(IMAGE_REF.to_owned(), image.to_string())].into();
     let skip_verify = settings.remote.skip_ssl_verify;
     let filled = template::fill(template, 0, &labels, &settings.root, skip_verify, &keychain, None)?;
-    let config = nydusd::config::parse(&filled.text)?.config;
+    let config = nydusd_api::config::parse(&filled.text)?.config;
     let options = RouteOptions {
         deadline: READ_TIMEOUT,
         ..RouteOptions::default()

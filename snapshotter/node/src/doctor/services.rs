@@ -12,9 +12,9 @@ use nydus_registry::config::Mirror;
 use nydus_registry::overview::Diagnosis;
 use nydus_snapshotter::config::Config;
 use nydus_snapshotter::layout::Layout;
-use nydusd::api::cache::CacheReport;
-use nydusd::api::failures::Failure;
-use nydusd::config::Template;
+use nydusd_api::cache::CacheReport;
+use nydusd_api::config::Template;
+use nydusd_api::failures::Failure;
 use serde::Deserialize;
 
 use super::{Findings, setting};

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use nydus_snapshotter::cli::Cli;
 use nydus_snapshotter::config::{ADDRESS, Config};
-use nydusd::config::Template;
+use nydusd_api::config::Template;
 use serde_json::Value;
 
 use super::deployment::{self, Configuration};

@@ -7,12 +7,13 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use nydus_control::socket::plain::Announcement;
 use nydus_control::socket::providers::RETRY_PAUSE;
 use nydus_host::text;
 use nydus_registry::image::Manifest;
 use nydus_registry::registry::Reference;
+use nydusd_api::profiles::Profiles;
 
 use super::lookups::Lookups;
 use super::manifest::Pulled;
@@ -104,6 +105,7 @@ impl Ahead {
         }
         let repository = self.routes.route_for_pull(labels, within(READ_TIMEOUT)).await?.place();
         let cache = self.routes.cache_dir().to_owned();
-        blocking::run(move || Ok(nydusd::save_shared_profile(&cache, &repository, &profile)?)).await
+        let runs = nydus_rafs::profile::decode(&profile).context("the profile is invalid")?;
+        blocking::run(move || Ok(Profiles::below(&cache).save_shared(&repository, &runs)?)).await
     }
 }

@@ -8,7 +8,7 @@ use nydus_host::{input, private, text};
 use nydus_registry::Route;
 use nydus_registry::image::Manifest;
 use nydus_registry::registry::Reference;
-use nydusd::config::Template;
+use nydusd_api::config::Template;
 use serde::{Deserialize, Serialize};
 
 use super::apart::Apart;

@@ -13,7 +13,7 @@ use nydus_tests::node::{Setup, cache};
 use nydus_tests::process::{Process, run};
 use nydus_tests::reclaim::drop_pages;
 use nydus_tests::registry::fixture::Fixture;
-use nydusd::api::Client;
+use nydusd_api::Client;
 
 use super::probe::{Probe, expect_ok};
 

@@ -17,7 +17,7 @@ use nydus_tests::needs::{CONTAINERD, met};
 use nydus_tests::node::task::Tasks;
 use nydus_tests::node::{Node, Setup};
 use nydus_tests::process::Process;
-use nydusd::api::Client;
+use nydusd_api::Client;
 
 use super::{Format, Site, check_files, ensure_shared};
 

@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use clap::Args;
 use nydus_control::mirror_config::{self, MirrorConfig};
 use nydus_host::{input, text};
-use nydusd::config::Template;
+use nydusd_api::config::Template;
 use serde_json::Value;
 
 const SNAPSHOTTER_CONFIG: &str = "/etc/nydus/config.toml";

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nydus_control::socket;
 use nydus_host::space::Size;
-use nydusd::api::Client;
-use nydusd::api::cache::{Prune, Pruned};
-use nydusd::api::client::ClientError;
+use nydusd_api::Client;
+use nydusd_api::cache::{Prune, Pruned};
+use nydusd_api::client::ClientError;
 use serde_json::json;
 
 use super::select::Selection;
@@ -228,7 +228,8 @@ impl Progress<'_> {
     /// sources.
     fn delete(&mut self, blobs: &[String], to: u64) {
         let blobs: BTreeSet<&String> = blobs.iter().collect();
-        let listed = nydusd::cache::usage(&self.cache.path).map_err(|error| self.errors.insert(error.to_string()));
+        let listed =
+            nydusd_api::cache_files::usage(&self.cache.path).map_err(|error| self.errors.insert(error.to_string()));
         for files in listed.into_iter().flatten().filter(|files| blobs.contains(&files.blob)) {
             if self.used() <= to {
                 return;

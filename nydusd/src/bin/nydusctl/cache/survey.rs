@@ -11,10 +11,10 @@ use hyper::Method;
 use nydus_control::socket;
 use nydus_host::input::if_exists;
 use nydus_host::space::{Disk, Limits, Meter, Role, ThresholdReport};
-use nydusd::api::Client;
-use nydusd::api::cache::{BlobReport, DirectoryReport};
-use nydusd::api::client::ClientError;
-use nydusd::api::failures::Failure;
+use nydusd_api::Client;
+use nydusd_api::cache::{BlobReport, DirectoryReport};
+use nydusd_api::client::ClientError;
+use nydusd_api::failures::Failure;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -473,7 +473,7 @@ impl Survey {
                 return Ok(None);
             }
 
-            let files = nydusd::cache::usage(&path)?.into_iter();
+            let files = nydusd_api::cache_files::usage(&path)?.into_iter();
             let unread = |used| BlobReport { used, last_read: None };
             let blobs = BTreeMap::from_iter(files.map(|files| (files.blob, unread(files.bytes))));
             let disk = Disk::of(&path)?;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use nydus_control::socket::{self, VerifiedBlob};
 use nydus_host::space::Size;
-use nydusd::api::Client;
-use nydusd::api::cache::{Verification, Verify};
-use nydusd::api::client::ClientError;
+use nydusd_api::Client;
+use nydusd_api::cache::{Verification, Verify};
+use nydusd_api::client::ClientError;
 use serde_json::json;
 
 use super::select::Selection;

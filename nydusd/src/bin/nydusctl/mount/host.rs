@@ -20,9 +20,9 @@ use nydus_host::input::if_exists;
 use nydus_host::private;
 use nydus_registry::registry::Reference;
 use nydus_registry::{BackendKind, Credential};
-use nydusd::api::Client;
-use nydusd::config::Template;
-use nydusd::failover::{self, HolderClient};
+use nydusd_api::Client;
+use nydusd_api::config::Template;
+use nydusd_api::holder::{self, HolderClient};
 use serde_json::json;
 
 use crate::cache::{places, terminal};
@@ -255,7 +255,7 @@ async fn start(state: &Path, dir: &Path) -> anyhow::Result<()> {
     let program = if beside.exists() { beside } else { "nydusd".into() };
     let mut launch = Launch::new(&program, dir);
     launch.image(&state.join("image.boot"), &state.join("nydusd.json"));
-    launch.command().env(failover::VARIABLE, failover::ON).current_dir("/");
+    launch.command().env(holder::VARIABLE, holder::ON).current_dir("/");
 
     let socket = &state.join("api.sock");
     let log = &state.join("nydusd.log");

@@ -8,7 +8,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
 
-use crate::sys::idmap;
+use nydus_host::idmap;
 
 /// The unlisted directory of ID-mapped views, in the root of the FUSE mount.
 pub const DIRECTORY: &str = ".userns";
@@ -72,7 +72,7 @@ impl Owners {
     }
 
     /// Whether both mappings are [`UNCHANGED`].
-    pub(crate) fn is_unchanged(&self) -> bool {
+    pub fn is_unchanged(&self) -> bool {
         Self::parse(UNCHANGED, UNCHANGED).as_ref() == Some(self)
     }
 
@@ -112,22 +112,22 @@ impl Owners {
     }
 
     /// Parses the name of a view into the image's name and the mappings.
-    pub(crate) fn of_name(name: &OsStr) -> Option<(&str, Self)> {
+    pub fn of_name(name: &OsStr) -> Option<(&str, Self)> {
         let (image, mappings) = name.to_str()?.split_once('~')?;
         let (users, groups) = mappings.split_once('~').unwrap_or((mappings, mappings));
         Some((image, Self::parse_with(users, groups, '_', '-')?))
     }
 
-    pub(crate) fn user(&self, id: u32) -> u32 {
+    pub fn user(&self, id: u32) -> u32 {
         to_host(&self.users, id)
     }
 
-    pub(crate) fn group(&self, id: u32) -> u32 {
+    pub fn group(&self, id: u32) -> u32 {
         to_host(&self.groups, id)
     }
 
     /// Maps the ids in an extended attribute.
-    pub(crate) fn attribute(&self, name: &[u8], mut value: Vec<u8>) -> Vec<u8> {
+    pub fn attribute(&self, name: &[u8], mut value: Vec<u8>) -> Vec<u8> {
         match name {
             b"system.posix_acl_access" | b"system.posix_acl_default" => {
                 self.map_acl(&mut value);

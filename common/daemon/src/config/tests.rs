@@ -256,7 +256,7 @@ fn localfs_dir_holds_blobs_and_cache() {
 #[test]
 fn samples_have_no_unknown_keys() {
     for name in ["nydusd-config.json", "nydusd-config.toml"] {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../config").join(name);
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../config").join(name);
         let parsed = parse(&read(&path).unwrap()).unwrap();
         assert_eq!(parsed.ignored, Vec::<String>::new(), "{name}");
         assert!(!parsed.config.cache.skip_verification, "{name}");

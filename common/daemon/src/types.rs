@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::prefetch::PrefetchMetrics;
-
 /// The state of a daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, derive_more::Display)]
 #[serde(rename_all = "UPPERCASE")]
@@ -26,7 +24,7 @@ pub enum DaemonState {
 
 /// The body of `PUT /api/v1/trace`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct TraceChange {
+pub struct TraceChange {
     /// Whether to record. A new trace replaces the previous one.
     pub enable: bool,
 }
@@ -107,7 +105,7 @@ impl MountRequest {
 
 /// The body of `PUT /api/v1/daemon`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DaemonChange {
+pub struct DaemonChange {
     /// `off`, `error`, `warn`, `info`, `debug` or `trace`, in any case.
     pub log_level: String,
 }
@@ -155,7 +153,7 @@ pub struct FsMetrics {
 /// Counters of one file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct FileMetrics {
+pub struct FileMetrics {
     /// Calls of any kind.
     pub total_fops: u64,
     /// Bytes read.
@@ -171,7 +169,7 @@ pub(crate) struct FileMetrics {
 /// First access to a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct AccessPattern {
+pub struct AccessPattern {
     /// Inode number in the image.
     pub ino: u64,
     /// Reads so far.
@@ -272,4 +270,57 @@ pub struct Events {
     pub total_size: usize,
     /// The errors, oldest first.
     pub errors: Vec<String>,
+}
+
+/// The chunks that were fetched since an image was mounted, by their use. Bytes are stored bytes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PrefetchMetrics {
+    /// Prefetched chunks that were read.
+    pub hit_chunks: u64,
+    /// Their bytes.
+    pub hit_bytes: u64,
+    /// Prefetched chunks that were not read so far.
+    pub unused_chunks: u64,
+    /// Their bytes.
+    pub unused_bytes: u64,
+    /// Chunks that were fetched on demand.
+    pub missed_chunks: u64,
+    /// Their bytes.
+    pub missed_bytes: u64,
+    /// The pieces of 1 MiB that contain hits and misses, which a mirror fetches whole.
+    pub read_pieces: u64,
+}
+
+/// Identifies a build of nydusd.
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
+#[display("{} ({}, {})", self.release, self.commit, self.built)]
+pub struct Version {
+    release: String,
+    commit: String,
+    built: String,
+}
+
+impl Version {
+    pub fn of(info: &BuildInfo) -> Self {
+        Self {
+            release: info.package_ver.clone(),
+            commit: info.git_commit.clone(),
+            built: info.build_time.clone(),
+        }
+    }
+
+    /// Parses the output of `nydusd --version`.
+    pub fn parse(text: &str) -> Option<Self> {
+        let field = |name: &str| {
+            text.lines()
+                .find_map(|line| line.split_once(name))
+                .map(|(_, value)| value.trim().to_owned())
+        };
+        Some(Self {
+            release: field("Version:")?,
+            commit: field("Git Commit:")?,
+            built: field("Build Time:")?,
+        })
+    }
 }

@@ -24,11 +24,11 @@ mod registry;
 mod schema;
 pub mod template;
 
-pub(crate) use extensions::Extensions;
+pub use extensions::Extensions;
 pub use template::Template;
 
 /// Maximum size of a document in bytes, as upstream.
-pub(crate) const MAX_SIZE: u64 = input::MAX_CONFIG;
+pub const MAX_SIZE: u64 = input::MAX_CONFIG;
 
 /// The default deadline of a cold read. Half of it must leave the registry containerd's 30 s after a slow mirror.
 pub const READ_DEADLINE: Duration = Duration::from_secs(100);
@@ -89,7 +89,7 @@ pub enum Dialect {
 
 impl Dialect {
     /// Returns the path of a key in the backend's table.
-    pub(crate) fn backend_key(self, kind: &str, key: &str) -> String {
+    pub fn backend_key(self, kind: &str, key: &str) -> String {
         match self {
             Self::V1 => format!("device.backend.config.{key}"),
             Self::V2 => format!("backend.{kind}.{key}"),
@@ -164,7 +164,7 @@ pub struct Prefetch {
 
 impl Prefetch {
     /// Prefetch is not configured.
-    pub(crate) const OFF: Self = Self {
+    pub const OFF: Self = Self {
         enable: false,
         threads: 8,
         batch_size: 1 << 20,
@@ -174,7 +174,7 @@ impl Prefetch {
     };
 
     /// Prefetch is explicitly disabled, which also disables startup prefetch.
-    pub(crate) const REFUSED: Self = Self {
+    pub const REFUSED: Self = Self {
         threads: 0,
         ..Self::OFF
     };
@@ -282,7 +282,7 @@ impl Config {
 
     /// Returns the deadline of one FUSE request: half of [`Config::read_deadline`], because the kernel retries a failed
     /// read-ahead once before it fails the reader.
-    pub(crate) fn request_deadline(&self) -> Duration {
+    pub fn request_deadline(&self) -> Duration {
         self.read_deadline / 2
     }
 
@@ -334,7 +334,7 @@ impl Config {
     }
 
     /// Returns an equivalent version 2 document, secrets included.
-    pub(crate) fn document(&self) -> Value {
+    pub fn document(&self) -> Value {
         let mut document = self.with_backend(self.backend_table());
         if self.rafs.prefetch == Prefetch::OFF {
             // Unset must stay distinct from disabled.

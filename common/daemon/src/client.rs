@@ -16,7 +16,7 @@ use super::types::{
 };
 
 /// The default timeout of a call.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A failed call.
 #[derive(Debug, thiserror::Error)]
@@ -249,7 +249,7 @@ pub(super) fn json<T: serde::Serialize>(value: &T) -> Bytes {
         .into()
 }
 
-pub(crate) fn with_id(path: &str, id: Option<&str>) -> String {
+pub fn with_id(path: &str, id: Option<&str>) -> String {
     match id {
         Some(id) => with_query(path, &[("id", id)]),
         None => path.to_owned(),

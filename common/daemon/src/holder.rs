@@ -1,17 +1,29 @@
 //! Requests to a holder, from the snapshotter and `nydusctl`: one JSON value each way over a unix socket.
 
-use std::io::{self, BufRead, BufReader};
-use std::os::fd::{AsFd, OwnedFd};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, IoSlice};
+use std::os::fd::{AsFd, AsRawFd as _, OwnedFd, RawFd};
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+use nydus_control::address::Address;
 use nydus_host::input;
 use serde::{Deserialize, Serialize};
 
-use super::message::{Inheritance, send, socket_pair};
-use super::{holder_socket, protocol_error, runs};
-use nydus_control::address::Address;
+/// The environment variable that selects a process's role: [`ON`], or one of two internal values.
+pub const VARIABLE: &str = "NYDUSD_FAILOVER";
+
+/// The value of [`VARIABLE`] that enables failover.
+pub const ON: &str = "on";
+
+/// The holder's process name. Its command line is `@`, this name, and its [socket](holder_socket).
+pub const HOLDER_NAME: &str = "nydus-holder";
+
+/// In bytes. This limits the command line of a successor.
+pub const MAX_MESSAGE: usize = 128 << 10;
 
 /// A holder responds at once, unless it probes a new program, which takes at most 5 s.
 const TIMEOUT: Duration = Duration::from_secs(8);
@@ -23,7 +35,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request to the holder.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Request {
+pub enum Request {
     Status,
     /// Start no successor.
     Close,
@@ -63,7 +75,7 @@ pub enum Takeover {
 }
 
 impl HolderStatus {
-    pub(super) fn new(pid: Option<i32>, serving: bool, takeover: Takeover) -> Self {
+    pub fn new(pid: Option<i32>, serving: bool, takeover: Takeover) -> Self {
         Self {
             pid,
             serving,
@@ -146,19 +158,15 @@ impl HolderClient {
     }
 
     /// Creates a client from the holder's socket path.
-    pub(crate) fn at(socket: PathBuf) -> Self {
+    pub fn at(socket: PathBuf) -> Self {
         Self(socket)
     }
 
-    /// Blocks until the current nydusd has exited, and receives its state.
-    pub(crate) fn wait_for_handover(&self) -> io::Result<Inheritance> {
-        let (local, remote) = socket_pair()?;
+    /// Asks to be the next nydusd. The holder sends the state through `socket` when the current one has exited.
+    pub fn apply(&self, socket: &OwnedFd) -> io::Result<()> {
         let pid = std::process::id().cast_signed();
-        let status = self.request_with(&Request::Apply { pid }, &[&remote])?;
-        match status.error {
-            Some(error) => Err(io::Error::other(error)),
-            None => Inheritance::wait(local),
-        }
+        let status = self.request_with(&Request::Apply { pid }, &[socket])?;
+        status.error.map_or(Ok(()), |error| Err(io::Error::other(error)))
     }
 
     fn request(&self, request: &Request) -> io::Result<HolderStatus> {
@@ -177,4 +185,62 @@ impl HolderClient {
         serde_json::from_str(&line)
             .map_err(|error| protocol_error(format!("invalid response from nydus-holder `{}`: {error}", line.trim())))
     }
+}
+
+/// Returns the holder's socket path for an API socket.
+pub fn holder_socket(apisock: &Path) -> PathBuf {
+    let mut name = apisock.as_os_str().to_owned();
+    name.push(".holder");
+    name.into()
+}
+
+/// Returns whether a process runs the program at `path`, or a copy of it. It compares the files, because two builds of
+/// one commit have the same version. Fails if the process has exited.
+pub fn runs(pid: i32, path: &Path) -> io::Result<bool> {
+    let running = File::open(format!("/proc/{pid}/exe"))?;
+    let installed = File::open(path)?;
+    let one = running.metadata()?;
+    let other = installed.metadata()?;
+    if (one.dev(), one.ino()) == (other.dev(), other.ino()) || one.len() != other.len() {
+        return Ok(one.len() == other.len());
+    }
+    let [mut running, mut installed] = [running, installed].map(|file| BufReader::with_capacity(256 << 10, file));
+    loop {
+        let one = running.fill_buf()?;
+        let other = installed.fill_buf()?;
+        let common = one.len().min(other.len());
+        if common == 0 || one[..common] != other[..common] {
+            return Ok(one.is_empty() && other.is_empty());
+        }
+        running.consume(common);
+        installed.consume(common);
+    }
+}
+
+/// Sends one JSON packet with descriptors.
+pub fn send(socket: &OwnedFd, message: &impl Serialize, descriptors: &[&dyn AsFd]) -> io::Result<()> {
+    let bytes = serde_json::to_vec(message).map_err(io::Error::other)?;
+    if bytes.len() > MAX_MESSAGE {
+        return Err(protocol_error(format!(
+            "the command line of nydusd has more than {MAX_MESSAGE} bytes"
+        )));
+    }
+    let numbers: Vec<RawFd> = descriptors
+        .iter()
+        .map(|descriptor| descriptor.as_fd().as_raw_fd())
+        .collect();
+    let rights = [ControlMessage::ScmRights(&numbers)];
+    let with = if numbers.is_empty() { &[] } else { &rights[..] };
+    sendmsg::<()>(
+        socket.as_raw_fd(),
+        &[IoSlice::new(&bytes)],
+        with,
+        MsgFlags::MSG_NOSIGNAL,
+        None,
+    )?;
+    Ok(())
+}
+
+pub fn protocol_error(why: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why.into())
 }

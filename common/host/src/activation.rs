@@ -1,13 +1,11 @@
 //! Socket activation: the service manager listens before the program starts, so clients wait instead of being refused.
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{FromRawFd as _, OwnedFd, RawFd};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
-
-use crate::sys::shared;
 
 /// The environment variables of socket activation. Child processes must not inherit them.
 pub const VARIABLES: [&str; 3] = ["LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES"];
@@ -27,7 +25,17 @@ pub fn sockets() -> io::Result<Vec<UnixListener>> {
         fcntl(&descriptor, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC))?;
         Ok(UnixListener::from(descriptor))
     };
-    shared::received(&numbers).into_iter().map(close).collect()
+    received(&numbers).into_iter().map(close).collect()
+}
+
+/// Takes ownership of descriptors that were just passed to this process.
+#[expect(unsafe_code, reason = "the descriptors are known only by their numbers")]
+pub fn received(descriptors: &[RawFd]) -> Vec<OwnedFd> {
+    // SAFETY: they were passed to this process, and have no other owner in it.
+    descriptors
+        .iter()
+        .map(|descriptor| unsafe { OwnedFd::from_raw_fd(*descriptor) })
+        .collect()
 }
 
 fn is_open(descriptor: i32) -> bool {

@@ -1,4 +1,5 @@
 //! ID-mapped mounts (Linux 5.12).
+#![expect(unsafe_code, reason = "no library has these system calls")]
 
 use std::fs::File;
 use std::io;
@@ -15,7 +16,7 @@ use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 
 /// Creates a read-only ID-mapped mount of `source` at `at`. `users` and `groups` have the format of
 /// `/proc/PID/uid_map`.
-pub(crate) fn attach(source: &Path, at: &Path, users: &str, groups: &str) -> io::Result<()> {
+pub fn attach(source: &Path, at: &Path, users: &str, groups: &str) -> io::Result<()> {
     let namespace = namespace(users, groups)?;
     let tree = open_tree(
         CWD,

@@ -21,7 +21,7 @@ pub struct Extensions {
     /// Whether the snapshotter gives containers of complete images an EROFS mount.
     pub erofs: bool,
     /// Whether the snapshotter is asked for local copies of blobs before the first read.
-    pub(crate) local_first: bool,
+    pub local_first: bool,
     /// The limits of the cache directory; `None` if the document names none.
     #[serde(skip)]
     pub cache_limits: Option<Limits>,
