@@ -13,6 +13,7 @@ mod directories;
 mod downloads;
 mod early;
 pub mod estargz;
+mod fetcher;
 pub(crate) mod filter;
 mod helper;
 mod imports;
@@ -32,7 +33,6 @@ mod removals;
 mod skipping;
 mod volumes;
 mod walks;
-mod whole_blob;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -56,7 +56,6 @@ use crate::meta::{HIDDEN, Kind, Meta, Record};
 use crate::repositories::origins::Origin;
 use crate::repositories::{Repositories, chain_id};
 use crate::status::SnapshotError;
-use crate::turns::Turns;
 use crate::usage::{self, Usage};
 use admission::Admission;
 use backfill::Backfill;
@@ -67,6 +66,7 @@ use directories::Directories;
 use downloads::Downloads;
 pub(crate) use downloads::downloaded_usage;
 use estargz::Indexer;
+use fetcher::Fetcher;
 use filter::{Filters, Subject as FilterSubject};
 use lineage::Lineage;
 use lower::{LazyImages, Use};
@@ -160,13 +160,14 @@ impl Snapshots {
             daemons: daemons.clone(),
             plain: plain.clone(),
         };
+        let fetcher = Arc::new(Fetcher::new(layout.clone(), daemons.clone()));
         let backfill = Backfill {
             layout: layout.clone(),
             meta: meta.clone(),
             daemons: daemons.clone(),
             watcher: watcher.clone(),
             lazy_docker_pulls: options.lazy_docker_pulls,
-            turns: Turns::default(),
+            fetcher: fetcher.clone(),
         };
         let skipper = Skipper {
             layout: layout.clone(),
@@ -179,7 +180,7 @@ impl Snapshots {
             backfill: Arc::new(backfill),
             needs_whole_images: options.helper.is_some(),
         };
-        let placeholders = Arc::new(Placeholders::new(directories.clone(), images.clone()));
+        let placeholders = Arc::new(Placeholders::new(directories.clone(), images.clone(), fetcher.clone()));
         let admission = Admission {
             layout: layout.clone(),
             meta: meta.clone(),
@@ -187,7 +188,7 @@ impl Snapshots {
             plain: plain.clone(),
             placeholders: placeholders.clone(),
         };
-        let downloads = Downloads::new(layout.clone(), meta.clone(), daemons.clone(), plain.clone());
+        let downloads = Downloads::new(layout.clone(), meta.clone(), daemons.clone(), plain.clone(), fetcher);
         let downloads = Arc::new(downloads);
         let bases = Arc::new(Bases::new(downloads.clone(), watcher.clone()));
         let completions = Completions::new(skipper.backfill.clone(), plain.clone(), bases.clone());

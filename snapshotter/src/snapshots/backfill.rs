@@ -9,18 +9,14 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
 use nydus_host::backoff::doubling;
 use nydus_host::text;
-use nydus_registry::{Route, RouteOptions, Urgency};
 use tokio::sync::watch;
 
-use super::downloads::CONCURRENT_BLOBS;
-use super::estargz::TempBootstrap;
-use super::whole_blob::{Pace, fetch};
+use super::fetcher::{CONCURRENT_BLOBS, Fetcher, Pace, Place, RETRY_DELAYS, Source, is_missed};
 use crate::blocking;
 use crate::containerd::{CRI_NAMESPACE, Containerd, namespace_of};
 use crate::daemons::Daemons;
@@ -32,10 +28,6 @@ use crate::meta::{Meta, Record, Summary};
 use crate::repositories::origins::Origin;
 use crate::repositories::{Description, ScannedImage, chain_id};
 use crate::status::SnapshotError;
-use crate::turns::Turns;
-
-/// The first and the longest delay after a failure.
-pub(super) const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
 
 #[derive(Debug)]
 pub(crate) struct Backfill {
@@ -44,8 +36,7 @@ pub(crate) struct Backfill {
     pub(super) daemons: Daemons,
     pub(super) watcher: Arc<Watcher>,
     pub(super) lazy_docker_pulls: bool,
-    /// The blobs that are being stored.
-    pub(super) turns: Turns<String>,
+    pub(super) fetcher: Arc<Fetcher>,
 }
 
 /// A skipped layer that the content store lacks.
@@ -53,6 +44,21 @@ pub(super) struct Missed<'i> {
     pub(super) layer: &'i Description,
     /// The snapshot with whose sources and credential it may be read.
     source: Option<Record>,
+}
+
+impl Missed<'_> {
+    /// Returns the sources of its snapshot, or without one the repository in the image's name.
+    pub(super) fn source(&self, image: &ScannedImage) -> Result<Source> {
+        if let Some(record) = &self.source {
+            return Ok(Place::Snapshot(record.clone()).into());
+        }
+        // An image's ID in CRI would parse as a repository of Docker Hub.
+        ensure!(
+            !image.name.starts_with("sha256:"),
+            "it has no name that says where its layers are"
+        );
+        Ok(Place::Pull(Labels::from([(labels::IMAGE_REF.to_owned(), image.name.clone())])).into())
+    }
 }
 
 impl Backfill {
@@ -78,9 +84,12 @@ impl Backfill {
                 .as_ref()
                 .zip(origin)
                 .context("containerd is not found (see containerd.address)")?;
+            let source = Place::Repository(labels.clone()).into();
             let store = async |layer: Description| {
-                let route = self.daemons.routes().route_to_repository(labels.clone());
-                self.store(containerd, namespace, &layer, route, Pace::AWAITED).await
+                let fetcher = &self.fetcher;
+                fetcher
+                    .to_content_store(&source, containerd, namespace, &layer, Pace::AWAITED)
+                    .await
             };
             let mut layers = origin.layers.to_vec();
             layers.retain(|layer| layer.content == Content::Data);
@@ -179,14 +188,6 @@ impl Backfill {
         Ok(missed)
     }
 
-    /// Waits until a source of a layer has sent its first byte.
-    pub(super) async fn reach(&self, image: &ScannedImage, missed: &Missed<'_>) -> Result<()> {
-        let blob = missed.layer.blob.as_ref().context("the layer has no SHA-256 digest")?;
-        let route = self.route(image, missed.source.as_ref()).await?;
-        route.read(&blob.parse()?, 0..1, Urgency::Demand).await?;
-        Ok(())
-    }
-
     pub(super) async fn store_missed(
         &self,
         containerd: &Containerd,
@@ -194,46 +195,16 @@ impl Backfill {
         missed: &Missed<'_>,
         pace: Pace,
     ) -> Result<()> {
-        let route = self.route(image, missed.source.as_ref());
-        self.store(containerd, &image.target.namespace, missed.layer, route, pace)
+        let namespace = &image.target.namespace;
+        let Description { manifest, blob, .. } = missed.layer;
+        let source = match (missed.source(image), blob) {
+            // An image without a source needs none for a layer that the store has.
+            (Err(_), Some(blob)) if !is_missed(containerd, namespace, manifest, blob).await? => return Ok(()),
+            (source, _) => source?,
+        };
+        self.fetcher
+            .to_content_store(&source, containerd, namespace, missed.layer, pace)
             .await
-    }
-
-    /// Opens the route of the snapshot `source`, or without one that to the repository in the image's name.
-    async fn route(&self, image: &ScannedImage, source: Option<&Record>) -> Result<Route> {
-        let routes = self.daemons.routes();
-        if let Some(record) = source {
-            return routes.route(record, RouteOptions::default()).await;
-        }
-        // An image's ID in CRI would parse as a repository of Docker Hub.
-        ensure!(
-            !image.name.starts_with("sha256:"),
-            "it has no name that says where its layers are"
-        );
-        let labels = Labels::from([(labels::IMAGE_REF.to_owned(), image.name.clone())]);
-        routes.route_for_pull(&labels, RouteOptions::default()).await
-    }
-
-    /// Fetches a layer into the content store, if that lacks it. Only then is `route` opened.
-    async fn store(
-        &self,
-        containerd: &Containerd,
-        namespace: &str,
-        layer: &Description,
-        route: impl Future<Output = Result<Route>>,
-        pace: Pace,
-    ) -> Result<()> {
-        let Some(blob) = &layer.blob else { return Ok(()) };
-        let _turn = self.turns.take(blob.clone()).await;
-        if is_missed(containerd, namespace, &layer.manifest, blob).await? {
-            store_layer(containerd, namespace, &self.layout, &route.await?, blob, pace).await?;
-            tracing::info!(
-                namespace,
-                layer = blob,
-                "a skipped layer was fetched into the content store"
-            );
-        }
-        Ok(())
     }
 }
 
@@ -273,32 +244,4 @@ fn lazy_above<'r>(layers: &[Description], lazy: &'r HashMap<String, Record>, con
     let own = layers.iter().take_while(|layer| layer.manifest == layers[0].manifest);
     own.filter_map(|layer| lazy.get(&layer.chain_id))
         .find(|record| labels::content(&record.labels) == content)
-}
-
-/// Whether the content store lacks a layer of `manifest`, and would keep it.
-pub(super) async fn is_missed(containerd: &Containerd, namespace: &str, manifest: &str, blob: &str) -> Result<bool> {
-    let digest = format!("sha256:{blob}");
-    if containerd.has_blob(namespace, &digest).await? {
-        return Ok(false);
-    }
-    // With `discard_unpacked_layers` no label of the manifest holds the layer, so containerd would delete it again.
-    let labels = containerd.labels(namespace, manifest).await?;
-    Ok(labels.values().any(|held| *held == digest))
-}
-
-/// Downloads a layer into the content store.
-pub(super) async fn store_layer(
-    containerd: &Containerd,
-    namespace: &str,
-    layout: &Layout,
-    route: &Route,
-    blob: &str,
-    pace: Pace,
-) -> Result<()> {
-    let scratch = TempBootstrap::new(&layout.index())?;
-    let path = scratch.path().join(blob);
-    fetch(route, &blob.parse()?, &path, pace).await?;
-    let file = tokio::fs::File::open(&path).await?;
-    let digest = format!("sha256:{blob}");
-    Ok(containerd.write_blob(namespace, &digest, file).await?)
 }

@@ -16,15 +16,14 @@ use anyhow::Result;
 use nydus_host::backoff::doubling;
 use nydus_host::sync::lock;
 use nydus_host::{private, text};
+use nydus_registry::SourceError;
 use nydus_registry::registry::Reference;
-use nydus_registry::{Route, RouteOptions, SourceError};
 use tokio::sync::Notify;
 
-use super::backfill::{RETRY_DELAYS, is_missed, store_layer};
 use super::downloads::Downloads;
+use super::fetcher::{Pace, Place, RETRY_DELAYS, Source};
 use super::lineage::is_chain_id;
 use super::plain::{self, NotLazy, PlainImages};
-use super::whole_blob::Pace;
 use crate::blocking;
 use crate::containerd::{Containerd, Target};
 use crate::daemons::Daemons;
@@ -270,9 +269,8 @@ impl Bases {
         }
 
         // `own` leads to the image's repository, and `shared` to all sources of the lazy snapshots.
-        let own = self.daemons.routes().route_to_repository(labels).await?;
-        let shared = self.daemons.routes().route(top, RouteOptions::default()).await?;
-        shared.prefer_local();
+        let own = Place::Repository(labels).into();
+        let shared = Place::LocalSnapshot(top.clone()).into();
 
         // The content store gets the layers for exports, and the snapshots get the blobs for containers. The second
         // must happen even if the first fails.
@@ -316,27 +314,23 @@ impl Bases {
     }
 
     /// `own` leads to the image's repository, and `shared` to all sources of the snapshots.
-    async fn store_layers(&self, containerd: &Containerd, base: &Base, own: &Route, shared: &Route) -> Result<()> {
+    async fn store_layers(&self, containerd: &Containerd, base: &Base, own: &Source, shared: &Source) -> Result<()> {
         let namespace = &base.target.namespace;
         for (layer, record) in base.layers.iter().zip(&base.records) {
-            let Some(blob) = &layer.blob else { continue };
-            if is_missed(containerd, namespace, &layer.manifest, blob).await? {
-                // An image that names another blob for the layer must not get it with the credential of the snapshot's
-                // image.
-                let route = if labels::indexed_blob(&record.labels) == layer.blob {
-                    shared
-                } else {
-                    own
-                };
-                store_layer(containerd, namespace, &self.layout, route, blob, Pace::AWAITED).await?;
-            }
+            // An image that names another blob for the layer must not get it with the credential of the snapshot's image.
+            let is_same_blob = labels::indexed_blob(&record.labels) == layer.blob;
+            let source = if is_same_blob { shared } else { own };
+            let fetcher = &self.downloads.fetcher;
+            fetcher
+                .to_content_store(source, containerd, namespace, layer, Pace::AWAITED)
+                .await?;
         }
         Ok(())
     }
 
     /// Puts all that a container of the image may need into the snapshots. `own` leads to the image's repository, and
     /// `shared` to all sources of its lazy base.
-    async fn keep_blobs(&self, containerd: &Containerd, base: &Base, own: &Route, shared: &Route) -> Result<()> {
+    async fn keep_blobs(&self, containerd: &Containerd, base: &Base, own: &Source, shared: &Source) -> Result<()> {
         let (_, top) = base.top();
         let layers = Vec::from_iter(base.layers.iter().filter_map(|layer| layer.blob.clone()));
 

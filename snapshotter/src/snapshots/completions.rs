@@ -20,8 +20,8 @@ use tokio::sync::{Notify, Semaphore};
 
 use super::backfill::Backfill;
 use super::bases::Bases;
+use super::fetcher::Pace;
 use super::plain::PlainImages;
-use super::whole_blob::Pace;
 use crate::blocking;
 use crate::containerd::{Containerd, Target};
 use crate::daemons::Daemons;
@@ -240,7 +240,8 @@ impl Completions {
         };
         room.check_quota(layers.iter().filter_map(|missed| missed.layer.size).sum())?;
         // An image whose repository hangs must not take the turn from the others.
-        self.backfill.reach(image, last).await?;
+        let blob = last.layer.blob.as_ref().context("the layer has no SHA-256 digest")?;
+        self.backfill.fetcher.reach(&last.source(image)?, blob).await?;
 
         let _turn = self.one_at_a_time.acquire().await;
         let pace = Pace::background(self.daemons.routes().bandwidth_limit()?);

@@ -6,24 +6,19 @@
 mod unfinished;
 
 use std::collections::{BTreeSet, HashMap};
-use std::fs::{self, File};
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use anyhow::Context as _;
 use futures::{StreamExt as _, TryStreamExt as _};
-use nydus_host::{private, text};
-use nydus_rafs::BlobId;
+use nydus_host::text;
 use nydus_registry::registry::Reference;
-use nydus_registry::{Route, RouteOptions, SourceError};
 
 use super::Result;
-use super::estargz::TempBootstrap;
+use super::fetcher::{CONCURRENT_BLOBS, Fetcher, Place, Source};
 use super::plain::{self, PlainImages};
 use super::readability::ORIGINAL_LAYER;
-use super::whole_blob::{Pace, fetch};
 use crate::blocking;
 use crate::containerd::CRI_NAMESPACE;
 use crate::daemons::{Daemons, bootstrap};
@@ -34,12 +29,9 @@ use crate::names::record_name;
 use crate::repositories::descriptions::by_manifest;
 use crate::repositories::{Description, ScannedImage, chain_id};
 use crate::status::SnapshotError;
-use crate::turns::Turns;
 use crate::usage::{self, Usage};
 use unfinished::Unfinished;
 
-/// containerd's default for a pull.
-pub(super) const CONCURRENT_BLOBS: usize = 3;
 const REASON: &str = "only kubelet can renew this image's password (tokenAttributes), so it is downloaded whole";
 
 /// A blob of an image, and the snapshot that is to keep it.
@@ -55,12 +47,17 @@ pub(crate) struct Downloads {
     pub(super) daemons: Daemons,
     pub(super) plain: Arc<PlainImages>,
     unfinished: Arc<Unfinished>,
-    /// The files that are being downloaded.
-    turns: Turns<PathBuf>,
+    pub(super) fetcher: Arc<Fetcher>,
 }
 
 impl Downloads {
-    pub(super) fn new(layout: Layout, meta: Arc<Meta>, daemons: Daemons, plain: Arc<PlainImages>) -> Self {
+    pub(super) fn new(
+        layout: Layout,
+        meta: Arc<Meta>,
+        daemons: Daemons,
+        plain: Arc<PlainImages>,
+        fetcher: Arc<Fetcher>,
+    ) -> Self {
         let unfinished = Arc::new(Unfinished::new(layout.clone(), meta.clone(), daemons.clone()));
         Self {
             layout,
@@ -68,7 +65,7 @@ impl Downloads {
             daemons,
             plain,
             unfinished,
-            turns: Turns::default(),
+            fetcher,
         }
     }
 
@@ -122,10 +119,9 @@ impl Downloads {
             for new in tops.iter().filter(|top| top.created_at() >= began) {
                 self.unfinished.hold_containers(new.id).await?;
             }
-            let routes = self.daemons.routes();
-            let route = routes.route_for_pull(&labels, RouteOptions::default()).await?;
+            let source = Place::Pull(labels).into();
             for top in &tops {
-                self.download_top(&route, top, &[]).await?;
+                self.download_top(&source, top, &[]).await?;
             }
         }
         for top in tops {
@@ -138,7 +134,7 @@ impl Downloads {
     /// need no download.
     pub(super) async fn download_top(
         self: &Arc<Self>,
-        route: &Route,
+        source: &Source,
         top: &Record,
         stored: &[PathBuf],
     ) -> anyhow::Result<()> {
@@ -148,71 +144,24 @@ impl Downloads {
         let this = self.clone();
         let record = top.clone();
         let blobs = blocking::spawn(move || this.needed_blobs(&record)).await??;
-        self.download_blobs(route, top, blobs, stored).await
+        self.download_blobs(source, top, blobs, stored).await
     }
 
     /// Keeps these blobs in `top` or the layers below it, likewise.
     pub(super) async fn download_blobs(
         self: &Arc<Self>,
-        route: &Route,
+        source: &Source,
         top: &Record,
         blobs: Vec<String>,
         stored: &[PathBuf],
     ) -> anyhow::Result<()> {
         let record = top.clone();
         let needed = blocking::on(self, move |this| this.with_owners(&record, blobs)).await?;
-        let download = |needed| self.download_blob(route, top, needed, stored);
+        let download = |Needed { snapshot, blob }| self.fetcher.to_snapshot(source, top, snapshot, blob, stored);
         futures::stream::iter(needed)
             .map(Ok)
             .try_for_each_concurrent(CONCURRENT_BLOBS, download)
             .await
-    }
-
-    /// Puts a blob among a snapshot's downloads: from a file of `stored` if one has it, and otherwise over `route`.
-    async fn download_blob(
-        &self,
-        route: &Route,
-        top: &Record,
-        Needed { snapshot, blob }: Needed,
-        stored: &[PathBuf],
-    ) -> anyhow::Result<()> {
-        let id: BlobId = blob.parse()?;
-        let directory = self.layout.downloads(snapshot);
-        let kept = directory.join(&blob);
-        let _turn = self.turns.take(kept.clone()).await;
-        let exists = tokio::fs::try_exists(&kept).await;
-        if exists.map_err(SnapshotError::io("inspecting", &kept))? {
-            return Ok(());
-        }
-
-        // This serves only as a temporary directory, which is deleted on drop.
-        let scratch = TempBootstrap::new(&self.layout.index())?;
-        let path = scratch.path().join(&blob);
-        let is_indexed = labels::content(&top.labels) == Content::Indexed;
-        let obtained = match stored.iter().find(|file| file.ends_with(&blob)) {
-            Some(file) => link_or_copy(file, &path)
-                .await
-                .with_context(|| format!("copying {}", file.display())),
-            None => fetch(route, &id, &path, Pace::AWAITED).await,
-        };
-        match obtained {
-            // The snapshot was made for an image that has the same files in other blobs.
-            Err(error) if is_indexed && error.downcast_ref().is_some_and(SourceError::is_missing) => {
-                let others = self.daemons.routes().route(top, RouteOptions::default()).await?;
-                let fix = "it shares lazy layers with an image that cannot be read, so remove both from the node";
-                fetch(&others, &id, &path, Pace::AWAITED).await.context(fix)?;
-            }
-            fetched => fetched?,
-        }
-
-        let keep = move || {
-            private::create_dir(&directory)?;
-            fs::rename(path, directory.join(blob))?;
-            File::open(&directory)?.sync_all()
-        };
-        Ok(blocking::spawn(keep)
-            .await?
-            .map_err(SnapshotError::io("creating", &kept))?)
     }
 
     /// Returns the snapshots whose bootstraps are mounted for an image with these layers. Blocks.
@@ -259,15 +208,6 @@ impl Downloads {
             })
             .collect())
     }
-}
-
-async fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
-    let Err(error) = tokio::fs::hard_link(from, to).await else {
-        return Ok(());
-    };
-    tracing::debug!(%error, "cannot link a blob of containerd's content store; copying it");
-    tokio::fs::copy(from, to).await?;
-    tokio::fs::File::open(to).await?.sync_all().await
 }
 
 fn cri_name(image: &ScannedImage) -> Option<Reference> {

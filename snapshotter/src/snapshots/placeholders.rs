@@ -29,6 +29,7 @@ use nydus_registry::registry::Reference;
 
 use super::Result;
 use super::directories::Directories;
+use super::fetcher::Fetcher;
 use super::lineage::{Link, is_chain_id};
 use super::lower::LazyImages;
 use crate::blocking;
@@ -99,13 +100,13 @@ impl AwaitedPull {
 }
 
 impl Placeholders {
-    pub(super) fn new(directories: Directories, images: LazyImages) -> Self {
+    pub(super) fn new(directories: Directories, images: LazyImages, fetcher: Arc<Fetcher>) -> Self {
         let meta = directories.meta.clone();
         let daemons = images.daemons.clone();
         Self {
             meta,
             daemons,
-            filler: Arc::new(Filler::new(directories, images)),
+            filler: Arc::new(Filler::new(directories, images, fetcher)),
             pulls: Mutex::default(),
         }
     }

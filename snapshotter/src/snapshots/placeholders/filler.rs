@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use containerd_snapshots::api::types::Mount;
-use nydus_registry::registry::Reference;
 use tokio::sync::watch;
 
 use super::step::{self, Step};
@@ -24,9 +23,10 @@ use crate::repositories::Description;
 use crate::repositories::origins::Origin;
 use crate::snapshots::directories::{Directories, make_directory};
 use crate::snapshots::estargz::TempBootstrap;
+use crate::snapshots::fetcher::{Fetcher, Pace, Place};
 use crate::snapshots::lineage::{self, Lineage, Link};
 use crate::snapshots::lower::{LazyImages, Use};
-use crate::snapshots::{pulls, whole_blob};
+use crate::snapshots::pulls;
 use crate::status::SnapshotError;
 use crate::turns::Turns;
 
@@ -36,10 +36,7 @@ pub(super) struct Filler {
     meta: Arc<Meta>,
     directories: Directories,
     images: LazyImages,
-    /// By placeholder, repository and blob, so that each source is read once at a time.
-    sources: Turns<(u64, Option<String>, String)>,
-    /// The blobs that containerd is storing and unpacking.
-    blobs: Turns<String>,
+    fetcher: Arc<Fetcher>,
     /// The placeholders whose files are being put in place.
     placing: Turns<u64>,
     /// Signals that a placeholder was filled or removed.
@@ -68,18 +65,16 @@ impl LayerSource {
 }
 
 impl Filler {
-    pub(super) fn new(directories: Directories, images: LazyImages) -> Self {
+    pub(super) fn new(directories: Directories, images: LazyImages, fetcher: Arc<Fetcher>) -> Self {
         let Directories { layout, meta } = directories.clone();
-        let (sources, blobs, placing, changes) = Default::default();
         Self {
             layout,
             meta,
             directories,
             images,
-            sources,
-            blobs,
-            placing,
-            changes,
+            fetcher,
+            placing: Turns::default(),
+            changes: watch::Sender::default(),
         }
     }
 
@@ -151,48 +146,36 @@ impl Filler {
         let (blob, size) = described.context("its manifest lacks a layer's digest or size")?;
         let digest = format!("sha256:{blob}");
 
-        // This serves only as a temporary directory, which is deleted on drop.
-        let scratch = TempBootstrap::new(&self.layout.index())?;
-        let file = scratch.path().join(&blob);
-
-        // The lock is for this source alone, so that one tenant's slow registry does not hold up another's.
+        let repository = Place::Repository(source.labels_of(layer)).into();
         let download = async {
-            let turn = self.sources.take((id, image.map(Reference::name), blob.clone())).await;
-            if self.is_placeholder(id).await? && !containerd.has_blob(namespace, &digest).await? {
-                let image = image.with_context(|| format!("containerd lacks its layer {digest}"))?;
-                tracing::info!(
-                    %image,
-                    layer = blob,
-                    size,
-                    "fetching a layer that another image has announced as Nydus data"
-                );
-                let routes = self.images.daemons.routes();
-                let route = routes.route_to_repository(source.labels_of(layer)).await?;
-                whole_blob::fetch_sized(&route, &blob.parse()?, size, &file).await?;
+            let turn = self.fetcher.take_turn(&repository, &blob).await;
+            if !self.is_placeholder(id).await? || containerd.has_blob(namespace, &digest).await? {
+                return Ok((turn, None));
             }
-            anyhow::Ok(turn)
+            let image = image.with_context(|| format!("containerd lacks its layer {digest}"))?;
+            tracing::info!(%image, layer = blob, size, "fetching a layer that another image has announced as Nydus data");
+            let download = self.fetcher.to_file(&repository, &blob, Some(size), Pace::AWAITED);
+            anyhow::Ok((turn, Some(download.await?)))
         };
-        let _source = tokio::select! {
+        let (_read, download) = tokio::select! {
             biased;
             filled = self.until_filled(id) => return filled,
             downloaded = download => downloaded?,
         };
 
-        // containerd stores and unpacks each blob for one task at a time.
-        let _blob = self.blobs.take(blob).await;
+        let _write = self.fetcher.writes.take(blob).await;
         if !self.is_placeholder(id).await? {
             return Ok(());
         }
 
+        let scratch = TempBootstrap::new(&self.layout.index())?;
         let below = self.lineage(&link.record.parent).await?;
         let files = scratch.path().join("fs");
         let mount = self.mount(&files, &below).await?;
         let unpack = async {
-            if tokio::fs::try_exists(&file).await? {
-                containerd
-                    .write_blob(namespace, &digest, tokio::fs::File::open(&file).await?)
-                    .await?;
-                tokio::fs::remove_file(&file).await?;
+            if let Some(download) = download {
+                let file = tokio::fs::File::open(&download.path).await?;
+                containerd.write_blob(namespace, &digest, file).await?;
             }
             anyhow::Ok(containerd.unpack(namespace, &digest, size, mount).await?)
         };

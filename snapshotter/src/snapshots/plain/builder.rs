@@ -5,21 +5,15 @@ use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use futures::{StreamExt as _, TryStreamExt as _};
-use nydus_rafs::BlobId;
-use nydus_registry::{Route, Urgency};
+use nydus_registry::Urgency;
 use serde::Deserialize;
-use tokio::io::AsyncWriteExt as _;
-use tokio::process::{ChildStdin, Command};
+use tokio::process::Command;
 
 use super::PlainImages;
 use super::copies::LayerCopy;
 use super::stack::{Layer, base_of, index_in, startup_files_in};
 use crate::snapshots::estargz::{IndexError, error_summary};
-
-/// Bytes of a read of a layer, and reads in flight.
-const READ: u64 = 4 << 20;
-const CONCURRENT: usize = 2;
+use crate::snapshots::fetcher::Transfer;
 
 pub(super) enum Input<'a> {
     File(std::fs::File),
@@ -66,7 +60,7 @@ impl PlainImages {
         command.args((!matches!(input, Input::Blob(.., Urgency::Demand))).then_some("--idle"));
         let printed = match input {
             Input::File(file) => run(command.stdin(file), &[]).await?,
-            Input::Blob(copy, urgency) => run(&mut command, &[(&copy.route, &copy.digest, copy.size, urgency)]).await?,
+            Input::Blob(copy, urgency) => run(&mut command, &[copy.transfer(urgency)?]).await?,
         };
         Ok(serde_json::from_slice(&printed)?)
     }
@@ -87,32 +81,32 @@ impl PlainImages {
     }
 
     /// Writes the files of a bootstrap layer into `output`.
-    pub(super) async fn extract(&self, route: &Route, digest: &str, size: u64, output: &Path) -> Result<()> {
+    pub(super) async fn extract(&self, layer: Transfer, output: &Path) -> Result<()> {
         let mut command = self.command("extract")?;
-        command.arg("--output").arg(output).args(["--digest", digest]);
-        run(&mut command, &[(route, digest, size, Urgency::Demand)]).await?;
+        command
+            .arg("--output")
+            .arg(output)
+            .args(["--digest", layer.blob.as_str()]);
+        run(&mut command, &[layer]).await?;
         Ok(())
     }
 
     /// Returns the first difference, unless `layers` have this chain ID and the files of `bootstrap`.
     pub(super) async fn compare(
         &self,
-        layers: &[Blob<'_>],
+        layers: &[Transfer],
         chain_id: &str,
         bootstrap: &Path,
     ) -> Result<Option<String>> {
         let mut command = self.command("check")?;
         command.args(["--chain-id", chain_id, "--bootstrap"]).arg(bootstrap);
-        command.args(layers.iter().map(|(_, digest, size, _)| format!("{digest}:{size}")));
+        command.args(layers.iter().map(|layer| format!("{}:{}", layer.blob, layer.size)));
         Ok(serde_json::from_slice(&run(&mut command, layers).await?)?)
     }
 }
 
-/// A blob's route, digest, size and urgency.
-type Blob<'a> = (&'a Route, &'a str, u64, Urgency);
-
 /// Returns what a command prints; `blobs` are its input.
-async fn run(command: &mut Command, blobs: &[Blob<'_>]) -> Result<Vec<u8>> {
+async fn run(command: &mut Command, blobs: &[Transfer]) -> Result<Vec<u8>> {
     if !blobs.is_empty() {
         command.stdin(Stdio::piped());
     }
@@ -121,7 +115,7 @@ async fn run(command: &mut Command, blobs: &[Blob<'_>]) -> Result<Vec<u8>> {
     let fed = async {
         let Some(mut stdin) = stdin else { return Ok(()) };
         for blob in blobs {
-            feed(&mut stdin, *blob).await?;
+            blob.to_builder(&mut stdin).await?;
         }
         anyhow::Ok(())
     };
@@ -131,19 +125,4 @@ async fn run(command: &mut Command, blobs: &[Blob<'_>]) -> Result<Vec<u8>> {
     }
     ensure!(output.status.success(), "{}", error_summary(&output.stderr));
     Ok(output.stdout)
-}
-
-async fn feed(stdin: &mut ChildStdin, (route, digest, size, urgency): Blob<'_>) -> Result<()> {
-    let blob: &BlobId = &digest.parse()?;
-    let read = move |start: u64| route.read(blob, start..size.min(start + READ), urgency);
-    let mut parts = futures::stream::iter((0..size).step_by(READ as usize))
-        .map(read)
-        .buffered(CONCURRENT);
-    while let Some(bytes) = parts.try_next().await? {
-        // The child has ended, and says why.
-        if stdin.write_all(&bytes).await.is_err() {
-            break;
-        }
-    }
-    Ok(())
 }

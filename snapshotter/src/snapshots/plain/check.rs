@@ -109,10 +109,8 @@ impl PlainImages {
         finder: &Finder,
     ) -> Result<Option<String>> {
         let compare = |copies: Vec<LayerCopy>| async move {
-            let layers = copies
-                .iter()
-                .map(|it| (&it.route, &*it.digest, it.size, Urgency::Demand));
-            let layers = Vec::from_iter(layers);
+            let layers = copies.iter().map(|copy| copy.transfer(Urgency::Demand));
+            let layers = layers.collect::<Result<Vec<_>>>()?;
             match self.compare(&layers, chain_id, bootstrap).await? {
                 // A blob that another image names for the layer may itself be false, so a difference from it is no
                 // verdict.

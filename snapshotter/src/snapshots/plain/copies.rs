@@ -14,6 +14,7 @@ use nydus_registry::{Route, Urgency};
 use super::PlainImages;
 use super::builder::{Built, Input};
 use super::stack::Layer;
+use crate::snapshots::fetcher::{Pace, Transfer};
 
 /// For finding out whether a source still has a layer, before the next is tried.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,6 +26,15 @@ pub(super) struct LayerCopy {
     pub(super) route: Route,
     pub(super) digest: String,
     pub(super) size: u64,
+}
+
+impl LayerCopy {
+    pub(super) fn transfer(&self, urgency: Urgency) -> Result<Transfer> {
+        Ok(Transfer {
+            pace: Pace { urgency, rate: 0 },
+            ..Transfer::awaited(&self.route, self.digest.parse()?, self.size)
+        })
+    }
 }
 
 /// Asks sources whether they have a layer.

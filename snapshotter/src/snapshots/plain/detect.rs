@@ -19,6 +19,7 @@ use crate::blocking;
 use crate::daemons::bootstrap;
 use crate::labels::{self, Labels};
 use crate::meta::Record;
+use crate::snapshots::fetcher::Transfer;
 
 const NYDUS_MANIFEST: &str = "application/vnd.nydus.image.manifest.v1+json";
 const NYDUS_FEATURE: &str = "nydus.remoteimage.v1";
@@ -66,8 +67,8 @@ impl PlainImages {
         let slow = self.route(labels, BOOTSTRAP_TIMEOUT).await?;
         let digest = hex(&layer.digest)?;
         let size = layer.size.context("its manifest lacks the size of the bootstrap")?;
-        let extracted =
-            tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.extract(&slow, &digest, size, &staged.image())).await;
+        let transfer = Transfer::awaited(&slow, digest.parse()?, size);
+        let extracted = tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.extract(transfer, &staged.image())).await;
         extracted.context("its bootstrap has not arrived in time")??;
 
         let directory = staged.path().to_owned();

@@ -30,7 +30,7 @@ use super::{MIN_REMAINING, NotLazy, Options, PlainImages, READ_TIMEOUT, check_re
 use crate::blocking;
 use crate::labels::{self, Content, Labels};
 use crate::meta::Record;
-use crate::snapshots::whole_blob::fetch_sized;
+use crate::snapshots::fetcher::Transfer;
 
 /// For each read once the image is known to have indexes. On a slow link its layers would take far longer.
 pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -284,7 +284,8 @@ async fn discarded_bytes(images: &PlainImages, pulled: &Pulled) -> Result<u64> {
 }
 
 async fn fetch_index(route: &Route, claim: &Claim, staged: &Staged) -> Result<()> {
-    let fetched = fetch_sized(route, &claim.sha256.parse()?, claim.size, &staged.index(&claim.layer)).await;
+    let transfer = Transfer::awaited(route, claim.sha256.parse()?, claim.size);
+    let fetched = transfer.to_file(&staged.index(&claim.layer)).await;
     fetched.with_context(|| format!("fetching the signed index of its layer sha256:{}", claim.layer))
 }
 
@@ -294,7 +295,8 @@ async fn fetch_hint(route: &Route, hint: Option<Blob>, path: PathBuf, name: &str
         return Ok(());
     };
     let partial = path.with_extension("partial");
-    let fetched = promptly(Box::pin(fetch_sized(route, &digest.into(), size, &partial))).await;
+    let transfer = Transfer::awaited(route, digest.into(), size);
+    let fetched = promptly(Box::pin(transfer.to_file(&partial))).await;
     match fetched.flatten() {
         Ok(()) => tokio::fs::rename(partial, &path)
             .await
