@@ -1,21 +1,10 @@
-//! Runs blocking work on tokio's pool.
+//! Runs the blocking work of a snapshot operation.
 
-use std::any::Any;
 use std::sync::Arc;
 
-use nydus_control::jobs::inherit;
-use tokio::task::JoinError;
+pub(crate) use nydus_node::blocking::{run, spawn};
 
 use crate::status::SnapshotError;
-
-/// Like `spawn_blocking`, which would be compiled anew for each closure, with all of tokio's task machinery.
-pub(crate) fn spawn<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> impl Future<Output = Result<T, JoinError>> {
-    let erased: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(work()));
-    let task = tokio::task::spawn_blocking(inherit(erased));
-    async { Ok(*task.await?.downcast().expect("the work has returned this type")) }
-}
 
 /// Runs blocking work on a shared value.
 pub(crate) async fn on<S: Send + Sync + 'static, T: Send + 'static>(
@@ -26,11 +15,4 @@ pub(crate) async fn on<S: Send + Sync + 'static, T: Send + 'static>(
     spawn(move || work(&shared))
         .await
         .map_err(|error| SnapshotError::Task(error.to_string()))?
-}
-
-/// Runs blocking work that can fail, and returns a panic as its error.
-pub(crate) async fn run<T: Send + 'static>(
-    work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
-) -> anyhow::Result<T> {
-    spawn(work).await?
 }

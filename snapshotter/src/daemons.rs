@@ -23,6 +23,12 @@ use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::input::if_exists;
 use nydus_host::mounts::is_mounted;
 use nydus_host::sync::lock;
+use nydus_node::auth::keychain::Keychain;
+use nydus_node::config::{Mode, Recovery};
+use nydus_node::jobs;
+use nydus_node::labels::IdMap;
+use nydus_node::layout::Layout;
+use nydus_node::template;
 use nydus_registry::BackendKind;
 use nydusd_api::cache::CacheReport;
 use nydusd_api::client::{Client, ClientError};
@@ -32,11 +38,7 @@ use nydusd_api::types::{DaemonState, MountRequest};
 use tokio::sync::{OwnedRwLockWriteGuard, RwLockReadGuard};
 use tokio_util::sync::CancellationToken;
 
-use crate::auth::keychain::Keychain;
 use crate::blocking;
-use crate::jobs;
-use crate::labels::IdMap;
-use crate::layout::Layout;
 use crate::meta::{Instance, Meta, Record, Stage};
 use crate::repositories::Repositories;
 use crate::status::SnapshotError;
@@ -49,14 +51,12 @@ mod equivalents;
 mod erofs;
 mod error;
 pub(crate) mod failures;
-pub(crate) mod index_repository;
 mod local_blobs;
 mod locations;
 mod lower;
 mod process;
 mod routes;
 pub(crate) mod schedule;
-pub mod template;
 pub(crate) mod tls_probe;
 mod version;
 
@@ -86,30 +86,6 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(5);
 
 /// Name of the daemon that serves all images.
 const SHARED: &str = "shared";
-
-/// How images are assigned to daemons.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Mode {
-    /// One daemon for all images.
-    #[default]
-    Shared,
-    /// One daemon per image.
-    #[serde(alias = "multiple")]
-    Dedicated,
-}
-
-/// The policy for a daemon that dies.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Recovery {
-    /// A successor takes over while reads wait. If that fails, the daemon is restarted and its images are remounted.
-    #[default]
-    #[serde(alias = "failover")]
-    Restart,
-    /// The daemon is restarted only when one of its images is requested.
-    None,
-}
 
 /// The settings of all daemons.
 #[derive(Debug, Clone)]

@@ -9,8 +9,8 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser as _};
 use nydus_host::private;
 use nydus_host::text::{self, OneLine};
-use nydus_snapshotter::cli::{self, Cli};
-use nydus_snapshotter::config::Config;
+use nydus_node::cli::{self, Cli};
+use nydus_node::config::Config;
 use nydus_snapshotter::run;
 use tracing_subscriber::Layer as _;
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -109,8 +109,9 @@ fn log_filter(level: tracing::Level) -> Targets {
         "containerd_nydus_grpc",
         "nydus_control",
         "nydus_host",
+        "nydus_node",
         "nydus_registry",
-        "nydusd",
+        "nydusd_api",
     ];
     Targets::new()
         .with_default(LevelFilter::from_level(level).min(LevelFilter::WARN))

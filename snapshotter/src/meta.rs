@@ -21,10 +21,10 @@ use std::sync::Mutex;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use nydus_host::sync::lock;
+use nydus_node::labels::{self, Labels};
 use redb::{ReadableTable, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
-use crate::labels::{self, Labels};
 use crate::status::SnapshotError;
 use crate::usage::Usage;
 

@@ -21,19 +21,20 @@ use futures::FutureExt as _;
 use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::backoff::doubling;
 use nydus_host::sync::lock;
+use nydus_node::auth::keychain::Keychain;
+use nydus_node::containerd::{Containerd, Image, Target, sockets};
+use nydus_node::jobs;
+use nydus_node::labels;
+use nydus_node::names::record_name;
+use nydus_node::names::{PULLED_FROM, was_pulled};
 use nydus_registry::registry::Reference;
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::JoinHandle;
 
-use crate::auth::keychain::Keychain;
 use crate::blocking;
-use crate::containerd::{Containerd, Image, Target, sockets};
-use crate::jobs;
-use crate::labels;
 pub(crate) use crate::meta::chain_id;
 use crate::meta::{Location, Meta, Repository, Sharers, Summary};
-use crate::names::record_name;
 use crate::status::{SnapshotError, full_text};
 pub(crate) use descriptions::Description;
 pub(crate) use listing::{Listed, ScannedImage, Unlisted};
@@ -50,8 +51,6 @@ const GUESS_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(5), Duration::
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 /// How long a scan follows a change. A pull through CRI writes three records, and one scan serves them all.
 const SCAN_DELAY: Duration = Duration::from_millis(200);
-/// Followed by a host, it is the label that lists the repositories from which containerd has pulled some content.
-const PULLED_FROM: &str = "containerd.io/distribution.source.";
 
 /// The configured candidates for containerd's socket.
 #[derive(Debug, Default)]
@@ -536,40 +535,4 @@ fn lazy_snapshots(meta: &Meta) -> Result<Vec<LazySnapshot>, SnapshotError> {
         });
     }
     Ok(found)
-}
-
-/// Whether the labels of an image's target say that it was pulled by this name. They have the host without its port.
-pub(crate) fn was_pulled(name: &str, reference: &Reference, labels: &HashMap<String, String>) -> bool {
-    let registry = name.split('/').next().unwrap_or_default();
-    let host = registry
-        .rsplit_once(':')
-        .filter(|(_, port)| !port.ends_with(']'))
-        .map_or(registry, |(host, _)| host);
-    let label = labels.get(&format!("{PULLED_FROM}{}", host.trim_matches(['[', ']'])));
-    label.is_some_and(|pulled| pulled.split(',').any(|repository| repository == reference.repository()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_pulled_names_count() {
-        let labels = [("r.example", "a/b,c"), ("docker.io", "library/app"), ("::1", "d")];
-        let labels =
-            labels.map(|(host, pulled)| (format!("containerd.io/distribution.source.{host}"), pulled.to_owned()));
-        let pulled = |name: &str| was_pulled(name, &name.parse().expect("a reference"), &labels.clone().into());
-        for name in [
-            "r.example/a/b:1",
-            "r.example:5000/c:1",
-            "docker.io/library/app:1",
-            "[::1]:5000/d",
-            "[::1]/d",
-        ] {
-            assert!(pulled(name), "{name}");
-        }
-        for name in ["r.example/a:1", "other.example/c:1", "docker.io/library/tagged:1"] {
-            assert!(!pulled(name), "{name}");
-        }
-    }
 }

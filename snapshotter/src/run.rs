@@ -9,6 +9,18 @@ use anyhow::{Context, Result, bail};
 use nydus_control::offload::Name;
 use nydus_host::input::if_exists;
 use nydus_host::private::is_full;
+use nydus_node::auth::keychain::Keychain;
+use nydus_node::auth::providers::Providers;
+use nydus_node::config::{self, Config};
+use nydus_node::estargz::Indexer;
+use nydus_node::hosts::{self, Watcher};
+use nydus_node::jobs;
+use nydus_node::layout::Layout;
+use nydus_node::log_link;
+use nydus_node::mirror::MirrorClient;
+use nydus_node::programs;
+use nydus_node::registries;
+use nydus_node::template;
 use nydus_registry::BackendKind;
 use nydusd_api::config::Template;
 use tokio::signal::unix::{SignalKind, signal};
@@ -25,23 +37,12 @@ use crate::api::pulls::Pulls;
 use crate::api::refusals::Refusals;
 use crate::api::server::{self, BindError, SocketOwner};
 use crate::api::system_api::{self, Sources};
-use crate::auth::keychain::Keychain;
-use crate::auth::providers::Providers;
-use crate::config::{self, Config};
-use crate::daemons::{self, Daemons, template};
-use crate::hosts::{self, Watcher};
-use crate::jobs;
-use crate::layout::Layout;
-use crate::log_link;
+use crate::daemons::{self, Daemons};
 use crate::meta::Meta;
-use crate::programs;
 use crate::repositories::Address;
 use crate::snapshots::cache::Cache;
-use crate::snapshots::estargz::Indexer;
-use crate::snapshots::plain::PlainImages;
-use crate::snapshots::plain::mirror::Mirror;
-use crate::snapshots::plain::registries;
-use crate::snapshots::plain::sharing::Sharing;
+use crate::snapshots::sharing::Sharing;
+use crate::snapshots::skipped::SkippedLayers;
 use crate::snapshots::{self, Snapshots, overlay};
 use crate::status::full_text;
 
@@ -146,7 +147,7 @@ async fn start_components(mut config: Config) -> Result<Components> {
     let template = load_template(&config)?;
     let nydusd = nydusd(&config)?;
     let meta = Arc::new(Meta::open(&layout.records()).context("opening the snapshot database")?);
-    snapshots::migrate::run(&meta, &layout, &config.plain);
+    snapshots::migrate::run(&meta, &layout, &config.unconverted);
 
     let (work_dir, exclusive) = work_dir(&config, &template, &layout);
     // The mirror gets credentials from the providers alone, and never a pod's pull secret from the keychain.
@@ -171,7 +172,7 @@ async fn start_components(mut config: Config) -> Result<Components> {
     tokio::spawn(trim_heap_periodically());
     lend_providers(lent, mirror.clone());
 
-    let plain = start_plain_images(&config, &indexer, &layout, &meta, &daemons);
+    let skipped = start_skipped_layers(&config, &indexer, &layout, &meta, &daemons);
     let containerd = config.containerd.address.as_deref();
     jobs::spawn(daemons.repositories().clone().follow(Address {
         configured: containerd.map(|address| address.trim_start_matches("unix://").into()),
@@ -190,8 +191,8 @@ async fn start_components(mut config: Config) -> Result<Components> {
         daemons.clone(),
         cache.clone(),
         snapshots::Options {
-            indexer: config.experimental.enable_stargz.then_some(indexer),
-            plain: plain.clone(),
+            indexer,
+            skipped: skipped.clone(),
             watcher: hosts,
             helper: config.mount_helper().map(str::to_owned),
             lazy_docker_pulls: config.image.lazy_docker_pulls,
@@ -222,7 +223,7 @@ async fn start_components(mut config: Config) -> Result<Components> {
         refusals: Arc::new(Refusals::new(sources.clone())),
         pulls,
     });
-    let reporting = crate::api::reports::keep_sending(sources.clone(), plain, mirror.clone());
+    let reporting = crate::api::reports::keep_sending(sources.clone(), skipped, mirror.clone());
     tokio::spawn(reporting);
     tokio::spawn(crate::api::refuted::watch(sources.clone(), event_target));
     serve_http_apis(&config, sources, metrics_listener, system_listener).await?;
@@ -236,18 +237,18 @@ async fn start_components(mut config: Config) -> Result<Components> {
 }
 
 /// Starts the lazy loading of plain images, and the tasks that tell the mirror of this node's registries and content.
-fn start_plain_images(
+fn start_skipped_layers(
     config: &Config,
     indexer: &Indexer,
     layout: &Layout,
     meta: &Arc<Meta>,
     daemons: &Daemons,
-) -> Arc<PlainImages> {
+) -> Arc<SkippedLayers> {
     let repositories = daemons.repositories();
-    let mirror = Mirror::at(&config.mirror.data_dir);
-    let plain = PlainImages::start(
-        config.plain.clone(),
-        indexer.clone(),
+    let mirror = MirrorClient::at(&config.mirror.data_dir);
+    let skipped = SkippedLayers::start(
+        config.unconverted.clone(),
+        indexer,
         mirror.clone(),
         layout.clone(),
         meta.clone(),
@@ -260,12 +261,12 @@ fn start_plain_images(
         let sharing = Sharing {
             mirror,
             meta: meta.clone(),
-            plain: plain.clone(),
+            indexing: skipped.indexing.clone(),
             name,
         };
         jobs::spawn(sharing.run(repositories.changes()));
     }
-    plain
+    skipped
 }
 
 /// Starts to watch secrets and to report events, where enabled. Returns the kubeconfig and the node for events.
@@ -348,7 +349,7 @@ fn start_layer_fetches(snapshots: &Snapshots) {
 /// Answers the mirror's requests for credentials with kubelet's credential providers. Silence would leave open whether
 /// the node has any.
 fn lend_providers(providers: Option<Arc<Providers>>, mirror: PathBuf) {
-    tokio::spawn(crate::auth::lending::serve(mirror, move |image| {
+    tokio::spawn(nydus_node::auth::lending::serve(mirror, move |image| {
         let providers = providers.clone();
         async move { crate::blocking::spawn(move || providers.map_or(Ok(None), |all| all.issue(&image))).await? }
     }));
@@ -499,7 +500,7 @@ fn nydusd(config: &Config) -> Result<PathBuf> {
     })
 }
 
-/// Returns the indexer of eStargz layers, whose settings also serve for plain ones.
+/// Returns the indexer of eStargz layers, whose settings also serve for other skipped layers.
 fn indexer(
     config: &Config,
     template: &Template,

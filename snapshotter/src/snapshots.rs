@@ -1,4 +1,4 @@
-//! The snapshot operations: carries out each [`plan`] on the database, the directories and the daemons.
+//! The snapshot operations: carries out each call on the database, the directories and the daemons.
 //!
 //! Each call is one database transaction ([`Meta`]). Directories are created before the commit and removed after it, so
 //! a kill leaves at most a directory without a record, which [`Snapshots::cleanup`] removes. Blocking work runs on
@@ -12,7 +12,6 @@ mod completions;
 mod directories;
 mod downloads;
 mod early;
-pub mod estargz;
 mod fetcher;
 pub(crate) mod filter;
 mod helper;
@@ -24,12 +23,13 @@ pub(crate) mod mounts;
 pub(crate) mod outcome;
 pub(crate) mod overlay;
 mod placeholders;
-pub mod plain;
 pub(crate) mod plan;
 mod programs32;
 mod pulls;
 mod readability;
 mod removals;
+pub(crate) mod sharing;
+pub(crate) mod skipped;
 mod skipping;
 mod volumes;
 mod walks;
@@ -40,18 +40,19 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use nydus_host::private;
+use nydus_node::auth::credentials::end_pauses_of_pull;
+use nydus_node::containerd::{CRI_NAMESPACE, namespace_of};
+use nydus_node::estargz::Indexer;
+use nydus_node::hosts::Watcher;
+use nydus_node::jobs;
+use nydus_node::labels::{self, Content, IdMap, Labels, Layer};
+use nydus_node::layout::Layout;
 use nydus_registry::registry::pauses;
 use tokio::sync::{Mutex, Notify};
 use tokio_util::sync::CancellationToken;
 
-use crate::auth::credentials::end_pauses_of_pull;
 use crate::blocking;
-use crate::containerd::{CRI_NAMESPACE, namespace_of};
 use crate::daemons::{Daemons, Lower, Routes, bootstrap};
-use crate::hosts::Watcher;
-use crate::jobs;
-use crate::labels::{self, Content, IdMap, Labels, Layer};
-use crate::layout::Layout;
 use crate::meta::{HIDDEN, Kind, Meta, Record};
 use crate::repositories::origins::Origin;
 use crate::repositories::{Repositories, chain_id};
@@ -65,19 +66,19 @@ use completions::Completions;
 use directories::Directories;
 use downloads::Downloads;
 pub(crate) use downloads::downloaded_usage;
-use estargz::Indexer;
 use fetcher::Fetcher;
 use filter::{Filters, Subject as FilterSubject};
 use lineage::Lineage;
 use lower::{LazyImages, Use};
 use mounts::{Chain, Mount, Overlay, Subject};
 use placeholders::Placeholders;
-use plain::PlainImages;
-use plan::Skip;
 use pulls::Pulls;
 use readability::Probes;
 use removals::Removals;
+use skipped::SkippedLayers;
 use skipping::Skipper;
+use skipping::ahead::Ahead;
+use skipping::progress::RecentPulls;
 use walks::Walks;
 
 /// How long a call waits for unmounts, which then continue in the background.
@@ -99,7 +100,7 @@ struct Inner {
     always_volatile: bool,
     daemons: Daemons,
     cache: Arc<Cache>,
-    plain: Arc<PlainImages>,
+    skipped: Arc<SkippedLayers>,
     watcher: Arc<Watcher>,
     /// The type of mounts on lazy images, if it is not `overlay`.
     helper: Option<String>,
@@ -124,9 +125,8 @@ struct Inner {
 
 /// The settings and further parts of [`Snapshots`].
 pub(crate) struct Options {
-    /// If `None`, eStargz layers are unpacked.
-    pub(crate) indexer: Option<Indexer>,
-    pub(crate) plain: Arc<PlainImages>,
+    pub(crate) indexer: Indexer,
+    pub(crate) skipped: Arc<SkippedLayers>,
     pub(crate) watcher: Arc<Watcher>,
     /// The program that mounts the overlays on lazy images.
     pub(crate) helper: Option<String>,
@@ -150,7 +150,7 @@ impl Snapshots {
         cache: Arc<Cache>,
         options: Options,
     ) -> Self {
-        let Options { plain, watcher, .. } = options;
+        let Options { skipped, watcher, .. } = options;
         let directories = Directories {
             layout: layout.clone(),
             meta: meta.clone(),
@@ -158,7 +158,7 @@ impl Snapshots {
         let images = LazyImages {
             layout: layout.clone(),
             daemons: daemons.clone(),
-            plain: plain.clone(),
+            skipped: skipped.clone(),
         };
         let fetcher = Arc::new(Fetcher::new(layout.clone(), daemons.clone()));
         let backfill = Backfill {
@@ -175,7 +175,8 @@ impl Snapshots {
             directories: directories.clone(),
             daemons: daemons.clone(),
             indexer: options.indexer,
-            plain: plain.clone(),
+            pulls: RecentPulls::start(),
+            skipped: skipped.clone(),
             watcher: watcher.clone(),
             backfill: Arc::new(backfill),
             needs_whole_images: options.helper.is_some(),
@@ -185,16 +186,16 @@ impl Snapshots {
             layout: layout.clone(),
             meta: meta.clone(),
             daemons: daemons.clone(),
-            plain: plain.clone(),
+            skipped: skipped.clone(),
             placeholders: placeholders.clone(),
         };
-        let downloads = Downloads::new(layout.clone(), meta.clone(), daemons.clone(), plain.clone(), fetcher);
+        let downloads = Downloads::new(layout.clone(), meta.clone(), daemons.clone(), skipped.clone(), fetcher);
         let downloads = Arc::new(downloads);
         let bases = Arc::new(Bases::new(downloads.clone(), watcher.clone()));
-        let completions = Completions::new(skipper.backfill.clone(), plain.clone(), bases.clone());
+        let completions = Completions::new(skipper.backfill.clone(), skipped.clone(), bases.clone());
         let probes = Probes::new(layout.clone(), meta.clone(), cache.clone(), daemons.routes().clone());
         let probes = Arc::new(probes);
-        plain::Ahead::start(&plain, probes.clone());
+        Ahead::start(&skipped, meta.clone(), probes.clone());
         let removals = Removals {
             daemons: daemons.clone(),
             cache: cache.clone(),
@@ -223,7 +224,7 @@ impl Snapshots {
             always_volatile,
             daemons,
             cache,
-            plain,
+            skipped,
             watcher,
             directories,
             images,
@@ -299,22 +300,21 @@ impl Snapshots {
                 .ok_or_else(|| cancelled(&key))??;
         }
 
-        // `skips` are the ways to serve this layer lazily instead of downloading it. They depend on the layers below.
         let mut lineage = self.lineage(&parent).await?;
-        let top = lineage.0.first().map(|link| &link.record);
-        let is_on_plain = top.is_some_and(|top| labels::is_skipped(&top.labels));
-        let skips = plan::skips(kind, &layer, &lineage.ancestors(), is_on_plain);
-        if !matches!(skips[..], [Skip::Data { .. }]) {
+        let target = layer.target.clone().filter(|_| kind == Kind::Active);
+        if target.is_none() || layer.content != Content::Data {
             self.refuse_taken(&key)?;
         }
 
         // The probe tests whether nydusd can read a Nydus image's blobs, so that the pull fails instead of a container.
         let probe = self.inner.probes.probe(&labels, &lineage.records());
-        for skip in skips {
-            if let Some((target, skipped)) = skipper.skip(skip, &key, &labels, &lineage).await {
-                // The error `AlreadyExists` tells containerd not to download the layer.
-                return Err(skipper.supply(target, key, parent, labels, skipped, is_confirmed).await);
-            }
+        if let Some(target) = target
+            && let Some(replacement) = skipper.skip(&key, &layer, &labels, &lineage).await
+        {
+            // The error `AlreadyExists` tells containerd not to download the layer.
+            return Err(skipper
+                .supply(target, key, parent, labels, replacement, is_confirmed)
+                .await);
         }
         if let Some(probe) = &probe {
             probe.wait_at_prepare().await;
@@ -561,8 +561,8 @@ impl Snapshots {
         }
 
         // An unpacked layer keeps the reason why it is not lazy, for `doctor`, and may be indexed for other nodes.
-        self.inner.plain.save_reason(&record).await;
-        self.inner.plain.index_unpacked(&record).await;
+        self.inner.skipper.pulls.save_reason(&self.inner.layout, &record).await;
+        self.inner.skipped.indexing.index_unpacked(&record).await;
 
         // Some clients unpack an image after recording it, so the search for lazy layers below ordinary images runs
         // again.

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use nydus_node::layout::Layout;
 use nydus_rafs::Algorithm;
 use nydus_snapshotter::daemons::bootstrap;
-use nydus_snapshotter::layout::Layout;
 use nydus_test_support::wait;
 use nydusd_api::{Client, MountRequest};
 

@@ -11,6 +11,7 @@ use nydus_backend::cluster::fuzz;
 use nydus_convert::layer::estargz::Toc as LayerToc;
 use nydus_convert::layer::{BodyId, LayerBuilder, Rules, reference};
 use nydus_convert::tar::Archive;
+use nydus_node::labels::{self, Labels};
 use nydus_rafs::blob::format::TABLE_HEADER_SIZE;
 use nydus_rafs::blob::section;
 use nydus_rafs::blob::table::{Batch, BlobTable, Point};
@@ -24,7 +25,6 @@ use nydus_rafs::{
 };
 use nydus_scheduler::protocol::{Frame, PieceRequest, Report, Summary};
 use nydus_scheduler::wire::Message;
-use nydus_snapshotter::labels::{self, Labels};
 use nydusd::server;
 use nydusd_api::config::template::Template;
 use nydusd_api::types::MountRequest;
@@ -317,7 +317,7 @@ fn config(bytes: &[u8]) {
         template.set_work_dir(path);
         let _ = template.resolve().and_then(|parsed| parsed.config.ready_to_mount());
     }
-    let _ = nydus_snapshotter::config::Config::parse(text, path, &Default::default());
+    let _ = nydus_node::config::Config::parse(text, path, &Default::default());
     let _ = nydus_backend::mirror::Settings::parse(text, path).and_then(|config| config.checked());
 }
 

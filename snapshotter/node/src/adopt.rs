@@ -12,16 +12,18 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use containerd_snapshots::api::types::Mount;
-use nydus_snapshotter::layout::Layout;
+use nydus_node::layout::Layout;
 use tonic::Code;
 
 use crate::client::{self, Client, Labels};
 use crate::containerd::Containerd;
+use crate::files;
 use crate::images::{self, BASE, SNAPSHOT_REF};
 use crate::journal::Lock;
 use crate::node::Node;
+use crate::purge;
+use crate::service;
 use crate::settings::{Dump, NYDUS, OVERLAYFS};
-use crate::{files, purge, service};
 
 /// containerd's longest pause before it connects to a restarted snapshotter again.
 const RECONNECT: Duration = Duration::from_secs(150);

@@ -1,13 +1,14 @@
 //! The settings of containerd that do not apply under Shoal, or that limit it. `install` and `doctor` print them.
 
 use anyhow::Result;
-use nydus_snapshotter::config::Config;
-use nydus_snapshotter::hosts::Cri;
+use nydus_node::config::Config;
+use nydus_node::hosts::Cri;
 use toml_edit::Item;
 
 use crate::containerd::Containerd;
+use crate::reload;
+use crate::root;
 use crate::settings::Dump;
-use crate::{reload, root};
 
 const PARALLEL_UNPACKS: &[&str] = &["plugins", "io.containerd.transfer.v1.local", "max_concurrent_unpacks"];
 const SLOW_CHOWN: &[&str] = &["plugins", "io.containerd.snapshotter.v1.overlayfs", "slow_chown"];

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use nydus_snapshotter::hosts::local_pull_causes;
+use nydus_node::hosts::local_pull_causes;
 use toml_edit::Item;
 
 use crate::containerd::drop_ins::{self, DropIns};

@@ -9,20 +9,21 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use nydus_snapshotter::config::Config;
+use nydus_node::config::Config;
 use toml_edit::{Array, Item};
 
 use self::drop_ins::DropIns;
 use self::kinds::Kind;
 use crate::client::Client;
+use crate::docker;
 use crate::document::Document;
+use crate::files;
 use crate::files::Change;
 use crate::journal::Reader;
 use crate::node::Node;
 use crate::records::{Journal, PullMode};
 use crate::service::{self, Service};
 use crate::settings::{self, Dump, NYDUS, Plugin, Stage};
-use crate::{docker, files};
 
 pub(crate) const SOCKET: &str = "/run/containerd/containerd.sock";
 /// A file without settings. Every containerd from 1.6 on reads this version.

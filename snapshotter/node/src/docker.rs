@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nydus_control::client::Client;
 use nydus_host::text;
-use nydus_snapshotter::docker::{Docker, Launch};
+use nydus_node::docker::{Docker, Launch};
 use serde::Deserialize;
 
 use crate::service::{self, Service};

@@ -14,12 +14,13 @@ use anyhow::{Result, ensure};
 use nydus_control::mirror_config::MirrorConfig;
 use nydus_control::socket::unshared::has_chart;
 use nydus_host::text;
-use nydus_snapshotter::layout::Layout;
+use nydus_node::layout::Layout;
 
 use crate::containerd::Containerd;
 use crate::kubelet::Kubelet;
 use crate::node::Node;
-use crate::{pulls, retirement};
+use crate::pulls;
+use crate::retirement;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {

@@ -2,16 +2,17 @@
 
 use anyhow::{Result, bail, ensure};
 use nydus_host::text;
-use nydus_snapshotter::config::Config;
+use nydus_node::config::Config;
 
 use crate::config_path::{self, ConfigPath};
 use crate::containerd::Containerd;
 use crate::containerd::drop_ins::{self, DropIns};
+use crate::files;
 use crate::files::Change;
 use crate::journal::Reader;
+use crate::pull_mode;
 use crate::records::{Journal, PullMode};
 use crate::settings::{self, Dump, Stage};
-use crate::{files, pull_mode};
 
 /// What happens to the settings for pulls through the mirror.
 #[derive(Debug, Default)]

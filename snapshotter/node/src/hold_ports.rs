@@ -20,7 +20,8 @@ use nydus_host::{input, notify, ports, text};
 use tokio::net::TcpSocket;
 
 use self::stand_in::StandIn;
-use crate::{pulls, sources};
+use crate::pulls;
+use crate::sources;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// With `pod_listen`, whose callers are refused for so long after the mirror has closed it.

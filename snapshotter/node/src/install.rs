@@ -8,22 +8,32 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use nydus_control::socket::unshared::has_chart;
-use nydus_snapshotter::config::Config;
+use nydus_node::config::Config;
 
 use self::refusals::Request;
+use crate::adopt;
+use crate::caveats;
 use crate::client::{self, Client};
 use crate::containerd::{self, Containerd};
 use crate::document::Document;
 use crate::edits::Edits;
+use crate::files;
 use crate::files::{Change, NO_CHANGE};
 use crate::journal::{Lock, Reader};
 use crate::kubelet::{self, Kubelet};
 use crate::node::{Node, SNAPSHOTTER_UNIT};
 use crate::providers::ProviderPaths;
+use crate::proxy;
+use crate::purge;
+use crate::records;
 use crate::records::Journal;
+use crate::reload;
+use crate::retirement;
+use crate::root;
+use crate::service;
 use crate::settings::{Dump, NYDUS, Stage};
+use crate::starts;
 use crate::transaction::{Restart, Transaction};
-use crate::{adopt, caveats, files, proxy, purge, records, reload, retirement, root, service, starts};
 
 /// The snapshotter's key for containerd's socket.
 pub(crate) const IMAGE_SERVICE: &[&str] = &["remote", "auth", "image_service_address"];

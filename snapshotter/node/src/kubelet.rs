@@ -15,12 +15,15 @@ use serde_json::Value;
 use crate::containerd::Containerd;
 use crate::containerd::kinds::{self, KubeletSettings};
 use crate::document::line_end;
+use crate::files;
 use crate::files::Change;
+use crate::http;
 use crate::journal::Reader;
 use crate::records::Journal;
+use crate::reload;
 use crate::service::{self, Service};
 use crate::settings::names;
-use crate::{files, http, reload, starts};
+use crate::starts;
 
 const KEY: &str = "imageServiceEndpoint";
 const FLAG: &str = "image-service-endpoint";

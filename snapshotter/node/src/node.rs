@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use nydus_control::mirror_config::MirrorConfig;
-use nydus_snapshotter::config::Config;
+use nydus_node::config::Config;
 
 use crate::service;
 
@@ -33,7 +33,7 @@ impl Node {
         let unit = service::Service::of_unit(SNAPSHOTTER_UNIT)?;
         let unit = unit.filter(|unit| unit.path_flag(&["config"]).as_ref() == Some(&self.config));
         let flag = |name| unit.as_ref().and_then(|unit| unit.path_flag(&[name]));
-        let cli = nydus_snapshotter::cli::Cli {
+        let cli = nydus_node::cli::Cli {
             config: Some(self.config.clone()),
             root: flag("root"),
             address: flag("address"),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use nydus_host::text;
-use nydus_snapshotter::auth::providers::Providers;
+use nydus_node::auth::providers::Providers;
 
 use crate::containerd::kinds;
 use crate::document::Document;

@@ -6,15 +6,16 @@
 use std::path::Path;
 
 use anyhow::Result;
-use nydus_snapshotter::hosts::local_pull_causes;
+use nydus_node::hosts::local_pull_causes;
 use toml_edit::Item;
 
+use crate::config_path;
 use crate::containerd::Containerd;
 use crate::document::Document;
+use crate::files;
 use crate::journal::Reader;
 use crate::records::{Journal, PullMode};
 use crate::settings::{self, Dump, NO_ANNOTATIONS, Stage};
-use crate::{config_path, files};
 
 const VERIFIER: &str = "io.containerd.image-verifier.v1.bindir";
 

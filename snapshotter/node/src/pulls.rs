@@ -19,7 +19,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use nydus_control::mirror_config::LISTEN;
 use nydus_control::socket::unshared::has_chart;
-use nydus_snapshotter::docker::CERTS;
+use nydus_node::docker::CERTS;
 
 use self::engines::Request;
 use crate::config_path::{self, ConfigPath};
@@ -28,10 +28,11 @@ use crate::edits::Edits;
 use crate::files::{Change, NO_CHANGE};
 use crate::journal::{Lock, Reader};
 use crate::node::Node;
+use crate::records;
 use crate::records::{Journal, PullMode, Selection};
+use crate::service;
 use crate::settings::{Dump, NO_ANNOTATIONS};
 use crate::transaction::{Restart, Transaction};
-use crate::{records, service};
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("selection").required(true))]
@@ -155,7 +156,7 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
 fn check_mirror_config(path: &Path) -> Result<()> {
     // The chart's file is only an extract, for a mirror in a pod.
     if let Some(program) =
-        nydus_snapshotter::programs::companion("nydus-p2p".as_ref()).filter(|_| path.exists() && !has_chart())
+        nydus_node::programs::companion("nydus-p2p".as_ref()).filter(|_| path.exists() && !has_chart())
     {
         let checked = service::output(Command::new(program).arg("--check-config").arg("--config").arg(path));
         checked.context("the mirror would not start with its configuration")?;

@@ -14,11 +14,13 @@ use nix::unistd::Pid;
 use nydus_host::input::if_exists;
 use nydus_host::mounts::{self, Mount};
 use nydus_host::processes::{self, Process};
-use nydus_snapshotter::log_link;
+use nydus_node::log_link;
 
+use crate::docker;
+use crate::files;
 use crate::files::remove_if_empty;
+use crate::retirement;
 use crate::service::{self, systemctl};
-use crate::{docker, files, retirement};
 
 const UNITS: [&str; 4] = [
     "nydus-snapshotter.socket",

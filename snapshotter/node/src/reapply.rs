@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use crate::client::Client;
+use crate::config_path;
 use crate::containerd::drop_ins::{self, DropIns};
 use crate::containerd::{Containerd, kinds};
 use crate::edits::Edits;
@@ -19,9 +20,10 @@ use crate::kubelet::{self, Kubelet};
 use crate::node::Node;
 use crate::pulls::{self, Plan, engines};
 use crate::records::{Journal, PullMode, open};
+use crate::retirement;
+use crate::service;
 use crate::service::Service;
 use crate::settings::{self, Dump, NO_ANNOTATIONS, Stage};
-use crate::{config_path, retirement, service};
 
 /// For another run, and for the image service. The unit's start has a timeout too.
 const MAX_WAIT: Duration = Duration::from_secs(10);

@@ -8,25 +8,29 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use nydus_control::socket::unshared::has_chart;
-use nydus_snapshotter::config::Config;
+use nydus_node::config::Config;
 use tonic::Code;
 
 use crate::client::{self, CRI_NAMESPACE, Client};
 use crate::containerd::{Containerd, kinds};
+use crate::docker;
 use crate::edits::Edits;
+use crate::files;
 use crate::files::Change;
 use crate::images::{self, SNAPSHOT_REF};
 use crate::journal::{self, Lock};
 use crate::kubelet::{self, Kubelet};
 use crate::node::Node;
 use crate::pulls::{Plan, engines};
+use crate::purge;
+use crate::records;
 use crate::records::{Journal, Retirement, Selection};
+use crate::reload;
 use crate::retirement::{UNIT, UNIT_FILE, cancel, is_under_way};
 use crate::service::{self, systemctl};
 use crate::settings::{Dump, NYDUS, OVERLAYFS, Stage};
 use crate::sources::{self, Addresses};
 use crate::transaction::{Restart, Transaction};
-use crate::{docker, files, purge, records, reload};
 
 const POLL: Duration = Duration::from_secs(2);
 /// How long kubelet gets to finish with containers that have just ended, before they lose their snapshots.

@@ -4,8 +4,9 @@ use std::path::Path;
 
 use anyhow::Result;
 
+use crate::files;
+use crate::reload;
 use crate::service::systemctl;
-use crate::{files, reload};
 
 pub(crate) const UNIT: &str = "shoal-retire.service";
 pub(crate) const UNIT_FILE: &str = "/etc/systemd/system/shoal-retire.service";

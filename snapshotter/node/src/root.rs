@@ -4,8 +4,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use nydus_snapshotter::config::{ROOT, check_root};
-use nydus_snapshotter::layout::Layout;
+use nydus_node::config::{ROOT, check_root};
+use nydus_node::layout::Layout;
 
 use crate::containerd::Containerd;
 use crate::files;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use nydus_host::input;
 use nydus_host::processes::{self, Process};
-use nydus_snapshotter::programs;
+use nydus_node::programs;
 use serde::{Deserialize, Serialize};
 
 pub(crate) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use nydus_snapshotter::hosts::local_pull_causes;
+use nydus_node::hosts::local_pull_causes;
 use toml_edit::{Array, ArrayOfTables, Item, Table, TableLike, Value};
 
 use crate::document::Document;

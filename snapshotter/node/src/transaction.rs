@@ -5,11 +5,14 @@ use anyhow::{Context as _, Result, bail};
 use crate::containerd::Containerd;
 use crate::edits::Edits;
 use crate::files::Change;
+use crate::http;
 use crate::journal::Reader;
+use crate::kubelet;
 use crate::kubelet::Kubelet;
 use crate::records::Journal;
+use crate::service;
 use crate::settings::Dump;
-use crate::{http, kubelet, service, starts};
+use crate::starts;
 
 /// When containerd restarts after its files are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,10 +7,11 @@ use anyhow::{Context as _, Result};
 use nydus_host::text;
 
 use crate::document::Document;
+use crate::files;
 use crate::files::{CHART_HEADER, Change};
+use crate::journal;
 use crate::node::Node;
 use crate::pulls::engines;
-use crate::{files, journal};
 
 /// Lies beside the configuration once that has nothing left to reset.
 const STAMP: &str = ".defaults-reset";

@@ -12,12 +12,12 @@ use anyhow::Result;
 use futures::future::join_all;
 use nydus_control::socket::status::RECENT_FAILURE;
 use nydus_host::text;
+use nydus_node::containerd::{CRI_NAMESPACE, namespace_of};
+use nydus_node::kubernetes::{self, Pod, Severity};
 
 use crate::blocking;
-use crate::containerd::{CRI_NAMESPACE, namespace_of};
 use crate::daemons::Daemons;
 use crate::daemons::failures::{FailedReads, failed_reads};
-use crate::kubernetes::{self, Pod, Severity};
 use crate::meta::Meta;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

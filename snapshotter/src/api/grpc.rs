@@ -13,11 +13,11 @@ use std::time::Instant;
 use containerd_snapshots as ctd;
 use containerd_snapshots::api::types::Mount as WireMount;
 use futures::Stream;
+use nydus_node::jobs;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::api::metrics::{Metrics, Operation};
-use crate::jobs;
 use crate::meta::{Kind, Record};
 use crate::snapshots::Snapshots;
 use crate::snapshots::mounts::Mount;

@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nydus_host::sync::lock;
+use nydus_node::jobs;
+use nydus_node::labels;
 use prost::Message;
 use prost::encoding::{self, DecodeContext, WireType};
 
 use super::system_api::Sources;
 use crate::blocking;
-use crate::jobs;
-use crate::labels;
 use crate::repositories::chain_id;
 use crate::snapshots::{Snapshots, downloaded_usage};
 use crate::status::SnapshotError;

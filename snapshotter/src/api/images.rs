@@ -4,11 +4,11 @@ use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 
 use nydus_host::space::Limits;
+use nydus_node::labels::{self, Content};
 use serde::Serialize;
 
 use super::system_api::Sources;
 use crate::daemons::bootstrap;
-use crate::labels::{self, Content};
 use crate::meta::{Kind, Record};
 use crate::repositories::Name;
 use crate::status::SnapshotError;

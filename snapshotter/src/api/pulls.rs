@@ -7,11 +7,11 @@ use std::time::{Duration, SystemTime};
 use anyhow::Result;
 use nydus_host::space::Size;
 use nydus_host::text;
+use nydus_node::jobs;
+use nydus_node::kubernetes::{self, Pod, Severity};
 use nydus_registry::registry::Reference;
 
 use super::system_api::Sources;
-use crate::jobs;
-use crate::kubernetes::{self, Pod, Severity};
 use crate::snapshots::Snapshots;
 use crate::snapshots::outcome::{Extent, Outcome};
 

@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use nydus_host::sync::lock;
 use nydus_host::text;
+use nydus_node::labels::{self, PullSecret};
+use nydus_node::names::record_name;
 use nydus_registry::RouteOptions;
 use nydus_registry::registry::Reference;
 
@@ -20,9 +22,7 @@ use crate::blocking;
 use crate::daemons::bootstrap;
 use crate::daemons::cache::{Completeness, all_counters};
 use crate::daemons::failures::failed_reads;
-use crate::labels::{self, PullSecret};
 use crate::meta::{Record, Repository};
-use crate::names::record_name;
 use crate::turns::Turns;
 
 /// For this long after a pod was sent to pull an image, or has pulled it, that image is present for the pod.

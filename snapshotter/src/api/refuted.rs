@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use nydus_control::socket::collections::concealed;
 use nydus_host::text;
+use nydus_node::kubernetes::{self, Severity};
 use nydus_registry::http::{Proxy, Timeouts};
 use nydus_registry::registry::{Access, Call, Client, ClientOptions, Reference, Scheme};
 
 use super::images;
 use super::system_api::Sources;
 use crate::blocking;
-use crate::kubernetes::{self, Severity};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_RESPONSE: usize = 1 << 20;

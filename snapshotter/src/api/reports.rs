@@ -12,23 +12,23 @@ use super::system_api::Sources;
 use crate::blocking;
 use crate::daemons::failures::{FailedReads, failed_reads};
 use crate::meta::Meta;
-use crate::snapshots::plain::PlainImages;
+use crate::snapshots::skipped::SkippedLayers;
 
 const NO_INDEXES: &str = "cannot read the index repository, so its pulls are not lazy; run `shoal-node doctor` there";
 
 /// `data_dir` is the mirror's. Never returns.
-pub(crate) async fn keep_sending(sources: Sources, plain: Arc<PlainImages>, data_dir: PathBuf) {
+pub(crate) async fn keep_sending(sources: Sources, skipped: Arc<SkippedLayers>, data_dir: PathBuf) {
     let mirror = Client::mirror(&data_dir).with_timeout(REPORT_INTERVAL);
     loop {
         tokio::time::sleep(REPORT_INTERVAL).await;
-        if let Err(error) = send(&sources, &plain, &mirror).await {
+        if let Err(error) = send(&sources, &skipped, &mirror).await {
             // A node need not have a mirror.
             tracing::trace!(%error, "cannot report to the mirror");
         }
     }
 }
 
-async fn send(sources: &Sources, plain: &PlainImages, mirror: &Client) -> Result<()> {
+async fn send(sources: &Sources, skipped: &SkippedLayers, mirror: &Client) -> Result<()> {
     let mut failed = failed_reads(&sources.daemons).await;
     failed.retain(|failed| failed.age < RECENT_FAILURE);
     if !failed.is_empty() {
@@ -39,7 +39,7 @@ async fn send(sources: &Sources, plain: &PlainImages, mirror: &Client) -> Result
 
     // Each start needs the database, so a snapshotter that cannot read it stays silent.
     blocking::on(&sources.meta, Meta::containerd).await?;
-    let trouble = Box::pin(plain.lookups.lacks_index_repository())
+    let trouble = Box::pin(skipped.lookups.lacks_index_repository())
         .await
         .then_some((REPOSITORY.into(), NO_INDEXES.into()));
     let report = Report {

@@ -11,6 +11,8 @@ use axum::extract::{Path, Query, State};
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
+use nydus_node::jobs;
+use nydus_node::layout::Layout;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -18,8 +20,6 @@ use crate::api::images;
 use crate::api::metrics::{CONTENT_TYPE, Metrics, Usage};
 use crate::blocking;
 use crate::daemons::{Daemons, cache, failures};
-use crate::jobs;
-use crate::layout::Layout;
 use crate::meta::Meta;
 use crate::snapshots::cache::Cache;
 use crate::status::SnapshotError;

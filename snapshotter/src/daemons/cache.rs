@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use nydus_host::backoff::doubling;
 use nydus_host::space::Limits;
+use nydus_node::jobs;
 use nydusd_api::cache::{CacheChange, CacheReport, Completion};
 use nydusd_api::client::{Client, ClientError};
 use nydusd_api::config::Template;
@@ -19,7 +20,6 @@ use super::Report;
 use super::daemon::{Daemon, State, image_at};
 use super::schedule::Schedule;
 use crate::blocking;
-use crate::jobs;
 use crate::meta::{Instance, Meta};
 use crate::repositories::Repositories;
 use crate::status::SnapshotError;

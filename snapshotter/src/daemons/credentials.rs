@@ -9,6 +9,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nydus_host::sync::lock;
+use nydus_node::auth::credentials::ResolvedCredential;
+use nydus_node::auth::keychain::Keychain;
+use nydus_node::auth::search::{self, Backoff, Search};
+use nydus_node::labels::{self, PullSecret};
+use nydus_node::layout::Layout;
 use nydus_registry::BackendKind;
 use nydus_registry::registry::Reference;
 use nydusd_api::config::Template;
@@ -17,12 +22,7 @@ use serde_json::{Value, json};
 use super::daemon::image_at;
 use super::locations::{Locations, RemoteSource};
 use super::{ServeError, template};
-use crate::auth::credentials::ResolvedCredential;
-use crate::auth::keychain::Keychain;
-use crate::auth::search::{self, Backoff, Search};
 use crate::blocking;
-use crate::labels::{self, PullSecret};
-use crate::layout::Layout;
 use crate::meta::{Instance, Meta, Repository};
 use crate::status::{SnapshotError, full_text};
 

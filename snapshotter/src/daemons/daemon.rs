@@ -25,6 +25,7 @@ use nydus_host::input::if_exists;
 use nydus_host::mounts::is_mounted;
 use nydus_host::private;
 use nydus_host::sync::lock;
+use nydus_node::layout::Layout;
 use nydusd_api::backend_source::BACKEND_SOURCE;
 use nydusd_api::client::{Client, ClientError};
 use nydusd_api::holder::{self, HolderClient, HolderStatus, Takeover};
@@ -34,7 +35,6 @@ use tokio::sync::{RwLock, watch};
 
 use super::{Owner, Process, Recovery, ServeError, Settings, bootstrap, cache, process};
 use crate::blocking;
-use crate::layout::Layout;
 use crate::meta::{Instance, Meta, Record};
 use crate::status::SnapshotError;
 

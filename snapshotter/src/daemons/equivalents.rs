@@ -4,19 +4,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use nydus_host::input;
+use nydus_node::labels::{self, Content};
+use nydus_node::layout::Layout;
 use nydus_registry::route::Equivalent;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::labels::{self, Content};
-use crate::layout::Layout;
 use crate::meta::{LayerBlob, Meta, Record};
 use crate::status::SnapshotError;
 
 /// By repository; `None` is containerd's content store.
 pub(super) type Equivalents = BTreeMap<Option<String>, Vec<Equivalent>>;
 
-/// An entry of [`crate::layout::Layout::skipped_layers`].
+/// An entry of [`nydus_node::layout::Layout::skipped_layers`].
 #[derive(Deserialize)]
 pub(super) struct SkippedLayer {
     digest: String,

@@ -14,6 +14,9 @@ use nix::mount::{MntFlags, umount2};
 use nydus_host::mounts::{self, is_mounted};
 use nydus_host::private;
 use nydus_host::sync::lock;
+use nydus_node::jobs;
+use nydus_node::labels::{self, IdMap};
+use nydus_node::layout::Layout;
 use nydusd_api::config::Template;
 use nydusd_api::erofs::{ErofsRequest, ErofsState};
 use nydusd_api::owners::Owners;
@@ -21,9 +24,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Daemons, Lower, Owner};
 use crate::blocking;
-use crate::jobs;
-use crate::labels::{self, IdMap};
-use crate::layout::Layout;
 use crate::meta::{Meta, Record};
 use crate::status::SnapshotError;
 

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use nydus_node::template::ConfigureError;
 use nydusd_api::client::ClientError;
 
 use crate::daemons::bootstrap::BootstrapError;
-use crate::daemons::template::ConfigureError;
 use crate::status::SnapshotError;
 
 /// An image cannot be mounted.

@@ -3,14 +3,14 @@
 use std::os::unix::fs::DirBuilderExt as _;
 use std::{fs, io};
 
+use nydus_node::labels::{self, Labels};
+use nydus_node::layout::Layout;
+use nydus_node::template::{self, ConfigureError};
 use nydus_registry::BackendKind;
 use nydusd_api::config::Template;
 use serde_json::{Value, json};
 
-use super::template::{self, ConfigureError};
 use super::{ServeError, bootstrap};
-use crate::labels::{self, Labels};
-use crate::layout::Layout;
 use crate::meta::{Meta, Record};
 use crate::status::SnapshotError;
 

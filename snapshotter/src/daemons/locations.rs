@@ -10,6 +10,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use nydus_host::sync::lock;
+use nydus_node::index_repository::IndexRepository;
+use nydus_node::labels::{self, Content, PullSecret};
+use nydus_node::layout::Layout;
 use nydus_registry::BackendKind;
 use nydus_registry::registry::Reference;
 use nydus_registry::route::Equivalent;
@@ -18,12 +21,9 @@ use serde_json::{Value, json};
 
 use super::bootstrap::{self, Outline};
 use super::daemon::image_at;
-use super::index_repository::IndexRepository;
 use super::local_blobs::LocalBlobs;
 use super::{equivalents, template};
 use crate::blocking;
-use crate::labels::{self, Content, PullSecret};
-use crate::layout::Layout;
 use crate::meta::{Meta, Record, Repository};
 use crate::repositories::Repositories;
 use crate::status::SnapshotError;

@@ -4,13 +4,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
 use nydus_control::timeouts::RUNTIME_REQUEST;
+use nydus_node::labels::IdMap;
 use nydusd_api::mount::{EMPTY_DIRECTORY, fits_xino};
 use nydusd_api::mount::{NOXATTR_DIRECTORY, NOXATTR_LINK};
 use nydusd_api::owners;
 
 use super::{Daemons, Mode, Owner, ServeError};
 use crate::blocking;
-use crate::labels::IdMap;
 use crate::status::SnapshotError;
 
 /// The lower directory of a mounted image.

@@ -8,6 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use nydus_control::timeouts::RUNTIME_REQUEST;
+use nydus_node::auth::keychain::Keychain;
+use nydus_node::auth::providers::Unrenewable;
+use nydus_node::index_repository::IndexRepository;
+use nydus_node::labels::{self, Labels, PullSecret};
+use nydus_node::layout::Layout;
 use nydus_registry::registry::Reference;
 use nydus_registry::route::{Candidates, Readability};
 use nydus_registry::{BackendKind, Credential, CredentialSource, Route, RouteOptions};
@@ -16,14 +21,9 @@ use nydusd_api::config::Template;
 use serde_json::{Value, json};
 
 use super::credentials::Credentials;
-use super::index_repository::IndexRepository;
 use super::locations::{Locations, RemoteSource};
 use super::{Settings, template};
-use crate::auth::keychain::Keychain;
-use crate::auth::providers::Unrenewable;
 use crate::blocking;
-use crate::labels::{self, Labels, PullSecret};
-use crate::layout::Layout;
 use crate::meta::{Meta, Record};
 
 /// For the test whether the node's own identity may read an image. After it, the image is downloaded.

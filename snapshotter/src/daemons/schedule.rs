@@ -9,11 +9,11 @@ use std::time::{Duration, SystemTime};
 
 use nydus_host::sync::lock;
 use nydus_host::{input, private};
+use nydus_node::labels;
+use nydus_node::layout::Layout;
 use nydus_rafs::Algorithm;
 use nydusd_api::cache::Completion;
 
-use crate::labels;
-use crate::layout::Layout;
 use crate::meta::{Kind, Meta, Record};
 use crate::status::SnapshotError;
 
@@ -147,7 +147,7 @@ fn first_start(layout: &Layout) -> io::Result<SystemTime> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::labels::Labels;
+    use nydus_node::labels::Labels;
 
     const MINUTE: Duration = Duration::from_secs(60);
 

@@ -11,16 +11,15 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use nydus_host::sync::lock;
+use nydus_node::jobs;
+use nydus_node::labels::{self, Labels};
+use nydus_node::template::{MIRROR_HEADER, backend_text};
 use nydus_registry::BackendKind;
 use nydus_registry::config::Mirror;
 use nydus_registry::hosts::{self, Host};
 use nydus_registry::http::{Pools, Timeouts, Tls};
 use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, Scheme, headers};
 use nydusd_api::config::Template;
-
-use crate::daemons::template::{MIRROR_HEADER, backend_text};
-use crate::jobs;
-use crate::labels::{self, Labels};
 
 /// How long a container waits for the probe. A later result applies to the next container.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use nydus_node::labels::{self, Content};
 use redb::{ReadTransaction, ReadableTable};
 
 use super::{INSTANCES, Instance, Kind, NAMES, Record, Result, SNAPSHOTS, chain_id, decode};
-use crate::labels::{self, Content};
 
 /// The fields by which snapshots are searched.
 #[derive(Debug)]

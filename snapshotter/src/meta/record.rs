@@ -2,9 +2,9 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use nydus_node::labels::{self, Content, Labels};
 use serde::{Deserialize, Serialize};
 
-use crate::labels::{self, Content, Labels};
 use crate::usage::Usage;
 
 /// The kind of a snapshot.

@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use nydus_node::labels::{self, Labels, PullSecret};
 use nydus_registry::registry::Reference;
 use redb::{ReadableTable, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
 use super::{Meta, NAMES, Record, Result, decode, encode};
-use crate::labels::{self, Labels, PullSecret};
 
 const REPOSITORIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("repositories");
 const SHARERS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("sharers");
@@ -61,7 +61,7 @@ impl Repository {
 mod secret {
     use serde::{Deserialize, Deserializer, Serialize as _, Serializer};
 
-    use crate::labels::PullSecret;
+    use nydus_node::labels::PullSecret;
 
     pub(super) fn serialize<S: Serializer>(secret: &Option<PullSecret>, to: S) -> Result<S::Ok, S::Error> {
         secret
@@ -79,7 +79,7 @@ mod secret {
 mod secrets {
     use serde::{Deserialize, Deserializer, Serializer};
 
-    use crate::labels::PullSecret;
+    use nydus_node::labels::PullSecret;
 
     pub(super) fn serialize<S: Serializer>(secrets: &[PullSecret], to: S) -> Result<S::Ok, S::Error> {
         to.collect_seq(secrets.iter().map(|PullSecret { user, secret }| (user, secret)))

@@ -4,15 +4,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use nydus_containerd::Status;
+use nydus_node::containerd::Containerd;
+use nydus_node::labels::{self, Content};
+use nydus_node::names::chain;
 use nydus_rafs::Digest;
 use nydus_registry::image::{Configuration, Descriptor, Manifest};
 use nydus_registry::registry::Reference;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-
-use crate::containerd::Containerd;
-use crate::labels::{self, Content};
-use crate::names::chain;
 
 /// The limit of indexes and manifests that are read for one image.
 const MAX_DOCUMENTS: usize = 256;

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use nydus_control::timeouts::RUNTIME_REQUEST;
 use nydus_host::sync::lock;
+use nydus_node::containerd::{Image, Target};
+use nydus_node::jobs;
 use nydus_registry::registry::Reference;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
 use super::descriptions::Described;
 use super::{BRIEF_TIMEOUT, Description, Outcome, Repositories, ScanError, descriptions};
-use crate::containerd::{Image, Target};
-use crate::jobs;
 use crate::status::{SnapshotError, full_text};
 
 /// An image record with the layers of its manifests.
@@ -195,8 +195,8 @@ impl Repositories {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::keychain::Keychain;
     use crate::meta::Meta;
+    use nydus_node::auth::keychain::Keychain;
 
     fn repositories(dir: &tempfile::TempDir) -> Arc<Repositories> {
         let meta = Meta::open(&dir.path().join("meta")).expect("a new database");

@@ -8,12 +8,12 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use nydus_containerd::Status;
+use nydus_node::containerd::Containerd;
+use nydus_node::labels::{self, Content, Labels};
 use nydus_registry::registry::Reference;
 
 use super::descriptions::{self, by_manifest};
 use super::{Description, PULLED_FROM, ScannedImage, was_pulled};
-use crate::containerd::Containerd;
-use crate::labels::{self, Content, Labels};
 
 /// A manifest in containerd's content store.
 #[derive(Debug, Clone)]

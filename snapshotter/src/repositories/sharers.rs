@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use nydus_node::containerd::Containerd;
+use nydus_node::labels::parse_complete_after;
 use nydus_registry::registry::Reference;
 
 use super::descriptions::{COMPLETE_AFTER, by_manifest};
 use super::{Description, LazySnapshot, PULLED_FROM, Repositories, ScanError, ScannedImage, was_pulled};
-use crate::containerd::Containerd;
-use crate::labels::parse_complete_after;
 use crate::meta::{LayerBlob, Sharers};
 
 impl Repositories {

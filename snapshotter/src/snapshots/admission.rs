@@ -22,16 +22,18 @@ mod decision;
 use std::sync::Arc;
 
 use nydus_host::text;
+use nydus_node::labels::{self, Content};
+use nydus_node::layout::Layout;
 use nydus_registry::registry::Reference;
 
 use super::lineage::{self, Lineage, Link};
 use super::placeholders::Placeholders;
-use super::plain::{self, Detected, PlainImages, Verdict};
+use super::skipped::SkippedLayers;
+use super::skipped::check::Verdict;
+use super::skipped::files::{self, Detected};
 use super::{Result, pulls};
 use crate::blocking;
 use crate::daemons::Daemons;
-use crate::labels::{self, Content};
-use crate::layout::Layout;
 use crate::meta::{Meta, Record};
 use crate::repositories::{Description, Listed, Repositories, ScannedImage, Unlisted};
 use crate::status::SnapshotError;
@@ -43,7 +45,7 @@ pub(super) struct Admission {
     pub(super) layout: Layout,
     pub(super) meta: Arc<Meta>,
     pub(super) daemons: Daemons,
-    pub(super) plain: Arc<PlainImages>,
+    pub(super) skipped: Arc<SkippedLayers>,
     pub(super) placeholders: Arc<Placeholders>,
 }
 
@@ -163,12 +165,12 @@ impl Admission {
                 })
             } else if !labels::is_skipped(&record.labels) {
                 Some(UnprovedKind::Estargz)
-            } else if let Some(detected) = plain::detected(&self.layout, record)? {
+            } else if let Some(detected) = files::detected(&self.layout, record)? {
                 // The files come from a Nydus image that was found beside the plain one.
                 Some(UnprovedKind::Detected(detected))
             } else {
                 // A signed layer index is trusted only while the node has its key.
-                let removed = self.plain.removed_keys(record.id)?;
+                let removed = self.skipped.lookups.removed_keys(record.id)?;
                 (!removed.is_empty()).then_some(UnprovedKind::SignedByRemoved(removed))
             };
             layers.extend(claim.map(|claim| Unproved {
@@ -255,7 +257,7 @@ impl Admission {
         let why = match (&layer.claim, testimony) {
             (UnprovedKind::SignedByRemoved(keys), _) => {
                 // After a key rotation, a signature by a current key saves the check.
-                if self.plain.is_signed_again(record).await {
+                if self.skipped.lookups.is_signed_again(record).await {
                     return Ok(Verdict::Matches);
                 }
                 format!(
@@ -273,7 +275,7 @@ impl Admission {
         };
         // The check may need the repository of a pull that has just ended.
         self.daemons.repositories().refresh().await;
-        self.plain.check(record, why.clone()).await.map_err(|error| {
+        self.skipped.bootstraps.check(record, why.clone()).await.map_err(|error| {
             let error = text::report(&*error);
             let fault = format!(
                 "could not be checked against its diff ID yet ({error}), which it must be because {why}: {TRY_AGAIN}"

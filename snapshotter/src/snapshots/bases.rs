@@ -16,6 +16,12 @@ use anyhow::Result;
 use nydus_host::backoff::doubling;
 use nydus_host::sync::lock;
 use nydus_host::{private, text};
+use nydus_node::containerd::{Containerd, Target};
+use nydus_node::hosts::Watcher;
+use nydus_node::jobs;
+use nydus_node::labels::{self, Content, Labels};
+use nydus_node::layout::Layout;
+use nydus_node::unconverted::NotLazy;
 use nydus_registry::SourceError;
 use nydus_registry::registry::Reference;
 use tokio::sync::Notify;
@@ -23,14 +29,9 @@ use tokio::sync::Notify;
 use super::downloads::Downloads;
 use super::fetcher::{Pace, Place, RETRY_DELAYS, Source};
 use super::lineage::is_chain_id;
-use super::plain::{self, NotLazy, PlainImages};
+use super::skipped::{SkippedLayers, files};
 use crate::blocking;
-use crate::containerd::{Containerd, Target};
 use crate::daemons::Daemons;
-use crate::hosts::Watcher;
-use crate::jobs;
-use crate::labels::{self, Content, Labels};
-use crate::layout::Layout;
 use crate::meta::{Kind, Meta, Record, Repository, Summary};
 use crate::repositories::descriptions::by_manifest;
 use crate::repositories::origins::Origin;
@@ -59,7 +60,7 @@ pub(crate) struct Bases {
     layout: Layout,
     meta: Arc<Meta>,
     daemons: Daemons,
-    plain: Arc<PlainImages>,
+    skipped: Arc<SkippedLayers>,
     downloads: Arc<Downloads>,
     watcher: Arc<Watcher>,
     outdated: Notify,
@@ -92,7 +93,7 @@ impl Bases {
             layout: downloads.layout.clone(),
             meta: downloads.meta.clone(),
             daemons: downloads.daemons.clone(),
-            plain: downloads.plain.clone(),
+            skipped: downloads.skipped.clone(),
             downloads,
             watcher,
             outdated: Notify::new(),
@@ -256,7 +257,7 @@ impl Bases {
             if self.is_version_of_base(base).await? {
                 return write_mark(mark(LAZY)).await;
             }
-            match self.plain.check_lazy_alone(&labels, &base.image, top).await {
+            match self.skipped.lookups.check_lazy_alone(&labels, &base.image, top).await {
                 Ok(()) => return write_mark(mark(LAZY)).await,
                 // The secret of kubelet's pull is stored only after containerd has recorded the image.
                 Err(reason @ (NotLazy::Failed(_) | NotLazy::IndexRepository(..))) if is_first_try => {
@@ -292,7 +293,10 @@ impl Bases {
         }
         let image = base.image.clone();
         let top = base.top().1.clone();
-        Ok(blocking::on(&self.plain, move |plain| plain.is_signed_base_of(&image, &top)).await?)
+        Ok(blocking::on(&self.skipped, move |skipped| {
+            skipped.lookups.is_signed_base_of(&image, &top)
+        })
+        .await?)
     }
 
     /// Returns the labels that the image's pull would have given the topmost layer of its base.
@@ -367,7 +371,7 @@ impl Bases {
     async fn is_detected(&self, top: &Record) -> Result<bool> {
         let layout = self.layout.clone();
         let record = top.clone();
-        let detected = move || plain::detected(&layout, &record);
+        let detected = move || files::detected(&layout, &record);
         Ok(labels::is_skipped(&top.labels) && blocking::spawn(detected).await??.is_some())
     }
 }

@@ -13,11 +13,11 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use nydus_host::sync::lock;
+use nydus_node::jobs;
 use nydusd_api::cache_files::{self, DirectoryError};
 use tokio::task::AbortHandle;
 
 use crate::blocking;
-use crate::jobs;
 use crate::meta::Meta;
 use crate::status::SnapshotError;
 use crate::usage::Usage;
@@ -268,8 +268,8 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::labels::{self, Labels};
     use crate::meta::{Instance, Kind, Stage};
+    use nydus_node::labels::{self, Labels};
 
     fn id(letter: char) -> String {
         letter.to_string().repeat(64)

@@ -15,18 +15,18 @@ use anyhow::{Context as _, Result, ensure};
 use nydus_host::backoff::doubling;
 use nydus_host::sync::lock;
 use nydus_host::text;
+use nydus_node::containerd::{Containerd, Target};
+use nydus_node::jobs;
+use nydus_node::labels::{self, Content};
 use nydusd_api::cache::Completion;
 use tokio::sync::{Notify, Semaphore};
 
 use super::backfill::Backfill;
 use super::bases::Bases;
 use super::fetcher::Pace;
-use super::plain::PlainImages;
+use super::skipped::SkippedLayers;
 use crate::blocking;
-use crate::containerd::{Containerd, Target};
 use crate::daemons::Daemons;
-use crate::jobs;
-use crate::labels::{self, Content};
 use crate::meta::{Record, Summary};
 use crate::repositories::descriptions::by_manifest;
 use crate::repositories::{ScannedImage, chain_id};
@@ -41,7 +41,7 @@ const MAX_SLEEP: Duration = Duration::from_secs(60);
 pub(crate) struct Completions {
     backfill: Arc<Backfill>,
     daemons: Daemons,
-    plain: Arc<PlainImages>,
+    skipped: Arc<SkippedLayers>,
     bases: Arc<Bases>,
     state: Mutex<State>,
     job_ended: Notify,
@@ -58,11 +58,11 @@ struct State {
 }
 
 impl Completions {
-    pub(super) fn new(backfill: Arc<Backfill>, plain: Arc<PlainImages>, bases: Arc<Bases>) -> Self {
+    pub(super) fn new(backfill: Arc<Backfill>, skipped: Arc<SkippedLayers>, bases: Arc<Bases>) -> Self {
         Self {
             daemons: backfill.daemons.clone(),
             backfill,
-            plain,
+            skipped,
             bases,
             state: Mutex::default(),
             job_ended: Notify::new(),
@@ -291,8 +291,8 @@ impl Completions {
         ensure!(!is_downloading, "its pull has not ended");
         if labels::is_skipped(&top.labels) {
             // This fails for a false index, and has that of another node checked.
-            self.plain.has_only_verified_indexes(top, true).await?;
-            self.plain.complete(top, None).await?;
+            self.skipped.proofs.has_only_verified_indexes(top, true).await?;
+            self.skipped.bootstraps.complete(top, None).await?;
         }
         self.daemons.serve(top).await?;
         if is_unconverted(top) {

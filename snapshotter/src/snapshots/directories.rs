@@ -10,12 +10,12 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nydus_host::input::if_exists;
 use nydus_host::private::{self, is_full};
+use nydus_node::labels::{IdMap, Layer};
+use nydus_node::layout::Layout;
 use nydusd_api::owners::Owners;
 
 use super::{Owner, Result};
 use crate::daemons::Lower;
-use crate::labels::{IdMap, Layer};
-use crate::layout::Layout;
 use crate::meta::{Kind, Meta, Record};
 use crate::snapshots::mounts::Chain;
 use crate::status::SnapshotError;

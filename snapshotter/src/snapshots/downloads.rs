@@ -13,19 +13,19 @@ use std::time::SystemTime;
 use anyhow::Context as _;
 use futures::{StreamExt as _, TryStreamExt as _};
 use nydus_host::text;
+use nydus_node::containerd::CRI_NAMESPACE;
+use nydus_node::labels::{self, Content, Labels};
+use nydus_node::layout::Layout;
+use nydus_node::names::record_name;
 use nydus_registry::registry::Reference;
 
 use super::Result;
 use super::fetcher::{CONCURRENT_BLOBS, Fetcher, Place, Source};
-use super::plain::{self, PlainImages};
 use super::readability::ORIGINAL_LAYER;
+use super::skipped::{SkippedLayers, files};
 use crate::blocking;
-use crate::containerd::CRI_NAMESPACE;
 use crate::daemons::{Daemons, bootstrap};
-use crate::labels::{self, Content, Labels};
-use crate::layout::Layout;
 use crate::meta::{Meta, Record, Summary};
-use crate::names::record_name;
 use crate::repositories::descriptions::by_manifest;
 use crate::repositories::{Description, ScannedImage, chain_id};
 use crate::status::SnapshotError;
@@ -45,7 +45,7 @@ pub(crate) struct Downloads {
     pub(super) layout: Layout,
     pub(super) meta: Arc<Meta>,
     pub(super) daemons: Daemons,
-    pub(super) plain: Arc<PlainImages>,
+    pub(super) skipped: Arc<SkippedLayers>,
     unfinished: Arc<Unfinished>,
     pub(super) fetcher: Arc<Fetcher>,
 }
@@ -55,7 +55,7 @@ impl Downloads {
         layout: Layout,
         meta: Arc<Meta>,
         daemons: Daemons,
-        plain: Arc<PlainImages>,
+        skipped: Arc<SkippedLayers>,
         fetcher: Arc<Fetcher>,
     ) -> Self {
         let unfinished = Arc::new(Unfinished::new(layout.clone(), meta.clone(), daemons.clone()));
@@ -63,7 +63,7 @@ impl Downloads {
             layout,
             meta,
             daemons,
-            plain,
+            skipped,
             unfinished,
             fetcher,
         }
@@ -139,7 +139,7 @@ impl Downloads {
         stored: &[PathBuf],
     ) -> anyhow::Result<()> {
         if labels::is_skipped(&top.labels) {
-            self.plain.complete(top, None).await?;
+            self.skipped.bootstraps.complete(top, None).await?;
         }
         let this = self.clone();
         let record = top.clone();
@@ -183,7 +183,7 @@ impl Downloads {
             .context("its bootstrap is invalid")?;
         let mut blobs = BTreeSet::from_iter(listed);
         let is_converted = labels::content(&top.labels) == Content::Bootstrap
-            || (labels::is_skipped(&top.labels) && plain::detected(&self.layout, top)?.is_some());
+            || (labels::is_skipped(&top.labels) && files::detected(&self.layout, top)?.is_some());
         if is_converted {
             // Its chunk tables may be blobs of their own.
             blobs.extend(self.daemons.locations().outline(top.id).layers.iter().cloned());

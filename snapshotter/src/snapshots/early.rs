@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use nydus_host::sync::lock;
+use nydus_node::labels::{self, Labels, PullSecret};
 
 use crate::daemons::Routes;
-use crate::labels::{self, Labels, PullSecret};
 
 /// Older work is forgotten, because the registry may have changed since.
 const MAX_AGE: Duration = Duration::from_secs(3);

@@ -12,15 +12,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use nydus_host::private;
+use nydus_node::containerd::Containerd;
+use nydus_node::labels::{self, Content, Labels};
+use nydus_node::layout::Layout;
+use nydus_node::scratch::Scratch;
 use nydus_registry::{Route, RouteOptions, SourceError, Urgency};
 use tokio::sync::{OnceCell, OwnedMutexGuard};
 
-use super::estargz::TempBootstrap;
 use crate::blocking;
-use crate::containerd::Containerd;
 use crate::daemons::Daemons;
-use crate::labels::{self, Content, Labels};
-use crate::layout::Layout;
 use crate::meta::Record;
 use crate::repositories::Description;
 use crate::status::SnapshotError;
@@ -59,7 +59,7 @@ impl From<Place> for Source {
 /// A downloaded blob, which is deleted on drop.
 pub(super) struct Download {
     pub(super) path: PathBuf,
-    _directory: TempBootstrap,
+    _directory: Scratch,
 }
 
 #[derive(Debug)]
@@ -133,7 +133,7 @@ impl Fetcher {
     }
 
     fn new_file(&self, blob: &str) -> Result<Download> {
-        let directory = TempBootstrap::new(&self.layout.index())?;
+        let directory = Scratch::new(&self.layout.index())?;
         Ok(Download {
             path: directory.path().join(blob),
             _directory: directory,

@@ -4,7 +4,7 @@
 //! none matches everything. A condition is a field alone (present), or `==` or `!=` with a value, bare or quoted as in
 //! Go. Pulls depend on this: containerd finds a layer by such a filter after Prepare returned `AlreadyExists`.
 
-use crate::labels::Labels;
+use nydus_node::labels::Labels;
 
 /// The fields that a filter can test.
 #[derive(Debug, Clone, Copy)]

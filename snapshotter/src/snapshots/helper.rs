@@ -8,14 +8,14 @@ use std::io::Read as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nydus_host::input;
+use nydus_node::layout::Layout;
+use nydus_node::template::ConfigureError;
 use nydusd_api::config::Template;
 use serde_json::json;
 
 use super::Result;
 use super::mounts::Mount;
-use crate::daemons::template::ConfigureError;
 use crate::daemons::{ServeError, bootstrap};
-use crate::layout::Layout;
 use crate::meta::Meta;
 use crate::status::SnapshotError;
 

@@ -6,14 +6,15 @@
 use std::path::{Path, PathBuf};
 
 use nydus_host::private;
+use nydus_node::labels::{self, Content};
+use nydus_node::layout::Layout;
+use nydus_node::names::chain;
 
 use super::mounts::Chain;
-use super::{Result, plain, plan};
+use super::skipped::files;
+use super::{Result, plan};
 use crate::daemons::bootstrap::{self, Outline};
-use crate::labels::{self, Content};
-use crate::layout::Layout;
 use crate::meta::{Ancestor, Kind, Meta, Record};
-use crate::names::chain;
 use crate::repositories::chain_id;
 use crate::status::SnapshotError;
 
@@ -48,7 +49,7 @@ impl Lineage {
             if link.content() == Content::Bootstrap && replaced_mark(layout, link.record.id).exists() {
                 links.remove(at);
             } else if link.content().is_image() {
-                let base = plain::unpacked_below(layout, link.record.id)?;
+                let base = files::unpacked_below(layout, link.record.id)?;
                 for link in links[at + 1..].iter_mut().rev().take(base) {
                     link.is_base = true;
                 }

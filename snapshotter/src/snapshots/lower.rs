@@ -5,13 +5,14 @@
 
 use std::sync::Arc;
 
+use nydus_node::labels::{self, IdMap, Labels};
+use nydus_node::layout::Layout;
+
 use super::admission::unreadable_base;
-use super::plain::PlainImages;
+use super::skipped::SkippedLayers;
 use super::{Owner, Result, programs32};
 use crate::blocking;
 use crate::daemons::{Daemons, Lower};
-use crate::labels::{self, IdMap, Labels};
-use crate::layout::Layout;
 use crate::meta::Record;
 use crate::status::SnapshotError;
 
@@ -29,7 +30,7 @@ pub(super) enum Use<'l> {
 pub(super) struct LazyImages {
     pub(super) layout: Layout,
     pub(super) daemons: Daemons,
-    pub(super) plain: Arc<PlainImages>,
+    pub(super) skipped: Arc<SkippedLayers>,
 }
 
 impl LazyImages {
@@ -51,21 +52,21 @@ impl LazyImages {
         // handles.
         let mut may_use_erofs = purpose != Use::Again { was_on_erofs: false };
         if labels::is_skipped(&record.labels) {
-            let plain = &self.plain;
+            let skipped = &self.skipped;
             let new = match purpose {
                 Use::New(labels) => Some(labels),
                 Use::Again { .. } => None,
             };
 
             // The kernel must not parse a layer index from another node before this node has verified it.
-            may_use_erofs &= plain.has_only_verified_indexes(record, new.is_some()).await?;
+            may_use_erofs &= skipped.proofs.has_only_verified_indexes(record, new.is_some()).await?;
 
             // Of the plain layers whose download was skipped, only an image's topmost has a bootstrap at first.
-            if let Err(error) = plain.complete(record, new).await {
+            if let Err(error) = skipped.bootstraps.complete(record, new).await {
                 return Err(unreadable_base(daemons.repositories(), record, error).await);
             }
             if ancestors[0].id == image && new.is_some_and(|labels| !labels.contains_key(labels::TARGET)) {
-                plain.expect_release(record.clone());
+                skipped.bootstraps.expect_release(record.clone());
             }
         }
 

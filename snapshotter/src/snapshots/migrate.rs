@@ -12,12 +12,13 @@ use std::fs;
 
 use anyhow::{Context as _, Result};
 use nydus_host::{input, private, text};
+use nydus_node::labels::{self, Content};
+use nydus_node::layout::Layout;
+use nydus_node::unconverted::Options;
 
 use super::lineage::{self, content_of, is_chain_id, names_any_layer};
-use super::plain::{Options, assume_signers};
+use super::skipped::signers;
 use crate::daemons::bootstrap;
-use crate::labels::{self, Content};
-use crate::layout::Layout;
 use crate::meta::{Kind, Meta, Record, chain_id};
 
 const VERSION: &str = "1\n";
@@ -42,7 +43,7 @@ fn migrate(meta: &Meta, layout: &Layout, options: &Options) -> Result<()> {
     for (key, record) in meta.list()? {
         let migrated = if labels::is_skipped(&record.labels) {
             // Releases up to 0.1.1 have recorded no keys.
-            assume_signers(layout, &record, options)
+            signers::assume(layout, &record, options)
         } else {
             correct_labels(meta, layout, &key, record)
         };
@@ -102,8 +103,8 @@ pub(super) fn is_marked_unconfirmed(layout: &Layout, id: u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::labels::Labels;
     use crate::status::SnapshotError;
+    use nydus_node::labels::Labels;
 
     /// Commits a layer as an earlier release has, and returns what it is taken for.
     fn taken_for(label: Option<&str>, files: &[(&str, &[u8])], parent: &str) -> Content {

@@ -8,9 +8,10 @@
 
 use std::path::Path;
 
+use nydus_node::labels::IdMap;
+use nydus_node::layout::Layout;
+
 use crate::daemons::Lower;
-use crate::labels::IdMap;
-use crate::layout::Layout;
 use crate::meta::Kind;
 
 /// A mount, as in containerd's API.

@@ -3,17 +3,18 @@
 use std::time::SystemTime;
 
 use anyhow::{Context as _, Result};
+use nydus_node::containerd::{CRI_NAMESPACE, namespace_of};
+use nydus_node::labels::Content;
+use nydus_node::names::record_name;
+use nydus_node::unconverted::NotLazy;
 use nydus_rafs::profile;
+use nydus_registry::image::host_architecture;
 use nydus_registry::registry::Reference;
 
 use super::lineage::Lineage;
-use super::plain::NotLazy;
 use super::{Inner, Snapshots};
-use crate::containerd::{CRI_NAMESPACE, namespace_of};
 use crate::daemons::bootstrap;
-use crate::labels::Content;
 use crate::meta::Kind;
-use crate::names::record_name;
 use crate::repositories::Description;
 use crate::repositories::descriptions::{self, by_manifest};
 use crate::status::SnapshotError;
@@ -61,14 +62,22 @@ impl Snapshots {
                 continue;
             };
             if outcome.reason.is_none() && outcome.extent != Extent::Lazy {
-                outcome.reason = self.inner.plain.reason_of(&layers[0].manifest, image).await;
+                outcome.reason = self.inner.skipper.pulls.reason_of(&layers[0].manifest, image).await;
             }
             if !outcome.has_profile && outcome.extent != Extent::Whole {
-                outcome.has_profile = self.inner.plain.cluster_has_profile(image).await;
+                outcome.has_profile = self.cluster_has_profile(image).await;
             }
             return Ok(Some(outcome));
         }
         Ok(None)
+    }
+
+    /// Whether a node has shared a start of the image's repository on this architecture.
+    async fn cluster_has_profile(&self, image: &Reference) -> bool {
+        let shared = self.inner.skipped.mirror.profile(&image.name()).await;
+        let shared = shared.inspect_err(|error| tracing::debug!(%error, "cannot ask the mirror for a profile"));
+        let runs = profile::decode(&shared.unwrap_or_default()).unwrap_or_default();
+        runs.iter().any(|run| profile::suits(run, host_architecture()))
     }
 }
 

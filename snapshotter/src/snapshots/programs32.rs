@@ -8,9 +8,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use nydus_host::{input, private};
+use nydus_node::layout::Layout;
 use nydus_rafs::Programs32;
-
-use crate::layout::Layout;
 
 /// The marker files of a layer that has been searched.
 const FOUND: &str = "has-32-bit-program";

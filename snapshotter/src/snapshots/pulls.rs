@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex};
 
 use nydus_host::private;
 use nydus_host::sync::lock;
+use nydus_node::containerd::namespace_of;
+use nydus_node::labels::{self, Labels};
+use nydus_node::layout::Layout;
 
 use super::Result;
-use crate::containerd::namespace_of;
-use crate::labels::{self, Labels};
-use crate::layout::Layout;
 use crate::repositories::Repositories;
 use crate::repositories::origins::{self, Origin};
 use crate::status::SnapshotError;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use nydus_host::private;
 use nydus_host::sync::lock;
+use nydus_node::jobs;
 use nydus_registry::registry::Reference;
 use tokio::sync::Notify;
 
@@ -15,7 +16,6 @@ use super::bases::Bases;
 use super::cache::Cache;
 use crate::blocking;
 use crate::daemons::Daemons;
-use crate::jobs;
 use crate::status::SnapshotError;
 
 /// How long after a removal the work begins, so that it is done once for a series of them.

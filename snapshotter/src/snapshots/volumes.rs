@@ -6,9 +6,10 @@
 //! layers. But CRI makes the copy before it records the container, and asks for the mounts again to start it. So the
 //! layers are mapped only once that record exists.
 
+use nydus_node::containerd::CRI_NAMESPACE;
+use nydus_node::hosts::Runtime;
+
 use super::Result;
-use crate::containerd::CRI_NAMESPACE;
-use crate::hosts::Runtime;
 use crate::repositories::Repositories;
 
 /// Whether CRI may be asking for the mounts of the snapshot `key` to fill volumes that will be mapped.

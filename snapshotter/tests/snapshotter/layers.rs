@@ -6,27 +6,12 @@ use nydus_test_support::layers::assert_layers;
 
 /// The lowest first. The modules of one layer do not import each other.
 const LAYERS: &[&[&str]] = &[
-    &[
-        "cli",
-        "containerd",
-        "docker",
-        "jobs",
-        "kubernetes",
-        "labels",
-        "log_link",
-        "names",
-        "programs",
-        "status",
-        "turns",
-        "usage",
-    ],
-    &["blocking", "layout", "meta"],
-    &["auth", "hosts"],
+    &["status", "turns", "usage"],
+    &["blocking", "meta"],
     &["repositories"],
     &["daemons"],
     &["snapshots"],
     &["api"],
-    &["config"],
     &["run"],
 ];
 

@@ -26,11 +26,11 @@ fn mirror_loads_sample() -> Result<()> {
 
 #[test]
 fn snapshotter_loads_sample() -> Result<()> {
-    let cli = nydus_snapshotter::cli::Cli {
+    let cli = nydus_node::cli::Cli {
         config: Some(top().join("config/config.toml")),
         ..Default::default()
     };
-    let (config, warnings) = nydus_snapshotter::config::Config::load(&cli).context("config/config.toml")?;
+    let (config, warnings) = nydus_node::config::Config::load(&cli).context("config/config.toml")?;
     ensure!(warnings.is_empty(), "{warnings:?}");
     ensure!(
         config.daemon.nydusd_config == Path::new("/etc/nydus/config.json") && !config.experimental.enable_stargz,

@@ -4,7 +4,8 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use crate::{files, service};
+use crate::files;
+use crate::service;
 
 pub(super) fn expand(unit: &str, args: Vec<String>) -> Result<Vec<String>> {
     let mut assignments = shlex::split(&service::property(unit, "Environment")?).unwrap_or_default();

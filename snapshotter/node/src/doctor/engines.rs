@@ -1,6 +1,6 @@
 //! Checks Docker, podman and CRI-O: whether their pulls are shared, and what Docker does with lazy images.
 
-use nydus_snapshotter::config::Config;
+use nydus_node::config::Config;
 
 use super::{Findings, MirrorConfig};
 use crate::docker::{Engine, Info};

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use nydus_host::space::{Meter, Role, Size};
 use nydus_host::{input, text};
+use nydus_node::auth::providers::Providers;
+use nydus_node::config::Config;
+use nydus_node::template;
 use nydus_registry::credentials::docker_config;
-use nydus_snapshotter::auth::providers::Providers;
-use nydus_snapshotter::config::Config;
-use nydus_snapshotter::daemons::template;
 use nydusd_api::config::{READ_DEADLINE, Template};
 
 use super::Findings;

@@ -5,18 +5,18 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use nydus_control::socket::unshared::has_chart;
 use nydus_host::text;
+use nydus_node::auth::keychain::Keychain;
+use nydus_node::auth::providers::Providers;
+use nydus_node::config::Config;
+use nydus_node::estargz::{IndexError, Indexer};
+use nydus_node::labels::{IMAGE_REF, NYDUS_BOOTSTRAP, STARGZ_LAYER, TOC_DIGEST};
+use nydus_node::layout::Layout;
+use nydus_node::template;
+use nydus_node::unconverted::NotLazy;
 use nydus_rafs::Algorithm;
 use nydus_registry::image::{Descriptor, Manifest, host_architecture};
 use nydus_registry::registry::{Reference, RegistryError};
 use nydus_registry::{Avoid, Priority, Route, RouteOptions, Served, SourceError, Urgency};
-use nydus_snapshotter::auth::keychain::Keychain;
-use nydus_snapshotter::auth::providers::Providers;
-use nydus_snapshotter::config::Config;
-use nydus_snapshotter::daemons::template;
-use nydus_snapshotter::labels::{IMAGE_REF, NYDUS_BOOTSTRAP, STARGZ_LAYER, TOC_DIGEST};
-use nydus_snapshotter::layout::Layout;
-use nydus_snapshotter::snapshots::estargz::{IndexError, Indexer};
-use nydus_snapshotter::snapshots::plain::NotLazy;
 use nydusd_api::config::Template;
 
 use super::{Findings, setting};
@@ -240,7 +240,7 @@ async fn estargz_format(
     settings: &Config,
 ) -> Result<Result<&'static str, Option<EstargzFailure>>> {
     let Selected { manifest, digest, .. } = selected;
-    let builder = nydus_snapshotter::programs::companion(&settings.daemon.nydusimage_path);
+    let builder = nydus_node::programs::companion(&settings.daemon.nydusimage_path);
     if !manifest.layers.first().is_some_and(has_toc) || !settings.experimental.enable_stargz || builder.is_none() {
         return Ok(Err(None));
     }

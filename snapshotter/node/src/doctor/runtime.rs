@@ -4,21 +4,28 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use nydus_snapshotter::config::Config;
-use nydus_snapshotter::layout::Layout;
+use nydus_node::config::Config;
+use nydus_node::layout::Layout;
 
 use super::Findings;
+use crate::adopt;
+use crate::caveats;
 use crate::client::{self, Client};
+use crate::config_path;
 use crate::containerd::Containerd;
 use crate::document::Document;
+use crate::files;
+use crate::images;
 use crate::journal::Reader;
 use crate::kubelet::{self, Kubelet};
 use crate::node::Node;
 use crate::providers::{self, ProviderPaths};
+use crate::proxy;
 use crate::pull_mode::{self, Idle};
+use crate::records;
 use crate::records::Journal;
+use crate::service;
 use crate::settings::{Dump, NYDUS, OVERLAYFS, Stage};
-use crate::{adopt, caveats, config_path, files, images, proxy, records, service};
 
 const INSTALL: &str = "run `shoal-node install`";
 

@@ -8,10 +8,10 @@ use anyhow::{Context as _, Result};
 use nydus_control::mirror_config::MirrorConfig;
 use nydus_control::socket::status::RECENT_FAILURE;
 use nydus_host::text;
+use nydus_node::config::Config;
+use nydus_node::layout::Layout;
 use nydus_registry::config::Mirror;
 use nydus_registry::overview::Diagnosis;
-use nydus_snapshotter::config::Config;
-use nydus_snapshotter::layout::Layout;
 use nydusd_api::cache::CacheReport;
 use nydusd_api::config::Template;
 use nydusd_api::failures::Failure;
@@ -19,8 +19,9 @@ use serde::Deserialize;
 
 use super::{Findings, setting};
 use crate::client::Client;
+use crate::http;
 use crate::node::SNAPSHOTTER_UNIT;
-use crate::{http, service};
+use crate::service;
 
 const RESTART_MIRROR: &str =
     "read its log and restart it: `journalctl -u nydus-p2p` and `systemctl restart nydus-p2p`, or its pod";
@@ -89,7 +90,7 @@ async fn incomplete_images(found: &mut Findings, daemon: &Daemon) {
 
 /// Checks nydusd's program, its running daemons and its template. Returns the template, if it is valid.
 pub(super) async fn nydusd(found: &mut Findings, config: &Config) -> Option<Template> {
-    let runs = nydus_snapshotter::programs::companion(&config.daemon.nydusd_path).context("its program is missing");
+    let runs = nydus_node::programs::companion(&config.daemon.nydusd_path).context("its program is missing");
     let runs = runs.and_then(|program| service::output(Command::new(program).arg("--version")));
     found.check(runs, "install Shoal again, or correct daemon.nydusd_path");
     let socket = &Layout::new(&config.root).own_socket();

@@ -8,8 +8,8 @@ use axum::http::Method;
 use nydus_control::client::Client;
 use nydus_control::socket::unshared::{Unshared, has_chart};
 use nydus_host::text;
+use nydus_node::registries;
 use nydus_registry::registry::Reference;
-use nydus_snapshotter::snapshots::plain::registries;
 
 use crate::containerd::Containerd;
 use crate::node::Node;

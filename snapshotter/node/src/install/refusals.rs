@@ -5,10 +5,11 @@ use std::path::Path;
 use anyhow::{Result, bail, ensure};
 
 use crate::containerd::Containerd;
+use crate::images;
 use crate::kubelet::Kubelet;
 use crate::records::Journal;
+use crate::service;
 use crate::settings::{Dump, NYDUS, OVERLAYFS};
-use crate::{images, service};
 
 const MIRROR_ALONE: &str = "To keep it and still share images between nodes, run only the mirror: set the chart's \
      value snapshotter.enabled=false, or run `shoal-node mirror --all`";

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use nydus_host::sync::lock;
-use nydus_snapshotter::hosts::tag_check::{self, View};
-use nydus_snapshotter::hosts::{Cri, Handover, Survey};
-use nydus_snapshotter::snapshots::plain::registries;
+use nydus_node::hosts::tag_check::{self, View};
+use nydus_node::hosts::{Cri, Handover, Survey};
+use nydus_node::registries;
 
 use super::settings::Settings;
 use super::{host, mirror};

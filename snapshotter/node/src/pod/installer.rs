@@ -10,11 +10,14 @@ use nydus_host::text;
 use super::hosts::Courier;
 use super::settings::{Containerd, Settings, State};
 use super::{api, files, host, indexer, mirror, package, ports, pulls, requirements};
+use crate::doctor;
 use crate::install::REFUSED;
 use crate::pull_mode::{self, Idle};
+use crate::records;
+use crate::reload;
+use crate::selinux;
 use crate::settings::Stage;
 use crate::sources::{self, Addresses};
-use crate::{doctor, records, reload, selinux};
 
 /// Exists while the pod is ready. Its directory is in memory, so that a full disk does not matter.
 const READY: &str = "/run/shoal/ready";

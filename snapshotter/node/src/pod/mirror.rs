@@ -15,7 +15,7 @@ use nydus_control::client::Client;
 use nydus_control::socket::status::{Cluster, REPOSITORY};
 use nydus_host::input::if_exists;
 use nydus_host::{kubelet, private};
-use nydus_snapshotter::auth::lending;
+use nydus_node::auth::lending;
 use serde_json::Value;
 
 use super::host::Directories;

@@ -7,8 +7,8 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use nydus_snapshotter::cli::Cli;
-use nydus_snapshotter::config::{ADDRESS, Config};
+use nydus_node::cli::Cli;
+use nydus_node::config::{ADDRESS, Config};
 use nydusd_api::config::Template;
 use serde_json::Value;
 
@@ -23,10 +23,11 @@ use crate::install::refusals::Request;
 use crate::install::{IMAGE_SERVICE, REFUSED};
 use crate::kubelet::Kubelet;
 use crate::providers::ProviderPaths;
+use crate::records;
 use crate::root::NAME as ROOT_NAME;
+use crate::service;
 use crate::settings::Stage;
 use crate::upgrade::ESTARGZ;
-use crate::{records, service};
 
 pub(super) const PROGRAM: &str = "/usr/local/bin/shoal-node";
 pub(super) const CONFIGURATION: &str = "/etc/nydus";

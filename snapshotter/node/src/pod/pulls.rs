@@ -8,8 +8,9 @@ use super::settings::Containerd;
 use super::{files, host, package, requirements};
 use crate::journal::{self, Lock};
 use crate::pulls::Plan;
+use crate::records;
 use crate::records::Selection;
-use crate::{records, reload};
+use crate::reload;
 
 /// Fails if CRI is known not to read the files. Runs on the node.
 pub(super) fn set(selection: &Selection, containerd: &Containerd) -> Result<()> {

@@ -12,7 +12,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use nydus_control::mirror_config::{LISTEN, MirrorConfig, canonical};
-use nydus_snapshotter::docker::HUB;
+use nydus_node::docker::HUB;
 use serde::{Deserialize, Serialize};
 
 use self::docker::Docker;

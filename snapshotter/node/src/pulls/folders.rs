@@ -10,17 +10,18 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use nydus_host::{input, text};
-use nydus_snapshotter::docker::HUB;
-use nydus_snapshotter::hosts::registry_of;
+use nydus_node::docker::HUB;
+use nydus_node::hosts::registry_of;
 use toml::{Table, Value};
 
 use super::Selection;
 use super::hosts_file::{self, OtherMirror};
 use super::hub_file::HubFile;
+use crate::block;
+use crate::files;
 use crate::files::{CHART_HEADER, Change, list};
 use crate::journal::{self, Reader};
 use crate::records::{Journal, Security};
-use crate::{block, files};
 
 const FILE: &str = "hosts.toml";
 const DEFAULT: &str = "_default";

@@ -4,10 +4,10 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use nydus_node::config::ADDRESS;
+use nydus_node::docker::Docker;
+use nydus_node::hosts::{Cri, Handover, INTERVAL, Survey};
 use nydus_registry::hosts::Hosts;
-use nydus_snapshotter::config::ADDRESS;
-use nydus_snapshotter::docker::Docker;
-use nydus_snapshotter::hosts::{Cri, Handover, INTERVAL, Survey};
 
 use crate::containerd::Containerd;
 use crate::node::Node;

@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use nydus_node::docker::{CERTS, Docker};
 use nydus_registry::http::is_loopback;
-use nydus_snapshotter::docker::{CERTS, Docker};
 use url::{Position, Url};
 
 use super::folders;

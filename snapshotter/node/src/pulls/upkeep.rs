@@ -10,14 +10,15 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use nydus_control::socket::unshared::has_chart;
 use nydus_host::text;
-use nydus_snapshotter::snapshots::plain::registries;
+use nydus_node::registries;
 
 use super::{Plan, engines, handover};
 use crate::containerd::Containerd;
 use crate::journal::{Lock, Reader};
 use crate::node::Node;
 use crate::records::{self, Journal, Selection};
-use crate::{retirement, service};
+use crate::retirement;
+use crate::service;
 
 const INTERVAL: Duration = Duration::from_secs(20);
 

@@ -11,13 +11,15 @@ use nydus_host::text;
 use super::{is_leaving, node, open};
 use crate::client::Client;
 use crate::containerd::Containerd;
+use crate::install;
 use crate::journal::{Lock, Reader};
 use crate::kubelet::{self, Kubelet};
+use crate::node;
 use crate::node::Node;
 use crate::records::Journal;
+use crate::retirement;
 use crate::service::{self, Service, is_active};
 use crate::settings::Stage;
-use crate::{install, node, retirement};
 
 const UNIT: &str = "shoal-fallback.service";
 /// Well within systemd's 90 s for a start.

@@ -8,8 +8,9 @@ use nydus_host::{input, text};
 use toml::{Table, Value};
 
 use super::Addresses;
+use crate::block;
+use crate::files;
 use crate::files::Change;
-use crate::{block, files};
 
 /// pip reads this before all its other files, which therefore override it.
 const PIP: &str = "etc/xdg/pip/pip.conf";

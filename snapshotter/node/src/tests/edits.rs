@@ -5,7 +5,9 @@ mod pull_modes;
 use std::fs;
 use std::path::Path;
 
-use nydus_snapshotter::programs::RANCHER_CONFIG;
+use anyhow::Result;
+use nydus_node::config::Config;
+use nydus_node::programs::RANCHER_CONFIG;
 use nydus_test_support::needs::{Need, met, program};
 
 use crate::config_path::{self};
@@ -15,14 +17,14 @@ use crate::containerd::kinds::rancher::template;
 use crate::containerd::*;
 use crate::document::Document;
 use crate::edits::Edits;
+use crate::files;
 use crate::files::Change;
 use crate::journal::Reader;
+use crate::pull_mode;
+use crate::pulls;
 use crate::records::{Journal, PullMode};
 use crate::service::{self, Service};
 use crate::settings::{self, Dump, NYDUS, Plugin, Stage};
-use crate::{files, pull_mode, pulls};
-use anyhow::Result;
-use nydus_snapshotter::config::Config;
 
 const SAMPLE: &str = include_str!("../../../../config/containerd.toml");
 const DEBIAN: &str = r#"version = 2

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::labels;
+use nydus_node::labels;
+
 use crate::meta::Record;
 use crate::repositories::{Description, ScannedImage};
 

@@ -14,16 +14,17 @@ use std::time::Duration;
 
 use nydus_host::input::if_exists;
 use nydus_host::private;
+use nydus_node::labels;
+use nydus_node::layout::Layout;
 use nydus_rafs::Algorithm;
 use nydus_registry::registry::Reference;
 
 use super::cri_name;
+use crate::blocking;
 use crate::daemons::Daemons;
-use crate::layout::Layout;
 use crate::meta::{Meta, Repository};
 use crate::snapshots::Result;
 use crate::status::SnapshotError;
-use crate::{blocking, labels};
 
 /// A mark this old without an image is that of a failed pull.
 const ABANDONED: Duration = Duration::from_secs(24 * 3600);

@@ -11,18 +11,18 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use containerd_snapshots::api::types::Mount;
+use nydus_node::containerd::Containerd;
+use nydus_node::labels::{self, Content, Labels};
+use nydus_node::layout::Layout;
+use nydus_node::scratch::Scratch;
 use tokio::sync::watch;
 
 use super::step::{self, Step};
 use crate::blocking;
-use crate::containerd::Containerd;
-use crate::labels::{self, Content, Labels};
-use crate::layout::Layout;
 use crate::meta::{Kind, Meta};
 use crate::repositories::Description;
 use crate::repositories::origins::Origin;
 use crate::snapshots::directories::{Directories, make_directory};
-use crate::snapshots::estargz::TempBootstrap;
 use crate::snapshots::fetcher::{Fetcher, Pace, Place};
 use crate::snapshots::lineage::{self, Lineage, Link};
 use crate::snapshots::lower::{LazyImages, Use};
@@ -168,7 +168,7 @@ impl Filler {
             return Ok(());
         }
 
-        let scratch = TempBootstrap::new(&self.layout.index())?;
+        let scratch = Scratch::new(&self.layout.index())?;
         let below = self.lineage(&link.record.parent).await?;
         let files = scratch.path().join("fs");
         let mount = self.mount(&files, &below).await?;

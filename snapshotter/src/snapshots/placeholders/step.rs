@@ -1,6 +1,7 @@
 //! Chooses the next step towards the files of all visible layers, without I/O.
 
-use crate::labels::Content;
+use nydus_node::labels::Content;
+
 use crate::repositories::Description;
 use crate::snapshots::lineage::Link;
 
@@ -50,8 +51,8 @@ pub(super) fn next(visible: &[Link], manifest: &[Description]) -> Step {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::labels::{self, Labels};
     use crate::meta::{Kind, Record};
+    use nydus_node::labels::{self, Labels};
 
     /// Each letter is a layer, the lowest first: Data, Files or Bootstrap. Their chain IDs count up from `first`.
     fn snapshots(layers: &str, first: usize) -> Vec<Link> {

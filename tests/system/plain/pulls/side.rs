@@ -310,7 +310,7 @@ impl Side {
     /// Returns what `doctor` would say about sharing.
     pub(super) async fn unshared_once_reported(&self, expects_any: bool) -> Result<String> {
         let data_dir = self.dir.join("p2p");
-        nydus_snapshotter::snapshots::plain::registries::report(&self.containerd.socket, &data_dir).await?;
+        nydus_node::registries::report(&self.containerd.socket, &data_dir).await?;
         let ask = async || {
             let body = Client::mirror(&data_dir)
                 .call(axum::http::Method::POST, "/status/unshared", "[]".into())

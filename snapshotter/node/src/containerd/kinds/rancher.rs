@@ -5,7 +5,7 @@ pub(crate) mod template;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use nydus_snapshotter::programs::{self, RANCHER_CONFIG};
+use nydus_node::programs::{self, RANCHER_CONFIG};
 
 use super::{Facts, Kind, KubeletSettings};
 use crate::containerd::drop_ins::{DropIns, Merge, SNAPSHOTTER};

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use nydus_host::text;
-use nydus_snapshotter::docker::{CERTS, HUB};
+use nydus_node::docker::{CERTS, HUB};
 
 use super::{Extent, Journal, Outcome, Pulls, Request, list};
 use crate::docker::{self, Info};
