@@ -24,25 +24,24 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use nydus_backend_core::origin::{Credential, Listener, secret_header};
+use nydus_backend_core::proxy::Proxy;
+use nydus_backend_core::proxy::logins::Logins;
+use nydus_backend_core::services::Services;
+use nydus_backend_core::settings::Settings;
 use nydus_control::socket::collections::HUB_AUTHORIZATION;
 
-use crate::origin::{Credential, Listener, secret_header};
-use crate::proxy::Proxy;
-use crate::proxy::logins::Logins;
-use crate::services::Services;
-use crate::settings::Settings;
 use crate::sources::Failure;
 use crate::sources::catalog::Catalog;
 use address::Addresses;
 use artifact::Artifacts;
+pub(crate) use error::Error;
 use ledger::Ledger;
 use lister::Lister;
 use providers::Providers;
 use reading::Reader;
 use revisions::Revisions;
 use writing::Writer;
-
-pub(crate) use error::Error;
 
 /// What models, puts, pins, preheat and plain images are built from. Each keeps the parts that it uses.
 #[derive(Debug, Clone)]

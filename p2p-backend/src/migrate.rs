@@ -23,20 +23,21 @@ use std::io;
 use std::path::Path;
 use std::time::SystemTime;
 
+use nydus_backend_core::cache::auth_file::AuthCacheFile;
+use nydus_backend_core::cache::data_dir::{DELIVERIES, VERSION_FILE};
+use nydus_backend_core::cache::document::{Document, LOCATOR, seconds_since_1970};
+use nydus_backend_core::cache::store::renaming::rename;
+use nydus_backend_core::names::{Key, Name, key};
+use nydus_backend_core::services::Services;
 use nydus_host::{input, private};
 use nydus_rafs::Digest;
 use nydus_scheduler::Object;
 
-use crate::cache::auth_file::AuthCacheFile;
-use crate::cache::data_dir::{DELIVERIES, VERSION_FILE};
-use crate::cache::document::{Document, LOCATOR, seconds_since_1970};
-use crate::cache::store::renaming::rename;
-use crate::names::{Key, Name, key};
-use crate::services::Services;
 use crate::sources::endpoint::PACKAGES;
-use crate::sources::hub;
-use crate::upstream::hub::route::Route;
-use crate::upstream::hub::{deliveries, listed};
+use crate::sources::hub::front;
+use crate::sources::hub::route::Route;
+use crate::sources::hub::{deliveries, listed};
+use crate::sources::source::Source;
 
 const VERSION: &str = "1\n";
 /// Begins the `rights` of a release without scopes.
@@ -53,18 +54,23 @@ pub(crate) fn unscoped_key(data_dir: &Path) -> Option<[u8; 32]> {
 ///
 /// Call it after the documents and the names are loaded, and before any caller could add a document, which might lay
 /// claim to another's blob. Blocks.
-pub(crate) fn run(services: &Services, data_dir: &Path) -> Vec<Digest> {
+pub(crate) fn run(services: &Services, sources: &[Arc<Source>], data_dir: &Path) -> Vec<Digest> {
     let mut inferred = Vec::new();
     let version = input::read_text(&data_dir.join(VERSION_FILE), input::MAX_CONFIG);
     if !version.is_ok_and(|text| text == VERSION)
-        && let Err(error) = migrate(services, data_dir, &mut inferred)
+        && let Err(error) = migrate(services, sources, data_dir, &mut inferred)
     {
         tracing::warn!(%error, "could not migrate data_dir, so cached files may not open in an outage; check its disk");
     }
     inferred
 }
 
-fn migrate(services: &Services, data_dir: &Path, inferred: &mut Vec<Digest>) -> io::Result<()> {
+fn migrate(
+    services: &Services,
+    sources: &[Arc<Source>],
+    data_dir: &Path,
+    inferred: &mut Vec<Digest>,
+) -> io::Result<()> {
     for name in ["lock", "members", "forgotten", "healthy"] {
         private::tighten(&data_dir.join(name));
     }
@@ -72,9 +78,9 @@ fn migrate(services: &Services, data_dir: &Path, inferred: &mut Vec<Digest>) -> 
         move_packages(services);
         AuthCacheFile::new(data_dir).write(&secret, &[], SystemTime::now())?;
     }
-    expire_guesses(services);
+    expire_guesses(services, sources);
     if !data_dir.join(DELIVERIES).try_exists()? {
-        *inferred = infer_deliveries(services);
+        *inferred = infer_deliveries(services, sources);
         private::write(&data_dir.join(DELIVERIES), "")?;
     }
     private::write(&data_dir.join(VERSION_FILE), VERSION)
@@ -119,14 +125,11 @@ fn move_packages(services: &Services) {
 }
 
 /// Makes a hub's unproved grants stale, which have no header at all, and the documents that were derived from them.
-fn expire_guesses(services: &Services) {
+fn expire_guesses(services: &Services, sources: &[Arc<Source>]) {
     let disk = services.documents.disk();
     for (key, mut document) in disk.small() {
         let is_grant = document.head.headers.is_empty() && document.body.is_empty() && !document.head.is_refusal;
-        let source = services
-            .sources
-            .iter()
-            .find(|source| source.client.name == document.head.source);
+        let source = sources.iter().find(|source| source.client.name == document.head.source);
         if let Some(source) = source.filter(|source| source.is_fresh(&document))
             && (is_grant || listed::is_guessed(&document))
         {
@@ -138,7 +141,7 @@ fn expire_guesses(services: &Services) {
 
 /// Records that the LFS files which an earlier release has cached came from the repositories that list them. Without
 /// such a record a file is not served during an outage of the hub. Returns the keys of the new records.
-fn infer_deliveries(services: &Services) -> Vec<Digest> {
+fn infer_deliveries(services: &Services, sources: &[Arc<Source>]) -> Vec<Digest> {
     let store = &services.store;
 
     // Only LFS files need a record: a tree can list an LFS hash whose content the repository never had.
@@ -171,10 +174,7 @@ fn infer_deliveries(services: &Services) -> Vec<Digest> {
         }
         // Only metadata that the earlier release derived from a tree is in doubt, and not the hub's own answers.
         for file in files.iter().filter(|file| listed::is_guessed(file)) {
-            let source = services
-                .sources
-                .iter()
-                .find(|source| source.client.name == file.head.source);
+            let source = sources.iter().find(|source| source.client.name == file.head.source);
             if let (Some(source), Some(Route::File(place))) = (source, file.header(LOCATOR).map(Route::of)) {
                 keys.extend(deliveries::infer(source, place, object));
             }

@@ -27,6 +27,28 @@ use axum::routing::get;
 use axum::{Json, Router};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
+use nydus_backend_core::cache::auth_file::AuthCacheFile;
+use nydus_backend_core::cache::store::Store;
+pub(crate) use nydus_backend_core::cache::store::StoreError;
+use nydus_backend_core::cluster::{Bound, Node, NodeError};
+use nydus_backend_core::counters::Metrics;
+use nydus_backend_core::orders::Order;
+use nydus_backend_core::origin::Listener;
+use nydus_backend_core::proxy::Proxy;
+use nydus_backend_core::proxy::listener::StallGuard;
+use nydus_backend_core::proxy::request::RequestParser;
+use nydus_backend_core::serve::range;
+use nydus_backend_core::services::Facilities;
+use nydus_backend_core::services::Services;
+pub use nydus_backend_core::settings::dragonfly::from_dragonfly;
+use nydus_backend_core::settings::warnings::warnings;
+pub use nydus_backend_core::settings::{DEFAULT_PATH, Settings};
+use nydus_backend_core::settings::{PrepareError, Timeouts, dragonfly};
+use nydus_backend_core::status;
+use nydus_backend_core::status::overview::Overview;
+use nydus_backend_core::transfer::context::CLUSTER_HOP;
+use nydus_backend_core::upstream::OtherOrigin;
+use nydus_backend_core::upstream::links::Links;
 use nydus_control::jobs;
 use nydus_control::listener::HttpServer;
 use nydus_host::space;
@@ -37,37 +59,20 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::ports::{PortList, listen, listen_for_pods};
-use crate::cache::auth_file::AuthCacheFile;
-use crate::cache::store::Store;
-use crate::cluster::{Bound, Node, NodeError};
-use crate::counters::Metrics;
+use crate::collections;
 use crate::handoffs::Handoffs;
-use crate::orders::Order;
-use crate::origin::Listener;
-use crate::proxy::Proxy;
-use crate::proxy::listener::StallGuard;
-use crate::proxy::request::RequestParser;
-use crate::serve::range;
-use crate::services::Services;
-use crate::settings::warnings::warnings;
-use crate::settings::{PrepareError, Timeouts, dragonfly};
+use crate::migrate;
 use crate::sources::Sources;
-use crate::status::overview::Overview;
-use crate::transfer::context::CLUSTER_HOP;
-use crate::upstream::hub::deliveries;
-use crate::upstream::links::Links;
-use crate::upstream::source::client::Account;
-use crate::{collections, migrate, status};
+use crate::sources::hub::deliveries;
+use crate::sources::source::Source;
+use crate::sources::source::client::Account;
+use crate::sources::source::reading::AsOrigin;
 use control::Control;
 use features::Features;
 use front::{Front, Password};
 use health::Health;
 use own_pods::OwnPods;
 use upkeep::Upkeep;
-
-pub(crate) use crate::cache::store::StoreError;
-pub use crate::settings::dragonfly::from_dragonfly;
-pub use crate::settings::{DEFAULT_PATH, Settings};
 
 /// How often the authorization cache is saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -185,12 +190,31 @@ impl Mirror {
 
         // Saved grants identify callers by keyed hashes, so they are valid only with the saved secret.
         let (secret, grants) = saved.unwrap_or((secret, Vec::new()));
-        let services = Services::open(&settings, store, links, identity, metrics, AuthKeys(secret)).await?;
+        let mut sources = Vec::new();
+        let open_sources = |links: &Links, shared: &Facilities| {
+            for entry in &settings.sources {
+                sources.push(Source::new(entry, &settings, links, shared)?);
+            }
+            let as_origin = |source: &Arc<Source>| Arc::new(AsOrigin(source.clone())) as Arc<dyn OtherOrigin>;
+            Ok(sources.iter().map(as_origin).collect())
+        };
+        let services = Services::open(
+            &settings,
+            store,
+            links,
+            identity,
+            metrics,
+            AuthKeys(secret),
+            open_sources,
+        )
+        .await?;
+        let sources = Arc::<[Arc<Source>]>::from(sources);
 
         // Data of an earlier release is migrated before any request could lay claim to it.
         let own = services.clone();
         let dir = settings.data_dir.clone();
-        let inferred = services.tasks.blocking(move || migrate::run(&own, &dir)).await;
+        let known = sources.clone();
+        let inferred = services.tasks.blocking(move || migrate::run(&own, &known, &dir)).await;
         services
             .driver
             .auth_cache(|cache, now| cache.restore(services.keys, &grants, now));
@@ -205,7 +229,7 @@ impl Mirror {
             data_dir: settings.data_dir.clone(),
         };
 
-        let features = Features::open(&services, &settings, parser, health.listen).await;
+        let features = Features::open(&services, sources, &settings, parser, health.listen).await;
         let Timeouts { drain, stall, .. } = settings.timeouts;
         let front = new_front(&services, &settings, &features)?;
         Ok(Self {

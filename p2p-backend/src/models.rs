@@ -12,6 +12,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use nydus_backend_core::cache::store::Store;
+use nydus_backend_core::documents::{Documents, SIGNATURE, among_members, is_due};
+use nydus_backend_core::peers::Peers;
+use nydus_backend_core::services::Services;
+use nydus_backend_core::tasks::Tasks;
+use nydus_backend_core::transfer::Driver;
 use nydus_control::jobs::idle;
 use nydus_control::socket::collections as api;
 use nydus_host::space::Size;
@@ -21,16 +27,10 @@ use nydus_scheduler::Peer;
 use nydus_scheduler::protocol::Urgency;
 use tokio::sync::watch;
 
-use crate::cache::store::Store;
 use crate::collections::address::Address;
 use crate::collections::ledger::PeerSums;
 use crate::collections::listing::{Listing, Shape};
 use crate::collections::{Caller, Collections, Error, Progress, choice, spelling};
-use crate::documents::{Documents, SIGNATURE, among_members, is_due};
-use crate::peers::Peers;
-use crate::services::Services;
-use crate::tasks::Tasks;
-use crate::transfer::Driver;
 use image::Image;
 
 /// A proof ends, or its result leaves the memory, when nothing has asked for it for this long. kubelet retries within

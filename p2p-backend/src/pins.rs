@@ -3,23 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use nydus_backend_core::cache::document::{LOCATOR, seconds_since_1970};
+use nydus_backend_core::cache::store::Store;
+use nydus_backend_core::documents::Documents;
+use nydus_backend_core::origin::Origin;
+use nydus_backend_core::scope::Scopes;
+use nydus_backend_core::services::Services;
+use nydus_backend_core::tasks::Tasks;
 use nydus_control::socket::collections::{Item, Released, Removed};
 use nydus_scheduler::Object;
 
-use crate::cache::document::{LOCATOR, seconds_since_1970};
-use crate::cache::store::Store;
 use crate::collections::address::{Address, Addresses};
 use crate::collections::ledger::{Ledger, Record};
 use crate::collections::lister::Lister;
 use crate::collections::listing::Listing;
 use crate::collections::reading::Reader;
 use crate::collections::{Caller, Collections, Error, Progress, choice};
-use crate::documents::Documents;
-use crate::origin::Origin;
 use crate::puts::replicas::Replicas;
-use crate::scope::Scopes;
-use crate::services::Services;
-use crate::tasks::Tasks;
 
 /// Seconds for which a record outlasts its cached blobs.
 const LINGER: u64 = 3600;

@@ -13,6 +13,15 @@ use std::time::{Duration, Instant};
 
 use futures::future::{join, join_all};
 use futures::stream::{FuturesOrdered, StreamExt as _};
+use nydus_backend_core::cache::store::Store;
+use nydus_backend_core::cluster::member::{Member, Standing};
+use nydus_backend_core::orders::{Answer, DEMAND, MAX_ANSWER, MAX_BYTES, MAX_PARTS, ORDER, Order, Part, Worker};
+use nydus_backend_core::origin::Origin;
+use nydus_backend_core::peers::{Peers, host_name};
+use nydus_backend_core::proxy::Proxy;
+use nydus_backend_core::proxy::naming::Naming;
+use nydus_backend_core::services::Services;
+use nydus_backend_core::transfer::Driver;
 use nydus_control::socket::preheat::{NodeReport, Preheat, Report, State};
 use nydus_host::space::Size;
 use nydus_host::sync::lock;
@@ -20,8 +29,6 @@ use nydus_host::window::{Bounds, Window};
 use nydus_scheduler::grid::PIECE;
 use tokio::sync::watch;
 
-use crate::cache::store::Store;
-use crate::cluster::member::{Member, Standing};
 use crate::collections::address::Address;
 use crate::collections::artifact::Platform;
 use crate::collections::lister::Lister;
@@ -29,14 +36,7 @@ use crate::collections::listing::{File, Listing, Shape};
 use crate::collections::providers::{Loan, Providers};
 use crate::collections::reading::Reader;
 use crate::collections::{Caller, Collections, Error};
-use crate::orders::{Answer, DEMAND, MAX_ANSWER, MAX_BYTES, MAX_PARTS, ORDER, Order, Part, Worker};
-use crate::origin::Origin;
-use crate::peers::{Peers, host_name};
-use crate::proxy::Proxy;
-use crate::proxy::naming::Naming;
-use crate::services::Services;
 use crate::sources::catalog::Catalog;
-use crate::transfer::Driver;
 use pause::Pause;
 
 /// Orders that another node has at once: it has connections for no more, and its peers answer at once. This node waits

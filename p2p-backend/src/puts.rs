@@ -7,14 +7,19 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
+use nydus_backend_core::cache::document::seconds_since_1970;
+use nydus_backend_core::cache::store::{Inspector, Store};
+use nydus_backend_core::peers::Peers;
+use nydus_backend_core::services::Services;
+use nydus_backend_core::tasks::Tasks;
+use nydus_backend_core::transfer::Driver;
+use nydus_backend_core::transfer::verification::Verification;
 use nydus_control::socket::collections as api;
 use nydus_host::sync::lock;
 use nydus_rafs::{Algorithm, Digest};
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::{Check, PIECE};
 
-use crate::cache::document::seconds_since_1970;
-use crate::cache::store::{Inspector, Store};
 use crate::collections::ledger::{Ledger, Reservation};
 use crate::collections::lister::Lister;
 use crate::collections::listing::{Listing, Shape};
@@ -22,11 +27,6 @@ use crate::collections::put::{Index, MAX_INDEX, PutId, files_of, object_of};
 use crate::collections::reading::Reader;
 use crate::collections::writing::{IDLE, Writer};
 use crate::collections::{Caller, Collections, Error, Progress};
-use crate::peers::Peers;
-use crate::services::Services;
-use crate::tasks::Tasks;
-use crate::transfer::Driver;
-use crate::transfer::verification::Verification;
 use replicas::Replicas;
 
 const MAX_REPLICAS: u8 = 16;

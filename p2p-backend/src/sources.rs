@@ -1,38 +1,38 @@
 //! The front ends for sources: model hubs, package indexes and file servers.
 //!
-//! Each has a function `answer`, which turns a request into a locator; its namesake in `upstream` asks the source what
-//! that names. `endpoint` serves the files of all three, and `catalog` gives the same files to collections.
+//! Each kind has a folder: `hub`, `packages` and `files`. Its `front` answers a caller's request, and the rest asks the
+//! origin what a name means. `source` is the client and the metadata cache of one configured source, `endpoint` serves
+//! the files of all kinds, and `catalog` gives the same files to collections.
 
 pub(crate) mod catalog;
 pub(crate) mod endpoint;
 mod failure;
-mod files;
+pub(crate) mod files;
 pub(crate) mod hub;
-mod index;
+pub(crate) mod packages;
 mod request;
 mod resume;
 mod samples;
 mod slow_resume;
+pub(crate) mod source;
 mod uncached;
 
 use std::sync::Arc;
 
 use axum::response::Response;
 use http::Uri;
+use nydus_backend_core::counters::Metrics;
+use nydus_backend_core::origin::Listener;
+use nydus_backend_core::serve::count_response;
+use nydus_backend_core::services::Services;
+use nydus_backend_core::settings::source::Kind;
 use tokio::sync::Semaphore;
 
-use crate::counters::Metrics;
-use crate::origin::Listener;
-use crate::serve::count_response;
-use crate::services::Services;
-use crate::settings::source::Kind;
-use crate::upstream::index::read_page;
-use crate::upstream::source::{Source, path};
-use request::Request;
-
+use crate::sources::packages::read_page;
+use crate::sources::source::{Source, path};
 pub(crate) use catalog::{Catalog, Listed, Located};
 pub(crate) use failure::Failure;
-pub(crate) use hub::Snapshot;
+use request::Request;
 
 /// Maximum number of concurrent requests on each listener.
 const MAX_REQUESTS: usize = 1024;
@@ -169,14 +169,14 @@ impl Sources {
         }
 
         match kind {
-            Kind::HuggingFace => Box::pin(hub::answer(endpoint, &request, body, permit)).await,
+            Kind::HuggingFace => Box::pin(hub::front::answer(endpoint, &request, body, permit)).await,
             _ if !request.is_read() => Err(Failure::Method),
-            Kind::PyPi => Box::pin(index::answer(endpoint, &request, permit)).await,
+            Kind::PyPi => Box::pin(packages::front::answer(endpoint, &request, permit)).await,
             // A proxied download that no rule sends through the cluster is passed on uncached.
             Kind::Files if !is_shared => {
                 Box::pin(files::relay(endpoint, &request, uncached::Reason::Rule, permit)).await
             }
-            Kind::Files => Box::pin(files::answer(endpoint, &request, permit)).await,
+            Kind::Files => Box::pin(files::front::answer(endpoint, &request, permit)).await,
         }
     }
 }
@@ -196,7 +196,7 @@ pub(crate) fn read_documents(bytes: &[u8]) {
     }
     hub::read_tree(bytes);
     read_page(bytes);
-    if let Some(document) = crate::cache::document::Document::decode(&bytes.to_vec().into()) {
+    if let Some(document) = nydus_backend_core::cache::document::Document::decode(&bytes.to_vec().into()) {
         drop(document.row("a"));
     }
 }

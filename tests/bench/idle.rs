@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use nydus_backend::cluster::crowd::Crowd;
+use nydus_backend_core::cluster::crowd::Crowd;
 use nydus_tests::cluster::network::VirtualNet;
 use nydus_tests::process::memory::{Memory, memory_usage};
 

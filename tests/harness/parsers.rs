@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use axum::http::Method;
-use nydus_backend::cluster::fuzz;
+use nydus_backend_core::cluster::fuzz;
 use nydus_convert::layer::estargz::Toc as LayerToc;
 use nydus_convert::layer::{BodyId, LayerBuilder, Rules, reference};
 use nydus_convert::tar::Archive;

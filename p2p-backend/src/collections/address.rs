@@ -11,6 +11,10 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use nydus_backend_core::origin::parse_digest;
+use nydus_backend_core::proxy::Proxy;
+use nydus_backend_core::proxy::request::RequestParser;
+use nydus_backend_core::settings::canonical;
 use nydus_control::socket::preheat::image_of_manifest_url;
 use nydus_host::text::without_userinfo;
 use nydus_rafs::Digest;
@@ -19,15 +23,11 @@ use url::Url;
 
 use super::put::PutId;
 use super::{Caller, Error, spelling};
-use crate::origin::parse_digest;
-use crate::proxy::Proxy;
-use crate::proxy::request::RequestParser;
-use crate::settings::canonical;
 use crate::sources::Located;
 use crate::sources::catalog::Catalog;
-use crate::upstream::hub::route::OTHER_KINDS;
-use crate::upstream::source::client::S3_SCHEME;
-use crate::upstream::source::path;
+use crate::sources::hub::route::OTHER_KINDS;
+use crate::sources::source::client::S3_SCHEME;
+use crate::sources::source::path;
 
 pub(crate) const NAMES: &str = "this mirror's own images are hf/HUB/ORG/MODEL, model/REGISTRY/REPOSITORY and put/ID, \
     with a configured hub or registry";
@@ -309,7 +309,7 @@ impl Addresses {
                 let registry = canonical(reference.registry());
                 if !self.parser.admits(&registry) {
                     return Err(Error::Invalid(
-                        crate::proxy::request::Refused::Registry(registry).to_string(),
+                        nydus_backend_core::proxy::request::Refused::Registry(registry).to_string(),
                     ));
                 }
                 Address::Artifact {

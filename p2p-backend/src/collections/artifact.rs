@@ -8,6 +8,12 @@ use std::sync::Arc;
 use axum::body::{Body, to_bytes};
 use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION};
+use nydus_backend_core::origin::Origin;
+use nydus_backend_core::proxy::logins::Logins;
+use nydus_backend_core::proxy::{ANY_MANIFEST, Proxy};
+use nydus_backend_core::scope::Scopes;
+use nydus_backend_core::services::Services;
+use nydus_backend_core::upstream::REGISTRY;
 use nydus_control::socket::collections::check_title;
 use nydus_control::socket::plain::StoredImage;
 use nydus_host::text;
@@ -22,12 +28,6 @@ use super::address::Address;
 use super::listing::{File, Listing, Shape};
 use super::reading::Reader;
 use super::{Caller, Error};
-use crate::origin::Origin;
-use crate::proxy::logins::Logins;
-use crate::proxy::{ANY_MANIFEST, Proxy};
-use crate::scope::Scopes;
-use crate::services::Services;
-use crate::upstream::REGISTRY;
 
 pub(crate) const BOOTSTRAP: &str = "containerd.io/snapshot/nydus-bootstrap";
 /// Image indexes above a manifest.

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use http::StatusCode;
+use nydus_backend_core::origin::error::UpstreamError;
+use nydus_backend_core::proxy;
+use nydus_backend_core::proxy::logins::LoginError;
 
-use crate::origin::error::UpstreamError;
-use crate::proxy::logins::LoginError;
-use crate::{proxy, sources};
+use crate::sources;
 
 const LOG_IN: &str = "give a credential that may read it: --credential-file, or for a pod a pull secret, whose \
     password may be a hub's token";

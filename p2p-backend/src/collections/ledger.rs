@@ -13,6 +13,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
+use nydus_backend_core::cache::accounting::{Retained, alias_key};
+use nydus_backend_core::cache::document::seconds_since_1970;
+use nydus_backend_core::cache::store::{Inspector, Store};
+use nydus_backend_core::tasks::Tasks;
 use nydus_control::socket::collections::Item;
 use nydus_host::input::if_exists;
 use nydus_host::sync::lock;
@@ -25,10 +29,6 @@ use super::address::Address;
 use super::listing::Listing;
 use super::put::PutId;
 use super::removals::Removals;
-use crate::cache::accounting::{Retained, alias_key};
-use crate::cache::document::seconds_since_1970;
-use crate::cache::store::{Inspector, Store};
-use crate::tasks::Tasks;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -4,6 +4,9 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use nydus_backend_core::origin::{Origin, split_hash};
+use nydus_backend_core::settings::Settings;
+use nydus_backend_core::upstream::Snapshot;
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 
@@ -15,13 +18,12 @@ use super::put::{PutId, read_index};
 use super::reading::Reader;
 use super::revisions::Revisions;
 use super::{Caller, Error, choice, omissions, weights};
-use crate::origin::{Origin, split_hash};
-use crate::settings::Settings;
+use crate::sources::Failure;
 use crate::sources::catalog::{Catalog, is_usable};
-use crate::sources::{Failure, Snapshot};
-use crate::upstream::hub::{ERROR_CODE, NO_REVISION, consent};
-use crate::upstream::source::path;
-use crate::upstream::source::question::Validation;
+use crate::sources::hub;
+use crate::sources::hub::{ERROR_CODE, NO_REVISION, consent};
+use crate::sources::source::path;
+use crate::sources::source::question::Validation;
 
 /// Listings that stay in memory.
 const MAX_LISTINGS: usize = 256;
@@ -405,8 +407,12 @@ impl Lister {
         };
         let credential = caller.credential_for(&self.catalog, &snapshot.source)?;
         let source = self.catalog.named(&snapshot.source)?;
-        let mut keys = Box::pin(snapshot.prepare_for_outage(source, &credential)).await?;
-        keys.extend(snapshot.deliveries(source, &Vec::from_iter(listing.distinct().map(|file| file.object)))?);
+        let mut keys = Box::pin(hub::front::prepare_for_outage(snapshot, source, &credential)).await?;
+        keys.extend(hub::front::delivery_keys(
+            snapshot,
+            source,
+            &Vec::from_iter(listing.distinct().map(|file| file.object)),
+        )?);
         Ok(keys)
     }
 

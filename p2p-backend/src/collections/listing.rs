@@ -3,6 +3,10 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
+use nydus_backend_core::cache::accounting::Retained;
+use nydus_backend_core::origin::Origin;
+use nydus_backend_core::scope;
+use nydus_backend_core::upstream::Snapshot;
 use nydus_control::socket::collections as api;
 use nydus_rafs::Digest;
 use nydus_scheduler::grid::{Check, MAX_PIECES, PIECE};
@@ -10,10 +14,7 @@ use nydus_scheduler::{Access, Object};
 
 use super::Error;
 use super::address::Address;
-use crate::cache::accounting::Retained;
-use crate::origin::Origin;
-use crate::scope;
-use crate::sources::{Listed, Snapshot};
+use crate::sources::Listed;
 
 #[derive(Debug, Clone)]
 pub(crate) struct File {

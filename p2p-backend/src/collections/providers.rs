@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http::HeaderValue;
+use nydus_backend_core::questions::Questions;
 use nydus_control::socket::providers::{Answer, Question};
 use nydus_host::sync::lock;
 use tokio::time::{Instant, timeout};
 
 use super::address::{Address, Addresses};
 use super::{Caller, Error};
-use crate::questions::Questions;
 
 /// The program that runs providers ends one after a minute.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(70);

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::str::FromStr;
 
 use bytes::Bytes;
+use nydus_backend_core::origin::{Origin, PUT_SOURCE};
 use nydus_control::socket::collections as api;
 use nydus_rafs::{Algorithm, Digest};
 use nydus_scheduler::Object;
@@ -16,7 +17,6 @@ use serde::{Deserialize, Serialize};
 use super::Error;
 use super::address::Address;
 use super::listing::File;
-use crate::origin::{Origin, PUT_SOURCE};
 
 /// Bytes of an index: the sums of 1 TiB, and the most files.
 pub(crate) const MAX_INDEX: u32 = 128 << 20;

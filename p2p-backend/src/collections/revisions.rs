@@ -5,13 +5,13 @@
 
 use std::sync::{Arc, Mutex};
 
+use nydus_backend_core::documents::{Documents, among_members, derived_key, is_due};
+use nydus_backend_core::services::Services;
 use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 use nydus_rafs::Digest;
 
 use super::address::Address;
-use crate::documents::{Documents, among_members, derived_key, is_due};
-use crate::services::Services;
 
 /// Images of one repository; the oldest go.
 const MAX_LINES: usize = 256;

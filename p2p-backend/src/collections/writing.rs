@@ -6,12 +6,12 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::BytesMut;
 use futures::{StreamExt as _, TryStreamExt as _};
+use nydus_backend_core::cache::store::{Pin, Store};
+use nydus_backend_core::services::Services;
+use nydus_backend_core::transfer::Driver;
 
 use super::Error;
 use super::listing::File;
-use crate::cache::store::{Pin, Store};
-use crate::services::Services;
-use crate::transfer::Driver;
 
 /// An upload without a request for this long gives up its room.
 pub(crate) const IDLE: Duration = Duration::from_secs(60);

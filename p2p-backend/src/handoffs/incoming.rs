@@ -6,12 +6,12 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
 use axum::body::Body;
+use nydus_backend_core::cache::accounting::Allocation;
+use nydus_backend_core::cache::store::Store;
 use nydus_host::private;
 use nydus_rafs::{Digest, Sha256};
 use nydus_scheduler::grid::PIECE;
 
-use crate::cache::accounting::Allocation;
-use crate::cache::store::Store;
 use crate::collections::Error;
 
 /// It has no name on the disk, and counts toward the quota until it is dropped.

@@ -16,7 +16,7 @@
 //! | `/indexes`, `/pulls`, `/store` | see [`nydus_control::socket::plain`] |
 
 mod collections;
-mod plain;
+mod layers;
 mod registry;
 mod tag_check;
 mod unshared;
@@ -34,6 +34,11 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use bytes::Bytes;
 use http::StatusCode;
+use nydus_backend_core::cache::store::Inspector;
+use nydus_backend_core::origin::parse_digest;
+use nydus_backend_core::proxy::hints;
+use nydus_backend_core::services::Services;
+use nydus_backend_core::transfer::refutation;
 use nydus_control::socket::{Cache, Prune, Pruned, Refute, SOCKET, Verify};
 use nydus_host::input::if_exists;
 use nydus_host::private;
@@ -44,12 +49,7 @@ use tokio::net::UnixListener;
 
 use super::features::Features;
 use super::hosts::HostsFile;
-use crate::cache::store::Inspector;
-use crate::origin::parse_digest;
 use crate::pins::Pins;
-use crate::proxy::hints;
-use crate::services::Services;
-use crate::transfer::refutation;
 
 /// Interval between checks that the socket exists.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -163,7 +163,7 @@ impl Control {
         }
         router
             .with_state(services.clone())
-            .merge(plain::routes(services, features.clone()))
+            .merge(layers::routes(services, features.clone()))
             .merge(registry::routes(features.clone()))
             .merge(unshared::routes(features.status.clone()))
             .merge(tag_check::routes(features.proxy.clone()))

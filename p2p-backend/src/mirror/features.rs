@@ -5,32 +5,34 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nydus_backend_core::cluster::PeerRoutes;
+use nydus_backend_core::documents;
+use nydus_backend_core::documents::Documents;
+use nydus_backend_core::orders::{DEMAND, ORDER, Worker};
+use nydus_backend_core::proxy::Proxy;
+use nydus_backend_core::proxy::logins::Logins;
+use nydus_backend_core::proxy::request::RequestParser;
+use nydus_backend_core::services::Services;
+use nydus_backend_core::settings::Settings;
+use nydus_backend_core::status;
+use nydus_backend_core::status::Status;
+use nydus_backend_core::status::registries::Registries;
+use nydus_backend_core::tasks::Tasks;
+use nydus_backend_core::transfer::{leftovers, refutation};
 use nydus_control::jobs::idle;
 
 use super::hosts::HostsFile;
-use crate::cluster::PeerRoutes;
 use crate::collections::Collections;
-use crate::documents::Documents;
+use crate::layers::indexes::Indexes;
 use crate::models::Models;
 use crate::models::registry::ModelRegistry;
-use crate::orders::{DEMAND, ORDER, Worker};
 use crate::pins::Pins;
-use crate::plain::indexes::Indexes;
 use crate::preheat::Preheater;
-use crate::proxy::Proxy;
-use crate::proxy::logins::Logins;
-use crate::proxy::request::RequestParser;
 use crate::puts::replicas::{KEEP, Replicas};
 use crate::puts::{Puts, SWEEP_INTERVAL};
-use crate::services::Services;
-use crate::settings::Settings;
 use crate::sources::catalog::Catalog;
-use crate::status::Status;
-use crate::status::registries::Registries;
-use crate::tasks::Tasks;
-use crate::transfer::{leftovers, refutation};
-use crate::upstream::hub::shortcut;
-use crate::{documents, status};
+use crate::sources::hub::shortcut;
+use crate::sources::source::Source;
 
 /// What is done for each record of the ledger, again and again.
 #[derive(Clone, Copy)]
@@ -57,6 +59,7 @@ impl Duty {
 #[derive(Debug)]
 pub(super) struct Features {
     pub(super) hosts: Arc<HostsFile>,
+    sources: Arc<[Arc<Source>]>,
     pub(super) proxy: Arc<Proxy>,
     pub(super) catalog: Arc<Catalog>,
     pub(super) logins: Arc<Logins>,
@@ -76,6 +79,7 @@ impl Features {
     /// Builds the components that answer callers, peers and the operator. `listen` is the bound address for requests.
     pub(super) async fn open(
         services: &Services,
+        sources: Arc<[Arc<Source>]>,
         settings: &Settings,
         parser: RequestParser,
         listen: SocketAddr,
@@ -83,7 +87,7 @@ impl Features {
         let proxy = Proxy::new(services, settings, parser);
         let registries = Arc::new(Registries::new(proxy.clone(), services.metrics.clone(), listen));
         let hosts = HostsFile::open(services, &settings.data_dir, registries.clone());
-        let catalog = Catalog::new(services, settings);
+        let catalog = Catalog::new(services, &sources, settings);
         let logins = Logins::new(services);
         let collections = Collections::open(services, settings, listen, &proxy, &catalog, &logins).await;
         let models = Models::new(services, &collections, settings.trust_peer_sums);
@@ -100,6 +104,7 @@ impl Features {
         pins.scope_records().await;
         Arc::new(Self {
             hosts,
+            sources,
             proxy,
             catalog,
             logins,
@@ -120,11 +125,7 @@ impl Features {
         PeerRoutes::default()
             .with(documents::GET, &services.documents, Documents::answer_get)
             .with(documents::OFFER, &services.documents, Documents::answer_offer)
-            .with(
-                shortcut::LOCATE,
-                &Arc::from(&services.sources[..]),
-                shortcut::answer_peer,
-            )
+            .with(shortcut::LOCATE, &self.sources, shortcut::answer_peer)
             .with(refutation::REFUTED, &services.driver, refutation::answer_peer)
             .with(leftovers::LEFTOVERS, &services.driver, leftovers::answer_peer)
             .with(KEEP, &self.replicas, Replicas::answer_peer)

@@ -5,16 +5,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use nydus_backend_core::services::Services;
+use nydus_backend_core::status::registries::Registries;
+use nydus_backend_core::transfer::Driver;
+use nydus_backend_core::upstream::Upstreams;
 use nydus_host::input::if_exists;
 use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_rafs::Algorithm;
 use nydus_registry::hosts::{FILE, Hosts};
-
-use crate::services::Services;
-use crate::status::registries::Registries;
-use crate::transfer::Driver;
-use crate::upstream::Upstreams;
 
 #[derive(Debug)]
 pub(super) struct HostsFile {

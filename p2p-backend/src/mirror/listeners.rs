@@ -5,9 +5,8 @@
 
 use std::time::Duration;
 
+use nydus_backend_core::settings::Settings;
 use nydus_control::listener::{AllowedHosts, HttpServer, Share};
-
-use crate::settings::Settings;
 
 /// More than the limit of open requests, whose 503 sends a caller to the registry at once.
 const NODE: Share = Share { one_in: 4, most: 4096 };

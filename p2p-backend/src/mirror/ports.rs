@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nydus_backend_core::settings::Settings;
 use nydus_host::{input, ports, private};
 use tokio::net::{TcpListener, TcpSocket};
 
 use super::MirrorError;
-use crate::settings::Settings;
 
 /// The kernel lowers it to `somaxconn`.
 const BACKLOG: u32 = 65535;

@@ -7,9 +7,8 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{AccessFlags, Pid, access};
+use nydus_backend_core::settings::Settings;
 use nydus_host::ports::{self, Listener};
-
-use crate::settings::Settings;
 
 /// Not SIGHUP, which has to end a mirror whose terminal has closed.
 pub const SIGNAL: Signal = Signal::SIGUSR2;

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nydus_backend_core::cache::store::{Caretaker, Condition};
+use nydus_backend_core::services::Services;
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
-
-use crate::cache::store::{Caretaker, Condition};
-use crate::services::Services;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 

@@ -244,7 +244,7 @@ mod tests {
     use super::*;
     use crate::collections::address::Address;
     use crate::collections::listing::Shape;
-    use crate::origin::Origin;
+    use nydus_backend_core::origin::Origin;
 
     /// Users have pinned such digests. If this fails, a writer has changed the image.
     #[test]

@@ -4,11 +4,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use nydus_backend_core::cluster::member::Member;
+use nydus_backend_core::orders::{Answer, ORDER, Order};
+use nydus_backend_core::peers::{Peers, host_name};
 
-use crate::cluster::member::Member;
 use crate::collections::Error;
-use crate::orders::{Answer, ORDER, Order};
-use crate::peers::{Peers, host_name};
 
 /// Members that are asked at once, and how long each may take.
 const CONCURRENCY: usize = 64;

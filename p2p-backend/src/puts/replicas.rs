@@ -10,6 +10,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::join_all;
+use nydus_backend_core::cluster::{DocumentRequest, Node, PeerRoute};
+use nydus_backend_core::peers::Peers;
+use nydus_backend_core::services::Services;
+use nydus_backend_core::tasks::Tasks;
 use nydus_host::sync::lock;
 use nydus_scheduler::Peer;
 use rand::rngs::StdRng;
@@ -17,7 +21,6 @@ use rand::seq::IteratorRandom as _;
 use serde::{Deserialize, Serialize};
 use tokio::task::AbortHandle;
 
-use crate::cluster::{DocumentRequest, Node, PeerRoute};
 use crate::collections::address::Address;
 use crate::collections::ledger::{Ledger, Record, Replica};
 use crate::collections::lister::Lister;
@@ -25,9 +28,6 @@ use crate::collections::listing::Listing;
 use crate::collections::put::PutId;
 use crate::collections::reading::Reader;
 use crate::collections::{Caller, Collections, Error, Progress};
-use crate::peers::Peers;
-use crate::services::Services;
-use crate::tasks::Tasks;
 
 /// Asks a node to hold a put, or to drop it.
 pub(crate) const KEEP: PeerRoute = DocumentRequest::Keep.route();

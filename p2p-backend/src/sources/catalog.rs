@@ -7,6 +7,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::{StreamExt as _, TryStreamExt as _};
 use http::HeaderValue;
+use nydus_backend_core::origin::{Credential, Listener};
+use nydus_backend_core::services::Services;
+use nydus_backend_core::settings::Settings;
+use nydus_backend_core::transfer::context::FetchContext;
 use nydus_control::socket::collections::{check_paths, is_unambiguous};
 use nydus_scheduler::Object;
 use url::Url;
@@ -14,14 +18,10 @@ use url::Url;
 use super::endpoint::Endpoint;
 use super::resume::SentPrefixes;
 use super::{Failure, Kind, Source, hub};
-use crate::origin::{Credential, Listener};
-use crate::services::Services;
-use crate::settings::Settings;
-use crate::transfer::context::FetchContext;
-use crate::upstream::files::bucket;
-use crate::upstream::files::bucket::locator_of_key;
-use crate::upstream::source::path;
-use crate::upstream::source::question::{Validation, successful};
+use crate::sources::files::bucket;
+use crate::sources::files::bucket::locator_of_key;
+use crate::sources::source::path;
+use crate::sources::source::question::{Validation, successful};
 
 /// Files of a bucket that are asked about at once.
 const CONCURRENCY: usize = 64;
@@ -56,11 +56,11 @@ pub(crate) struct Catalog {
 
 impl Catalog {
     /// Blocks briefly.
-    pub(crate) fn new(services: &Services, settings: &Settings) -> Arc<Self> {
+    pub(crate) fn new(services: &Services, sources: &[Arc<Source>], settings: &Settings) -> Arc<Self> {
         let sent = Arc::new(SentPrefixes::load(&settings.data_dir));
         let endpoint = |source| Endpoint::new(services, source, &sent, settings.prefetch);
         Arc::new(Self {
-            endpoints: services.sources.iter().map(endpoint).collect(),
+            endpoints: sources.iter().map(endpoint).collect(),
         })
     }
 

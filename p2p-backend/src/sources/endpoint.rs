@@ -13,6 +13,24 @@ use http::header::{
     ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, ETAG, IF_RANGE, LAST_MODIFIED, RANGE, WARNING,
 };
 use http::{HeaderName, HeaderValue, Method, StatusCode, header};
+use nydus_backend_core::cache::document::Document;
+use nydus_backend_core::cache::hash::WholeHash;
+use nydus_backend_core::cache::store::{Pin, Store};
+use nydus_backend_core::counters::{Metrics, NameLabel};
+use nydus_backend_core::names::{MIN_SIZE, Names};
+use nydus_backend_core::origin::Credential;
+use nydus_backend_core::origin::error::UpstreamError;
+use nydus_backend_core::serve::conditional::{Precondition, has_directive};
+use nydus_backend_core::serve::range::{Wanted, is_open_ended, mark_partial};
+use nydus_backend_core::serve::{body, prefetch};
+use nydus_backend_core::services::Services;
+use nydus_backend_core::settings::source::Kind;
+use nydus_backend_core::transfer::context::FetchContext;
+use nydus_backend_core::transfer::range_reader::RangeReader;
+use nydus_backend_core::transfer::readers::PieceSubscriptions;
+use nydus_backend_core::transfer::verification::Verification;
+use nydus_backend_core::transfer::{Driver, leftovers};
+use nydus_backend_core::upstream::{Upstreams, files, index};
 use nydus_registry::http::BULK;
 use nydus_registry::registry::head::length;
 use nydus_scheduler::grid::{MAX_PIECES, PIECE};
@@ -21,34 +39,16 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::failure::Failure;
-use super::hub;
 use super::request::Request;
 use super::resume::{ResumeVerifier, SentPrefixes};
 use super::samples::{self, CachedCopy};
 use super::slow_resume::{SlowResume, Trickle};
 use super::uncached::Reason;
-use crate::cache::document::Document;
-use crate::cache::hash::WholeHash;
-use crate::cache::store::{Pin, Store};
-use crate::counters::{Metrics, NameLabel};
-use crate::names::{MIN_SIZE, Names};
-use crate::origin::Credential;
-use crate::origin::error::UpstreamError;
-use crate::serve::conditional::{Precondition, has_directive};
-use crate::serve::range::{Wanted, is_open_ended, mark_partial};
-use crate::serve::{body, prefetch};
-use crate::services::Services;
-use crate::settings::source::Kind;
-use crate::transfer::context::FetchContext;
-use crate::transfer::range_reader::RangeReader;
-use crate::transfer::readers::PieceSubscriptions;
-use crate::transfer::verification::Verification;
-use crate::transfer::{Driver, leftovers};
-use crate::upstream::hub::deliveries;
-use crate::upstream::source::client::{KEPT_HEADERS, Outgoing};
-use crate::upstream::source::question::{Validation, successful};
-use crate::upstream::source::{Source, file_name, path};
-use crate::upstream::{Upstreams, files, index};
+use crate::sources::hub::deliveries;
+use crate::sources::hub::front;
+use crate::sources::source::client::{KEPT_HEADERS, Outgoing};
+use crate::sources::source::question::{Validation, successful};
+use crate::sources::source::{Source, file_name, path};
 
 /// Begins the name of the files of an index.
 pub(crate) const PACKAGES: &str = "packages of source ";
@@ -397,7 +397,7 @@ impl Endpoint {
             return Err(Failure::Corrupt);
         }
         // The file may be cached under another name than its digest, which is therefore recorded.
-        pin.note_stated(crate::scope::stated(&access.origin, access.object));
+        pin.note_stated(nydus_backend_core::scope::stated(&access.origin, access.object));
 
         // An open-ended range resumes a download, so it is verified like the whole file.
         let whole = range == (0..size) || is_open_ended(asked);

@@ -7,12 +7,12 @@ use axum::body::Body;
 use axum::response::Response;
 use http::header::{CONTENT_RANGE, CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, StatusCode};
+use nydus_backend_core::cache::document::Document;
+use nydus_backend_core::origin::error::UpstreamError;
 
 use super::endpoint::respond;
-use crate::cache::document::Document;
-use crate::origin::error::UpstreamError;
-use crate::upstream::hub::{ERROR_CODE, GATED, NO_REVISION};
-use crate::upstream::source::question::SourceError;
+use crate::sources::hub::{ERROR_CODE, GATED, NO_REVISION};
+use crate::sources::source::question::SourceError;
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum Failure {

@@ -1,81 +1,92 @@
-//! The front end for files of HTTP and S3 servers: `/files/NAME/PATH`.
+//! Finds the files of HTTP and S3 servers.
 
-use axum::response::Response;
-use tokio::sync::OwnedSemaphorePermit;
+pub(crate) mod bucket;
+pub(crate) mod front;
 
-use super::endpoint::{Endpoint, File, forwarded};
-use super::failure::Failure;
-use super::request::{Named, Request};
-use super::uncached::Reason;
-use crate::origin::Credential;
-use crate::serve::prefetch::VERIFIES;
-use crate::upstream::files::{describe, url};
-use crate::upstream::source::question::successful;
+use std::sync::Arc;
 
-/// Passes a download through, without the cache.
-pub(super) async fn relay(
-    endpoint: &Endpoint,
-    request: &Request,
-    reason: Reason,
-    permit: OwnedSemaphorePermit,
-) -> Result<Response, Failure> {
-    let source = &endpoint.source;
-    let credential = credential(request);
-    let response = source
-        .client
-        .send(forwarded(request, url(source, &request.path, &credential)), &credential)
-        .await?;
-    if response.status().is_success() {
-        reason.report(endpoint, request);
-    }
-    Ok(endpoint.relay(response, None, permit))
+use nydus_backend_core::origin::Credential;
+use url::Url;
+
+use crate::sources::source::question::{Outcome, SourceError, Validation};
+use crate::sources::source::{Resolved, Source, file_name};
+
+/// The parameters with which S3, Google Cloud Storage, CloudFront, Azure, OSS, OBS and COS sign a URL, and containerd's
+/// `ns`.
+const SIGNING: &str = "signature expires awsaccesskeyid googleaccessid key-pair-id policy sig se st sp spr sr sv si \
+    skoid sktid skt ske sks skv ossaccesskeyid securitytoken security-token accesskeyid q-sign-algorithm q-ak \
+    q-sign-time q-key-time q-header-list q-url-param-list q-signature x-cos-security-token x-obs-date \
+    x-obs-security-token x-oss-signature-version x-oss-credential x-oss-date x-oss-expires x-oss-signature \
+    x-oss-security-token x-oss-additional-headers ns";
+const SIGNING_PREFIXES: [&str; 2] = ["x-amz-", "x-goog-"];
+
+/// Returns the URL of a file as its caller has spelled it. A signature for S3 is over the canonical path.
+pub(crate) fn url(source: &Source, locator: &str, credential: &Credential) -> Url {
+    let spelling = credential
+        .spelling
+        .as_deref()
+        .filter(|_| !source.client.signs(credential));
+    source.url(spelling.unwrap_or(locator), credential.query.as_deref())
 }
 
-fn credential(request: &Request) -> Credential {
-    // With the account a query could reach more than files, such as a bucket's policy.
-    let is_lent = request.credential.is_lent && request.query.is_none();
-    Credential {
-        is_lent,
-        spelling: Some(request.spelling.as_str().into()),
-        query: request.query.as_deref().map(Into::into),
-        ..request.credential.clone()
-    }
-}
-
-/// Serves a file of an HTTP or S3 server through the cache, or relays the request if that is not possible.
-pub(super) async fn answer(
-    endpoint: &Endpoint,
-    request: &Request,
-    permit: OwnedSemaphorePermit,
-) -> Result<Response, Failure> {
-    let source = &endpoint.source;
-    let locator = request.path.clone();
-    let credential = credential(request);
-    // nydusd reads a blob of a bucket by the digests of its chunks, and so cannot get old bytes.
-    let named = if request.headers.contains_key(VERIFIES) {
-        Named::ByContent
-    } else {
-        Named::ByName
+/// Returns the metadata of a file on an HTTP or S3 server.
+pub(crate) async fn describe(
+    source: &Arc<Source>,
+    locator: &str,
+    credential: &Credential,
+    validation: Validation,
+) -> Outcome {
+    // Each percent-encoding (spelling) of a path is cached by itself. In an outage the canonical one stands in.
+    let canonical = async {
+        credential.spelling.as_deref().filter(|spelling| *spelling != locator)?;
+        let unspelled = Credential {
+            spelling: None,
+            ..credential.clone()
+        };
+        source.copy(&file_name(locator), &unspelled, validation).await
     };
-    let document = describe(source, &locator, &credential, request.validation(named)).await?;
-    let is_relayed = match request.method {
-        // The URL may be signed for HEAD alone, so the refusal of the mirror's own request proves nothing.
-        http::Method::HEAD => document.head.is_refusal && credential.query.is_some(),
-        // A file without a content ID, as for lack of a strong ETag, cannot be cached.
-        _ => !document.head.is_refusal && document.object().is_none(),
-    };
-    if is_relayed {
-        return relay(endpoint, request, Reason::of(source.kind, &document), permit).await;
-    }
-    endpoint
-        .download(
-            request,
-            File {
-                document: successful(document)?,
-                locator,
-                credential,
-            },
-            permit,
-        )
+    source
+        .document_or(source.about_file(locator, credential).validated(validation), canonical)
         .await
+}
+
+pub(crate) async fn resolve(source: &Source, locator: &str, credential: &Credential) -> Result<Resolved, SourceError> {
+    let url = url(source, locator, credential);
+    let mut document = source.client.probe(&url, credential).await?;
+    source.name_by_etag(
+        &mut document,
+        &format!(
+            "{locator}?{}",
+            selectors(
+                credential.query.as_deref().unwrap_or_default(),
+                credential.filter.as_deref()
+            )
+        ),
+    );
+    Ok(Resolved {
+        document,
+        url,
+        permanent: None,
+    })
+}
+
+/// Returns the parameters of a query that may select the content.
+fn selectors(query: &str, filter: Option<&[String]>) -> String {
+    let selects = |parameter: &&str| {
+        let name = parameter.split('=').next().unwrap_or_default().to_ascii_lowercase();
+        let signs =
+            || SIGNING.split(' ').any(|own| own == name) || SIGNING_PREFIXES.iter().any(|it| name.starts_with(it));
+        !filter.map_or_else(signs, |filter| filter.iter().any(|own| own.eq_ignore_ascii_case(&name)))
+    };
+    query.split('&').filter(selects).collect::<Vec<_>>().join("&")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn signatures_do_not_select_content() {
+        let query = "X-Amz-Date=1&versionId=7&OSSAccessKeyId=a&q-ak=b&sig=c&size=big";
+        assert_eq!(super::selectors(query, None), "versionId=7&size=big");
+        assert_eq!(super::selectors("t=1&sig=c", Some(&["T".into()])), "sig=c");
+    }
 }

@@ -5,12 +5,12 @@ use std::time::Instant;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::{HeaderMap, Method};
+use nydus_backend_core::origin::{Credential, secret_header};
+use nydus_backend_core::serve::{base_url, conditional};
 
 use super::failure::Failure;
-use crate::origin::{Credential, secret_header};
-use crate::serve::{base_url, conditional};
-use crate::upstream::source::path;
-use crate::upstream::source::question::Validation;
+use crate::sources::source::path;
+use crate::sources::source::question::Validation;
 
 /// How a request names what it wants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

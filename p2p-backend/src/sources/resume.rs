@@ -12,14 +12,13 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use nydus_backend_core::cache::document::seconds_since_1970;
+use nydus_backend_core::cache::hash::WholeHash;
+use nydus_backend_core::transfer::verification::{Rejection, Verifier};
 use nydus_host::sync::lock;
 use nydus_host::{input, private};
 use nydus_rafs::Digest;
 use serde::{Deserialize, Serialize};
-
-use crate::cache::document::seconds_since_1970;
-use crate::cache::hash::WholeHash;
-use crate::transfer::verification::{Rejection, Verifier};
 
 /// Seconds for which a client may come back.
 const LIFETIME: u64 = 30 * 24 * 3600;

@@ -14,20 +14,19 @@ use bytes::BytesMut;
 use futures::{TryStreamExt as _, stream};
 use http::StatusCode;
 use http::header::ETAG;
+use nydus_backend_core::cache::document::Document;
+use nydus_backend_core::cache::store::Pin;
+use nydus_backend_core::origin::error::UpstreamError;
+use nydus_backend_core::transfer::context::FetchContext;
+use nydus_backend_core::transfer::range_reader::RangeReader;
+use nydus_backend_core::transfer::readers::PieceSubscriptions;
+use nydus_backend_core::transfer::{Driver, refutation};
+use nydus_backend_core::upstream::{Call, Upstreams};
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::port::Upstream;
 use nydus_scheduler::protocol::Sum;
 use rand::seq::IteratorRandom as _;
-
-use crate::cache::document::Document;
-use crate::cache::store::Pin;
-use crate::origin::error::UpstreamError;
-use crate::transfer::context::FetchContext;
-use crate::transfer::range_reader::RangeReader;
-use crate::transfer::readers::PieceSubscriptions;
-use crate::transfer::{Driver, refutation};
-use crate::upstream::{Call, Upstreams};
 
 /// Bytes that are compared. A file of settings has no more.
 const LENGTH: u64 = 4096;

@@ -12,14 +12,14 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::Bytes;
 use futures::{TryStreamExt as _, stream};
+use nydus_backend_core::serve::body;
+use nydus_backend_core::transfer::range_reader::RangeReader;
 use nydus_rafs::Digest;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::resume::{Journal, SentPrefixes};
-use crate::serve::body;
-use crate::transfer::range_reader::RangeReader;
 
 /// The hub's client waits for ten seconds.
 const INTERVAL: Duration = Duration::from_secs(2);

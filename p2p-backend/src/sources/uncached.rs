@@ -2,13 +2,13 @@
 //! outage.
 
 use http::Method;
+use nydus_backend_core::cache::document::Document;
+use nydus_backend_core::counters::{Metrics, ReasonLabels};
+use nydus_backend_core::settings::source::Kind;
 use nydus_scheduler::grid::{MAX_PIECES, PIECE};
 
 use super::endpoint::Endpoint;
 use super::request::Request;
-use crate::cache::document::Document;
-use crate::counters::{Metrics, ReasonLabels};
-use crate::settings::source::Kind;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Reason {

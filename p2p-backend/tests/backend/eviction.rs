@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 
 use nix::sys::signal::Signal;
-use nydus_backend::cluster::identity::Identity;
+use nydus_backend_core::cluster::identity::Identity;
 use nydus_rafs::Algorithm;
 use nydus_scheduler::{Member, Object, Time, View, Zone};
 use nydus_test_support::mirror::Mirror;

@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use libp2p::futures::StreamExt as _;
 use libp2p::swarm::SwarmEvent;
-use nydus_backend::cluster::identity::Identity;
-use nydus_backend::cluster::peer::Peer;
-use nydus_backend::cluster::{Bound, BrokenOff, Config, Node as Member, Parts, PeerHandler, Record, SignedAttestation};
+use nydus_backend_core::cluster::identity::Identity;
+use nydus_backend_core::cluster::peer::Peer;
+use nydus_backend_core::cluster::{
+    Bound, BrokenOff, Config, Node as Member, Parts, PeerHandler, Record, SignedAttestation,
+};
 use nydus_rafs::Digest;
 use nydus_scheduler::grid::PIECE;
 use nydus_scheduler::protocol::{Frame, HaveMap, PieceRequest, RequestMode, Urgency};

@@ -16,7 +16,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// With the requests and summaries of peers.
-const LOG_LEVEL: &str = "info,nydus_backend=debug,nydus_backend::transfer::uploads=trace";
+const LOG_LEVEL: &str = "info,nydus_backend=debug,nydus_backend_core::transfer::uploads=trace";
 
 /// A [`Mirror`] in a directory of its own, with shorthands that panic.
 pub(crate) struct Node {

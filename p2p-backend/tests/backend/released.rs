@@ -1,8 +1,8 @@
 //! The wire protocol of commit 53f1dc7. `released.hex` is what that commit encoded for the values below, one a line; it
 //! never changes.
 
-use nydus_backend::cluster::identity::Identity;
-use nydus_backend::cluster::{Record, SignedAttestation};
+use nydus_backend_core::cluster::identity::Identity;
+use nydus_backend_core::cluster::{Record, SignedAttestation};
 use nydus_rafs::Digest;
 use nydus_scheduler::grid::Mask;
 use nydus_scheduler::protocol::*;

@@ -12,6 +12,7 @@ use axum::{Json, Router};
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, StatusCode};
+use nydus_backend_core::origin::Listener;
 use nydus_control::socket::collections::{Choice, Line, Named, Pin, WithOmissions};
 use nydus_control::socket::preheat::PreheatNodes;
 use nydus_host::sync::lock;
@@ -20,7 +21,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::collections::{Caller, Collections, Error, Progress};
 use crate::mirror::features::Features;
-use crate::origin::Listener;
 use crate::preheat::Shown;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);

@@ -11,12 +11,12 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use http::header::{AUTHORIZATION, LINK, WWW_AUTHENTICATE};
 use http::{HeaderValue, StatusCode};
+use nydus_backend_core::proxy::ping;
 use nydus_control::socket::providers::AS_NODE;
 use nydus_host::lru::Lru;
 use nydus_host::sync::lock;
 
 use super::super::features::Features;
-use crate::proxy::ping;
 
 /// A password that is refused is replaced if it is older than this.
 const FRESH: Duration = Duration::from_secs(1);

@@ -8,9 +8,9 @@ use axum::routing::post;
 use axum::{Json, Router};
 use bytes::Bytes;
 use http::StatusCode;
+use nydus_backend_core::proxy::Proxy;
 
 use super::collections::{Reply, parse};
-use crate::proxy::Proxy;
 
 pub(super) fn routes(proxy: Arc<Proxy>) -> Router {
     Router::new()

@@ -8,10 +8,10 @@ use axum::routing::{get, put};
 use axum::{Json, Router};
 use bytes::Bytes;
 use http::StatusCode;
+use nydus_backend_core::status::Status;
 use nydus_control::socket::unshared::Pull;
 
 use super::collections::{Reply, parse};
-use crate::status::Status;
 
 pub(super) fn routes(status: Arc<Status>) -> Router {
     Router::new()

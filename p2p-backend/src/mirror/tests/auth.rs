@@ -396,7 +396,7 @@ async fn node_with_account(dir: &Path, origin: &MockRegistry) -> Node {
     std::fs::write(&password, "pass\n").unwrap();
     let mut config = config(&dir.join("data"), &[origin], "");
     for registry in &mut config.registries {
-        registry.lend = Some(crate::settings::upstreams::Account {
+        registry.lend = Some(nydus_backend_core::settings::upstreams::Account {
             username: "puller".into(),
             password_file: password.clone(),
         });

@@ -6,19 +6,9 @@ use nydus_test_support::layers::assert_layers;
 
 /// The lowest first. The modules of one layer do not import each other.
 const LAYERS: &[&[&str]] = &[
-    &["counters", "newest", "origin", "questions", "tasks"],
-    &["cluster"],
-    &["cache"],
-    &["peers", "settings"],
-    &["documents", "scope"],
-    &["names", "totals", "upstream"],
-    &["transfer"],
-    &["serve", "services"],
     &["sources"],
-    &["migrate", "orders"],
-    &["proxy"],
-    &["collections", "status"],
-    &["models", "plain", "preheat", "puts"],
+    &["collections", "migrate"],
+    &["layers", "models", "preheat", "puts"],
     &["handoffs", "pins"],
     &["mirror"],
 ];

@@ -311,7 +311,7 @@ async fn only_upstream_confirms_a_blob() {
     origin.ask_for_password();
     std::fs::write(dir.path().join("password"), "p").unwrap();
     let mut lending = config(&dir.path().join("data"), &[&origin], "");
-    lending.registries[0].lend = Some(crate::settings::upstreams::Account {
+    lending.registries[0].lend = Some(nydus_backend_core::settings::upstreams::Account {
         username: "u".into(),
         password_file: dir.path().join("password"),
     });

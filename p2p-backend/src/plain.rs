@@ -1,4 +1,0 @@
-//! Plain images: the layers in containerd's content store, and their indexes.
-
-pub(crate) mod content_store;
-pub(crate) mod indexes;
