@@ -43,7 +43,7 @@ use reading::Reader;
 use revisions::Revisions;
 use writing::Writer;
 
-/// What models, puts, pins, preheat and plain images are built from. Each keeps the parts that it uses.
+/// What models, puts, pins, preheat and unconverted images are built from. Each keeps the parts that it uses.
 #[derive(Debug, Clone)]
 pub(crate) struct Collections {
     pub(crate) addresses: Arc<Addresses>,

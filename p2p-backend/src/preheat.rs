@@ -219,7 +219,7 @@ impl Preheater {
 
         let mut report = lock(report).clone();
 
-        // nydusctl needs the layers of a plain image to build their indexes.
+        // nydusctl needs the layers of an unconverted image to build their indexes.
         if listing.shape == (Shape::Layers { bootstrap: None }) {
             report.plain_blobs = named
                 .distinct()

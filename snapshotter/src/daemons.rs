@@ -922,7 +922,7 @@ impl Inner {
                     self.upgrade_if_outdated(&daemon).await;
                 }
                 if let Err(error) = self.restart(&daemon, op_lock).await {
-                    // Plain images must still work. A request for one of this daemon's images retries the start and
+                    // Unconverted images must still work. A request for one of this daemon's images retries the start and
                     // returns the error.
                     tracing::error!(daemon = daemon.name, %error, "cannot restart nydusd");
                     self.watch(&daemon);

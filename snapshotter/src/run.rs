@@ -77,7 +77,7 @@ pub async fn serve(config: Config) -> Result<()> {
         None => server::bind(&config.address, owner).await?,
     };
     // Recovery continues in the background: containerd drops images from CRI's list if the snapshotter is unreachable,
-    // and plain images need no nydusd.
+    // and unconverted images need no nydusd.
     start_recovery(daemons, snapshots).await;
     let service = containerd_snapshots::server(Arc::new(Service::new(snapshots.clone(), components.metrics.clone())));
     link_logs(config);
@@ -236,7 +236,7 @@ async fn start_components(mut config: Config) -> Result<Components> {
     })
 }
 
-/// Starts the lazy loading of plain images, and the tasks that tell the mirror of this node's registries and content.
+/// Starts the lazy loading of unconverted images, and the tasks that tell the mirror of this node's registries and content.
 fn start_skipped_layers(
     config: &Config,
     indexer: &Indexer,

@@ -37,7 +37,6 @@ mod inference;
 mod limits;
 mod many_blobs;
 mod models;
-mod plain;
 mod preheat;
 mod reboot;
 mod release;
@@ -47,6 +46,7 @@ mod small_files;
 mod sources;
 mod starts;
 mod swarm;
+mod unconverted;
 mod updates;
 mod variables;
 mod warm;
@@ -212,8 +212,8 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
             "release" => release::run(&fixture).await?,
             "new_node" => release::new_node::run(&fixture).await?,
             "six" => six_starts::run(&fixture).await?,
-            "plain" => plain::run(&fixture).await?,
-            "signed" => plain::signed::run(&fixture).await?,
+            "plain" => unconverted::run(&fixture).await?,
+            "signed" => unconverted::signed::run(&fixture).await?,
             "cold" => cold::run(&fixture).await?,
             "warm" => warm::run(&fixture).await?,
             _ => conversion::run(&fixture)?,

@@ -40,14 +40,14 @@ pub enum Distrust {
 
 /// The section `mirror` of the snapshotter's configuration.
 #[derive(Default, Deserialize)]
-struct Mirror {
+struct DataDirectory {
     data_dir: Option<PathBuf>,
 }
 
 #[derive(Default, Deserialize)]
 struct Snapshotter {
     #[serde(default)]
-    mirror: Mirror,
+    mirror: DataDirectory,
 }
 
 /// Whether the node's mirror serves its callers at this port, if it runs.

@@ -9,7 +9,7 @@
 //! | `POST /cache/verify` | [`Verify`] | [`Verified`] |
 
 pub mod collections;
-pub mod plain;
+pub mod layers;
 pub mod preheat;
 pub mod providers;
 pub mod status;

@@ -46,7 +46,7 @@ pub struct Config {
     pub cleanup_on_close: bool,
     pub containerd: sections::Containerd,
     pub kubernetes: sections::Kubernetes,
-    pub mirror: sections::Mirror,
+    pub mirror: sections::MirrorSection,
     pub system: sections::System,
     pub daemon: sections::Daemon,
     pub log: sections::Log,
@@ -192,7 +192,7 @@ impl Config {
         Some(Providers::new(config, programs))
     }
 
-    /// Returns what says whether a plain image would be lazy with these settings.
+    /// Returns what says whether an unconverted image would be lazy with these settings.
     pub fn forecaster(&self) -> Forecaster {
         Forecaster {
             options: self.unconverted.clone(),

@@ -30,7 +30,7 @@ pub const NYDUS_BOOTSTRAP: &str = "containerd.io/snapshot/nydus-bootstrap";
 pub const TOC_DIGEST: &str = "containerd.io/snapshot/stargz/toc.digest";
 /// The snapshot holds a bootstrap built from a TOC. Only the snapshotter sets this label; it is removed from requests.
 pub const STARGZ_LAYER: &str = "containerd.io/snapshot/stargz";
-/// The value of that label for a plain layer whose download was skipped.
+/// The value of that label for an unconverted layer whose download was skipped.
 pub const SKIPPED: &str = "plain";
 /// Digest of the image's manifest.
 pub const MANIFEST_DIGEST: &str = "containerd.io/snapshot/cri.manifest-digest";
@@ -77,7 +77,7 @@ pub enum Content {
     Data,
     /// A RAFS bootstrap, from which the image is mounted.
     Bootstrap,
-    /// An eStargz or plain layer whose files stay in the registry, with the bootstrap of the image up to it.
+    /// An eStargz or unconverted layer whose files stay in the registry, with the bootstrap of the image up to it.
     Indexed,
 }
 
@@ -216,12 +216,12 @@ pub fn data_blob(labels: &Labels) -> Option<String> {
     matches!(content(labels), Content::Data | Content::Indexed).then(|| hex_of(digest))?
 }
 
-/// Returns the blob ID of an eStargz or plain layer.
+/// Returns the blob ID of an eStargz or unconverted layer.
 pub fn indexed_blob(labels: &Labels) -> Option<String> {
     hex_of(labels.get(LAYER_DIGEST).or_else(|| labels.get(STARGZ_DIGEST))?)
 }
 
-/// Whether the snapshot is a plain layer whose download was skipped.
+/// Whether the snapshot is an unconverted layer whose download was skipped.
 pub fn is_skipped(labels: &Labels) -> bool {
     labels.get(STARGZ_LAYER).is_some_and(|value| value == SKIPPED)
 }
@@ -252,7 +252,7 @@ pub fn toc_digest(labels: &Labels) -> Option<Digest> {
 
 /// Parses the label that overrides `complete_after`; the error is its text.
 pub fn complete_after(labels: &Labels) -> Option<Result<Option<u32>, &str>> {
-    // An eStargz or plain layer is shared by images that have no say in its annotations.
+    // An eStargz or unconverted layer is shared by images that have no say in its annotations.
     labels
         .get(COMPLETE_AFTER)
         .filter(|_| content(labels) != Content::Indexed)

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use axum::body::Bytes;
 use axum::http::Method;
 use nydus_control::client::{Client, Error};
-use nydus_control::socket::plain::{Announcement, Claim, Layers, StoredBlob, StoredImage};
+use nydus_control::socket::layers::{Announcement, Claim, Layers, StoredBlob, StoredImage};
 use nydus_control::socket::providers::POLL_LIMIT;
 use nydus_control::socket::unshared::Pull;
 use nydus_rafs::{Algorithm, Sha256};

@@ -14,10 +14,9 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::http::{Timeouts, Tls};
 pub use backend::Backend;
 pub(crate) use backend::Store;
-
-use crate::http::{Timeouts, Tls};
 
 /// Backend types of upstream nydusd that are not implemented.
 const UNSUPPORTED: [&str; 1] = ["localdisk"];
@@ -151,7 +150,7 @@ pub struct Registry {
     /// A proxy in front of the registry.
     pub proxy: Proxy,
     /// Mirrors, tried in order before the registry.
-    pub mirrors: Vec<Mirror>,
+    pub mirrors: Vec<MirrorConfig>,
 }
 
 impl Registry {
@@ -202,7 +201,7 @@ pub struct Proxy {
 // Header values may be secrets.
 #[debug("Mirror(host: {host:?}, ping_url: {ping_url:?}, headers: {:?})", self.headers.keys())]
 // The defaults are upstream's.
-pub struct Mirror {
+pub struct MirrorConfig {
     /// `http://host:port` or `https://host:port`; the default scheme is `http`. For a registry, `/v2` follows a path
     /// that lacks it.
     pub host: String,
@@ -224,7 +223,7 @@ pub struct Mirror {
     pub health_check_pause_elapsed: u64,
 }
 
-impl Mirror {
+impl MirrorConfig {
     /// Parses `host`, with `http` as the default scheme.
     pub fn url(&self) -> Result<url::Url, String> {
         parse_url(&self.host)

@@ -1,4 +1,4 @@
-//! `nydus-image index`: the index of a plain gzip layer, and the bootstrap of an image from those of its layers.
+//! `nydus-image index`: the index of an unconverted gzip layer, and the bootstrap of an image from those of its layers.
 //!
 //! An index has the entries of the tar, not a tree. So one index serves at any place in any image, and the merge
 //! follows the same rules as a conversion. The snapshotter runs these commands as children, because their input is

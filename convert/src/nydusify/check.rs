@@ -1,7 +1,7 @@
 //! `nydusify check`: checks that an image can be run and has the files of another.
 //!
 //! The manifest of a Nydus image must have what the snapshotter needs, and its bootstrap must be valid, with all of its
-//! blobs in the manifest. Plain layers must match their digests and unpack. If a source is given, every file of both
+//! blobs in the manifest. Unconverted layers must match their digests and unpack. If a source is given, every file of both
 //! images is read and compared.
 
 use std::collections::HashMap;
@@ -53,8 +53,8 @@ pub struct Stores {
 /// The result of a successful check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// A plain image whose layers match their digests and unpack.
-    Plain,
+    /// An unconverted image whose layers match their digests and unpack.
+    Unconverted,
     /// The manifest and bootstrap are valid.
     Sound,
     /// The image also equals its source; holds the number of entries compared.
@@ -83,7 +83,7 @@ pub async fn check(request: &Request, stores: &Stores, progress: &Progress) -> a
         tracing::warn!("not checked in the target's index: {omitted}");
     }
 
-    let mut verdict = Verdict::Plain;
+    let mut verdict = Verdict::Unconverted;
     let mut source_index = None;
     let mut compared = Vec::new();
     for image in images {
@@ -109,7 +109,7 @@ pub async fn check(request: &Request, stores: &Stores, progress: &Progress) -> a
         };
         verdict = match (verdict, check_image(request, stores, image, source, progress).await?) {
             (Verdict::Same(before), Verdict::Same(entries)) => Verdict::Same(before + entries),
-            (before, Verdict::Plain) => before,
+            (before, Verdict::Unconverted) => before,
             (_, verdict) => verdict,
         };
     }
@@ -130,7 +130,7 @@ async fn check_image(
 ) -> anyhow::Result<Verdict> {
     let location = &request.place;
     let blobs = Blobs::of(location, stores.target.as_ref());
-    let SplitLayers { nydus, plain } = fetch::split_layers(image)?;
+    let SplitLayers { nydus, unconverted } = fetch::split_layers(image)?;
     let config = image_config(location, image).await?;
     if !nydus.is_empty() {
         manifest(image, &config, nydus).context("the manifest is not that of a nydus image")?;
@@ -145,11 +145,15 @@ async fn check_image(
     };
     let build = BuildContext::for_digests(boot.as_ref().map(Recipe::of).unwrap_or_default(), &request.work_dir)?;
 
-    // Without a source, the plain layers are only read, which shows that they are intact.
+    // Without a source, the unconverted layers are only read, which shows that they are intact.
     let Some((origin, source)) = source else {
         let (_, inputs) = Input::all(location, image).await?;
         files::of_layers(&build, location, None, &inputs, progress).await?;
-        return Ok(if boot.is_some() { Verdict::Sound } else { Verdict::Plain });
+        return Ok(if boot.is_some() {
+            Verdict::Sound
+        } else {
+            Verdict::Unconverted
+        });
     };
 
     let source_blobs = Blobs::of(origin, stores.source.as_ref());
@@ -161,7 +165,7 @@ async fn check_image(
     // This mode ignores times and the root's attributes, which upstream's builder does not keep.
     let mode = CompareMode::Established;
     let is_uniform = |boot: &Bootstrap<_>| boot.blobs().iter().all(|blob| blob.algorithm == algorithm);
-    let compared = match boot.filter(|boot| plain.is_empty() && !fetch::is_nydus(&source) && is_uniform(boot)) {
+    let compared = match boot.filter(|boot| unconverted.is_empty() && !fetch::is_nydus(&source) && is_uniform(boot)) {
         // The usual case needs no room for the blobs: they are verified as they arrive.
         Some(boot) => {
             let concurrency = build.pool.threads();

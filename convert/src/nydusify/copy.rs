@@ -276,7 +276,7 @@ impl<'c> Copier<'c> {
 
     /// Copies a Nydus image whose blobs are in `store`, and returns its manifest with a layer for each.
     async fn with_blobs(self, store: &Bucket, found: &FetchedManifest) -> anyhow::Result<FetchedManifest> {
-        // The Nydus layers come first and end in the bootstrap. Plain layers may follow them.
+        // The Nydus layers come first and end in the bootstrap. Unconverted layers may follow them.
         let (bootstrap, listed) = fetch::split_layers(found)?
             .nydus
             .split_last()

@@ -28,7 +28,7 @@ use self::run::Run;
 use self::sandbox::Sandbox;
 use super::transfer::fetch::{self, FetchedManifest, NydusImages, PlatformFilter};
 use super::transfer::location::Location;
-use super::transfer::mirror::Mirror;
+use super::transfer::mirror::ThroughMirror;
 use super::transfer::progress::Progress;
 use super::transfer::push::Destination;
 use super::transfer::referrers::Repository;
@@ -209,13 +209,15 @@ impl<'p> Publisher<'p> {
 
     /// Returns the place of the images' layers.
     fn layers(&self) -> Blobs {
-        let mirror = self.mirror.map(|data_dir| Mirror::to(&self.image, data_dir));
+        let mirror = self.mirror.map(|data_dir| ThroughMirror::to(&self.image, data_dir));
         Blobs::through(mirror.as_ref(), self.source)
     }
 
     /// Returns the place of what earlier runs have pushed.
     fn pushed(&self) -> Blobs {
-        let mirror = self.mirror.map(|data_dir| Mirror::to(&self.destination.name, data_dir));
+        let mirror = self
+            .mirror
+            .map(|data_dir| ThroughMirror::to(&self.destination.name, data_dir));
         Blobs::through(mirror.as_ref(), &self.destination.location)
     }
 

@@ -33,7 +33,7 @@ pub use error::{ConfigError, PrepareError, password_in, read_secret};
 use handoff::HandoffConfig;
 use proxy::ProxyConfig;
 use source::SourceConfig;
-pub use upstreams::{Mirror, Registry};
+pub use upstreams::{Registry, UpstreamMirror};
 
 /// Where the daemon looks when no `--config` is given; a missing file there means the defaults.
 pub const DEFAULT_PATH: &str = mirror_config::PATH;
@@ -80,7 +80,7 @@ pub struct Settings {
     pub rights: AuthTtl,
     /// Other mirrors, tried in order before the registry.
     #[serde(rename = "mirror")]
-    pub mirrors: Vec<Mirror>,
+    pub mirrors: Vec<UpstreamMirror>,
     /// The registries that callers may name.
     #[serde(rename = "registry")]
     pub registries: Vec<Registry>,

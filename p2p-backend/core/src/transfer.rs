@@ -79,7 +79,7 @@ use peer_requests::Requester;
 use rate_limit::Limits;
 use reach::ConnectChecks;
 use readers::{LocalReader, PieceSubscriptions};
-use sparse::{Backfill, urgent_part};
+use sparse::{Remainders, urgent_part};
 use state::DriverState;
 use storing::Storer;
 use tombstones::{Eraser, Tombstones};
@@ -114,7 +114,7 @@ pub struct Driver {
     attestations: Attestations,
     tombstones: Tombstones,
     limits: Limits,
-    backfill: Backfill,
+    remainders: Remainders,
     writes: Writes,
     delayed_writes: DelayedWrites,
     connect_checks: ConnectChecks,
@@ -168,7 +168,7 @@ impl Driver {
             timer_moved_up: Notify::new(),
             epoch: Instant::now(),
             limits: Limits::new(&settings.swarm.clone().unwrap_or_default()),
-            backfill: Backfill::new(),
+            remainders: Remainders::new(),
             writes: Writes::new(),
             delayed_writes: DelayedWrites::new(),
             connect_checks: ConnectChecks::default(),
@@ -414,7 +414,7 @@ impl Driver {
             self.metrics.set_registry_pieces(cause, total);
         }
         self.metrics.slow_peers.set(self.slow_peers().len() as i64);
-        self.metrics.incomplete.set(self.backfill.pending() as i64);
+        self.metrics.incomplete.set(self.remainders.pending() as i64);
     }
 
     /// Leaves the cluster: withdraws the cache, and lets uploads finish until `end`.
@@ -431,7 +431,7 @@ impl Driver {
     /// Until `end` completes and stores the pieces that were served.
     pub async fn finish(&self, end: tokio::time::Instant) {
         let stored = async {
-            self.backfill.drain().await;
+            self.remainders.drain().await;
             self.delayed_writes.close().await;
             self.writes.finished().await;
         };
@@ -691,7 +691,7 @@ impl Driver {
     /// `wanted`.
     fn sparse_part(&self, context: &FetchContext, wanted: &Range<u64>, extent: Range<u64>) -> Option<Range<u64>> {
         let part = urgent_part(context, wanted, extent.clone());
-        // An incomplete piece would occupy one of the few reads of prefetch until its backfill.
+        // An incomplete piece would occupy one of the few reads of prefetch until its remainder.
         let is_demand = context.urgency == Urgency::Demand;
         let may_wait =
             is_demand && !context.is_bulk && !context.no_peer && (context.verifies || !self.peers.wants_proof());

@@ -15,7 +15,7 @@ use nydus_backend_core::scope::Scopes;
 use nydus_backend_core::services::Services;
 use nydus_backend_core::upstream::REGISTRY;
 use nydus_control::socket::collections::check_title;
-use nydus_control::socket::plain::StoredImage;
+use nydus_control::socket::layers::StoredImage;
 use nydus_host::text;
 use nydus_rafs::{Algorithm, Digest};
 use nydus_registry::image::{self, Descriptor, Manifest};

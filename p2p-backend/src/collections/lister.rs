@@ -349,7 +349,7 @@ impl Lister {
         Ok(listing)
     }
 
-    /// Adds what a node reads of a plain image that has signed layer indexes. The image is of use without that.
+    /// Adds what a node reads of an unconverted image that has signed layer indexes. The image is of use without that.
     pub(crate) async fn with_signed_indexes(&self, image: &Arc<Listing>, caller: &Caller) -> Arc<Listing> {
         let (
             Address::Artifact {

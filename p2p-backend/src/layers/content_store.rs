@@ -11,7 +11,7 @@ use nydus_backend_core::services::Services;
 use nydus_backend_core::tasks::Tasks;
 use nydus_backend_core::transfer::Driver;
 use nydus_control::offload::Request;
-use nydus_control::socket::plain::StoredBlob;
+use nydus_control::socket::layers::StoredBlob;
 use nydus_rafs::Digest;
 use nydus_scheduler::Object;
 use nydus_scheduler::grid::Check;

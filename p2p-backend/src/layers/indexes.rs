@@ -1,4 +1,4 @@
-//! The indexes of plain layers: a signed document for each layer names one, which travels in pieces, as a blob without
+//! The indexes of unconverted layers: a signed document for each layer names one, which travels in pieces, as a blob without
 //! an origin.
 //!
 //! An index holds file contents, so only the control socket serves it. The snapshotter builds, checks and proves it.
@@ -23,7 +23,7 @@ use nydus_backend_core::services::Services;
 use nydus_backend_core::settings::canonical;
 use nydus_backend_core::tasks::Tasks;
 use nydus_backend_core::transfer::Driver;
-use nydus_control::socket::plain::{Claim, Layers, MAX_INDEX};
+use nydus_control::socket::layers::{Claim, Layers, MAX_INDEX};
 use nydus_rafs::Digest;
 use nydus_scheduler::grid::Check;
 use nydus_scheduler::{Object, Peer};

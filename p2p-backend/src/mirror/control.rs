@@ -13,7 +13,7 @@
 //! | `GET /v2/…` | reads from a registry for the indexer |
 //! | `/witness` | see [`nydus_control::socket::tag_check`] |
 //! | `/providers` | see [`nydus_control::socket::providers`] |
-//! | `/indexes`, `/pulls`, `/store` | see [`nydus_control::socket::plain`] |
+//! | `/indexes`, `/pulls`, `/store` | see [`nydus_control::socket::layers`] |
 
 mod collections;
 mod layers;

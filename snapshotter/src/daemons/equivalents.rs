@@ -44,7 +44,7 @@ pub(super) fn of(meta: &Meta, layout: &Layout, record: &Record) -> Result<Equiva
         digests[top].extend(labels::indexed_blob(&snapshot.labels));
         listed.extend(meta.sharers(snapshot.id)?.blobs);
 
-        // A plain layer whose download was skipped has also saved the layers of the image that it was pulled for.
+        // An unconverted layer whose download was skipped has also saved the layers of the image that it was pulled for.
         let Some(image) = labels::reference(&snapshot.labels).filter(|_| labels::is_skipped(&snapshot.labels)) else {
             continue;
         };
@@ -62,7 +62,7 @@ pub(super) fn of(meta: &Meta, layout: &Layout, record: &Record) -> Result<Equiva
             };
 
             // nydusd reads attached blobs here: recompressed `chunks`, or a Nydus image. A copy of the image in another
-            // repository may lack them, so its plain layer is listed.
+            // repository may lack them, so its unconverted layer is listed.
             if layer.chunks.is_some() || layer.claim.is_none() {
                 for copy in &repositories {
                     listed.insert(blob_in(Some(copy.name.clone())));

@@ -146,10 +146,10 @@ impl ErofsMounts {
     }
 
     /// Returns the root's owner and the directory for a container. Blocks.
-    fn mapped(&self, image: u64, plain: PathBuf, map: Option<&IdMap>) -> io::Result<(Owner, PathBuf)> {
-        let root = fs::metadata(&plain)?;
+    fn mapped(&self, image: u64, unmapped: PathBuf, map: Option<&IdMap>) -> io::Result<(Owner, PathBuf)> {
+        let root = fs::metadata(&unmapped)?;
         let Some(map) = map else {
-            return Ok(((root.uid(), root.gid()), plain));
+            return Ok(((root.uid(), root.gid()), unmapped));
         };
         let (owners, directory) = self
             .view(image, map)
@@ -157,7 +157,7 @@ impl ErofsMounts {
         // nydusd mounts anew after it has replaced a cache file.
         if !self.reserve(&directory)? || fs::metadata(&directory)?.dev() != root.dev() {
             owners
-                .mount(&plain, &directory)
+                .mount(&unmapped, &directory)
                 .map_err(|error| io::Error::other(format!("cannot map IDs: {error}")))?;
         }
         Ok(((root.uid(), root.gid()), directory))

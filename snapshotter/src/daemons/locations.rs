@@ -227,7 +227,7 @@ impl Locations {
     /// Returns the repositories from which the image of the snapshot `record` can be read, each with the blobs that it
     /// has.
     fn remotes(&self, record: &Record) -> Result<Vec<RemoteSource>> {
-        // An indexed image consists of eStargz or plain layers, each of which may have been pulled from another
+        // An indexed image consists of eStargz or unconverted layers, each of which may have been pulled from another
         // repository.
         let mut layers = vec![record.clone()];
         let indexed = labels::content(&record.labels) == Content::Indexed;
@@ -241,7 +241,7 @@ impl Locations {
             let labelled = labels::reference(&layer.labels);
             repositories.extend(labelled.map(|image| Repository::new(image.name(), Vec::new())));
 
-            // A repository of a Nydus image has all blobs (`None`). So has that of a topmost plain layer whose download
+            // A repository of a Nydus image has all blobs (`None`). So has that of a topmost unconverted layer whose download
             // was skipped, including those of unpacked layers below. Any other counts only for its own layer's blob.
             let is_whole = !indexed || (layer.id == record.id && labels::is_skipped(&layer.labels));
             let blobs = (!is_whole).then(|| Vec::from_iter(labels::indexed_blob(&layer.labels)));

@@ -35,7 +35,7 @@ impl Repositories {
                         if top == Some(position) {
                             add_complete_after(&mut found, snapshot, image, layer);
                         }
-                        // Another manifest may name other blobs for the same eStargz or plain layers, which can replace
+                        // Another manifest may name other blobs for the same eStargz or unconverted layers, which can replace
                         // missing ones.
                         let shared = &layers[..=position];
                         let is_recorded = || blobs(shared, repository.as_ref()).is_subset(&snapshot.sharers.blobs);

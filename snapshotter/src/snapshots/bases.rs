@@ -43,7 +43,8 @@ use crate::turns::Turns;
 const LAZY: &str = "lazy-";
 const ORDINARY: &str = "ordinary-";
 
-/// A download pauses for so long when a container starts, and then runs for as long, however many others start.
+/// When a container starts, a download pauses for this long. It then runs for this long without a pause, so that a
+/// series of starts cannot stop it for ever.
 const START: Duration = Duration::from_secs(5);
 
 /// What the last look at the images has found.

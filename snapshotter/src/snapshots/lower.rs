@@ -61,7 +61,7 @@ impl LazyImages {
             // The kernel must not parse a layer index from another node before this node has verified it.
             may_use_erofs &= skipped.proofs.has_only_verified_indexes(record, new.is_some()).await?;
 
-            // Of the plain layers whose download was skipped, only an image's topmost has a bootstrap at first.
+            // Of the unconverted layers whose download was skipped, only an image's topmost has a bootstrap at first.
             if let Err(error) = skipped.bootstraps.complete(record, new).await {
                 return Err(unreadable_base(daemons.repositories(), record, error).await);
             }

@@ -1,6 +1,6 @@
 //! Computes the mounts that containerd receives for a snapshot, without I/O.
 //!
-//! Plain images get the same mounts as from containerd's overlayfs snapshotter. Lazy images get the same overlay with
+//! Unconverted images get the same mounts as from containerd's overlayfs snapshotter. Lazy images get the same overlay with
 //! the RAFS mount in place of their lazy layers. `index=off` allows an overlay to be mounted again after its RAFS was
 //! remounted. With `xino=on`, files have the same device as their directories and keep their inode numbers. For a user
 //! namespace the lower directories are already ID-mapped ([`Layout::upper_for`], [`Layout::mapped`]), so any containerd

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use nydus_control::offload::{Listing, Name, PIECE, Request};
-use nydus_control::socket::plain::{StoredBlob, StoredImage};
+use nydus_control::socket::layers::{StoredBlob, StoredImage};
 use nydus_host::buffer::Buffer;
 use nydus_host::{input, text, uncached};
 use nydus_node::containerd::{Containerd, Image};

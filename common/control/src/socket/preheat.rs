@@ -37,7 +37,7 @@ pub struct Report {
     pub wanted: usize,
     /// The node that reads the origin, then those that were asked.
     pub nodes: Vec<NodeReport>,
-    /// The blobs of a plain image, in the result.
+    /// The blobs of an unconverted image, in the result.
     pub plain_blobs: Vec<String>,
 }
 

@@ -35,7 +35,7 @@ fn as_text<S: Serializer>(size: &Size, to: S) -> Result<S::Ok, S::Error> {
 
 #[derive(Debug, Clone, SmartDefault, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Mirror {
+pub struct MirrorSection {
     #[default(nydus_control::mirror_config::DATA_DIR.into())]
     pub data_dir: PathBuf,
     pub lend_hosts: bool,

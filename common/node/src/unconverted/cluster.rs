@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use nydus_control::socket::plain::Claim;
+use nydus_control::socket::layers::Claim;
 use nydus_registry::registry::Reference;
 
 use super::layers::Layer;

@@ -20,7 +20,7 @@ use crate::labels::Content;
 use crate::layout::Layout;
 use crate::mirror::MirrorClient;
 
-/// The settings of a node that decide whether a plain image is lazy.
+/// The settings of a node that decide whether an unconverted image is lazy.
 #[derive(Debug)]
 pub struct Forecaster {
     pub options: Options,
@@ -34,7 +34,7 @@ pub struct Forecaster {
 }
 
 impl Forecaster {
-    /// Returns by what a pull of a plain image would be lazy now, on a node without its layers. Without a `route`, its
+    /// Returns by what a pull of an unconverted image would be lazy now, on a node without its layers. Without a `route`, its
     /// registry is not asked.
     pub async fn forecast(
         &self,

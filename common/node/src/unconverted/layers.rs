@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use nydus_control::socket::plain::Claim;
+use nydus_control::socket::layers::Claim;
 use serde::{Deserialize, Serialize};
 
 use crate::names::chain;

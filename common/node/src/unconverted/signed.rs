@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::future::{Either, select};
 use futures::{StreamExt as _, TryStreamExt as _};
-use nydus_control::socket::plain::Claim;
+use nydus_control::socket::layers::Claim;
 use nydus_rafs::Sha256;
 use nydus_registry::image::Manifest;
 use nydus_registry::registry::Reference;

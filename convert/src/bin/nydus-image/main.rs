@@ -14,7 +14,6 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, bail};
-use backend::BlobSource;
 use clap::{ArgAction, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum};
 use nydus_convert::image::inspect::{HELP, InspectError, Inspector};
 use nydus_convert::image::merge::Incompatible;
@@ -22,6 +21,8 @@ use nydus_convert::image::report::Report;
 use nydus_convert::image::{self, check, report, unpack};
 use nydus_convert::prefetch::patterns;
 use nydus_host::text::{self, OneLine};
+
+use backend::BlobSource;
 
 /// Build, merge and check RAFS images
 #[derive(Debug, Parser)]
@@ -68,7 +69,7 @@ enum Command {
     Optimize(Box<optimize::Optimize>),
     /// Create chunk dictionaries
     Chunkdict(chunkdict::Chunkdict),
-    /// Index plain layers, for the snapshotter
+    /// Index unconverted layers, for the snapshotter
     #[command(hide = true, subcommand)]
     Index(index::Index),
 }

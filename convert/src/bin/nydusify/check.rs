@@ -67,7 +67,7 @@ pub(crate) async fn run(flags: &Check, progress: &Progress) -> anyhow::Result<()
         .map_err(|error| with_auth_hint(error, &endpoints))
         .with_context(|| format!("checking {}", flags.target))?
     {
-        Verdict::Plain => {
+        Verdict::Unconverted => {
             tracing::info!(
                 image = %flags.target,
                 "not a Nydus image; its layers are intact, and --source would compare them"

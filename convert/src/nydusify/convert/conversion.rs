@@ -63,7 +63,7 @@ pub(crate) struct Conversion<'r> {
 }
 
 impl Conversion<'_> {
-    /// Converts the plain layers of `source`, and above them the tar of a container's `changes`.
+    /// Converts the unconverted layers of `source`, and above them the tar of a container's `changes`.
     pub(crate) async fn run(
         mut self,
         mut source: FetchedManifest,
@@ -73,8 +73,8 @@ impl Conversion<'_> {
         // A source that is all Nydus already is only copied, unless its manifest had lost annotations or its blobs move
         // into or out of an object store.
         let is_repaired = fetch::restore_annotations(&mut source);
-        let SplitLayers { nydus, plain } = fetch::split_layers(&source)?;
-        let is_converted = !nydus.is_empty() && plain.is_empty() && changes.is_none();
+        let SplitLayers { nydus, unconverted } = fetch::split_layers(&source)?;
+        let is_converted = !nydus.is_empty() && unconverted.is_empty() && changes.is_none();
         if is_converted && !is_repaired && !self.moves_blobs(nydus) {
             return self.copy_unchanged(source).await;
         }

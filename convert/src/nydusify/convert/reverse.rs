@@ -1,7 +1,7 @@
 //! `nydusify convert --reverse`: converts a Nydus image to a plain one.
 //!
 //! The merged bootstrap becomes one gzip layer: after `optimize`, a commit or a chunk dictionary, blobs are no layers.
-//! Plain layers on top of it are copied.
+//! Unconverted layers on top of it are copied.
 
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt as _;
@@ -101,12 +101,12 @@ async fn image(
     metrics: &mut Metrics,
 ) -> anyhow::Result<(Descriptor, Bytes)> {
     let Request { origin, work_dir, .. } = request;
-    let SplitLayers { nydus, plain } = fetch::split_layers(&source)?;
+    let SplitLayers { nydus, unconverted } = fetch::split_layers(&source)?;
     let mut config = fetch::config(origin, &source.manifest.config).await?;
     let mut diff_ids = fetch::diff_ids(&config, source.manifest.layers.len())?;
     let bootstrap = nydus.last().context("the source has no bootstrap")?;
 
-    // A startup profile in the bootstrap layer does not carry over to the plain image.
+    // A startup profile in the bootstrap layer does not carry over to the unconverted image.
     profiles::warn_of_reversed(request, bootstrap).await;
 
     let start = Instant::now();
@@ -133,7 +133,7 @@ async fn image(
     let sent = destination.push(&layer.digest, layer.size, &file).await?;
     bar.end(if sent { "pushed" } else { "was there" });
     let copier = Copier::new(origin, destination, work_dir, progress);
-    copier.layers(plain).await?;
+    copier.layers(unconverted).await?;
 
     // The one unpacked layer replaces all Nydus layers.
     diff_ids.splice(..nydus.len(), [diff_id.clone()]);
@@ -149,14 +149,14 @@ async fn image(
         tracing::warn!("pushed image not verified (--no-verify)");
     }
 
-    let mut layers = [&[layer], plain].concat();
+    let mut layers = [&[layer], unconverted].concat();
     if !docker {
         use_oci_media_types(&mut layers);
     }
     metrics.source_image_size += total_size(&source.manifest.layers);
     metrics.target_image_size += total_size(&layers);
 
-    plain_manifest(source, media_type, config_descriptor, layers)
+    unconverted_manifest(source, media_type, config_descriptor, layers)
 }
 
 /// A gzip layer's file, digest and diff ID.
@@ -207,7 +207,7 @@ async fn verify_layer(
 }
 
 /// Returns the new manifest, which keeps the source's annotations except those of Nydus.
-fn plain_manifest(
+fn unconverted_manifest(
     source: FetchedManifest,
     media_type: &str,
     config: Descriptor,

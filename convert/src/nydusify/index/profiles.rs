@@ -22,8 +22,8 @@ impl Publisher<'_> {
         Ok(profile::decode(&bytes).unwrap_or_default())
     }
 
-    /// Returns the profile for a new version: the starts on this architecture that the first of the `earlier` images
-    /// has which has any.
+    /// Returns the profile for a new version. It goes through the `earlier` images in order, and takes the recorded
+    /// starts of the first one that has any for this architecture.
     pub(crate) async fn inherited_profile(
         &self,
         earlier: &[&String],

@@ -1,4 +1,4 @@
-//! Lists the files of any image, with the digests of their contents: plain, Nydus, or Nydus with plain layers on top.
+//! Lists the files of any image, with the digests of their contents: plain, Nydus, or Nydus with unconverted layers on top.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};

@@ -9,7 +9,7 @@ use nydus_rafs::Sha256;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::location::Location;
-use super::mirror::{Mirror, pass_by};
+use super::mirror::{ThroughMirror, pass_by};
 use super::progress::LayerBar;
 use super::retry::{MAX_ATTEMPTS, retry_delay};
 use crate::oci::Descriptor;
@@ -37,7 +37,7 @@ pub(crate) async fn fetch(
 
 /// The same, as far as possible from a mirror.
 pub(crate) async fn fetch_through(
-    mirror: Option<Mirror>,
+    mirror: Option<ThroughMirror>,
     location: Location,
     source: Descriptor,
     download: DownloadSender,
@@ -125,7 +125,7 @@ impl Intake {
 
     async fn take_from_mirror(
         &mut self,
-        mirror: &Mirror,
+        mirror: &ThroughMirror,
         location: &Location,
         source: &Descriptor,
     ) -> anyhow::Result<()> {

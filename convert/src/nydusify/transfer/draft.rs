@@ -100,7 +100,7 @@ fn extend_config(config: &mut Value, mut diff_ids: Vec<String>, bootstrap: Strin
     set_layers(object, diff_ids)
 }
 
-/// Adapts the configuration of a Nydus image whose bootstrap and blobs have become one plain layer.
+/// Adapts the configuration of a Nydus image whose bootstrap and blobs have become one unconverted layer.
 pub(crate) fn reverse_config(config: &mut Value, diff_ids: Vec<String>) -> anyhow::Result<()> {
     let object = config
         .as_object_mut()

@@ -419,17 +419,17 @@ pub(crate) struct SplitLayers<'m> {
     /// Empty, or ends in the bootstrap.
     pub(crate) nydus: &'m [Descriptor],
     /// They lie on top of the Nydus layers.
-    pub(crate) plain: &'m [Descriptor],
+    pub(crate) unconverted: &'m [Descriptor],
 }
 
-/// Splits the layers of an image into its Nydus part and the plain layers on top.
+/// Splits the layers of an image into its Nydus part and the unconverted layers on top.
 pub(crate) fn split_layers(found: &FetchedManifest) -> anyhow::Result<SplitLayers<'_>> {
     let layers = &found.manifest.layers;
     let bootstrap = layers
         .iter()
         .rposition(|layer| layer.annotations.contains_key(names::ANNOTATION_BOOTSTRAP));
-    let (nydus, plain) = layers.split_at(bootstrap.map_or(0, |at| at + 1));
-    if let Some(layer) = plain.iter().find(|layer| layer.is_nydus()) {
+    let (nydus, unconverted) = layers.split_at(bootstrap.map_or(0, |at| at + 1));
+    if let Some(layer) = unconverted.iter().find(|layer| layer.is_nydus()) {
         bail!(
             "layer {} is a Nydus data layer, and no layer above it has the annotation {}, which BuildKit drops after \
              FROM a Nydus image; `nydusify convert` repairs such an image",
@@ -444,7 +444,7 @@ pub(crate) fn split_layers(found: &FetchedManifest) -> anyhow::Result<SplitLayer
             layer.digest
         );
     }
-    Ok(SplitLayers { nydus, plain })
+    Ok(SplitLayers { nydus, unconverted })
 }
 
 /// Marks the data layers of an image whose annotations were dropped, and the next layer as its bootstrap. Returns

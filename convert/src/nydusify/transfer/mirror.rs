@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The way to one registry through the mirror.
 #[derive(Debug, Clone)]
-pub(crate) struct Mirror {
+pub(crate) struct ThroughMirror {
     client: Client,
     registry: String,
 }
@@ -31,7 +31,7 @@ pub(crate) struct Mirror {
 #[derive(Debug)]
 pub(crate) struct MirrorBody(BodyDataStream);
 
-impl Mirror {
+impl ThroughMirror {
     /// `data_dir` is the mirror's.
     pub(crate) fn to(image: &Reference, data_dir: &Path) -> Self {
         Self {

@@ -16,7 +16,7 @@ use nydus_registry::store::Bucket;
 
 use super::download::{self, DownloadSender};
 use super::location::Location;
-use super::mirror::{Mirror, pass_by};
+use super::mirror::{ThroughMirror, pass_by};
 use super::progress::{LayerBar, Progress};
 use super::retry::with_retry;
 use crate::hashing::Hashing;
@@ -99,7 +99,7 @@ pub(crate) enum Blobs {
     Beside(Location),
     /// The same, through this node's mirror.
     #[display("{_1}")]
-    Mirrored(Mirror, Location),
+    Mirrored(ThroughMirror, Location),
     #[display("{}", _0.place())]
     Store(Bucket),
 }
@@ -109,7 +109,7 @@ impl Blobs {
         store.map_or_else(|| Self::Beside(location.clone()), |bucket| Self::Store(bucket.clone()))
     }
 
-    pub(crate) fn through(mirror: Option<&Mirror>, location: &Location) -> Self {
+    pub(crate) fn through(mirror: Option<&ThroughMirror>, location: &Location) -> Self {
         match mirror {
             Some(mirror) => Self::Mirrored(mirror.clone(), location.clone()),
             None => Self::Beside(location.clone()),

@@ -17,7 +17,7 @@ use nydus_host::space::Size;
 use serde_json::Value;
 
 use crate::filter::Filter;
-use crate::mirror::{self, Login, Mirror};
+use crate::mirror::{self, Login, MirrorSocket};
 use crate::mount::host;
 use places::Places;
 use prune::Goal;
@@ -129,7 +129,7 @@ pub(super) async fn run(options: Options, sock: Option<PathBuf>, raw: bool) -> a
     let mirror = places
         .mirror
         .as_deref()
-        .map(Mirror::at)
+        .map(MirrorSocket::at)
         .context("only the mirror pins; omit --no-mirror, or give --mirror-dir");
     let mut outcome = match options.command {
         Command::Ls => ls::run(&survey),

@@ -7,7 +7,7 @@ use nydus_control::socket::collections::{Choice, File, Listing, Named, WithOmiss
 use nydus_host::space::Size;
 
 use crate::cache::terminal::{count, table};
-use crate::mirror::Mirror;
+use crate::mirror::MirrorSocket;
 use crate::progress;
 
 /// Chosen files that are shown, the largest ones.
@@ -58,7 +58,7 @@ impl Filter {
     }
 
     /// Lists the chosen files at a URL. A filter takes the place of the key `weights`.
-    pub(super) async fn list(&self, mirror: &Mirror, url: &str) -> anyhow::Result<WithOmissions<Listing>> {
+    pub(super) async fn list(&self, mirror: &MirrorSocket, url: &str) -> anyhow::Result<WithOmissions<Listing>> {
         let mut listed: WithOmissions<Listing> = mirror.call("/files/list", &Named { url: url.to_owned() }).await?;
         if let Some(url) = listed.omissions.all_weights.take().filter(|_| self.is_set()) {
             listed = mirror.call("/files/list", &Named { url }).await?;
@@ -80,7 +80,7 @@ impl Filter {
     }
 
     /// Returns a URL that names the chosen files alone.
-    pub(super) async fn apply(&self, mirror: &Mirror, url: String) -> anyhow::Result<String> {
+    pub(super) async fn apply(&self, mirror: &MirrorSocket, url: String) -> anyhow::Result<String> {
         if !self.is_set() && !url.starts_with("hf://") {
             return Ok(url);
         }

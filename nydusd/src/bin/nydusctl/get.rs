@@ -23,7 +23,7 @@ use serde_json::json;
 
 use crate::cache::terminal::{self, count, escape};
 use crate::filter::Filter;
-use crate::mirror::{self, Login, Mirror, PATIENCE, Place, Retries};
+use crate::mirror::{self, Login, MirrorSocket, PATIENCE, Place, Retries};
 use crate::progress::{Meter, percent, speed};
 use staging::Staging;
 
@@ -64,7 +64,7 @@ fn digest(text: &str) -> Result<Digest, &'static str> {
 }
 
 struct Download<'a> {
-    mirror: &'a Mirror,
+    mirror: &'a MirrorSocket,
     /// That of the listing, or the user's if it may be signed.
     url: String,
     staging: &'a Staging,
@@ -212,7 +212,7 @@ async fn download_all(download: &Download<'_>, listing: &Listing, total: u64, be
 
 /// Hashes the downloaded file, and discards it on a mismatch. So do the mirrors, which may have cached a wrong answer.
 async fn check_downloaded_digest(
-    mirror: &Mirror,
+    mirror: &MirrorSocket,
     staging: &Staging,
     listing: &Listing,
     wanted: Digest,

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::cache::terminal;
 use crate::filter::Filter;
-use crate::mirror::{Login, Mirror, Place, url_of, warn_of};
+use crate::mirror::{Login, MirrorSocket, Place, url_of, warn_of};
 use crate::progress;
 
 #[derive(Debug, Args)]
@@ -40,7 +40,7 @@ pub(super) struct Made {
 
 /// Has the mirror make a mountable image of the files at `url`. `fits_twice` in the result tells whether there is room
 /// for the mirror's copy beside nydusd's.
-pub(super) async fn make(mirror: &Mirror, url: String, filter: &Filter) -> anyhow::Result<Made> {
+pub(super) async fn make(mirror: &MirrorSocket, url: String, filter: &Filter) -> anyhow::Result<Made> {
     let named = Named {
         url: filter.apply(mirror, url).await?,
     };

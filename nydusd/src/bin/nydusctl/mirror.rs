@@ -59,8 +59,8 @@ pub(super) struct Place {
 }
 
 impl Place {
-    pub(super) fn mirror(self) -> anyhow::Result<Mirror> {
-        Ok(Mirror::at(
+    pub(super) fn mirror(self) -> anyhow::Result<MirrorSocket> {
+        Ok(MirrorSocket::at(
             &self
                 .mirror_dir
                 .map_or_else(|| places::mirror_dir(self.mirror_config), Ok)?,
@@ -119,7 +119,7 @@ impl Login {
 
     /// Returns the mirror with the credential for a URL. For S3 that may be the command's own role, whose key is
     /// renewed.
-    pub(super) async fn log_in(&self, mirror: Mirror, url: &str) -> anyhow::Result<Mirror> {
+    pub(super) async fn log_in(&self, mirror: MirrorSocket, url: &str) -> anyhow::Result<MirrorSocket> {
         let mut mirror = mirror.with(self.credential(url)?);
         if !url.starts_with("s3://") || mirror.credential != Credential::Anonymous {
             return Ok(mirror);
@@ -234,7 +234,7 @@ impl Retries {
 }
 
 #[derive(Debug)]
-pub(super) struct Mirror {
+pub(super) struct MirrorSocket {
     socket: PathBuf,
     credential: Credential,
     /// Its key replaces `credential`.
@@ -243,7 +243,7 @@ pub(super) struct Mirror {
     announced: Mutex<Option<Instant>>,
 }
 
-impl Mirror {
+impl MirrorSocket {
     pub(super) fn at(data_dir: &std::path::Path) -> Self {
         Self {
             socket: data_dir.join(SOCKET),
@@ -482,7 +482,7 @@ mod tests {
     async fn hung_mirror_fails_request() {
         let dir = tempfile::tempdir().unwrap();
         let _listener = std::os::unix::net::UnixListener::bind(dir.path().join(SOCKET)).unwrap();
-        let mirror = Mirror::at(dir.path());
+        let mirror = MirrorSocket::at(dir.path());
         let error = tokio::time::timeout(SILENCE, mirror.get("/any", &[], 0))
             .await
             .unwrap()
@@ -506,7 +506,7 @@ mod tests {
             (listener, caller)
         });
         let began = tokio::time::Instant::now();
-        let error = Mirror::at(dir.path())
+        let error = MirrorSocket::at(dir.path())
             .follow::<()>("/any", &(), "pinned")
             .await
             .unwrap_err();

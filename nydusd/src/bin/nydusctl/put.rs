@@ -20,7 +20,7 @@ use nydus_host::input;
 use serde_json::json;
 
 use crate::cache::terminal;
-use crate::mirror::{self, Failure, Mirror, Place, Retries};
+use crate::mirror::{self, Failure, MirrorSocket, Place, Retries};
 use crate::progress::Meter;
 
 /// Files that are uploaded at once.
@@ -180,7 +180,7 @@ fn walk(
 
 /// Uploads what the mirror lacks. `held` becomes the bytes that it has, once it has accepted the put.
 async fn attempt(
-    mirror: &Mirror,
+    mirror: &MirrorSocket,
     put: &Put,
     by_hash: &BTreeMap<String, (PathBuf, u64)>,
     held: &Cell<Option<u64>>,

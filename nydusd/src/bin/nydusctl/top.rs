@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::cache::places::{Flags, Places};
 use crate::cache::survey::{Image, Survey};
 use crate::cache::terminal::{self, count, escape, table};
-use crate::mirror::{self, Mirror};
+use crate::mirror::{self, MirrorSocket};
 use crate::progress::{fit_terminal, percent, speed};
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -44,7 +44,7 @@ struct Sample {
     notes: Vec<String>,
 }
 
-async fn ask(mirror: &Mirror) -> anyhow::Result<(Cluster, Unshared)> {
+async fn ask(mirror: &MirrorSocket) -> anyhow::Result<(Cluster, Unshared)> {
     let cluster: Cluster = get(mirror, "/status").await?;
     let mut unshared: Unshared = get(mirror, "/status/unshared").await?;
     // Without a cluster, only the registries that were sent to the mirror are expected there.
@@ -56,7 +56,7 @@ async fn ask(mirror: &Mirror) -> anyhow::Result<(Cluster, Unshared)> {
     Ok((cluster, unshared))
 }
 
-async fn get<T: DeserializeOwned>(mirror: &Mirror, path: &str) -> anyhow::Result<T> {
+async fn get<T: DeserializeOwned>(mirror: &MirrorSocket, path: &str) -> anyhow::Result<T> {
     let response = async { mirror::whole(mirror.get(path, &[], 0).await?).await };
     let Ok(body) = tokio::time::timeout(TIMEOUT, response).await else {
         anyhow::bail!("the mirror does not answer within {TIMEOUT:?}; see the log of nydus-p2p");
@@ -64,7 +64,7 @@ async fn get<T: DeserializeOwned>(mirror: &Mirror, path: &str) -> anyhow::Result
     Ok(serde_json::from_slice(&body?)?)
 }
 
-async fn sample(places: &Places, mirror: Option<&Mirror>) -> Sample {
+async fn sample(places: &Places, mirror: Option<&MirrorSocket>) -> Sample {
     let asked = futures::future::OptionFuture::from(mirror.map(ask));
     let (cluster, mut survey) = tokio::join!(asked, Survey::take(places));
     let failures = survey.failures().await;
@@ -83,7 +83,7 @@ async fn sample(places: &Places, mirror: Option<&Mirror>) -> Sample {
 /// Runs `nydusctl top`: prints one sample, or on a terminal redraws the screen until it is interrupted.
 pub(super) async fn run(Options { once, places }: Options, sock: Option<PathBuf>, raw: bool) -> anyhow::Result<()> {
     let mut places = Places::find(places, sock)?;
-    let mirror = places.mirror.take().map(|dir| Mirror::at(&dir));
+    let mirror = places.mirror.take().map(|dir| MirrorSocket::at(&dir));
     let mut now = sample(&places, mirror.as_ref()).await;
     if once || raw || !io::stdout().is_terminal() {
         let images = now.images.iter().map(|(image, cached)| {

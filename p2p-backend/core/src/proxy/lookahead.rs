@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use http::header::RANGE;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use nydus_control::socket::plain::Announcement;
+use nydus_control::socket::layers::Announcement;
 use nydus_control::socket::providers::POLL_LIMIT;
 use nydus_host::lru::Lru;
 use nydus_host::sync::lock;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method};
-use nydus_control::socket::plain::StoredImage;
+use nydus_control::socket::layers::StoredImage;
 use nydus_rafs::{Algorithm, Digest};
 use nydus_registry::registry::head::length;
 

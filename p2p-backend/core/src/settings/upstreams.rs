@@ -16,7 +16,7 @@ use super::{ANY_REGISTRY, Settings, remove_repeated};
 /// Another `nydus-p2p`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Mirror {
+pub struct UpstreamMirror {
     /// Its scheme, host and port.
     #[serde(deserialize_with = "url")]
     pub url: Url,

@@ -199,7 +199,7 @@ impl Transfer {
     async fn run(self, first: Option<Range<u64>>) {
         let reading = async {
             // The bytes `first` are read before the rest of their piece only if there is memory for an incomplete one.
-            match first.and_then(|first| Some((first, self.driver.backfill.reserve()?))) {
+            match first.and_then(|first| Some((first, self.driver.remainders.reserve()?))) {
                 Some((first, memory)) => read_sparse(&self, first, memory).await,
                 None if self.context.is_bulk => {
                     // A long read without an adaptive window cannot slow down, so it goes first after a refusal.
@@ -278,7 +278,7 @@ impl Transfer {
     /// Reads the pieces of the request front to back, and delivers their bytes to the waiting readers as they arrive.
     async fn read_in_order(&self) -> Result<ReadEnd, UpstreamError> {
         // While nydusd (the caller that `verifies`) waits, partly read pieces are not completed in the background.
-        let _urgent = self.context.verifies.then(|| self.driver.backfill.hold_back());
+        let _urgent = self.context.verifies.then(|| self.driver.remainders.hold_back());
         let pieces = &self.request.pieces;
         // `prefix` is what an interrupted read has already received of the first piece.
         let resumed = self.prefix.iter().map(|bytes| bytes.len() as u64).sum::<u64>();

@@ -1,4 +1,4 @@
-//! A piece that is read out of order: first the ranges that callers wait for, then the rest (the *backfill*).
+//! A piece that is read out of order: first the ranges that callers wait for, then the *remainder*.
 //!
 //! A container's start reads a third of the bytes of the pieces that it touches. Each byte is still requested once, and
 //! only a complete piece is cached. When a transfer breaks, the scheduler has the piece read in order.
@@ -26,12 +26,12 @@ const MIN_REMAINDER: u64 = 64 << 10;
 const MAX_REQUESTS: usize = 8;
 /// Incomplete pieces in memory; further ones are read in order.
 const MAX_INCOMPLETE: u32 = 128;
-/// Pieces that are backfilled at once: a new request competes with these.
-const BACKFILLS: usize = 2;
-/// How long no caller must have waited for the registry before a backfill begins.
+/// Remainders that are read at once: a new request competes with these.
+const REMAINDERS: usize = 2;
+/// How long no caller must have waited for the registry before a remainder begins.
 const QUIET: Duration = Duration::from_millis(50);
-/// After this time a backfill does not wait for a quiet link.
-const MAX_BACKFILL_DELAY: Duration = Duration::from_secs(10);
+/// After this time a remainder does not wait for a quiet link.
+const MAX_REMAINDER_DELAY: Duration = Duration::from_secs(10);
 
 /// Returns the bytes of the piece at `extent` that are read first for a caller of `wanted`. nydusd reads ahead by
 /// itself; other callers mostly continue where they stopped, so for them it is read to the end of the piece.
@@ -43,7 +43,7 @@ pub(crate) fn urgent_part(context: &FetchContext, wanted: &Range<u64>, extent: R
 
 /// Limits incomplete pieces, and decides when they are completed.
 #[derive(Debug)]
-pub(crate) struct Backfill {
+pub(crate) struct Remainders {
     pieces: Arc<Semaphore>,
     turns: Semaphore,
     /// Transfers that callers wait for, and when the last one ended.
@@ -51,14 +51,14 @@ pub(crate) struct Backfill {
     draining: CancellationToken,
 }
 
-/// A transfer that holds backfills back for as long as this lives.
-pub(super) struct Urgent<'b>(&'b Backfill);
+/// A transfer that holds remainders back for as long as this lives.
+pub(super) struct Urgent<'b>(&'b Remainders);
 
-impl Backfill {
+impl Remainders {
     pub fn new() -> Self {
         Self {
             pieces: Arc::new(Semaphore::new(MAX_INCOMPLETE as usize)),
-            turns: Semaphore::new(BACKFILLS),
+            turns: Semaphore::new(REMAINDERS),
             urgent: watch::Sender::new((0, Instant::now())),
             draining: CancellationToken::new(),
         }
@@ -141,23 +141,23 @@ impl Unrequested {
 }
 
 /// Reads the request's one piece out of order: the bytes `first` of the blob, then any that other callers wait for,
-/// then the rest (the backfill). `memory` is the permit for keeping an incomplete piece.
+/// then the remainder. `memory` is the permit for keeping an incomplete piece.
 pub(super) async fn read_sparse(
     read: &Transfer,
     first: Range<u64>,
     memory: OwnedSemaphorePermit,
 ) -> Result<ReadEnd, UpstreamError> {
     let piece = read.request.pieces.start;
-    let backfill = &read.driver.backfill;
-    // Only for nydusd (the caller that `verifies`) does the backfill wait until the link is quiet.
+    let remainders = &read.driver.remainders;
+    // Only for nydusd (the caller that `verifies`) does the remainder wait until the link is quiet.
     let max_delay = if read.context.verifies {
-        MAX_BACKFILL_DELAY
+        MAX_REMAINDER_DELAY
     } else {
         Duration::ZERO
     };
     let latest = Instant::now() + max_delay;
-    // The backfills of all pieces wait while such a guard lives.
-    let urgent = backfill.hold_back();
+    // The remainders of all pieces wait while such a guard lives.
+    let urgent = remainders.hold_back();
 
     // With a known size, further callers' ranges are requested without waiting for the first answer.
     let known = read
@@ -200,9 +200,9 @@ pub(super) async fn read_sparse(
                 if requests > MAX_REQUESTS {
                     ranges.extend(unrequested.take(&extent));
                 }
-                transfers.extend(ranges.into_iter().map(|range| begin(range, None, Some(backfill.hold_back()))));
+                transfers.extend(ranges.into_iter().map(|range| begin(range, None, Some(remainders.hold_back()))));
             }
-            turn = backfill.turn(latest), if is_idle => {
+            turn = remainders.turn(latest), if is_idle => {
                 _turn = turn;
                 transfers.extend(unrequested.take(&extent).into_iter().map(|range| begin(range, None, None)));
             }

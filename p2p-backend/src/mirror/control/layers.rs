@@ -1,4 +1,4 @@
-//! The control socket's routes for plain images; see [`nydus_control::socket::plain`].
+//! The control socket's routes for unconverted images; see [`nydus_control::socket::layers`].
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use http::header::RANGE;
 use http::request::Parts;
 use http::{HeaderValue, StatusCode};
 use nydus_backend_core::services::Services;
-use nydus_control::socket::plain::Claim;
+use nydus_control::socket::layers::Claim;
 
 use super::collections::{Own, Reply, parse};
 use crate::collections::Error;

@@ -37,7 +37,7 @@ async fn piece_is_read_from_demanded_offset_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exact_ranges_precede_backfill_and_shutdown_completes() {
+async fn exact_ranges_precede_remainders_and_shutdown_completes() {
     let dir = tempfile::tempdir().unwrap();
     let origin = MockRegistry::start();
     let content = random_bytes(2 * MIB, 32);

@@ -87,9 +87,9 @@ pub(crate) enum KubeletSettings {
 }
 
 #[derive(Debug)]
-struct Plain;
+struct Standard;
 
-impl Kind for Plain {
+impl Kind for Standard {
     fn facts(&self) -> Facts {
         Facts::default()
     }
@@ -101,7 +101,7 @@ pub(crate) fn of_unit(service: &Service) -> &'static dyn Kind {
         Some("k3s") => &rancher::K3S,
         Some("rke2") => &rancher::RKE2,
         Some("k0s") => &k0s::K0s,
-        _ => &Plain,
+        _ => &Standard,
     }
 }
 
@@ -117,7 +117,7 @@ pub(crate) fn of_config(containerd: &Service) -> Result<(&'static dyn Kind, Path
     } else if microk8s::generates(&config) {
         &microk8s::MicroK8s
     } else {
-        &Plain
+        &Standard
     };
     Ok((kind, config))
 }

@@ -1,6 +1,6 @@
 //! Decides whether a new container may stand on a layer whose files its chain ID does not prove, without I/O.
 
-use crate::snapshots::plain::Verdict;
+use crate::snapshots::skipped::check::Verdict;
 
 /// What a layer rests on in place of its diff ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

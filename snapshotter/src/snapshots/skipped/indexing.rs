@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Result, ensure};
-use nydus_control::socket::plain::MAX_INDEX;
+use nydus_control::socket::layers::MAX_INDEX;
 use nydus_host::sync::lock;
 use nydus_host::{input, text};
 use nydus_node::jobs;

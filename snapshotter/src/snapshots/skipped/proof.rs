@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use nydus_control::socket::plain::Claim;
+use nydus_control::socket::layers::Claim;
 use nydus_host::sync::lock;
 use nydus_host::{private, text};
 use nydus_node::jobs;

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use nydus_control::socket::plain::Announcement;
+use nydus_control::socket::layers::Announcement;
 use nydus_control::socket::providers::RETRY_PAUSE;
 use nydus_host::text;
 use nydus_node::jobs;

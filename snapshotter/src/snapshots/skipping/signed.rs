@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
-use nydus_control::socket::plain::Claim;
+use nydus_control::socket::layers::Claim;
 use nydus_host::text;
 use nydus_node::labels::{self, Content};
 use nydus_node::unconverted::cluster::claims_of;

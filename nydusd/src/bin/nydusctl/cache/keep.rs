@@ -11,7 +11,7 @@ use super::survey::Survey;
 use super::terminal::escape;
 use super::{Outcome, ls};
 use crate::filter::Filter;
-use crate::mirror::{Login, Mirror, warn_of};
+use crate::mirror::{Login, MirrorSocket, warn_of};
 
 /// Returns the URL of what a user has typed: an item or an image of `cache ls`, a URL, or the name of an image that is
 /// not here.
@@ -40,7 +40,7 @@ fn url_of(survey: &Survey, typed: &str) -> anyhow::Result<String> {
 /// Runs `nydusctl cache pin`: the mirror fetches what the user has `typed`, and protects it from eviction.
 pub(super) async fn pin(
     survey: &Survey,
-    mirror: Mirror,
+    mirror: MirrorSocket,
     typed: &str,
     filter: &Filter,
     expires: Option<u64>,
@@ -71,7 +71,7 @@ pub(super) async fn pin(
     })
 }
 
-pub(super) async fn unpin(survey: &Survey, mirror: Mirror, typed: &str) -> anyhow::Result<Outcome> {
+pub(super) async fn unpin(survey: &Survey, mirror: MirrorSocket, typed: &str) -> anyhow::Result<Outcome> {
     let url = url_of(survey, typed)?;
     let released: Released = mirror.call("/cache/unpin", &Named { url }).await?;
     let lines: Vec<String> = released
@@ -87,7 +87,7 @@ pub(super) async fn unpin(survey: &Survey, mirror: Mirror, typed: &str) -> anyho
 }
 
 /// Runs `nydusctl cache rm`. The mirror releases the data and drops its copy, and then nydusd's copy is pruned.
-pub(super) async fn remove(survey: &Survey, mirror: Option<Mirror>, typed: &str) -> anyhow::Result<Outcome> {
+pub(super) async fn remove(survey: &Survey, mirror: Option<MirrorSocket>, typed: &str) -> anyhow::Result<Outcome> {
     let selection = select::select(survey, typed);
     let url = url_of(survey, typed)?;
     let released = match mirror {

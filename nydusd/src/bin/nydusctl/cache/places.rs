@@ -117,7 +117,7 @@ pub(crate) fn template(config: Option<PathBuf>) -> anyhow::Result<Option<PathBuf
     Ok(named.into_iter().chain([TEMPLATE.into()]).find(|file| file.exists()))
 }
 
-/// Whether the snapshotter's configuration has plain images indexed.
+/// Whether the snapshotter's configuration has unconverted images indexed.
 pub(crate) fn indexes_plain_images(config: Option<PathBuf>) -> anyhow::Result<bool> {
     Ok(load(config, SNAPSHOTTER_CONFIG)?["experimental"]["enable_cluster_index"] == true)
 }

@@ -27,7 +27,7 @@ use serde_json::json;
 
 use crate::cache::{places, terminal};
 use crate::filter::Filter;
-use crate::mirror::{self, Login, Mirror};
+use crate::mirror::{self, Login, MirrorSocket};
 
 pub(crate) const WORK_DIR: &str = "/var/lib/nydusctl";
 pub(crate) const STATE_PREFIX: &str = "mount-";
@@ -104,7 +104,7 @@ fn resolve(dir: &Path) -> anyhow::Result<PathBuf> {
 
 /// Mounts `url` at `dir` on the host: has the mirror make an image of it, and starts a nydusd for that image.
 pub(super) async fn mount(
-    mirror: Mirror,
+    mirror: MirrorSocket,
     login: &Login,
     url: String,
     filter: &Filter,
@@ -231,7 +231,7 @@ fn configure(
     Ok(template.to_json())
 }
 
-async fn bootstrap(mirror: &Mirror, image: &Image) -> anyhow::Result<Vec<u8>> {
+async fn bootstrap(mirror: &MirrorSocket, image: &Image) -> anyhow::Result<Vec<u8>> {
     let response = mirror
         .get("/images/layer", &[("url", &format!("oci://{}", image.reference))], 0)
         .await?;

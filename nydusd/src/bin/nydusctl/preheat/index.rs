@@ -1,11 +1,11 @@
-//! Indexes the layers of a plain image that the mirror has, as the snapshotter does after a pull.
+//! Indexes the layers of an unconverted image that the mirror has, as the snapshotter does after a pull.
 
 use std::process::Stdio;
 
 use anyhow::{Context as _, ensure};
 use hyper::Request;
 use nydus_control::client::full;
-use nydus_control::socket::plain::{Claim, Layers, MAX_INDEX};
+use nydus_control::socket::layers::{Claim, Layers, MAX_INDEX};
 use nydus_control::socket::preheat::Report;
 use nydus_host::input;
 use nydus_rafs::Algorithm;
@@ -14,7 +14,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
 use crate::cache::terminal;
-use crate::mirror::{self, Mirror};
+use crate::mirror::{self, MirrorSocket};
 
 /// The output of `nydus-image index build`.
 #[derive(Deserialize)]
@@ -24,7 +24,7 @@ struct Built {
     refusal: Option<String>,
 }
 
-pub(super) async fn build_all(mirror: &Mirror, report: &Report) -> anyhow::Result<()> {
+pub(super) async fn build_all(mirror: &MirrorSocket, report: &Report) -> anyhow::Result<()> {
     for layer in &report.plain_blobs {
         let asked = Layers {
             layers: vec![layer.clone()],
@@ -46,7 +46,7 @@ pub(super) async fn build_all(mirror: &Mirror, report: &Report) -> anyhow::Resul
 }
 
 /// Builds the index of a gzip layer with `nydus-image`, and uploads it to the mirror. Other blobs are skipped.
-async fn build(mirror: &Mirror, url: &str, layer: &str) -> anyhow::Result<()> {
+async fn build(mirror: &MirrorSocket, url: &str, layer: &str) -> anyhow::Result<()> {
     let mut body = mirror
         .get("/files/content", &[("url", url), ("object", layer)], 0)
         .await?

@@ -1,4 +1,4 @@
-//! The JSON with which the snapshotter shares plain images. Digests are sha256 in hex.
+//! The JSON with which the snapshotter shares unconverted images. Digests are sha256 in hex.
 //!
 //! | request | body | response |
 //! | --- | --- | --- |
