@@ -3,6 +3,6 @@
 # that only another package enables.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-for package in nydus-rafs nydus-scheduler nydus-registry nydus-backend nydusd nydus-snapshotter shoal-node nydus-convert; do
+for package in nydus-rafs nydus-scheduler nydus-registry nydusd-api nydus-node nydus-backend-core nydus-backend nydusd nydus-snapshotter shoal-node nydus-convert; do
   cargo check --quiet --locked --package "$package" || { echo "alone: $package does not compile without the others" >&2; exit 1; }
 done

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Fuzzes every parser of tests/harness/parsers.rs, or those named: tests/fuzz.sh [NAME...]
+# Fuzzes every parser of tests/parsers, or those named: tests/fuzz.sh [NAME...]
 #
 # FUZZ_SECONDS (default 600) is the time per parser. FUZZ_LOGS (default: a new directory below /tmp) receives logs, new inputs
 # and crashing inputs. Add the latter to tests/corpora/NAME, which the stage `system` replays.

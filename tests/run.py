@@ -6,7 +6,7 @@ import os
 import sys
 import time
 
-from runner.catalog import build_tests
+from runner.catalog import CORE_FLAGS, build_tests
 from runner.change import change_since
 from runner.etc import Etc
 from runner.execution import Executor, Outcome
@@ -61,6 +61,8 @@ def main() -> int:
             print(f"tests: no file differs from {options.since}; name an earlier commit, as in `make quick SINCE=HEAD~`")
             return 0
         built = list(filter(change.touches, build_tests(change.cargo_flags())))
+    elif options.core:
+        built = build_tests(CORE_FLAGS)
     else:
         built = build_tests()
     tests = select(built, options)

@@ -10,7 +10,6 @@ pub mod file_step;
 pub mod image;
 pub mod node;
 pub mod once;
-pub mod parsers;
 pub mod process;
 mod procfs;
 pub mod reclaim;

@@ -12,6 +12,8 @@ from .process import ROOT, output_of
 
 # These have the longest tests, which must start first even if no times are recorded.
 LONGEST = ["system", "backend", "mount", "snapshotter"]
+# `make test` runs nothing of these packages. The stages build and lint them.
+CORE_FLAGS = ["--tests", "--exclude=shoal-bench", "--exclude=shoal-campaign"]
 
 
 @dataclass(frozen=True)

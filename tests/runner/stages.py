@@ -35,7 +35,7 @@ LAST_RELEASE = "$(sed -n 's/^RELEASED := //p' Makefile)"
 RELEASES = exported("SHOAL_RELEASED", f"$(tests/release.sh {LAST_RELEASE} containerd-nydus-grpc nydusd nydus-p2p)")
 
 # The test programs that are built from `Part.SYSTEM_TESTS`.
-SYSTEM_PROGRAMS = "system|nydus_tests|shoal-campaign|shoal-bench|shoal-demo"
+SYSTEM_PROGRAMS = "system|nydus_tests|campaign|shoal-campaign|shoal-bench|shoal-demo"
 # Groups of tests that one stage names and another one skips.
 PACKAGE = ["package::"]
 OF_RELEASES = ["released_"]

@@ -1,6 +1,5 @@
 //! Corruption, outages, kills and fuzz inputs.
 
-mod campaign;
 mod corpora;
 mod corruption;
 mod fault_matrix;

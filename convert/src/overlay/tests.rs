@@ -338,7 +338,10 @@ proptest::proptest! {
         let layers = Vec::from_iter(layers.iter().map(|items| Vec::from_iter(items.iter().map(entry))));
         let base = base.min(layers.len() - 1);
         // containerd refuses some of these layers too.
-        if let Some(whole) = merged_above(&layers, 0) {
+        let whole = merged_above(&layers, 0);
+        // The test fails if most cases are passed over.
+        proptest::prop_assume!(whole.is_some());
+        if let Some(whole) = whole {
             let mut changes = layer(Rules::Upper, Vec::new()).unwrap();
             changes.tree = merged_above(&layers, base).unwrap();
             changes.whiteouts = Whiteouts::Overlayfs;

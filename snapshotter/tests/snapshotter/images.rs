@@ -5,12 +5,13 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::time::Duration;
 
-use crate::fixture::{self, Fixture, code, mounted, none, request, signal};
-use crate::golden::{Golden, LAYERS, pull, ready};
 use nix::sys::signal::Signal;
 use nydus_test_support::needs::{self, Need};
 use nydus_test_support::wait;
 use tonic::Code;
+
+use crate::fixture::{self, Fixture, code, mounted, none, request, signal};
+use crate::golden::{Golden, LAYERS, pull, ready};
 
 #[tokio::test]
 async fn container_reads_image_and_writes_upper() {
@@ -218,9 +219,11 @@ async fn requests_are_served_during_recovery() {
     // A nydusd that starts only once a file exists.
     let may = fixture.dir.path().join("may-begin");
     let slow = fixture.dir.path().join("slow");
+    let starts = fixture.dir.path().join("starts");
     let nydusd = fixture::nydusd().expect("it was there");
     let script = format!(
-        "#!/bin/sh\nwhile [ ! -e '{}' ]; do sleep 0.05; done\nexec '{}' \"$@\"\n",
+        "#!/bin/sh\necho >>'{}'\nwhile [ ! -e '{}' ]; do sleep 0.05; done\nexec '{}' \"$@\"\n",
+        starts.display(),
         may.display(),
         nydusd.display()
     );
@@ -232,9 +235,14 @@ async fn requests_are_served_during_recovery() {
         .prepare("plain", "", none())
         .await
         .expect("an image without nydusd");
+    // The answer has come while the first start of nydusd was still waiting for its file.
+    wait::until_async("the start of nydusd", async || starts.exists())
+        .await
+        .expect("in time");
+    assert_eq!(fs::read_to_string(&starts).expect("written").lines().count(), 1);
     assert!(
         !fixture.log().contains("cannot restart nydusd"),
-        "requests waited for nydusd"
+        "the request has waited until that start failed"
     );
     fs::write(may, "").expect("written");
     golden.compare(mounted(&fixture.mounts("c").await.expect("mounts")).path());

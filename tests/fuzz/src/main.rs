@@ -1,10 +1,10 @@
-//! Runs libFuzzer on the target of `nydus_tests::parsers` that `PARSER` names.
+//! Runs libFuzzer on the target of `nydus_parsers` that `PARSER` names.
 #![no_main]
 
 use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
-use nydus_tests::parsers::{Parser, self};
+use nydus_parsers::{self as parsers, Parser};
 
 static PARSER: LazyLock<Parser> = LazyLock::new(|| {
     let name = std::env::var("PARSER").unwrap_or_default();

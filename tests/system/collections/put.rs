@@ -215,7 +215,12 @@ fn put_that_shares_a_file_is_removed() -> Result<()> {
         names.push(node.run(&["put", name, "--replicas", "1"])?);
     }
     node.run(&["cache", "rm", &names[0]])?;
-    node.run(&["get", &names[1], "-o", "copy"]).map(drop)
+    node.run(&["get", &names[1], "-o", "copy"])?;
+    let files = [
+        ("config".into(), Content::of("same")),
+        ("own".into(), Content::of("two")),
+    ];
+    ensure_tree(&node.dir.join("copy"), &files)
 }
 
 #[test]

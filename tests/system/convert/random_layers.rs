@@ -262,7 +262,7 @@ fn random_layers_match_containerd() -> Result<()> {
     });
     let outcome = runner.run(&images(), |layers| {
         cases.set(cases.get() + 1);
-        let check = || -> Result<()> {
+        let check = || -> Result<bool> {
             let tag = format!("case{}", cases.get());
             let mut names = PathKinds::default();
             let tars = layers
@@ -278,7 +278,7 @@ fn random_layers_match_containerd() -> Result<()> {
             // An image that containerd rejects has no reference tree.
             let mut pull = containerd.ctr();
             if run(pull.args(["images", "pull", "--plain-http", "--snapshotter", "overlayfs", &source])).is_err() {
-                return Ok(());
+                return Ok(false);
             }
             unpacked.set(unpacked.get() + 1);
             run(containerd
@@ -312,17 +312,16 @@ fn random_layers_match_containerd() -> Result<()> {
                     lines.join("\n")
                 );
             }
-            Ok(())
+            Ok(true)
         };
-        check().map_err(|error| TestCaseError::fail(format!("{error:#}")))
+        match check() {
+            Ok(true) => Ok(()),
+            // Another image takes its place, so that each case compares trees.
+            Ok(false) => Err(TestCaseError::reject("containerd refuses the image")),
+            Err(error) => Err(TestCaseError::fail(format!("{error:#}"))),
+        }
     });
     outcome.map_err(|error| anyhow::anyhow!("{error}"))?;
     println!("containerd accepted {} of {} images", unpacked.get(), cases.get());
-    ensure!(
-        unpacked.get() * 8 > cases.get(),
-        "containerd accepted only {} of {} images",
-        unpacked.get(),
-        cases.get()
-    );
     Ok(())
 }

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use nydus_parsers as parsers;
 use nydus_test_support::wait;
-use nydus_tests::parsers;
 
 #[test]
 fn corpora_break_no_parser() -> Result<()> {
