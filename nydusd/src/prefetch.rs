@@ -36,7 +36,7 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use nydus_rafs::Ino;
-use nydusd_api::types::PrefetchMetrics;
+pub(crate) use nydusd_api::types::PrefetchMetrics;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;

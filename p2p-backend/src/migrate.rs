@@ -21,6 +21,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use nydus_backend_core::cache::auth_file::AuthCacheFile;
@@ -186,7 +187,7 @@ fn infer_deliveries(services: &Services, sources: &[Arc<Source>]) -> Vec<Digest>
 /// Whether the documents and names of a blob are all public, or all of one repository of one hub.
 fn has_one_audience(files: &[Document], names: &[&Name]) -> bool {
     let owner = |file: &Document| {
-        let [repository, ..] = hub::split(file.header(LOCATOR)?)?;
+        let [repository, ..] = front::split(file.header(LOCATOR)?)?;
         Some((file.head.source.clone(), format!("hf://{}@", repository.to_lowercase())))
     };
     let has_one_owner = files.first().and_then(owner).is_some_and(|first| {

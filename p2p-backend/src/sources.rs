@@ -174,7 +174,7 @@ impl Sources {
             Kind::PyPi => Box::pin(packages::front::answer(endpoint, &request, permit)).await,
             // A proxied download that no rule sends through the cluster is passed on uncached.
             Kind::Files if !is_shared => {
-                Box::pin(files::relay(endpoint, &request, uncached::Reason::Rule, permit)).await
+                Box::pin(files::front::relay(endpoint, &request, uncached::Reason::Rule, permit)).await
             }
             Kind::Files => Box::pin(files::front::answer(endpoint, &request, permit)).await,
         }
@@ -192,9 +192,9 @@ pub(crate) fn read_documents(bytes: &[u8]) {
             format!("/base/{path}"),
             "a path leaves its source"
         );
-        hub::read_route(&path);
+        hub::front::read_route(&path);
     }
-    hub::read_tree(bytes);
+    hub::front::read_tree(bytes);
     read_page(bytes);
     if let Some(document) = nydus_backend_core::cache::document::Document::decode(&bytes.to_vec().into()) {
         drop(document.row("a"));

@@ -13,7 +13,7 @@ pub fn limit_arenas(count: u8) {
     // SAFETY: `mallopt` takes two integers, and no other thread allocates yet. On failure the setting is unchanged.
     #[cfg(target_env = "gnu")]
     unsafe {
-        nix::libc::mallopt(nix::libc::M_ARENA_MAX, count.into());
+        libc::mallopt(libc::M_ARENA_MAX, count.into());
     }
 }
 
@@ -22,6 +22,6 @@ pub fn trim() {
     // SAFETY: `malloc_trim` takes an integer and locks the arenas.
     #[cfg(target_env = "gnu")]
     unsafe {
-        nix::libc::malloc_trim(0);
+        libc::malloc_trim(0);
     }
 }

@@ -109,7 +109,7 @@ pub fn tighten(path: &Path) {
         // Through a descriptor, so that a link that takes the name meanwhile is not followed.
         let file = File::options()
             .read(true)
-            .custom_flags(nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK)
+            .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
             .open(path)?;
         file.set_permissions(Permissions::from_mode(mode & !GROUP_AND_OTHERS))
     });

@@ -145,7 +145,7 @@ impl Process {
 
     /// Whether root has chosen its arguments and environment. Any user can start a set-user-ID program.
     pub fn is_started_by_root(&self) -> io::Result<bool> {
-        Ok(self.status()?.ruid == 0 && self.metadata("exe")?.mode() & nix::libc::S_ISUID == 0)
+        Ok(self.status()?.ruid == 0 && self.metadata("exe")?.mode() & libc::S_ISUID == 0)
     }
 
     /// Whether it has this process's root directory. That of a pod with `hostPID` does not.

@@ -52,7 +52,7 @@ impl Direct {
             File::options()
                 .read(true)
                 .write(access != OFlag::O_RDONLY)
-                .custom_flags(nix::libc::O_DIRECT)
+                .custom_flags(libc::O_DIRECT)
                 .open(format!("/proc/self/fd/{}", file.as_raw_fd()))
         };
         let is_large = file.metadata().is_ok_and(|found| found.len() >= MIN_SIZE as u64);

@@ -150,7 +150,7 @@ pub struct Registry {
     /// A proxy in front of the registry.
     pub proxy: Proxy,
     /// Mirrors, tried in order before the registry.
-    pub mirrors: Vec<MirrorConfig>,
+    pub mirrors: Vec<MirrorEntry>,
 }
 
 impl Registry {
@@ -201,7 +201,7 @@ pub struct Proxy {
 // Header values may be secrets.
 #[debug("Mirror(host: {host:?}, ping_url: {ping_url:?}, headers: {:?})", self.headers.keys())]
 // The defaults are upstream's.
-pub struct MirrorConfig {
+pub struct MirrorEntry {
     /// `http://host:port` or `https://host:port`; the default scheme is `http`. For a registry, `/v2` follows a path
     /// that lacks it.
     pub host: String,
@@ -223,7 +223,7 @@ pub struct MirrorConfig {
     pub health_check_pause_elapsed: u64,
 }
 
-impl MirrorConfig {
+impl MirrorEntry {
     /// Parses `host`, with `http` as the default scheme.
     pub fn url(&self) -> Result<url::Url, String> {
         parse_url(&self.host)

@@ -10,7 +10,7 @@ use nydusd_api::holder::{HolderClient, holder_socket};
 use nydusd_api::types::DaemonState;
 
 use super::{Daemon, DaemonError, Ending, Inheritance, Instance, Link, Saved, Session};
-use crate::failover::{Connection, Inheritance, Inherited, supervisor};
+use crate::failover::{Connection, Inherited, supervisor};
 use crate::fuse::requests::{Observer, Requests};
 use crate::fuse::session::Resumed;
 use crate::sys::mount;

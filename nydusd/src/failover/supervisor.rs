@@ -18,7 +18,6 @@ use nydusd_api::holder::protocol_error;
 use serde::{Deserialize, Serialize};
 
 use super::{layout, layouts};
-use crate::sys::shared;
 
 const TIMEOUT: Duration = Duration::from_secs(4);
 

@@ -79,6 +79,8 @@ mod tests {
     use nydus_rafs::Ino;
     use proptest::prelude::*;
 
+    use nydusd_api::mount::fits_xino;
+
     use super::*;
     use crate::fuse::inodes::MountIndex;
 

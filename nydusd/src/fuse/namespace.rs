@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 
 use super::identity::Identity;
 use super::inodes::{EMPTY, MountIndex, NOXATTR, NodeId, ROOT, USERNS};
-use super::noxattr;
 use super::shared::borrowed::Borrowed;
 use super::shared::names::Names;
 use crate::instance::Instance;

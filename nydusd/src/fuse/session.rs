@@ -22,7 +22,7 @@ use super::NodeId;
 use super::filesystem::{Filesystem, Mode};
 use super::handles::Handles;
 use super::namespace::{Changed, Namespace};
-use super::noxattr::{self, Connection};
+use super::noxattr::Connection;
 use super::requests::{Requests, Unanswered};
 use super::slot::Slots;
 use crate::sys::{mount, own_mount};

@@ -100,8 +100,8 @@ fn count(cached: &CachedBlob, events: &[u8]) -> PrefetchMetrics {
 }
 
 #[cfg(test)]
-impl PrefetchMetrics {
-    pub(crate) fn of<'b>(blobs: impl IntoIterator<Item = &'b Arc<Fetcher>>) -> Self {
+impl History {
+    pub(crate) fn metrics_of<'b>(blobs: impl IntoIterator<Item = &'b Arc<Fetcher>>) -> PrefetchMetrics {
         let mut history = History::default();
         history.update(blobs);
         history.metrics()

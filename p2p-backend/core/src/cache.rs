@@ -29,7 +29,7 @@ use nydus_scheduler::grid::MAX_PIECES;
 
 /// The locks of the piece table; `tests/interleavings.rs` replaces them.
 mod sync {
-    pub use std::sync::{Mutex, MutexGuard, atomic};
+    pub(crate) use std::sync::{Mutex, MutexGuard, atomic};
 }
 
 /// Converts a piece index to the scheduler's type; none beyond the largest blob.

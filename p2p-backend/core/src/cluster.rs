@@ -50,26 +50,26 @@ use address::Addressing;
 pub use attestation::SignedAttestation;
 pub use config::Config;
 use discovery::Discovery;
-pub use forming::Formed;
+pub(crate) use forming::Formed;
 use forming::Forming;
 use gossip::Gossip;
-pub use gossip::{Audience, GossipError};
+pub(crate) use gossip::{Audience, GossipError};
 use identity::{Identity, IdentityError};
 use joining::{History, Joining};
 use key::{ClusterKeys, KeyError};
 use link::Linker;
 use mdns::Mdns;
-pub use member::Table;
+pub(crate) use member::Table;
 use member::{Member, Standing};
 use members::{Members, Start};
 use peer::Peer;
 use peer_cache::PeerCache;
 pub use pool::Answer;
 use pool::Pool;
-pub use pool::RequestError;
+pub(crate) use pool::RequestError;
 use problems::Problems;
 pub use records::Record;
-pub use records::Records;
+pub(crate) use records::Records;
 pub use routes::DocumentRequest;
 pub use routes::{PeerRoute, PeerRoutes};
 use sealed::{Opener, Sealer};
@@ -346,7 +346,12 @@ impl Node {
     }
 
     /// Sends an encoded piece request to a member, and calls `on_step` after each step of a handshake.
-    pub async fn request(&self, to: &Member, body: Bytes, on_step: link::OnStep<'_>) -> Result<Answer, RequestError> {
+    pub(crate) async fn request(
+        &self,
+        to: &Member,
+        body: Bytes,
+        on_step: link::OnStep<'_>,
+    ) -> Result<Answer, RequestError> {
         let own = || {
             self.table()
                 .iter()
@@ -390,13 +395,19 @@ impl Node {
     }
 
     /// Sends holder updates to a member.
-    pub async fn report(&self, to: &Member, report: Bytes) -> Result<(), RequestError> {
+    pub(crate) async fn report(&self, to: &Member, report: Bytes) -> Result<(), RequestError> {
         let mut answer = self.pool.report(to.peer(), to.address, report).await?;
         answer.whole(4096).await.map(drop)
     }
 
     /// Returns a member's answer of at most `limit` bytes.
-    pub async fn ask(&self, to: &Member, route: PeerRoute, body: Bytes, limit: usize) -> Result<Bytes, RequestError> {
+    pub(crate) async fn ask(
+        &self,
+        to: &Member,
+        route: PeerRoute,
+        body: Bytes,
+        limit: usize,
+    ) -> Result<Bytes, RequestError> {
         self.pool
             .ask(to.peer(), to.address, route, body)
             .await?

@@ -32,14 +32,14 @@ const CAUSES: [(ReadCause, &str); 7] = [
 
 /// Labels: request kind and response status.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct ResponseLabels {
+pub struct ResponseLabels {
     pub kind: &'static str,
     pub code: u16,
 }
 
 /// Label: the source of bytes or responses.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct SourceLabel {
+pub struct SourceLabel {
     pub source: &'static str,
 }
 
@@ -71,19 +71,19 @@ pub struct DocumentLabels {
 
 /// Label: the result of an authorization check.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct CheckLabel {
+pub struct CheckLabel {
     pub result: &'static str,
 }
 
 /// Label: a scheduler incident.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct IncidentLabel {
+pub struct IncidentLabel {
     pub event: &'static str,
 }
 
 /// Label: why the registry was read.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct CauseLabel {
+pub struct CauseLabel {
     cause: &'static str,
 }
 
@@ -111,8 +111,8 @@ macro_rules! metrics {
         #[derive(Debug, Default)]
         pub struct Metrics {
             registry: Registry,
-            pub waits: Waits,
-            $(pub(crate) $field: $type,)*
+            pub(crate) waits: Waits,
+            $(pub $field: $type,)*
         }
 
         impl Metrics {

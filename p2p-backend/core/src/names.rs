@@ -46,7 +46,7 @@ pub fn key(parts: &[&[u8]]) -> Key {
 pub struct Name {
     pub key: Key,
     pub text: String,
-    pub rank: Rank,
+    pub(crate) rank: Rank,
     /// A mark that is stored or sent as `is_public` may rest on a redirect, and is not read.
     #[serde(rename = "is_open")]
     pub is_public: bool,

@@ -53,7 +53,7 @@ pub struct Order {
     pub total: u64,
     pub parts: Vec<Part>,
     /// Pieces that a peer is known to hold are left out, and the others are in no hurry.
-    pub(crate) unless_held: bool,
+    pub unless_held: bool,
     /// The model that the further orders bring.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<Snapshot>,

@@ -20,7 +20,7 @@ const WHOLE: u32 = u32::MAX;
 
 /// Why a member has not answered; completes "it".
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unanswered {
+pub enum Unanswered {
     #[error("has left the cluster, or is down")]
     Gone,
     #[error("cannot be reached: {0}")]

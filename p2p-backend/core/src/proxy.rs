@@ -96,7 +96,7 @@ pub struct Proxy {
     pub records: Arc<PublicRecords>,
     pub realms: Realms,
     pub stale: Arc<StaleTags>,
-    pub pulls: Pulls,
+    pub(crate) pulls: Pulls,
     pub announcements: Announcements,
     manifests: Arc<Manifests>,
     outages: Arc<Outages>,

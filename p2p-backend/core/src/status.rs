@@ -83,7 +83,7 @@ pub struct Status {
 
 /// With all names, and without the private ones.
 #[derive(Debug)]
-pub(crate) struct Collected {
+pub struct Collected {
     pub full: Cluster,
     pub public: Cluster,
     pub unshared: Unshared,

@@ -21,7 +21,7 @@ pub(crate) struct Totals {
 
 impl Totals {
     /// Without a saved count, a new one begins.
-    pub async fn load(metrics: Arc<Metrics>, documents: Arc<Documents>) -> Arc<Self> {
+    pub(crate) async fn load(metrics: Arc<Metrics>, documents: Arc<Documents>) -> Arc<Self> {
         let saved = documents.get(key()).await.unwrap_or_default();
         let earlier = serde_json::from_slice(&saved.body).unwrap_or(Traffic {
             since: seconds_since_1970(),
@@ -35,7 +35,7 @@ impl Totals {
         })
     }
 
-    pub fn now(&self) -> Traffic {
+    pub(crate) fn now(&self) -> Traffic {
         let metrics = &self.metrics;
         let bytes = |source| metrics.bytes.get_or_create(&SourceLabel { source }).get();
         self.earlier.plus(Traffic {
@@ -50,7 +50,7 @@ impl Totals {
     }
 
     /// Keeps the count as a private document, if it has changed.
-    pub async fn save(&self) {
+    pub(crate) async fn save(&self) {
         let now = self.now();
         if std::mem::replace(&mut *lock(&self.saved), now) != now {
             let document = Document {

@@ -504,7 +504,7 @@ impl Driver {
     }
 
     /// Returns the blobs in flight.
-    pub fn fetching(&self) -> BTreeMap<Digest, BlobTransfer> {
+    pub(crate) fn fetching(&self) -> BTreeMap<Digest, BlobTransfer> {
         let state = self.state();
         let mut all = BTreeMap::<Digest, BlobTransfer>::new();
         for LocalReader { context, .. } in state.readers.values() {

@@ -41,12 +41,12 @@ use crate::origin;
 use crate::origin::Origin;
 use crate::origin::error::UpstreamError;
 use crate::settings::Settings;
-pub use answer::{Answer, content_range_of};
+pub(crate) use answer::{Answer, content_range_of};
 use answer::{Payload, partial};
 use challengers::Challengers;
 use link::{Link, Received};
 use links::Links;
-pub use probe::Anonymous;
+pub(crate) use probe::Anonymous;
 use probe::Probe;
 use registry::Registry;
 use spool::{Spool, Spools};
@@ -85,13 +85,13 @@ pub struct Call<'a> {
     pub accept: Option<&'a HeaderValue>,
     pub authorization: Option<&'a HeaderValue>,
     /// The caller may have a login to answer a challenge with.
-    pub(crate) has_own_login: bool,
+    pub has_own_login: bool,
     /// The caller is containerd, whose pulls reach the registry also while a refused password pauses.
-    pub(crate) is_containerd: bool,
+    pub is_containerd: bool,
     /// Only peers wait for it, whose callers may be containerd.
-    pub(crate) is_for_peers: bool,
+    pub is_for_peers: bool,
     /// Replaces the mirror's own.
-    pub(crate) user_agent: Option<&'a HeaderValue>,
+    pub user_agent: Option<&'a HeaderValue>,
     /// All of it, for a source.
     pub credential: Option<&'a origin::Credential>,
     /// Whether the caller wants the whole blob, which has a longer first-byte timeout.
@@ -99,19 +99,19 @@ pub struct Call<'a> {
     /// Replaces the registry's first-byte timeout.
     pub patience: Option<Duration>,
     /// Whether to accept the whole blob from a registry that ignores the range.
-    pub(crate) takes_all: bool,
+    pub takes_all: bool,
     /// The blob's size, if known.
     pub size: Option<u64>,
     /// Its answer authorizes the caller.
-    pub(crate) authorizes: bool,
+    pub authorizes: bool,
     /// No earlier grant will do for that, here or at an upstream mirror.
     pub revalidates: bool,
     /// A mirror must ask its own upstream, whatever it has cached.
     pub confirms: bool,
     /// Without `authorization`, the mirror answers the registry's challenge itself.
-    pub(crate) as_mirror: bool,
+    pub as_mirror: bool,
     /// The mirrors that the request came through.
-    pub(crate) hops: &'a [String],
+    pub hops: &'a [String],
 }
 
 /// Whatever bytes are read from: a registry, a mirror, a hub, an index or a file server.

@@ -17,10 +17,18 @@ use inflight::{End, FetchGroup, Step};
 use pieces::{PIECE, PieceClaim, PieceLookup, PieceSource, Sum, Table};
 
 #[path = "../src/cache/inflight.rs"]
-#[expect(dead_code, reason = "what the table does not need is not tried here")]
+#[expect(
+    dead_code,
+    unreachable_pub,
+    reason = "what the table does not need is not tried here"
+)]
 mod inflight;
 #[path = "../src/cache/pieces.rs"]
-#[expect(dead_code, reason = "what only a blob on the disk needs is not tried here")]
+#[expect(
+    dead_code,
+    unreachable_pub,
+    reason = "what only a blob on the disk needs is not tried here"
+)]
 mod pieces;
 
 mod sync {

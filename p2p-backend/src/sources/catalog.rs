@@ -160,7 +160,7 @@ impl Catalog {
     pub(crate) fn locate(&self, name: &str, locator: &str) -> Option<Located> {
         let source = self.named(name).ok()?;
         match source.kind {
-            Kind::HuggingFace => hub::split(locator).map(Located::InRepository),
+            Kind::HuggingFace => hub::front::split(locator).map(Located::InRepository),
             Kind::PyPi => Some(Located::Package),
             Kind::Files => Some(Located::File(source.url(locator, None))),
         }
@@ -174,7 +174,7 @@ impl Catalog {
         revision: &str,
         credential: &Credential,
     ) -> Result<(String, Vec<Listed>), Failure> {
-        Box::pin(hub::list(self.endpoint(name)?, repository, revision, credential)).await
+        Box::pin(hub::front::list(self.endpoint(name)?, repository, revision, credential)).await
     }
 
     /// Returns the files below `prefix`, which ends with a slash unless it is empty. Also returns the keys that cannot

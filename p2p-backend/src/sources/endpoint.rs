@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
+use crate::sources::{files, hub, packages};
 use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
@@ -30,7 +31,7 @@ use nydus_backend_core::transfer::range_reader::RangeReader;
 use nydus_backend_core::transfer::readers::PieceSubscriptions;
 use nydus_backend_core::transfer::verification::Verification;
 use nydus_backend_core::transfer::{Driver, leftovers};
-use nydus_backend_core::upstream::{Upstreams, files, index};
+use nydus_backend_core::upstream::Upstreams;
 use nydus_registry::http::BULK;
 use nydus_registry::registry::head::length;
 use nydus_scheduler::grid::{MAX_PIECES, PIECE};
@@ -45,7 +46,6 @@ use super::samples::{self, CachedCopy};
 use super::slow_resume::{SlowResume, Trickle};
 use super::uncached::Reason;
 use crate::sources::hub::deliveries;
-use crate::sources::hub::front;
 use crate::sources::source::client::{KEPT_HEADERS, Outgoing};
 use crate::sources::source::question::{Validation, successful};
 use crate::sources::source::{Source, file_name, path};
@@ -108,7 +108,7 @@ fn if_range_holds(request: &Request, answer: &Response) -> bool {
 
 /// Serves the files of one source.
 #[derive(Debug)]
-pub(super) struct Endpoint {
+pub(crate) struct Endpoint {
     driver: Arc<Driver>,
     store: Arc<Store>,
     upstreams: Arc<Upstreams>,
@@ -296,7 +296,7 @@ impl Endpoint {
             return Ok(None);
         }
         let known = Some(file.document.clone());
-        let (document, credential) = hub::describe(
+        let (document, credential) = hub::front::describe(
             &self.source,
             &file.locator,
             &request.credential,
@@ -609,9 +609,9 @@ impl Endpoint {
             return Err(Failure::Path);
         }
         let (document, credential) = match self.source.kind {
-            Kind::HuggingFace => hub::describe(&self.source, locator, credential, validation, None).await?,
+            Kind::HuggingFace => hub::front::describe(&self.source, locator, credential, validation, None).await?,
             Kind::PyPi => (
-                index::describe_file(&self.source, locator, credential, validation).await?,
+                packages::describe_file(&self.source, locator, credential, validation).await?,
                 credential.clone(),
             ),
             Kind::Files => (
@@ -663,7 +663,7 @@ impl Endpoint {
 
     /// Records what the operator calls a file: its model, its URL, or its group.
     pub(super) fn note_name(&self, locator: &str, object: Object, size: u64, is_public: bool) {
-        let name = match (self.source.kind, hub::split(locator)) {
+        let name = match (self.source.kind, hub::front::split(locator)) {
             (Kind::HuggingFace, Some([repository, revision, _])) => (
                 format!(
                     "hf://{repository}@{}",

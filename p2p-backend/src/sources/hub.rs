@@ -16,7 +16,7 @@ pub(crate) mod tree;
 use std::time::Instant;
 
 use http::header::ETAG;
-use http::{HeaderValue, Method, StatusCode};
+use http::{Method, StatusCode};
 use nydus_backend_core::cache::document::Document;
 use nydus_backend_core::origin::Credential;
 use nydus_backend_core::upstream::consent::may_be_message;

@@ -11,7 +11,7 @@ use super::endpoint::Endpoint;
 use super::request::Request;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Reason {
+pub(crate) enum Reason {
     NoEtag,
     NoLength,
     TooLarge,

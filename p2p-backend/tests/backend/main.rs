@@ -31,6 +31,8 @@ mod wrong_answer;
 
 #[path = "../../../common/registry/tests/client/child.rs"]
 mod child;
+#[path = "../../../common/registry/tests/client/objects.rs"]
+mod objects;
 #[path = "../../../common/registry/tests/client/reader.rs"]
 #[expect(dead_code, reason = "the rest serves the tests of the registry client")]
 mod reader;

@@ -80,7 +80,7 @@ impl Credentials {
     /// Returns the backend section of the image that the daemon `name` has at `mountpoint`, with a credential that was
     /// not rejected if there is one; `None` if there is no such image.
     pub(crate) async fn renew(self: &Arc<Self>, name: String, mountpoint: String) -> Result<Option<Value>> {
-        let mut backoff = Backoff::new();
+        let mut backoff = Backoff::default();
         let renewal = loop {
             let asked = (name.clone(), mountpoint.clone());
             match blocking::on(self, move |this| this.find_renewal(&asked.0, &asked.1)).await? {
@@ -173,7 +173,7 @@ impl Credentials {
         };
 
         // A credential provider may fail or lag for a while, so a search that finds nothing is repeated.
-        let mut backoff = Backoff::new();
+        let mut backoff = Backoff::default();
         loop {
             let Some(choice) = blocking::on(self, lookup.clone()).await? else {
                 return Ok(None);

@@ -15,7 +15,7 @@ use nydus_node::jobs;
 use nydus_node::labels::{self, Labels};
 use nydus_node::template::{MIRROR_HEADER, backend_text};
 use nydus_registry::BackendKind;
-use nydus_registry::config::MirrorConfig;
+use nydus_registry::config::MirrorEntry;
 use nydus_registry::hosts::{self, Host};
 use nydus_registry::http::{Pools, Timeouts, Tls};
 use nydus_registry::registry::{Client, ClientOptions, Reference, RegistryError, Scheme, headers};
@@ -36,7 +36,7 @@ type ProbeResult = Shared<BoxFuture<'static, bool>>;
 pub(crate) struct TlsProbe {
     /// False if the template allows plain HTTP or uses a proxy.
     enabled: bool,
-    mirrors: Vec<MirrorConfig>,
+    mirrors: Vec<MirrorEntry>,
     results: Mutex<HashMap<String, ProbeResult>>,
     pools: Pools,
     timeout: Duration,
@@ -105,7 +105,7 @@ impl TlsProbe {
     }
 }
 
-async fn is_unreadable(host: String, mirrors: Vec<MirrorConfig>, pools: Pools) -> bool {
+async fn is_unreadable(host: String, mirrors: Vec<MirrorEntry>, pools: Pools) -> bool {
     if !is_plain(host.clone(), pools.clone()).await {
         return false;
     }
@@ -122,7 +122,7 @@ async fn is_unreadable(host: String, mirrors: Vec<MirrorConfig>, pools: Pools) -
 }
 
 /// Whether the mirror responds that it does not serve this registry.
-async fn rejects(mut mirror: MirrorConfig, registry: &str, pools: Pools) -> anyhow::Result<bool> {
+async fn rejects(mut mirror: MirrorEntry, registry: &str, pools: Pools) -> anyhow::Result<bool> {
     let url = mirror.url().map_err(anyhow::Error::msg)?;
     mirror
         .headers

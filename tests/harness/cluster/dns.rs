@@ -1,6 +1,6 @@
 //! A private DNS server for seed discovery.
 
-#[path = "../../../p2p-backend/src/cluster/discovery/tests/dns.rs"]
+#[path = "../../../p2p-backend/core/src/cluster/discovery/tests/dns.rs"]
 mod wire;
 
 use std::io;

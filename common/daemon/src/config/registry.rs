@@ -3,7 +3,7 @@
 //! Empty values are checked at mount time: a template has no host and no repository yet.
 
 use nydus_host::text::without_userinfo;
-use nydus_registry::config::{MirrorConfig, Registry};
+use nydus_registry::config::{MirrorEntry, Registry};
 
 use super::ConfigError;
 
@@ -49,7 +49,7 @@ pub(super) fn check(registry: &Registry, at: &str) -> Result<(), ConfigError> {
     check_mirrors(&registry.mirrors, at)
 }
 
-pub(super) fn check_mirrors(mirrors: &[MirrorConfig], at: &str) -> Result<(), ConfigError> {
+pub(super) fn check_mirrors(mirrors: &[MirrorEntry], at: &str) -> Result<(), ConfigError> {
     for (index, mirror) in mirrors.iter().enumerate() {
         let key = |key: &str| format!("{at}.mirrors[{index}].{key}");
         mirror.url().map_err(|why| ConfigError::key(key("host"), why))?;

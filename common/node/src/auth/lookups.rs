@@ -16,7 +16,7 @@ const CURRENT: Duration = Duration::from_secs(3);
 
 /// A question to one helper or provider.
 #[derive(Clone)]
-pub struct Lookup {
+pub(crate) struct Lookup {
     /// Equal for equal questions.
     pub key: String,
     pub run: Arc<dyn Fn() -> Answer + Send + Sync>,
@@ -24,7 +24,7 @@ pub struct Lookup {
 
 /// What asking again may bring if an answer has no new credential. The later, the longer that is worth waiting for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Outlook {
+pub enum Outlook {
     /// No program issues the credential, so only a person can replace it.
     #[default]
     Settled,
@@ -35,7 +35,7 @@ pub(super) enum Outlook {
 }
 
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(crate) struct Answer {
     pub found: Vec<ResolvedCredential>,
     pub(super) outlook: Outlook,
 }
@@ -53,7 +53,7 @@ impl Answer {
 }
 
 #[derive(Debug, Default)]
-pub struct Lookups {
+pub(crate) struct Lookups {
     runs: Mutex<HashMap<String, Run>>,
     ended: Condvar,
 }
@@ -78,7 +78,7 @@ enum Repeat {
 
 impl Lookups {
     /// Returns the first answer that is not `rejected`. Blocks until all have answered anew, but at most for `timeout`.
-    pub fn first(
+    pub(crate) fn first(
         self: &Arc<Self>,
         lookups: &[Lookup],
         rejected: &[ResolvedCredential],
@@ -88,7 +88,7 @@ impl Lookups {
     }
 
     /// Returns all answers that come within `timeout`, the latest first. Blocks.
-    pub fn all(self: &Arc<Self>, lookups: &[Lookup], timeout: Duration) -> (Vec<ResolvedCredential>, Outlook) {
+    pub(crate) fn all(self: &Arc<Self>, lookups: &[Lookup], timeout: Duration) -> (Vec<ResolvedCredential>, Outlook) {
         let mut all = Vec::new();
         let outcome = self.find(lookups, timeout, Repeat::UnlessSlow, |found| {
             all.retain(|other| other != found);

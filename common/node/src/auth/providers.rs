@@ -197,7 +197,7 @@ impl Providers {
     }
 
     /// Runs a provider although its last response is cached: a password may end before that does.
-    pub fn renew(&self, provider: &Provider, image: &str) -> Answer {
+    pub(super) fn renew(&self, provider: &Provider, image: &str) -> Answer {
         match self.ask(provider, image) {
             Some(accounts) => Answer::issued(credentials(accounts, image)),
             None => {

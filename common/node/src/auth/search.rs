@@ -162,6 +162,7 @@ pub fn latest(
 }
 
 /// Paces the repetitions of one step, each on a copy of the same [`Search`].
+#[derive(Debug)]
 pub struct Backoff {
     began: Instant,
     pauses: backoff::Backoff,
@@ -169,15 +170,17 @@ pub struct Backoff {
     patience: Duration,
 }
 
-impl Backoff {
-    pub fn new() -> Self {
+impl Default for Backoff {
+    fn default() -> Self {
         Self {
             began: Instant::now(),
             pauses: doubling((MIN_PAUSE, MAX_PAUSE)),
             patience: Duration::ZERO,
         }
     }
+}
 
+impl Backoff {
     /// Returns whether to repeat the step that `search` has just taken, after a pause if so.
     pub async fn repeats(&mut self, search: &Search) -> bool {
         self.patience = self.patience.max(search.patience);
@@ -228,10 +231,10 @@ mod tests {
         ] {
             let mut search = Search::default();
             search.give_up(outlook);
-            assert_eq!(Backoff::new().repeats(&search).await, is_program);
+            assert_eq!(Backoff::default().repeats(&search).await, is_program);
             assert_eq!(search.failure().contains("provider"), is_program);
             search.give_up(outlook);
-            assert!(!Backoff::new().repeats(&search).await);
+            assert!(!Backoff::default().repeats(&search).await);
         }
     }
 }

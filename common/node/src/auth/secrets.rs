@@ -30,7 +30,7 @@ const MAX_FORMER: usize = 32;
 
 /// The accounts of all pull Secrets, in memory only.
 #[derive(Debug, Default)]
-pub(crate) struct Secrets(Mutex<HashMap<Key, Accounts>>);
+pub struct Secrets(Mutex<HashMap<Key, Accounts>>);
 
 /// Type, namespace and name.
 type Key = (&'static str, String, String);

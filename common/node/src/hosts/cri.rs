@@ -34,8 +34,8 @@ const TRANSFER: &str = "io.containerd.transfer.v1.local";
 pub struct Cri {
     pub config_path: String,
     /// By registry or `*`. This and `tls` are the older form of `hosts.toml`.
-    pub mirrors: BTreeMap<String, Mirrors>,
-    pub configs: BTreeMap<String, HostConfig>,
+    pub(super) mirrors: BTreeMap<String, Mirrors>,
+    pub(super) configs: BTreeMap<String, HostConfig>,
     /// Sent to every registry.
     pub headers: BTreeMap<String, Vec<String>>,
     /// The `config_path` of the transfer service.
@@ -52,20 +52,20 @@ pub struct Cri {
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Mirrors {
-    pub endpoint: Vec<String>,
+pub(super) struct Mirrors {
+    pub(super) endpoint: Vec<String>,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct HostConfig {
-    pub auth: Account,
-    pub tls: Option<Tls>,
+    pub(super) auth: Account,
+    pub(super) tls: Option<Tls>,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Account {
+pub(super) struct Account {
     username: String,
     password: String,
     identitytoken: String,
@@ -74,11 +74,11 @@ pub struct Account {
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Tls {
+pub(super) struct Tls {
     pub(super) insecure_skip_verify: bool,
-    pub ca_file: String,
+    pub(super) ca_file: String,
     pub(super) cert_file: String,
-    pub key_file: String,
+    pub(super) key_file: String,
 }
 
 impl Account {

@@ -9,7 +9,7 @@ use super::section;
 use crate::docker::{Docker, HUB};
 
 /// Returns the hosts of each registry for which Docker has a setting. `folders` are those of its `certs.d`. Blocks.
-pub fn hosts_of(docker: &mut Docker, folders: &Hosts) -> BTreeMap<String, Vec<Host>> {
+pub(crate) fn hosts_of(docker: &mut Docker, folders: &Hosts) -> BTreeMap<String, Vec<Host>> {
     let mut table = folders.registries.clone();
     // Docker ignores `daemon.json` for a registry whose `hosts.toml` names further hosts.
     let only_host = |name: &str| match folders.entry(name).map(Vec::as_slice) {
@@ -50,7 +50,7 @@ pub fn hosts_of(docker: &mut Docker, folders: &Hosts) -> BTreeMap<String, Vec<Ho
     table
 }
 
-pub fn insecure(host: Host) -> Host {
+pub(crate) fn insecure(host: Host) -> Host {
     Host {
         skip_verify: true,
         has_either_scheme: true,
@@ -67,7 +67,7 @@ pub(super) fn has_local_mirror(table: &BTreeMap<String, Vec<Host>>) -> bool {
 }
 
 /// Returns containerd's hosts, continued with Docker's. containerd's proxy stays if it has one.
-pub fn join(containerd: &Hosts, docker: BTreeMap<String, Vec<Host>>, proxy: &ProxyVariables) -> Hosts {
+pub(crate) fn join(containerd: &Hosts, docker: BTreeMap<String, Vec<Host>>, proxy: &ProxyVariables) -> Hosts {
     let mut joined = containerd.clone();
     for (name, theirs) in docker {
         let mut hosts = containerd.entry(&name).cloned().unwrap_or_default();

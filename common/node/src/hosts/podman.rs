@@ -9,9 +9,9 @@ use serde::Deserialize;
 use super::docker::insecure;
 
 /// Shoal's entries in `registries.conf`. They repeat the operator's `insecure`.
-pub const DROP_IN: &str = "/etc/containers/registries.conf.d/zz-shoal.conf";
+pub(crate) const DROP_IN: &str = "/etc/containers/registries.conf.d/zz-shoal.conf";
 /// For a registry, they read the first folder that exists.
-pub const CERTS: &str = "/etc/containers/certs.d:/etc/docker/certs.d";
+pub(crate) const CERTS: &str = "/etc/containers/certs.d:/etc/docker/certs.d";
 
 #[derive(Deserialize)]
 struct DropIn {
@@ -27,7 +27,7 @@ struct Entry {
 }
 
 /// Returns the host of each registry in `drop_in` that has a setting. `folders` are those of [`CERTS`].
-pub fn hosts_of(drop_in: &str, folders: &Hosts) -> anyhow::Result<BTreeMap<String, Vec<Host>>> {
+pub(crate) fn hosts_of(drop_in: &str, folders: &Hosts) -> anyhow::Result<BTreeMap<String, Vec<Host>>> {
     let mut table = BTreeMap::new();
     for entry in text::from_toml::<DropIn>(drop_in)?.registry {
         // A `hosts.toml` in such a folder is another engine's.

@@ -26,7 +26,7 @@ pub struct Runtime {
 /// The keys of containerd's own snapshotter.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Overlayfs {
+pub struct Overlayfs {
     pub mount_options: Vec<String>,
     pub upperdir_label: bool,
     pub sync_remove: bool,

@@ -20,7 +20,7 @@ pub(super) struct Section {
 }
 
 /// Returns the `host` tables in their order, and last the top of the file.
-pub fn parse(content: &str, folder: &Path) -> Result<Vec<Section>> {
+pub(crate) fn parse(content: &str, folder: &Path) -> Result<Vec<Section>> {
     // The message of this parser does not quote the file, which may hold a password. The other keeps the order.
     text::from_toml::<toml::Table>(content)?;
     let file: DocumentMut = content.parse()?;
@@ -99,7 +99,7 @@ fn set_capabilities(host: &mut Host, table: &dyn TableLike) -> Result<()> {
 }
 
 /// Returns scheme, host, port and path of an address, without a slash at the end.
-pub fn root(address: &str) -> Result<String> {
+pub(crate) fn root(address: &str) -> Result<String> {
     let url = if address.contains("://") {
         Url::parse(address)
     } else {

@@ -34,6 +34,7 @@ const CHECKING_BLOBS: &str = "checking its blobs; `nydusify index` restores thos
 pub type Signers = BTreeSet<String>;
 
 /// What an artifact says about an image, with valid signatures.
+#[derive(Debug)]
 pub struct Signed {
     pub layers: Vec<Layer>,
     pub signers: Signers,

@@ -6,7 +6,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-use super::{BackendKind, ConfigError, LocalFs, MirrorConfig, Proxy, Registry, read};
+use super::{BackendKind, ConfigError, LocalFs, MirrorEntry, Proxy, Registry, read};
 use crate::http::is_loopback;
 
 /// A blob backend and its settings.
@@ -137,7 +137,7 @@ pub struct Store {
     /// A proxy in front of the store.
     pub proxy: Proxy,
     /// Mirrors, tried in order before the store. The path of a mirror's `host` stands for the root of the bucket.
-    pub mirrors: Vec<MirrorConfig>,
+    pub mirrors: Vec<MirrorEntry>,
 }
 
 impl Store {

@@ -11,7 +11,7 @@ use super::RouteOptions;
 use super::health::Health;
 use super::host::HostAccess;
 use super::source::{Common, Kind, RouteSource};
-use crate::config::{MirrorConfig, Registry, parse_url};
+use crate::config::{MirrorEntry, Registry, parse_url};
 use crate::credentials::Credential;
 use crate::hosts::{Host, Hosts, is_same_host};
 use crate::http::{Proxy, authority, is_loopback};
@@ -113,7 +113,7 @@ impl Setup {
         Ok(Lineup { all, origin })
     }
 
-    pub(super) fn mirror_at(&self, host: &str) -> Option<&MirrorConfig> {
+    pub(super) fn mirror_at(&self, host: &str) -> Option<&MirrorEntry> {
         self.config
             .mirrors
             .iter()
@@ -192,7 +192,7 @@ impl Setup {
 
 /// Creates the source for a mirror of `origin`, which is a registry or an object store.
 fn open_mirror(
-    mirror: &MirrorConfig,
+    mirror: &MirrorEntry,
     config: &Registry,
     origin: &Client,
     mut options: ClientOptions,

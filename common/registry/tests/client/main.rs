@@ -4,6 +4,7 @@
 
 mod auth;
 mod blobs;
+#[expect(dead_code, reason = "the rest serves the tests of the mirror")]
 mod child;
 mod credentials;
 mod damage;
@@ -12,6 +13,7 @@ mod dns;
 mod docker_registry;
 mod http2;
 mod manifests;
+mod objects;
 mod reader;
 mod routes;
 #[expect(dead_code, reason = "the rest serves the tests of the mirror")]

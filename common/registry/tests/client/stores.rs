@@ -2,10 +2,8 @@
 //! credential chain.
 
 use std::net::Ipv4Addr;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::TryStreamExt as _;
 use nydus_rafs::BlobId;
 use nydus_registry::store::Bucket as Client;
 use nydus_registry::{Backend, Route, RouteOptions, SourceError, Urgency};
@@ -16,23 +14,13 @@ use nydus_test_support::stores::bucket::{Bucket, Key, REGION};
 use nydus_test_support::stores::signature::Signature;
 use serde_json::{Value, json};
 
+use crate::objects::{get, put, route, with};
+
 /// Three parts, of which the last is short.
 const LARGE: u64 = (32 << 20) + 17;
 
-pub(crate) fn with(mut table: Value, changes: Value) -> Value {
-    table
-        .as_object_mut()
-        .unwrap()
-        .extend(changes.as_object().unwrap().clone());
-    table
-}
-
 fn client(kind: &str, table: &Value) -> Client {
     Client::parse(kind, &table.to_string()).unwrap()
-}
-
-pub(crate) fn route(kind: &str, table: Value) -> Route {
-    Route::open(&Backend::from_parts(kind, table).unwrap(), RouteOptions::default()).unwrap()
 }
 
 fn blob() -> BlobId {
@@ -41,29 +29,6 @@ fn blob() -> BlobId {
 
 async fn read(route: &Route) -> Result<bytes::Bytes, SourceError> {
     route.read(&blob(), 2..5, Urgency::Demand).await
-}
-
-pub(crate) async fn put(client: &Client, name: &str, bytes: &[u8]) -> Result<(), String> {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let stored = AtomicU64::new(0);
-    std::fs::write(&file, bytes).unwrap();
-    let count = |bytes| _ = stored.fetch_add(bytes, Ordering::Relaxed);
-    client
-        .put(name, file.path(), &count)
-        .await
-        .map_err(|error| error.to_string())?;
-    assert_eq!(stored.into_inner(), bytes.len() as u64);
-    Ok(())
-}
-
-pub(crate) async fn get(client: &Client, name: &str) -> Vec<u8> {
-    let size = client.size(name).await.unwrap().unwrap();
-    client
-        .pieces(name, size)
-        .try_collect::<Vec<_>>()
-        .await
-        .unwrap()
-        .concat()
 }
 
 /// The mocks are the judges of the client's signatures, and the examples of the providers' manuals are the judges of

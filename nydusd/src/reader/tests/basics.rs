@@ -329,7 +329,7 @@ fn removal_spares_open_blobs() {
         "upstream's",
     )
     .unwrap();
-    let [usage] = &crate::cache::usage(dir.path()).unwrap()[..] else {
+    let [usage] = &nydusd_api::cache_files::usage(dir.path()).unwrap()[..] else {
         panic!("one blob expected")
     };
     assert_eq!((usage.blob.as_str(), usage.files.len()), (sample.info.id.as_str(), 4));

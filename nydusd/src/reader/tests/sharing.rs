@@ -175,7 +175,7 @@ fn second_process_gets_separate_copy() {
     sample.check(&one, 0..sample.len());
     sample.check(&two, 0..sample.len());
     assert!(two.file_names()[0].ends_with(".blob.data.1"), "{:?}", two.file_names());
-    assert!(!crate::cache::usage(dir.path()).unwrap()[0].remove().unwrap());
+    assert!(!nydusd_api::cache_files::usage(dir.path()).unwrap()[0].remove().unwrap());
     a.end(vec![one]);
     let c = Fixture::new(dir.path(), exact(), Fake::default());
     let three = c.open(&sample);

@@ -14,7 +14,7 @@ use crate::prefetch::forecast::MissKind;
 use crate::prefetch::image::BlobRange;
 use crate::prefetch::readahead::rest_of_file;
 use crate::prefetch::related::fetcher::{BUDGET, RelatedFetcher, Relation, peek};
-use crate::prefetch::{PrefetchMetrics, startup};
+use crate::prefetch::startup;
 
 fn chunks(blob: &BlobReader, at: impl IntoIterator<Item = usize>) -> Vec<ChunkRef> {
     at.into_iter().map(|at| (blob.fetcher.clone(), at)).collect()
@@ -118,7 +118,7 @@ fn startup_is_ordered_and_counted() {
             .is_some()
     );
     let bytes = |at: &[usize]| at.iter().map(|at| blob.view().span_len([*at])).sum::<u64>();
-    let sums = PrefetchMetrics::of([&blob.fetcher]);
+    let sums = crate::prefetch::History::metrics_of([&blob.fetcher]);
     assert_eq!([sums.hit_chunks, sums.unused_chunks, sums.missed_chunks], [2, 3, 1]);
     assert_eq!(
         [sums.hit_bytes, sums.unused_bytes, sums.missed_bytes],
@@ -305,7 +305,7 @@ fn related_files_respect_budget() {
             .block_on(peek(&range(sample.chunks[29].plain.clone()))),
         None
     );
-    assert_eq!(PrefetchMetrics::of([&blob.fetcher]).hit_chunks, 0);
+    assert_eq!(crate::prefetch::History::metrics_of([&blob.fetcher]).hit_chunks, 0);
 }
 
 #[test]

@@ -48,7 +48,7 @@ pub(super) struct Measurement {
 
 /// The space of one data directory. A method that does not say that it blocks uses the last measurement.
 #[derive(Debug)]
-pub(crate) struct Accounting {
+pub struct Accounting {
     data_dir: Arc<DataDir>,
     dir: Arc<BlobDir>,
     pub limits: Limits,
@@ -71,7 +71,7 @@ pub(crate) struct Accounting {
 }
 
 impl Accounting {
-    pub fn new(data_dir: Arc<DataDir>, dir: Arc<BlobDir>, limits: Limits) -> Self {
+    pub(crate) fn new(data_dir: Arc<DataDir>, dir: Arc<BlobDir>, limits: Limits) -> Self {
         let unmeasured = Account {
             limits,
             space: Space::default(),

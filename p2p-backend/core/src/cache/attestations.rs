@@ -32,7 +32,7 @@ const RECORD: u64 = 96;
 
 /// Stands for this node's signature of `sum`. No peer can send it: the second half of a valid signature is a number
 /// below the order of the group.
-pub fn unsigned(sum: [u8; 32]) -> SignedAttestation {
+pub(crate) fn unsigned(sum: [u8; 32]) -> SignedAttestation {
     let mut signature = [0xff; 64];
     signature[..32].copy_from_slice(&sum);
     SignedAttestation {
@@ -51,7 +51,7 @@ pub(crate) struct Attestations {
 }
 
 impl Attestations {
-    pub fn new(dir: &Path) -> Self {
+    pub(crate) fn new(dir: &Path) -> Self {
         Self {
             dir: dir.to_owned(),
             known: Mutex::default(),
@@ -68,13 +68,13 @@ impl Attestations {
     }
 
     /// Records an attestation in memory.
-    pub fn note(&self, digest: &Digest, piece: u32, signed: SignedAttestation) {
+    pub(crate) fn note(&self, digest: &Digest, piece: u32, signed: SignedAttestation) {
         self.known().entry(*digest).or_default().insert(piece, signed);
         self.noted.notify_waiters();
     }
 
     /// Waits until a piece is attested.
-    pub async fn wait(&self, digest: &Digest, piece: u32) -> SignedAttestation {
+    pub(crate) async fn wait(&self, digest: &Digest, piece: u32) -> SignedAttestation {
         loop {
             let mut noted = pin!(self.noted.notified());
             noted.as_mut().enable();
@@ -85,12 +85,12 @@ impl Attestations {
         }
     }
 
-    pub fn get(&self, digest: &Digest, piece: u32) -> Option<SignedAttestation> {
+    pub(crate) fn get(&self, digest: &Digest, piece: u32) -> Option<SignedAttestation> {
         self.known().get(digest)?.get(&piece).copied()
     }
 
     /// Persists the attestation of a stored piece. Blocks.
-    pub fn keep(&self, digest: &Digest, piece: u32) {
+    pub(crate) fn keep(&self, digest: &Digest, piece: u32) {
         let Some(signed) = self.get(digest, piece) else { return };
         let write = || {
             let file = private::options()
@@ -106,7 +106,7 @@ impl Attestations {
         }
     }
 
-    pub fn forget(&self, digest: &Digest, piece: u32) {
+    pub(crate) fn forget(&self, digest: &Digest, piece: u32) {
         if let Some(pieces) = self.known().get_mut(digest) {
             pieces.remove(&piece);
         }
@@ -133,7 +133,7 @@ impl Attestations {
     ///
     /// This node signs the pieces of a blob that has matched its digest (`sealed`), and those that it has read
     /// alone. Others need a valid stored signature.
-    pub fn restore(&self, pin: &Pin, identity: &Identity) -> Option<Event> {
+    pub(crate) fn restore(&self, pin: &Pin, identity: &Identity) -> Option<Event> {
         let digest = pin.digest();
         let (sums, sealed) = pin.inventory();
         let records = if sealed {

@@ -15,7 +15,7 @@ use super::index::Index;
 const PATIENCE: Stamp = 60_000_000;
 
 #[derive(Debug, Default)]
-pub struct Awaited(Vec<Model>);
+pub(crate) struct Awaited(Vec<Model>);
 
 #[derive(Debug)]
 struct Model {
@@ -26,16 +26,16 @@ struct Model {
 
 impl Awaited {
     /// Adds a model by the sizes of its files.
-    pub fn insert(&mut self, blobs: HashMap<Digest, u64>, now: Stamp) {
+    pub(crate) fn insert(&mut self, blobs: HashMap<Digest, u64>, now: Stamp) {
         self.0.push(Model { blobs, last_read: now });
     }
 
-    pub fn contains(&self, digest: &Digest) -> bool {
+    pub(crate) fn contains(&self, digest: &Digest) -> bool {
         self.0.iter().any(|model| model.blobs.contains_key(digest))
     }
 
     /// Returns the bytes that the models take in the mirror's cache once it has them.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         let distinct: HashMap<_, _> = self.0.iter().flat_map(|model| &model.blobs).collect();
         distinct.into_values().sum()
     }

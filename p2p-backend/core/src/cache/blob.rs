@@ -57,7 +57,7 @@ pub enum Access {
 
 /// A blob in the cache.
 #[derive(Debug, derive_more::Deref)]
-pub(crate) struct Blob {
+pub struct Blob {
     digest: Digest,
     #[deref]
     table: Arc<Table>,
@@ -117,7 +117,7 @@ pub(crate) enum Verdict {
 
 impl Blob {
     /// Creates a blob with no pieces.
-    pub fn create(dir: &Arc<BlobDir>, digest: Digest, size: u64) -> Self {
+    pub(crate) fn create(dir: &Arc<BlobDir>, digest: Digest, size: u64) -> Self {
         let map = Map {
             size,
             sums: vec![None; usize::try_from(size.div_ceil(PIECE)).unwrap_or(0)],
@@ -301,7 +301,7 @@ impl Blob {
 
     /// Stores a fully received piece with blocking I/O, together with what `also` writes for it. Returns the claim if
     /// that fails.
-    pub fn commit(
+    pub(crate) fn commit(
         &self,
         claim: PieceClaim,
         source: PieceSource,
@@ -412,7 +412,7 @@ impl Blob {
     }
 
     /// Drops all pieces and returns them. Blocks.
-    pub fn clear(&self, disposal: Disposal) -> Vec<u64> {
+    pub(crate) fn clear(&self, disposal: Disposal) -> Vec<u64> {
         let _alone = write_lock(&self.writing);
         self.remove_all(disposal)
     }
@@ -503,7 +503,7 @@ impl Blob {
     }
 
     #[cfg(test)]
-    pub fn prove(&self) -> Verdict {
+    pub(crate) fn prove(&self) -> Verdict {
         self.prove_until(|| false)
     }
 

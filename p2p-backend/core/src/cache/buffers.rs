@@ -24,7 +24,7 @@ pub(super) fn filled<E>(length: usize, fill: impl FnOnce(&mut [u8]) -> Result<()
 
 /// Returns a piece in one buffer. Its segments are copied, because each would keep the whole receive buffer of its
 /// connection in memory.
-pub fn joined(segments: &[Bytes]) -> Bytes {
+pub(crate) fn joined(segments: &[Bytes]) -> Bytes {
     if let [whole] = segments
         && whole.len() as u64 == PIECE
     {
@@ -38,7 +38,7 @@ pub fn joined(segments: &[Bytes]) -> Bytes {
 }
 
 /// Returns a part of a piece, without a copy unless many callers are slow.
-pub fn part(piece: &Bytes, within: Range<usize>) -> Bytes {
+pub(crate) fn part(piece: &Bytes, within: Range<usize>) -> Bytes {
     match SHARED_PARTS.try_acquire() {
         Ok(permit) => Bytes::from_owner(SharedPart {
             bytes: piece.slice(within),

@@ -35,7 +35,7 @@ const SUM: usize = 32;
 const BLOCK: u64 = 4096;
 
 #[derive(Debug)]
-pub(crate) struct DocumentStore {
+pub struct DocumentStore {
     store: Arc<Store>,
     dir: PathBuf,
     index: Mutex<Index>,

@@ -55,7 +55,7 @@ pub(super) struct Load {
 ///    everything else;
 /// 2. of blobs that are not being read;
 /// 3. of any blob, if the hard limit is still exceeded.
-pub fn choose(mut candidates: Vec<Candidate>, load: Load, budget: Budget, slack: u64) -> Vec<Candidate> {
+pub(crate) fn choose(mut candidates: Vec<Candidate>, load: Load, budget: Budget, slack: u64) -> Vec<Candidate> {
     candidates.sort_unstable_by_key(|candidate| (candidate.last_read, candidate.piece));
     let mut used = load.used;
     let mut chosen = Vec::new();
@@ -97,7 +97,7 @@ pub(super) struct Evicted {
 }
 
 impl Evicted {
-    pub fn insert(&mut self, digest: &Digest, piece: u64) {
+    pub(crate) fn insert(&mut self, digest: &Digest, piece: u64) {
         if self.newer.len() >= REMEMBERED {
             self.older = std::mem::take(&mut self.newer);
         }
@@ -105,7 +105,7 @@ impl Evicted {
     }
 
     /// Returns whether the piece was among them.
-    pub fn remove(&mut self, digest: &Digest, piece: u64) -> bool {
+    pub(crate) fn remove(&mut self, digest: &Digest, piece: u64) -> bool {
         let hash = self.hasher.hash_one((digest, piece));
         self.newer.remove(&hash) | self.older.remove(&hash)
     }

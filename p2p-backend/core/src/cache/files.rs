@@ -55,7 +55,7 @@ pub(super) fn allocated(path: &Path) -> u64 {
 }
 
 /// Whether a blob has no file but its data.
-pub fn is_small(digest: Digest, size: u64) -> bool {
+pub(crate) fn is_small(digest: Digest, size: u64) -> bool {
     size <= PIECE && Object(digest).has_hash()
 }
 
@@ -84,7 +84,7 @@ pub(crate) struct BlobDir {
 }
 
 impl BlobDir {
-    pub fn new(path: PathBuf) -> Arc<Self> {
+    pub(crate) fn new(path: PathBuf) -> Arc<Self> {
         let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(soft, _)| soft);
         let max_open = (descriptors / 12).clamp(1, MAX_OPEN) as usize;
         let (cached, allocated, lost_files, recent, open) = Default::default();
@@ -102,11 +102,11 @@ impl BlobDir {
     }
 
     /// Returns the time, which never goes back while the process runs.
-    pub fn now(&self) -> Stamp {
+    pub(crate) fn now(&self) -> Stamp {
         self.epoch.1 + self.epoch.0.elapsed().as_micros() as Stamp
     }
 
-    pub fn file(&self, digest: &Digest, extension: &str) -> PathBuf {
+    pub(crate) fn file(&self, digest: &Digest, extension: &str) -> PathBuf {
         self.path.join(format!("{digest}.{extension}"))
     }
 
@@ -126,7 +126,7 @@ impl BlobDir {
     }
 
     /// Removes the files of a blob.
-    pub fn remove(&self, digest: &Digest) {
+    pub(crate) fn remove(&self, digest: &Digest) {
         for path in EXTENSIONS.map(|extension| self.file(digest, extension)) {
             if let Err(error) = if_exists(std::fs::remove_file(&path)) {
                 tracing::warn!(
@@ -192,7 +192,7 @@ pub(super) enum IfMissing {
 
 /// What becomes of a blob's files when the cache drops it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Disposal {
+pub(crate) enum Disposal {
     KeepFiles,
     UnlinkFiles,
 }
@@ -211,7 +211,7 @@ pub(super) struct BlobFiles {
 
 impl BlobFiles {
     /// `found` are the allocated bytes of existing files, which the directory counts already.
-    pub fn new(dir: Arc<BlobDir>, digest: Digest, size: u64, found: Option<u64>, last_read: Stamp) -> Self {
+    pub(crate) fn new(dir: Arc<BlobDir>, digest: Digest, size: u64, found: Option<u64>, last_read: Stamp) -> Self {
         let exist = Mutex::new(found.is_some());
         let allocated = AtomicU64::new(found.unwrap_or(0));
         Self {
@@ -234,7 +234,7 @@ impl BlobFiles {
     }
 
     /// Opens the files. Blocks.
-    pub fn open(&self, if_missing: IfMissing) -> io::Result<Arc<OpenFiles>> {
+    pub(crate) fn open(&self, if_missing: IfMissing) -> io::Result<Arc<OpenFiles>> {
         let mut exist = lock(&self.exist);
         if let Some(files) = self.if_open() {
             return Ok(files);
@@ -310,7 +310,7 @@ impl BlobFiles {
         })
     }
 
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         let closed = lock(&self.dir.open).remove(&self.digest);
         drop(closed);
     }
@@ -344,7 +344,7 @@ impl BlobFiles {
     }
 
     /// Closes them and no longer counts them.
-    pub fn release(&self, disposal: Disposal) {
+    pub(crate) fn release(&self, disposal: Disposal) {
         let mut exist = lock(&self.exist);
         if std::mem::take(&mut *exist) && disposal == Disposal::UnlinkFiles {
             self.dir.remove(&self.digest);

@@ -29,7 +29,7 @@ pub(crate) struct Hold {
 }
 
 impl Hold {
-    pub fn new(holds: &Arc<Holds>, pieces: Range<u64>) -> Self {
+    pub(crate) fn new(holds: &Arc<Holds>, pieces: Range<u64>) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let hold = Self {
             holds: holds.clone(),

@@ -30,7 +30,7 @@ pub(super) struct Summary {
 }
 
 #[derive(Debug, Default)]
-pub struct Index {
+pub(crate) struct Index {
     pub(super) awake: HashMap<Digest, Arc<Blob>>,
     pub asleep: HashMap<Digest, Summary>,
 }
@@ -38,7 +38,7 @@ pub struct Index {
 impl Index {
     /// Builds the index from the files in the directory, adds their sizes to its totals, and removes stray files.
     /// Blocks.
-    pub fn load(dir: &Arc<BlobDir>) -> io::Result<Self> {
+    pub(crate) fn load(dir: &Arc<BlobDir>) -> io::Result<Self> {
         let mut found = HashMap::<Digest, Summary>::new();
         for entry in std::fs::read_dir(&dir.path)? {
             let entry = entry?;
@@ -84,11 +84,11 @@ impl Index {
         Ok(Self { awake, asleep: found })
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.awake.len() + self.asleep.len()
     }
 
-    pub fn digests(&self) -> Vec<Digest> {
+    pub(crate) fn digests(&self) -> Vec<Digest> {
         self.awake.keys().chain(self.asleep.keys()).copied().collect()
     }
 

@@ -30,7 +30,7 @@ pub(crate) struct FetchGroup {
 }
 
 impl FetchGroup {
-    pub fn new(key: [u8; 32], registry_only: bool) -> Arc<Self> {
+    pub(crate) fn new(key: [u8; 32], registry_only: bool) -> Arc<Self> {
         Arc::new(Self {
             key,
             registry_only,
@@ -82,7 +82,7 @@ pub(crate) enum Step {
 }
 
 impl InflightPiece {
-    pub fn new(length: u64, group: Arc<FetchGroup>) -> Self {
+    pub(crate) fn new(length: u64, group: Arc<FetchGroup>) -> Self {
         let (flow, changed, demanded, readers) = Default::default();
         Self {
             group,
@@ -99,28 +99,28 @@ impl InflightPiece {
         ignore_poison(self.flow.lock())
     }
 
-    pub fn got(&self) -> u64 {
+    pub(crate) fn got(&self) -> u64 {
         self.flow().got
     }
 
-    pub fn missing(&self) -> u64 {
+    pub(crate) fn missing(&self) -> u64 {
         self.length - self.got()
     }
 
-    pub fn wanted(&self) -> bool {
+    pub(crate) fn wanted(&self) -> bool {
         self.readers.load(Ordering::Acquire) > 0
     }
 
     /// Whether a caller or a peer is among its readers.
-    pub fn is_awaited(&self) -> bool {
+    pub(crate) fn is_awaited(&self) -> bool {
         self.readers.load(Ordering::Acquire) > self.fills.load(Ordering::Acquire)
     }
 
-    pub fn ended(&self) -> bool {
+    pub(crate) fn ended(&self) -> bool {
         self.flow().end.is_some()
     }
 
-    pub fn is_stored(&self) -> bool {
+    pub(crate) fn is_stored(&self) -> bool {
         matches!(self.flow().end, Some(End::Stored))
     }
 
@@ -143,7 +143,7 @@ impl InflightPiece {
     }
 
     /// Adds new bytes at an offset.
-    pub fn insert(&self, at: u64, bytes: Bytes) {
+    pub(crate) fn insert(&self, at: u64, bytes: Bytes) {
         let mut flow = self.flow();
         flow.got += bytes.len() as u64;
         let place = flow.segments.partition_point(|(start, _)| *start <= at);
@@ -153,12 +153,12 @@ impl InflightPiece {
     }
 
     /// Appends the next bytes.
-    pub fn push(&self, bytes: Bytes) {
+    pub(crate) fn push(&self, bytes: Bytes) {
         self.insert(self.got(), bytes);
     }
 
     /// Replaces all bytes, for a new source. Readers that are ahead wait until it catches up.
-    pub fn restart(&self, prefix: &[Bytes]) {
+    pub(crate) fn restart(&self, prefix: &[Bytes]) {
         let mut flow = self.flow();
         let keeps = |at: usize| prefix.get(at).is_some_and(|new| *new == flow.segments[at].1);
         flow.was_rewritten |= !(0..flow.segments.len()).all(keeps);
@@ -177,7 +177,7 @@ impl InflightPiece {
     }
 
     /// Takes a peer's whole piece; false if it contradicts the bytes received so far.
-    pub fn complete(&self, whole: &Bytes, sum: Sum) -> bool {
+    pub(crate) fn complete(&self, whole: &Bytes, sum: Sum) -> bool {
         let agrees = |(at, bytes): &(u64, Bytes)| whole.get(*at as usize..).is_some_and(|rest| rest.starts_with(bytes));
         let fits = whole.len() as u64 == self.length && self.flow().segments.iter().all(agrees);
         if fits {
@@ -192,7 +192,7 @@ impl InflightPiece {
     }
 
     /// Returns the bytes before the first gap.
-    pub fn segments(&self) -> Vec<Bytes> {
+    pub(crate) fn segments(&self) -> Vec<Bytes> {
         let mut end = 0;
         let follows = |(at, bytes): &&(u64, Bytes)| std::mem::replace(&mut end, at + bytes.len() as u64) == *at;
         self.flow()
@@ -209,7 +209,7 @@ impl InflightPiece {
         self.changed.send_replace(());
     }
 
-    pub fn sum(&self) -> Sum {
+    pub(crate) fn sum(&self) -> Sum {
         let known = self.flow().sum;
         let mut hash = blake3::Hasher::new();
         known.unwrap_or_else(|| {
@@ -222,7 +222,7 @@ impl InflightPiece {
     }
 
     /// Tells a source that reads out of order that a reader waits for these bytes of the blob.
-    pub fn demand(&self, bytes: Range<u64>) {
+    pub(crate) fn demand(&self, bytes: Range<u64>) {
         let demands = &mut self.flow().demands;
         if demands.len() < MAX_DEMANDS {
             demands.push(bytes);
@@ -238,7 +238,7 @@ impl InflightPiece {
         std::mem::take(&mut self.flow().demands)
     }
 
-    pub fn end(&self, end: End) {
+    pub(crate) fn end(&self, end: End) {
         let mut flow = self.flow();
         match end {
             // Slow readers continue from the disk.
@@ -259,14 +259,14 @@ impl InflightPiece {
 
 /// A reader's subscription to a piece in flight.
 #[derive(Debug)]
-pub(crate) struct PieceSubscription {
-    pub piece: Arc<InflightPiece>,
+pub struct PieceSubscription {
+    pub(crate) piece: Arc<InflightPiece>,
     changed: watch::Receiver<()>,
     is_fill: bool,
 }
 
 impl PieceSubscription {
-    pub fn new(piece: &Arc<InflightPiece>) -> Self {
+    pub(crate) fn new(piece: &Arc<InflightPiece>) -> Self {
         piece.readers.fetch_add(1, Ordering::AcqRel);
         Self {
             piece: piece.clone(),
@@ -282,12 +282,12 @@ impl PieceSubscription {
         }
     }
 
-    pub fn failed(&self) -> bool {
+    pub(crate) fn failed(&self) -> bool {
         matches!(self.piece.flow().end, Some(End::Failed(_) | End::Abandoned))
     }
 
     /// Returns at least one byte from `offset` in the piece on, or its end. Cancel-safe.
-    pub async fn after(&mut self, offset: u64) -> Step {
+    pub(crate) async fn after(&mut self, offset: u64) -> Step {
         loop {
             self.changed.mark_unchanged();
             if let Some(step) = self.now(offset) {
@@ -299,14 +299,14 @@ impl PieceSubscription {
     }
 
     /// Demands the whole piece and its write, and waits for its end.
-    pub async fn finished(&mut self) -> Step {
+    pub(crate) async fn finished(&mut self) -> Step {
         self.piece.demand(0..u64::MAX);
         self.piece.require_write();
         self.after(self.piece.length).await
     }
 
     /// The same, but it does not wait for the disk. Returns false if the piece has ended without all its bytes.
-    pub async fn received(&mut self) -> bool {
+    pub(crate) async fn received(&mut self) -> bool {
         self.piece.demand(0..u64::MAX);
         loop {
             self.changed.mark_unchanged();

@@ -27,7 +27,7 @@ const SUM: u64 = 32;
 
 /// A parsed map file.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Map {
+pub(crate) struct Map {
     pub size: u64,
     /// Per piece; none where it is absent.
     pub sums: Vec<Option<Sum>>,
@@ -57,7 +57,7 @@ fn seal(sums: &[Option<Sum>]) -> Option<Sum> {
 
 impl Map {
     /// Parses the map file of blob `digest`; none if it is malformed or belongs to another blob.
-    pub fn parse(digest: &Digest, bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(digest: &Digest, bytes: &[u8]) -> Option<Self> {
         let (head, rest) = bytes.split_at_checked(32)?;
         let size = u64::from_le_bytes(head[8..16].try_into().ok()?);
         if head != header(digest, size) {
@@ -76,13 +76,13 @@ impl Map {
     }
 
     /// Writes an empty map.
-    pub fn create(file: &File, digest: &Digest, size: u64) -> io::Result<()> {
+    pub(crate) fn create(file: &File, digest: &Digest, size: u64) -> io::Result<()> {
         file.set_len(HEADER + size.div_ceil(PIECE) * SUM)?;
         file.write_all_at(&header(digest, size), 0)
     }
 
     /// Records the sum of a piece, or that it is absent.
-    pub fn record(file: &File, piece: u64, sum: Option<&Sum>) -> io::Result<()> {
+    pub(crate) fn record(file: &File, piece: u64, sum: Option<&Sum>) -> io::Result<()> {
         file.write_all_at(sum.unwrap_or(&[0; 32]), HEADER + piece * SUM)
     }
 

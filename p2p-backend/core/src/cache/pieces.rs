@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use nydus_host::sync::ignore_poison;
 use nydus_scheduler::Peer;
-pub use nydus_scheduler::grid::PIECE;
-pub use nydus_scheduler::protocol::Sum;
+pub(crate) use nydus_scheduler::grid::PIECE;
+pub(crate) use nydus_scheduler::protocol::Sum;
 
 use super::inflight::{End, FetchGroup, InflightPiece, PieceSubscription};
 use super::sync::{Mutex, MutexGuard};
@@ -103,7 +103,7 @@ pub(crate) struct Proving {
 }
 
 #[derive(Debug)]
-pub(crate) struct Table {
+pub struct Table {
     size: u64,
     state: Mutex<State>,
 }
@@ -111,7 +111,7 @@ pub(crate) struct Table {
 impl Table {
     /// Creates the table for `size` bytes. Pieces with a sum are ready; `sealed` means that the blob matched its
     /// digest.
-    pub fn new(size: u64, sums: &[Option<Sum>], sealed: bool) -> Self {
+    pub(crate) fn new(size: u64, sums: &[Option<Sum>], sealed: bool) -> Self {
         let piece = |sum: &Option<Sum>| match sum {
             Some(sum) => Piece::Ready {
                 sum: *sum,
@@ -175,7 +175,7 @@ impl Table {
     }
 
     /// Returns where `piece` can be read. A [`PieceLookup::Inflight`] keeps its fetch going.
-    pub fn look(&self, piece: u64) -> PieceLookup {
+    pub(crate) fn look(&self, piece: u64) -> PieceLookup {
         match self.state().at(piece) {
             Some(Piece::Inflight(inflight)) => PieceLookup::Inflight(PieceSubscription::new(inflight)),
             Some(Piece::Ready { .. }) => PieceLookup::Ready,
@@ -195,7 +195,7 @@ impl Table {
     ///
     /// The subscriptions keep the fetch alive; the claims go to the fetcher. Both are empty if the first piece is not
     /// absent.
-    pub fn claim(
+    pub(crate) fn claim(
         self: &Arc<Self>,
         within: Range<u64>,
         launch: &Arc<FetchGroup>,
@@ -228,7 +228,7 @@ impl Table {
     }
 
     /// Records that a piece matches its sum.
-    pub fn checked(&self, piece: u64, sum: &Sum) {
+    pub(crate) fn checked(&self, piece: u64, sum: &Sum) {
         if let Some(Piece::Ready { sum: now, checked, .. }) = self.state().at(piece) {
             *checked |= now == sum;
         }
@@ -267,7 +267,7 @@ impl Table {
     }
 
     /// Whether the blob is complete and its digest is still unchecked.
-    pub fn wants_proof(&self) -> bool {
+    pub(crate) fn wants_proof(&self) -> bool {
         let state = self.state();
         state.ready == state.pieces.len() && state.proof == Proof::None
     }
@@ -365,7 +365,7 @@ pub(crate) struct PieceClaim {
 }
 
 impl PieceClaim {
-    pub fn piece(&self) -> u64 {
+    pub(crate) fn piece(&self) -> u64 {
         self.piece
     }
 
@@ -377,17 +377,17 @@ impl PieceClaim {
     }
 
     /// Ends with all bytes on the disk.
-    pub fn keep(mut self, sum: Sum, source: PieceSource) {
+    pub(crate) fn keep(mut self, sum: Sum, source: PieceSource) {
         self.end(Piece::checked(sum, source), End::Stored);
     }
 
     /// Ends with the piece in another program's keeping. No byte has passed, so waiting readers look again.
-    pub fn adopt(mut self, sum: Sum) {
+    pub(crate) fn adopt(mut self, sum: Sum) {
         self.end(Piece::checked(sum, PieceSource::Earlier), End::Abandoned);
     }
 
     /// Ends with all bytes received and not cached.
-    pub fn pass(mut self) {
+    pub(crate) fn pass(mut self) {
         self.end(Piece::Absent, End::Unstored);
     }
 

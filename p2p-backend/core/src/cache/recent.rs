@@ -20,7 +20,7 @@ const MIN_OTHERS: usize = 8;
 
 /// Pieces by their sum, so none can be out of date. The newest is last.
 #[derive(Debug, Default)]
-pub(super) struct RecentPieces(Mutex<VecDeque<Entry>>);
+pub struct RecentPieces(Mutex<VecDeque<Entry>>);
 
 #[derive(Debug)]
 struct Entry {

@@ -239,7 +239,7 @@ impl Store {
     }
 
     /// Pins a sleeping blob if it matches its digest. Blocks.
-    pub fn wake(&self, digest: &Digest, last_read: LastRead) -> Option<Pin> {
+    pub(crate) fn wake(&self, digest: &Digest, last_read: LastRead) -> Option<Pin> {
         let asleep = self.index().asleep.get(digest).copied()?;
         let checked = self.check_asleep(digest, asleep);
         let sum = checked
@@ -414,7 +414,13 @@ impl Store {
 
     /// Stores a fully received piece if there is room, and returns whether it did. `also` writes what belongs to it.
     /// Blocks.
-    pub fn keep(&self, pin: &Pin, mut claim: PieceClaim, source: PieceSource, also: impl Fn()) -> io::Result<bool> {
+    pub(crate) fn keep(
+        &self,
+        pin: &Pin,
+        mut claim: PieceClaim,
+        source: PieceSource,
+        also: impl Fn(),
+    ) -> io::Result<bool> {
         let length = pin.length(claim.piece());
         self.count_if_refetched(pin, claim.piece());
         // Each small blob takes an inode, and those can run out long before the bytes do.
@@ -775,7 +781,7 @@ impl Pin {
         Self { blob: blob.clone() }
     }
 
-    pub fn blob(&self) -> &Arc<Blob> {
+    pub(crate) fn blob(&self) -> &Arc<Blob> {
         &self.blob
     }
 

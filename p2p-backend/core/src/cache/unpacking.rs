@@ -18,13 +18,13 @@ pub(super) struct Unpacking {
 }
 
 impl Unpacking {
-    pub fn add(&mut self, layer_size: u64) {
+    pub(crate) fn add(&mut self, layer_size: u64) {
         self.bytes = self.bytes().saturating_add(layer_size.saturating_mul(FACTOR)).min(MOST);
         self.last_download = Some(Instant::now());
     }
 
     /// Returns how much of the disk has to stay free now.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         let is_recent = self.last_download.is_some_and(|began| began.elapsed() < LASTS);
         if is_recent { self.bytes } else { 0 }
     }

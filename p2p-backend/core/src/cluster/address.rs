@@ -25,7 +25,7 @@ pub(super) enum Addressing {
 }
 
 impl Addressing {
-    pub fn of(listen: SocketAddr, advertise: Option<SocketAddr>) -> Self {
+    pub(crate) fn of(listen: SocketAddr, advertise: Option<SocketAddr>) -> Self {
         match listen.ip() {
             ip if advertise.is_some() || !ip.is_unspecified() => Self::Fixed,
             IpAddr::V4(_) => Self::Ipv4,
@@ -34,7 +34,7 @@ impl Addressing {
     }
 
     /// Whether a member of this address family can reach this node.
-    pub fn serves(self, ip: IpAddr) -> bool {
+    pub(crate) fn serves(self, ip: IpAddr) -> bool {
         self != Self::Ipv4 || ip.is_ipv4()
     }
 
@@ -77,7 +77,7 @@ pub(super) fn source_towards(ip: IpAddr) -> Option<IpAddr> {
 }
 
 /// Turns `[::ffff:a.b.c.d]`, as a dual-stack socket reports IPv4 peers, into `a.b.c.d`.
-pub fn canonical(mut address: SocketAddr) -> SocketAddr {
+pub(crate) fn canonical(mut address: SocketAddr) -> SocketAddr {
     address.set_ip(address.ip().to_canonical());
     address
 }

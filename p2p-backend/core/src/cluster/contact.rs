@@ -44,7 +44,7 @@ pub(super) struct ContactTracker {
 
 impl ContactTracker {
     /// `incarnations` is their sum over all members, which rises whenever one refutes a suspicion.
-    pub fn tick(&mut self, lag: Duration, incarnations: u64) {
+    pub(crate) fn tick(&mut self, lag: Duration, incarnations: u64) {
         let refuted = incarnations > std::mem::replace(&mut self.incarnations, incarnations);
         self.overloaded = if refuted || lag > LAG {
             OVERLOAD_PERIOD
@@ -65,7 +65,7 @@ impl ContactTracker {
     }
 
     /// Restarts the count: after an answer, or when there is no other member.
-    pub fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.since_answer = 0;
     }
 

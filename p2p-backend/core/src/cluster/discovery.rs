@@ -12,14 +12,14 @@ use super::address::canonical;
 use super::mdns::Mdns;
 
 /// Addresses tried per round.
-pub const MAX_CANDIDATES: usize = 8;
+pub(crate) const MAX_CANDIDATES: usize = 8;
 /// Targets resolved per SRV name.
 const MAX_SRV_TARGETS: usize = 32;
 /// Timeout for resolving one seed.
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The default peer port.
-pub const PORT: u16 = 4011;
+pub(crate) const PORT: u16 = 4011;
 
 /// Sources of peer addresses.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(super) struct Discovery {
 
 impl Discovery {
     /// Uses the system's DNS configuration to resolve `seeds`.
-    pub fn new(seeds: Vec<String>, mdns: Option<Mdns>) -> Self {
+    pub(crate) fn new(seeds: Vec<String>, mdns: Option<Mdns>) -> Self {
         Self {
             seeds,
             resolver: None,
@@ -43,7 +43,7 @@ impl Discovery {
     }
 
     /// Waits until mDNS finds a new peer; never returns without mDNS.
-    pub async fn changed(&self) {
+    pub(crate) async fn changed(&self) {
         match &self.mdns {
             Some(mdns) => mdns.changed().await,
             None => std::future::pending().await,
@@ -51,7 +51,7 @@ impl Discovery {
     }
 
     /// Returns the addresses of the seeds and those found by mDNS, and a message for each seed that does not resolve.
-    pub async fn addresses(&mut self) -> (Vec<SocketAddr>, Vec<String>) {
+    pub(crate) async fn addresses(&mut self) -> (Vec<SocketAddr>, Vec<String>) {
         let mut failures = Vec::new();
         if self.resolver.is_none() && self.seeds.iter().any(|seed| is_service(seed)) {
             match TokioResolver::builder_tokio().and_then(|builder| builder.build()) {

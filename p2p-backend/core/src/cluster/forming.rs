@@ -16,7 +16,7 @@ use super::members::Members;
 /// After this long a node goes on with the members that it has.
 const LIMIT: Duration = Duration::from_secs(3);
 /// Until then missing seeds are asked at this interval.
-pub const INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const INTERVAL: Duration = Duration::from_millis(100);
 /// A member list is complete when it has not changed for this long: in that time the nodes that ask for a seed have
 /// found it.
 const QUIET: Duration = Duration::from_millis(400);
@@ -43,7 +43,7 @@ impl Formed {
         self.early.is_cancelled() || Instant::now() >= self.deadline
     }
 
-    pub async fn wait(&self) {
+    pub(crate) async fn wait(&self) {
         self.early
             .run_until_cancelled(tokio::time::sleep_until(self.deadline))
             .await;
@@ -59,7 +59,7 @@ pub(super) struct Forming {
 }
 
 impl Forming {
-    pub fn begin() -> Self {
+    pub(crate) fn begin() -> Self {
         Self {
             formed: Formed {
                 early: CancellationToken::new(),
@@ -85,7 +85,7 @@ impl Forming {
         }
     }
 
-    pub fn end(&self) {
+    pub(crate) fn end(&self) {
         self.formed.early.cancel();
     }
 }

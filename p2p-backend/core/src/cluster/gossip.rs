@@ -113,7 +113,7 @@ pub struct GossipError(String);
 /// A mesh with a bound listener.
 #[derive(derive_more::Debug)]
 #[debug("Bound(port: {port:?})")]
-pub struct Bound {
+pub(crate) struct Bound {
     mesh: Mesh,
     topics: Topics,
     pub port: u16,
@@ -130,24 +130,24 @@ pub(super) struct Gossip {
 
 impl Gossip {
     /// Returns the port of the listener.
-    pub fn port(&self) -> u16 {
+    pub(crate) fn port(&self) -> u16 {
         self.port
     }
 
     /// Returns the members with which this node has a connection.
-    pub fn linked(&self) -> Vec<Peer> {
+    pub(crate) fn linked(&self) -> Vec<Peer> {
         self.linked.borrow().clone()
     }
 
     /// Queues a message; drops it if the queue is full.
-    pub fn publish(&self, audience: Audience, text: Bytes) {
+    pub(crate) fn publish(&self, audience: Audience, text: Bytes) {
         if self.publish.try_send((audience, text)).is_err() {
             tracing::debug!("gossip queue full, message dropped");
         }
     }
 
     /// Closes all connections: peers are about to remove this node, and would warn about its redials.
-    pub fn end(&self) {
+    pub(crate) fn end(&self) {
         self.end.cancel();
     }
 }
@@ -172,7 +172,7 @@ fn configuration() -> Result<gossipsub::Config, GossipError> {
 impl Bound {
     /// Opens the listener. With more than `large` members, the node publishes to its zone only. With `dual_stack`, an
     /// unspecified address stands for both families.
-    pub async fn bind(
+    pub(crate) async fn bind(
         identity: &Identity,
         zone: &str,
         large: usize,
@@ -219,7 +219,7 @@ impl Bound {
     }
 
     /// Starts the gossip task, which passes members' messages to `on_message`.
-    pub fn start(self, membership: Members, on_message: impl Fn(Peer, &[u8]) + Send + 'static) -> Gossip {
+    pub(crate) fn start(self, membership: Members, on_message: impl Fn(Peer, &[u8]) + Send + 'static) -> Gossip {
         let (publish, outbox) = mpsc::channel(16);
         let end = CancellationToken::new();
         let (linked_sender, linked) = watch::channel(Vec::new());

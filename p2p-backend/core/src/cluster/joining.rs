@@ -108,7 +108,7 @@ enum JoinError {
 
 impl Joining {
     /// Runs discovery rounds until dropped.
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         tokio::join!(forming::exchange_lists(self.members.clone()), self.repeat_rounds());
     }
 

@@ -55,7 +55,7 @@ pub enum KeyError {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Display, derive_more::Debug)]
 #[display("{}", hex::encode(self.0))]
 #[debug("{self}")]
-pub(crate) struct Fingerprint(pub [u8; 4]);
+pub struct Fingerprint(pub [u8; 4]);
 
 /// One cluster key.
 #[derive(Clone, derive_more::Debug)]
@@ -67,7 +67,7 @@ pub(crate) struct ClusterKey {
 
 impl ClusterKey {
     /// Returns the key of these bytes.
-    pub fn new(secret: [u8; 32]) -> Self {
+    pub(crate) fn new(secret: [u8; 32]) -> Self {
         let hash = blake3::derive_key("shoal swarm: fingerprint of a cluster key, version 1", &secret);
         Self {
             secret,
@@ -81,7 +81,7 @@ impl ClusterKey {
     }
 
     /// Derives a subkey; `purpose` must be unique to its use.
-    pub fn derive(&self, purpose: &str) -> [u8; 32] {
+    pub(crate) fn derive(&self, purpose: &str) -> [u8; 32] {
         blake3::derive_key(purpose, &self.secret)
     }
 }
@@ -92,7 +92,7 @@ pub(crate) struct ClusterKeys(Vec<ClusterKey>);
 
 impl ClusterKeys {
     /// Reads the file. Blocks.
-    pub fn read(path: &Path) -> Result<Self, KeyError> {
+    pub(crate) fn read(path: &Path) -> Result<Self, KeyError> {
         let failed = |source| KeyError::Io {
             path: path.to_owned(),
             source,
@@ -130,12 +130,12 @@ impl ClusterKeys {
     }
 
     /// Returns the key that this node authenticates with.
-    pub fn own(&self) -> &ClusterKey {
+    pub(crate) fn own(&self) -> &ClusterKey {
         &self.0[0]
     }
 
     /// Returns the accepted key with this fingerprint.
-    pub fn find(&self, fingerprint: Fingerprint) -> Option<&ClusterKey> {
+    pub(crate) fn find(&self, fingerprint: Fingerprint) -> Option<&ClusterKey> {
         self.0.iter().find(|key| key.fingerprint == fingerprint)
     }
 }

@@ -39,7 +39,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// Why a peer connection cannot be established.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LinkError {
+pub enum LinkError {
     /// The port is closed or filtered.
     #[error("peer unreachable: {0}; check that nydus-p2p runs there and that its swarm.listen port is open for TCP")]
     Connect(io::Error),
@@ -81,7 +81,7 @@ fn describe_tls(error: &io::Error) -> String {
 }
 
 /// A connection to an authenticated member.
-pub struct Link {
+pub(crate) struct Link {
     pub peer: Peer,
     pub stream: Box<dyn Duplex>,
 }
@@ -104,7 +104,7 @@ pub(super) struct Linker {
 
 impl Linker {
     /// Connects to `address`, where `expected` should be.
-    pub async fn connect(&self, address: SocketAddr, expected: Option<Peer>) -> Result<Link, LinkError> {
+    pub(crate) async fn connect(&self, address: SocketAddr, expected: Option<Peer>) -> Result<Link, LinkError> {
         self.connect_with(address, expected, &|| ()).await
     }
 
@@ -150,7 +150,7 @@ impl Linker {
     }
 
     /// Authenticates an incoming connection.
-    pub async fn accept(&self, mut stream: TcpStream) -> Result<Link, LinkError> {
+    pub(crate) async fn accept(&self, mut stream: TcpStream) -> Result<Link, LinkError> {
         stream.set_nodelay(true).map_err(LinkError::Connect)?;
         // With megabytes of unsent data, uploads would seem to end at once, and later frames would wait behind them.
         socket2::SockRef::from(&stream)

@@ -11,7 +11,7 @@ pub(super) struct LogThrottle(Option<Instant>);
 
 impl LogThrottle {
     /// Whether to log now; true restarts the interval.
-    pub fn now(&mut self) -> bool {
+    pub(crate) fn now(&mut self) -> bool {
         let due = self.0.is_none_or(|before| before.elapsed() >= INTERVAL);
         if due {
             self.0 = Some(Instant::now());

@@ -76,7 +76,7 @@ fn member(service: &ResolvedService, keys: &ClusterKeys) -> Option<SocketAddr> {
 impl Mdns {
     /// Announces `peer` at `address` (at each interface's address if unspecified) and starts browsing. A specific
     /// `listen` address restricts both to its interface.
-    pub fn start(
+    pub(crate) fn start(
         peer: Peer,
         address: SocketAddr,
         listen: SocketAddr,
@@ -107,12 +107,12 @@ impl Mdns {
     }
 
     /// Returns the announced addresses.
-    pub fn addresses(&self) -> Vec<SocketAddr> {
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         self.peers.found().values().copied().collect()
     }
 
     /// Waits until a new peer is discovered.
-    pub async fn changed(&self) {
+    pub(crate) async fn changed(&self) {
         self.peers.changed.notified().await;
     }
 }

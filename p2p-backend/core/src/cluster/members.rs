@@ -16,7 +16,7 @@ use super::contact::Contact;
 use super::member::{Member, Standing, Table};
 use super::peer::Peer;
 use task::{Command, Learned, Task};
-pub use task::{Start, config};
+pub(crate) use task::{Start, config};
 
 /// Maximum size of an encoded member list: about 20,000 members.
 pub(super) const MAX_LIST_BYTES: usize = 4 << 20;
@@ -32,7 +32,7 @@ pub(super) struct Members {
 
 impl Members {
     /// Starts the task, which ends when all handles are gone or after [`Members::leave`].
-    pub fn start(start: Start) -> Self {
+    pub(crate) fn start(start: Start) -> Self {
         let (commands, receiver) = mpsc::channel(64);
         let (sender, table) = watch::channel(Table::new(vec![start.me.clone()]));
         let me = start.me.peer();
@@ -47,12 +47,12 @@ impl Members {
     }
 
     /// Returns the live members.
-    pub fn table(&self) -> Table {
+    pub(crate) fn table(&self) -> Table {
         self.table.borrow().clone()
     }
 
     /// Returns this node's record.
-    pub fn own(&self) -> Member {
+    pub(crate) fn own(&self) -> Member {
         let table = self.table.borrow();
         table[table
             .binary_search_by_key(&self.me, Member::peer)
@@ -76,12 +76,12 @@ impl Members {
     }
 
     /// Subscribes to changes of the member list.
-    pub fn watch(&self) -> watch::Receiver<Table> {
+    pub(crate) fn watch(&self) -> watch::Receiver<Table> {
         self.table.clone()
     }
 
     /// Merges another member's list and returns its live entries; none if it is malformed.
-    pub async fn apply(&self, list: &[u8]) -> Option<Vec<Member>> {
+    pub(crate) async fn apply(&self, list: &[u8]) -> Option<Vec<Member>> {
         let list = read_list(list)?;
         let found = list.iter().filter(|member| member.state() != foca::State::Down);
         let found = found.map(|member| member.id().clone()).collect();
@@ -109,7 +109,7 @@ impl Members {
     }
 
     /// Updates this node's standing and address.
-    pub async fn change(&self, standing: Standing, address: Option<SocketAddr>) {
+    pub(crate) async fn change(&self, standing: Standing, address: Option<SocketAddr>) {
         self.edit(move |me| {
             me.standing = standing;
             if let Some(address) = address {
@@ -143,21 +143,21 @@ impl Members {
     }
 
     /// Returns the full encoded list, for a joining node.
-    pub async fn list(&self) -> Option<Bytes> {
+    pub(crate) async fn list(&self) -> Option<Bytes> {
         let (answer, list) = oneshot::channel();
         self.commands.send(Command::List(answer)).await.ok()?;
         list.await.ok()
     }
 
     /// Returns the members that went down in the last hour without leaving, and whose address no other has taken.
-    pub async fn lost(&self) -> Option<Vec<Member>> {
+    pub(crate) async fn lost(&self) -> Option<Vec<Member>> {
         let (answer, lost) = oneshot::channel();
         self.commands.send(Command::Lost(answer)).await.ok()?;
         lost.await.ok()
     }
 
     /// Announces the departure and ends the task.
-    pub async fn leave(&self) {
+    pub(crate) async fn leave(&self) {
         let (answer, left) = oneshot::channel();
         if self.commands.send(Command::Leave(answer)).await.is_ok() {
             let _ = left.await;

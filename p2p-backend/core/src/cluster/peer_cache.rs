@@ -25,7 +25,7 @@ pub(super) struct PeerCache {
 
 impl PeerCache {
     /// Loads the cache from `data_dir`. Blocks.
-    pub fn read(data_dir: &Path) -> Self {
+    pub(crate) fn read(data_dir: &Path) -> Self {
         let path = data_dir.join("members");
         let text = match input::read_text(&path, input::MAX_CONFIG) {
             Ok(text) => text,
@@ -45,12 +45,12 @@ impl PeerCache {
     }
 
     /// Returns the addresses, most recently seen first.
-    pub fn addresses(&self) -> Vec<SocketAddr> {
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         self.addresses.iter().rev().copied().collect()
     }
 
     /// Records the current members; former members stay while capacity allows.
-    pub async fn note(&mut self, current: &[SocketAddr]) {
+    pub(crate) async fn note(&mut self, current: &[SocketAddr]) {
         let before = self.addresses.clone();
         self.addresses.retain(|address| !current.contains(address));
         self.addresses.extend(current);

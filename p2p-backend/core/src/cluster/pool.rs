@@ -28,7 +28,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Why a request to a peer failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RequestError {
+pub enum RequestError {
     /// Connecting failed.
     #[error(transparent)]
     Link(#[from] LinkError),
@@ -96,7 +96,7 @@ struct Checkout {
 
 impl Answer {
     /// Returns the next bytes of the body, or none at its end. Dropping it earlier closes the connection.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, RequestError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, RequestError> {
         while let Some(frame) = self.body.frame().await {
             if let Ok(bytes) = frame?.into_data() {
                 return Ok(Some(bytes));
@@ -112,7 +112,7 @@ impl Answer {
     }
 
     /// Returns the whole body, of at most `limit` bytes.
-    pub async fn whole(&mut self, limit: usize) -> Result<Bytes, RequestError> {
+    pub(crate) async fn whole(&mut self, limit: usize) -> Result<Bytes, RequestError> {
         let mut all = bytes::BytesMut::new();
         while let Some(bytes) = self.next().await? {
             if all.len() + bytes.len() > limit {
@@ -125,7 +125,7 @@ impl Answer {
 }
 
 impl Pool {
-    pub fn new(linker: Linker) -> Arc<Self> {
+    pub(crate) fn new(linker: Linker) -> Arc<Self> {
         Arc::new(Self {
             linker,
             slots: Mutex::default(),
@@ -141,13 +141,13 @@ impl Pool {
     }
 
     /// Drops idle connections to former members.
-    pub fn forget(&self, is_member: impl Fn(&Peer) -> bool) {
+    pub(crate) fn forget(&self, is_member: impl Fn(&Peer) -> bool) {
         self.slots()
             .retain(|peer, slot| is_member(peer) || slot.requests.available_permits() < PEER_CONNECTIONS);
     }
 
     /// Sends a piece request; `own` is this node's member record, if the peer may lack it.
-    pub async fn request(
+    pub(crate) async fn request(
         self: &Arc<Self>,
         peer: Peer,
         address: SocketAddr,
@@ -164,7 +164,7 @@ impl Pool {
     }
 
     /// Sends holder updates.
-    pub async fn report(
+    pub(crate) async fn report(
         self: &Arc<Self>,
         peer: Peer,
         address: SocketAddr,
@@ -173,7 +173,7 @@ impl Pool {
         self.send(peer, address, request(address, REPORT, report), &|| ()).await
     }
 
-    pub async fn ask(
+    pub(crate) async fn ask(
         self: &Arc<Self>,
         peer: Peer,
         address: SocketAddr,

@@ -7,7 +7,7 @@ use nydus_host::sync::lock;
 
 /// The subject of a problem; each has at most one at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Subject {
+pub(crate) enum Subject {
     /// The names in `swarm.seeds`.
     Names,
     /// The connection to any other node.
@@ -28,16 +28,16 @@ impl Problems {
     }
 
     /// Records a problem; true if its subject had none, so that it is worth a log line.
-    pub fn set(&self, subject: Subject, text: &str) -> bool {
+    pub(crate) fn set(&self, subject: Subject, text: &str) -> bool {
         self.current().insert(subject, text.to_owned()).is_none()
     }
 
     /// Clears a problem; true if there was one.
-    pub fn clear(&self, subject: Subject) -> bool {
+    pub(crate) fn clear(&self, subject: Subject) -> bool {
         self.current().remove(&subject).is_some()
     }
 
-    pub fn list(&self) -> Vec<String> {
+    pub(crate) fn list(&self) -> Vec<String> {
         self.current().values().cloned().collect()
     }
 }

@@ -37,7 +37,7 @@ enum Status {
 
 /// Why the membership handshake failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ProofError {
+pub enum ProofError {
     /// The connection broke.
     #[error("connection lost during the membership handshake: {0}; if it persists, compare `swarm.tls` on both nodes")]
     Io(#[from] io::Error),
@@ -203,7 +203,7 @@ impl Proof {
 }
 
 /// Runs the server side of the handshake; returns the authenticated peer.
-pub async fn accept(
+pub(crate) async fn accept(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     identity: &Identity,
     keys: &ClusterKeys,
@@ -247,7 +247,7 @@ pub async fn accept(
 }
 
 /// Runs the client side of the handshake; returns the authenticated peer.
-pub async fn connect(
+pub(crate) async fn connect(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     identity: &Identity,
     keys: &ClusterKeys,

@@ -104,7 +104,7 @@ pub(crate) struct Records {
 
 impl Records {
     /// Adds the next part of the body. The previous part must have been [read](Self::read) to its end.
-    pub fn push(&mut self, part: Bytes) {
+    pub(crate) fn push(&mut self, part: Bytes) {
         debug_assert!(self.part.is_empty(), "a part is read before the next one is pushed");
         self.part = part;
     }
@@ -115,7 +115,7 @@ impl Records {
     }
 
     /// Returns the next record, or `None` until the next part of the response body has arrived.
-    pub fn read(&mut self) -> Result<Option<Record>, RecordError> {
+    pub(crate) fn read(&mut self) -> Result<Option<Record>, RecordError> {
         // The data of a piece follows its header unframed, and is passed on without a copy.
         if self.left > 0 {
             let take = self.part.len().min(self.left as usize);

@@ -10,14 +10,14 @@ use futures::future::BoxFuture;
 use super::PeerHandler;
 use super::peer::Peer;
 
-pub const OFFER: &str = "/swarm/1/offer";
+pub(crate) const OFFER: &str = "/swarm/1/offer";
 pub(super) const DOCUMENT: &str = "/swarm/1/document";
-pub const KEEP: &str = "/swarm/1/keep";
+pub(crate) const KEEP: &str = "/swarm/1/keep";
 pub(super) const PREHEAT: &str = "/swarm/1/preheat";
-pub const DEMAND: &str = "/swarm/1/demand";
-pub const LOCATE: &str = "/swarm/1/locate";
-pub const LEFTOVERS: &str = "/swarm/1/leftovers";
-pub const SUMMARY: &str = "/swarm/1/summary";
+pub(crate) const DEMAND: &str = "/swarm/1/demand";
+pub(crate) const LOCATE: &str = "/swarm/1/locate";
+pub(crate) const LEFTOVERS: &str = "/swarm/1/leftovers";
+pub(crate) const SUMMARY: &str = "/swarm/1/summary";
 
 /// The path of such a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,7 +33,8 @@ type Reply = BoxFuture<'static, Option<Bytes>>;
 type Handler = Box<dyn Fn(Peer, Bytes) -> Reply + Send + Sync>;
 
 /// The routes that a node serves. They are fixed before it joins.
-#[derive(Default)]
+#[derive(derive_more::Debug, Default)]
+#[debug("PeerRoutes(..)")]
 pub struct PeerRoutes(HashMap<&'static str, Handler>);
 
 impl PeerRoutes {

@@ -74,7 +74,7 @@ pub(super) struct Sealer {
 }
 
 impl Sealer {
-    pub fn new(identity: &Identity, keys: &ClusterKeys) -> Result<Self, IdentityError> {
+    pub(crate) fn new(identity: &Identity, keys: &ClusterKeys) -> Result<Self, IdentityError> {
         let key = keys.own();
         let mut prefix = [VERSION; 49];
         prefix[1..5].copy_from_slice(&key.fingerprint().0);
@@ -170,7 +170,7 @@ pub(super) struct Opener {
 }
 
 impl Opener {
-    pub fn new(me: Peer, keys: ClusterKeys) -> Self {
+    pub(crate) fn new(me: Peer, keys: ClusterKeys) -> Self {
         Self {
             me,
             own: None,
@@ -185,7 +185,7 @@ impl Opener {
     }
 
     /// Authenticates and decrypts a packet in place, rejects replays, and returns its sender and plaintext.
-    pub fn open<'p>(&mut self, packet: &'p mut [u8]) -> Result<(Peer, &'p [u8]), Dropped> {
+    pub(crate) fn open<'p>(&mut self, packet: &'p mut [u8]) -> Result<(Peer, &'p [u8]), Dropped> {
         if packet.len() < OVERHEAD || packet[0] != VERSION {
             return Err(Dropped::Foreign);
         }
@@ -262,7 +262,7 @@ impl Opener {
     }
 
     /// Drops former members once the table is half full.
-    pub fn forget(&mut self, is_member: impl Fn(&Peer) -> bool) {
+    pub(crate) fn forget(&mut self, is_member: impl Fn(&Peer) -> bool) {
         if self.senders.len() > MAX_SENDERS / 2 {
             self.senders.retain(|peer, _| is_member(peer));
         }

@@ -147,7 +147,7 @@ pub(super) struct FailureLog {
 }
 
 impl FailureLog {
-    pub fn record(&mut self, with: SocketAddr, error: &LinkError) {
+    pub(crate) fn record(&mut self, with: SocketAddr, error: &LinkError) {
         match error {
             _ if error.is_disconnect() => tracing::debug!(%with, "peer disconnected: {error}"),
             // A busy node or a full link; a wrong `swarm.tls` fails at once.
@@ -165,7 +165,7 @@ impl FailureLog {
 
 impl Server {
     /// Serves until `quit`, then drains the requests in flight.
-    pub async fn run(self: Arc<Self>, listener: TcpListener, quit: CancellationToken) {
+    pub(crate) async fn run(self: Arc<Self>, listener: TcpListener, quit: CancellationToken) {
         let permits = Arc::new(Semaphore::new(CONNECTIONS.count() as usize));
         let pending = Slots::new("swarm.listen", HANDSHAKES);
         let tasks = TaskTracker::new();

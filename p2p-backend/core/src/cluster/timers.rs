@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::member::Member;
 use super::peer::Peer;
 
-pub struct Entry {
+pub(crate) struct Entry {
     pub(super) timer: Timer<Member>,
     /// Whether it was postponed once already.
     pub(super) postponed: bool,
@@ -33,11 +33,11 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.due.len()
     }
 
-    pub fn set(&mut self, at: Instant, entry: Entry) {
+    pub(crate) fn set(&mut self, at: Instant, entry: Entry) {
         self.set += 1;
         self.due.insert((at, self.set), entry);
     }
@@ -57,7 +57,7 @@ impl Timers {
     }
 
     /// Waits for the next timer and removes it; never returns if the queue is empty.
-    pub async fn next(&mut self) -> Entry {
+    pub(crate) async fn next(&mut self) -> Entry {
         let Some(next) = self.due.first_entry() else {
             return std::future::pending().await;
         };

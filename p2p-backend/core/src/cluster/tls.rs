@@ -41,7 +41,7 @@ pub(super) struct Tls {
 
 impl Tls {
     /// Configures mutual TLS 1.3 without resumption, with the node's raw Ed25519 key in place of a certificate.
-    pub fn new(identity: &Identity) -> Result<Self, Error> {
+    pub(crate) fn new(identity: &Identity) -> Result<Self, Error> {
         let mut suites = provider::default_provider();
         // Target CPUs accelerate AES; 128 bits are as safe here and 10 % faster.
         suites.cipher_suites = vec![
@@ -83,7 +83,7 @@ impl Tls {
 }
 
 /// Returns the peer whose key was presented in a finished handshake.
-pub fn peer(shown: Option<&[CertificateDer<'_>]>) -> Option<Peer> {
+pub(crate) fn peer(shown: Option<&[CertificateDer<'_>]>) -> Option<Peer> {
     let [key] = shown? else { return None };
     key.as_ref().strip_prefix(&SPKI)?.try_into().ok().map(Peer)
 }

@@ -48,7 +48,7 @@ pub(crate) struct Seeder {
 }
 
 impl Seeder {
-    pub fn new(services: &Services) -> Arc<Self> {
+    pub(crate) fn new(services: &Services) -> Arc<Self> {
         Arc::new(Self {
             worker: Worker::new(services),
             peers: services.peers.clone(),
@@ -58,7 +58,13 @@ impl Seeder {
     }
 
     /// Begins to seed `ranges` of a blob for an admitted caller, unless that has begun. Returns whether it is over.
-    pub fn seed(self: &Arc<Self>, context: &FetchContext, size: u64, ranges: Vec<Range<u64>>, is_local: bool) -> bool {
+    pub(crate) fn seed(
+        self: &Arc<Self>,
+        context: &FetchContext,
+        size: u64,
+        ranges: Vec<Range<u64>>,
+        is_local: bool,
+    ) -> bool {
         // No other node would ask for the pieces.
         let is_alone = is_local && self.peers.identity().is_none();
         if is_alone || !context.hops.is_empty() {

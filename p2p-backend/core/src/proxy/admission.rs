@@ -44,7 +44,7 @@ type Check = BoxFuture<'static, Result<(u64, PieceSubscriptions), Arc<UpstreamEr
 type Checks = BTreeMap<([u8; 32], Vec<String>, bool, Urgency, Option<Instant>), WeakShared<Check>>;
 
 /// A request for a blob, or for a manifest by its digest.
-pub(super) struct ContentRequest {
+pub(crate) struct ContentRequest {
     pub context: Arc<FetchContext>,
     pub head: bool,
     /// Identifies the caller's credential, which outlives its tokens.
@@ -63,7 +63,7 @@ pub(super) struct ContentRequest {
 
 impl ContentRequest {
     /// Returns a HEAD request of the mirror itself.
-    pub fn head(context: FetchContext) -> Self {
+    pub(crate) fn head(context: FetchContext) -> Self {
         Self {
             context: Arc::new(context),
             head: true,
@@ -79,7 +79,7 @@ impl ContentRequest {
 
 /// Authorizes requests for blobs and manifests.
 #[derive(Debug)]
-pub(super) struct Admission {
+pub(crate) struct Admission {
     driver: Arc<Driver>,
     store: Arc<Store>,
     upstreams: Arc<Upstreams>,
@@ -101,7 +101,7 @@ fn repository_of(context: &FetchContext) -> (String, String) {
 }
 
 impl Admission {
-    pub fn new(
+    pub(crate) fn new(
         services: &Services,
         settings: &Settings,
         outages: &Arc<Outages>,
@@ -126,7 +126,7 @@ impl Admission {
 
     /// Returns the size of the content if the caller may read it, and the pieces of the bytes `first` that are in
     /// flight by then.
-    pub async fn admit(
+    pub(crate) async fn admit(
         self: &Arc<Self>,
         content: &ContentRequest,
         first: Option<Range<u64>>,

@@ -57,7 +57,7 @@ pub struct Blobs {
 }
 
 impl Blobs {
-    pub fn new(
+    pub(crate) fn new(
         services: &Services,
         settings: &Settings,
         admission: &Arc<Admission>,
@@ -104,7 +104,7 @@ impl Blobs {
     }
 
     /// Authorizes and answers GET or HEAD for a blob, with ranges, preconditions and nydusd's extensions of HEAD.
-    pub async fn blob(
+    pub(crate) async fn blob(
         &self,
         content: &ContentRequest,
         headers: &HeaderMap,

@@ -29,7 +29,7 @@ impl Challenged {
     }
 
     /// Removes the expired challenges and returns their number.
-    pub fn expire(&mut self, now: Instant) -> u64 {
+    pub(crate) fn expire(&mut self, now: Instant) -> u64 {
         self.0
             .extract_if(|_, since| now.saturating_duration_since(*since) >= TOKEN_TIMEOUT)
             .count() as u64

@@ -38,7 +38,7 @@ pub(crate) struct Containerd {
 }
 
 impl Containerd {
-    pub fn of(uri: &Uri, headers: &HeaderMap) -> Option<Self> {
+    pub(crate) fn of(uri: &Uri, headers: &HeaderMap) -> Option<Self> {
         namespace(uri)?;
         let agent = headers.get(USER_AGENT)?.to_str().ok()?;
         let (_, version) = agent

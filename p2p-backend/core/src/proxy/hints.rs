@@ -30,7 +30,7 @@ pub(super) struct Hints {
 }
 
 impl Hints {
-    pub fn new(services: &Services, settings: &Settings, admission: &Arc<Admission>) -> Arc<Self> {
+    pub(crate) fn new(services: &Services, settings: &Settings, admission: &Arc<Admission>) -> Arc<Self> {
         Arc::new(Self {
             documents: services.documents.clone(),
             admission: admission.clone(),
@@ -39,13 +39,13 @@ impl Hints {
     }
 
     /// Answers with the newest hint that the cluster has, or with an empty body.
-    pub async fn get(&self, hint: Hint, blob: &ContentRequest) -> Result<Response, Failure> {
+    pub(crate) async fn get(&self, hint: Hint, blob: &ContentRequest) -> Result<Response, Failure> {
         let lookup = async { Ok(newest(&self.documents, key_of(hint, blob)).await) };
         let (_, body) = tokio::try_join!(self.admission.admit(blob, None), lookup)?;
         Ok(Response::new(body.into()))
     }
 
-    pub async fn put(&self, hint: Hint, blob: &ContentRequest, body: Body) -> Result<Response, Failure> {
+    pub(crate) async fn put(&self, hint: Hint, blob: &ContentRequest, body: Body) -> Result<Response, Failure> {
         self.admission.admit(blob, None).await?;
         let body = tokio::time::timeout(self.stall, to_bytes(body, MAX_HINT)).await;
         let body = body.ok().and_then(Result::ok).ok_or(Refused::Hint)?;

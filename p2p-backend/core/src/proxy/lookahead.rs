@@ -25,7 +25,7 @@ const MAX_FOREIGN: usize = 4096;
 
 /// Only a snapshotter that is waiting hears of a pull. Otherwise it learns of it at the first Prepare.
 #[derive(Debug)]
-pub(crate) struct Announcements {
+pub struct Announcements {
     sender: broadcast::Sender<Announcement>,
     /// The manifests that an index has listed for other platforms. `ctr` reads those too, but unpacks none.
     foreign: Mutex<Lru<Digest, (), MAX_FOREIGN>>,

@@ -90,7 +90,7 @@ impl<'r> TagRequest<'r> {
 
 /// Answers requests for manifests and tags.
 #[derive(Debug)]
-pub(super) struct Manifests {
+pub(crate) struct Manifests {
     driver: Arc<Driver>,
     store: Arc<Store>,
     upstreams: Arc<Upstreams>,
@@ -109,7 +109,7 @@ pub(super) struct Manifests {
 }
 
 impl Manifests {
-    pub fn new(
+    pub(crate) fn new(
         services: &Services,
         settings: &Settings,
         admission: &Arc<Admission>,
@@ -156,7 +156,7 @@ impl Manifests {
     }
 
     /// Serves a manifest by its digest: from memory if the caller is authorized, and else from the upstreams.
-    pub async fn manifest(
+    pub(crate) async fn manifest(
         self: &Arc<Self>,
         content: &ContentRequest,
         headers: &HeaderMap,
@@ -216,7 +216,7 @@ impl Manifests {
 
     /// Resolves a tag at the registry, or during an outage by its last known digest. `caller` identifies the token, and
     /// `mark` the credential behind it.
-    pub async fn tag(
+    pub(crate) async fn tag(
         self: &Arc<Self>,
         parsed: &ParsedRequest,
         registry: &str,
@@ -819,7 +819,7 @@ fn hash(parts: &[&[u8]]) -> [u8; 32] {
 }
 
 /// Joins the Accept headers: some clients send one per media type.
-pub fn accepted(headers: &HeaderMap) -> Option<HeaderValue> {
+pub(crate) fn accepted(headers: &HeaderMap) -> Option<HeaderValue> {
     let lines: Vec<&[u8]> = headers.get_all(ACCEPT).iter().map(HeaderValue::as_bytes).collect();
     HeaderValue::from_bytes(&lines.join(&b", "[..]))
         .ok()

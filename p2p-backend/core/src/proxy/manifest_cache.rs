@@ -11,11 +11,11 @@ use nydus_rafs::Digest;
 /// Capacity in bytes, with LRU eviction.
 const MAX_BYTES: usize = 32 << 20;
 /// The largest manifest that is read into memory; registries allow 4 MiB.
-pub const MAX_MANIFEST: usize = 8 << 20;
+pub(crate) const MAX_MANIFEST: usize = 8 << 20;
 
 /// A manifest or index.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Manifest {
+pub(crate) struct Manifest {
     pub digest: Digest,
     pub media_type: HeaderValue,
     pub body: Bytes,
@@ -31,12 +31,12 @@ pub(crate) struct ManifestCache {
 
 impl ManifestCache {
     /// Returns the manifest of this name.
-    pub fn get(&mut self, digest: &Digest) -> Option<Manifest> {
+    pub(crate) fn get(&mut self, digest: &Digest) -> Option<Manifest> {
         self.kept.get(digest).cloned()
     }
 
     /// Caches a manifest; its digest must have been verified.
-    pub fn keep(&mut self, name: Digest, manifest: Manifest) {
+    pub(crate) fn keep(&mut self, name: Digest, manifest: Manifest) {
         self.bytes += manifest.body.len();
         if let Some(old) = self.kept.insert(name, manifest) {
             self.bytes -= old.body.len();

@@ -30,7 +30,7 @@ pub struct Naming {
 }
 
 impl Naming {
-    pub fn new(services: &Services, parser: &Arc<RequestParser>, manifests: &Arc<Manifests>) -> Arc<Self> {
+    pub(crate) fn new(services: &Services, parser: &Arc<RequestParser>, manifests: &Arc<Manifests>) -> Arc<Self> {
         Arc::new(Self {
             driver: services.driver.clone(),
             upstreams: services.upstreams.clone(),

@@ -92,7 +92,7 @@ pub(super) fn is_bearer(authorization: Option<&HeaderValue>) -> bool {
 
 /// Learns while a registry answers what callers need once it is down.
 #[derive(Debug)]
-pub(super) struct Outages {
+pub(crate) struct Outages {
     driver: Arc<Driver>,
     upstreams: Arc<Upstreams>,
     records: Arc<PublicRecords>,
@@ -101,7 +101,7 @@ pub(super) struct Outages {
 }
 
 impl Outages {
-    pub fn new(services: &Services, records: &Arc<PublicRecords>) -> Arc<Self> {
+    pub(crate) fn new(services: &Services, records: &Arc<PublicRecords>) -> Arc<Self> {
         Arc::new(Self {
             driver: services.driver.clone(),
             upstreams: services.upstreams.clone(),
@@ -195,7 +195,7 @@ impl Outages {
         }
     }
 
-    pub fn is_fresh(&self, access: &Access) -> bool {
+    pub(crate) fn is_fresh(&self, access: &Access) -> bool {
         matches!(
             self.driver.auth_cache(|cache, now| cache.lookup(access, now)),
             Authorization::Fresh(_)
@@ -228,7 +228,7 @@ impl Outages {
 
     /// Queues `probe`, which asks whether an anonymous token may read some content, so that any caller can get it
     /// during an outage. The probes of a repository run one at a time, and pause after a refusal or a failure.
-    pub fn probe(
+    pub(crate) fn probe(
         self: &Arc<Self>,
         access: Access,
         is_tag: bool,

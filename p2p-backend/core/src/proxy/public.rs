@@ -88,7 +88,7 @@ impl<'a> Content<'a> {
 
 /// The cluster's records of public images.
 #[derive(Debug)]
-pub(crate) struct PublicRecords {
+pub struct PublicRecords {
     documents: Arc<Documents>,
     upstreams: Arc<Upstreams>,
     names: Arc<Names>,

@@ -47,7 +47,7 @@ pub(crate) struct Pulls {
 }
 
 impl Pulls {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             started: SystemTime::now(),
             served: Mutex::default(),

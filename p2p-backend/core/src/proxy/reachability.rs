@@ -29,7 +29,7 @@ struct Unreachable {
 }
 
 impl Reachability {
-    pub fn new(services: &Services) -> Arc<Self> {
+    pub(crate) fn new(services: &Services) -> Arc<Self> {
         Arc::new(Self {
             upstreams: services.upstreams.clone(),
             tasks: services.tasks.clone(),
@@ -38,7 +38,7 @@ impl Reachability {
     }
 
     /// Takes the outcome of a request to a registry.
-    pub fn note(&self, registry: &str, error: Option<&UpstreamError>) {
+    pub(crate) fn note(&self, registry: &str, error: Option<&UpstreamError>) {
         let mut unreachable = lock(&self.unreachable);
         let Some(error) = error
             .filter(|error| matches!(error, UpstreamError::Unreachable { .. }))
@@ -62,7 +62,7 @@ impl Reachability {
     }
 
     /// Fails at once if the last connection has timed out, and then tries another in the background.
-    pub fn check(self: &Arc<Self>, registry: &str) -> Result<(), UpstreamError> {
+    pub(crate) fn check(self: &Arc<Self>, registry: &str) -> Result<(), UpstreamError> {
         let mut unreachable = lock(&self.unreachable);
         let Some(known) = unreachable.get_mut(registry) else {
             return Ok(());

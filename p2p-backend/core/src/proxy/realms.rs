@@ -47,7 +47,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The token services that registries have named.
 #[derive(Debug)]
-pub(crate) struct Realms {
+pub struct Realms {
     upstreams: Arc<Upstreams>,
     parser: Arc<RequestParser>,
     /// Those on a listed registry's own host, by the realm's URL without its query.
@@ -58,7 +58,7 @@ pub(crate) struct Realms {
 
 /// Where a request for a token may go.
 #[derive(Debug, Clone)]
-pub(crate) struct Realm {
+pub struct Realm {
     registry: String,
     /// That of the host which has named it, with its certificates and proxy.
     client: Client,

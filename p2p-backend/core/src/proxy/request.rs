@@ -65,7 +65,7 @@ impl Target {
 
 /// A validated request.
 #[derive(Debug, Clone)]
-pub(crate) struct ParsedRequest {
+pub struct ParsedRequest {
     /// The configured registry that it is for; none only for a ping.
     pub registry: Option<String>,
     pub target: Target,
@@ -84,7 +84,7 @@ pub(crate) struct ParsedRequest {
     pub urgency: Urgency,
     /// Ids of the mirrors that it came through.
     pub(crate) hops: Vec<String>,
-    pub containerd: Option<Containerd>,
+    pub(crate) containerd: Option<Containerd>,
 }
 
 impl ParsedRequest {

@@ -79,7 +79,7 @@ struct Outage {
 }
 
 #[derive(Debug)]
-pub(crate) struct StaleTags {
+pub struct StaleTags {
     pub tag_check: Questions<Question, bool>,
     upstreams: Arc<Upstreams>,
     tasks: Tasks,

@@ -12,7 +12,7 @@ pub(super) type TagKey = [u8; 32];
 
 /// The manifest that a tag names.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Descriptor {
+pub(crate) struct Descriptor {
     pub digest: Digest,
     pub media_type: HeaderValue,
     pub size: Option<u64>,
@@ -43,7 +43,7 @@ impl Answer for Resolution {
 }
 
 /// Whether an `Accept` header admits a media type.
-pub fn accepts(accept: Option<&HeaderValue>, media_type: &HeaderValue) -> bool {
+pub(crate) fn accepts(accept: Option<&HeaderValue>, media_type: &HeaderValue) -> bool {
     fn essence(text: &str) -> &str {
         text.split(';').next().unwrap_or_default().trim()
     }

@@ -26,7 +26,7 @@ pub(super) struct Tunnels {
 }
 
 impl Tunnels {
-    pub fn new(services: &Services, parser: &Arc<RequestParser>) -> Arc<Self> {
+    pub(crate) fn new(services: &Services, parser: &Arc<RequestParser>) -> Arc<Self> {
         Arc::new(Self {
             upstreams: services.upstreams.clone(),
             tasks: services.tasks.clone(),
@@ -35,7 +35,7 @@ impl Tunnels {
     }
 
     /// Connects a caller to a configured registry, through the environment's proxy unless `NO_PROXY` exempts it.
-    pub async fn tunnel(&self, request: Request) -> Result<Response, Failure> {
+    pub(crate) async fn tunnel(&self, request: Request) -> Result<Response, Failure> {
         let place = request
             .uri()
             .authority()

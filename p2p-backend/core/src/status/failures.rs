@@ -17,7 +17,7 @@ pub(super) struct Failures(BTreeMap<(String, String), Instant>);
 impl Failures {
     /// Adds a report, and forgets what is no longer recent. An image stays although it is not reported again: the error
     /// may have ended its last container.
-    pub fn update(&mut self, reported: Vec<UnreadableImage>, now: Instant) {
+    pub(crate) fn update(&mut self, reported: Vec<UnreadableImage>, now: Instant) {
         for UnreadableImage { image, cause, age } in reported {
             let until = now + Duration::from_secs(RECENT_FAILURE.saturating_sub(age));
             self.0.insert((shortened(&image), shortened(&cause)), until);
@@ -28,7 +28,7 @@ impl Failures {
         self.0.retain(|_, until| now < *until);
     }
 
-    pub fn images(&self) -> BTreeSet<String> {
+    pub(crate) fn images(&self) -> BTreeSet<String> {
         self.0.keys().map(|(image, _)| image.clone()).collect()
     }
 

@@ -21,7 +21,7 @@ pub(super) struct Reported {
 
 /// Merges the nodes' summaries into the cluster's status: which node holds and fetches how much of each image or model.
 /// Private names are hidden unless `shows_private`.
-pub fn join(all: &[Reported], shows_private: bool) -> Cluster {
+pub(crate) fn join(all: &[Reported], shows_private: bool) -> Cluster {
     let names = merge(all);
     let shown = |name: &Name| (name.is_public || shows_private).then(|| name.text.clone());
     let mut by_blob = HashMap::<Key, Vec<usize>>::new();

@@ -23,7 +23,7 @@ pub(super) struct Programs {
 }
 
 impl Programs {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             started: Instant::now(),
             expected: std::env::var(EXPECTED).ok(),
@@ -31,7 +31,7 @@ impl Programs {
         }
     }
 
-    pub fn note(&mut self, program: Program, troubles: Troubles, now: Instant) {
+    pub(crate) fn note(&mut self, program: Program, troubles: Troubles, now: Instant) {
         self.reports.insert(program, (now, troubles));
     }
 

@@ -12,7 +12,7 @@ use crate::counters::Metrics;
 use crate::names::{Key, MAX_BLOBS, MAX_NAMES, Name, shortened};
 
 /// Of an encoded one.
-pub const MAX_BYTES: usize = 3 << 20;
+pub(crate) const MAX_BYTES: usize = 3 << 20;
 const MAX_PROBLEMS: usize = 8;
 pub(super) const MAX_UNREADABLE: usize = 3;
 pub(super) const MAX_SLOW_PEERS: usize = 64;
@@ -43,7 +43,7 @@ pub(super) struct Summary {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Fetching {
+pub(crate) struct Fetching {
     pub blob: Key,
     pub(super) is_prefetch: bool,
     pub(super) reads_origin: bool,
@@ -51,7 +51,7 @@ pub struct Fetching {
 
 impl Summary {
     /// Cuts a peer's to the limits.
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut summary: Self = serde_json::from_slice(bytes).ok()?;
         summary.problems.truncate(MAX_PROBLEMS);
         summary.unreadable.truncate(MAX_UNREADABLE);

@@ -130,7 +130,7 @@ pub(crate) struct Authorizer {
 impl Authorizer {
     /// Returns the size of a blob if the caller may read it, and those pieces of the bytes `first` that are in flight
     /// by then.
-    pub async fn authorize(
+    pub(crate) async fn authorize(
         &self,
         context: &Arc<FetchContext>,
         first: Option<Range<u64>>,
@@ -278,7 +278,7 @@ impl Authorizer {
     }
 
     /// Carries out [`Command::Check`](nydus_scheduler::Command::Check).
-    pub async fn check(self, access: Access) {
+    pub(crate) async fn check(self, access: Access) {
         loop {
             let (context, read) = {
                 let state = self.driver.state();

@@ -12,7 +12,7 @@ const QUEUE: usize = 4;
 
 /// Its task ends when it is finished or dropped.
 #[derive(Debug)]
-pub(crate) struct BackgroundHash {
+pub struct BackgroundHash {
     parts: Option<mpsc::Sender<Bytes>>,
     task: JoinHandle<Result<WholeHash, JoinError>>,
 }

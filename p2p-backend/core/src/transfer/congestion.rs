@@ -32,7 +32,7 @@ impl Congestion {
     }
 
     /// Returns when that is so.
-    pub async fn begun(&self) {
+    pub(crate) async fn begun(&self) {
         let mut changes = self.0.subscribe();
         while !self.is_on() {
             changes.changed().await.expect("`self` has the sender");
@@ -49,7 +49,7 @@ pub(super) struct Arrival {
 }
 
 impl Arrival {
-    pub fn begin(object: Object, piece: u32) -> Self {
+    pub(crate) fn begin(object: Object, piece: u32) -> Self {
         Self {
             object,
             piece,

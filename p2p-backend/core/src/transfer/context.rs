@@ -22,10 +22,10 @@ pub struct FetchContext {
     /// At the upstream.
     pub path: String,
     /// The types to accept for a manifest; none for a blob.
-    pub(crate) manifest_types: Option<HeaderValue>,
+    pub manifest_types: Option<HeaderValue>,
     pub credential: Credential,
     /// The mirrors that the request came through.
-    pub(crate) hops: Vec<String>,
+    pub hops: Vec<String>,
     /// See [`Reader`](nydus_scheduler::port::Reader) for both.
     pub no_peer: bool,
     pub verifies: bool,
@@ -34,9 +34,9 @@ pub struct FetchContext {
     /// No earlier grant admits the caller while the registry answers, and no peer's word does.
     pub revalidates: bool,
     /// The caller uses containerd's resolver, and so compares a whole blob with its digest itself.
-    pub(crate) is_containerd: bool,
+    pub is_containerd: bool,
     /// No local caller waits for it.
-    pub(crate) is_for_peers: bool,
+    pub is_for_peers: bool,
     /// The caller has many such requests open, and adapts their number to the link.
     pub is_bulk: bool,
     pub urgency: Urgency,

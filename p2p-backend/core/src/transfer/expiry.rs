@@ -29,7 +29,7 @@ pub(super) struct Expiries(Mutex<BTreeMap<Access, watch::Sender<Refusal>>>);
 impl Expiries {
     /// Takes the error of a read of the origin. A 404 does not concern the credential, and peers may still have the
     /// blob.
-    pub fn note(&self, access: &Access, error: &Arc<UpstreamError>) {
+    pub(crate) fn note(&self, access: &Access, error: &Arc<UpstreamError>) {
         if (error.is_refused_with(StatusCode::UNAUTHORIZED) || error.is_refused_with(StatusCode::FORBIDDEN))
             && let Some(responses) = lock(&self.0).remove(access)
         {
@@ -48,7 +48,7 @@ pub(super) struct Expiry {
 
 impl Expiry {
     /// None for a caller without a credential.
-    pub fn watch(driver: &Arc<Driver>, context: &Arc<FetchContext>) -> Option<Self> {
+    pub(crate) fn watch(driver: &Arc<Driver>, context: &Arc<FetchContext>) -> Option<Self> {
         context.access.caller?;
         let mut all = lock(&driver.expiries.0);
         all.retain(|_, responses| !responses.is_closed());
@@ -61,7 +61,7 @@ impl Expiry {
     }
 
     /// Returns the refusal once it holds up this piece. Bytes that are on their way still reach the caller.
-    pub async fn blocks(mut self, piece: u64) -> Refusal {
+    pub(crate) async fn blocks(mut self, piece: u64) -> Refusal {
         let refusal = self.refusal.wait_for(Option::is_some).await.ok()?.clone();
         let access = &self.context.access;
         loop {

@@ -35,7 +35,7 @@ pub enum Fill {
 
 /// Fetches pieces that no caller reads.
 #[derive(Debug, Clone)]
-pub(crate) struct Filler {
+pub struct Filler {
     pub driver: Arc<Driver>,
 }
 

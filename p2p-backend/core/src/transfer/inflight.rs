@@ -19,13 +19,13 @@ type Key = (Digest, u32);
 
 /// A claim lives as long as its owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Owner {
+pub(crate) enum Owner {
     Reader(ReaderId),
     Read(RegistryReadId),
 }
 
 #[derive(Debug)]
-pub struct Entry {
+pub(crate) struct Entry {
     pub claim: PieceClaim,
     pub owner: Owner,
     /// Only one read writes a piece, so that the stored bytes are those that it hashed.
@@ -36,7 +36,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    pub fn new(claim: PieceClaim, owner: Owner) -> Self {
+    pub(crate) fn new(claim: PieceClaim, owner: Owner) -> Self {
         Self {
             claim,
             owner,
@@ -56,15 +56,15 @@ pub(super) struct InflightPieces {
 }
 
 impl InflightPieces {
-    pub fn insert(&mut self, key: Key, entry: Entry) {
+    pub(crate) fn insert(&mut self, key: Key, entry: Entry) {
         self.entries.insert(key, entry);
     }
 
-    pub fn get_mut(&mut self, key: Key) -> Option<&mut Entry> {
+    pub(crate) fn get_mut(&mut self, key: Key) -> Option<&mut Entry> {
         self.entries.get_mut(&key)
     }
 
-    pub fn remove(&mut self, key: Key) -> Option<Entry> {
+    pub(crate) fn remove(&mut self, key: Key) -> Option<Entry> {
         self.drafts.remove(&key);
         self.interrupted.remove(&key);
         self.entries.remove(&key)
@@ -86,7 +86,7 @@ impl InflightPieces {
     }
 
     /// Drops the claims of `owner` for which there is no `heir`.
-    pub fn release(&mut self, owner: Owner, heir: impl Fn(Key) -> Option<Owner>) {
+    pub(crate) fn release(&mut self, owner: Owner, heir: impl Fn(Key) -> Option<Owner>) {
         self.entries
             .retain(|key, entry| entry.owner != owner || heir(*key).map(|heir| entry.owner = heir).is_some());
         if self.entries.is_empty() {
@@ -97,7 +97,7 @@ impl InflightPieces {
     }
 
     /// Returns the first `length` bytes of a piece that peers have sent; nothing if they were freed meanwhile.
-    pub fn beginning(&self, key: Key, length: usize) -> Vec<u8> {
+    pub(crate) fn beginning(&self, key: Key, length: usize) -> Vec<u8> {
         let prefix = |bytes: &[u8]| bytes.get(..length).map(<[u8]>::to_vec);
         let mut live = self.drafts.get(&key).into_iter().flatten().filter_map(Weak::upgrade);
         let live = live.find_map(|draft| prefix(&lock(&draft)));
@@ -106,7 +106,7 @@ impl InflightPieces {
     }
 
     /// Begins to receive a piece of `size` bytes after its `beginning`.
-    pub fn draft(&mut self, key: Key, beginning: &[u8], size: usize) -> Draft {
+    pub(crate) fn draft(&mut self, key: Key, beginning: &[u8], size: usize) -> Draft {
         let mut bytes = Buffer::with_capacity(size);
         bytes.extend_from_slice(beginning);
         let draft = Arc::new(Mutex::new(bytes));
@@ -116,7 +116,7 @@ impl InflightPieces {
         draft
     }
 
-    pub fn interrupt(&mut self, key: Key, draft: &Draft) {
+    pub(crate) fn interrupt(&mut self, key: Key, draft: &Draft) {
         let mut draft = lock(draft);
         let kept = self.interrupted.entry(key).or_default();
         if draft.len() > kept.len() {

@@ -45,7 +45,7 @@ struct DelayedPiece {
 }
 
 impl DelayedWrites {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let memory = Arc::new(Semaphore::new(CAPACITY as usize));
         Self {
             by_blob: Mutex::default(),
@@ -55,7 +55,7 @@ impl DelayedWrites {
     }
 
     /// Delays no further piece, and waits until each present one is offloaded or being written.
-    pub async fn close(&self) {
+    pub(crate) async fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
         // The semaphore is never closed.
         drop(self.memory.acquire_many(CAPACITY).await);

@@ -45,7 +45,7 @@ pub(super) struct PeerRequest {
 
 /// A completely received piece.
 #[derive(Debug)]
-pub(super) struct Arrived {
+pub(crate) struct Arrived {
     pub from: Peer,
     pub bytes: Bytes,
     pub sum: Sum,
@@ -55,7 +55,7 @@ pub(super) struct Arrived {
 }
 
 impl PeerRequest {
-    pub fn cancel(self) {
+    pub(crate) fn cancel(self) {
         self.task.abort();
     }
 }
@@ -93,7 +93,7 @@ pub(super) struct Requester {
 
 impl Requester {
     /// Sends a piece request to a peer, in a task that passes the response on to the scheduler.
-    pub fn request(&self, state: &mut DriverState, outgoing: OutgoingId, to: Peer, mut request: PieceRequest) {
+    pub(crate) fn request(&self, state: &mut DriverState, outgoing: OutgoingId, to: Peer, mut request: PieceRequest) {
         // A peer that is not in the member list has no address, and counts as having refused the connection.
         let member = self.driver.peers.node().and_then(|node| find(&node.table(), &to));
         let Some(member) = member else {
@@ -175,7 +175,7 @@ impl Requester {
             .any(|piece| state.reads.values().any(|read| read.covers(request.object, piece)))
     }
 
-    pub async fn report(self, to: Peer, report: Report) {
+    pub(crate) async fn report(self, to: Peer, report: Report) {
         let Some(node) = self.driver.peers.node() else { return };
         let Some(member) = find(&node.table(), &to) else { return };
         match tokio::time::timeout(REPORT_TIMEOUT, node.report(&member, report.encode().into())).await {

@@ -21,7 +21,7 @@ pub(super) const BUDGET: u64 = 8 * WINDOW;
 pub(super) struct PieceBudget(Vec<Weak<InflightPiece>>);
 
 impl PieceBudget {
-    pub fn add<'p>(&mut self, context: &FetchContext, pieces: impl Iterator<Item = &'p Arc<InflightPiece>>) {
+    pub(crate) fn add<'p>(&mut self, context: &FetchContext, pieces: impl Iterator<Item = &'p Arc<InflightPiece>>) {
         if !context.verifies {
             // A blob that needs a digest check is claimed whole, and the scheduler's window limits it.
             self.0.extend(pieces.take(WINDOW as usize).map(Arc::downgrade));
@@ -29,7 +29,7 @@ impl PieceBudget {
         }
     }
 
-    pub fn used(&self) -> usize {
+    pub(crate) fn used(&self) -> usize {
         self.0.iter().filter(|piece| is_in_memory(piece)).count()
     }
 }

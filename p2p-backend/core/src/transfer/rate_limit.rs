@@ -24,7 +24,7 @@ pub(crate) struct RateLimit {
 }
 
 impl RateLimit {
-    pub fn new(rate: u64) -> Self {
+    pub(crate) fn new(rate: u64) -> Self {
         Self {
             rate,
             free_at: Mutex::new(Instant::now()),
@@ -32,7 +32,7 @@ impl RateLimit {
     }
 
     /// Returns the slice size in bytes, capped at `most`.
-    pub fn part(&self, most: u64) -> u64 {
+    pub(crate) fn part(&self, most: u64) -> u64 {
         if self.rate == 0 {
             most
         } else {
@@ -41,7 +41,7 @@ impl RateLimit {
     }
 
     /// Waits until `bytes` may be transferred.
-    pub async fn take(&self, bytes: u64) {
+    pub(crate) async fn take(&self, bytes: u64) {
         if self.rate == 0 {
             return;
         }
@@ -57,7 +57,7 @@ impl RateLimit {
 }
 
 #[derive(Debug)]
-pub struct Limits {
+pub(crate) struct Limits {
     /// To peers.
     pub up: RateLimit,
     /// From peers.
@@ -67,7 +67,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    pub fn new(config: &cluster::Config) -> Self {
+    pub(crate) fn new(config: &cluster::Config) -> Self {
         let [up, down, source] = [config.upload_rate, config.download_rate, config.source_rate].map(RateLimit::new);
         Self { up, down, source }
     }

@@ -59,7 +59,7 @@ impl ConnectChecks {
 }
 
 /// Runs beside a read, whose requests `contact` follows.
-pub async fn watch(read: &Transfer, contact: &Contact) -> Infallible {
+pub(crate) async fn watch(read: &Transfer, contact: &Contact) -> Infallible {
     let driver = &read.driver;
     let registry = read.context.registry();
     loop {

@@ -52,7 +52,7 @@ impl Cache for CachedBlob<'_> {
 
 impl ReadAhead {
     /// Creates the read-ahead for a caller that reads from the offset `start` up to `end`.
-    pub fn new(driver: &Arc<Driver>, pin: &Pin, context: &Arc<FetchContext>, start: u64, end: u64) -> Self {
+    pub(crate) fn new(driver: &Arc<Driver>, pin: &Pin, context: &Arc<FetchContext>, start: u64, end: u64) -> Self {
         let takes_peers =
             !context.no_peer && context.hops.is_empty() && (context.verifies || !driver.peers.wants_proof());
         let mut plan = None;
@@ -87,7 +87,7 @@ impl ReadAhead {
 
     /// Notes that the caller has reached `piece`, stops wanting the pieces behind it, and asks the scheduler for
     /// further pieces ahead of it.
-    pub fn advance(&mut self, pin: &Pin, piece: u64) {
+    pub(crate) fn advance(&mut self, pin: &Pin, piece: u64) {
         let Some(plan) = &mut self.plan else { return };
         let driver = &self.driver;
         let state = &mut *driver.state();
@@ -107,7 +107,7 @@ impl ReadAhead {
     }
 
     /// Cancels all that is being fetched ahead, and fetches no more.
-    pub fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         let Some(plan) = self.plan.take() else { return };
         let state = &mut *self.driver.state();
         for id in plan.finish(&mut state.windows) {

@@ -42,7 +42,7 @@ pub(crate) struct LocalReader {
 }
 
 impl LocalReader {
-    pub fn new(context: &Arc<FetchContext>, pieces: Range<u64>, first: Option<Range<u64>>) -> Self {
+    pub(crate) fn new(context: &Arc<FetchContext>, pieces: Range<u64>, first: Option<Range<u64>>) -> Self {
         let pieces = narrow(pieces.start).unwrap_or(MAX_PIECES)..narrow(pieces.end).unwrap_or(MAX_PIECES);
         let group = FetchGroup::new(context.key, context.no_peer);
         Self {

@@ -42,7 +42,7 @@ const STEP: u64 = 64 << 10;
 
 /// The driver's record of a running read.
 #[derive(Debug)]
-pub struct Read {
+pub(crate) struct Read {
     pub task: AbortHandle,
     /// Its `pieces` are those that are still to come.
     request: ReadRequest,
@@ -51,7 +51,7 @@ pub struct Read {
 }
 
 impl Read {
-    pub fn object(&self) -> Object {
+    pub(crate) fn object(&self) -> Object {
         self.request.object
     }
 
@@ -79,14 +79,14 @@ pub(super) struct Transfer {
 }
 
 /// The body of an answer, and the offset in the blob of its next byte.
-pub struct Body {
+pub(crate) struct Body {
     pub at: u64,
     answer: Answer,
     buffered: Bytes,
 }
 
 /// Starts the task that reads pieces from a registry or a mirror, or tells the scheduler at once that it has failed.
-pub fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadRequest) {
+pub(crate) fn read(driver: &Arc<Driver>, state: &mut DriverState, request: ReadRequest) {
     let id = request.reading;
     let access = request.access();
     let piece = request.pieces.start;
@@ -378,7 +378,11 @@ impl Transfer {
 
     /// Requests a range of a blob whose size may be `known`, checks the headers, and returns the cache entry and the
     /// body. Returns `None` if the registry sends the whole blob instead, and a peer is in charge of that download.
-    pub async fn open(&self, range: Range<u64>, known: Option<u64>) -> Result<Option<(Pin, Body)>, UpstreamError> {
+    pub(crate) async fn open(
+        &self,
+        range: Range<u64>,
+        known: Option<u64>,
+    ) -> Result<Option<(Pin, Body)>, UpstreamError> {
         let driver = &self.driver;
         let &ReadRequest {
             upstream, object, all, ..
@@ -482,13 +486,13 @@ impl Transfer {
         });
     }
 
-    pub fn invalid(&self, reason: String) -> UpstreamError {
+    pub(crate) fn invalid(&self, reason: String) -> UpstreamError {
         let links = self.driver.upstreams.links();
         UpstreamError::invalid(links.name(self.request.upstream, self.context.registry()), reason)
     }
 
     /// Returns the next bytes before the offset `end`.
-    pub async fn next(&self, body: &mut Body, end: u64) -> Result<Bytes, UpstreamError> {
+    pub(crate) async fn next(&self, body: &mut Body, end: u64) -> Result<Bytes, UpstreamError> {
         while body.buffered.is_empty() {
             let next = self.driver.upstreams.next(&mut body.answer).await?;
             body.buffered = next.ok_or_else(|| self.invalid("ended the body early".into()))?;
@@ -503,7 +507,7 @@ impl Transfer {
 
     /// Makes this read the only writer of a piece, which starts again with the bytes `prefix`. Returns `None` if the
     /// piece is cached, a later read writes it, or this read was stopped.
-    pub async fn take_over(&self, pin: &Pin, piece: u32, prefix: &[Bytes]) -> Option<Arc<InflightPiece>> {
+    pub(crate) async fn take_over(&self, pin: &Pin, piece: u32, prefix: &[Bytes]) -> Option<Arc<InflightPiece>> {
         let id = self.request.reading;
         let key = (pin.digest(), piece);
         // A copy that is on its way to the disk must get there before the piece can be claimed.
@@ -591,7 +595,7 @@ impl Transfer {
         self.driver.feed_all(state, event);
     }
 
-    pub fn hold(&self, piece: u32, permit: Option<OwnedSemaphorePermit>) {
+    pub(crate) fn hold(&self, piece: u32, permit: Option<OwnedSemaphorePermit>) {
         self.as_writer(&mut self.driver.state(), piece, |entry| {
             entry.permits.extend(permit);
             None
@@ -615,7 +619,7 @@ impl Transfer {
         });
     }
 
-    pub fn complete(&self, piece: u32, sum: Sum) {
+    pub(crate) fn complete(&self, piece: u32, sum: Sum) {
         let mut state = self.driver.state();
         let reading = self.request.reading;
         state

@@ -27,7 +27,7 @@ pub(super) struct OwnRead {
 
 impl OwnRead {
     /// Returns how long a caller waits for a silent read. `earlier` is its last replacement of one.
-    pub fn patience(earlier: Option<&Self>) -> Duration {
+    pub(crate) fn patience(earlier: Option<&Self>) -> Duration {
         earlier.map_or(PATIENCE, |earlier| earlier.patience.saturating_mul(2))
     }
 

@@ -55,7 +55,7 @@ pub(crate) struct Remainders {
 pub(super) struct Urgent<'b>(&'b Remainders);
 
 impl Remainders {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             pieces: Arc::new(Semaphore::new(MAX_INCOMPLETE as usize)),
             turns: Semaphore::new(REMAINDERS),
@@ -65,17 +65,17 @@ impl Remainders {
     }
 
     /// Reserves the memory of one incomplete piece.
-    pub fn reserve(&self) -> Option<OwnedSemaphorePermit> {
+    pub(crate) fn reserve(&self) -> Option<OwnedSemaphorePermit> {
         self.pieces.clone().try_acquire_owned().ok()
     }
 
     /// Returns the number of incomplete pieces.
-    pub fn pending(&self) -> usize {
+    pub(crate) fn pending(&self) -> usize {
         MAX_INCOMPLETE as usize - self.pieces.available_permits()
     }
 
     /// Completes all pieces without delay, so that the next process finds what was served.
-    pub async fn drain(&self) {
+    pub(crate) async fn drain(&self) {
         self.draining.cancel();
         drop(self.pieces.acquire_many(MAX_INCOMPLETE).await);
     }

@@ -22,7 +22,7 @@ pub(super) struct StartGate {
 }
 
 impl StartGate {
-    pub fn new(peers: &Arc<Peers>) -> Self {
+    pub(crate) fn new(peers: &Arc<Peers>) -> Self {
         Self {
             peers: peers.clone(),
             demands: watch::Sender::default(),
@@ -37,19 +37,19 @@ impl StartGate {
     }
 
     /// Whether a caller may not fetch yet.
-    pub fn holds(&self, context: &FetchContext) -> bool {
+    pub(crate) fn holds(&self, context: &FetchContext) -> bool {
         can_wait(context) && self.pending().is_some()
     }
 
     /// Returns when it holds no caller any more.
-    pub async fn opened(&self) {
+    pub(crate) async fn opened(&self) {
         if let Some(formed) = self.pending() {
             formed.wait().await;
         }
     }
 
     /// Returns when a caller may fetch these pieces. Cancel-safe.
-    pub async fn pass(&self, context: &FetchContext, pin: &Pin, pieces: Range<u64>) {
+    pub(crate) async fn pass(&self, context: &FetchContext, pin: &Pin, pieces: Range<u64>) {
         let Some(formed) = self.pending() else { return };
         if !can_wait(context) {
             return self.demands.send_modify(|demands| demands.push((pin.digest(), pieces)));

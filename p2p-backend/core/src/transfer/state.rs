@@ -21,14 +21,14 @@ use crate::cache::store::Pin;
 use crate::origin::error::UpstreamError;
 
 #[derive(Debug)]
-pub(super) struct DriverState {
+pub(crate) struct DriverState {
     pub(super) scheduler: Scheduler,
     /// Until when the driver's timer task sleeps.
     pub(super) alarm: Option<Time>,
     pub(super) events: VecDeque<Event>,
     pub next: u64,
     pub(super) inflight: InflightPieces,
-    pub uncached: UncachedPieces,
+    pub(crate) uncached: UncachedPieces,
     pub readers: BTreeMap<ReaderId, LocalReader>,
     pub(super) piece_budget: PieceBudget,
     pub windows: Windows,
@@ -38,11 +38,11 @@ pub(super) struct DriverState {
     /// Pieces that rest on more than an attestation; only with `trust = "proof"`.
     pub proved: HashMap<Digest, Pieces>,
     /// Pieces from peers whose blob has no known size yet.
-    pub early: HashMap<(Digest, u32), Arrived>,
+    pub(crate) early: HashMap<(Digest, u32), Arrived>,
 }
 
 impl DriverState {
-    pub fn new(scheduler: Scheduler) -> Self {
+    pub(crate) fn new(scheduler: Scheduler) -> Self {
         Self {
             scheduler,
             alarm: None,
@@ -70,7 +70,7 @@ impl DriverState {
         (id, event)
     }
 
-    pub fn grant(&mut self, id: ReaderId) {
+    pub(crate) fn grant(&mut self, id: ReaderId) {
         self.readers.entry(id).and_modify(|reader| reader.decide(Ok(())));
     }
 
@@ -134,7 +134,7 @@ impl DriverState {
     }
 
     /// Passes an owner's claims on to the reads that still bring their pieces.
-    pub fn release(&mut self, owner: Owner) {
+    pub(crate) fn release(&mut self, owner: Owner) {
         self.inflight.release(owner, |(digest, piece)| {
             self.reads
                 .iter()
@@ -176,7 +176,7 @@ impl DriverState {
         self.peer_requests.get_mut(&id)?.arrived.remove(&piece)
     }
 
-    pub fn queue(&self, id: IncomingId, part: ResponsePart) {
+    pub(crate) fn queue(&self, id: IncomingId, part: ResponsePart) {
         if let Some(writer) = self.uploads.get(&id) {
             drop(writer.send(part));
         }

@@ -18,7 +18,7 @@ pub(super) struct Stopwatch {
 
 impl Stopwatch {
     /// None for a prefetch, for which no reader waits.
-    pub fn start(histogram: &Histogram, context: &FetchContext) -> Option<Self> {
+    pub(crate) fn start(histogram: &Histogram, context: &FetchContext) -> Option<Self> {
         let start = || Self {
             histogram: histogram.clone(),
             running_since: Some(Instant::now()),
@@ -27,14 +27,14 @@ impl Stopwatch {
         (context.urgency == Urgency::Demand).then(start)
     }
 
-    pub fn pause(&mut self) {
+    pub(crate) fn pause(&mut self) {
         self.total += self
             .running_since
             .take()
             .map_or(Duration::ZERO, |since| since.elapsed());
     }
 
-    pub fn resume(&mut self) {
+    pub(crate) fn resume(&mut self) {
         self.running_since.get_or_insert_with(Instant::now);
     }
 }

@@ -27,7 +27,7 @@ pub(super) struct Storer {
 
 impl Storer {
     /// Stores a piece from the peer request `from`, or else from an upstream read.
-    pub fn keep(&self, state: &mut DriverState, from: Option<OutgoingId>, object: Object, piece: u32) {
+    pub(crate) fn keep(&self, state: &mut DriverState, from: Option<OutgoingId>, object: Object, piece: u32) {
         // A home node that reads nothing itself may have no file yet.
         let pin = self
             .driver
@@ -107,7 +107,7 @@ impl Storer {
     }
 
     /// Starts to write a piece, and holds `permits` until that has ended.
-    pub fn write(&self, pin: Pin, claim: PieceClaim, source: PieceSource, permits: Vec<OwnedSemaphorePermit>) {
+    pub(crate) fn write(&self, pin: Pin, claim: PieceClaim, source: PieceSource, permits: Vec<OwnedSemaphorePermit>) {
         let write = self.driver.writes.begin();
         if self.driver.writes.are_full() {
             let driver = self.driver.clone();

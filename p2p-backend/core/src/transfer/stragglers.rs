@@ -59,11 +59,11 @@ impl StepTimer<'_> {
         self.object = None;
     }
 
-    pub fn begin(&mut self) {
+    pub(crate) fn begin(&mut self) {
         self.began = Instant::now();
     }
 
-    pub fn end(&self, step: Step) {
+    pub(crate) fn end(&self, step: Step) {
         let Some(object) = self.object else { return };
         let took = self.began.elapsed();
         let mut all = lock(&self.usual.0);
@@ -74,7 +74,7 @@ impl StepTimer<'_> {
     }
 
     /// Runs a part of the current step; none if the request is to be repeated.
-    pub async fn limit<T>(&mut self, step: Step, work: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn limit<T>(&mut self, step: Step, work: impl Future<Output = T>) -> Option<T> {
         let Some(object) = self.object.filter(|_| self.repeats < MAX_REPEATS) else {
             return Some(work.await);
         };

@@ -39,7 +39,7 @@ pub(super) struct Tombstones {
 }
 
 impl Tombstones {
-    pub fn new(dir: &Path) -> Self {
+    pub(crate) fn new(dir: &Path) -> Self {
         Self {
             path: dir.join("forgotten"),
             ..Self::default()
@@ -70,7 +70,7 @@ impl Tombstones {
     }
 
     /// Returns the unexpired tombstones and their remaining lifetimes. Blocks.
-    pub fn read(&self, now: SystemTime) -> Vec<(Object, Duration)> {
+    pub(crate) fn read(&self, now: SystemTime) -> Vec<(Object, Duration)> {
         let text = input::read_text(&self.path, input::MAX_STATE).unwrap_or_default();
         let tomb = |line: &str| {
             let (digest, end) = line.split_once(' ')?;
@@ -85,7 +85,7 @@ impl Tombstones {
     }
 
     /// Saves the tombstones. Blocks.
-    pub fn write(&self, now: SystemTime) {
+    pub(crate) fn write(&self, now: SystemTime) {
         let _alone = lock(&self.writing);
         let forgotten = self.kept().clone();
         let line = |(object, left): &(Object, u32)| format!("{} {}\n", object.0, unix_seconds(now) + u64::from(*left));
@@ -102,7 +102,7 @@ impl Tombstones {
 
 /// Deletes blobs, and keeps those with a tombstone out of the cache.
 #[derive(Debug, Clone)]
-pub(crate) struct Eraser {
+pub struct Eraser {
     pub driver: Arc<Driver>,
 }
 

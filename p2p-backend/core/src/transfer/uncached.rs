@@ -14,10 +14,10 @@ use crate::cache::store::Pin;
 /// They count against the read-ahead budget, half of which stays free.
 const CAPACITY: usize = BUDGET as usize / 2;
 /// The nodes of a crowd are less far apart.
-pub const LIFETIME: Duration = Duration::from_secs(5);
+pub(crate) const LIFETIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(super) struct UncachedPiece {
+pub(crate) struct UncachedPiece {
     /// A blob without cached pieces is forgotten unless it is pinned.
     pub pin: Pin,
     pub piece: u32,
@@ -32,11 +32,11 @@ impl UncachedPiece {
 
 /// The oldest first.
 #[derive(Debug, Default)]
-pub(super) struct UncachedPieces(VecDeque<UncachedPiece>);
+pub(crate) struct UncachedPieces(VecDeque<UncachedPiece>);
 
 impl UncachedPieces {
     /// Returns the piece that has made room.
-    pub fn insert(&mut self, new: UncachedPiece) -> Option<UncachedPiece> {
+    pub(crate) fn insert(&mut self, new: UncachedPiece) -> Option<UncachedPiece> {
         self.remove(Object(new.pin.digest()), new.piece);
         self.0.push_back(new);
         if self.0.len() > CAPACITY {
@@ -46,23 +46,23 @@ impl UncachedPieces {
         }
     }
 
-    pub fn has(&self, object: Object) -> bool {
+    pub(crate) fn has(&self, object: Object) -> bool {
         self.0.iter().any(|held| held.pin.digest() == object.0)
     }
 
-    pub fn subscribe(&self, object: Object, piece: u32) -> Option<PieceSubscription> {
+    pub(crate) fn subscribe(&self, object: Object, piece: u32) -> Option<PieceSubscription> {
         self.0
             .iter()
             .find(|held| held.is(object, piece))
             .map(|held| PieceSubscription::new(&held.bytes))
     }
 
-    pub fn remove(&mut self, object: Object, piece: u32) {
+    pub(crate) fn remove(&mut self, object: Object, piece: u32) {
         self.0.retain(|held| !held.is(object, piece));
     }
 
     /// Takes this copy of a piece, and no later one.
-    pub fn take(&mut self, bytes: &Arc<InflightPiece>) -> Option<UncachedPiece> {
+    pub(crate) fn take(&mut self, bytes: &Arc<InflightPiece>) -> Option<UncachedPiece> {
         self.0
             .remove(self.0.iter().position(|held| Arc::ptr_eq(&held.bytes, bytes))?)
     }

@@ -30,7 +30,7 @@ pub(super) type ResponseWriter = mpsc::UnboundedSender<ResponsePart>;
 type Connection = mpsc::Sender<Result<Bytes, BrokenOff>>;
 
 #[derive(Debug)]
-pub(super) enum ResponsePart {
+pub(crate) enum ResponsePart {
     Record(Record),
     Piece {
         pin: Pin,
@@ -48,7 +48,7 @@ async fn write(connection: &Connection, part: Bytes) -> Option<()> {
 
 /// Answers what peers ask about pieces.
 #[derive(Debug, Clone)]
-pub(crate) struct Uploader {
+pub struct Uploader {
     pub driver: Arc<Driver>,
 }
 
@@ -136,7 +136,7 @@ impl PeerHandler for Uploader {
 
 impl Uploader {
     /// The addresses of recent members go before the frame that names them.
-    pub fn answer(&self, state: &DriverState, id: IncomingId, frame: &Frame) {
+    pub(crate) fn answer(&self, state: &DriverState, id: IncomingId, frame: &Frame) {
         let recent = state.scheduler.new_in(frame);
         if let Some(list) = self
             .driver
@@ -152,7 +152,7 @@ impl Uploader {
 
     /// Queues a piece, from `offset` on, in the response to a peer. If the blob has left the cache, it aborts that
     /// response.
-    pub fn send(&self, state: &mut DriverState, id: IncomingId, object: Object, piece: u32, offset: u32) {
+    pub(crate) fn send(&self, state: &mut DriverState, id: IncomingId, object: Object, piece: u32, offset: u32) {
         let Some(pin) = self.driver.store.pin_if_awake(&object.0) else {
             state.abort_upload(id);
             return state.events.push_back(Event::Lost { object, piece });

@@ -135,7 +135,7 @@ impl Drop for Hasher {
 
 /// Compares cached blobs with their hashes, and drops the wrong ones.
 #[derive(Debug, Clone)]
-pub(crate) struct Checker {
+pub struct Checker {
     pub driver: Arc<Driver>,
 }
 

@@ -30,10 +30,10 @@ pub(super) struct Writes {
 
 /// Counts as pending until it is dropped.
 #[derive(Debug)]
-pub struct Write(watch::Sender<State>);
+pub(crate) struct Write(watch::Sender<State>);
 
 impl Writes {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             state: watch::Sender::new(State {
                 pending: 0,
@@ -44,7 +44,7 @@ impl Writes {
     }
 
     /// None if the piece must be passed on without being cached.
-    pub fn begin(&self) -> Option<Write> {
+    pub(crate) fn begin(&self) -> Option<Write> {
         let begins = self.state.send_if_modified(|state| {
             if state.pending >= MAX_PENDING && state.progress.elapsed() >= HUNG {
                 return false;
@@ -71,7 +71,7 @@ impl Writes {
     }
 
     /// Waits until there is room for another piece, or the disk hangs.
-    pub async fn room(&self) {
+    pub(crate) async fn room(&self) {
         let mut changes = self.state.subscribe();
         loop {
             let State { pending, progress } = *changes.borrow_and_update();
@@ -90,7 +90,7 @@ impl Writes {
         self.served.read().await
     }
 
-    pub async fn finished(&self) {
+    pub(crate) async fn finished(&self) {
         drop(self.served.write().await);
 
         // It fails only without the sender, which is `self`.

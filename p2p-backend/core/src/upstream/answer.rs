@@ -22,12 +22,12 @@ pub struct Answer {
     pub(super) via: Upstream,
     pub registry: String,
     pub path: String,
-    pub body: Payload,
+    pub(crate) body: Payload,
 }
 
 /// The source of a response's bytes.
 #[derive(Debug)]
-pub(super) enum Payload {
+pub(crate) enum Payload {
     /// Streamed from the upstream.
     Wire(Body),
     /// From the spool, if the upstream ignored the range.

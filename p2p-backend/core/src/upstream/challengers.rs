@@ -50,7 +50,7 @@ struct Choices {
 
 impl Challengers {
     /// Blocks.
-    pub fn open(data_dir: &Path) -> Arc<Self> {
+    pub(crate) fn open(data_dir: &Path) -> Arc<Self> {
         let path = data_dir.join(FILE);
         let saved = input::read(&path, input::MAX_STATE).and_then(|saved| Ok(serde_json::from_slice(&saved)?));
         if let Err(error) = &saved
@@ -72,13 +72,13 @@ impl Challengers {
     }
 
     /// Returns which of `hosts` challenges the callers of a repository; none if that is still open.
-    pub fn of(&self, call: &Call<'_>, hosts: &[String]) -> Option<usize> {
+    pub(crate) fn of(&self, call: &Call<'_>, hosts: &[String]) -> Option<usize> {
         chosen(&read_lock(&self.registries), call, hosts)
     }
 
     /// Returns whether the authentication challenge of the host at `index` may be relayed to callers, and chooses that
     /// host if the repository has none yet. A token does not say which host it is for, so only one may challenge.
-    pub async fn choose(self: &Arc<Self>, call: &Call<'_>, hosts: &[String], index: usize) -> bool {
+    pub(crate) async fn choose(self: &Arc<Self>, call: &Call<'_>, hosts: &[String], index: usize) -> bool {
         {
             let mut registries = write_lock(&self.registries);
             let is_new = !registries.contains_key(call.registry) && registries.len() < MAX_REGISTRIES;
@@ -121,7 +121,7 @@ impl Challengers {
     }
 
     /// Returns the caller's `Authorization` if it is for `server`, which now challenges the callers of its repository.
-    pub fn authorization<'c>(&self, call: &Call<'c>, server: Option<&str>) -> Option<&'c HeaderValue> {
+    pub(crate) fn authorization<'c>(&self, call: &Call<'c>, server: Option<&str>) -> Option<&'c HeaderValue> {
         let given = call.authorization?;
         // A caller answers every challenge with the same password.
         let is_password = given.as_bytes().starts_with(b"Basic ");

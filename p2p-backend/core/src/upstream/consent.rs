@@ -82,7 +82,7 @@ impl Consent {
     }
 
     /// Reads an answer that has all of the content. `body` keeps its bytes.
-    pub async fn of_whole(path: &str, headers: &HeaderMap, body: &mut Body) -> Result<Self, RegistryError> {
+    pub(crate) async fn of_whole(path: &str, headers: &HeaderMap, body: &mut Body) -> Result<Self, RegistryError> {
         let size = length(headers);
         if size.is_some_and(|size| size > MAX_MESSAGE as u64) {
             return Ok(Self { size });

@@ -20,7 +20,7 @@ pub(crate) struct ContainerdRoute {
 
 /// containerd's first host after the mirror.
 #[derive(Debug, Clone)]
-pub struct Redirect {
+pub(crate) struct Redirect {
     pub root: String,
     /// It has to be told the registry's name.
     pub is_foreign: bool,
@@ -28,7 +28,7 @@ pub struct Redirect {
 
 impl ContainerdRoute {
     /// `lends` says that the mirror reads with the node's credentials.
-    pub fn of(table: &Table, registry: &str, lends: bool) -> Self {
+    pub(crate) fn of(table: &Table, registry: &str, lends: bool) -> Self {
         let all = table.hosts.of(registry);
         let is_mirror = |host: &&Host| host.url().is_some_and(|url| is_own_host(&url, table.listen));
         let entries = Vec::from_iter(all.iter().filter(is_mirror));

@@ -39,7 +39,7 @@ pub(super) fn own_address(listen: SocketAddr) -> String {
 
 /// The node's hosts, as this mirror may use them.
 #[derive(Debug, Clone)]
-pub(super) struct Table {
+pub struct Table {
     pub hosts: Arc<Hosts>,
     pub listen: SocketAddr,
     pub(super) pools: Pools,
@@ -47,7 +47,7 @@ pub(super) struct Table {
 
 impl Table {
     /// Returns the hosts of a registry, without this mirror itself.
-    pub fn of(&self, registry: &str) -> Vec<Host> {
+    pub(crate) fn of(&self, registry: &str) -> Vec<Host> {
         let mut hosts = self.hosts.of(registry);
         hosts.retain(|host| !host.url().is_some_and(|url| is_own_host(&url, self.listen)));
         if hosts.is_empty() {
@@ -59,7 +59,7 @@ impl Table {
 
     /// Returns the host for a registry that has this `url` in the mirror's configuration, if it gains containerd's
     /// proxy or account.
-    pub fn at(&self, registry: &str, url: &Url) -> Option<Host> {
+    pub(crate) fn at(&self, registry: &str, url: &Url) -> Option<Host> {
         let host = self.bare_host(Some(format!("{}/v2", url.origin().ascii_serialization())));
         let is_registry = url.path() == "/" && !host.is_foreign_to(registry);
         let gains = host.proxy != ProxyVariables::default() || self.account(registry, &host).is_some();
@@ -75,7 +75,7 @@ impl Table {
     }
 
     /// Returns the account in containerd's configuration for a host, if that is lent.
-    pub fn account(&self, registry: &str, host: &Host) -> Option<Credential> {
+    pub(crate) fn account(&self, registry: &str, host: &Host) -> Option<Credential> {
         let name = host.authority(registry);
         let account = Credential::from_auth(self.hosts.accounts.get(&name)?);
         let account =
@@ -84,13 +84,13 @@ impl Table {
     }
 
     /// Whether a host is read with something of the node's that may open private content.
-    pub fn lends(&self, registry: &str, host: &Host) -> bool {
+    pub(crate) fn lends(&self, registry: &str, host: &Host) -> bool {
         host.has_secrets() || self.account(registry, host).is_some()
     }
 
     /// Builds the clients for a registry and for each of the hosts that containerd has for it. `options` are those of
     /// the registry itself.
-    pub fn link(&self, registry: &str, hosts: &[Host], options: &ClientOptions) -> Result<Link, RegistryError> {
+    pub(crate) fn link(&self, registry: &str, hosts: &[Host], options: &ClientOptions) -> Result<Link, RegistryError> {
         // This says whether callers read with the node's own account, client certificate or headers.
         let lends = options.credential != Credential::Anonymous || hosts.iter().any(|host| self.lends(registry, host));
         let mut links = Vec::new();
@@ -142,7 +142,7 @@ impl Table {
 
 /// One host of a registry.
 #[derive(Debug)]
-pub(super) struct HostLink {
+pub struct HostLink {
     link: Link,
     host: Host,
     silent_since: Mutex<Option<Instant>>,

@@ -44,7 +44,7 @@ pub struct Link {
     /// Uses a configured account for callers without credentials.
     pub lends: bool,
     /// If there are any, requests go to these and not to `client`.
-    pub hosts: Vec<HostLink>,
+    pub(crate) hosts: Vec<HostLink>,
     /// A host that may lead back here, and so is told the hops.
     pub(super) may_be_mirror: bool,
     /// It has redirected the HEAD request for a blob, so checks of blobs begin with GET.

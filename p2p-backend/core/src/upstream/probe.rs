@@ -36,8 +36,8 @@ impl Anonymous {
 }
 
 /// Asks upstreams about a caller's rights.
-#[derive(Clone, Copy)]
-pub(crate) struct Probe<'u> {
+#[derive(Debug, Clone, Copy)]
+pub struct Probe<'u> {
     pub upstreams: &'u Upstreams,
 }
 

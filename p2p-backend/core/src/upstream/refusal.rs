@@ -24,7 +24,7 @@ pub(crate) enum Revocation {
 
 impl Revocation {
     /// Reads the answer to a request with the header `authorization`.
-    pub fn of(error: &UpstreamError, authorization: Option<&HeaderValue>) -> Self {
+    pub(crate) fn of(error: &UpstreamError, authorization: Option<&HeaderValue>) -> Self {
         match error {
             UpstreamError::Refused {
                 status,
@@ -67,7 +67,7 @@ impl Revocation {
     }
 
     /// Removes those grants. `mark` is that of the caller's credential, if it has sent one with a token.
-    pub fn apply(self, cache: &mut AuthCache, access: &Access, mark: Caller, now: Time) {
+    pub(crate) fn apply(self, cache: &mut AuthCache, access: &Access, mark: Caller, now: Time) {
         let mark = mark
             .filter(|_| access.caller.is_some() && self != Self::Token)
             .map(|mark| access.by(Some(mark)));

@@ -17,7 +17,7 @@ use super::{Call, HOPS, REGISTRY, Remote, hosts};
 use crate::origin::error::UpstreamError;
 
 #[derive(Clone, Copy)]
-pub struct Registry<'l> {
+pub(crate) struct Registry<'l> {
     pub links: &'l Links,
     pub(super) challengers: &'l Arc<Challengers>,
     pub(super) via: Upstream,
@@ -61,7 +61,7 @@ impl Registry<'_> {
     }
 
     /// Asks one host, and returns a successful response.
-    pub async fn read(&self, call: &Call<'_>) -> Result<reqwest::Response, RegistryError> {
+    pub(crate) async fn read(&self, call: &Call<'_>) -> Result<reqwest::Response, RegistryError> {
         let mut request = self.request(call).await?;
         if call.blob.is_some() && call.method == Method::GET {
             return self.link.client.fetch(&request).await;
@@ -90,7 +90,10 @@ impl Registry<'_> {
     }
 
     /// Builds the HTTP request for `call` at this upstream, and chooses its timeout and its credential.
-    pub async fn request<'c>(&self, call: &Call<'c>) -> Result<nydus_registry::registry::Call<'c>, RegistryError> {
+    pub(crate) async fn request<'c>(
+        &self,
+        call: &Call<'c>,
+    ) -> Result<nydus_registry::registry::Call<'c>, RegistryError> {
         let url = self.link.client.url(call.path.trim_start_matches('/')).await?;
         let mut request = nydus_registry::registry::Call::new(call.method.clone(), url, call.repo, Access::Pull);
         let mut put = |name: HeaderName, value: String| {

@@ -41,7 +41,7 @@ pub(super) struct Spools {
 
 /// A spooled blob.
 #[derive(Debug)]
-pub(super) struct Spool {
+pub(crate) struct Spool {
     /// None once there was no room. The rest of a blob of unknown size is then only counted.
     file: Mutex<Option<Arc<SpoolFile>>>,
     flow: watch::Sender<Flow>,
@@ -75,7 +75,7 @@ struct Flow {
 
 impl Spools {
     /// Files are made in the store's directory, where a stray one is removed at the next start.
-    pub fn new(store: Option<Arc<Store>>) -> Self {
+    pub(crate) fn new(store: Option<Arc<Store>>) -> Self {
         Self {
             store,
             all: Mutex::default(),
@@ -84,7 +84,7 @@ impl Spools {
     }
 
     /// Returns the spool for `name`.
-    pub fn find(&self, name: &str) -> Option<Arc<Spool>> {
+    pub(crate) fn find(&self, name: &str) -> Option<Arc<Spool>> {
         let whole = lock(&self.all).get(name).filter(|whole| whole.is_usable())?.clone();
         whole.touch();
         whole.is_given_up.store(false, Ordering::Relaxed);
@@ -124,7 +124,7 @@ impl Spools {
     }
 
     /// Closes the idle spools; with `now`, all that nothing reads or writes.
-    pub fn close_idle(&self, now: bool) {
+    pub(crate) fn close_idle(&self, now: bool) {
         let is_idle = |whole: &Arc<Spool>| lock(&whole.used).elapsed() >= IDLE && whole.flow.borrow().end.is_some();
         let is_unused = |whole: &Arc<Spool>| Arc::strong_count(whole) == 1 && whole.file().is_some();
         let closed: Vec<_> = lock(&self.all)
@@ -135,7 +135,12 @@ impl Spools {
 
     /// Returns the temporary file (spool) for a response with a whole blob that states `size`, and whether it is new.
     /// Without room it fails with the blob's size, if that is `expected` or an earlier spool has found it.
-    pub fn begin(&self, name: &str, size: Option<u64>, expected: Option<u64>) -> Result<(Arc<Spool>, bool), u64> {
+    pub(crate) fn begin(
+        &self,
+        name: &str,
+        size: Option<u64>,
+        expected: Option<u64>,
+    ) -> Result<(Arc<Spool>, bool), u64> {
         let mut all = lock(&self.all);
         if let Some(whole) = all.get(name) {
             if whole.is_usable() {
@@ -232,26 +237,26 @@ impl Spool {
     }
 
     /// Records that the registry authorized this caller for this path.
-    pub fn authorize(&self, path: &str, caller: Option<&HeaderValue>) {
+    pub(crate) fn authorize(&self, path: &str, caller: Option<&HeaderValue>) {
         if !self.is_authorized(path, caller) {
             lock(&self.callers).push((path.to_owned(), caller.cloned()));
         }
     }
 
     /// Whether the registry authorized this caller for exactly this path.
-    pub fn is_authorized(&self, path: &str, caller: Option<&HeaderValue>) -> bool {
+    pub(crate) fn is_authorized(&self, path: &str, caller: Option<&HeaderValue>) -> bool {
         lock(&self.callers)
             .iter()
             .any(|(place, known)| place == path && known.as_ref() == caller)
     }
 
     /// Returns true only to the first caller, which copies the blob into the cache.
-    pub fn take(&self) -> bool {
+    pub(crate) fn take(&self) -> bool {
         !self.taken.swap(true, Ordering::Relaxed)
     }
 
     /// Adds the next bytes, and returns whether more are of any use. Blocks.
-    pub fn push(&self, bytes: &Bytes) -> bool {
+    pub(crate) fn push(&self, bytes: &Bytes) -> bool {
         let at = self.flow.borrow().got;
         let is_written = self.file().is_some_and(|file| file.write(bytes, at));
         if !is_written {
@@ -262,7 +267,7 @@ impl Spool {
     }
 
     /// Ends the download, with the reason if it failed.
-    pub fn end(&self, why: Option<String>) {
+    pub(crate) fn end(&self, why: Option<String>) {
         self.touch();
         self.flow.send_modify(|flow| {
             let short = flow.size.filter(|size| *size != flow.got);
@@ -273,7 +278,7 @@ impl Spool {
     }
 
     /// Waits for the blob's size: until the download ends, if the registry sent no length.
-    pub async fn size(&self, by: &str) -> Result<u64, UpstreamError> {
+    pub(crate) async fn size(&self, by: &str) -> Result<u64, UpstreamError> {
         let mut flow = self.flow.subscribe();
         let known = flow.wait_for(|flow| flow.size.is_some() || flow.end.is_some()).await;
         let flow = known.map_err(|_| gone(by))?.clone();
@@ -283,7 +288,7 @@ impl Spool {
 
     /// Reads the next bytes of `within` from the spool file, and waits until the download has brought at least one.
     /// Returns `None` for an empty range. `by` names the upstream in errors.
-    pub async fn next(self: &Arc<Self>, within: Range<u64>, by: &str) -> Result<Option<Bytes>, UpstreamError> {
+    pub(crate) async fn next(self: &Arc<Self>, within: Range<u64>, by: &str) -> Result<Option<Bytes>, UpstreamError> {
         if within.is_empty() {
             return Ok(None);
         }

@@ -48,7 +48,7 @@ struct Cursor {
 
 /// One range of a response.
 #[derive(Debug)]
-pub struct Part {
+pub(crate) struct Part {
     pub size: u64,
     pub left: Range<u64>,
     /// It began the response.
@@ -99,7 +99,7 @@ impl Tail {
 
 impl Streams {
     /// Takes `range` from a response with the whole blob of `size` bytes. `received` counts its bytes.
-    pub fn begin(
+    pub(crate) fn begin(
         &self,
         name: &str,
         call: &Call<'_>,
@@ -121,21 +121,21 @@ impl Streams {
     }
 
     /// Takes `range` from an earlier response that has not passed it.
-    pub fn resume(&self, name: &str, call: &Call<'_>, range: &Range<u64>) -> Option<Part> {
+    pub(crate) fn resume(&self, name: &str, call: &Call<'_>, range: &Range<u64>) -> Option<Part> {
         let mut all = lock(&self.0);
         let fits = |tail: &&mut Tail| tail.from <= range.start && call.size.is_none_or(|size| size == tail.size);
         let tail = all.get_mut(&key(name, call)).filter(fits)?;
         tail.is_live().then(|| tail.split(range, false))
     }
 
-    pub fn close_idle(&self) {
+    pub(crate) fn close_idle(&self) {
         lock(&self.0).retain(|_, tail| tail.is_live());
     }
 }
 
 impl Part {
     /// Returns the next bytes, or none at the end of the range. Cancel-safe.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, String> {
         if self.left.is_empty() {
             return Ok(None);
         }

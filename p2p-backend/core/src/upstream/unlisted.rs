@@ -24,7 +24,7 @@ pub(super) struct Unlisted {
 }
 
 impl Unlisted {
-    pub fn new(options: ClientOptions) -> Result<Self, RegistryError> {
+    pub(crate) fn new(options: ClientOptions) -> Result<Self, RegistryError> {
         let options = ClientOptions {
             pools: Pools::public_only(),
             ..options
@@ -42,7 +42,7 @@ impl Unlisted {
         })
     }
 
-    pub fn follow(&self, mut table: Table) {
+    pub(crate) fn follow(&self, mut table: Table) {
         // Nothing is lent to a registry that a caller chooses.
         Arc::make_mut(&mut table.hosts).accounts.clear();
         *lock(&self.table) = Some(table);
@@ -65,7 +65,7 @@ impl Unlisted {
         table.link(name, &hosts, &self.options)
     }
 
-    pub fn link(&self, name: &str) -> Result<Arc<Link>, UpstreamError> {
+    pub(crate) fn link(&self, name: &str) -> Result<Arc<Link>, UpstreamError> {
         let mut links = lock(&self.links);
         let known = links
             .iter()

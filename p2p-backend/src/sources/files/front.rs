@@ -13,7 +13,7 @@ use crate::sources::source::question::successful;
 use crate::sources::uncached::Reason;
 
 /// Passes a download through, without the cache.
-pub(crate) async fn relay(
+pub(in crate::sources) async fn relay(
     endpoint: &Endpoint,
     request: &Request,
     reason: Reason,
@@ -43,7 +43,7 @@ fn credential(request: &Request) -> Credential {
 }
 
 /// Serves a file of an HTTP or S3 server through the cache, or relays the request if that is not possible.
-pub(crate) async fn answer(
+pub(in crate::sources) async fn answer(
     endpoint: &Endpoint,
     request: &Request,
     permit: OwnedSemaphorePermit,

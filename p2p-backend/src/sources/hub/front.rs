@@ -26,14 +26,14 @@ use crate::sources::hub::tree;
 use crate::sources::request::Request;
 use crate::sources::source::Source;
 pub(crate) use listing::{catch_up, delivery_keys, prepare_for_outage, split};
-pub(crate) use listing::{describe, list};
+pub(in crate::sources) use listing::{describe, list};
 use lookup::Lookup;
 
 /// Bytes of a request for `paths-info`.
 const MAX_FORM: usize = 4 << 20;
 
 /// Routes a request for a Hugging Face hub. Only reads are served, two of which use POST.
-pub(crate) async fn answer(
+pub(in crate::sources) async fn answer(
     endpoint: &Endpoint,
     request: &Request,
     body: Body,

@@ -57,10 +57,7 @@ impl Cdns {
 }
 
 /// Fails if the hub's gate has just refused the same credential. `size` may be a peer's claim.
-pub(in nydus_backend_core::upstream) async fn find(
-    read: FileRead<'_>,
-    size: Option<u64>,
-) -> Result<Option<Url>, UpstreamError> {
+pub(in crate::sources) async fn find(read: FileRead<'_>, size: Option<u64>) -> Result<Option<Url>, UpstreamError> {
     let FileRead { source, credential, .. } = read;
     let (Kind::HuggingFace, Route::File(place)) = (source.kind, Route::of(read.locator)) else {
         return Ok(None);
@@ -94,7 +91,7 @@ pub(in nydus_backend_core::upstream) async fn find(
 }
 
 /// Takes the successful answer from an address that [`find`] has returned. A peer has recorded its own.
-pub(in nydus_backend_core::upstream) async fn note_answer(read: FileRead<'_>, url: &Url, headers: &http::HeaderMap) {
+pub(in crate::sources) async fn note_answer(read: FileRead<'_>, url: &Url, headers: &http::HeaderMap) {
     let Route::File(place) = Route::of(read.locator) else {
         return;
     };

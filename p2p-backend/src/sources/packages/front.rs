@@ -25,7 +25,7 @@ use crate::sources::request::{Named, Request};
 use crate::sources::source::question::successful;
 use crate::sources::source::{Source, file_name};
 
-pub(crate) async fn answer(
+pub(in crate::sources) async fn answer(
     endpoint: &Endpoint,
     request: &Request,
     permit: OwnedSemaphorePermit,

@@ -33,9 +33,9 @@ const REPLICA_TRIES: u32 = 10;
 
 /// Where an object is read.
 #[derive(Clone)]
-pub(in nydus_backend_core::upstream) struct Target {
+pub(in crate::sources) struct Target {
     pub(super) object: Object,
-    pub(in nydus_backend_core::upstream) url: Url,
+    pub(in crate::sources) url: Url,
     /// Each response must have it, if the object has no check.
     pub(super) etag: Option<HeaderValue>,
 }
@@ -56,12 +56,12 @@ impl Targets {
 
 /// A file of a source that is being read.
 #[derive(Clone, Copy)]
-pub(in nydus_backend_core::upstream) struct FileRead<'r> {
-    pub(in nydus_backend_core::upstream) source: &'r Arc<Source>,
-    pub(in nydus_backend_core::upstream) object: Object,
+pub(in crate::sources) struct FileRead<'r> {
+    pub(in crate::sources) source: &'r Arc<Source>,
+    pub(in crate::sources) object: Object,
     /// A peer may have named it, so it may be malformed, or that of another object.
-    pub(in nydus_backend_core::upstream) locator: &'r str,
-    pub(in nydus_backend_core::upstream) credential: &'r Credential,
+    pub(in crate::sources) locator: &'r str,
+    pub(in crate::sources) credential: &'r Credential,
 }
 
 impl FileRead<'_> {
@@ -69,14 +69,14 @@ impl FileRead<'_> {
         self.source.key(&file_name(self.locator), self.credential)
     }
 
-    pub(in nydus_backend_core::upstream) fn target(&self) -> Option<Target> {
+    pub(in crate::sources) fn target(&self) -> Option<Target> {
         lock(&self.source.targets.0)
             .get(&self.key())
             .filter(|target| target.object == self.object)
             .cloned()
     }
 
-    pub(in nydus_backend_core::upstream) fn refused(&self, status: StatusCode) -> UpstreamError {
+    pub(in crate::sources) fn refused(&self, status: StatusCode) -> UpstreamError {
         UpstreamError::refused(self.source.client.label(), status)
     }
 
@@ -120,7 +120,7 @@ impl FileRead<'_> {
     }
 
     /// Asks the source where the object is. A file that has another object by now counts as missing.
-    pub(in nydus_backend_core::upstream) async fn locate(&self) -> Result<Target, UpstreamError> {
+    pub(in crate::sources) async fn locate(&self) -> Result<Target, UpstreamError> {
         let source = self.source;
         let answer = match source.shared.documents.get(self.key()).await {
             // A fresh refusal is reused, because peers ask again for each group of pieces of a private file.

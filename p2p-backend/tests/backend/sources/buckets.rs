@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{MIB, cluster, source, url};
 use crate::node::Node;
-use crate::stores::{get, put, route, with};
+use crate::objects::{get, put, route, with};
 
 /// Starts two nodes whose sources are named like their buckets in `urls`.
 fn two_nodes(urls: &[(&str, String)]) -> Vec<Node> {
@@ -71,7 +71,7 @@ async fn cluster_reads_a_private_bucket_once() {
             }
             assert_eq!(route.size(&blob).await.unwrap(), 3 * MIB);
 
-            let wrong = crate::stores::route(kind, with(table, json!({"access_key_secret": "wrong"})));
+            let wrong = crate::objects::route(kind, with(table, json!({"access_key_secret": "wrong"})));
             assert!(
                 wrong.read(&blob, 0..1, Urgency::Demand).await.unwrap_err().is_denied(),
                 "{name}: cached, but private"

@@ -10,7 +10,7 @@ use nydus_control::socket::status::RECENT_FAILURE;
 use nydus_host::text;
 use nydus_node::config::Config;
 use nydus_node::layout::Layout;
-use nydus_registry::config::Mirror;
+use nydus_registry::config::MirrorEntry;
 use nydus_registry::overview::Diagnosis;
 use nydusd_api::cache::CacheReport;
 use nydusd_api::config::Template;
@@ -146,7 +146,7 @@ async fn check_daemon(found: &mut Findings, daemon: &Daemon, config: &Config) {
 }
 
 /// Returns the mirrors of a valid template.
-pub(super) fn mirrors(template: &Template) -> Vec<Mirror> {
+pub(super) fn mirrors(template: &Template) -> Vec<MirrorEntry> {
     template
         .backend("mirrors")
         .and_then(|list| serde_json::from_value(list.clone()).ok())
@@ -159,7 +159,11 @@ pub(super) async fn mirror(found: &mut Findings, template: Option<&Template>, co
     if all.is_empty() {
         found.note("none: nydusd reads from the registries");
     }
-    for url in all.iter().flat_map(Mirror::ping).filter(|url| url.scheme() == "http") {
+    for url in all
+        .iter()
+        .flat_map(MirrorEntry::ping)
+        .filter(|url| url.scheme() == "http")
+    {
         let address = format!("{}:{}", url.host_str().unwrap_or_default(), url.port().unwrap_or(80));
         // As for nydusd, a status below 500 is healthy.
         match http::get_tcp(&address, url.path()).await {

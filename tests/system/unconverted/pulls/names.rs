@@ -1,6 +1,6 @@
 //! Two name servers that know the registry, and programs that ask them in place of the machine's.
 
-#[path = "../../../../p2p-backend/src/cluster/discovery/tests/dns.rs"]
+#[path = "../../../../p2p-backend/core/src/cluster/discovery/tests/dns.rs"]
 #[expect(dead_code, reason = "no SRV record is needed")]
 mod wire;
 

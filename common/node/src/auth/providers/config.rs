@@ -15,9 +15,9 @@ const EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
 
 /// The valid providers in kubelet's order, and what is wrong with the others.
 #[derive(Default)]
-pub struct Configuration {
-    pub providers: Vec<Provider>,
-    pub problems: Vec<ProvidersError>,
+pub(super) struct Configuration {
+    pub(super) providers: Vec<Provider>,
+    pub(super) problems: Vec<ProvidersError>,
 }
 
 /// `CredentialProviderConfig`.
@@ -34,19 +34,19 @@ pub(in crate::auth) struct Provider {
     pub(super) match_images: Vec<String>,
     pub(super) default_cache_duration: String,
     pub(super) api_version: String,
-    pub args: Option<Vec<String>>,
-    pub env: Option<Vec<Variable>>,
+    pub(super) args: Option<Vec<String>>,
+    pub(super) env: Option<Vec<Variable>>,
     pub(super) token_attributes: Option<serde::de::IgnoredAny>,
 }
 
 #[derive(Deserialize)]
 pub(super) struct Variable {
-    pub name: String,
-    pub value: Option<String>,
+    pub(super) name: String,
+    pub(super) value: Option<String>,
 }
 
 impl Configuration {
-    pub fn read(path: &Path) -> Self {
+    pub(crate) fn read(path: &Path) -> Self {
         let mut all = Self::default();
         match files(path) {
             Ok(files) => {

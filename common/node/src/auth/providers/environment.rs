@@ -14,11 +14,11 @@ type Variables = Vec<(OsString, OsString)>;
 
 /// Keeps the variables that it found last, for the time in which kubelet restarts.
 #[derive(Default)]
-pub struct Environment(Mutex<Variables>);
+pub(crate) struct Environment(Mutex<Variables>);
 
 impl Environment {
     /// Blocks.
-    pub fn of_kubelet(&self) -> Variables {
+    pub(crate) fn of_kubelet(&self) -> Variables {
         self.of(&KUBELETS)
     }
 

@@ -25,13 +25,13 @@ pub(in crate::cache) struct DaemonLink<'b> {
 }
 
 impl<'b> DaemonLink<'b> {
-    pub fn of(blob: &'b Blob) -> Self {
+    pub(crate) fn of(blob: &'b Blob) -> Self {
         Self { blob }
     }
 
     /// Reads a piece, and waits briefly if nydusd may be restarting. A failure suspends all pieces that nydusd does not
     /// list, or a reader would wait for it and then for the origin at each of them.
-    pub fn read(&self, piece: u64, sum: Sum) -> io::Result<Bytes> {
+    pub(crate) fn read(&self, piece: u64, sum: Sum) -> io::Result<Bytes> {
         let blob = self.blob;
         let Some(daemon) = blob.daemon() else {
             self.give_up(piece);
@@ -128,7 +128,7 @@ impl<'b> DaemonLink<'b> {
 
     /// Updates which pieces are offloaded, if that is due. `gone` is told which became absent. Returns those that are
     /// ready again.
-    pub fn follow(&self, now: Stamp, gone: impl Fn(&[u64])) -> Vec<u64> {
+    pub(crate) fn follow(&self, now: Stamp, gone: impl Fn(&[u64])) -> Vec<u64> {
         let name = self.blob.stated_digest().to_string();
         let last_read = self.blob.summary().last_read;
         let poll = lock(&self.blob.offload).poll_if_due(name, last_read, now);

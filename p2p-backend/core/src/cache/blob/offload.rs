@@ -36,7 +36,7 @@ const _: () = assert!(PIECE == nydus_control::offload::PIECE);
 
 /// The offload state of one blob.
 #[derive(Debug, Default)]
-pub struct Offload {
+pub(crate) struct Offload {
     saved: Saved,
     /// The digest by which nydusd, containerd and the operator know a scoped blob. The cache stores such a blob under
     /// another name.
@@ -69,7 +69,7 @@ pub(super) struct DaemonPoll {
 
 impl Offload {
     /// Treats a new piece as offloaded to `daemon`. Returns false if another nydusd has become the blob's reader.
-    pub fn add(&mut self, piece: u64, daemon: Name) -> bool {
+    pub(crate) fn add(&mut self, piece: u64, daemon: Name) -> bool {
         if self.saved.daemon != Some(daemon) {
             return false;
         }
@@ -80,21 +80,21 @@ impl Offload {
     }
 
     /// Stops treating a piece as offloaded, because it has become absent or was written to this cache.
-    pub fn forget(&mut self, piece: u64) {
+    pub(crate) fn forget(&mut self, piece: u64) {
         self.is_dirty |= self.saved.pieces.remove(&piece);
         self.is_dirty |= self.suspended.remove(&piece).is_some();
         self.version = None;
     }
 
-    pub fn daemon(&self) -> Option<Name> {
+    pub(crate) fn daemon(&self) -> Option<Name> {
         self.saved.daemon
     }
 
-    pub fn pieces(&self) -> &BTreeSet<u64> {
+    pub(crate) fn pieces(&self) -> &BTreeSet<u64> {
         &self.saved.pieces
     }
 
-    pub fn sha256(&self) -> Option<Digest> {
+    pub(crate) fn sha256(&self) -> Option<Digest> {
         self.sha256
     }
 
@@ -117,7 +117,7 @@ impl Offload {
     }
 
     /// Treats pieces as offloaded to the recorded daemon.
-    pub fn extend(&mut self, pieces: impl Iterator<Item = u64>) {
+    pub(crate) fn extend(&mut self, pieces: impl Iterator<Item = u64>) {
         for piece in pieces {
             self.saved.pieces.insert(piece);
             self.suspended.remove(&piece);
@@ -126,7 +126,7 @@ impl Offload {
     }
 
     /// Treats pieces as offloaded to `daemon`, which replaces the recorded one.
-    pub fn adopt(&mut self, daemon: Name, pieces: impl Iterator<Item = u64>) {
+    pub(crate) fn adopt(&mut self, daemon: Name, pieces: impl Iterator<Item = u64>) {
         self.extend(pieces);
         self.set_daemon(daemon);
         self.version = None;
@@ -233,7 +233,7 @@ impl Offload {
     }
 
     /// Parses the content of `<digest>.offload`, and leaves out the pieces that are not ready.
-    pub fn decode(bytes: &[u8], is_ready: impl Fn(u64) -> bool) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8], is_ready: impl Fn(u64) -> bool) -> Option<Self> {
         let (mut saved, rest) = postcard::take_from_bytes::<Saved>(bytes).ok()?;
         saved.pieces.retain(|piece| is_ready(*piece));
         Some(Self {

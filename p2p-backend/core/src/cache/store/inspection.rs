@@ -21,6 +21,7 @@ fn describe(blob: Summary, cached: u64) -> CachedBlob {
 }
 
 /// The operator's view of a store.
+#[derive(Debug)]
 pub struct Inspector<'s> {
     store: &'s Store,
 }

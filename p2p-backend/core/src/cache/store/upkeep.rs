@@ -30,6 +30,7 @@ pub enum Condition {
 }
 
 /// Does the periodic work on a store.
+#[derive(Debug)]
 pub struct Caretaker<'s> {
     store: &'s Store,
 }

@@ -45,7 +45,7 @@ pub(super) enum Learned {
     Direct,
 }
 
-pub enum Command {
+pub(crate) enum Command {
     Apply(Vec<foca::Member<Member>>, Learned),
     Announce(Member),
     Change(Box<dyn FnOnce(&mut Member) + Send>, oneshot::Sender<()>),
@@ -66,7 +66,7 @@ pub(crate) struct Start {
 }
 
 /// One probe per second, 8 s of suspicion: if 5 % of 1,000 nodes fail, all others know within 18 s.
-pub fn config() -> foca::Config {
+pub(crate) fn config() -> foca::Config {
     let every = |seconds, members| {
         let num_members = NonZeroUsize::new(members).expect("not zero");
         Some(PeriodicParams {
@@ -110,7 +110,7 @@ pub(super) struct Task {
 }
 
 impl Task {
-    pub fn new(mut start: Start, table: watch::Sender<Table>, contact: watch::Sender<Contact>) -> Self {
+    pub(crate) fn new(mut start: Start, table: watch::Sender<Table>, contact: watch::Sender<Contact>) -> Self {
         start.opener.register_own(&start.sealer);
         let foca = Foca::new(start.me, config(), rand::make_rng(), PostcardCodec);
         Self {
@@ -133,7 +133,7 @@ impl Task {
     }
 
     /// Drives foca, the SWIM implementation, with packets, timers and commands until the node leaves.
-    pub async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
+    pub(crate) async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
         let mut packet = vec![0; 64 << 10];
         let mut ticks = tokio::time::interval(Duration::from_secs(1));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
