@@ -22,6 +22,7 @@ use crate::tar::TarError;
 use crate::tree::nodes;
 
 pub(crate) mod acl;
+mod attributes;
 mod builder;
 pub(crate) mod directory;
 pub mod estargz;

@@ -10,6 +10,7 @@ mod bootstrap;
 mod bundle;
 pub mod chunk_size;
 mod dictionary;
+pub mod extract;
 mod gzip;
 mod hashing;
 pub mod image;

@@ -11,3 +11,4 @@ pub mod mirror_port;
 pub mod offload;
 pub mod socket;
 pub mod timeouts;
+pub mod unpacking;

@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
 use libc::{c_long, mount_attr, syscall};
@@ -18,18 +18,29 @@ use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 /// `/proc/PID/uid_map`.
 pub fn attach(source: &Path, at: &Path, users: &str, groups: &str) -> io::Result<()> {
     let namespace = namespace(users, groups)?;
+    let attributes = libc::MOUNT_ATTR_IDMAP | libc::MOUNT_ATTR_RDONLY;
+    let tree = detached_mount(source, attributes, Some(&namespace))?;
+    Ok(move_mount(
+        &tree,
+        c"",
+        CWD,
+        at,
+        MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+    )?)
+}
+
+/// Returns a mount of `source` that is attached nowhere, with these attributes and the ID mapping of `namespace`.
+pub(crate) fn detached_mount(source: &Path, attributes: u64, namespace: Option<&File>) -> io::Result<OwnedFd> {
     let tree = open_tree(
         CWD,
         source,
         OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC,
     )?;
-
-    // The clone gets its ID mapping while it is detached, and is then moved into place.
     let attributes = mount_attr {
-        attr_set: libc::MOUNT_ATTR_IDMAP | libc::MOUNT_ATTR_RDONLY,
+        attr_set: attributes,
         attr_clr: 0,
         propagation: 0,
-        userns_fd: u64::try_from(namespace.as_raw_fd()).map_err(io::Error::other)?,
+        userns_fd: u64::try_from(namespace.map_or(0, File::as_raw_fd)).map_err(io::Error::other)?,
     };
     // SAFETY: the call reads the path and the structure, whose size is passed; both outlive it.
     Errno::result(unsafe {
@@ -42,13 +53,7 @@ pub fn attach(source: &Path, at: &Path, users: &str, groups: &str) -> io::Result
             size_of::<mount_attr>(),
         )
     })?;
-    Ok(move_mount(
-        &tree,
-        c"",
-        CWD,
-        at,
-        MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
-    )?)
+    Ok(tree)
 }
 
 /// Returns a user namespace with these mappings and no processes.

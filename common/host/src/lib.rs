@@ -4,6 +4,7 @@
 pub mod activation;
 pub mod backoff;
 pub mod buffer;
+pub mod confinement;
 pub mod heap;
 pub mod idmap;
 pub mod input;

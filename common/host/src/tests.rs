@@ -24,7 +24,7 @@ const LAYERS: &[&[&str]] = &[
         "units",
         "window",
     ],
-    &["buffer", "input", "ports"],
+    &["buffer", "confinement", "input", "ports"],
     &["kubelet", "sockets", "uncached"],
     &["space"],
 ];

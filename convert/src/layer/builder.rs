@@ -136,8 +136,8 @@ impl LayerBuilder {
     fn insert(&mut self, entry: Entry, body: Option<BodyId>) -> Result<(), EntryError> {
         let Some((dir, base)) = self.resolve_parent(&entry.path)? else {
             if self.rules == Rules::Alone && entry.kind == EntryKind::Directory {
-                let stat = self.stat(&entry);
-                let xattrs = self.xattrs(&entry)?;
+                let stat = self.rules.stat(&entry);
+                let xattrs = self.rules.xattrs(&entry)?;
                 let root = self.layer.tree.node_mut(Tree::ROOT);
                 root.stat = stat;
                 root.implied = false;
@@ -159,8 +159,8 @@ impl LayerBuilder {
         if self.rules != Rules::Alone && matches!(entry.flag, b'7' | b'S') {
             return Err(EntryError::Kind(char::from(entry.flag)));
         }
-        let mut xattrs = self.xattrs(&entry)?;
-        let stat = self.stat(&entry);
+        let mut xattrs = self.rules.xattrs(&entry)?;
+        let stat = self.rules.stat(&entry);
         if self.rules != Rules::Alone && entry.kind == EntryKind::Directory {
             let mtime = (stat.mtime, stat.mtime_nsec);
             // `finish` sets the mtime by this path after the last entry, as containerd does.
@@ -348,7 +348,7 @@ impl LayerBuilder {
         }
 
         // The whiteout stays in the tree as an empty file, for the merge to apply.
-        let stat = self.stat(entry);
+        let stat = self.rules.stat(entry);
         let id = self.layer.tree.add(Node::new(stat, NodeKind::file(0)));
         self.children_mut(dir).insert(base.into(), id);
         Ok(())
@@ -423,69 +423,11 @@ impl LayerBuilder {
         }
     }
 
-    /// Returns the mode, owner and time that `entry` has once it is unpacked.
-    fn stat(&self, entry: &Entry) -> Stat {
-        // Times before 1970 or after 2262 are set to 1970 when a layer is unpacked.
-        let (mtime, mtime_nsec) = match entry.mtime {
-            0..9_223_372_036 => (entry.mtime, entry.mtime_nsec),
-            _ => (0, 0),
-        };
-        // For `chown`, -1 means unchanged, and root created the file.
-        let owner = |id: i64| {
-            let low = u32::try_from(id & 0xffff_ffff).expect("32 bits");
-            if low == u32::MAX && self.rules != Rules::Alone {
-                0
-            } else {
-                low
-            }
-        };
-        let permissions = if entry.kind == EntryKind::Symlink {
-            0o777
-        } else {
-            entry.permissions
-        };
-        Stat {
-            permissions,
-            uid: owner(entry.uid),
-            gid: owner(entry.gid),
-            mtime,
-            mtime_nsec,
-            hidden_links: 0,
-        }
-    }
-
     /// Removes the xattrs that containerd cannot set on this kind of file.
     fn drop_refused_xattrs(&self, kind: Kind, xattrs: &mut BTreeMap<OsString, Vec<u8>>) {
         if self.rules != Rules::Alone {
             xattrs.retain(|name, _| kind.allows_xattr(name));
         }
-    }
-
-    /// Returns the xattrs to keep: those that the kernel accepts, and `trusted.*` only for a standalone tar.
-    fn xattrs(&self, entry: &Entry) -> Result<BTreeMap<OsString, Vec<u8>>, EntryError> {
-        let mut kept = BTreeMap::new();
-        for (name, value) in &entry.xattrs {
-            let bytes = name.as_bytes();
-            let nameless = matches!(bytes, b"" | b"user." | b"security.");
-            if nameless || bytes.len() > 255 || value.len() > 65_535 {
-                return Err(EntryError::Xattr);
-            }
-            let trusted = bytes.starts_with(b"trusted.");
-            let known = bytes.starts_with(b"user.")
-                || bytes.starts_with(b"security.")
-                || bytes == b"system.posix_acl_access"
-                || bytes == b"system.posix_acl_default";
-            if known || trusted && self.rules == Rules::Alone {
-                kept.insert(name.clone(), value.clone());
-            } else if !trusted {
-                tracing::warn!(
-                    entry = entry.name(),
-                    xattr = %name.display(),
-                    "extended attribute ignored: not supported on Linux"
-                );
-            }
-        }
-        Ok(kept)
     }
 }
 

@@ -5,6 +5,7 @@ mod chunkdict;
 mod compact;
 mod create;
 mod export;
+mod extract;
 mod index;
 mod merge;
 mod optimize;
@@ -72,6 +73,9 @@ enum Command {
     /// Index unconverted layers, for the snapshotter
     #[command(hide = true, subcommand)]
     Index(index::Index),
+    /// Unpack the layer on standard input, for the snapshotter
+    #[command(hide = true)]
+    Extract(extract::Extract),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -240,6 +244,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Compact(flags) => compact::run(*flags),
         Command::Optimize(flags) => optimize::run(*flags),
         Command::Chunkdict(flags) => chunkdict::run(flags, &mut out),
+        Command::Extract(flags) => extract::run(&flags, &mut out),
         Command::Index(command) => index::run(command, &mut out),
     }
 }
