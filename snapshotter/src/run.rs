@@ -197,6 +197,7 @@ async fn start_components(mut config: Config) -> Result<Components> {
             helper: config.mount_helper().map(str::to_owned),
             lazy_docker_pulls: config.image.lazy_docker_pulls,
             sync_remove: config.snapshot.sync_remove,
+            unpacks: config.snapshot.unpack_while_downloading,
         },
     );
 
@@ -208,10 +209,10 @@ async fn start_components(mut config: Config) -> Result<Components> {
         layout,
         metrics: metrics.clone(),
         cache,
+        snapshots: snapshots.clone(),
     };
     let pulls = Arc::new(Pulls {
         sources: sources.clone(),
-        snapshots: snapshots.clone(),
         min_size: config.kubernetes.min_size.0,
         events: event_target.clone(),
     });

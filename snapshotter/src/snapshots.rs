@@ -31,6 +31,7 @@ mod removals;
 pub(crate) mod sharing;
 pub(crate) mod skipped;
 mod skipping;
+pub(crate) mod unpacking;
 mod volumes;
 mod walks;
 
@@ -79,6 +80,7 @@ use skipped::SkippedLayers;
 use skipping::Skipper;
 use skipping::ahead::Ahead;
 use skipping::progress::RecentPulls;
+use unpacking::Unpacking;
 use walks::Walks;
 
 /// How long a call waits for unmounts, which then continue in the background.
@@ -115,6 +117,7 @@ struct Inner {
     bases: Arc<Bases>,
     completions: Arc<Completions>,
     removals: Arc<Removals>,
+    unpacking: Unpacking,
     walks: Walks,
     /// Serializes the removal of directory trees in request order. [`Snapshots::cleanup`] queues behind pending
     /// removals.
@@ -134,6 +137,8 @@ pub(crate) struct Options {
     pub(crate) lazy_docker_pulls: bool,
     /// Whether [`Snapshots::remove`] waits until the disk space is free.
     pub(crate) sync_remove: bool,
+    /// `snapshot.unpack_while_downloading`.
+    pub(crate) unpacks: bool,
 }
 
 /// UID and GID of a directory.
@@ -169,6 +174,13 @@ impl Snapshots {
             lazy_docker_pulls: options.lazy_docker_pulls,
             fetcher: fetcher.clone(),
         };
+        // In a user namespace, containerd unpacks through a mount, and leaves devices out.
+        let extractor = options
+            .indexer
+            .builder
+            .clone()
+            .filter(|_| options.unpacks && !overlay.userxattr);
+        let unpacking = Unpacking::new(layout.clone(), daemons.clone(), extractor);
         let skipper = Skipper {
             layout: layout.clone(),
             meta: meta.clone(),
@@ -215,6 +227,7 @@ impl Snapshots {
             completions: Arc::new(completions),
             removals: Arc::new(removals),
             helper: options.helper.map(|program| format!("fuse.{program}")),
+            unpacking,
             walks: Walks::default(),
             removal_lock: Mutex::default(),
             sync_remove: options.sync_remove,
@@ -246,6 +259,10 @@ impl Snapshots {
 
     pub(crate) fn removals(&self) -> &Arc<Removals> {
         &self.inner.removals
+    }
+
+    pub(crate) fn unpacking(&self) -> &Unpacking {
+        &self.inner.unpacking
     }
 
     pub(crate) fn routes(&self) -> &Arc<Routes> {
@@ -348,7 +365,10 @@ impl Snapshots {
         };
         let (served, lower) = served.unzip();
 
-        self.with_inner(move |inner| {
+        let is_ordinary = kind == Kind::Active && layer.content == Content::Files;
+        let is_unpacked = is_ordinary && unpacked_chain_id(&key, &labels).is_some();
+        let namespace = namespace_of(&key).filter(|_| is_unpacked).map(str::to_owned);
+        let creating = self.with_inner(move |inner| {
             let owner = inner.directories.root_owner(layer.id_map.as_ref(), &chain, served)?;
             let set_up = |id: u64| -> Result<()> {
                 inner.directories.make_directories(id, kind, owner)?;
@@ -376,9 +396,14 @@ impl Snapshots {
             }
             // nydusd is told which images have containers, so that it evicts the others first.
             inner.daemons.caches().containers_changed();
-            inner.mounts(&record, &layer, &chain, lower.as_ref())
-        })
-        .await
+            let mounts = inner.mounts(&record, &layer, &chain, lower.as_ref())?;
+            Ok((record, mounts))
+        });
+        let (record, mounts) = creating.await?;
+        if let Some(namespace) = namespace {
+            self.unpacking().prepare(record.id, &namespace, &record.labels).await;
+        }
+        Ok(mounts)
     }
 
     /// Catches up with Docker, whose way to a registry may depend on its address.
@@ -555,6 +580,7 @@ impl Snapshots {
             })
             .await?;
 
+        self.unpacking().commit(record.id);
         self.inner.daemons.caches().containers_changed();
         if mounts_ahead {
             self.inner.daemons.mount_ahead(&record);
@@ -609,7 +635,8 @@ impl Snapshots {
         let record = self.with_inner(remove).await?;
         self.inner.daemons.caches().containers_changed();
 
-        // This ends any download that was filling the snapshot.
+        // This ends any download or unpacking that was filling the snapshot.
+        self.unpacking().remove(record.id);
         self.inner.placeholders.note_removal();
         let content = labels::content(&record.labels);
         if content.is_image() {

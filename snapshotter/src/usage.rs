@@ -1,10 +1,10 @@
 //! Measures the disk usage of a directory as containerd does: allocated blocks, with hard links counted once.
 
 use std::collections::HashSet;
-use std::fs;
+use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use nydus_host::input::if_exists;
 use serde::{Deserialize, Serialize};
@@ -21,22 +21,25 @@ pub(crate) struct Usage {
 /// Returns the disk usage of `root`. Files that vanish during the walk are skipped.
 pub(crate) fn of(root: &Path) -> io::Result<Usage> {
     let mut usage = Usage::default();
-    let mut seen = HashSet::new();
-    let mut waiting: Vec<PathBuf> = vec![root.to_path_buf()];
-    while let Some(path) = waiting.pop() {
-        let Some(found) = if_exists(fs::symlink_metadata(&path))? else {
-            continue;
-        };
-        if seen.insert((found.dev(), found.ino())) {
+    let mut linked = HashSet::new();
+    let mut count = |found: &Metadata| {
+        // Only an inode with several names can be met again.
+        if found.is_dir() || found.nlink() == 1 || linked.insert((found.dev(), found.ino())) {
             usage.inodes += 1;
             usage.size += found.blocks() * 512;
         }
-        if found.is_dir() {
-            let Some(entries) = if_exists(fs::read_dir(&path))? else {
-                continue;
-            };
-            for entry in entries {
-                waiting.push(entry?.path());
+        found.is_dir()
+    };
+    let mut waiting = Vec::new();
+    if if_exists(fs::symlink_metadata(root))?.is_some_and(|found| count(&found)) {
+        waiting.push(root.to_owned());
+    }
+    while let Some(directory) = waiting.pop() {
+        for entry in if_exists(fs::read_dir(directory))?.into_iter().flatten() {
+            // This looks the name up in the open directory, and not along its whole path.
+            let entry = entry?;
+            if if_exists(entry.metadata())?.is_some_and(|found| count(&found)) {
+                waiting.push(entry.path());
             }
         }
     }

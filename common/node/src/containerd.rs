@@ -65,22 +65,29 @@ pub(crate) fn time_of(encoded: &[u8]) -> Option<SystemTime> {
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Descriptor {
+pub struct Descriptor {
     #[prost(string, tag = "1")]
-    media_type: String,
+    pub media_type: String,
     #[prost(string, tag = "2")]
-    digest: String,
+    pub digest: String,
     #[prost(uint64, tag = "3")]
-    size: u64,
+    pub size: u64,
+    #[prost(map = "string, string", tag = "5")]
+    pub annotations: HashMap<String, String>,
 }
 
-/// The request, and also the response, which has only the descriptor.
+/// The request of the diff service, and also its response, which has only the descriptor.
 #[derive(Clone, PartialEq, Message)]
-struct Apply {
+pub struct Apply {
     #[prost(message, optional, tag = "1")]
-    layer: Option<Descriptor>,
+    pub layer: Option<Descriptor>,
     #[prost(message, repeated, tag = "2")]
-    mounts: Vec<Mount>,
+    pub mounts: Vec<Mount>,
+    /// The encoded values for stream processors, such as the keys of an encrypted layer.
+    #[prost(map = "string, bytes", tag = "3")]
+    pub payloads: HashMap<String, Vec<u8>>,
+    #[prost(bool, tag = "4")]
+    pub sync_fs: bool,
 }
 
 /// A client of one containerd. Cheap to clone.
@@ -119,6 +126,14 @@ impl Containerd {
         let found: Plugins = self.0.call(&method, None, Filters { filters }).await?;
         let root = found.all.iter().find_map(|plugin| plugin.exports.get("root"));
         Ok(root.map(|root| Path::new(root).join("blobs/sha256")))
+    }
+
+    /// Whether it has loaded a differ of this name.
+    pub async fn has_differ(&self, name: &str) -> Result<bool, Status> {
+        let filters = vec![format!(r#"type=="io.containerd.differ.v1",id=="{name}""#)];
+        let method = service("introspection.v1.Introspection/Plugins");
+        let found: Plugins = self.0.call(&method, None, Filters { filters }).await?;
+        Ok(found.all.iter().any(|plugin| plugin.error.is_none()))
     }
 
     /// Returns the images of all namespaces.
@@ -256,17 +271,22 @@ impl Containerd {
             media_type: ANY_LAYER.to_owned(),
             digest: digest.to_owned(),
             size,
+            ..Descriptor::default()
         };
         let request = Apply {
             layer: Some(layer),
             mounts: vec![mount],
+            ..Apply::default()
         };
+        Ok(self.apply(namespace, request).await?.digest)
+    }
+
+    /// Has the diff service apply a layer, and returns the descriptor of its tar.
+    pub async fn apply(&self, namespace: &str, request: Apply) -> Result<Descriptor, Status> {
         let method = service("diff.v1.Diff/Apply");
         let mut response = self.0.open::<Apply>(&method, Some(namespace), request).await?;
         let applied = response.message().await?.and_then(|response| response.layer);
-        applied
-            .map(|tar| tar.digest)
-            .ok_or_else(|| Status::internal("containerd has not named the layer's diff ID"))
+        applied.ok_or_else(|| Status::internal("containerd has not named the layer's diff ID"))
     }
 
     /// Returns an index, manifest or configuration, truncated to `limit` bytes; `None` if it is absent.

@@ -14,6 +14,7 @@
 //!       snapshots/<id>/completed               nydusd has fetched the image whole once
 //!       snapshots/<id>/signed-by               the keys on which a skipped layer rests
 //!       snapshots/<id>/confirmed               containerd has confirmed the repository in its labels
+//!       snapshots/<id>/streamed                Shoal has unpacked this layer
 //!       snapshots/<id>/on-placeholders         this layer is being unpacked without the files of those below
 //!       snapshots/<id>/replaced                the raw tars below this bootstrap were unpacked, and serve in its place
 //!       mnt/ or mnt/<id>                       RAFS mounts; in mnt/.userns/ the same images, ID-mapped; mnt/.empty/
@@ -29,7 +30,7 @@
 //!       socket/hosts.json                      containerd's hosts of each registry, with client certificates (0600)
 //!       removed                                repositories of removed layers that are not yet tidied up after
 //!       logs/<daemon>/nydusd.log
-//!       index/                                 temporary files of indexes and bootstraps
+//!       index/                                 temporary files: indexes, bootstraps, layers that are being unpacked
 //!       cache/                                 blob caches, unless the template names another directory
 //! ```
 //!
@@ -186,6 +187,11 @@ impl Layout {
     /// The layers of the image for which an unconverted layer was skipped.
     pub fn skipped_layers(&self, id: u64) -> PathBuf {
         self.snapshot(id).join("layers.json")
+    }
+
+    /// Marks a layer that Shoal has unpacked, and not containerd.
+    pub fn streamed_mark(&self, id: u64) -> PathBuf {
+        self.snapshot(id).join("streamed")
     }
 
     /// Exists while a snapshot has had no other lower file system than EROFS.

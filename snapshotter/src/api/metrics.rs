@@ -16,7 +16,7 @@ use crate::daemons::Report;
 use crate::daemons::cache::Completeness;
 use crate::daemons::failures::FailedReads;
 use crate::snapshots::cache::Cache;
-use crate::snapshots::outcome::Extent;
+use crate::snapshots::outcome::{Extent, Outcome};
 
 /// The content type of [`Metrics::text`].
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -61,9 +61,9 @@ pub(crate) struct Metrics {
     pulls: Family<PullLabels, Histogram>,
 }
 
-type PullLabels = [(&'static str, &'static str); 2];
+type PullLabels = [(&'static str, &'static str); 3];
 
-fn pull_labels(extent: Extent, has_profile: bool) -> PullLabels {
+fn pull_labels(extent: Extent, has_profile: bool, is_streamed: bool) -> PullLabels {
     let outcome = match extent {
         Extent::Lazy => "lazy",
         Extent::Partly => "partly_lazy",
@@ -72,6 +72,7 @@ fn pull_labels(extent: Extent, has_profile: bool) -> PullLabels {
     [
         ("outcome", outcome),
         ("profile", if has_profile { "true" } else { "false" }),
+        ("streamed", if is_streamed { "true" } else { "false" }),
     ]
 }
 
@@ -89,8 +90,10 @@ impl Default for Metrics {
         }
         let pulls: Family<_, _> = Family::new_with_constructor(|| Histogram::new(PULL_BOUNDS));
         for extent in [Extent::Lazy, Extent::Partly, Extent::Whole] {
-            drop(pulls.get_or_create(&pull_labels(extent, false)));
-            drop(pulls.get_or_create(&pull_labels(extent, extent != Extent::Whole)));
+            for has_profile in [false, extent != Extent::Whole] {
+                drop(pulls.get_or_create(&pull_labels(extent, has_profile, false)));
+                drop(pulls.get_or_create(&pull_labels(extent, has_profile, extent != Extent::Lazy)));
+            }
         }
         Self {
             started: Instant::now(),
@@ -108,8 +111,8 @@ impl Metrics {
             .observe(duration.as_secs_f64() * 1_000.0);
     }
 
-    pub(super) fn pulled(&self, extent: Extent, has_profile: bool, duration: Duration) {
-        let labels = pull_labels(extent, has_profile);
+    pub(super) fn pulled(&self, outcome: &Outcome, duration: Duration) {
+        let labels = pull_labels(outcome.extent, outcome.has_profile, outcome.is_streamed);
         self.pulls.get_or_create(&labels).observe(duration.as_secs_f64());
     }
 

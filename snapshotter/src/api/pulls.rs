@@ -12,7 +12,6 @@ use nydus_node::kubernetes::{self, Pod, Severity};
 use nydus_registry::registry::Reference;
 
 use super::system_api::Sources;
-use crate::snapshots::Snapshots;
 use crate::snapshots::outcome::{Extent, Outcome};
 
 /// The pauses between the attempts to create an Event, in seconds.
@@ -21,7 +20,6 @@ const RETRIES: [u64; 2] = [5, 30];
 #[derive(Debug)]
 pub(crate) struct Pulls {
     pub(crate) sources: Sources,
-    pub(crate) snapshots: Snapshots,
     /// Smaller images are passed over.
     pub(crate) min_size: u64,
     /// The kubeconfig and the Node.
@@ -40,10 +38,10 @@ impl Pulls {
     }
 
     async fn report(&self, image: &Reference, pod: Option<Pod>, began: SystemTime, took: Duration) -> Result<()> {
-        let Some(outcome) = self.snapshots.outcome(image, began, self.min_size).await? else {
+        let Some(outcome) = self.sources.snapshots.outcome(image, began, self.min_size).await? else {
             return Ok(());
         };
-        self.sources.metrics.pulled(outcome.extent, outcome.has_profile, took);
+        self.sources.metrics.pulled(&outcome, took);
         let Some((pod, (kubeconfig, node))) = pod.zip(self.events.as_ref()) else {
             return Ok(());
         };
@@ -76,6 +74,11 @@ fn describe(image: &Reference, outcome: &Outcome, took: Duration) -> (&'static s
     };
     let time = if outcome.was_there {
         "this node had its layers already".to_owned()
+    } else if outcome.is_streamed {
+        format!(
+            "its pull took {:.1} s, and Shoal unpacked it while it downloaded",
+            took.as_secs_f64()
+        )
     } else {
         format!("its pull took {:.1} s", took.as_secs_f64())
     };

@@ -11,6 +11,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
+use nydus_control::unpacking::{self, Applied, Apply};
 use nydus_node::jobs;
 use nydus_node::layout::Layout;
 use serde::Deserialize;
@@ -21,6 +22,7 @@ use crate::api::metrics::{CONTENT_TYPE, Metrics, Usage};
 use crate::blocking;
 use crate::daemons::{Daemons, cache, failures};
 use crate::meta::Meta;
+use crate::snapshots::Snapshots;
 use crate::snapshots::cache::Cache;
 use crate::status::SnapshotError;
 
@@ -37,6 +39,7 @@ pub(crate) struct Sources {
     pub metrics: Arc<Metrics>,
     /// The blob cache, for its metrics.
     pub cache: Arc<Cache>,
+    pub snapshots: Snapshots,
 }
 
 /// Serves `GET /v1/metrics`.
@@ -77,12 +80,17 @@ pub(crate) fn own(sources: Sources) -> Router {
     Router::new()
         .route("/api/v1/daemons", get(show_daemons))
         .route("/api/v1/images", get(show_images))
+        .route(unpacking::ROUTE, axum::routing::post(apply))
         .route(
             nydus_control::jobs::ROUTE,
             get(async || axum::Json(jobs::JOBS.report())),
         )
         .with_state(sources)
         .merge(private)
+}
+
+async fn apply(State(sources): State<Sources>, request: axum::Json<Apply>) -> axum::Json<Option<Applied>> {
+    axum::Json(sources.snapshots.unpacking().apply(request.0).await)
 }
 
 async fn show_images(State(sources): State<Sources>) -> Response {

@@ -35,6 +35,8 @@ pub(crate) struct Outcome {
     pub(crate) size: u64,
     pub(crate) unpacked: u64,
     pub(crate) has_profile: bool,
+    /// Shoal has unpacked one of the layers that the pull has added.
+    pub(crate) is_streamed: bool,
     /// The pull has added no layer.
     pub(crate) was_there: bool,
     /// `None` if the pull has unpacked nothing. It is about this image by this name, and so about no other tenant's.
@@ -97,16 +99,18 @@ impl Inner {
         let Some((key, record)) = found.pop() else {
             return Ok(None);
         };
+        let lineage = Lineage::read(&self.meta, &self.layout, &key)?;
+        let mut added = lineage.0.iter().filter(|link| link.record.created_at() >= began);
         let mut outcome = Outcome {
             extent: Extent::Whole,
             size: size_of(layers),
             unpacked: 0,
             has_profile: false,
+            is_streamed: added.any(|link| self.layout.streamed_mark(link.record.id).exists()),
             was_there: record.created_at() < began,
             reason: None,
         };
 
-        let lineage = Lineage::read(&self.meta, &self.layout, &key)?;
         let Some((lazy, above)) = lineage
             .visible()
             .split_last()

@@ -149,6 +149,8 @@ pub struct Snapshot {
     pub nydus_overlayfs_path: String,
     pub sync_remove: bool,
     pub enable_overlayfs_volatile: bool,
+    #[default(true)]
+    pub unpack_while_downloading: bool,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
