@@ -13,6 +13,7 @@ pub const ROUTE: &str = "/api/v1/apply";
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Apply {
     pub snapshot: u64,
+    pub mount_type: String,
     pub media_type: String,
     /// With `sha256:`.
     pub digest: String,

@@ -102,6 +102,14 @@ impl Client {
         Ok(plugins.iter().any(|plugin| is_it(plugin) && plugin.error.is_none()))
     }
 
+    pub(crate) async fn has_differ(&self) -> Result<bool> {
+        Ok(self
+            .plugins()
+            .await?
+            .iter()
+            .any(|plugin| plugin.id == nydus_control::unpacking::DIFFER))
+    }
+
     pub(crate) async fn images(&self) -> Result<Vec<Image>> {
         Ok(self.own::<Images>("images.v1.Images/List", ()).await?.all)
     }

@@ -336,6 +336,31 @@ impl Containerd {
         })
     }
 
+    /// Returns the changes after which containerd uses the differ if it `is_wanted` and can be, and otherwise not.
+    pub(crate) fn differ_changes(&self, journal: &Journal, is_wanted: bool) -> Result<Vec<Change>> {
+        let dump = self.dump()?;
+        let is_wanted = is_wanted && dump.stage() == Stage::Selected && dump.has_hook_for_differ(self.version);
+        if is_wanted && !(dump.names_differ() && dump.pulls_through_differ()) {
+            return self.edit(drop_ins::SNAPSHOTTER, |files| {
+                settings::differ::add(files, self.version.0, &dump)
+            });
+        }
+        if is_wanted || !dump.names_differ() {
+            return Ok(Vec::new());
+        }
+
+        let mut changes = Vec::new();
+        for path in self.files()? {
+            let (before, mut file) = self.load(&path)?;
+            let original = journal
+                .history(Reader::Containerd, &path)
+                .and_then(|it| it.original.as_deref());
+            settings::differ::remove(&mut file, &Document::parse(original.unwrap_or(EMPTY))?)?;
+            changes.extend(before.and_then(|before| Change::new(&path, Some(before), Some(file.text()))));
+        }
+        Ok(changes)
+    }
+
     /// Returns the changes that take out what Shoal has written for a newer containerd. After a downgrade, CRI would
     /// not start with that.
     pub(crate) fn unknown_settings(&self) -> Result<Vec<Change>> {

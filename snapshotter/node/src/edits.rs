@@ -12,6 +12,7 @@ use crate::files::Change;
 use crate::journal::Reader;
 use crate::pull_mode;
 use crate::records::{Journal, PullMode};
+use crate::service;
 use crate::settings::{self, Dump, Stage};
 
 /// What happens to the settings for pulls through the mirror.
@@ -55,6 +56,13 @@ impl Edits {
             edits.share_if_possible(containerd, &dump, mode);
         }
         edits.add(containerd.after(&edits.changes).additions(snapshotter, stage, mode)?);
+
+        // Pulls work without the differ, so it waits for containerd's next start.
+        if stage == Stage::Selected {
+            let is_wanted = wants_differ(snapshotter);
+            let changes = containerd.after(&edits.changes).differ_changes(journal, is_wanted)?;
+            edits.changes.extend(changes);
+        }
         Ok(edits)
     }
 
@@ -188,4 +196,9 @@ impl Edits {
         }
         Ok(())
     }
+}
+
+/// Whether the node is to have the differ, which runs as a unit of systemd.
+pub(crate) fn wants_differ(snapshotter: &Config) -> bool {
+    snapshotter.snapshot.unpack_while_downloading && service::has_systemd()
 }

@@ -15,8 +15,9 @@ use crate::adopt;
 use crate::caveats;
 use crate::client::{self, Client};
 use crate::containerd::{self, Containerd};
+use crate::differ;
 use crate::document::Document;
-use crate::edits::Edits;
+use crate::edits::{Edits, wants_differ};
 use crate::files;
 use crate::files::{Change, NO_CHANGE};
 use crate::journal::{Lock, Reader};
@@ -213,6 +214,9 @@ impl<'a> Plan<'a> {
         let containerd = &self.containerd;
         retirement::cancel()?;
         start_snapshotter(&self.snapshotter).await?;
+        if wants_differ(&self.snapshotter) {
+            differ::unit::install()?;
+        }
         // This warns if containerd's proxy is not an HTTP proxy, and the snapshotter has none of its own.
         if let Some((what, fix)) = proxy::missing(&containerd.service)? {
             say!("{what}: {fix}");

@@ -17,6 +17,7 @@ mod caveats;
 mod client;
 mod config_path;
 mod containerd;
+mod differ;
 mod docker;
 mod doctor;
 mod document;
@@ -89,6 +90,9 @@ enum Command {
     /// Keep the mirror's ports from other users: what nydus-p2p-ports.service runs
     #[command(hide = true)]
     HoldPorts(hold_ports::Options),
+    /// Serve containerd's diff service: what shoal-differ.service runs
+    #[command(hide = true)]
+    Differ(differ::Options),
     /// Fail while Docker or a `nydusctl mount` needs Shoal: what the package runs before its removal
     #[command(hide = true)]
     CheckRemoval,
@@ -128,6 +132,7 @@ async fn run(Cli { node, command }: Cli) -> Result<()> {
         Command::Pod(command) => pod::run(command, node.containerd).await,
         Command::Reapply { target } => reapply::run(&node, target).await,
         Command::HoldPorts(options) => hold_ports::run(&options).await,
+        Command::Differ(options) => differ::run(&options).await,
         Command::CheckRemoval => purge::check_removal().await,
         Command::CheckReload { wait: false } => reload::ensure_harmless(),
         Command::CheckReload { wait: true } => reload::when_possible(async || reload::ensure_possible()).await,

@@ -13,7 +13,8 @@ use crate::client::Client;
 use crate::config_path;
 use crate::containerd::drop_ins::{self, DropIns};
 use crate::containerd::{Containerd, kinds};
-use crate::edits::Edits;
+use crate::differ;
+use crate::edits::{Edits, wants_differ};
 use crate::files::Change;
 use crate::journal::{Lock, Reader};
 use crate::kubelet::{self, Kubelet};
@@ -207,8 +208,23 @@ async fn before_containerd(journal: &mut Journal, service: Service) -> Result<()
         follow_mode(&containerd, journal)?;
     }
 
+    follow_differ(&containerd, journal)?;
+
     // This puts the mirror back into the `hosts.toml` files of the selected registries.
     hosts(&containerd, journal).await
+}
+
+/// Gives an upgraded node the differ, or takes it out after the operator has turned it off.
+fn follow_differ(containerd: &Containerd, journal: &mut Journal) -> Result<()> {
+    if !journal.kept.has_snapshotter {
+        return Ok(());
+    }
+    let is_wanted = wants_differ(&node(journal).snapshotter()?) && differ::unit::is_installed();
+    let changes = containerd.differ_changes(journal, is_wanted)?;
+    if changes.is_empty() {
+        return Ok(());
+    }
+    apply(containerd, journal, &changes)
 }
 
 async fn generated(journal: &mut Journal) -> Result<()> {

@@ -13,6 +13,7 @@ use tonic::Code;
 
 use crate::client::{self, CRI_NAMESPACE, Client};
 use crate::containerd::{Containerd, kinds};
+use crate::differ;
 use crate::docker;
 use crate::edits::Edits;
 use crate::files;
@@ -332,6 +333,10 @@ async fn finish(node: &Node) -> Result<()> {
             if !has_chart() {
                 sources::set(&Addresses::default())?;
                 engines::Plan::new(None).await?.apply().await?;
+            }
+            // An operator who edits containerd's files by hand may have left the differ in them.
+            if !containerd.dump()?.names_differ() && !containerd.client().has_differ().await? {
+                differ::unit::remove()?;
             }
             journal.remove_empty_directories()?;
             purge::stop(&snapshotter.root).await?;

@@ -4,6 +4,8 @@
 //! On containerd 1.x an import replaces a plugin's whole section, and on any version a later import wins, so each
 //! setting goes into the file that has the last word on it.
 
+pub(crate) mod differ;
+
 use std::path::Path;
 
 use anyhow::{Context, Result};
@@ -66,7 +68,8 @@ pub(crate) fn is_own_key(key: &[String]) -> bool {
     let is_of_cri = CRI
         .iter()
         .any(|section| cri_keys().iter().any(|(name, _)| key == below(section, name)));
-    is_of_cri || key.starts_with(PLUGIN) || key.starts_with(UNPACK)
+    let tables = [PLUGIN, UNPACK, differ::DIFFER_PLUGIN, differ::LIST];
+    is_of_cri || tables.iter().any(|table| key.starts_with(table))
 }
 
 fn below<'a>(table: &[&'a str], key: &'a str) -> Vec<&'a str> {
@@ -285,6 +288,7 @@ fn unpackers(file: &Document) -> Vec<&str> {
 /// Takes the settings beyond `stage` out of a file, with the values of `original`, the file before the first
 /// installation.
 pub(crate) fn remove(file: &mut Document, original: &Document, stage: Stage) -> Result<()> {
+    differ::remove(file, original)?;
     for section in CRI {
         // If the original already selected the snapshotter, the earlier values are unknown, so the defaults return.
         let before = Some(original).filter(|file| file.string(&below(section, "snapshotter")) != Some(NYDUS));

@@ -6,12 +6,15 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use nydus_host::text;
 
+use crate::differ;
 use crate::document::Document;
+use crate::edits::wants_differ;
 use crate::files;
 use crate::files::{CHART_HEADER, Change};
 use crate::journal;
 use crate::node::Node;
 use crate::pulls::engines;
+use crate::records;
 
 /// Lies beside the configuration once that has nothing left to reset.
 const STAMP: &str = ".defaults-reset";
@@ -71,7 +74,20 @@ pub(crate) async fn run(node: &Node, options: &Options) -> Result<()> {
             text::report(&*error)
         );
     }
-    reset_defaults(directory, had_shoal)
+    reset_defaults(directory, had_shoal)?;
+
+    // containerd gets the differ's settings when it next starts. Pulls work without it.
+    let install_differ = || match records::open()?.kept.has_snapshotter && wants_differ(&node.snapshotter()?) {
+        true => differ::unit::install(),
+        false => Ok(()),
+    };
+    if let Err(error) = install_differ() {
+        say!(
+            "the differ is not up to date: {}; correct that, and run `shoal-node install`",
+            text::report(&*error)
+        );
+    }
+    Ok(())
 }
 
 /// Turns the switches in `directory` off, if an earlier release may have turned them on.

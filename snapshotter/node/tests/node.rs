@@ -13,7 +13,7 @@ fn no_import_points_upward() {
             &["block", "client", "document", "http", "service"],
             &["node", "selinux", "starts"],
             &["files", "proxy"],
-            &["journal"],
+            &["differ", "journal"],
             &["records"],
             // The node's programs.
             &["settings"],

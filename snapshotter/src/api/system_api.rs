@@ -89,8 +89,12 @@ pub(crate) fn own(sources: Sources) -> Router {
         .merge(private)
 }
 
-async fn apply(State(sources): State<Sources>, request: axum::Json<Apply>) -> axum::Json<Option<Applied>> {
-    axum::Json(sources.snapshots.unpacking().apply(request.0).await)
+async fn apply(
+    State(sources): State<Sources>,
+    body: axum::body::Bytes,
+) -> Result<axum::Json<Option<Applied>>, StatusCode> {
+    let request: Apply = serde_json::from_slice(&body).map_err(|_| StatusCode::BAD_REQUEST)?;
+    Ok(axum::Json(sources.snapshots.unpacking().apply(request).await))
 }
 
 async fn show_images(State(sources): State<Sources>) -> Response {

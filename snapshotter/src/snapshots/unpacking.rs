@@ -176,6 +176,9 @@ impl Unpacking {
         let is_plain = request.media_type == PLAIN_TAR;
         let is_known = is_plain || COMPRESSED_TARS.contains(&request.media_type.as_str());
         ensure!(is_known, "its type is {:?}", request.media_type);
+        // containerd writes through a mount of any other type, which follows the links of the layers below.
+        let is_direct = matches!(request.mount_type.as_str(), "overlay" | "bind");
+        ensure!(is_direct, "its snapshot is mounted as {:?}", request.mount_type);
 
         // A worker that has not begun, or follows a file that containerd has abandoned, is replaced.
         let path = self.blob_directory().await?.join(&job.blob);

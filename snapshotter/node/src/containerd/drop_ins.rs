@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use nydus_control::unpacking::DIFFER;
 use nydus_host::text;
 use toml::{Table, Value};
 
@@ -141,7 +142,7 @@ impl DropIns {
             return Ok(None);
         };
         let mut own = values(Some(&before))?;
-        own.retain(|key, _| key[0] != "plugins");
+        own.retain(|key, _| key[0] != "plugins" && key.get(1).is_none_or(|name| name != DIFFER));
         let after = (stage != Stage::Absent).then(|| print(own)).transpose()?;
         Ok(Change::new(&path, Some(before), after))
     }

@@ -13,6 +13,7 @@ use crate::caveats;
 use crate::client::{self, Client};
 use crate::config_path;
 use crate::containerd::Containerd;
+use crate::differ::unit::{self, SOCKET_UNIT};
 use crate::document::Document;
 use crate::files;
 use crate::images;
@@ -68,7 +69,38 @@ pub(super) async fn containerd(found: &mut Findings, node: &Node, config: &Confi
     for caveat in found.check(caveats::list(&containerd, &dump, &dump, config), "correct that setting")? {
         found.note(caveat);
     }
+    if missing.is_empty() {
+        unpacking(found, &containerd, &dump, config).await;
+    }
     running_state(found, &containerd, config, missing.is_empty()).await
+}
+
+/// Says whether Shoal unpacks ordinary layers while they download.
+async fn unpacking(found: &mut Findings, containerd: &Containerd, dump: &Dump, config: &Config) {
+    // A containerd that does not answer has its own finding.
+    let is_loaded = containerd.client().impatient().has_differ().await.unwrap_or(false);
+    if (is_loaded || dump.names_differ()) && service::is_active(SOCKET_UNIT).is_ok_and(|is_active| !is_active) {
+        return found.problem(
+            format!("it needs {SOCKET_UNIT} for its pulls, which is not active"),
+            INSTALL,
+        );
+    }
+    let cause = if !config.snapshot.unpack_while_downloading {
+        "snapshot.unpack_while_downloading is off"
+    } else if !dump.has_hook_for_differ(containerd.version) {
+        "this containerd lacks the hook for that"
+    } else if is_loaded && dump.pulls_through_differ() {
+        return found.note("Shoal unpacks ordinary layers while they download");
+    } else if dump.names_differ() && !dump.pulls_through_differ() {
+        "its configuration names another differ"
+    } else if unit::is_installed() {
+        "containerd has not been restarted since Shoal's differ was installed"
+    } else {
+        "Shoal's differ is not installed, which `shoal-node install` does on a node with systemd"
+    };
+    found.note(format!(
+        "layers are unpacked only after their download, because {cause}"
+    ));
 }
 
 /// Reports an unfinished run, a fallback to overlayfs, and another program at the mirror's address.
