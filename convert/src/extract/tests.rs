@@ -6,7 +6,7 @@ use std::path::Path;
 use nydus_rafs::Algorithm;
 
 use super::*;
-use crate::tar::tests::{Item, archive, item};
+use crate::tar::tests::builder::{Item, TarBuilder, item};
 
 fn run(download: &Path, size: usize, root: &Path, rules: Rules) -> Result<Extracted> {
     fs::create_dir(root).unwrap();
@@ -37,8 +37,8 @@ fn link(name: &str, flag: u8, target: &str) -> Item {
 
 #[test]
 fn each_compression_gives_the_files_and_both_digests() {
-    let tar = archive(&[
-        item("a/b/file", b'0').data(b"text"),
+    let tar = TarBuilder::of([
+        item("a/b/file", b'0').body("text"),
         link("a/same", b'1', "a/b/file"),
         item("a/", b'5'),
     ]);
@@ -83,7 +83,7 @@ fn unusual_layers_are_refused() {
             "its own layer",
         ),
     ] {
-        let (dir, outcome) = unpack(&archive(&items), rules);
+        let (dir, outcome) = unpack(&TarBuilder::of(items), rules);
         let error = format!("{:#}", outcome.unwrap_err());
         assert!(error.contains(cause), "{error}");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "{error}");
@@ -93,10 +93,7 @@ fn unusual_layers_are_refused() {
 
 #[test]
 fn growing_download_is_followed_until_it_ends_or_breaks() {
-    let tar = archive(&[
-        item("first", b'0').data(&[1; 4096]),
-        item("last", b'0').data(&[2; 4096]),
-    ]);
+    let tar = TarBuilder::of([item("first", b'0').body([1; 4096]), item("last", b'0').body([2; 4096])]);
     let (start, rest) = tar.split_at(5 << 10);
     type Ending = fn(&mut File, &Path, &[u8]) -> io::Result<()>;
     let endings: [(Ending, Option<&str>); 3] = [
@@ -124,7 +121,7 @@ fn growing_download_is_followed_until_it_ends_or_breaks() {
 
 #[test]
 fn damaged_compression_is_an_error() {
-    let mut blob = gzip(&archive(&[item("file", b'0').data(&[7; 9000])]));
+    let mut blob = gzip(&TarBuilder::of([item("file", b'0').body([7; 9000])]));
     let checksum = blob.len() - 6;
     blob[checksum] ^= 1;
     assert!(unpack(&blob, Rules::Lowest).1.is_err());

@@ -89,10 +89,7 @@ pub(crate) fn own(sources: Sources) -> Router {
         .merge(private)
 }
 
-async fn apply(
-    State(sources): State<Sources>,
-    body: axum::body::Bytes,
-) -> Result<axum::Json<Option<Applied>>, StatusCode> {
+async fn apply(State(sources): State<Sources>, body: Bytes) -> Result<axum::Json<Option<Applied>>, StatusCode> {
     let request: Apply = serde_json::from_slice(&body).map_err(|_| StatusCode::BAD_REQUEST)?;
     Ok(axum::Json(sources.snapshots.unpacking().apply(request).await))
 }
