@@ -474,6 +474,7 @@ impl Proxy {
                 is_for_peers: false,
                 is_bulk: headers.contains_key(BULK),
                 urgency: parsed.urgency,
+                arrived: Instant::now(),
             };
             ContentRequest {
                 context: Arc::new(context),
