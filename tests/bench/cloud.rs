@@ -2,10 +2,10 @@
 //!
 //! docs/dev/benches.md has the variables and the rows.
 
-mod disk;
+pub(crate) mod disk;
 mod images;
 mod nodes;
-mod origin;
+pub(crate) mod origin;
 pub(crate) mod paced;
 mod round;
 mod row;

@@ -1,7 +1,7 @@
 //! `make bench`: latencies and costs, as ratios within one run. The compared programs alternate, so that load affects
 //! all alike.
 //!
-//! The parts are container [`starts`] over 200 Mbit/s and 20 ms, [`six_starts`], [`updates`], those of [`plain`]
+//! The parts are container [`starts`] over 200 Mbit/s and 20 ms, [`six_starts`], [`updates`], those of [`unconverted`]
 //! images, their I/O share ([`cold`]), [`warm`] reads against overlayfs, [`bulk`] data, also from a [`cloud`], an
 //! [`inference`] image, [`conversion`], the P2P mirror ([`swarm`], [`crowds`], [`preheat`], [`sources`],
 //! [`small_files`], [`models`]), a [`reboot`], [`failover`], [`idle_images`], a [`crowded`] node, and the documented
@@ -10,7 +10,7 @@
 //! * `ROUNDS`: repetitions, 5 by default.
 //! * `ONLY`: the parts to run, with commas between them: starts, updates, rebuilt, six, preheat, plain, signed, bulk,
 //!   cloud, cold, warm, conversion, swarm, crowds, uneven, sources, small_files, models, many_blobs, reboot, failover,
-//!   idle, crowded, limits. `large_model` ([`models::large`]), `inference`, [`release`] and `new_node` run only if they
+//!   idle, crowded, limits. `large_model` ([`models::large`]), `inference`, [`ordinary`], [`release`] and `new_node` run only if they
 //!   are named.
 //! * `IMAGE`: an image to use instead of the built one. Its `/bin/sh` runs `SHORT` and `LONG`; an empty one is skipped.
 //! * `OTHER_NYDUSIFY`, `OTHER_NYDUS_IMAGE`: converters to compare with.
@@ -37,6 +37,7 @@ mod inference;
 mod limits;
 mod many_blobs;
 mod models;
+mod ordinary;
 mod preheat;
 mod reboot;
 mod release;
@@ -120,10 +121,10 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
     let parts: Vec<&str> = parts.split(',').collect();
     if let Some(unknown) = parts
         .iter()
-        .find(|part| !PARTS.contains(part) && ![SOAK, "inference", "release", "new_node"].contains(part))
+        .find(|part| !PARTS.contains(part) && ![SOAK, "inference", "ordinary", "release", "new_node"].contains(part))
     {
         bail!(
-            "`ONLY` names `{unknown}`; there are {}, inference, release, new_node and {SOAK}",
+            "`ONLY` names `{unknown}`; there are {}, inference, ordinary, release, new_node and {SOAK}",
             PARTS.join(", ")
         );
     }
@@ -188,6 +189,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
             [
                 "starts",
                 "rebuilt",
+                "ordinary",
                 "release",
                 "new_node",
                 "six",
@@ -209,6 +211,7 @@ async fn bench(interrupted: Arc<AtomicBool>) -> Result<()> {
         match part {
             "starts" => starts::run(&fixture).await?,
             "rebuilt" => updates::python::run(&fixture).await?,
+            "ordinary" => ordinary::run(&fixture).await?,
             "release" => release::run(&fixture).await?,
             "new_node" => release::new_node::run(&fixture).await?,
             "six" => six_starts::run(&fixture).await?,

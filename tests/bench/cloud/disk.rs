@@ -18,14 +18,14 @@ const SIZE: u64 = 64 << 30;
 const SECTOR: f64 = 512.0;
 
 /// An ext4 on a loop device, whose limits end when this is dropped. The device goes with the mount.
-pub(super) struct SlowDisk {
+pub(crate) struct SlowDisk {
     device: String,
     _image: Scratch,
 }
 
 impl SlowDisk {
     /// Mounts one over the empty directory `at`, whose owner unmounts it.
-    pub(super) fn mount(at: &Path, megabytes_per_second: u64) -> Result<Self> {
+    pub(crate) fn mount(at: &Path, megabytes_per_second: u64) -> Result<Self> {
         let scratch = Scratch::new("cloud-disk")?;
         let image = scratch.path().join("ext4");
         File::create(&image)?.set_len(SIZE)?;
@@ -43,7 +43,7 @@ impl SlowDisk {
         Ok(disk)
     }
 
-    pub(super) fn is_possible() -> bool {
+    pub(crate) fn is_possible() -> bool {
         Path::new(LIMITS).join("blkio.throttle.write_bps_device").exists()
     }
 

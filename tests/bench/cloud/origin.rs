@@ -13,7 +13,7 @@ use nydus_test_support::authority::Authority;
 use nydus_tests::process::{Process, free_port};
 use nydus_tests::scratch::Scratch;
 
-use super::paced::{CONNECTION_HEADER, PacedServer, Storage};
+use super::paced::{CONNECTION_HEADER, Hosts, PacedServer, Storage};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Protocol {
@@ -29,11 +29,11 @@ pub(super) struct Profile {
     megabytes_per_second: NonZeroU32,
 }
 
-pub(super) struct Origin {
-    pub(super) host: String,
+pub(crate) struct Origin {
+    pub(crate) host: String,
     /// `None` without TLS.
-    pub(super) ca: Option<PathBuf>,
-    pub(super) server: PacedServer,
+    pub(crate) ca: Option<PathBuf>,
+    pub(crate) server: PacedServer,
     _nginx: Option<(Process, Scratch)>,
 }
 
@@ -55,7 +55,27 @@ impl Origin {
         let scratch = Scratch::new("cloud-nginx")?;
         let authority = Authority::generate(scratch.path())?;
         let host = format!("127.0.0.1:{}", free_port()?);
-        let nginx = start_nginx(scratch.path(), &host, server.address)?;
+        let nginx = start_nginx(scratch.path(), &[&host], "http2", server.address)?;
+        Ok(Self {
+            host,
+            ca: Some(authority.ca()),
+            server,
+            _nginx: Some((nginx, scratch)),
+        })
+    }
+
+    /// Serves the files of a registry as hosted ones do: with TLS, a token, and for each blob a redirect to a store.
+    pub(crate) fn hosted(registry: PathBuf, first_byte: Duration, bytes_per_second: f64) -> Result<Self> {
+        let server = PacedServer::start(Storage::Registry(registry), first_byte, bytes_per_second)?;
+        let scratch = Scratch::new("cloud-nginx")?;
+        let authority = Authority::generate(scratch.path())?;
+        let host = format!("127.0.0.1:{}", free_port()?);
+        let store = format!("127.0.0.1:{}", free_port()?);
+        let nginx = start_nginx(scratch.path(), &[&host, &store], "", server.address)?;
+        server.act_as_hosted(Hosts {
+            registry: host.clone(),
+            store: store.replace("127.0.0.1", "localhost"),
+        });
         Ok(Self {
             host,
             ca: Some(authority.ca()),
@@ -70,7 +90,8 @@ impl Origin {
 }
 
 /// `dir` has the certificate.
-fn start_nginx(dir: &Path, host: &str, upstream: SocketAddr) -> Result<Process> {
+fn start_nginx(dir: &Path, hosts: &[&str], protocol: &str, upstream: SocketAddr) -> Result<Process> {
+    let listen = Vec::from_iter(hosts.iter().map(|host| format!("listen {host} ssl {protocol};"))).concat();
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|kind| format!("{kind}_temp_path tmp;"))
         .concat();
@@ -81,7 +102,7 @@ fn start_nginx(dir: &Path, host: &str, upstream: SocketAddr) -> Result<Process> 
             access_log off; keepalive_requests 1000000; http2_chunk_size 16k; {temporary}
             upstream paced {{ server {upstream}; keepalive 256; }}
             server {{
-                listen {host} ssl http2;
+                {listen}
                 ssl_certificate server.pem; ssl_certificate_key server.key; ssl_protocols TLSv1.3;
                 location / {{
                     proxy_pass http://paced; proxy_http_version 1.1;
@@ -95,7 +116,7 @@ fn start_nginx(dir: &Path, host: &str, upstream: SocketAddr) -> Result<Process> 
     let mut command = Command::new("nginx");
     command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(dir);
     let mut nginx = Process::start("nginx", command, &dir.join("nginx.log"))?;
-    nginx.wait_until(|| TcpStream::connect(host).is_ok())?;
+    nginx.wait_until(|| TcpStream::connect(hosts[0]).is_ok())?;
     Ok(nginx)
 }
 

@@ -23,6 +23,8 @@ const SLICE: Duration = Duration::from_millis(5);
 /// How much a response may catch up after its thread has waited for a core.
 const SLACK: Duration = Duration::from_millis(50);
 
+const TOKEN: &str = r#"{"token": "granted", "expires_in": 300}"#;
+
 /// It stops accepting when dropped.
 pub(crate) struct PacedServer {
     pub(crate) address: SocketAddr,
@@ -61,12 +63,22 @@ struct State {
     counts: Counts,
     open: u64,
     is_unpaced: bool,
+    /// Set if it asks for a token, and redirects to a store.
+    hosts: Option<Hosts>,
     /// By connection.
     busy_until: HashMap<usize, Instant>,
 }
 
+/// The two addresses at which a TLS proxy serves a hosted registry.
+#[derive(Clone)]
+pub(super) struct Hosts {
+    pub(super) registry: String,
+    pub(super) store: String,
+}
+
 struct Request {
     is_head: bool,
+    has_token: bool,
     path: String,
     range: Option<Range<u64>>,
     connection: usize,
@@ -92,6 +104,10 @@ impl PacedServer {
             }
         });
         Ok(Self { address, shared })
+    }
+
+    pub(super) fn act_as_hosted(&self, hosts: Hosts) {
+        self.shared.state().hosts = Some(hosts);
     }
 
     pub(crate) fn counts(&self) -> Counts {
@@ -191,6 +207,24 @@ impl Shared {
         let mut head = |status: &str, length: u64| {
             stream.write_all(format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\n\r\n").as_bytes())
         };
+        let hosts = self.state().hosts.clone();
+        if let Some(Hosts { registry, store }) = hosts.filter(|_| !request.path.starts_with("/store/")) {
+            if request.path == "/token" {
+                head("200 OK\r\nContent-Type: application/json", TOKEN.len() as u64)?;
+                return Ok(stream.write_all(TOKEN.as_bytes())?);
+            }
+            if !request.has_token {
+                let challenge = format!(r#"Bearer realm="https://{registry}/token",service="bench""#);
+                return Ok(head(&format!("401 Unauthorized\r\nWWW-Authenticate: {challenge}"), 0)?);
+            }
+            if request.path.contains("/blobs/") && !request.is_head {
+                let url = format!(
+                    "https://{store}/store{}?X-Amz-Expires=900&X-Amz-Signature=0",
+                    request.path
+                );
+                return Ok(head(&format!("307 Temporary Redirect\r\nLocation: {url}"), 0)?);
+            }
+        }
         if let Some((digest, manifest, bytes)) = self.storage.manifest(&request.path) {
             let kind = manifest["mediaType"]
                 .as_str()
@@ -279,6 +313,7 @@ impl Request {
             .to_owned();
         let mut request = Self {
             is_head: first.starts_with("HEAD "),
+            has_token: false,
             path,
             range: None,
             connection,
@@ -287,6 +322,7 @@ impl Request {
             match line?.to_ascii_lowercase().split_once(": ") {
                 Some(("range", value)) => request.range = parse_range(value),
                 Some((CONNECTION_HEADER, value)) => request.connection = value.parse()?,
+                Some(("authorization", value)) => request.has_token = value.starts_with("bearer "),
                 Some(_) => {}
                 None => break,
             }
