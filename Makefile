@@ -11,7 +11,7 @@ deb dist image release publish: export NATIVE := $(abspath $(TARGET))/$(MACHINE)
 VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 # The last release. Its nodes can be upgraded and rolled back.
 RELEASED := 7f4609d9
-DEMONSTRATED := containerd-nydus-grpc nydusd nydusctl nydus-image nydusify nydus-p2p shoal-demo
+DEMONSTRATED := containerd-nydus-grpc nydusd nydusctl nydus-image nydusify nydus-p2p shoal-node shoal-demo
 
 .PHONY: help setup clients helm build portable deb dist image release publish tag demo quick test test-runner test-k8s test-vm test-all test-table hunt soak bench check check-code check-spelling clean
 
@@ -77,7 +77,7 @@ demo:
 	@tests/setup.sh demo
 	@[ -n "$$IMAGE" ] || tests/harness/image/python.sh $(TARGET)/demo/image/system.tar
 	cargo build --profile demo --locked $(DEMONSTRATED:%=--bin %)
-	@$(TARGET)/demo/shoal-demo
+	@SHOAL_CONTAINERD=$${SHOAL_CONTAINERD:-$$(tests/setup.sh containerds 1.7)} $(TARGET)/demo/shoal-demo
 
 CLIENTS := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/shoal-clients
 quick test helm release publish check-code check-spelling: export PATH := $(PATH):$(CLIENTS)/helm/bin:$(CLIENTS)/checkers/bin

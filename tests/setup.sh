@@ -9,7 +9,7 @@
 # `setup.sh engines` unpacks Debian's Docker, podman and RootlessKit there, and prints their directory.
 # `setup.sh checkers` installs the tools of `make check`. `setup.sh llama` installs conda-forge's llama.cpp, and prints its directory.
 #
-# `setup.sh containerds` only installs the missing ones of containerd 1.7, 2.1 and 2.4 into $K8S_TOOLS/roots/VERSION/usr/bin
+# `setup.sh containerds [VERSION]` only installs the missing ones of containerd 1.7, 2.1 and 2.4 into $K8S_TOOLS/roots/VERSION/usr/bin
 # (k8s-tools in the target directory), and prints the paths of the three programs with colons between them.
 set -euo pipefail
 
@@ -22,7 +22,7 @@ if [ "${1:-}" = containerds ]; then
     CGO_ENABLED=0 GOBIN=$2/usr/bin go install -tags no_btrfs github.com/containerd/containerd/v2/cmd/{containerd,ctr,containerd-shim-runc-v2}@"$1"
   }
   programs=()
-  for version in 1.7 2.1 2.4; do
+  for version in ${2:-1.7 2.1 2.4}; do
     bin=$roots/$version/usr/bin
     if [[ ! -x $bin/containerd || ! -x $bin/ctr || ! -x $bin/containerd-shim-runc-v2 ]]; then
       case $version in

@@ -37,6 +37,7 @@ pub(crate) fn run(checker: &Checker, seed: u64, time: Duration, logs: &Path) -> 
     let registry = Registry::start(&scratch.dir("registry")?)?;
     let mut setup = Setup {
         containerd: custom_binaries().pop(),
+        differ: !custom_binaries().is_empty(),
         experimental: vec!["enable_referrer_detect"],
         shares_content: true,
         mirror_quota: Some(QUOTA),

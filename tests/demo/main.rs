@@ -1,4 +1,4 @@
-//! `make demo`: converts a real image, runs it lazily, and compares six kinds of start. `CROWD=1` adds an update and a
+//! `make demo`: pulls a real image, converts it, runs it lazily, and compares six kinds of start. `CROWD=1` adds an update and a
 //! cluster.
 //!
 //! Everything runs in one directory below /tmp and on free ports of 127.0.0.1, and is removed at the end, also after a
@@ -14,11 +14,13 @@ mod table;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use nydus_tests::needs::{Need, program};
-use nydus_tests::node::Node;
+use nydus_tests::node::containerd::{Containerd, custom_binaries};
 use nydus_tests::node::six_starts::{self, SixStarts};
+use nydus_tests::node::{Node, Setup};
 use nydus_tests::process::profile;
 
 use crate::stage::Stage;
@@ -65,6 +67,7 @@ fn main() -> ExitCode {
 async fn demo(interrupted: Arc<AtomicBool>) -> Result<()> {
     check_machine()?;
     let stage = Stage::prepare(interrupted).await?;
+    compare_ordinary_starts(&stage).await?;
     run_lazy_container(&stage).await?;
     if std::env::var("CROWD").is_ok_and(|value| !matches!(value.as_str(), "" | "0")) {
         crowd::run(&stage).await?;
@@ -88,6 +91,35 @@ fn check_machine() -> Result<()> {
             "{name} is not on PATH: start the demo with `make demo`, which provides it"
         );
     }
+    Ok(())
+}
+
+async fn compare_ordinary_starts(stage: &Stage) -> Result<()> {
+    stage.step("the ordinary image, which Shoal unpacks while containerd downloads it")?;
+    let Some(containerd) = custom_binaries().pop() else {
+        println!("    left out: it needs containerd 1.7 or newer in SHOAL_CONTAINERD");
+        return Ok(());
+    };
+    let setup = Setup {
+        containerd: Some(containerd),
+        differ: true,
+        ..stage.setup.clone()
+    };
+    let start = async |containerd: &Containerd, snapshotter| {
+        let runner = stage.runner(containerd, snapshotter).await?;
+        let begin = Instant::now();
+        runner.pull(&stage.image("oci")).await?;
+        runner.run(&stage.image("oci"), &stage.long.1).await?;
+        anyhow::Ok(begin.elapsed().as_secs_f64())
+    };
+    let alone = start(&setup.plain_containerd(&stage.scratch.dir("alone")?)?, "overlayfs").await?;
+    let node = Node::start(&stage.scratch.dir("ordinary")?, &setup)?;
+    let streamed = start(&node.containerd, "nydus").await?;
+    println!(
+        "    from the pull until `{}` exits: {streamed:.2} s, against {alone:.2} s on containerd {} alone",
+        stage.long.0,
+        node.containerd.version()
+    );
     Ok(())
 }
 

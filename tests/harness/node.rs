@@ -14,6 +14,7 @@ pub mod stack;
 pub mod task;
 pub mod template;
 
+use nydus_host::input::if_exists;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -88,6 +89,8 @@ pub struct Setup {
     pub log_level: &'static str,
     /// Whether layers are indexed at idle priority, as in production. On a busy machine that takes any time.
     pub idle_indexing: bool,
+    /// Whether containerd applies layers through Shoal's differ, which needs version 1.7.
+    pub differ: bool,
     /// Binaries that replace those of this workspace.
     pub alternative: Option<Alternative>,
 }
@@ -133,6 +136,7 @@ impl Setup {
             metrics: None,
             log_level: "debug",
             idle_indexing: true,
+            differ: false,
             alternative: None,
         }
     }
@@ -228,6 +232,8 @@ pub struct Node {
     pub containerd: Containerd,
     /// The snapshotter.
     pub snapshotter: Process,
+    /// Shoal's differ, if the setup asks for it.
+    pub differ: Option<Process>,
     /// The mirror.
     pub mirror: Mirror,
     /// The node's directory.
@@ -259,11 +265,10 @@ impl Node {
         let image_service = setup
             .image_service
             .then(|| format!("\n[remote.auth]\nenable_cri_keychain = true\nimage_service_address = {containerd:?}\n"));
-        let eager = Path::new(env!("CARGO_MANIFEST_DIR")).join("harness/node/eager-nydus-image.sh");
         let builder = if setup.idle_indexing {
             String::new()
         } else {
-            format!("nydusimage_path = {eager:?}\n")
+            format!("nydusimage_path = {:?}\n", link_eager_builder(dir, &program)?)
         };
         let mut sections = image_service.unwrap_or_default();
         let own_mirror = format!(
@@ -318,11 +323,13 @@ impl Node {
             docker_config.as_deref(),
             &environment,
         )?;
+        let differ = setup.differ.then(|| start_differ(dir)).transpose()?;
         let containerd = Containerd::start(
             &dir.join("ctd"),
             &Options {
                 cri_snapshotter: setup.cri_snapshotter,
                 snapshotter: Some(dir.join("snap.sock")),
+                differ: setup.differ.then(|| dir.join("differ.sock")),
                 pause: setup.pause.clone(),
                 plain_http: if setup.private.is_some() {
                     Vec::new()
@@ -342,6 +349,7 @@ impl Node {
         Ok(Self {
             containerd,
             snapshotter,
+            differ,
             mirror,
             dir: dir.to_owned(),
             mirror_url,
@@ -587,6 +595,30 @@ fn mirror_config(setup: &Setup) -> Result<Config> {
     Ok(config)
 }
 
+/// Returns a `nydus-image` that never runs at idle priority, for the one beside `snapshotter`.
+fn link_eager_builder(dir: &Path, snapshotter: &Path) -> Result<PathBuf> {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("harness/node/eager-nydus-image.sh");
+    let eager = dir.join("eager-nydus-image");
+    for (target, link) in [
+        (script, eager.clone()),
+        (snapshotter.with_file_name("nydus-image"), dir.join("nydus-image")),
+    ] {
+        if_exists(std::fs::remove_file(&link))?;
+        std::os::unix::fs::symlink(target, link)?;
+    }
+    Ok(eager)
+}
+
+fn start_differ(dir: &Path) -> Result<Process> {
+    let socket = dir.join("differ.sock");
+    if_exists(std::fs::remove_file(&socket))?;
+    let mut command = Command::new(bin("shoal-node")?);
+    command.args(["differ", "--listen"]).arg(&socket);
+    let mut differ = Process::start("shoal-differ", command, &dir.join("differ.log"))?;
+    differ.wait_until(|| socket.exists())?;
+    Ok(differ)
+}
+
 fn start_snapshotter(
     program: &Path,
     dir: &Path,
@@ -596,8 +628,6 @@ fn start_snapshotter(
 ) -> Result<Process> {
     let mut command = Command::new(program);
     command.arg("--config").arg(config).envs(environment.iter().cloned());
-    // For eager-nydus-image.sh.
-    command.env("SHOAL_NYDUS_IMAGE", program.with_file_name("nydus-image"));
     if let Some(docker_config) = docker_config {
         command.env("DOCKER_CONFIG", docker_config);
     }

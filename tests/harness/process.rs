@@ -33,7 +33,7 @@ pub fn cpu_seconds(pid: Pid) -> Result<f64> {
 }
 
 /// Returns the processes of `program` that have an argument below `dir`.
-pub(crate) fn running_below(program: &str, dir: &Path) -> Vec<Pid> {
+pub fn running_below(program: &str, dir: &Path) -> Vec<Pid> {
     let dir = format!("{}/", dir.display());
     let found = crate::procfs::find(|words| {
         Path::new(words[0]).ends_with(program) && words[1..].iter().any(|word| word.contains(&dir))

@@ -2,7 +2,9 @@
 //!
 //! No input may cause a panic, a hang or unbounded memory use.
 
+use std::fs;
 use std::io::Cursor;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -38,6 +40,7 @@ pub const ALL: &[(&str, Parser)] = &[
     ("blob-table", blob_table),
     ("toc", toc),
     ("tar", tar),
+    ("extract", extract),
     ("layer", layer),
     ("estargz", estargz),
     ("zran", zran),
@@ -158,6 +161,39 @@ fn tar(bytes: &[u8]) {
             }
         }
         let _ = builder.finish();
+    }
+}
+
+/// Extracts the input as a layer, beside a file that must stay as it is.
+fn extract(bytes: &[u8]) {
+    // A sparse file may be too large to write in time.
+    if bytes.windows(10).any(|word| word == b"GNU.sparse") {
+        return;
+    }
+    for rules in [Rules::Lowest, Rules::Upper] {
+        let outer = tempfile::tempdir().expect("a temporary folder");
+        let [root, outside] = ["root", "outside"].map(|name| outer.path().join(name));
+        fs::create_dir(&root).expect("a new folder");
+        fs::write(&outside, "kept").expect("a new file");
+        let state = || {
+            [outer.path(), &outside].map(|path| {
+                let found = fs::symlink_metadata(path).expect("it still exists");
+                (
+                    found.ino(),
+                    found.mode(),
+                    found.uid(),
+                    found.nlink(),
+                    found.len(),
+                    found.ctime(),
+                    found.ctime_nsec(),
+                )
+            })
+        };
+        let before = state();
+        let folder = fs::File::open(&root).expect("the folder opens");
+        let _ = nydus_convert::extract::writer::write(&mut Archive::new(bytes), folder.into(), rules);
+        assert_eq!(state(), before);
+        assert_eq!(fs::read_dir(&outer).expect("it is a folder").count(), 2);
     }
 }
 

@@ -40,12 +40,14 @@ SYSTEM_PROGRAMS = "system|nydus_tests|campaign|shoal-campaign|shoal-bench|shoal-
 PACKAGE = ["package::"]
 OF_RELEASES = ["released_"]
 BY_CONTAINERD = [
+    "package::differ",
     "package::settings",
     "package::installer",
     "package::pulls",
     "package::samples",
     "unconverted::parity",
     "unconverted::pulls",
+    "unconverted::streamed",
     "runtime::claims",
     "archives::imported_",
     "tests::edits",
@@ -107,7 +109,7 @@ def all_stages() -> list[Stage]:
         Stage(
             "containerds",
             system,
-            [f"{SHIPPED} {CONTAINERDS} {RUN} --marks all {only(BY_CONTAINERD)}"],
+            [f"{SHIPPED} {CONTAINERDS} {RUN} --marks all {only(BY_CONTAINERD)} {without(OF_RELEASES)}"],
             [*BUILD, "tests/setup.sh machines", RELEASE_BUILD, LAB_TOOLS],
         ),
         Stage(
@@ -123,7 +125,7 @@ def all_stages() -> list[Stage]:
             [*BUILD, "tests/setup.sh machines", RELEASE_BUILD, "tests/setup.sh engines"],
         ),
         Stage("packages", manual, [f"{SHIPPED} {systems} {only(PACKAGE)}"], [*BUILD, "tests/setup.sh machines", RELEASE_BUILD]),
-        Stage("releases", system | own, [f"{RELEASES} {RUN} --marks tool {only(OF_RELEASES)}"], [*BUILD, RELEASES]),
+        Stage("releases", system | own, [f"{RELEASES} {CONTAINERDS} {RUN} --marks tool {only(OF_RELEASES)}"], [*BUILD, RELEASES, LAB_TOOLS]),
         Stage(
             "prose",
             ~Part(0),

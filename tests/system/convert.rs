@@ -7,4 +7,4 @@ mod nydus_image;
 mod nydusify;
 mod oracle;
 mod push;
-mod random_layers;
+pub(crate) mod random_layers;

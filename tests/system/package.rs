@@ -1,6 +1,7 @@
 //! The packages, units, samples and manual, mostly on machines in namespaces with systemd as PID 1.
 
 mod artifacts;
+mod differ;
 mod engines;
 mod first_hour;
 mod gpus;

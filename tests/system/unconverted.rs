@@ -9,6 +9,7 @@ mod providers;
 mod pulls;
 mod sharing;
 mod signed;
+mod streamed;
 mod unshared;
 
 use anyhow::{Context, Result, ensure};

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{RwLock, RwLockReadGuard};
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use nix::sys::signal::{Signal, kill};
@@ -9,8 +10,10 @@ use nix::unistd::Pid;
 use nydus_host::sync::{read_lock, write_lock};
 use nydus_test_support::wait;
 use nydus_tests::node::Node;
-use nydus_tests::process::bin;
+use nydus_tests::process::{bin, running_below};
 use nydusd_api::holder::HolderClient;
+
+const KILLING: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Restart {
@@ -19,6 +22,7 @@ pub(super) enum Restart {
     Mirror(Signal),
     NydusdKilled,
     NydusdReplaced,
+    ExtractorsKilled,
 }
 
 /// The times in which containerd or the snapshotter is down. Only then may a call to containerd fail, and a read never
@@ -53,7 +57,7 @@ impl Outages {
 }
 
 impl Restart {
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const ALL: [Self; 9] = [
         Self::Containerd(Signal::SIGTERM),
         Self::Containerd(Signal::SIGKILL),
         Self::Snapshotter(Signal::SIGTERM),
@@ -62,6 +66,7 @@ impl Restart {
         Self::Mirror(Signal::SIGKILL),
         Self::NydusdKilled,
         Self::NydusdReplaced,
+        Self::ExtractorsKilled,
     ];
 
     pub(super) fn apply(self, node: &mut Node, outages: &Outages) -> Result<()> {
@@ -91,7 +96,26 @@ impl Restart {
                 holder.replace(&bin("nydusd")?)?;
                 serving(node, Some(pid)).map(drop)
             }
+            Self::ExtractorsKilled => {
+                kill_extractors(node);
+                Ok(())
+            }
         }
+    }
+}
+
+/// Kills each process that unpacks a layer during the next moments. One lives too briefly for a single look.
+fn kill_extractors(node: &Node) {
+    let until = Instant::now() + KILLING;
+    while Instant::now() < until {
+        for pid in running_below("nydus-image", &node.dir) {
+            let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            // It may have ended meanwhile.
+            if line.split(|byte| *byte == 0).nth(1) == Some(b"extract") && kill(pid, Signal::SIGKILL).is_ok() {
+                break;
+            }
+        }
+        std::thread::sleep(Duration::from_millis(2));
     }
 }
 

@@ -30,6 +30,8 @@ pub struct Options {
     pub cri_snapshotter: &'static str,
     /// Socket of the proxy snapshotter `nydus`, if there is one.
     pub snapshotter: Option<PathBuf>,
+    /// Socket of Shoal's differ, if that snapshotter has one. CRI's local pulls use it too.
+    pub differ: Option<PathBuf>,
     /// Image of the pod's pause process.
     pub pause: String,
     /// Registries (`host:port`) that use plain HTTP.
@@ -57,6 +59,7 @@ impl Options {
         Self {
             cri_snapshotter: "overlayfs",
             snapshotter: None,
+            differ: None,
             pause: String::new(),
             plain_http: vec![registry.into()],
             private: Vec::new(),
@@ -327,11 +330,23 @@ state = "{dir}/state"
 "#
     );
     if let Some(nydus) = &options.snapshotter {
+        let differ = options.differ.as_ref().map_or_else(String::new, |socket| {
+            format!(
+                r#"    differ = "shoal-differ"
+[plugins."io.containerd.service.v1.diff-service"]
+  default = ["shoal-differ", "walking"]
+[proxy_plugins.shoal-differ]
+  type = "diff"
+  address = {socket:?}
+  platform = "unknown/unknown"
+"#
+            )
+        });
         text.push_str(&format!(
             r#"  [[plugins."io.containerd.transfer.v1.local".unpack_config]]
     platform = "linux/{architecture}"
     snapshotter = "nydus"
-[proxy_plugins.nydus]
+{differ}[proxy_plugins.nydus]
   type = "snapshot"
   address = "{}"
   capabilities = ["remap-ids"]

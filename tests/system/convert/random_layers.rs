@@ -25,7 +25,7 @@ use serde_json::json;
 
 /// One entry of a layer's tar.
 #[derive(Debug, Clone)]
-struct Entry {
+pub(crate) struct Entry {
     path: String,
     kind: Kind,
     mode: u32,
@@ -86,7 +86,7 @@ fn entries() -> impl Strategy<Value = Entry> {
 }
 
 /// Images of up to four layers.
-fn images() -> impl Strategy<Value = Vec<Vec<Entry>>> {
+pub(crate) fn images() -> impl Strategy<Value = Vec<Vec<Entry>>> {
     prop::collection::vec(prop::collection::vec(entries(), 1..12), 1..5)
 }
 
@@ -238,6 +238,12 @@ fn layer(number: usize, entries: &[Entry], names: &mut PathKinds) -> Result<Laye
     Layer::new(&tar.into_inner()?)
 }
 
+pub(crate) fn packed(layers: &[Vec<Entry>]) -> Result<Vec<Layer>> {
+    let mut names = PathKinds::default();
+    let numbered = layers.iter().enumerate();
+    numbered.map(|(at, entries)| layer(at, entries, &mut names)).collect()
+}
+
 #[test]
 fn random_layers_match_containerd() -> Result<()> {
     if !met(CONTAINERD) {
@@ -264,12 +270,7 @@ fn random_layers_match_containerd() -> Result<()> {
         cases.set(cases.get() + 1);
         let check = || -> Result<bool> {
             let tag = format!("case{}", cases.get());
-            let mut names = PathKinds::default();
-            let tars = layers
-                .iter()
-                .enumerate()
-                .map(|(at, entries)| layer(at, entries, &mut names))
-                .collect::<Result<Vec<_>>>()?;
+            let tars = packed(&layers)?;
             runtime.block_on(image::push(&client, "apply", &tag, &tars, json!({})))?;
             let dir = scratch.dir(&tag)?;
             let source = format!("{}/apply:{tag}", registry.host);

@@ -42,7 +42,7 @@ struct Lab {
 }
 
 /// Returns the major and minor version of a program.
-fn version(program: PathBuf) -> Result<(u32, u32)> {
+pub(super) fn version(program: PathBuf) -> Result<(u32, u32)> {
     let line = run(Command::new(program).arg("--version"))?;
     let mut numbers = line
         .split_whitespace()
@@ -75,6 +75,7 @@ impl Lab {
         let setup = Setup {
             index_keys: vec![key.public.clone()],
             direct: true,
+            differ: version >= (1, 7),
             containerd,
             erofs,
             prefetch: erofs,

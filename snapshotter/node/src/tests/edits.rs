@@ -1,5 +1,6 @@
 //! Edits of real files, judged by the installed containerd and by those in `SHOAL_CONTAINERD`.
 
+mod differ;
 mod pull_modes;
 
 use std::fs;

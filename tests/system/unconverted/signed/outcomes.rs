@@ -97,7 +97,9 @@ async fn each_large_pull_gives_its_pod_one_event() -> Result<()> {
     }
     let scraped = Metrics::parse(&get(&metrics, "/v1/metrics")?)?;
     for (outcome, count) in [("lazy", 2.0), ("partly_lazy", 2.0), ("whole", 2.0)] {
-        let name = format!("snapshotter_pull_duration_seconds_count{{outcome=\"{outcome}\",profile=\"false\"}}");
+        let name = format!(
+            "snapshotter_pull_duration_seconds_count{{outcome=\"{outcome}\",profile=\"false\",streamed=\"false\"}}"
+        );
         ensure!(scraped.get(&name) == Some(count), "{name}: {scraped:?}");
     }
     Ok(())
