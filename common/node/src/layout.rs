@@ -9,7 +9,7 @@
 //!       snapshots/<id>/downloads/              the blobs of a lazy layer that was downloaded after all
 //!       snapshots/<id>/unfinished              that download has not ended
 //!       unfinished/                            a mark for each image name whose download has not ended
-//!       snapshots/<id>/{layers.json,indexes/,verdict}   a skipped unconverted layer; see `snapshots/plain/stack.rs`
+//!       snapshots/<id>/{layers.json,indexes/,verdict}   a skipped unconverted layer; see `snapshots/skipped/files.rs`
 //!       snapshots/<id>/checked.json            whether a skipped layer matches its diff ID, once that was disputed
 //!       snapshots/<id>/completed               nydusd has fetched the image whole once
 //!       snapshots/<id>/signed-by               the keys on which a skipped layer rests

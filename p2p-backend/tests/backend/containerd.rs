@@ -1,4 +1,4 @@
-//! What the mirror answers to containerd's resolver. `tests/system/plain/pulls.rs` has the real one.
+//! What the mirror answers to containerd's resolver. `tests/system/unconverted/pulls.rs` has the real one.
 
 use std::net::TcpListener;
 use std::process::Command;

@@ -1,5 +1,5 @@
 //! containerd's logins at a token service to which its destination policy does not let the mirror send it.
-//! `tests/system/plain/pulls.rs` has the real containerd.
+//! `tests/system/unconverted/pulls.rs` has the real containerd.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
