@@ -173,9 +173,9 @@ fn sample_keys(sample: &str) -> Result<BTreeSet<String>> {
 #[test]
 fn mirror_keys_have_entries() -> Result<()> {
     let modules = [
-        "p2p-backend/src/settings.rs",
-        "p2p-backend/src/settings",
-        "p2p-backend/src/cluster/config.rs",
+        "p2p-backend/core/src/settings.rs",
+        "p2p-backend/core/src/settings",
+        "p2p-backend/core/src/cluster/config.rs",
         "p2p-backend/scheduler/src/config.rs",
     ];
     ensure_entries(&serde_keys(&modules)?, 80, &sample_keys("config/nydus-p2p.toml")?)
@@ -184,7 +184,7 @@ fn mirror_keys_have_entries() -> Result<()> {
 #[test]
 fn nydusd_keys_have_entries() -> Result<()> {
     let modules = [
-        "nydusd/src/config",
+        "common/daemon/src/config",
         "common/registry/src/config.rs",
         "common/registry/src/config",
     ];
@@ -194,7 +194,7 @@ fn nydusd_keys_have_entries() -> Result<()> {
 
 #[test]
 fn snapshotter_keys_have_entries() -> Result<()> {
-    let modules = ["snapshotter/src/config.rs", "snapshotter/src/config"];
+    let modules = ["common/node/src/config.rs", "common/node/src/config"];
     let mut entries = sample_keys("config/config.toml")?;
     entries.extend(key_parts(&section("Snapshotter")?));
     ensure_entries(&serde_keys(&modules)?, 40, &entries)

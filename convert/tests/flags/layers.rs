@@ -25,7 +25,7 @@ const CRATE: &[&[&str]] = &[
     &["bundle", "dictionary", "prefetch"],
     &["pack"],
     &["layer"],
-    &["overlay"],
+    &["extract", "overlay"],
     &["image", "verify"],
     &["nydusify"],
 ];

@@ -13,8 +13,8 @@ use nydus_tests::node::containerd::custom_binaries;
 use super::parity::version;
 use super::*;
 
-/// A link on which the download of [`Lab::hold_pull`] takes minutes.
-const CRAWL: u64 = 400_000;
+/// A link on which the download of [`Lab::hold_pull`] takes more than a minute, and its first megabytes seconds.
+const CRAWL: u64 = 4_000_000;
 
 /// A node with Shoal's differ and without a mirror.
 struct Lab {
@@ -80,7 +80,7 @@ impl Lab {
     /// Pushes an image of two layers, and slows the link down. Returns the image and the layers.
     async fn slow_image(&self, name: &str) -> Result<(String, [Layer; 2])> {
         let layer = |first: &str, seed| {
-            let rest = file(format!("{first}.rest"), Content::noise(seed, 8 * MIB).bytes());
+            let rest = file(format!("{first}.rest"), Content::noise(seed, 24 * MIB).bytes());
             Layer::stored(&tar(&[file(first, name), rest]))
         };
         let layers = [layer("lower", 1)?, layer("upper", 2)?];
