@@ -56,19 +56,11 @@ impl Lab {
         }))
     }
 
-    /// Returns the command that pulls through the transfer service.
+    /// Returns the command that pulls through the transfer service, or by itself before 2.0.
     fn pull_command(&self, snapshotter: &str, image: &str) -> Command {
         let mut ctr = self.node.containerd.ctr();
-        ctr.args([
-            "-n",
-            "k8s.io",
-            "images",
-            "pull",
-            "--local=false",
-            "--snapshotter",
-            snapshotter,
-        ]);
-        ctr.args((self.version >= (2, 0)).then_some("--plain-http")).arg(image);
+        ctr.args(["-n", "k8s.io", "images", "pull", "--plain-http"]);
+        ctr.args(["--snapshotter", snapshotter, image]);
         ctr
     }
 
