@@ -136,11 +136,15 @@ impl Containerd {
         Ok(found.all.iter().any(|plugin| plugin.error.is_none()))
     }
 
+    pub async fn namespaces(&self) -> Result<Vec<String>, Status> {
+        let found: Names = self.0.call(&service("namespaces.v1.Namespaces/List"), None, ()).await?;
+        Ok(found.all.into_iter().map(|named| named.name).collect())
+    }
+
     /// Returns the images of all namespaces.
     pub async fn images(&self) -> Result<Vec<Image>, Status> {
-        let found: Names = self.0.call(&service("namespaces.v1.Namespaces/List"), None, ()).await?;
         let mut images = Vec::new();
-        for Named { name: namespace } in found.all {
+        for namespace in self.namespaces().await? {
             let found: Images = self.call("images.v1.Images/List", &namespace, ()).await?;
             images.extend(found.all.into_iter().filter_map(|record| {
                 let target = Target {

@@ -148,14 +148,26 @@ async fn pass_to_containerd(request: Request<Apply>) -> Result<Descriptor, Statu
         .transpose()?
         .and_then(|all| all.into_iter().next());
     let socket = socket.ok_or_else(|| Status::unimplemented("Shoal's differ cannot find containerd's socket"))?;
-    let namespace = request
-        .metadata()
-        .get("containerd-namespace")
-        .and_then(|it| it.to_str().ok());
-    let namespace = namespace.unwrap_or_default().to_owned();
+    let containerd = Containerd::at(&socket);
+    let stated = request.metadata().get("containerd-namespace");
+    let namespace = match stated.and_then(|it| it.to_str().ok()) {
+        Some(namespace) => namespace.to_owned(),
+        None => namespace_with(&containerd, request.get_ref()).await?,
+    };
 
     // The diff service may have this differ in its list, which then recognizes the request by this payload.
     let mut request = request.into_inner();
     request.payloads.insert(DIFFER.to_owned(), Vec::new());
-    Containerd::at(&socket).apply(&namespace, request).await
+    containerd.apply(&namespace, request).await
+}
+
+/// Returns a namespace that has the request's layer. Debian's containerd 1.7 names none for a client's request.
+async fn namespace_with(containerd: &Containerd, request: &Apply) -> Result<String, Status> {
+    let digest = request.layer.as_ref().map_or("", |layer| &layer.digest);
+    for namespace in containerd.namespaces().await? {
+        if containerd.has_blob(&namespace, digest).await? {
+            return Ok(namespace);
+        }
+    }
+    Err(Status::not_found(format!("no namespace has the layer {digest}")))
 }
