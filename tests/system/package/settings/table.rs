@@ -75,6 +75,7 @@ pub(super) const ROWS: &[Row] = &[
         .shows("in parts: True"),
     row(Images, "image_pull_progress_timeout", "'7m0s'", Tuned, Kept),
     row(Images, "image_pull_with_sync_fs", "true", Older, Kept),
+    row(Images, "enforce_local_pull_destination_policy", "true", Tuned, Kept).since(2, 4),
     row(Images, "stats_collect_period", "7", Tuned, Kept),
     row(Images, "pinned_images.own", "'registry.example.com/app:2'", Tuned, Kept).since(2, 0),
     row(Images, "image_decryption.key_model", "''", Older, Kept),
@@ -116,6 +117,8 @@ pub(super) const ROWS: &[Row] = &[
     row(Transfer, "max_concurrent_uploaded_layers", "7", Tuned, Kept),
     row(Transfer, "max_concurrent_unpacks", "4", Tuned, Noted).since(2, 2),
     row(Transfer, "check_platform_supported", "true", Tuned, Kept).since(2, 1),
+    row(Transfer, "sync_fs", "true", Tuned, Kept).since(2, 4),
+    row(Transfer, "enforce_destination_policy", "true", Tuned, Kept).since(2, 4),
     row(Transfer, "config_path", "'/srv/empty.d'", Tuned, Kept),
     row(
         Transfer,
