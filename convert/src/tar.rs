@@ -113,6 +113,8 @@ pub struct Entry {
     pub mtime: i64,
     /// Nanoseconds of the modification time, non-negative even before 1970.
     pub mtime_nsec: u32,
+    /// Seconds and nanoseconds of the access time, if it has one.
+    pub atime: Option<(i64, u32)>,
     /// Major and minor number of a device.
     pub device: (u32, u32),
     /// The file size including holes; 0 unless the file is regular.
@@ -332,6 +334,7 @@ impl<R: Read> Archive<R> {
             gid: records.gid.map_or_else(|| block.gid(), Ok).map_err(bad)?,
             mtime,
             mtime_nsec,
+            atime: records.atime.or_else(|| Some((block.atime()?, 0))),
             device,
             size,
             xattrs: records

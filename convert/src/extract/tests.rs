@@ -126,3 +126,14 @@ fn damaged_compression_is_an_error() {
     blob[checksum] ^= 1;
     assert!(unpack(&blob, Rules::Lowest).1.is_err());
 }
+
+#[test]
+fn access_time_is_kept_unless_it_is_the_earlier_one() {
+    let file = |name, atime| item(name, b'0').record("mtime", "1500000000").record("atime", atime);
+    let tar = TarBuilder::of([file("later", "1600000000.5"), file("earlier", "7")]);
+    let (dir, outcome) = unpack(&tar, Rules::Lowest);
+    outcome.unwrap();
+    let atime = |name| fs::metadata(dir.path().join("fs").join(name)).map(|it| (it.atime(), it.atime_nsec()));
+    assert_eq!(atime("later").unwrap(), (1_600_000_000, 500_000_000));
+    assert_eq!(atime("earlier").unwrap(), (1_500_000_000, 0));
+}

@@ -128,8 +128,8 @@ impl Writer {
         }
         let xattrs = self.rules.xattrs(entry)?;
         match entry.kind {
-            EntryKind::Directory => self.add_directory(&parts, name, &stat, &xattrs),
-            EntryKind::Regular => self.add_file(name, &stat, &xattrs, archive),
+            EntryKind::Directory => self.add_directory(&parts, name, entry, &stat, &xattrs),
+            EntryKind::Regular => self.add_file(name, entry, &stat, &xattrs, archive),
             _ => self.add_other(name, entry, &stat, &xattrs),
         }
     }
@@ -164,7 +164,14 @@ impl Writer {
         Ok(())
     }
 
-    fn add_directory(&mut self, parts: &[OsString], name: &OsStr, stat: &Stat, xattrs: &Xattrs) -> Result<()> {
+    fn add_directory(
+        &mut self,
+        parts: &[OsString],
+        name: &OsStr,
+        entry: &Entry,
+        stat: &Stat,
+        xattrs: &Xattrs,
+    ) -> Result<()> {
         let parent = self.parents.last();
         let is_new = match fs::mkdirat(parent, name, mode(stat)) {
             Err(Errno::EXIST) => false,
@@ -175,7 +182,7 @@ impl Writer {
         if let Some(is_listed) = self.implied.get_mut(parts) {
             *is_listed = true;
         }
-        self.times.push((joined(parts), times(stat)));
+        self.times.push((joined(parts), times(entry)));
         self.parents.open.push((name.to_owned(), directory));
         Ok(())
     }
@@ -183,6 +190,7 @@ impl Writer {
     fn add_file<R: Read>(
         &mut self,
         name: &OsStr,
+        entry: &Entry,
         stat: &Stat,
         xattrs: &Xattrs,
         archive: &mut Archive<R>,
@@ -194,7 +202,7 @@ impl Writer {
             file.write_all(&self.buffer[..length])?;
         }
         set_attributes(file.as_fd(), stat, xattrs, true)?;
-        Ok(fs::futimens(&file, &times(stat))?)
+        Ok(fs::futimens(&file, &times(entry))?)
     }
 
     /// Adds a link, a device or a pipe.
@@ -230,7 +238,7 @@ impl Writer {
                 fs::chmodat(parent, name, mode(stat), AtFlags::empty())?;
             }
         }
-        Ok(fs::utimensat(parent, name, &times(stat), NO_FOLLOW)?)
+        Ok(fs::utimensat(parent, name, &times(entry), NO_FOLLOW)?)
     }
 
     /// Opens the directory of a hard link's target, and returns it with the target's name.
@@ -329,13 +337,13 @@ fn mode(stat: &Stat) -> Mode {
     Mode::from_raw_mode(stat.permissions.into())
 }
 
-fn times(stat: &Stat) -> Timestamps {
-    let time = Timespec {
-        tv_sec: stat.mtime,
-        tv_nsec: stat.mtime_nsec.into(),
-    };
+fn times(entry: &Entry) -> Timestamps {
+    let [last_access, last_modification] = entry.unpacked_times().map(|(seconds, nanoseconds)| Timespec {
+        tv_sec: seconds,
+        tv_nsec: nanoseconds.into(),
+    });
     Timestamps {
-        last_access: time,
-        last_modification: time,
+        last_access,
+        last_modification,
     }
 }

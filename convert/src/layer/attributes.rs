@@ -9,14 +9,26 @@ use nydus_rafs::Stat;
 use super::{EntryError, Rules};
 use crate::tar::{Entry, EntryKind};
 
+/// Times before 1970 or after 2262 are set to 1970 when a layer is unpacked.
+fn bounded(time: (i64, u32)) -> (i64, u32) {
+    match time.0 {
+        0..9_223_372_036 => time,
+        _ => (0, 0),
+    }
+}
+
+impl Entry {
+    /// Returns its times of access and modification once it is unpacked. The first is never the earlier one.
+    pub(crate) fn unpacked_times(&self) -> [(i64, u32); 2] {
+        let modified = (self.mtime, self.mtime_nsec);
+        [modified.max(self.atime.unwrap_or(modified)), modified].map(bounded)
+    }
+}
+
 impl Rules {
     /// Returns the mode, owner and time that `entry` has once it is unpacked.
     pub(crate) fn stat(self, entry: &Entry) -> Stat {
-        // Times before 1970 or after 2262 are set to 1970 when a layer is unpacked.
-        let (mtime, mtime_nsec) = match entry.mtime {
-            0..9_223_372_036 => (entry.mtime, entry.mtime_nsec),
-            _ => (0, 0),
-        };
+        let (mtime, mtime_nsec) = bounded((entry.mtime, entry.mtime_nsec));
         // For `chown`, -1 means unchanged, and root created the file.
         let owner = |id: i64| {
             let low = u32::try_from(id & 0xffff_ffff).expect("32 bits");

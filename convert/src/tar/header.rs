@@ -91,6 +91,14 @@ impl Block {
         number(&self.0[136..148]).ok_or_else(|| "its time is not a number".to_owned())
     }
 
+    /// Only the formats of GNU and star have this field.
+    pub(super) fn atime(&self) -> Option<i64> {
+        if self.is_gnu() {
+            return number(&self.0[345..357]);
+        }
+        number(&self.0[476..488]).filter(|_| self.is_ustar() && &self.0[508..512] == b"tar\0")
+    }
+
     /// Returns the device numbers; blank fields, and those of formats without them, are 0.
     pub(super) fn device(&self) -> Result<(u32, u32), String> {
         if !self.is_ustar() && !self.is_gnu() {

@@ -15,6 +15,7 @@ pub(super) struct Records {
     pub(super) uid: Option<i64>,
     pub(super) gid: Option<i64>,
     pub(super) mtime: Option<(i64, u32)>,
+    pub(super) atime: Option<(i64, u32)>,
     pub(super) xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The real name of a sparse file.
     pub(super) sparse_name: Option<Vec<u8>>,
@@ -95,6 +96,7 @@ impl Records {
             b"uid" => self.uid = Some(signed(value).ok_or_else(bad)?),
             b"gid" => self.gid = Some(signed(value).ok_or_else(bad)?),
             b"mtime" => self.mtime = Some(time(value).ok_or_else(bad)?),
+            b"atime" => self.atime = time(value),
             b"GNU.sparse.major" => self.sparse_version.0 = Some(value.to_vec()),
             b"GNU.sparse.minor" => self.sparse_version.1 = Some(value.to_vec()),
             b"GNU.sparse.name" => self.sparse_name = Some(name(value)?),

@@ -5,7 +5,7 @@ use std::io::{self, BufWriter, Write};
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use nydus_convert::extract::extract;
 use nydus_convert::image::index::limit_process;
 use nydus_convert::layer::Rules;
@@ -31,7 +31,9 @@ pub(crate) fn run(flags: &Extract, out: &mut impl Write) -> Result<()> {
     rustix::process::umask(rustix::fs::Mode::empty());
 
     let rules = if flags.lowest { Rules::Lowest } else { Rules::Upper };
-    let extracted = extract(download, flags.size, File::open("/")?.into(), rules)?;
+    let extracted = extract(download, flags.size, File::open("/")?.into(), rules);
+    // The snapshotter logs this as one line.
+    let extracted = extracted.map_err(|error| anyhow!("{error:#}"))?;
     let mut out = BufWriter::new(out);
     serde_json::to_writer(&mut out, &extracted)?;
     Ok(out.flush()?)

@@ -301,6 +301,7 @@ impl Content {
             gid: 0,
             mtime: 0,
             mtime_nsec: 0,
+            atime: None,
             device: (0, 0),
             size: layer.size,
             xattrs: Default::default(),
