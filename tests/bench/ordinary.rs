@@ -37,13 +37,14 @@ enum Setting {
 }
 
 /// The name, the image and the setting of each row.
-const ROWS: [(&str, &str, Setting); 8] = [
+const ROWS: [(&str, &str, Setting); 9] = [
     ("small", "small:1", Setting::Usual),
     ("python", "image:source", Setting::Usual),
     ("large", "large:1", Setting::Usual),
     ("python-zstd", "image:zstd", Setting::Usual),
     ("large-zstd", "large:zstd", Setting::Usual),
     ("files", "files:1", Setting::Usual),
+    ("layers", "layers:1", Setting::Usual),
     ("slow-disk", "large:1", Setting::SlowDisk),
     ("slow-answers", "image:source", Setting::SlowAnswers),
 ];
@@ -94,6 +95,7 @@ async fn push(fixture: &Fixture, repository: &str, tag: &str) -> Result<()> {
     let layers = match repository {
         "small" => smoke::layers()?,
         "large" => [fixture.layers.clone(), vec![rust_toolchain()?]].concat(),
+        "layers" => (0..100).map(small_layer).collect::<Result<_>>()?,
         _ => vec![small_files()?],
     };
     image::push(&client, repository, tag, &layers, json!({}))
@@ -107,6 +109,10 @@ fn rust_toolchain() -> Result<Layer> {
     let tar = Command::new("tar").args(["-cC", root.trim(), "bin", "lib"]).output()?;
     anyhow::ensure!(tar.status.success(), "tar: {}", String::from_utf8_lossy(&tar.stderr));
     Layer::seekable(&tar.stdout)
+}
+
+fn small_layer(number: u64) -> Result<Layer> {
+    Layer::of(&[file(format!("f{number}"), Content::noise(number, 50_000).bytes())])
 }
 
 /// Returns a layer of 200,000 files with up to 2 KiB of text.

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 
 use containerd_snapshots::api::types::Mount;
 use nydus_containerd::messages::{
-    self, Blob, Blobs, Containers, Delete, DeleteResource, Filters, Images, Lease, Named, Names, Plugins, Resource,
-    WriteBlob, named,
+    self, Blob, Blobs, Containers, Delete, DeleteResource, Filters, Images, Lease, Names, Plugins, Resource, WriteBlob,
+    named,
 };
 use nydus_containerd::{Code, Connection, Status, service};
 use nydus_control::timeouts::RUNTIME_REQUEST;

@@ -1,6 +1,6 @@
 //! Unpacks ordinary layers while containerd downloads them.
 //!
-//! The Prepare of a layer starts a [`Worker`] for it and for each layer above, and returns. containerd's Apply comes
+//! The Prepare of a layer starts a [`Worker`] for it and for the next layers above, and returns. containerd's Apply comes
 //! through Shoal's differ, waits for that layer's worker, and moves its files into the snapshot. If anything fails, the
 //! snapshot stays empty, and containerd's own differ fills it.
 
@@ -29,6 +29,8 @@ use worker::{Extractor, Job, Worker};
 
 /// A pull prepares its next layer at once. If it has not after this long, the workers of its upper layers end.
 const NEXT_LAYER: Duration = Duration::from_secs(10);
+/// A Prepare starts the workers of this many layers, because each one looks for its download until that begins.
+const LAYERS_AHEAD: usize = 10;
 const PLAIN_TAR: &str = "application/vnd.oci.image.layer.v1.tar";
 /// The types whose compression containerd tells by their first bytes.
 const COMPRESSED_TARS: [&str; 5] = [
@@ -113,7 +115,13 @@ impl Unpacking {
         let mut state = lock(&self.state);
         state.workers.retain(|_, worker| worker.strong_count() > 0);
         let mut workers = Vec::new();
-        for (position, layer) in pulled.layers.into_iter().enumerate().skip(pulled.position) {
+        for (position, layer) in pulled
+            .layers
+            .into_iter()
+            .enumerate()
+            .skip(pulled.position)
+            .take(LAYERS_AHEAD)
+        {
             let job = Job {
                 blob: layer.digest,
                 size: layer.size,
